@@ -164,6 +164,17 @@ async fn commands_wait_for_a_majority_while_their_shard_has_a_worker() {
     assert!(node.typed("SET k 1").await.starts_with("-NOQUORUM "), "nor once it has left");
 }
 
+/// On nodes that were short of processor time, Celery ended with BUSY at the `MULTI` that acknowledges a job.
+#[tokio::test]
+async fn small_changes_outlast_overload_while_their_shard_has_a_worker() {
+    let (node, failures) = rejecting(Rejection::Busy("too many writes wait".to_owned())).await;
+    let _worker = blocked(&node, "BLPOP jobs 0", 1).await;
+    failures.store(2, Ordering::SeqCst);
+    assert_eq!(node.typed("MULTI; INCR k; INCR l; EXEC").await, "+OK +QUEUED +QUEUED *2 :1 :1");
+    assert_eq!(failures.swap(2, Ordering::SeqCst), 0);
+    assert!(node.typed("SELECT 1; RPUSH k a").await.starts_with("+OK -BUSY "), "not in another shard");
+}
+
 /// Its library may have sent it again.
 #[tokio::test]
 async fn a_command_that_waits_for_a_majority_is_dropped_when_its_client_leaves() {

@@ -106,7 +106,7 @@ async fn agree(
             Box::pin(note_fight(batch, &keys)).await;
             return Some(keys);
         }
-        Err(why) if outage::holds(batch, &why) => {
+        Err(why) if outage::holds_draft(batch, attempts, &why) => {
             drop(draft);
             outage::hold(batch, &why).await;
             return None;

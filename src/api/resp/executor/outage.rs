@@ -1,11 +1,12 @@
-//! A batch without a majority, in a shard with [workers](crate::api::resp::workers). Its commands keep their places, and run again.
+//! A batch without a majority, or on an overloaded node, in a shard with [workers](crate::api::resp::workers). Its commands keep their
+//! places, and run again.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::command::{CommandWork, EntrySource, QueueEntry};
 use super::state::RunningBatch;
-use crate::api::attempts::Overtime;
+use crate::api::attempts::{Attempts, Overtime};
 use crate::api::error::ApiError;
 use crate::api::presence::client_left;
 use crate::api::resp::workers::{OUTAGE_BACK_OFF, is_outage};
@@ -22,6 +23,13 @@ pub(super) fn overtime(batch: &RunningBatch) -> Option<Overtime> {
 /// Whether a batch that has failed so is to be [held](hold).
 pub(super) fn holds(batch: &RunningBatch, why: &ApiError) -> bool {
     is_outage(why) && wait_of(batch).is_some()
+}
+
+/// Whether a batch whose draft was not agreed on is to be [held](hold). A heavy one that runs out of time would do so again, and keep
+/// its keys from the workers meanwhile.
+pub(super) fn holds_draft(batch: &RunningBatch, attempts: &Attempts<'_>, why: &ApiError) -> bool {
+    let is_overload = matches!(why, ApiError::Busy(_)) && attempts.is_light();
+    (is_outage(why) || is_overload) && wait_of(batch).is_some()
 }
 
 /// Ends the entries that wait no longer, and backs off. The others stay in the batch.
