@@ -43,10 +43,17 @@ impl Redis {
             match decode_bytes_mut(&mut self.input).expect("RESP") {
                 Some((BytesFrame::Error(why), ..)) => return failure(command, &why),
                 Some((reply, ..)) => return Said::Words(words(&reply)),
-                None => assert!(self.stream.read_buf(&mut self.input).await.expect("a reply") > 0, "the node hung up"),
+                None if self.stream.read_buf(&mut self.input).await.expect("a reply") > 0 => {}
+                // A node that leaves closes on blocked clients. They end with its process.
+                None if blocks(command) => std::future::pending().await,
+                None => panic!("the node hung up"),
             }
         }
     }
+}
+
+fn blocks(command: &str) -> bool {
+    command.split(' ').any(|word| ["BLPOP", "BLMOVE", "BLOCK"].contains(&word))
 }
 
 fn failure(command: &str, why: &str) -> Said {
