@@ -59,3 +59,6 @@ def members(node: Node) -> Iterator[list[Member]]:
     yield made
     for member in made:
         member.stop()
+        # pytest shows it where a test has failed.
+        if member.log.exists():
+            print(f"The log of {member.directory.name} ends:", *member.log.read_text().splitlines()[-40:], sep="\n")

@@ -3,6 +3,7 @@
 import concurrent.futures
 import contextlib
 import json
+import re
 import threading
 from collections.abc import Callable, Iterator
 
@@ -115,12 +116,12 @@ def test_a_rolling_upgrade_under_load_sends_nothing_new_early(node: Node, member
         roll(b, node.program)
         c.stop()
         set_many(a)
-        # Its directory has not heard of the level.
+        # Its directory has not heard of the level. That is 6 if rounds have fought meanwhile, as hot keys use receipts.
         c.start(earlier)
-        until(lambda: any(words in c.log.read_text() for words in ("protocol level 4", "protocol versions 4 to")))
+        until(lambda: re.search("protocol level [46]|protocol versions [46] to", c.log.read_text()))
         c.start(node.program)
         loads[2].goes_on()
-        until(lambda: level(c) == 4)
+        until(lambda: level(c) == level(a) >= 4)
     assert not any("a batch was dropped" in member.log.read_text() for member in members)
 
 
