@@ -65,10 +65,10 @@ async fn serve_until_told(setup: Setup, reader: SetupReader, exit_with_parent: b
     // For all starts: a signal in the pause between two must not be lost.
     let mut stop = Signals::of(&[Signal::TERM, Signal::INT])?;
     raise_file_limit();
-    let mut start = Node::start_with(setup.clone()).boxed_local();
+    let mut start = Node::builder(setup.clone()).start().boxed_local();
     while serve(start, &setup, reader.clone(), &mut stop, exit_with_parent).await? == StopCause::StartsOver {
         tokio::time::sleep(START_OVER_PAUSE).await;
-        start = Node::start_over_with(setup.clone()).boxed_local();
+        start = Node::builder(setup.clone()).starting_over().start().boxed_local();
     }
     Ok(())
 }

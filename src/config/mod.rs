@@ -92,27 +92,27 @@ impl Config {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Setup {
-    /// For `Node::start`.
+    /// For `Node::builder`.
     pub config: Config,
     /// `socket.listen`, the TCP port for clients: for `Node::listen`.
     pub listen: Option<SocketAddr>,
-    /// `admin.org_metrics_max`, how many orgs `/metrics` names: for `Node::start_with`.
+    /// `admin.org_metrics_max`, how many orgs `/metrics` names: for `Node::builder`.
     pub org_metrics_max: usize,
-    /// `socket.quorum_reads`, the shards whose keys are always read through a quorum: for `Node::start_with`.
+    /// `socket.quorum_reads`, the shards whose keys are always read through a quorum: for `Node::builder`.
     pub quorum_reads: Vec<ShardPattern>,
-    /// `limits.shards`, the bounds of single shards and caches: for `Node::start_with`.
+    /// `limits.shards`, the bounds of single shards and caches: for `Node::builder`.
     pub shard_limits: Vec<ShardLimit>,
-    /// `socket.browser`, whether the TCP port serves the key browser: for `Node::start_with`.
+    /// `socket.browser`, whether the TCP port serves the key browser: for `Node::builder`.
     pub browser: bool,
     /// `socket.tls`, the certificate of the TCP port.
     pub(crate) tls: Option<PortIdentity>,
-    /// `node.memory_max` in bytes, or else the limit of the process's control group: for `Node::start_with`.
+    /// `node.memory_max` in bytes, or else the limit of the process's control group: for `Node::builder`.
     pub memory_max: Option<u64>,
     /// What `OUTRIGGER_STATEFUL_SET` names.
     pub(crate) stateful_set: Option<StatefulSet>,
     /// `[traces]`, where that is switched on.
     pub(crate) traces: Option<TraceSettings>,
-    /// `[backup]`, where it names a place: for `Node::start_with`.
+    /// `[backup]`, where it names a place: for `Node::builder`.
     pub backup: Option<BackupConfig>,
 }
 

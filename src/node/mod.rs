@@ -8,6 +8,7 @@
 //!
 //! A [`Node`] is a [`Member`] with doors: the socket and the admin port.
 
+mod builder;
 mod directory;
 mod files;
 mod kubernetes;
@@ -27,6 +28,7 @@ use std::time::Duration;
 
 use tokio::task::JoinSet;
 
+pub use builder::NodeBuilder;
 pub use files::{OPEN_FILES_MIN, OPEN_FILES_WANTED};
 pub use member::{Member, Network, Surroundings};
 pub use rules::{Reader, SetupReader};
@@ -40,7 +42,7 @@ use crate::backup::{Keeper, give_up_fill};
 use crate::clock::OsClock;
 use crate::cluster::gossip;
 use crate::cluster::membership::InvalidMembership;
-use crate::config::{Config, Setup};
+use crate::config::Setup;
 use crate::memory::MemoryBounds;
 use crate::replication::journal::JournalError;
 use crate::replication::quorum::StartError;
@@ -158,30 +160,21 @@ pub struct Node {
 }
 
 impl Node {
-    /// Opens the data, replays the journal, listens on the socket and joins the others. Returns before a quorum
-    /// answers; see [`Member::wait_ready`].
-    pub async fn start(config: Config) -> Result<Self, Error> {
-        Self::start_in(config, Surroundings::default()).await
-    }
-
-    /// Starts in surroundings of the caller's.
-    pub async fn start_in(config: Config, surroundings: Surroundings) -> Result<Self, Error> {
-        Self::start_as(Start::First, config.into(), surroundings).await
-    }
-
-    /// Starts again after [`Member::must_start_over`]. Such a node never founds a cluster, even on an empty disk.
-    pub async fn start_over(config: Config) -> Result<Self, Error> {
-        Self::start_over_with(config.into()).await
-    }
-
-    /// [`Node::start`] with [`Setup::memory_max`], [`Setup::quorum_reads`], [`Setup::org_metrics_max`] and [`Setup::backup`].
-    pub async fn start_with(setup: Setup) -> Result<Self, Error> {
-        Self::start_as(Start::First, setup, Surroundings::default()).await
-    }
-
-    /// [`Node::start_over`] with [`Setup::memory_max`], [`Setup::quorum_reads`], [`Setup::org_metrics_max`] and [`Setup::backup`].
-    pub async fn start_over_with(setup: Setup) -> Result<Self, Error> {
-        Self::start_as(Start::Over, setup, Surroundings::default()).await
+    /// Prepares a node from a [`Setup`], or from a [`Config`](crate::config::Config) with the defaults of all further keys.
+    ///
+    /// ```no_run
+    /// use outrigger::config::Setup;
+    /// use outrigger::node::Node;
+    ///
+    /// # async fn run(setup: Setup) -> Result<(), Box<dyn std::error::Error>> {
+    /// let node = Node::builder(setup).start().await?;
+    /// node.member().wait_ready().await;
+    /// // Applications use the socket until the node is drained.
+    /// node.drain().await;
+    /// # Ok(()) }
+    /// ```
+    pub fn builder(setup: impl Into<Setup>) -> NodeBuilder {
+        NodeBuilder::new(setup.into())
     }
 
     async fn start_as(start: Start, setup: Setup, surroundings: Surroundings) -> Result<Self, Error> {

@@ -40,7 +40,7 @@ impl Nodes {
             let mut config = config(self.dir.path(), name, &seeds(&self.running));
             config.cluster.voters.truncate(self.clocks.len());
             let surroundings = Surroundings { clock: clock.clone(), ..Surroundings::default() };
-            self.running.push(Node::start_in(config, surroundings).await.unwrap());
+            self.running.push(Node::builder(config).surroundings(surroundings).start().await.unwrap());
         }
         for node in &self.running {
             ready(node).await;

@@ -102,7 +102,7 @@ impl Greeter for Thief {
 async fn a_stolen_certificate_lets_nobody_in_as_another_node() {
     let _alone = ALONE.lock().await;
     let authority = Authority::new();
-    let node = Node::start(authority.config("a")).await.unwrap();
+    let node = Node::builder(authority.config("a")).start().await.unwrap();
     let (cert, key) = authority.sign("b", 2100);
     let identity = tls::Identity::Pem { ca: authority.ca.clone().into(), cert: cert.into(), key: key.into() };
     let listen = "127.0.0.1:0".parse().unwrap();
@@ -135,7 +135,7 @@ async fn a_stolen_certificate_lets_nobody_in_as_another_node() {
 async fn metrics_tell_when_the_certificate_ends_and_that_a_new_one_cannot_be_used() {
     let _alone = ALONE.lock().await;
     let authority = Authority::new();
-    let node = Node::start(authority.config("a")).await.unwrap();
+    let node = Node::builder(authority.config("a")).start().await.unwrap();
     let end_of = |year| date_time_ymd(year, 12, 31).unix_timestamp() as f64;
     let expiry = async || metric(&node, "outrigger_certificate_expiry_timestamp_seconds").await;
     assert_eq!(expiry().await, Some(end_of(2100)));

@@ -45,7 +45,7 @@ pub(crate) fn seeds<'a>(nodes: impl IntoIterator<Item = &'a Node>) -> Vec<String
 }
 
 async fn start(dir: &Path, name: &str, seed_nodes: &[&Node]) -> Node {
-    Node::start(config(dir, name, &seeds(seed_nodes.iter().copied()))).await.unwrap()
+    Node::builder(config(dir, name, &seeds(seed_nodes.iter().copied()))).start().await.unwrap()
 }
 
 pub(crate) async fn ready(node: &Node) {
@@ -101,7 +101,7 @@ async fn a_node_is_not_ready_while_another_has_its_socket() {
     let mut alone = config(dir.path(), "a", &[]);
     alone.cluster.voters.truncate(1);
     let socket = alone.socket.path.clone();
-    let node = Node::start(alone).await.unwrap();
+    let node = Node::builder(alone).start().await.unwrap();
     ready(&node).await;
     let readyz = async || admin(node.admin_addr().port(), "/readyz").await.unwrap();
     assert!(readyz().await.starts_with("HTTP/1.1 200"));
@@ -168,7 +168,7 @@ async fn rejected_and_busy_over_the_socket() {
     }
     let b = start(dir, "b", &[]).await;
     let surroundings = Surroundings { clock: SettableClock::off_by(600), ..Surroundings::default() };
-    let a = Node::start_in(config(dir, "a", &seeds([&b])), surroundings).await.unwrap();
+    let a = Node::builder(config(dir, "a", &seeds([&b]))).surroundings(surroundings).start().await.unwrap();
     ready(&a).await;
     ready(&b).await;
     client(dir, "b").put("k", "1").await.unwrap();

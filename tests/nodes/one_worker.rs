@@ -41,7 +41,7 @@ async fn local_reads_go_on_during_a_large_transaction() {
     let mut alone = config(dir.path(), "a", &[]);
     alone.cluster.voters.truncate(1);
     let [reader, writer] = [(); 2].map(|()| Client::builder(&alone.socket.path).build());
-    let node = Node::start(alone).await.unwrap();
+    let node = Node::builder(alone).start().await.unwrap();
     ready(&node).await;
     writer.put("other", "v").await.unwrap();
     let (go_on, release) = mpsc::channel();

@@ -1,0 +1,66 @@
+//! How a program starts a [`Node`].
+
+use super::member::{Start, Surroundings};
+use super::{Error, Node};
+use crate::config::{Config, Setup};
+
+/// A node that has not started yet. [`Node::builder`] makes one.
+#[must_use = "the node runs only after `start`"]
+pub struct NodeBuilder {
+    setup: Setup,
+    start: Start,
+    surroundings: Option<Surroundings>,
+}
+
+impl NodeBuilder {
+    pub(super) fn new(setup: Setup) -> Self {
+        Self { setup, start: Start::First, surroundings: None }
+    }
+
+    /// Uses this clock, disk and network in place of the machine's.
+    pub fn surroundings(mut self, surroundings: Surroundings) -> Self {
+        self.surroundings = Some(surroundings);
+        self
+    }
+
+    /// Marks the start as one after [`Member::must_start_over`](super::Member::must_start_over). Such a node never founds a
+    /// cluster, even on an empty disk.
+    pub fn starting_over(mut self) -> Self {
+        self.start = Start::Over;
+        self
+    }
+
+    /// Opens the data, replays the journal, listens on the socket and joins the other nodes. Returns before a quorum
+    /// answers; see [`Member::wait_ready`](super::Member::wait_ready).
+    pub async fn start(self) -> Result<Node, Error> {
+        Node::start_as(self.start, self.setup, self.surroundings.unwrap_or_default()).await
+    }
+}
+
+// Released constructors. They are not deprecated, because that would break programs that deny warnings.
+impl Node {
+    #[doc(hidden)]
+    pub async fn start(config: Config) -> Result<Self, Error> {
+        Self::builder(config).start().await
+    }
+
+    #[doc(hidden)]
+    pub async fn start_in(config: Config, surroundings: Surroundings) -> Result<Self, Error> {
+        Self::builder(config).surroundings(surroundings).start().await
+    }
+
+    #[doc(hidden)]
+    pub async fn start_over(config: Config) -> Result<Self, Error> {
+        Self::builder(config).starting_over().start().await
+    }
+
+    #[doc(hidden)]
+    pub async fn start_with(setup: Setup) -> Result<Self, Error> {
+        Self::builder(setup).start().await
+    }
+
+    #[doc(hidden)]
+    pub async fn start_over_with(setup: Setup) -> Result<Self, Error> {
+        Self::builder(setup).starting_over().start().await
+    }
+}
