@@ -1,66 +1,49 @@
-//! The Unix socket, and the TCP port beside it: what applications talk to.
+//! What applications talk to: the Unix socket, the TCP port beside it, and all that lies between a request and the replicator.
 //!
 //! ```text
-//!   listener ──► dialect: RESP ──► resp/ ──┐
-//!                         HTTP ──► http/ ──┼──► command ──► guest ──► service ──► replication ──► store
-//!                                          └◄── error       └► gate: access (rules), limits
+//!   listening ──┬─► http ──┬─► access ──► execution ──► replication ──► store
+//!               └─► resp ──┘
 //! ```
 //!
-//! A dialect only turns bytes into a typed command and an answer into bytes; what a command means is told once, in
-//! [`service`], and whether it is allowed in `guest`.
+//! | folder | what it does |
+//! | --- | --- |
+//! | `listening/` | accepts connections, and detects the dialect of each |
+//! | `http/`, `resp/` | the two dialects: bytes become commands, and answers become bytes |
+//! | `access/` | checks each command against the access rules and its org's limits |
+//! | `admission/` | bounds the memory and work in flight, at every stage of a request |
+//! | `execution/` | carries out the commands that both dialects share, on one [`Service`] |
+//! | `messages/` | delivers published messages, which are neither stored nor agreed on |
+//! | `quota/` | bounds the size of single shards, and evicts from caches |
+//!
+//! The commands that only Redis has are in `resp/`, with their executor and scripts. Three files serve several folders: [`error`]
+//! says how each dialect reports each failure, `metrics.rs` counts requests, and `glob.rs` matches Redis' patterns.
 
 pub mod access;
 mod admission;
-mod attempts;
-mod backup;
-mod batch;
-mod behind;
-mod cancel;
-mod catalog;
-mod clear;
-pub mod command;
-mod dialect;
 pub mod error;
-mod gate;
+mod execution;
 mod glob;
-mod guest;
 mod http;
-mod in_memory;
-pub mod limits;
-pub mod list;
-mod listener;
-mod local_copy;
-mod locks;
+mod listening;
 pub(crate) mod messages;
 mod metrics;
-mod pages;
-mod peers;
-mod place;
-mod port;
-mod presence;
 pub(crate) mod quota;
 mod resp;
-mod scratch;
-pub mod service;
-mod socket;
-mod stream;
-mod tls;
-mod transact;
-mod turns;
-pub mod watch;
 
+pub use access::authorizer::{Gate, TOKENS_REREAD_EVERY};
+pub use access::limits;
 pub use admission::backlog::{REPLIES_BYTES_MAX, REPLIES_TOTAL_BYTES_MAX};
 pub use admission::pool::INPUT_BYTES_MAX;
-pub use backup::Copied;
 pub use error::ApiError;
-pub use gate::{Gate, TOKENS_REREAD_EVERY};
-pub use in_memory::RespInMemory;
-pub use listener::{CONNECTIONS_MAX, Config, REFUSALS_MAX, SOCKET_MODE, Server, serve};
-pub use locks::is_lock;
-pub(crate) use pages::{Destination, Upload};
-pub(crate) use peers::Peers;
-pub use place::Error;
-pub use port::PortError;
+pub use execution::backup::Copied;
+pub use execution::locks::is_lock;
+pub(crate) use execution::pages::{Destination, Upload};
+pub(crate) use execution::peers::Peers;
+pub use execution::service::{Service, ServiceConfig};
+pub use execution::{command, list, service, watch};
+pub use listening::in_memory::RespInMemory;
+pub use listening::listener::{CONNECTIONS_MAX, Config, REFUSALS_MAX, SOCKET_MODE, Server, serve};
+pub use listening::port::PortError;
+pub use listening::socket_file::Error;
 #[doc(hidden)]
 pub use resp::cut;
-pub use service::{Service, ServiceConfig};

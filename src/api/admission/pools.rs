@@ -5,8 +5,8 @@ use std::sync::Arc;
 use metrics::gauge;
 use parking_lot::Mutex;
 
-use super::crowd::Crowd;
 use super::fair::Places;
+use super::org_in_flight::Crowd;
 use super::pool::{ALLOWANCE_BYTES, Pool, PoolSpec, WORK_ALLOWANCE_BYTES};
 use super::work_memory::WorkPool;
 use crate::memory::MemoryBounds;

@@ -9,7 +9,7 @@ use std::time::Duration;
 use super::budget::{Budget, Deadline, Stop, Wanted};
 use super::fair::FairPlace;
 use crate::api::error::{ApiError, Written};
-use crate::api::service::Service;
+use crate::api::execution::service::Service;
 use crate::store::error::Error as StoreError;
 use crate::types::Org;
 

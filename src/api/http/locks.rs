@@ -16,10 +16,10 @@ use serde::{Deserialize, Serialize};
 use super::kv::{json, other_method};
 use super::request;
 use crate::api::access::Want;
-use crate::api::command::Address;
+use crate::api::access::caller::Guest;
 use crate::api::error::ApiError;
-use crate::api::guest::Guest;
-use crate::api::locks::{HOLDER_BYTES_MAX, PREFIX, TakenLock, WAIT_MAX};
+use crate::api::execution::command::Address;
+use crate::api::execution::locks::{HOLDER_BYTES_MAX, PREFIX, TakenLock, WAIT_MAX};
 use crate::types::{Ballot, Expiry, Key, ShardId, Value};
 
 /// How long a lock lasts where nobody says so.

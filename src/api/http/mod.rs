@@ -43,9 +43,9 @@ use hyper_util::service::TowerToHyperService;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 
 use self::heads::{Tap, Traffic, counted};
+use super::access::caller::Guest;
 use super::admission::backlog::Backlog;
 use super::error::{ApiError, RETRY_AFTER_SECONDS, Written};
-use super::guest::Guest;
 use super::metrics::Class;
 use super::resp::Shared;
 use crate::token::TokenDigest;

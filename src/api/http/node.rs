@@ -10,9 +10,9 @@ use serde_json::json;
 
 use super::kv::json;
 use super::request;
-use crate::api::command::{Consistency, named_org};
+use crate::api::access::caller::Guest;
 use crate::api::error::ApiError;
-use crate::api::guest::Guest;
+use crate::api::execution::command::{Consistency, named_org};
 use crate::cluster::change::VoterChange;
 use crate::types::NodeId;
 

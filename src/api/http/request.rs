@@ -11,10 +11,10 @@ use http_body_util::BodyExt;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
+use crate::api::access::caller::Guest;
 use crate::api::admission::pool::Share;
-use crate::api::command::{Consistency, named_org};
 use crate::api::error::{ApiError, Written, shortened};
-use crate::api::guest::Guest;
+use crate::api::execution::command::{Consistency, named_org};
 use crate::store::update::Change;
 use crate::types::{Expiry, Namespace, Org, ShardId, Value, ValueType};
 

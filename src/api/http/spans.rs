@@ -3,7 +3,7 @@
 use axum::extract::Request;
 use axum::http::{HeaderValue, StatusCode};
 
-use crate::api::guest::Guest;
+use crate::api::access::caller::Guest;
 use crate::traces::TraceSpan;
 
 /// A span names one of these, and nothing of the path behind it, where keys stand.

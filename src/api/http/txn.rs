@@ -33,12 +33,12 @@ use super::format::{Blob, Format, at, content};
 use super::request::{self, Lifetime, Options};
 use super::typed::{self, JsonView};
 use crate::api::access::Want;
+use crate::api::access::caller::Guest;
 use crate::api::admission::pool::Share;
-use crate::api::batch::check_read;
-use crate::api::command::Consistency;
 use crate::api::error::ApiError;
-use crate::api::guest::Guest;
-use crate::api::pages::VersionAssembler;
+use crate::api::execution::batch::check_read;
+use crate::api::execution::command::Consistency;
+use crate::api::execution::pages::VersionAssembler;
 use crate::api::resp::Shared;
 use crate::messagepack::at_most;
 use crate::store::transaction::{
@@ -312,7 +312,7 @@ impl TxnParser<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::batch::BATCH_REPLY_BYTES_MAX;
+    use crate::api::execution::batch::BATCH_REPLY_BYTES_MAX;
     use crate::clock::Lead;
     use crate::store::update::Row;
 

@@ -7,12 +7,12 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::request::ECHO_BYTES_MAX;
+use crate::api::access::caller::Guest;
 use crate::api::admission::budget::{SLICE_STEPS, Slice};
 use crate::api::admission::pool::{Share, keeping};
-use crate::api::batch::BATCH_REPLY_BYTES_MAX;
 use crate::api::error::{ApiError, shortened};
-use crate::api::guest::Guest;
-use crate::api::pages::ASSEMBLED_BYTES_MAX;
+use crate::api::execution::batch::BATCH_REPLY_BYTES_MAX;
+use crate::api::execution::pages::ASSEMBLED_BYTES_MAX;
 use crate::collections::{self, Form};
 use crate::store::Item;
 use crate::store::update::Outcome;

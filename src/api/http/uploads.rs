@@ -17,9 +17,9 @@ use super::kv::{json, written};
 use super::request::{self, Lifetime};
 use super::typed::{self, JSON_TIMES_MAX};
 use crate::api::access::Want;
+use crate::api::access::caller::Guest;
 use crate::api::error::ApiError;
-use crate::api::guest::Guest;
-use crate::api::pages::{Destination, Upload};
+use crate::api::execution::pages::{Destination, Upload};
 use crate::types::{Key, ValueType};
 
 const ID_DIGITS: usize = 32;

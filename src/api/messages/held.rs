@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use super::causality::KeyVersion;
-use super::outlet::RelayItem;
+use super::send_queue::RelayItem;
 use crate::types::Org;
 
 /// Commits that an org's messages wait for.

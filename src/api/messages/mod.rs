@@ -16,11 +16,11 @@ mod duplicates;
 mod held;
 mod hub;
 mod mailbox;
-mod outlet;
 mod queue;
 mod relay;
 mod remote;
 mod routes;
+mod send_queue;
 mod table;
 
 pub(crate) use hub::Hub;

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::mailbox::Mailbox;
-use super::outlet::{Outlet, RelayItem};
 use super::remote::{CountOf, RemoteTopics};
+use super::send_queue::{Outlet, RelayItem};
 use super::table::{Audience, Topic, TopicEntry, TopicTable};
 use crate::api::admission::budget::{Budget, SLICE_STEPS, Slice};
 use crate::api::error::ApiError;

@@ -11,7 +11,7 @@ use tokio::task::JoinSet;
 use super::pressure::{Pressure, Relief};
 use super::state::ShardBound;
 use crate::api::error::ApiError;
-use crate::api::service::Service;
+use crate::api::execution::service::Service;
 use crate::clock::nanos;
 use crate::store::{Footprint, Throttle};
 use crate::types::{Ballot, ShardId};

@@ -7,8 +7,8 @@ use std::time::Duration;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 
 use crate::api::error::ApiError;
-use crate::api::locks;
-use crate::api::service::Service;
+use crate::api::execution::locks;
+use crate::api::execution::service::Service;
 use crate::store::Victim;
 use crate::store::transaction::{SMALL_KEYS_MAX, Transaction};
 use crate::store::update::{Change, Condition};

@@ -14,7 +14,7 @@ use std::time::Duration;
 pub(crate) use self::cache::watch_caches;
 pub(crate) use self::report::report_use;
 use super::error::{ApiError, Written};
-use super::service::Service;
+use super::execution::service::Service;
 use crate::types::ShardId;
 
 impl Service {

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::state::LimitUse;
-use crate::api::gate::Gate;
-use crate::api::limits::{OrgLimit, ShardLimit, limit_of, shard_limit_of};
-use crate::api::service::Service;
+use crate::api::access::authorizer::Gate;
+use crate::api::access::limits::{OrgLimit, ShardLimit, limit_of, shard_limit_of};
+use crate::api::execution::service::Service;
 use crate::types::{Org, ShardId};
 
 /// Between two measurements: so many times as long as one took, and this at least.

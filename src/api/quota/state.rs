@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bytesize::ByteSize;
 use parking_lot::{Mutex, RwLock};
 
-use crate::api::limits::{ShardLimit, UsageBy, shard_limit_of};
+use crate::api::access::limits::{ShardLimit, UsageBy, shard_limit_of};
 use crate::telemetry;
 use crate::types::ShardId;
 

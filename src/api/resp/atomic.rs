@@ -15,13 +15,13 @@ use super::pubsub::Publish;
 use super::reply::{Reply, check_reply_bytes};
 use super::script::{self, ScriptCall};
 use crate::api::access::Want;
+use crate::api::access::caller::Guest;
 use crate::api::admission::budget::{Stop, copy_steps};
 use crate::api::admission::work_memory::MemoryUse;
-use crate::api::command::Consistency;
 use crate::api::error::ApiError;
-use crate::api::guest::Guest;
-use crate::api::local_copy::LocalCopy;
-use crate::api::service::not_blind;
+use crate::api::execution::command::Consistency;
+use crate::api::execution::local_copy::LocalCopy;
+use crate::api::execution::service::not_blind;
 use crate::store::transaction::{InvalidTransaction, TRANSACTION_KEYS_MAX};
 use crate::types::{Key, ShardId};
 

@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 use super::session::Session;
 use super::tracking::{Invalidations, Tracking};
 use crate::api::access::Want;
-use crate::api::guest::Guest;
+use crate::api::access::caller::Guest;
 
 /// Redis' types of clients.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

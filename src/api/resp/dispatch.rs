@@ -15,11 +15,11 @@ use super::script::ScriptCall;
 use super::sequence::{SequenceTag, fits_sequence, passes_sequence};
 use super::watched::Watched;
 use crate::api::access::Want;
+use crate::api::access::caller::FILLING;
 use crate::api::admission::budget::LARGE_ITEM_STEPS;
-use crate::api::admission::flight::Weight;
-use crate::api::command::{Address, Consistency};
+use crate::api::admission::connection_in_flight::Weight;
 use crate::api::error::ApiError;
-use crate::api::guest::FILLING;
+use crate::api::execution::command::{Address, Consistency};
 use crate::api::metrics::Class;
 
 /// A command or transaction of so many bytes is queued while another thread serves the other connections.

@@ -11,8 +11,8 @@ use serde::{Deserialize, Serialize};
 
 use super::args::{DATABASES, Refusal};
 use super::spelling::prefix_of;
-use crate::api::command::{Address, named_org};
 use crate::api::error::ApiError;
+use crate::api::execution::command::{Address, named_org};
 use crate::store::{CANONICAL_KINDS, ns_from_key};
 use crate::types::{Key, NAME_BYTES_MAX, Namespace, Org, ShardId};
 

@@ -75,8 +75,8 @@ use self::shard_counts::ShardCounts;
 use self::slow_log::SlowLog;
 use self::statistics::Statistics;
 use self::tracking::Trackers;
-use super::admission::crowd::Crowd;
-use super::service::Service;
+use super::admission::org_in_flight::Crowd;
+use super::execution::service::Service;
 pub(super) use connection::Ended;
 pub(super) use serve::serve;
 

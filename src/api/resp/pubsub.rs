@@ -11,13 +11,13 @@ use super::keyspace::Keyspace;
 use super::notifications::Notifications;
 use super::reply::Reply;
 use crate::api::access::Want;
+use crate::api::access::caller::Guest;
 use crate::api::admission::budget::{ITEM_STEPS, Slice, Stop, copy_steps};
 use crate::api::admission::pool::Share;
 use crate::api::error::ApiError;
-use crate::api::guest::Guest;
+use crate::api::execution::transaction_buffer::Scratch;
+use crate::api::execution::watch::PORTION_BYTES_SOFT_MAX;
 use crate::api::messages::{By, Hub, Mailbox, Publication, Topic};
-use crate::api::scratch::Scratch;
-use crate::api::watch::PORTION_BYTES_SOFT_MAX;
 use crate::types::ShardId;
 
 /// The most channels and patterns of one connection.

@@ -6,8 +6,8 @@ use super::context::Context;
 use super::workers::retry_in_outage;
 use crate::api::access::Want;
 use crate::api::admission::pool::Share;
-use crate::api::command::{Address, Consistency, Get, Write};
 use crate::api::error::ApiError;
+use crate::api::execution::command::{Address, Consistency, Get, Write};
 use crate::store::update::{Change, Condition, Outcome, Row, Update, Verdict};
 use crate::types::ShardId;
 

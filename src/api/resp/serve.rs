@@ -17,11 +17,11 @@ use super::Shared;
 use super::args::Refusal;
 use super::connection::{Connection, Ended};
 use super::pubsub::Subscriptions;
+use crate::api::access::caller::{Guest, STRANGER_TIMEOUT};
 use crate::api::admission::backlog::Backlog;
 use crate::api::admission::budget::copy_steps;
-use crate::api::cancel::Cancellation;
 use crate::api::error::ApiError;
-use crate::api::guest::{Guest, STRANGER_TIMEOUT};
+use crate::api::listening::cancel::Cancellation;
 
 /// How long a client may take to send the rest of a command.
 const HALF_SENT_TIMEOUT: Duration = Duration::from_secs(60);

@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use super::keyspace::Keyspace;
 use super::reply::Version;
-use crate::api::command::Consistency;
+use crate::api::execution::command::Consistency;
 
 /// The state that a connection's own commands change.
 #[derive(Debug, Clone)]

@@ -5,7 +5,7 @@ use std::pin::pin;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 
-use crate::api::guest::Guest;
+use crate::api::access::caller::Guest;
 use crate::traces::{self, TraceSpan};
 
 /// `command` is a name from the table of commands, never what a client sent.

@@ -11,7 +11,7 @@ use super::commands::{parse, parse_steps};
 use super::inline::LineWords;
 use super::operation::{Operation, Workspace};
 use super::request::{Alone, Request};
-use crate::api::guest::Guest;
+use crate::api::access::caller::Guest;
 
 /// Parses a command for the time of now, and makes it an item with `into_item`.
 pub(super) fn parse_item<E: From<Refusal>>(

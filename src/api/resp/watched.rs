@@ -7,12 +7,12 @@ use futures_util::stream::{self, StreamExt, TryStreamExt};
 use parking_lot::Mutex;
 
 use super::context::{Answered, Context};
+use crate::api::access::caller::Guest;
 use crate::api::admission::budget::{ITEM_STEPS, Slice};
 use crate::api::admission::pool::Share;
-use crate::api::command::Address;
 use crate::api::error::ApiError;
-use crate::api::guest::Guest;
-use crate::api::scratch::RowVersion;
+use crate::api::execution::command::Address;
+use crate::api::execution::transaction_buffer::RowVersion;
 use crate::store::transaction::TRANSACTION_KEYS_MAX;
 use crate::types::Key;
 

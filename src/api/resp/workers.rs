@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use super::Shared;
 use crate::api::error::{ApiError, Written};
-use crate::api::presence::{Presence, client_left};
-use crate::api::service::Service;
+use crate::api::execution::service::Service;
+use crate::api::listening::presence::{Presence, client_left};
 use crate::types::ShardId;
 
 /// How long a command waits for a majority. Less than a command may wait for its keys.

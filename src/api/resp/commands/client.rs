@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use super::introspection::help;
 use super::spec::{NO_KEY, O_1, Spec, TABLE_STEPS};
-use crate::api::command::Consistency;
+use crate::api::execution::command::Consistency;
 use crate::api::resp::args::{Args, Limits, Refusal, copy, integer, shown, syntax};
 use crate::api::resp::clients::{ClientFilter, ClientKind};
 use crate::api::resp::reply::Reply;

@@ -2,7 +2,7 @@
 
 use super::client::client_name;
 use super::spec::{NO_KEY, O_1, Spec};
-use crate::api::command::Consistency;
+use crate::api::execution::command::Consistency;
 use crate::api::resp::REDIS_VERSION;
 use crate::api::resp::args::{
     Args, Limits, OptionReader, Refusal, copy, database, integer, shown, syntax, wrong_arity,

@@ -6,9 +6,9 @@ use bytes::Bytes;
 
 use super::introspection::help;
 use super::spec::{NO_KEY, O_1, O_NAMES, Spec, look_up_steps};
+use crate::api::access::caller::Guest;
 use crate::api::admission::budget::Budget;
 use crate::api::glob::Glob;
-use crate::api::guest::Guest;
 use crate::api::resp::args::{Args, DATABASES, Limits, Refusal, syntax, topics};
 use crate::api::resp::keyspace::Keyspace;
 use crate::api::resp::reply::Reply;

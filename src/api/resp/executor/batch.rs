@@ -3,16 +3,16 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use super::batch_execution::{Draft, Drafter, EntryEnd};
 use super::command::{CommandWork, EntrySource, QueueEntry, QueuedCommand, ShipmentError};
-use super::draft::{Draft, Drafter, EntryEnd};
 use super::lease::HomeLease;
 use super::state::RunningBatch;
 use super::{origin, outage};
-use crate::api::attempts::{Attempts, Settled};
-use crate::api::command::Address;
 use crate::api::error::ApiError;
+use crate::api::execution::attempts::{Attempts, Settled};
+use crate::api::execution::command::Address;
+use crate::api::execution::transaction_buffer::RowVersion;
 use crate::api::resp::context::Answered;
-use crate::api::scratch::RowVersion;
 use crate::replication::register::crowded_out;
 use crate::types::Key;
 

@@ -7,21 +7,21 @@ use std::time::Duration;
 
 use tokio::sync::{Notify, oneshot};
 
-use super::drafted::DraftedTransaction;
+use super::batched_transaction::DraftedTransaction;
 use crate::api::access::Want;
 use crate::api::admission::budget::{Budget, ITEM_STEPS, SLICE_STEPS, SMALL_STEPS_MAX, Stop};
 use crate::api::admission::work_memory::{AGREEMENT_COPIES, MemoryUse};
-use crate::api::command::Address;
 use crate::api::error::{ApiError, Written};
-use crate::api::local_copy::LocalCopy;
-use crate::api::pages::PageSupply;
-use crate::api::presence::{client_hung_up, client_left};
+use crate::api::execution::command::Address;
+use crate::api::execution::local_copy::LocalCopy;
+use crate::api::execution::pages::PageSupply;
+use crate::api::execution::transaction_buffer::{CommandEffect, RowVersion, Scratch};
+use crate::api::listening::presence::{client_hung_up, client_left};
 use crate::api::resp::atomic::{BatchItem, CommandBatch};
 use crate::api::resp::context::{Answered, Context};
 use crate::api::resp::operation::{BlockingPop, Fetch, Single, Workspace};
 use crate::api::resp::script::ScriptCall;
 use crate::api::resp::sequence::SequenceTag;
-use crate::api::scratch::{CommandEffect, RowVersion, Scratch};
 use crate::store::transaction::Transaction;
 use crate::traces::TraceSpan;
 use crate::types::{Key, ShardId};

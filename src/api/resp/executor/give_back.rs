@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use super::command::{CommandWork, QueuedCommand};
+use super::forwarded_batch::parsed;
 use super::runner::submit;
-use super::shipment::parsed;
 use crate::api::error::ApiError;
 use crate::api::resp::context::Context;
 use crate::api::resp::inline::LineWords;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::api::command::Address;
+use crate::api::execution::command::Address;
 use crate::types::{KeyMap, NodeId};
 
 /// A key is hot for so long after the last sign that another node uses it.

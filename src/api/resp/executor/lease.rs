@@ -7,8 +7,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::mpsc;
 
-use super::shipment::{HomeAnswer, PeerRequest};
-use super::shipper::SILENCE_MAX;
+use super::forwarded_batch::{HomeAnswer, PeerRequest};
+use super::forwarder::SILENCE_MAX;
 use super::state::RunningBatch;
 use crate::messagepack;
 use crate::transport::CallError;

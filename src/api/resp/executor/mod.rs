@@ -15,10 +15,12 @@
 //! home's latches.
 
 mod batch;
+mod batch_execution;
+mod batched_transaction;
 mod blocking;
 mod command;
-mod draft;
-mod drafted;
+mod forwarded_batch;
+mod forwarder;
 mod give_back;
 mod home;
 mod hot_keys;
@@ -31,8 +33,6 @@ mod readiness;
 mod receipt;
 mod runner;
 mod schedule;
-mod shipment;
-mod shipper;
 mod state;
 mod transactions;
 mod updates;
@@ -40,11 +40,11 @@ mod waiters;
 
 use std::sync::Arc;
 
+pub(super) use self::batched_transaction::DraftedTransaction;
 use self::command::{CommandWork, QueuedCommand};
-pub(super) use self::drafted::DraftedTransaction;
+pub(super) use self::forwarded_batch::SHIPPED_BYTES_MAX;
 pub(super) use self::home::serve_origins;
 use self::runner::{submit, submit_weighed};
-pub(super) use self::shipment::SHIPPED_BYTES_MAX;
 pub(super) use self::state::Executor;
 use super::atomic::CommandBatch;
 use super::context::{Answered, Context};
@@ -53,8 +53,8 @@ use super::operation::Single;
 use super::sequence::SequenceTag;
 use super::watched::Watched;
 use crate::api::access::Want;
-use crate::api::command::Address;
 use crate::api::error::ApiError;
+use crate::api::execution::command::Address;
 
 /// Each command has its place in the schedule on return, before its future is polled.
 impl Context {

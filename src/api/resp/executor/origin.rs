@@ -8,9 +8,9 @@ use std::sync::Arc;
 use tokio::sync::oneshot;
 
 use super::command::{EntrySource, QueueEntry, QueuedCommand, ended_early};
+use super::forwarded_batch::{PeerRequest, SHIPPED_BYTES_MAX};
+use super::forwarder::HomeShipper;
 use super::outbound::OutboundBatch;
-use super::shipment::{PeerRequest, SHIPPED_BYTES_MAX};
-use super::shipper::HomeShipper;
 use super::state::RunningBatch;
 use crate::types::{Key, NodeId};
 

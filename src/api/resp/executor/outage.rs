@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use super::command::{CommandWork, EntrySource, QueueEntry};
 use super::state::RunningBatch;
-use crate::api::attempts::{Attempts, Overtime};
 use crate::api::error::ApiError;
-use crate::api::presence::client_left;
+use crate::api::execution::attempts::{Attempts, Overtime};
+use crate::api::listening::presence::client_left;
 use crate::api::resp::workers::{OUTAGE_BACK_OFF, is_outage};
 
 fn wait_of(batch: &RunningBatch) -> Option<Duration> {

@@ -5,10 +5,10 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use crate::api::admission::budget::{Budget, SLICE_STEPS};
-use crate::api::command::Address;
-use crate::api::pages::{PageReader, WrittenPages};
+use crate::api::execution::command::Address;
+use crate::api::execution::pages::{PageReader, WrittenPages};
+use crate::api::execution::service::Service;
 use crate::api::resp::operation::{Awaited, Wait};
-use crate::api::service::Service;
 use crate::collections::paged::PageSource;
 use crate::collections::stream::{Stream, StreamId};
 use crate::collections::{self, Collection as _, Form};

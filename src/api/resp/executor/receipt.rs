@@ -6,7 +6,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::drafted::DraftedTransaction;
+use super::batched_transaction::DraftedTransaction;
 use crate::api::messages::Publication;
 use crate::messagepack;
 use crate::types::{Expiry, Key, Value};

@@ -11,10 +11,10 @@ use super::hot_keys::HotKeys;
 use super::outbound::Outbound;
 use super::schedule::{LatchTable, LatchedBatch};
 use super::waiters::BlockedClients;
-use crate::api::command::Address;
+use crate::api::execution::command::Address;
+use crate::api::execution::service::Service;
 use crate::api::resp::Shared;
 use crate::api::resp::shard_counts::ShardCounts;
-use crate::api::service::Service;
 use crate::types::{Key, ShardId};
 
 #[derive(Default)]

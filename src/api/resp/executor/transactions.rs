@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use super::command::{CommandWork, QueuedCommand, StartPermit, ended_early, waited_too_long};
 use super::runner::submit;
+use crate::api::access::caller::Guest;
 use crate::api::admission::budget::Deadline;
-use crate::api::command::Address;
 use crate::api::error::{ApiError, Written};
-use crate::api::guest::Guest;
+use crate::api::execution::command::Address;
+use crate::api::execution::service::REPLICATOR_SLACK;
 use crate::api::resp::Shared;
 use crate::api::resp::context::Context;
-use crate::api::service::REPLICATOR_SLACK;
 use crate::replication::register::{OnLoss, crowded_out};
 use crate::store::transaction::{Transacted, Transaction};
 use crate::traces;

@@ -3,10 +3,10 @@
 
 use std::sync::Arc;
 
+use crate::api::access::caller::Guest;
 use crate::api::admission::pool::Share;
-use crate::api::command::{Address, Consistency, Get, Write};
 use crate::api::error::{ApiError, Written};
-use crate::api::guest::Guest;
+use crate::api::execution::command::{Address, Consistency, Get, Write};
 use crate::api::resp::Shared;
 use crate::replication::register::crowded_out;
 use crate::store::transaction::{Transacted, Transaction};

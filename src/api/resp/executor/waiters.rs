@@ -10,9 +10,9 @@ use tokio_util::sync::CancellationToken;
 
 use super::command::{CommandResult, QueuedCommand};
 use crate::api::access::Want;
-use crate::api::command::Address;
+use crate::api::access::caller::Guest;
 use crate::api::error::{ApiError, Written};
-use crate::api::guest::Guest;
+use crate::api::execution::command::Address;
 use crate::api::resp::context::{Answered, Context};
 use crate::api::resp::operation::{Awaited, BlockingPop};
 use crate::store::feed::KeyAlarm;

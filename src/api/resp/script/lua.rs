@@ -9,15 +9,15 @@ use mlua::{Lua, MultiValue, Table, Value};
 use super::super::operation::Workspace;
 use super::super::reply::Reply;
 use super::call::{ScriptCall, no_script};
-use super::desk::Desk;
+use super::host::Desk;
 use super::meter::NAME;
 use super::source::{Script, failed, not_compiled, out_of_memory};
 use super::state::{LuaState, NEW_STATE_STEPS};
 use super::{tools, values};
+use crate::api::access::caller::Guest;
 use crate::api::admission::budget::{Budget, ITEM_STEPS, Stop};
 use crate::api::admission::work_memory::MemoryUse;
-use crate::api::guest::Guest;
-use crate::api::local_copy::LocalCopy;
+use crate::api::execution::local_copy::LocalCopy;
 use crate::api::resp::spelling::bytes_of;
 
 /// What it takes to begin and end a run.

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use mlua::{HookTriggers, Lua};
 
+use crate::api::access::caller::Guest;
 use crate::api::admission::budget::{Budget, Deadline, Stop};
 use crate::api::error::ApiError;
-use crate::api::guest::Guest;
 
 /// The most instructions of one run. A step within a pattern counts as one.
 const INSTRUCTIONS_MAX: usize = 500_000_000;

@@ -7,7 +7,7 @@
 //!                                   desk ──► operation ──► values
 //! ```
 //!
-//! A script works on a [`Scratch`](crate::api::scratch::Scratch) of its keys, which takes in others as they are used. What it writes
+//! A script works on a [`Scratch`](crate::api::execution::transaction_buffer::Scratch) of its keys, which takes in others as they are used. What it writes
 //! takes effect when it has ended, as one transaction, or it runs again on what others wrote meanwhile. So it may run several times,
 //! and only the last one counts.
 //!
@@ -30,7 +30,7 @@ mod call;
 mod cjson;
 mod cmsgpack;
 mod compile;
-mod desk;
+mod host;
 mod lua;
 mod meter;
 mod native;

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use mlua::chunk::ChunkMode;
 use mlua::{Function, Lua, LuaOptions, RegistryKey, StdLib, Table};
 
-use super::desk::CallBuffers;
+use super::host::CallBuffers;
 use super::meter::{Meter, NAME};
 use super::source::{MEMORY_BYTES_MAX, Script, ScriptDigest};
 use super::{compile, tools};

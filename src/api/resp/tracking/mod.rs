@@ -22,8 +22,8 @@ pub(super) use self::invalidations::{CHANNEL, Invalidations};
 pub(super) use self::tracker::Trackers;
 use self::tracker::{Follower, Tracker};
 use super::keyspace::Keyspace;
+use crate::api::access::caller::Guest;
 use crate::api::error::ApiError;
-use crate::api::guest::Guest;
 use crate::types::{Key, ShardId};
 
 /// The most keys of one command that are remembered.

@@ -10,9 +10,9 @@ use tokio::sync::Notify;
 use super::interests::Interests;
 use super::invalidations::Invalidations;
 use crate::api::access::Want;
+use crate::api::access::caller::Guest;
 use crate::api::admission::pool::Share;
 use crate::api::error::ApiError;
-use crate::api::guest::Guest;
 use crate::store::feed::{Cut, Watch};
 use crate::types::{Key, ShardId};
 

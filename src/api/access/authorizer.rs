@@ -1,0 +1,317 @@
+//! Holds what access is decided by - rules, tokens as their files have them now, what each org has used up - and says what it
+//! refused, now and then.
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::{Mutex, RwLock};
+use tokio_util::sync::CancellationToken;
+
+use super::limits::{Buckets, DEBT_SECONDS_MAX, OrgLimit, Usage, limit_of};
+use super::rules::{self, Denial, Rule, ShardPattern, Tokens, Want, Who};
+use crate::api::error::ApiError;
+use crate::api::execution::command::Consistency;
+use crate::api::listening::port::PortError;
+use crate::blocking;
+use crate::token::{self, TokenDigest};
+use crate::types::{Org, ShardId};
+
+/// How often the files of tokens are looked at for other tokens.
+pub const TOKENS_REREAD_EVERY: Duration = Duration::from_secs(2);
+/// One refusal in this time is logged; how many there were meanwhile is told with the next.
+const LOG_EVERY: Duration = Duration::from_secs(10);
+
+/// Decides for one socket who may do what. Shared by all of its connections.
+pub struct Gate {
+    policy: RwLock<Policy>,
+    buckets: Mutex<Buckets>,
+    usage: Mutex<Usage>,
+    log: Mutex<Log>,
+    quorum_reads: Vec<ShardPattern>,
+    /// The TCP ports that are open.
+    ports: Mutex<Vec<SocketAddr>>,
+}
+
+/// What is gone by now. It changes as a whole, so that no rule is ever without its tokens.
+struct Policy {
+    rules: Vec<Rule>,
+    limits: Vec<OrgLimit>,
+    tokens: Tokens,
+}
+
+/// What keeps refusals from filling the log.
+#[derive(Default)]
+struct Log {
+    last: Option<Duration>,
+    untold: u64,
+}
+
+impl Gate {
+    /// Everybody may do everything, without limits.
+    #[must_use]
+    pub fn open() -> Arc<Self> {
+        Arc::new(Self::of(Vec::new(), Vec::new(), Tokens::default()))
+    }
+
+    /// As `rules` and `limits` say. Reads the files of tokens: each has to be there now, with tokens in it.
+    pub fn new(rules: Vec<Rule>, limits: Vec<OrgLimit>) -> Result<Arc<Self>, token::Error> {
+        Self::with_quorum_reads(rules, limits, Vec::new())
+    }
+
+    /// [`Gate::new`], where the keys of some shards are always read through a quorum.
+    pub(crate) fn with_quorum_reads(
+        rules: Vec<Rule>,
+        limits: Vec<OrgLimit>,
+        quorum_reads: Vec<ShardPattern>,
+    ) -> Result<Arc<Self>, token::Error> {
+        let tokens = tokens_of(&rules)?;
+        Ok(Arc::new(Self { quorum_reads, ..Self::of(rules, limits, tokens) }))
+    }
+
+    /// How a key of the shard is read for a client that `asked` for this.
+    pub(in crate::api) fn reads(&self, shard: &ShardId, asked: Consistency) -> Consistency {
+        if self.quorum_reads.iter().any(|pattern| pattern.matches(shard)) { Consistency::Quorum } else { asked }
+    }
+
+    /// Goes by these from now on; false where they are the same. Reads the files of tokens as [`Gate::new`] does; where one cannot be
+    /// read all stays as it was. Blocking.
+    pub fn renew(&self, rules: Vec<Rule>, limits: Vec<OrgLimit>) -> Result<bool, token::Error> {
+        let is_same = |policy: &Policy| policy.rules == rules && policy.limits == limits;
+        if is_same(&self.policy.read()) {
+            return Ok(false);
+        }
+        let tokens = tokens_of(&rules)?;
+        *self.policy.write() = Policy { rules, limits, tokens };
+        Ok(true)
+    }
+
+    fn of(rules: Vec<Rule>, limits: Vec<OrgLimit>, tokens: Tokens) -> Self {
+        Self {
+            policy: RwLock::new(Policy { rules, limits, tokens }),
+            buckets: Mutex::default(),
+            usage: Mutex::default(),
+            log: Mutex::default(),
+            quorum_reads: Vec::new(),
+            ports: Mutex::default(),
+        }
+    }
+
+    /// Takes a TCP port under its guard, if the rules are fit for that.
+    pub(in crate::api) fn guard(&self, port: SocketAddr) -> Result<(), PortError> {
+        if !rules::may_listen(&self.policy.read().rules, port) {
+            return Err(PortError::Unguarded(port));
+        }
+        self.ports.lock().push(port);
+        Ok(())
+    }
+
+    /// Refuses rules that would open a port to other machines. A port stays until the node stops, whatever its configuration says by then.
+    pub(crate) fn check_ports(&self, rules: &[Rule]) -> Result<(), PortError> {
+        let unguarded = self.ports.lock().iter().copied().find(|port| !rules::may_listen(rules, *port));
+        unguarded.map_or(Ok(()), |port| Err(PortError::Unguarded(port)))
+    }
+
+    /// How many rules there are; with none, everything is allowed.
+    #[must_use]
+    pub fn rules(&self) -> usize {
+        self.policy.read().rules.len()
+    }
+
+    /// True where nothing is ever refused.
+    pub(in crate::api) fn is_open(&self) -> bool {
+        let policy = self.policy.read();
+        policy.rules.is_empty() && policy.limits.is_empty()
+    }
+
+    /// True where some rule takes tokens.
+    pub(super) fn takes_tokens(&self) -> bool {
+        self.policy.read().rules.iter().any(|rule| rule.token_file.is_some())
+    }
+
+    pub(in crate::api) fn knows(&self, token: &TokenDigest) -> bool {
+        self.policy.read().tokens.know(token)
+    }
+
+    /// Whether a list shows to `who` what it takes `want` to see.
+    pub(in crate::api) fn shows(&self, who: &Who, want: Want<'_>) -> bool {
+        let policy = self.policy.read();
+        rules::check(&policy.rules, &policy.tokens, who, want).is_ok()
+    }
+
+    /// Refuses what no rule allows. Asks for the time only then.
+    pub(in crate::api) fn check(
+        &self,
+        who: &Who,
+        want: Want<'_>,
+        now: impl FnOnce() -> Duration,
+    ) -> Result<(), ApiError> {
+        let policy = self.policy.read();
+        let Err(denial) = rules::check(&policy.rules, &policy.tokens, who, want) else { return Ok(()) };
+        drop(policy);
+        self.log(now(), |untold| {
+            let (uid, gid) = who.peer.map(|peer| (peer.uid, peer.gid)).unzip();
+            tracing::warn!(?uid, ?gid, ?denial, refused_to = %want, untold, "refused by the rules of [access]");
+        });
+        Err(match denial {
+            Denial::TokenNeeded => ApiError::TokenNeeded(format!("to {want} takes a token")),
+            Denial::TokenUnknown => {
+                ApiError::TokenUnknown(format!("to {want} takes a token, and this one is unknown here"))
+            }
+            Denial::Forbidden => ApiError::Forbidden(format!("no rule of this node lets you {want}")),
+        })
+    }
+
+    /// Takes note of operations on `org`, and refuses all where there were too many of late. Asks for the time only where there
+    /// is a limit.
+    pub(in crate::api) fn spend(
+        &self,
+        org: &Org,
+        operations: usize,
+        now: impl FnOnce() -> Duration,
+    ) -> Result<(), ApiError> {
+        let max = limit_of(&self.policy.read().limits, org).and_then(|limit| limit.requests_per_second_max);
+        let Some(max) = max else { return Ok(()) };
+        let at_once = max.saturating_mul(DEBT_SECONDS_MAX).max(1);
+        let Some(operations) = u32::try_from(operations).ok().filter(|operations| *operations <= at_once) else {
+            return Err(ApiError::TooLarge(format!(
+                "org {org} may ask for {max} operations per second on this node (requests_per_second_max), and {at_once} in one \
+                 request; this one has {operations}: name fewer keys at once"
+            )));
+        };
+        let now = now();
+        if self.buckets.lock().take_many(org, operations, max, now) {
+            return Ok(());
+        }
+        self.log(
+            now,
+            |untold| tracing::warn!(%org, max, untold, "an org asks for more per second than [limits] allow"),
+        );
+        Err(ApiError::RateLimited(format!("org {org} may ask for {max} operations per second on this node; try again")))
+    }
+
+    /// Takes note of operations that cannot be refused any more. Later ones wait for the debt.
+    pub(super) fn note_spent(&self, org: &Org, operations: usize, now: impl FnOnce() -> Duration) {
+        let max = limit_of(&self.policy.read().limits, org).and_then(|limit| limit.requests_per_second_max);
+        if let Some(max) = max {
+            self.buckets.lock().owe(org, u32::try_from(operations).unwrap_or(u32::MAX), max, now());
+        }
+    }
+
+    pub(in crate::api) fn limits(&self) -> Vec<OrgLimit> {
+        self.policy.read().limits.clone()
+    }
+
+    /// How many bytes `org` may store.
+    pub(in crate::api) fn bytes_max(&self, org: &Org) -> Option<u64> {
+        limit_of(&self.policy.read().limits, org).and_then(|limit| limit.bytes_max)
+    }
+
+    /// What `org` has stored; none where the caller should look.
+    pub(in crate::api) fn stored(&self, org: &Org, now: Duration) -> Option<u64> {
+        self.usage.lock().of(org, now)
+    }
+
+    /// The caller looked, and began to at `now`.
+    pub(in crate::api) fn found(&self, org: &Org, bytes: u64, now: Duration) {
+        self.usage.lock().found(org, bytes, now);
+    }
+
+    pub(in crate::api) fn note_stored(&self, org: &Org, more: u64) {
+        self.usage.lock().add(org, more);
+    }
+
+    /// Lets a write of `more` bytes in, or refuses it.
+    pub(super) fn let_in(&self, org: &Org, more: u64, stored: u64, max: u64, now: Duration) -> Result<(), ApiError> {
+        if stored.saturating_add(more) <= max {
+            self.note_stored(org, more);
+            return Ok(());
+        }
+        self.log(now, |untold| tracing::warn!(%org, stored, max, untold, "an org has stored all that [limits] allow"));
+        Err(ApiError::QuotaExceeded(format!(
+            "org {org} has about {stored} bytes on this node and may have {max}; delete something, which is always allowed. \
+             The names of deleted keys count until store.tombstone_grace is over. `outrigger status` names its largest shard"
+        )))
+    }
+
+    fn log(&self, now: Duration, say: impl FnOnce(u64)) {
+        let mut log = self.log.lock();
+        if log.last.is_some_and(|last| now.saturating_sub(last) < LOG_EVERY) {
+            log.untold += 1;
+            return;
+        }
+        log.last = Some(now);
+        say(std::mem::take(&mut log.untold));
+    }
+
+    /// Reads the files of tokens again every [`TOKENS_REREAD_EVERY`], until `stop`. The tokens of a file that cannot be read
+    /// any more are good no more.
+    pub(in crate::api) async fn follow_files(self: Arc<Self>, stop: CancellationToken) {
+        let mut failed: Vec<PathBuf> = Vec::new();
+        while stop.run_until_cancelled(tokio::time::sleep(TOKENS_REREAD_EVERY)).await.is_some() {
+            let files = files_of(&self.policy.read().rules);
+            let again = files.clone();
+            let read = move || again.into_iter().map(|file| (token::read_digests(&file), file)).collect::<Vec<_>>();
+            let Ok(read) = blocking::spawn(read).await else { continue };
+            let failed_before = std::mem::take(&mut failed);
+            let mut tokens = Vec::new();
+            for (digests, file) in read {
+                match digests {
+                    Ok(digests) => tokens.push((file, digests)),
+                    Err(error) => {
+                        if !failed_before.contains(&file) {
+                            tracing::error!(%error, "no token of this file is good any more, until it can be read again");
+                        }
+                        failed.push(file);
+                    }
+                }
+            }
+            let tokens = tokens.into_iter().collect::<Tokens>();
+            let mut policy = self.policy.write();
+            // Rules that came meanwhile brought their tokens along.
+            if tokens != policy.tokens && files == files_of(&policy.rules) {
+                tracing::info!("the tokens of [access] have changed");
+                policy.tokens = tokens;
+            }
+        }
+    }
+}
+
+fn tokens_of(rules: &[Rule]) -> Result<Tokens, token::Error> {
+    files_of(rules).into_iter().map(|file| token::read_digests(&file).map(|digests| (file, digests))).collect()
+}
+
+fn files_of(rules: &[Rule]) -> Vec<PathBuf> {
+    let mut files: Vec<_> = rules.iter().filter_map(|rule| rule.token_file.clone()).collect();
+    files.sort();
+    files.dedup();
+    files
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::access::rules::Pattern;
+
+    #[test]
+    fn rules_cannot_be_taken_away_from_a_port_that_other_machines_reach() {
+        let rules = vec![Rule { token_file: Some("tokens".into()), ..Rule::default() }];
+        let gate = Gate::of(rules.clone(), Vec::new(), Tokens::default());
+        gate.guard("[::1]:1".parse().unwrap()).unwrap();
+        assert!(gate.check_ports(&[]).is_ok());
+        gate.guard("0.0.0.0:1".parse().unwrap()).unwrap();
+        assert!(gate.check_ports(&[]).is_err() && gate.check_ports(&rules).is_ok());
+    }
+
+    #[test]
+    fn refusals_do_not_fill_the_log() {
+        let limit = OrgLimit { org: Pattern::Any, bytes_max: Some(0), requests_per_second_max: None };
+        let gate = Gate::new(Vec::new(), vec![limit]).unwrap();
+        let mut told = Vec::new();
+        for second in 0..25 {
+            gate.log(Duration::from_secs(second), |untold| told.push((second, untold)));
+        }
+        assert_eq!(told, [(0, 0), (10, 9), (20, 9)]);
+    }
+}

@@ -1,0 +1,645 @@
+//! The service as one caller may use it: the one place where a command meets the rules.
+//!
+//! Whatever a dialect asks of the service it asks through a [`Guest`], which first asks the [`Gate`]: is this caller allowed to,
+//! has the org asked too much, has it stored too much. What it hands on without asking says nothing of any tenant.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::Notify;
+
+use super::authorizer::Gate;
+use super::limits::growth;
+use super::rules::{Peer, Want, Who};
+use crate::api::admission::budget::{Budget, Deadline, Stop};
+use crate::api::admission::fair::FairPlace;
+use crate::api::admission::pool::Share;
+use crate::api::error::{ApiError, Written};
+use crate::api::execution::backup::Copied;
+use crate::api::execution::batch::Replaced;
+use crate::api::execution::command::{Address, Batch, BatchOp, Consistency, Get, List, Scope, Write};
+use crate::api::execution::key_locks::Queues;
+use crate::api::execution::list::{Listing, Whole};
+use crate::api::execution::service::{Service, ServiceConfig};
+use crate::api::execution::watch::Watching;
+use crate::api::listening::presence::Presence;
+use crate::api::messages::Hub;
+use crate::api::metrics::Metrics;
+use crate::api::quota::state::ShardBound;
+use crate::clock::Lead;
+use crate::cluster::change::VoterChange;
+use crate::cluster::status::{ClusterReport, ClusterStatus, ShardStatus};
+use crate::store::feed::{EventId, Feed, KeyAlarm, Watch};
+use crate::store::update::{Change, Outcome, Row};
+use crate::store::{ListQuery, Page, PageQuery, ROW_OVERHEAD_BYTES, Shard, Walked};
+use crate::token::TokenDigest;
+use crate::traces::Tracer;
+use crate::types::{Key, Org, ShardId, ValueType};
+
+/// Writes that are under way can take a small quota far beyond a quarter more.
+const MOVES_MARGIN_BYTES_MIN: u64 = 16 * 1024 * 1024;
+
+/// How long a connection that no rule lets in may take to show a token.
+pub(crate) const STRANGER_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The service, and its caller.
+#[derive(Clone)]
+pub(crate) struct Guest {
+    service: Arc<Service>,
+    gate: Arc<Gate>,
+    who: Who,
+    presence: Presence,
+    /// The operations of its command are counted against the org's rate already.
+    is_prepaid: bool,
+}
+
+/// What says nothing of any tenant.
+impl Guest {
+    pub(crate) fn new(service: Arc<Service>, gate: Arc<Gate>, peer: Option<Peer>, presence: Presence) -> Self {
+        Self { service, gate, who: Who { peer, token: None }, presence, is_prepaid: false }
+    }
+
+    /// Whether the caller is still there.
+    pub(crate) fn presence(&self) -> &Presence {
+        &self.presence
+    }
+
+    /// The same process, with this as its token, or with none.
+    pub(crate) fn showing(&self, token: Option<TokenDigest>) -> Self {
+        Self { who: Who { token, ..self.who }, ..self.clone() }
+    }
+
+    /// True where nothing is known of the caller that any rule cares for.
+    pub(crate) fn is_stranger(&self) -> bool {
+        !self.may(Want::Anything)
+    }
+
+    pub(crate) fn has_known_token(&self) -> bool {
+        self.who.token.is_some_and(|token| self.gate.knows(&token))
+    }
+
+    pub(crate) fn has_page(&self) -> bool {
+        self.service.has_page()
+    }
+
+    pub(crate) fn tracer(&self) -> Option<&Arc<Tracer>> {
+        self.service.tracer.get()
+    }
+
+    pub(crate) fn config(&self) -> &ServiceConfig {
+        self.service.config()
+    }
+
+    pub(crate) fn metrics(&self) -> &Metrics {
+        &self.service.metrics
+    }
+
+    /// The time by which values expire, in Unix nanoseconds.
+    pub(crate) fn time(&self) -> i64 {
+        self.service.store().time()
+    }
+
+    /// How far that time is ahead of the dates that clients send and are told.
+    pub(crate) fn lead(&self) -> Lead {
+        self.service.store().lead()
+    }
+
+    pub(crate) fn is_time_in_doubt(&self) -> bool {
+        self.service.store().is_time_in_doubt()
+    }
+
+    pub(crate) fn monotonic(&self) -> Duration {
+        self.service.monotonic()
+    }
+
+    pub(crate) fn deadline(&self, within: Duration) -> Deadline {
+        self.service.deadline(within)
+    }
+
+    /// Does work that takes long, where it holds nobody up.
+    pub(crate) async fn compute<T: Send + 'static>(
+        &self,
+        org: &Org,
+        deadline: &Deadline,
+        work: impl FnOnce(&Budget) -> Result<T, Stop> + Send + 'static,
+    ) -> Result<T, Stop> {
+        self.service.compute(org, deadline, work).await
+    }
+
+    /// The same caller, for undoing its command after it has left. That counts as no further operation.
+    pub(crate) fn for_undoing(&self) -> Self {
+        Self { presence: Presence::InMemory, is_prepaid: true, ..self.clone() }
+    }
+
+    pub(crate) fn is_draining(&self) -> bool {
+        self.service.is_draining()
+    }
+
+    pub(crate) fn late(&self, scope: &Scope, within: Duration) -> ApiError {
+        self.service.late(scope, within)
+    }
+
+    pub(crate) fn timeout(&self, wanted: Option<Duration>) -> Duration {
+        self.service.timeout(wanted)
+    }
+
+    /// Its users ask the gate first.
+    pub(crate) fn messages(&self) -> &Arc<Hub> {
+        &self.service.messages
+    }
+
+    pub(crate) fn lock_queues(&self) -> &Queues {
+        &self.service.lock_queues
+    }
+
+    /// For what asks the gate itself: `transact.rs` and the executor. Dialects go through the methods here and there.
+    pub(crate) fn service(&self) -> &Arc<Service> {
+        &self.service
+    }
+
+    /// A share of nothing of the room for input.
+    pub(crate) fn share(&self) -> Share {
+        self.service.pools.input.share()
+    }
+
+    /// A share of nothing of the room for answers.
+    pub(crate) fn answer_share(&self, org: &Org) -> Share {
+        self.service.pools.answers.share_for(org)
+    }
+
+    /// Waits for the org's turn to parse a large body.
+    pub(crate) async fn parser_place(&self, org: &Org) -> FairPlace {
+        self.service.parsers.take(Some(org)).await
+    }
+
+    /// Nodes and figures, as the admin port shows them to all; and the shards that this caller may see.
+    pub(crate) fn cluster(&self) -> ClusterStatus {
+        let mut cluster = self.service.observe().cluster();
+        cluster.notes.extend(self.service.quotas.lines(|shard| self.may(Want::Govern) || self.can_read(shard)));
+        if self.may(Want::Govern) { cluster } else { cluster.showing(|shard| self.can_read(shard)) }
+    }
+
+    pub(crate) fn cluster_report(&self) -> ClusterReport {
+        self.service.observe().report(self.cluster())
+    }
+
+    pub(crate) fn health(&self) -> Result<(), ApiError> {
+        self.service.observe().health().map_err(ApiError::Unhealthy)
+    }
+}
+
+/// What clients are told while [`Service::is_filling`].
+pub(crate) const FILLING: &str =
+    "this cluster is new, and serves once it has filled itself from its backups; `outrigger status` says more";
+
+/// Rights and rates.
+impl Guest {
+    /// Refuses what this caller may not do. Every command asks by itself; this is for a dialect that wants to know before it takes more
+    /// trouble, such as reading a body.
+    pub(crate) fn check(&self, want: Want<'_>) -> Result<(), ApiError> {
+        self.check_right(want)?;
+        if self.service.is_filling() && !matches!(want, Want::Anything | Want::Govern) {
+            return Err(ApiError::Busy(FILLING.to_owned()));
+        }
+        Ok(())
+    }
+
+    /// [`Guest::check`] for messages. They go on while the cluster fills itself, as in a Redis that loads: ioredis ends its process
+    /// if it cannot subscribe again.
+    pub(crate) fn check_right(&self, want: Want<'_>) -> Result<(), ApiError> {
+        self.gate.check(&self.who, want, || self.monotonic())
+    }
+
+    /// Takes note of one operation on `org`.
+    pub(crate) fn charge_request(&self, org: &Org) -> Result<(), ApiError> {
+        self.charge_requests(org, 1)
+    }
+
+    fn charge_requests(&self, org: &Org, operations: usize) -> Result<(), ApiError> {
+        if self.is_prepaid { Ok(()) } else { self.gate.spend(org, operations, || self.monotonic()) }
+    }
+
+    /// Takes note of all operations of one command, or refuses all. This guest is that command's own, and is not counted any more.
+    pub(crate) fn prepay(&mut self, shard: &ShardId, operations: usize) -> Result<(), ApiError> {
+        // A caller without any right there spends nothing of the org's.
+        if self.can_read(shard) {
+            self.charge_requests(&shard.org, operations)?;
+            self.is_prepaid = true;
+        }
+        Ok(())
+    }
+
+    fn admit(&self, want: Want<'_>, org: &Org) -> Result<(), ApiError> {
+        self.check(want)?;
+        self.charge_request(org)
+    }
+
+    /// Whether this caller may, without counting a refusal.
+    pub(crate) fn may(&self, want: Want<'_>) -> bool {
+        self.gate.shows(&self.who, want)
+    }
+
+    /// Whether lists show a shard to this caller.
+    fn can_read(&self, shard: &ShardId) -> bool {
+        self.may(Want::Read(shard))
+    }
+
+    /// This caller as it shows `token`, and wants to use `shard` if one is named. One that nobody knows is no token, which is refused
+    /// unless the caller may do as it likes without: clients have to send something.
+    pub(crate) fn log_in(&self, shard: Option<&ShardId>, token: TokenDigest) -> Result<Self, ApiError> {
+        let is_known = self.gate.knows(&token);
+        let guest = self.showing(is_known.then_some(token));
+        let may = match shard {
+            Some(shard) => guest.can_read(shard),
+            None => is_known || !self.gate.takes_tokens(),
+        };
+        match shard {
+            _ if may => Ok(guest),
+            // Says what is wrong, and takes note of it.
+            Some(shard) => Err(self.showing(Some(token)).check(Want::Read(shard)).err().unwrap_or_else(unknown_token)),
+            None => Err(unknown_token()),
+        }
+    }
+}
+
+fn unknown_token() -> ApiError {
+    ApiError::TokenUnknown("this token is unknown here".to_owned())
+}
+
+/// Keys.
+impl Guest {
+    /// The settings may ask for more than the caller does.
+    pub(crate) fn reads_of(&self, shard: &ShardId, asked: Consistency) -> Consistency {
+        self.gate.reads(shard, asked)
+    }
+
+    pub(crate) fn consistency_of(&self, get: &Get) -> Consistency {
+        self.reads_of(&get.at.shard, get.consistency)
+    }
+
+    pub(crate) fn admit_get(&self, get: &mut Get) -> Result<(), ApiError> {
+        get.consistency = self.consistency_of(get);
+        self.admit(Want::Read(&get.at.shard), &get.at.shard.org)
+    }
+
+    pub(crate) async fn get(&self, mut get: Get) -> Result<Option<Row>, ApiError> {
+        self.admit_get(&mut get)?;
+        self.service.get(get).await
+    }
+
+    /// Reads a key, and reserves the room that the value takes until it is sent. Where there is none, it waits without the value.
+    pub(crate) async fn get_to_send(&self, mut get: Get) -> Result<(Option<Row>, Share), ApiError> {
+        self.admit_get(&mut get)?;
+        self.read_with_room(&get, || self.service.get(get.clone())).await
+    }
+
+    /// [`Guest::get_to_send`], by any way to `read`.
+    pub(crate) async fn read_with_room<F: Future<Output = Result<Option<Row>, ApiError>>>(
+        &self,
+        get: &Get,
+        read: impl Fn() -> F,
+    ) -> Result<(Option<Row>, Share), ApiError> {
+        let (mut share, mut deadline) = (self.answer_share(&get.at.shard.org), None);
+        loop {
+            let row = read().await?;
+            let bytes = row.as_ref().map_or(0, |row| row.value.as_bytes().len());
+            if share.resize(bytes).is_ok() {
+                return Ok((row, share));
+            }
+            drop(row);
+            share.resize_by(bytes, deadline.get_or_insert_with(|| self.deadline(self.timeout(get.timeout)))).await?;
+        }
+    }
+
+    pub(crate) async fn write(&self, write: Write) -> Result<Outcome, ApiError> {
+        self.write_weighed(write, None).await
+    }
+
+    /// For a caller that has asked for the key's [bytes](Self::value_bytes).
+    pub(crate) async fn write_weighed(&self, write: Write, found: Option<usize>) -> Result<Outcome, ApiError> {
+        self.admit_write(&write.at.shard, &write.at.key, &write.update.change).await?;
+        self.service.write_weighed(write, found).await
+    }
+
+    /// The shard, to be read, if that can be done without waiting for its file or a quorum. Each read of it is to be
+    /// [noted](Self::charge_request).
+    pub(crate) fn open_shard(&self, shard: &ShardId) -> Result<Option<Arc<Shard>>, ApiError> {
+        self.check(Want::Read(shard))?;
+        let is_local =
+            self.reads_of(shard, Consistency::Local) == Consistency::Local && !self.service.replicator.is_behind();
+        Ok(self.service.open_shard(shard).filter(|_| is_local))
+    }
+
+    /// The bytes of a key's value, where that takes no waiting. Nothing is looked up for a caller without any right there.
+    pub(crate) fn value_bytes(&self, at: &Address) -> Option<usize> {
+        if self.can_read(&at.shard) { self.service.store().value_bytes(&at.shard, &at.key) } else { Some(0) }
+    }
+
+    /// Whether heavy commands of `org` wait for their turn.
+    pub(crate) fn is_crowded(&self, org: &Org) -> bool {
+        self.service.load.is_crowded(org)
+    }
+
+    pub(crate) async fn admit_write(&self, shard: &ShardId, key: &Key, change: &Change) -> Result<(), ApiError> {
+        self.admit_one_write(shard, key, change, &mut false).await
+    }
+
+    /// A request waits for credit once, however many writes it has.
+    async fn admit_one_write(
+        &self,
+        shard: &ShardId,
+        key: &Key,
+        change: &Change,
+        has_waited: &mut bool,
+    ) -> Result<(), ApiError> {
+        self.admit(Want::Write(shard), &shard.org)?;
+        match growth(key, change) {
+            Some(more) => {
+                if !std::mem::replace(has_waited, true) {
+                    self.service.wait_for_credit(shard).await;
+                }
+                self.reserve_bytes(shard, more, false).await
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// The service, once the gate has let through so many operations on `shard` that add `more` bytes together, if any.
+    pub(crate) async fn let_through(
+        &self,
+        want: Want<'_>,
+        shard: &ShardId,
+        operations: usize,
+        more: Option<u64>,
+    ) -> Result<&Service, ApiError> {
+        self.check(want)?;
+        self.charge_requests(&shard.org, operations)?;
+        if let Some(more) = more {
+            self.reserve_bytes(shard, more, false).await?;
+        }
+        Ok(&self.service)
+    }
+
+    /// How many bytes more the shard may store, if it or its org has a quota.
+    pub(crate) async fn bytes_left(&self, shard: &ShardId) -> Result<Option<u64>, ApiError> {
+        let of_shard = match self.service.quotas.bound_of(shard) {
+            Some(ShardBound::Refuses(max)) => {
+                Some(max.saturating_sub(Box::pin(self.service.shard_bytes(shard)).await?))
+            }
+            _ => None,
+        };
+        let Some(max) = self.gate.bytes_max(&shard.org) else { return Ok(of_shard) };
+        Ok(Some(max.saturating_sub(self.stored_bytes(shard).await?).min(of_shard.unwrap_or(u64::MAX))))
+    }
+
+    /// Counts what a command has turned out to use on another node.
+    pub(crate) fn note_use(&self, shard: &ShardId, operations: usize, growth: Option<u64>) {
+        if operations > 0 {
+            self.gate.note_spent(&shard.org, operations, || self.monotonic());
+        }
+        if let Some(more) = growth.filter(|_| !self.is_cache(shard)) {
+            self.gate.note_stored(&shard.org, more);
+            self.service.quotas.note_stored(shard, more);
+        }
+    }
+
+    pub(crate) fn is_cache(&self, shard: &ShardId) -> bool {
+        matches!(self.service.quotas.bound_of(shard), Some(ShardBound::Evicts(_)))
+    }
+
+    /// Refuses `more` bytes where the shard or its org has stored all that it may. A move to a new key may go a quarter beyond that, so
+    /// that workers can take jobs from a queue that is full.
+    pub(crate) async fn reserve_bytes(&self, shard: &ShardId, more: u64, is_move: bool) -> Result<(), ApiError> {
+        let allowed = |max: u64| if is_move { max.saturating_add((max / 4).max(MOVES_MARGIN_BYTES_MIN)) } else { max };
+        let lasting = match self.service.quotas.bound_of(shard) {
+            // As much is evicted. So its writes do not take up the org's quota until that is next measured.
+            Some(ShardBound::Evicts(_)) => {
+                self.service.keep_cache(shard);
+                0
+            }
+            Some(ShardBound::Refuses(max)) => {
+                Box::pin(self.service.check_shard_bound(shard, more, allowed(max))).await.map(|()| more)?
+            }
+            None => more,
+        };
+        if let Some(max) = self.gate.bytes_max(&shard.org) {
+            self.gate.let_in(&shard.org, lasting, self.stored_bytes(shard).await?, allowed(max), self.monotonic())?;
+        }
+        self.service.quotas.note_stored(shard, lasting);
+        self.service.store().throttles().spend(shard, more);
+        Ok(())
+    }
+
+    async fn stored_bytes(&self, shard: &ShardId) -> Result<u64, ApiError> {
+        let now = self.monotonic();
+        if let Some(stored) = self.gate.stored(&shard.org, now) {
+            return Ok(stored);
+        }
+        let stored = Box::pin(self.service.stored_bytes(shard)).await?;
+        self.gate.found(&shard.org, stored, now);
+        Ok(stored)
+    }
+
+    /// Each operation is asked for by itself: those refused have that as their result, the others are carried out.
+    /// The outcomes of writes have versions and no values. `share` grows by the values that are read.
+    pub(crate) async fn batch(&self, mut batch: Batch, share: &mut Share) -> Vec<Result<Outcome, ApiError>> {
+        batch.reads = self.gate.reads(&batch.shard, batch.reads);
+        if self.gate.is_open() && !self.service.quotas.has_any() && !self.service.is_filling() {
+            let added =
+                |op: &BatchOp| if let BatchOp::Write(key, update) = op { growth(key, &update.change) } else { None };
+            if let Some(more) = batch.ops.iter().filter_map(added).reduce(|sum, more| sum + more + ROW_OVERHEAD_BYTES) {
+                self.service.wait_for_credit(&batch.shard).await;
+                self.service.store().throttles().spend(&batch.shard, more);
+            }
+            return self.service.batch_within(batch, share, Replaced::Versions).await;
+        }
+        let Batch { shard, ops, reads, writes, timeout } = batch;
+        let (mut allowed, mut refusals) = (Vec::with_capacity(ops.len()), Vec::with_capacity(ops.len()));
+        let mut has_waited = false;
+        for op in ops {
+            let asked = match &op {
+                BatchOp::Get(_) => self.admit(Want::Read(&shard), &shard.org),
+                BatchOp::Write(key, update) => self.admit_one_write(&shard, key, &update.change, &mut has_waited).await,
+            };
+            if asked.is_ok() {
+                allowed.push(op);
+            }
+            refusals.push(asked.err());
+        }
+        let allowed = Batch { shard, ops: allowed, reads, writes, timeout };
+        let mut done = self.service.batch_within(allowed, share, Replaced::Versions).await.into_iter();
+        let mut next = || {
+            let lost = || ApiError::Internal { detail: "a result was lost".to_owned(), written: Written::Unknown };
+            done.next().unwrap_or_else(|| Err(lost()))
+        };
+        refusals.into_iter().map(|refusal| refusal.map_or_else(&mut next, Err)).collect()
+    }
+}
+
+/// What `clear.rs` deletes.
+impl Guest {
+    pub(crate) async fn catch_up(&self, shard: &ShardId, writes: Consistency) -> Result<(), ApiError> {
+        self.check(Want::Write(shard))?;
+        self.service.catch_up(shard, writes).await
+    }
+
+    pub(crate) async fn page_to_clear(&self, shard: &ShardId, query: PageQuery) -> Result<Page, ApiError> {
+        self.check(Want::Write(shard))?;
+        self.service.page(shard, query).await
+    }
+}
+
+/// Lists and watches.
+impl Guest {
+    fn admit_list(&self, scope: &Scope) -> Result<(), ApiError> {
+        match scope {
+            Scope::Shard(shard) => self.admit(Want::Read(shard), &shard.org),
+            Scope::Org(org) => self.admit(Want::Anything, org),
+        }
+    }
+
+    pub(crate) async fn list(&self, list: List) -> Result<Listing, ApiError> {
+        self.admit_list(&list.scope)?;
+        self.service.list_of(list, &|shard| self.can_read(shard)).await
+    }
+
+    pub(crate) async fn whole(&self, scope: Scope, query: ListQuery, rows_max: usize) -> Result<Whole, ApiError> {
+        self.admit_list(&scope)?;
+        self.service.whole(scope, query, rows_max, &|shard| self.can_read(shard)).await
+    }
+
+    pub(crate) async fn keys_where(
+        &self,
+        shard: &ShardId,
+        prefix: String,
+        bytes_max: usize,
+        is_wanted: impl Fn(&Key, &Budget) -> Result<bool, Stop> + Send + 'static,
+    ) -> Result<Vec<Key>, ApiError> {
+        self.admit(Want::Read(shard), &shard.org)?;
+        self.service.keys_where(shard, prefix, bytes_max, is_wanted).await
+    }
+
+    pub(crate) async fn walk_keys(
+        &self,
+        shard: &ShardId,
+        only: Option<ValueType>,
+        cursor: u64,
+        limit: usize,
+    ) -> Result<Walked, ApiError> {
+        self.admit(Want::Read(shard), &shard.org)?;
+        self.service.walk_keys(shard, only, cursor, limit).await
+    }
+
+    pub(crate) async fn any_key(&self, shard: &ShardId) -> Result<Option<Key>, ApiError> {
+        self.admit(Want::Read(shard), &shard.org)?;
+        self.service.any_key(shard).await
+    }
+
+    pub(crate) async fn count(&self, shard: &ShardId) -> Result<u64, ApiError> {
+        self.admit(Want::Read(shard), &shard.org)?;
+        self.service.count(shard).await
+    }
+
+    /// What it tells later is to be [asked for](Self::check) again: a token may be taken back meanwhile.
+    pub(crate) async fn watch(
+        &self,
+        shard: &ShardId,
+        prefix: &str,
+        since: Option<EventId>,
+    ) -> Result<Watching, ApiError> {
+        self.admit(Want::Read(shard), &shard.org)?;
+        self.service.watch(shard, prefix, since).await
+    }
+
+    /// A watch that rings `bell` when it has news. Its rights are to be checked again, too.
+    pub(crate) fn subscribe(
+        &self,
+        shard: &ShardId,
+        prefixes: Vec<String>,
+        bell: &Arc<Notify>,
+    ) -> Result<Watch, ApiError> {
+        self.follow(shard, |feed| feed.watch(shard, prefixes, None, Arc::clone(bell)))
+    }
+
+    /// Rings `bell` whenever the key may have changed.
+    pub(crate) fn alarm(&self, at: &Address, bell: &Arc<Notify>) -> Result<KeyAlarm, ApiError> {
+        self.follow(&at.shard, |feed| feed.alarm(&at.shard, &at.key, Arc::clone(bell)))
+    }
+
+    fn follow<T>(
+        &self,
+        shard: &ShardId,
+        begin: impl FnOnce(&Arc<Feed>) -> Result<T, crate::store::Error>,
+    ) -> Result<T, ApiError> {
+        self.check_right(Want::Read(shard))?;
+        self.charge_request(&shard.org)?;
+        self.service.check_not_draining()?;
+        let begun = begin(self.service.feed()).map_err(|error| ApiError::from_store(error, Written::No))?;
+        self.service.replicator.want_copy(shard);
+        Ok(begun)
+    }
+
+    pub(crate) async fn orgs(&self) -> Result<Vec<Org>, ApiError> {
+        self.check(Want::Anything)?;
+        let guest = self.clone();
+        self.service.orgs_where(move |shard| guest.can_read(shard)).await
+    }
+
+    pub(crate) async fn shard_statuses(&self, org: Option<Org>) -> Result<Vec<ShardStatus>, ApiError> {
+        self.check(Want::Anything)?;
+        self.service.shard_statuses(org, &|shard| self.can_read(shard)).await
+    }
+}
+
+/// Administration.
+impl Guest {
+    pub(crate) async fn checkpoint(&self, shard: &ShardId) -> Result<(), ApiError> {
+        self.check(Want::Keep(shard))?;
+        self.service.checkpoint(shard).await
+    }
+
+    /// Of one shard, or of all.
+    pub(crate) async fn scrub(&self, shard: Option<&ShardId>) -> Result<(), ApiError> {
+        match shard {
+            Some(shard) => {
+                self.check(Want::Keep(shard))?;
+                self.service.scrub(shard).await
+            }
+            None => {
+                self.check(Want::Govern)?;
+                Ok(self.service.govern()?.scrub(None)?)
+            }
+        }
+    }
+
+    pub(crate) async fn shards_to_copy(
+        &self,
+        org: Option<Org>,
+        consistency: Consistency,
+    ) -> Result<Vec<ShardId>, ApiError> {
+        self.check(Want::KeepSome)?;
+        let mut shards = self.service.shards_to_copy(org, consistency).await?;
+        shards.retain(|shard| self.may(Want::Keep(shard)));
+        Ok(shards)
+    }
+
+    pub(crate) async fn copy(&self, shard: &ShardId, consistency: Consistency) -> Result<Option<Copied>, ApiError> {
+        self.check(Want::Keep(shard))?;
+        self.service.copy(shard, consistency).await
+    }
+
+    pub(crate) async fn salvage(&self, shard: &ShardId) -> Result<Option<Copied>, ApiError> {
+        self.check(Want::Keep(shard))?;
+        self.service.salvage(shard).await
+    }
+
+    pub(crate) async fn change(&self, change: VoterChange) -> Result<(), ApiError> {
+        self.check(Want::Govern)?;
+        Ok(self.service.govern()?.change(change).await?)
+    }
+
+    pub(crate) async fn recover(&self) -> Result<(), ApiError> {
+        self.check(Want::Govern)?;
+        Ok(self.service.govern()?.recover().await?)
+    }
+}

@@ -1,0 +1,239 @@
+//! What one org may use of a node: bytes on its disk and requests per second, by `[limits]`. Pure: time comes in as an
+//! argument.
+
+use std::collections::HashMap;
+use std::hash::Hash;
+use std::time::Duration;
+
+use super::rules::{Pattern, ShardPattern};
+use crate::store::update::Change;
+use crate::types::{Key, Org, ShardId};
+
+/// The most limits.
+pub const LIMITS_MAX: usize = 1024;
+/// How many seconds' worth of operations one request may have. Its org waits for about so long afterwards.
+pub(super) const DEBT_SECONDS_MAX: u32 = 10;
+/// How many orgs are kept account of at once.
+const ORGS_MAX: usize = 4096;
+/// How old the figure of what an org has stored may be. What was let in since is added to it.
+const STORED_AGE_MAX: Duration = Duration::from_secs(1);
+/// What an integer takes at most, in bytes.
+pub(in crate::api) const INTEGER_BYTES_MAX: usize = 20;
+
+/// The limits of each org that `org` means. Of several that mean it the first counts.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct OrgLimit {
+    pub org: Pattern,
+    /// What its shards may take up on this node's disk together, in bytes, about.
+    pub bytes_max: Option<u64>,
+    /// How many operations it may ask for per second, after a second's worth at once.
+    pub requests_per_second_max: Option<u32>,
+}
+
+/// The limit that counts for `org`.
+#[must_use]
+pub fn limit_of<'a>(limits: &'a [OrgLimit], org: &Org) -> Option<&'a OrgLimit> {
+    limits.iter().find(|limit| limit.org.matches(org.as_str()))
+}
+
+/// The bound of each shard that `shard` means. Of several that mean it the first counts.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ShardLimit {
+    pub shard: ShardPattern,
+    /// What it may take up on this node's disk, in bytes, about.
+    pub bytes_max: u64,
+    /// It is a cache: keys go to make room, where writes would be refused otherwise.
+    pub evict: bool,
+}
+
+pub(in crate::api) fn shard_limit_of<'a>(limits: &'a [ShardLimit], shard: &ShardId) -> Option<&'a ShardLimit> {
+    limits.iter().find(|limit| limit.shard.matches(shard))
+}
+
+/// What a change adds to what is stored, in bytes; none where it adds nothing, so that it is always let in.
+#[must_use]
+pub fn growth(key: &Key, change: &Change) -> Option<u64> {
+    let value = match change {
+        Change::Add(_) => INTEGER_BYTES_MAX,
+        Change::Read | Change::Del | Change::Expire(_) => return None,
+        Change::Put(_) | Change::PutKeepingExpiry(_) | Change::Append(_) => change.weight(),
+    };
+    u64::try_from(key.as_str().len() + value).ok()
+}
+
+/// Token buckets (as in RFC 2697's meters, of one rate): each org's holds a second's worth and fills at its rate.
+#[derive(Debug, Default)]
+pub struct Buckets(HashMap<Org, Bucket>);
+
+#[derive(Debug)]
+struct Bucket {
+    /// Requests that may be let in, at `at`; below zero after one of more than a second's worth.
+    level: f64,
+    at: Duration,
+    per_second: u32,
+}
+
+impl Bucket {
+    fn level_at(&self, now: Duration) -> f64 {
+        let rate = f64::from(self.per_second);
+        let filled = self.level + now.saturating_sub(self.at).as_secs_f64() * rate;
+        filled.min(rate)
+    }
+}
+
+impl Buckets {
+    /// Takes one request's worth out of the org's bucket; false where there is none.
+    pub fn take(&mut self, org: &Org, per_second: u32, now: Duration) -> bool {
+        self.take_many(org, 1, per_second, now)
+    }
+
+    /// Takes so many, all or none. More than the bucket holds are taken out of a full one, and owed.
+    pub(in crate::api) fn take_many(&mut self, org: &Org, count: u32, per_second: u32, now: Duration) -> bool {
+        self.debit(org, count, per_second, now, false)
+    }
+
+    /// Takes so many that were used already, however few there are.
+    pub(super) fn owe(&mut self, org: &Org, count: u32, per_second: u32, now: Duration) {
+        self.debit(org, count.min(per_second.saturating_mul(DEBT_SECONDS_MAX)), per_second, now, true);
+    }
+
+    fn debit(&mut self, org: &Org, count: u32, per_second: u32, now: Duration, is_used: bool) -> bool {
+        if !self.0.contains_key(org) && self.0.len() >= ORGS_MAX {
+            // A full bucket says what no bucket says.
+            self.0.retain(|_, bucket| bucket.level_at(now) < f64::from(bucket.per_second));
+            if self.0.len() >= ORGS_MAX {
+                return false;
+            }
+        }
+        let full = || Bucket { level: f64::from(per_second), at: now, per_second };
+        let bucket = self.0.entry(org.clone()).or_insert_with(full);
+        let level = bucket.level_at(now);
+        let is_let_in = is_used || level >= f64::from(count.min(per_second).max(1));
+        let level = if is_let_in { level - f64::from(count) } else { level };
+        *bucket = Bucket { level, at: now.max(bucket.at), per_second };
+        is_let_in
+    }
+}
+
+/// What orgs have stored, as of a moment ago, and what was let in since.
+#[derive(Debug, Default)]
+pub struct Usage(UsageBy<Org>);
+
+/// [`Usage`] of orgs or of shards.
+#[derive(Debug)]
+pub(in crate::api) struct UsageBy<K>(HashMap<K, StoredBytes>);
+
+impl<K> Default for UsageBy<K> {
+    fn default() -> Self {
+        Self(HashMap::new())
+    }
+}
+
+#[derive(Debug)]
+struct StoredBytes {
+    bytes: u64,
+    let_in: u64,
+    at: Duration,
+}
+
+impl Usage {
+    /// What `org` has stored; none where the caller should measure it, while others go by the old figure.
+    pub fn of(&mut self, org: &Org, now: Duration) -> Option<u64> {
+        self.0.of(org, now)
+    }
+
+    /// Takes in a measurement that began at `now`.
+    pub fn found(&mut self, org: &Org, bytes: u64, now: Duration) {
+        self.0.found(org, bytes, now);
+    }
+
+    /// A write of so many bytes was let in.
+    pub fn add(&mut self, org: &Org, bytes: u64) {
+        self.0.add(org, bytes);
+    }
+}
+
+impl<K: Clone + Eq + Hash> UsageBy<K> {
+    pub(in crate::api) fn of(&mut self, owner: &K, now: Duration) -> Option<u64> {
+        let stored = self.0.get_mut(owner)?;
+        if now.saturating_sub(stored.at) > STORED_AGE_MAX {
+            stored.at = now;
+            return None;
+        }
+        Some(stored.bytes.saturating_add(stored.let_in))
+    }
+
+    pub(in crate::api) fn found(&mut self, owner: &K, bytes: u64, now: Duration) {
+        if self.0.len() >= ORGS_MAX && !self.0.contains_key(owner) {
+            self.0.clear();
+        }
+        self.0.insert(owner.clone(), StoredBytes { bytes, let_in: 0, at: now });
+    }
+
+    pub(in crate::api) fn add(&mut self, owner: &K, bytes: u64) {
+        if let Some(stored) = self.0.get_mut(owner) {
+            stored.let_in = stored.let_in.saturating_add(bytes);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn org(name: &str) -> Org {
+        Org::parse(name).unwrap()
+    }
+
+    fn let_in(buckets: &mut Buckets, org: &Org, now: Duration) -> usize {
+        (0..100).filter(|_| buckets.take(org, 10, now)).count()
+    }
+
+    #[test]
+    fn a_bucket_holds_a_seconds_worth_and_fills_at_its_rate() {
+        let (mut buckets, a, b) = (Buckets::default(), org("a"), org("b"));
+        let at = Duration::from_millis;
+        assert_eq!(let_in(&mut buckets, &a, at(0)), 10);
+        assert_eq!(let_in(&mut buckets, &b, at(0)), 10, "each org has its own");
+        assert_eq!(let_in(&mut buckets, &a, at(50)), 0);
+        assert_eq!(let_in(&mut buckets, &a, at(350)), 3);
+        assert_eq!(let_in(&mut buckets, &a, at(60_000)), 10, "never more than a second's worth");
+        assert_eq!(let_in(&mut buckets, &a, at(59_000)), 0, "a clock that went back gives nothing");
+    }
+
+    /// A transaction of more keys than a second's worth was told to try again for ever, and emptied the bucket each time.
+    #[test]
+    fn many_at_once_are_taken_whole_and_count_against_the_next_seconds() {
+        let (mut buckets, a, at) = (Buckets::default(), org("a"), Duration::from_millis);
+        assert!(buckets.take_many(&a, 30, 10, at(0)));
+        assert_eq!(let_in(&mut buckets, &a, at(2_000)), 0);
+        assert!(!buckets.take_many(&a, 30, 10, at(2_500)));
+        assert_eq!(let_in(&mut buckets, &a, at(2_500)), 5, "what was refused cost nothing");
+    }
+
+    #[test]
+    fn no_more_buckets_than_orgs_that_are_busy() {
+        let mut buckets = Buckets::default();
+        for n in 0..ORGS_MAX {
+            assert!(buckets.take(&org(&format!("o{n}")), 1, Duration::ZERO));
+        }
+        assert!(!buckets.take(&org("one-more"), 1, Duration::ZERO));
+        assert!(buckets.take(&org("one-more"), 1, Duration::from_secs(2)));
+        assert_eq!(buckets.0.len(), 1);
+    }
+
+    #[test]
+    fn what_was_let_in_counts_until_the_next_measurement() {
+        let (mut usage, a) = (Usage::default(), org("a"));
+        let at = Duration::from_millis;
+        assert_eq!(usage.of(&a, at(0)), None);
+        usage.found(&a, 100, at(0));
+        usage.add(&a, 7);
+        assert_eq!(usage.of(&a, at(900)), Some(107));
+        assert_eq!(usage.of(&a, at(1100)), None);
+        assert_eq!(usage.of(&a, at(1200)), Some(107), "one looks, others go by what is known");
+        usage.found(&a, 50, at(1100));
+        assert_eq!(usage.of(&a, at(1300)), Some(50));
+    }
+}

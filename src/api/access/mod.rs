@@ -1,0 +1,15 @@
+//! Access control: what a client may do, and how much its org may use.
+//!
+//! `rules.rs` and [`limits`] decide, and are pure. `authorizer.rs` holds their state: the current rules, the tokens and each org's
+//! usage. `caller.rs` is the service as one client may use it. The dialects send their commands through it, and it asks the
+//! authorizer first.
+
+pub(super) mod authorizer;
+pub(super) mod caller;
+pub mod limits;
+mod rules;
+
+pub(crate) use self::rules::may_listen;
+pub use self::rules::{
+    Denial, Grant, Pattern, Peer, RULE_ITEMS_MAX, RULES_MAX, Rule, ShardPattern, Tokens, Want, Who, check,
+};

@@ -1,0 +1,408 @@
+//! Work on keys of a shard that takes effect at one moment, or not at all.
+//!
+//! ```text
+//!   rows ──► Scratch ──► commands ──► Transaction: still the same rows? ──► done
+//!    ▲                                      │ no
+//!    └────────── those of now ◄─────────────┘
+//! ```
+//!
+//! The first attempt is made with this node's copy of the rows. If that is old, the refusal brings what is there now, at one moment,
+//! and the work is done again on that. So a change needs no [`Change`] of its own, which every node would have to know.
+//!
+//! A write that is not answered in time is not tried again: it may have been made. Rights and limits are for the caller to check.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use futures_util::FutureExt;
+
+use super::command::{Address, Consistency};
+use super::local_copy::{Listable, LocalCopy, too_many_keys};
+use super::pages::PageSupply;
+use super::service::Service;
+use super::transact;
+use super::transaction_buffer::{RowVersion, Scratch};
+use crate::api::admission::budget::{Deadline, READ_STEPS, Slice, Stop};
+use crate::api::admission::fair::FairPlace;
+use crate::api::admission::load::{Demand, Pass};
+use crate::api::admission::work_memory::MemoryUse;
+use crate::api::error::ApiError;
+use crate::replication::register::{OnLoss, crowded_out};
+use crate::store::transaction::{TRANSACTION_KEYS_MAX, Transaction};
+use crate::store::update::{Change, Condition, Outcome, Row, Update, Verdict, Writes};
+use crate::types::{Ballot, Key, ShardId};
+
+/// How often a change is worked out because others wrote meanwhile.
+const ATTEMPTS_MAX: usize = 1_000;
+/// How often a write that keeps losing comes back, so that it can go to a home. After that it backs off and tries again.
+const RETURNS_MAX: usize = 4;
+
+/// The keys that had other versions than the scratch took them to have, and which.
+type OvertakenKeys = Vec<(Key, RowVersion)>;
+
+/// What one attempt came to.
+#[derive(Debug)]
+pub(in crate::api) enum Settled {
+    /// All of it has taken effect. The values that it has written have this `version`.
+    Done { version: Ballot, overtaken: OvertakenKeys },
+    /// Nothing has, as a row that made a difference has changed: do it again.
+    Refused { overtaken: OvertakenKeys },
+    /// Nothing has, as its round has lost to those of other nodes before it could tell.
+    Outbid,
+}
+
+type RowsByKey = BTreeMap<Key, Option<Row>>;
+
+/// See the [module](self).
+pub(in crate::api) struct Attempts<'a> {
+    service: &'a Arc<Service>,
+    /// Those of the first command, by which the work is weighed.
+    keys: &'a [Key],
+    copy: LocalCopy,
+    pages: Arc<PageSupply>,
+    /// What a quorum has told. All other rows come from this node's copy.
+    rows: RowsByKey,
+    /// The keys whose rows are those of one moment, in order.
+    proved: Vec<Key>,
+    made: usize,
+    returns: usize,
+    pub(in crate::api) deadline: Deadline,
+    pass: Pass,
+    /// Of a command that has asked for more time. What it makes stays in memory until it is agreed on.
+    wide_place: Option<FairPlace>,
+    /// For memory, or for what its node has missed.
+    has_waited: bool,
+    pub(in crate::api) overtime: Option<Overtime>,
+}
+
+/// Lets a write wait for its majority beyond the usual time, so that its outcome is known after an outage.
+pub(in crate::api) struct Overtime {
+    pub(in crate::api) deadline: Deadline,
+    /// A write holds it while it does.
+    pub(in crate::api) users: Weak<()>,
+    pub(in crate::api) is_used: bool,
+}
+
+impl Service {
+    /// Begins work whose first command names `keys`, each once, and adds about `growth` bytes. Its caller may have `found`
+    /// how many they hold.
+    pub(in crate::api) async fn attempts<'a>(
+        self: &'a Arc<Self>,
+        shard: &ShardId,
+        keys: &'a [Key],
+        growth: usize,
+        found: Option<usize>,
+    ) -> Result<Attempts<'a>, ApiError> {
+        let (pass, deadline) = self.begin_work(shard, keys, growth.min(self.config().value_bytes_max), found).await?;
+        Ok(Attempts {
+            service: self,
+            keys,
+            copy: LocalCopy { shard: shard.clone(), listable: Listable::NotYet, has_time_for_many: false },
+            pages: Arc::new(PageSupply::new(Arc::clone(self), shard.clone())),
+            rows: RowsByKey::new(),
+            proved: Vec::new(),
+            made: 0,
+            returns: 0,
+            deadline,
+            pass,
+            wide_place: None,
+            has_waited: false,
+            overtime: None,
+        })
+    }
+
+    /// Waits until work on `keys` that leaves about `bytes` may begin, before any value is read or made for it. The time that it
+    /// waits for its weight is not taken from its deadline.
+    async fn begin_work(
+        &self,
+        shard: &ShardId,
+        keys: &[Key],
+        bytes: usize,
+        found: Option<usize>,
+    ) -> Result<(Pass, Deadline), ApiError> {
+        let demand =
+            Demand { shard, keys, bytes, writes: Writes::Values, consistency: Consistency::Quorum, timeout: None };
+        let pass = self.load.enter_weighed(demand, found).await?.untimed();
+        Ok((pass, self.deadline(self.time_to_transact(keys.len(), 0))))
+    }
+}
+
+impl Attempts<'_> {
+    /// What to work on.
+    pub(in crate::api) fn scratch(&self) -> Scratch {
+        let (store, rows) = (self.service.store(), self.rows.iter().map(|(key, row)| (key, row.as_ref())));
+        Scratch::new(rows, store.time(), store.lead(), self.service.config().value_bytes_max)
+    }
+
+    /// Has the scratch cover `keys`. What is not at hand is taken for absent. If it is not, the refusal says so in the time of a read.
+    pub(in crate::api) async fn load(&self, keys: &[Key], scratch: &mut Scratch) -> Result<(), Stop> {
+        let mut slice = Slice::default();
+        for key in keys {
+            if !scratch.covers(key) {
+                let row = self.service.row_at_hand_elsewhere(&self.copy.shard, key).await;
+                slice.pause(READ_STEPS + row.as_ref().map_or(0, |row| row.value.as_bytes().len())).await;
+                scratch.cover(key, row);
+                scratch.check_size()?;
+                self.pages.memory.hold(MemoryUse::Rows, scratch.bytes())?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether it has the usual time, and holds little.
+    pub(in crate::api) fn is_light(&self) -> bool {
+        !self.pass.is_heavy() && self.wide_place.is_none() && !self.has_waited
+    }
+
+    /// How many writes were refused.
+    pub(in crate::api) fn refusals(&self) -> usize {
+        self.made
+    }
+
+    pub(in crate::api) fn pages(&self) -> &Arc<PageSupply> {
+        &self.pages
+    }
+
+    pub(in crate::api) fn local_copy(&self) -> &LocalCopy {
+        &self.copy
+    }
+
+    /// Gets what the first command, which is `what`, has stopped for, so that it can run again. Any other stop is the error to tell its
+    /// client.
+    pub(in crate::api) async fn provide(&mut self, what: &str, stop: Stop) -> Result<(), ApiError> {
+        match stop {
+            Stop::NeedsTime => {
+                self.take_wide_place().await?;
+                (Arc::make_mut(&mut self.pages).has_time_for_many, self.copy.has_time_for_many) = (true, true);
+                self.allow_time(TRANSACTION_KEYS_MAX, 0);
+            }
+            Stop::NeedsMemory => self.wait_for_memory().await?,
+            Stop::NeedsList => self.catch_up().await?,
+            Stop::NeedsLevel if !self.deadline.left().is_zero() => self.service.ask_for_pages().await?,
+            Stop::NeedsPages(missing) => {
+                let mut keys: Vec<_> = self.keys.iter().chain(&missing.heads).cloned().collect();
+                keys.sort_unstable();
+                keys.dedup();
+                Arc::make_mut(&mut self.pages).refill(*missing, &self.deadline).await?;
+                if !keys.is_empty() {
+                    let (_, rows) = self
+                        .propose(Transaction::default(), &keys, self.deadline.for_replicas(), OnLoss::Retry)
+                        .await?;
+                    self.learn(rows);
+                }
+            }
+            Stop::Waited => return Err(given_up(self.made, &self.deadline)),
+            stop => return Err(stop.error(what, self.deadline.within)),
+        }
+        Ok(())
+    }
+
+    async fn take_wide_place(&mut self) -> Result<(), ApiError> {
+        if self.wide_place.is_some() {
+            return Ok(());
+        }
+        let (service, org) = (self.service, self.copy.shard.org.clone());
+        let mut place = std::pin::pin!(service.wide_commands.take(Some(&org)));
+        self.wide_place = tokio::task::unconstrained(&mut place).now_or_never();
+        if self.wide_place.is_some() {
+            return Ok(());
+        }
+        // Who has a place may wait for its weight, or for memory.
+        self.pass.leave();
+        self.pages.memory.shrink_to(0);
+        let patience = service.config().timeout_max;
+        let place = tokio::time::timeout(patience, place).await;
+        self.wide_place = Some(place.map_err(|_| Stop::Waited.error("the command", patience))?);
+        (self.pass, self.deadline) = service.begin_work(&self.copy.shard, self.keys, 0, None).await?;
+        self.forget_rows();
+        Ok(())
+    }
+
+    /// The wait is not taken from its time.
+    async fn wait_for_memory(&mut self) -> Result<(), ApiError> {
+        // Who has memory may wait for its weight.
+        self.pass.leave();
+        self.forget_rows();
+        let (service, shard) = (self.service, &self.copy.shard);
+        self.pages.memory.wait(&shard.org, &service.deadline(service.config().timeout_max)).await?;
+        (self.pass, _) = service.begin_work(shard, self.keys, 0, None).await?;
+        (self.deadline, self.has_waited) = (service.deadline(self.deadline.within), true);
+        Ok(())
+    }
+
+    /// The next attempt is made with this node's copy again.
+    fn forget_rows(&mut self) {
+        (self.rows, self.proved, self.copy.listable) = (RowsByKey::new(), Vec::new(), Listable::NotYet);
+        Arc::make_mut(&mut self.pages).expect_older_heads();
+    }
+
+    /// The next attempt asks the replicas, even if it writes nothing.
+    pub(in crate::api) fn forget_proof(&mut self) {
+        self.proved.clear();
+    }
+
+    fn allow_time(&mut self, keys: usize, bytes: usize) {
+        self.deadline.within = self.deadline.within.max(self.service.time_to_transact(keys, bytes));
+    }
+
+    /// Fetches what a majority has of the shard, so that the next attempt can list its keys.
+    async fn catch_up(&mut self) -> Result<(), ApiError> {
+        // All that a node has missed can take far longer than a command may. It gets the time that `KEYS` alone would.
+        if self.service.replicator.is_behind() {
+            let began = self.service.monotonic();
+            self.service.find_current(&self.copy.shard).await?;
+            self.deadline.postpone(self.service.monotonic().saturating_sub(began));
+            self.has_waited = true;
+        }
+        let found = async {
+            self.service.catch_up(&self.copy.shard, Consistency::Quorum).await?;
+            self.service.find_untorn(&self.copy.shard).await
+        };
+        let found = tokio::time::timeout(self.deadline.left(), found).await;
+        self.copy.listable = Listable::CaughtUp(found.map_err(|_| given_up(self.made, &self.deadline))??);
+        // The list may be newer than the rows.
+        self.proved.clear();
+        Ok(())
+    }
+
+    /// Takes in rows of one moment. Older ones of the first command's keys stay, as this node's copy may be older still.
+    fn learn(&mut self, mut rows: RowsByKey) {
+        self.proved = rows.keys().cloned().collect();
+        for (key, row) in self.keys.iter().filter_map(|key| self.rows.remove_entry(key)) {
+            rows.entry(key).or_insert(row);
+        }
+        (self.rows, self.copy.listable) = (rows, Listable::NotYet);
+    }
+
+    /// Puts what was done on the last scratch into effect.
+    pub(in crate::api) async fn settle(&mut self, scratch: &Scratch) -> Result<Settled, ApiError> {
+        let mut transaction = scratch.transaction();
+        let is_proved = |(key, _): &(Key, Condition)| self.proved.binary_search(key).is_ok();
+        if transaction.then.is_empty() && transaction.when.iter().all(is_proved) {
+            return Ok(Settled::Done { version: Ballot::ZERO, overtaken: Vec::new() });
+        }
+        let keys: Vec<_> = scratch.keys().cloned().collect();
+        if keys.len() > TRANSACTION_KEYS_MAX {
+            return Err(too_many_keys());
+        }
+        // They need no conditions: whoever else writes a page writes its head too.
+        let pages = scratch.page_changes();
+        let rows = keys.len() + pages.len();
+        transaction.then.extend(pages);
+        self.allow_time(rows, self.pass.bytes().max(transaction.weight()));
+        if self.made >= ATTEMPTS_MAX || self.deadline.left().is_zero() {
+            return Err(given_up(self.made, &self.deadline));
+        }
+        self.made += 1;
+        let on_loss = if self.returns < RETURNS_MAX { OnLoss::Return } else { OnLoss::Retry };
+        let (written, found) = match self.propose_in_time(transaction, &keys, on_loss).await {
+            Err(why) if on_loss == OnLoss::Return && why == crowded_out().into() => {
+                self.returns += 1;
+                self.forget_rows();
+                return Ok(Settled::Outbid);
+            }
+            proposed => proposed?,
+        };
+        let versions = found.iter().map(|(key, row)| (key, row.as_ref().map(|row| row.upd)));
+        let overtaken = versions.filter(|(key, version)| scratch.version_before(key) != *version);
+        let overtaken = overtaken.map(|(key, version)| (key.clone(), version)).collect();
+        if let Some(version) = written {
+            return Ok(Settled::Done { version, overtaken });
+        }
+        self.learn(found);
+        Arc::make_mut(&mut self.pages).is_contended = true;
+        Ok(Settled::Refused { overtaken })
+    }
+
+    /// [`Self::propose`] with the usual time and any overtime. After overtime, the usual time begins anew.
+    async fn propose_in_time(
+        &mut self,
+        transaction: Transaction,
+        keys: &[Key],
+        on_loss: OnLoss,
+    ) -> Result<(Option<Ballot>, RowsByKey), ApiError> {
+        let usual = self.deadline.for_replicas();
+        let overtime = self.overtime.as_ref().map(|over| (over.deadline.left(), Weak::clone(&over.users)));
+        let Some((longest, users)) = overtime.filter(|(longest, _)| *longest > usual) else {
+            return self.propose(transaction, keys, usual, on_loss).await;
+        };
+        let mut proposed = Box::pin(self.propose(transaction, keys, longest, on_loss));
+        if let Ok(ended) = tokio::time::timeout(usual, &mut proposed).await {
+            return ended;
+        }
+        let _user = users.upgrade();
+        let ended = proposed.await;
+        self.overtime.iter_mut().for_each(|overtime| overtime.is_used = true);
+        self.deadline = self.service.deadline(self.deadline.within);
+        ended
+    }
+
+    /// The version of a transaction on these `keys` if it took effect, and what they held. If it did, that is of the keys that it wrote
+    /// blindly.
+    async fn propose(
+        &mut self,
+        mut transaction: Transaction,
+        keys: &[Key],
+        left: Duration,
+        on_loss: OnLoss,
+    ) -> Result<(Option<Ballot>, RowsByKey), ApiError> {
+        let (service, shard) = (self.service, &self.copy.shard);
+        if let Some((key, update)) = single(&mut transaction, keys) {
+            let (at, condition) = (Address { shard: shard.clone(), key: key.clone() }, update.condition.clone());
+            let (version, row) = if update.is_read() {
+                let row = Box::pin(service.read_with(&self.pass, at, left)).await?;
+                let holds = condition == super::transaction_buffer::unchanged_since(row.as_ref().map(|row| row.upd));
+                (holds.then_some(Ballot::ZERO), row)
+            } else {
+                let outcome = service.write_with(&mut self.pass, at, update, left, on_loss).await?;
+                ((!is_refused(&outcome)).then(|| version_of([&outcome])), outcome.before)
+            };
+            let is_news = version.is_none() || condition == Condition::Always;
+            return Ok((version, is_news.then_some((key, row)).into_iter().collect()));
+        }
+        let reads = keys.iter().map(|key| (key.clone(), Change::Read)).collect();
+        let is_blind =
+            |key: &Key| !key.is_internal() && transaction.when.binary_search_by_key(&key, |(read, _)| read).is_err();
+        let blind: Vec<_> = transaction.then.iter().map(|(key, _)| is_blind(key).then(|| key.clone())).collect();
+        let is_only_read = transaction.when.is_empty() && transaction.then.is_empty();
+        *(if is_only_read { &mut transaction.then } else { &mut transaction.otherwise }) = reads;
+        transact::check(&transaction)?;
+        let transacted = service.transact_with(&mut self.pass, shard, transaction, left, on_loss);
+        let transacted = Box::pin(transacted).await?;
+        let version = version_of(&transacted.outcomes);
+        let rows = transacted.outcomes.into_iter().map(|outcome| outcome.before);
+        Ok(if transacted.succeeded && !is_only_read {
+            (Some(version), blind.into_iter().zip(rows).filter_map(|(key, row)| Some((key?, row))).collect())
+        } else {
+            (None, keys.iter().cloned().zip(rows).collect())
+        })
+    }
+}
+
+/// Whether the write that a scratch came to has met another row. Deleting a key without a value writes nothing, and is done all the same.
+pub(in crate::api) fn is_refused(Outcome { verdict, before, .. }: &Outcome) -> bool {
+    *verdict != Verdict::Written && (*verdict != Verdict::Unchanged || before.is_some())
+}
+
+/// That of the values that were written; zero if there are none.
+fn version_of<'a>(outcomes: impl IntoIterator<Item = &'a Outcome>) -> Ballot {
+    let written = outcomes.into_iter().filter(|outcome| outcome.verdict == Verdict::Written);
+    written.filter_map(|outcome| outcome.after.as_ref()).map(|row| row.upd).next().unwrap_or_default()
+}
+
+/// Takes the transaction as an update of one key, where there is no other: that costs no more than any write.
+fn single(transaction: &mut Transaction, keys: &[Key]) -> Option<(Key, Update)> {
+    let ([key], [] | [_], [] | [_]) = (keys, &*transaction.when, &*transaction.then) else { return None };
+    let condition = transaction.when.pop().map_or(Condition::Always, |(_, condition)| condition);
+    let change = transaction.then.pop().map_or(Change::Read, |(_, change)| change);
+    Some((key.clone(), Update { condition, change }))
+}
+
+/// Why a change is given up after so many attempts. That the first was refused says only that this node did not know the row.
+fn given_up(attempts: usize, deadline: &Deadline) -> ApiError {
+    if attempts < 2 {
+        return Stop::Waited.error("the command", deadline.within);
+    }
+    ApiError::Busy("others change this key all the time; nothing was written, try again".to_owned())
+}

@@ -1,0 +1,90 @@
+//! What a backup is made of: the shards there are, and a copy of each.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::OwnedSemaphorePermit;
+
+use super::command::Consistency;
+use super::service::{COPIES_MAX, Service};
+use crate::api::error::ApiError;
+use crate::cluster::status::{NodeStatus, Role};
+use crate::store::ShardCopy;
+use crate::types::{Flaw, Org, ShardId};
+
+/// How long a copy waits for its turn before it is refused as busy.
+const COPY_TURN_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// How long it waits while the shard may hold a part of a transaction here. Rows of a large shard take seconds to compare.
+const MENDED_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// A copy, and its place among those that may be there at once.
+pub struct Copied {
+    pub copy: ShardCopy,
+    pub(in crate::api) flaw: Option<Flaw>,
+    _turn: OwnedSemaphorePermit,
+}
+
+impl Service {
+    /// The shards to back up, sorted: those of `org`, or of all orgs. With [`Consistency::Quorum`] all to which any node
+    /// acknowledged a write before the call; with [`Consistency::Local`] those stored here.
+    pub async fn shards_to_copy(&self, org: Option<Org>, consistency: Consistency) -> Result<Vec<ShardId>, ApiError> {
+        let mut shards = if consistency == Consistency::Quorum { self.replicator.shards().await? } else { Vec::new() };
+        // They look empty here, and a backup must not pass over them in silence.
+        shards.extend(self.store().lacking());
+        shards.retain(|shard| !shard.is_system() && org.as_ref().is_none_or(|org| shard.org == *org));
+        shards.extend(self.filled_shards(org).await?);
+        shards.sort();
+        shards.dedup();
+        Ok(shards)
+    }
+
+    /// With [`Consistency::Quorum`]: waits until this node's copy has every write that any node acknowledged before the call.
+    pub(in crate::api) async fn catch_up(&self, shard: &ShardId, consistency: Consistency) -> Result<(), ApiError> {
+        if consistency == Consistency::Quorum { Ok(self.replicator.catch_up(shard).await?) } else { Ok(()) }
+    }
+
+    /// A copy of a shard with every write that was acknowledged before the call: by any node with
+    /// [`Consistency::Quorum`], by this one with [`Consistency::Local`]. None where it is stored nowhere.
+    pub async fn copy(&self, shard: &ShardId, consistency: Consistency) -> Result<Option<Copied>, ApiError> {
+        let _token = self.begin_unless_draining()?;
+        let turn = self.copy_turn().await?;
+        self.catch_up(shard, consistency).await?;
+        let Some(found) = self.find(shard).await? else { return Ok(None) };
+        self.store().mended(shard, MENDED_TIMEOUT).await?;
+        let copy = self.blocking(Some(&shard.org), move |wanted| found.copy(&|| wanted.still())).await?;
+        Ok(Some(Copied { copy, flaw: None, _turn: turn }))
+    }
+
+    /// Whatever this node has of a shard, and what is wrong with that. It waits for other replicas only where a majority is in reach.
+    pub(in crate::api) async fn salvage(&self, shard: &ShardId) -> Result<Option<Copied>, ApiError> {
+        let _token = self.begin_unless_draining()?;
+        let turn = self.copy_turn().await?;
+        let within = if self.has_majority(shard) { MENDED_TIMEOUT } else { self.timeout(None) };
+        let is_whole = matches!(tokio::time::timeout(within, self.fetch_copy(shard)).await, Ok(Ok(())));
+        let (store, id) = (Arc::clone(self.store()), shard.clone());
+        if !store.exists(shard) && !store.lacking().contains(shard) {
+            return Ok(None);
+        }
+        let can_mend = self.has_majority(shard) && store.mended(shard, MENDED_TIMEOUT).await.is_ok();
+        let salvaged =
+            self.blocking(Some(&shard.org), move |wanted| store.shard(&id).salvage(can_mend, &|| wanted.still()));
+        let (copy, flaw) = salvaged.await?;
+        Ok(Some(Copied { copy, flaw: flaw.or((!is_whole).then_some(Flaw::Behind)), _turn: turn }))
+    }
+
+    fn has_majority(&self, shard: &ShardId) -> bool {
+        let (membership, nodes) = (self.observe().membership(), self.observe().cluster().nodes);
+        let slot_of = |node: &NodeStatus| Some(membership.slot_of(&node.node, node.storage_id?)?.replica());
+        let there: Vec<_> =
+            nodes.iter().filter(|node| node.live && node.role == Role::Voter).filter_map(slot_of).collect();
+        membership.quorums_on(shard).is_met(|slot| there.contains(&slot))
+    }
+
+    async fn copy_turn(&self) -> Result<OwnedSemaphorePermit, ApiError> {
+        match tokio::time::timeout(COPY_TURN_TIMEOUT, Arc::clone(&self.copies).acquire_owned()).await {
+            Ok(Ok(turn)) => Ok(turn),
+            _ => Err(ApiError::Busy(format!("{COPIES_MAX} copies of shards are being read already; try again"))),
+        }
+    }
+}

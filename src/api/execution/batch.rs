@@ -1,0 +1,155 @@
+//! Batches: many operations on one shard, each with its own result.
+//!
+//! A batch of a few kilobytes can name a gigabyte of values. So what it reads is counted as it is read, and other tasks get the
+//! thread after each slice of that work.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use parking_lot::Mutex;
+
+use super::command::{Address, Batch, BatchOp, Get, Write};
+use super::service::Service;
+use crate::api::admission::budget::{READ_STEPS, Slice};
+use crate::api::admission::pool::Share;
+use crate::api::error::{ApiError, Written};
+use crate::store::update::{Outcome, Row, Verdict};
+use crate::types::{Key, Value};
+
+/// The most operations of one batch under way at once.
+const CONCURRENCY_MAX: usize = 64;
+/// The most bytes that the reads of one batch may answer together.
+pub(in crate::api) const BATCH_REPLY_BYTES_MAX: usize = 64 * 1024 * 1024;
+
+/// Whether the outcomes of writes have the values that they replaced, or only their versions.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::api) enum Replaced {
+    Values,
+    Versions,
+}
+
+impl Service {
+    /// Carries out a batch; one result per operation, in its order. A write's result is its outcome; a read's has the
+    /// row as `after`.
+    pub async fn batch(&self, batch: Batch) -> Vec<Result<Outcome, ApiError>> {
+        match self.this.upgrade() {
+            Some(this) => this.batch_within(batch, &mut self.pools.answers.share(), Replaced::Values).await,
+            None => {
+                vec![Err(ApiError::NotSupported("a batch needs the service in its Arc".to_owned())); batch.ops.len()]
+            }
+        }
+    }
+
+    /// Carries out a batch, with `share` grown by the values that are read.
+    pub(in crate::api) async fn batch_within(
+        self: &Arc<Self>,
+        mut batch: Batch,
+        share: &mut Share,
+        replaced: Replaced,
+    ) -> Vec<Result<Outcome, ApiError>> {
+        let mut results: Vec<Option<Result<Outcome, ApiError>>> = batch.ops.iter().map(|_| None).collect();
+        let mut by_key: HashMap<Key, Vec<(usize, BatchOp)>> = HashMap::new();
+        for (place, op) in std::mem::take(&mut batch.ops).into_iter().enumerate() {
+            by_key.entry(op.key().clone()).or_default().push((place, op));
+        }
+        let run = &BatchRun {
+            service: self,
+            batch,
+            replaced,
+            reads: Mutex::new(BatchReads { bytes: 0, share, refusal: None }),
+            assembling: tokio::sync::Mutex::new(()),
+        };
+        let next_of = |mut ops: std::vec::IntoIter<(usize, BatchOp)>| {
+            ops.next().map(|(place, op)| async move { (place, run.carry_out(op).await, ops) })
+        };
+        let mut waiting = by_key.into_values();
+        let mut next_key = || next_of(waiting.next()?.into_iter());
+        let mut running: FuturesUnordered<_> = (0..CONCURRENCY_MAX).map_while(|_| next_key()).collect();
+        let mut slice = Slice::default();
+        while let Some((place, result, rest)) = running.next().await {
+            running.extend(next_of(rest).or_else(&mut next_key));
+            let bytes = result.as_ref().map_or(0, |outcome| value_bytes(outcome.before.as_ref()));
+            slice.pause(READ_STEPS + bytes).await;
+            if let Some(slot) = results.get_mut(place) {
+                *slot = Some(result);
+            }
+        }
+        let lost = || Err(ApiError::Internal { detail: "a result was lost".to_owned(), written: Written::Unknown });
+        results.into_iter().map(|result| result.unwrap_or_else(lost)).collect()
+    }
+}
+
+/// What the operations of one batch share.
+struct BatchRun<'a> {
+    service: &'a Arc<Service>,
+    batch: Batch,
+    replaced: Replaced,
+    reads: Mutex<BatchReads<'a>>,
+    /// One paged collection at a time: its size is known only afterwards.
+    assembling: tokio::sync::Mutex<()>,
+}
+
+impl BatchRun<'_> {
+    async fn carry_out(&self, op: BatchOp) -> Result<Outcome, ApiError> {
+        let Batch { ref shard, reads, writes, timeout, .. } = self.batch;
+        let at = |key| Address { shard: shard.clone(), key };
+        match op {
+            BatchOp::Write(key, update) => {
+                let write = Write { at: at(key), update, consistency: writes, timeout };
+                let mut outcome = self.service.write(write).await?;
+                if self.replaced == Replaced::Versions {
+                    // Where a condition failed, `after` is the old value too.
+                    outcome.before.iter_mut().chain(&mut outcome.after).for_each(|row| row.value = Value::default());
+                }
+                Ok(outcome)
+            }
+            BatchOp::Get(key) => {
+                self.reads.lock().check()?;
+                let get = Get { at: at(key), consistency: reads, timeout };
+                let mut row = self.service.get(get.clone()).await?;
+                // Before the next operation on its key, so that a later head is as good as this one.
+                if let Some(head) = row.take_if(|row| row.value.is_paged()) {
+                    let _turn = self.assembling.lock().await;
+                    self.reads.lock().check()?;
+                    row = Box::pin(self.service.assemble(get, head)).await?;
+                }
+                self.reads.lock().add(value_bytes(row.as_ref()))?;
+                Ok(Outcome { verdict: Verdict::Unchanged, before: row.clone(), after: row })
+            }
+        }
+    }
+}
+
+/// The values that a batch has read. Once one is refused, no further one is read.
+struct BatchReads<'a> {
+    bytes: usize,
+    share: &'a mut Share,
+    refusal: Option<ApiError>,
+}
+
+impl BatchReads<'_> {
+    fn check(&self) -> Result<(), ApiError> {
+        self.refusal.clone().map_or(Ok(()), Err)
+    }
+
+    fn add(&mut self, bytes: usize) -> Result<(), ApiError> {
+        self.check()?;
+        self.bytes += bytes;
+        self.refusal = check_read(self.bytes).and_then(|()| self.share.resize(self.bytes)).err();
+        self.check()
+    }
+}
+
+/// Refuses more bytes of values than one answer holds.
+pub(in crate::api) fn check_read(bytes: usize) -> Result<(), ApiError> {
+    if bytes <= BATCH_REPLY_BYTES_MAX {
+        return Ok(());
+    }
+    Err(ApiError::TooLarge(format!("the values read exceed {BATCH_REPLY_BYTES_MAX} bytes; read fewer keys at once")))
+}
+
+fn value_bytes(row: Option<&Row>) -> usize {
+    row.map_or(0, |row| row.value.as_bytes().len())
+}

@@ -1,0 +1,99 @@
+//! Which orgs and shards there are, and their figures.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::service::Service;
+use crate::api::admission::budget::Wanted;
+use crate::api::error::ApiError;
+use crate::cluster::status::ShardStatus;
+use crate::store::error::Error as StoreError;
+use crate::store::{ShardFigures, Store};
+use crate::types::{Org, SYSTEM_ORG, ShardId};
+
+impl Service {
+    /// The orgs that have a key with a value here, sorted, without what the cluster keeps of itself.
+    pub async fn orgs(&self) -> Result<Vec<Org>, ApiError> {
+        self.orgs_where(|_| true).await
+    }
+
+    /// Those with such a key in a shard that `shows` lets through.
+    pub(in crate::api) async fn orgs_where(
+        &self,
+        shows: impl Fn(&ShardId) -> bool + Send + 'static,
+    ) -> Result<Vec<Org>, ApiError> {
+        let store = Arc::clone(self.store());
+        let filled = move |wanted: &Wanted| {
+            let mut orgs = Vec::new();
+            for shard in shards_of_clients(&store)? {
+                if wanted.still() && orgs.last() != Some(&shard.org) && shows(&shard) && store.is_filled(&shard) {
+                    orgs.push(shard.org);
+                }
+            }
+            Ok(orgs)
+        };
+        self.blocking(None, filled).await
+    }
+
+    /// The shards of `org` that have a key with a value here, sorted.
+    pub async fn shards_of(&self, org: Org) -> Result<Vec<ShardId>, ApiError> {
+        self.filled_shards(Some(org)).await
+    }
+
+    /// The shards of one org, or of all, that have a key with a value here.
+    pub(super) async fn filled_shards(&self, org: Option<Org>) -> Result<Vec<ShardId>, ApiError> {
+        let (store, only) = (Arc::clone(self.store()), org.clone());
+        let filled = move |wanted: &Wanted| {
+            let mut shards = only.map_or_else(|| shards_of_clients(&store), |org| store.shards_of(&org))?;
+            shards.retain(|shard| wanted.still() && store.is_filled(shard));
+            Ok(shards)
+        };
+        self.blocking(org.as_ref(), filled).await
+    }
+
+    /// The shards of `org` stored anywhere, sorted. If this node is behind or does not hold every shard, it takes a majority to tell.
+    pub(super) async fn every_shard_of(&self, org: Org) -> Result<Vec<ShardId>, ApiError> {
+        let ask = |_| async { Ok(self.replicator.shards().await?) };
+        let others = match self.replicator.holds_every_shard() {
+            true => self.while_behind(self.timeout(None), ask).await?.unwrap_or_default(),
+            false => ask(Duration::MAX).await?,
+        };
+        let mut shards = self.shards_of(org.clone()).await?;
+        shards.extend(others.into_iter().filter(|shard| shard.org == org));
+        shards.sort();
+        shards.dedup();
+        Ok(shards)
+    }
+
+    /// Figures of every shard of `org`, or of all orgs, that `shows` lets through.
+    pub async fn shard_statuses(
+        &self,
+        org: Option<Org>,
+        shows: &(impl Fn(&ShardId) -> bool + Sync),
+    ) -> Result<Vec<ShardStatus>, ApiError> {
+        let (membership, in_step) = (self.observe().membership(), self.observe().in_step());
+        let mut statuses = Vec::new();
+        for id in self.filled_shards(org).await?.into_iter().filter(shows) {
+            let (store, shard) = (Arc::clone(self.store()), id.clone());
+            let figures = self.blocking(Some(&id.org), move |_| store.figures(&shard)).await?;
+            let Some(ShardFigures { stats, scrubbed }) = figures else { continue };
+            statuses.push(ShardStatus {
+                org: id.org.to_string(),
+                namespace: id.namespace.to_string(),
+                keys: stats.keys,
+                bytes: stats.bytes,
+                last_upd: stats.last_upd,
+                tombstones: stats.tombstones,
+                scrubbed: Some(scrubbed).filter(|at| *at > 0),
+                replicas: membership.replica_names(&id),
+                in_step: in_step.clone(),
+            });
+        }
+        Ok(statuses)
+    }
+}
+
+/// All shards but what the cluster keeps of itself, sorted. Blocking.
+fn shards_of_clients(store: &Store) -> Result<Vec<ShardId>, StoreError> {
+    Ok(store.all_shards()?.into_iter().filter(|shard| shard.org.as_str() != SYSTEM_ORG).collect())
+}

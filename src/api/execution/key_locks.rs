@@ -1,0 +1,40 @@
+//! The requests of this node that wait for a lock. Each lock has a queue of its own, for as long as it is in use.
+
+use std::sync::Arc;
+
+use tokio::sync::Mutex;
+
+use super::command::Address;
+use crate::types::KeyMap;
+
+/// The queues, and how many places each has.
+#[derive(Debug, Default)]
+pub(in crate::api) struct Queues(parking_lot::Mutex<KeyMap<Address, (KeyMutex, usize)>>);
+
+type KeyMutex = Arc<Mutex<()>>;
+
+/// A place in the queue for one key. Dropping it leaves the queue.
+pub(in crate::api) struct QueuePlace<'a> {
+    queues: &'a Queues,
+    at: Address,
+    pub(in crate::api) queue: KeyMutex,
+}
+
+impl Queues {
+    pub(in crate::api) fn join(&self, at: &Address) -> QueuePlace<'_> {
+        let mut queues = self.0.lock();
+        let (queue, places) = queues.entry(at.clone()).or_default();
+        *places += 1;
+        QueuePlace { queues: self, at: at.clone(), queue: Arc::clone(queue) }
+    }
+}
+
+impl Drop for QueuePlace<'_> {
+    fn drop(&mut self) {
+        let mut queues = self.queues.0.lock();
+        match queues.get_mut(&self.at) {
+            Some((_, places @ 2..)) => *places -= 1,
+            _ => drop(queues.remove(&self.at)),
+        }
+    }
+}

@@ -1,0 +1,118 @@
+//! What a script reads beyond the keys that it was given: this node's copy of its shard.
+//!
+//! A row from here is a guess, which the script's transaction checks like any other. A list cannot be checked so, as agreement is per
+//! key: it is made of a copy that has caught up with a majority since the attempt's rows were read.
+
+use std::ops::ControlFlow;
+use std::sync::Arc;
+
+use super::transact::KEYS_PER_SECOND;
+use super::transaction_buffer::Scratch;
+use crate::api::access::caller::Guest;
+use crate::api::admission::budget::{Budget, READ_STEPS, Stop};
+use crate::api::error::{ApiError, Written};
+use crate::store::transaction::TRANSACTION_KEYS_MAX;
+use crate::store::{ListQuery, Shard, Walked};
+use crate::types::{Key, ShardId, ValueType};
+
+/// For a caller who may read the shard.
+#[derive(Clone)]
+pub(in crate::api) struct LocalCopy {
+    pub(in crate::api) shard: ShardId,
+    pub(super) listable: Listable,
+    pub(in crate::api) has_time_for_many: bool,
+}
+
+#[derive(Clone)]
+pub(in crate::api) enum Listable {
+    NotYet,
+    /// None where the shard is stored nowhere.
+    CaughtUp(Option<Arc<Shard>>),
+}
+
+impl LocalCopy {
+    /// Brings the row of `key` into the scratch. What cannot be read is taken for absent.
+    pub(in crate::api) fn load(
+        &self,
+        key: &Key,
+        guest: &Guest,
+        scratch: &mut Scratch,
+        budget: &Budget,
+    ) -> Result<(), Stop> {
+        if scratch.adopted() >= TRANSACTION_KEYS_MAX {
+            return Err(too_many_keys().into());
+        }
+        if scratch.adopted() >= KEYS_PER_SECOND && !self.has_time_for_many {
+            return Err(Stop::NeedsTime);
+        }
+        budget.pay(READ_STEPS)?;
+        // Not on a task that serves.
+        if guest.service().store().has_to_wait(&self.shard, || vec![key.clone()]) && !budget.has_time() {
+            return Err(Stop::Spent);
+        }
+        scratch.check_size()?;
+        scratch.adopt(key, guest.service().row_at_hand(&self.shard, key));
+        Ok(())
+    }
+
+    /// Hands `each` the keys that begin with `prefix`, as the writes on the scratch leave them.
+    pub(in crate::api) fn each_key(
+        &self,
+        prefix: String,
+        scratch: &Scratch,
+        mut each: impl FnMut(Key) -> Result<(), Stop>,
+    ) -> Result<(), Stop> {
+        let query = ListQuery { prefix, after: None, keys_only: true };
+        if let Some(shard) = self.caught_up()? {
+            let mut ended = Ok(());
+            let walked = shard.walk(&query, |item| {
+                if !scratch.is_written(&item.key) {
+                    ended = each(item.key);
+                }
+                if ended.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+            });
+            walked.map_err(|error| ApiError::from_store(error, Written::No))?;
+            ended?;
+        }
+        scratch.written_keys().filter(|key| key.as_str().starts_with(&query.prefix)).cloned().try_for_each(each)
+    }
+
+    /// Some keys from a cursor on. Those that the scratch has added come on the last page.
+    pub(in crate::api) fn page(
+        &self,
+        only: Option<ValueType>,
+        cursor: u64,
+        limit: usize,
+        scratch: &Scratch,
+    ) -> Result<Walked, Stop> {
+        let walked = self.caught_up()?.map(|shard| shard.scan_keys(only, cursor, limit)).transpose();
+        let mut walked = walked.map_err(|error| ApiError::from_store(error, Written::No))?.unwrap_or_default();
+        let is_wanted = |kind| only.is_none_or(|only| only == kind);
+        let is_left = |key: &Key| !scratch.is_written(key) || scratch.peek_kind(key).is_some_and(is_wanted);
+        walked.keys.retain(is_left);
+        if walked.cursor == 0 {
+            let shard = self.caught_up()?;
+            let is_new = |key: &&Key| {
+                is_left(key)
+                    && shard.is_none_or(
+                        |shard| !matches!(shard.read(key), Ok(Some(row)) if is_wanted(row.value.value_type())),
+                    )
+            };
+            walked.keys.extend(scratch.written_keys().filter(is_new).cloned());
+        }
+        Ok(walked)
+    }
+
+    fn caught_up(&self) -> Result<Option<&Arc<Shard>>, Stop> {
+        match &self.listable {
+            Listable::NotYet => Err(Stop::NeedsList),
+            Listable::CaughtUp(shard) => Ok(shard.as_ref()),
+        }
+    }
+}
+
+pub(in crate::api) fn too_many_keys() -> ApiError {
+    ApiError::Invalid(format!(
+        "a script or transaction touches at most {TRANSACTION_KEYS_MAX} keys, given or not. Nothing was written: touch fewer in each call"
+    ))
+}

@@ -1,0 +1,208 @@
+//! Locks: a key `lock/<name>` that its holder writes while it is absent, and that expires.
+//!
+//! ```text
+//!   absent ─► taken: its version is the token ─► renewed with the token: a new token ─► released, or expired
+//! ```
+//!
+//! The feed tells a waiter when the key is deleted, and it tries again. On one node one waiter for a lock tries at a
+//! time, in the order in which they came; between nodes chance decides. A client that has left does not get the lock.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::Notify;
+
+use super::command::{Address, Consistency, Get, Write};
+use super::watch::{PORTION_BYTES_SOFT_MAX, PORTION_EVENTS_MAX};
+use crate::api::access::Want;
+use crate::api::access::caller::Guest;
+use crate::api::error::{ApiError, Holder, Written};
+use crate::api::listening::presence::client_left;
+use crate::clock::nanos;
+use crate::store::feed::{Cut, Watch};
+use crate::store::update::{Change, Condition, Op, Outcome, Row, Update, Verdict};
+use crate::types::{Ballot, Expiry, Key, Value};
+
+/// What the keys of locks begin with.
+pub(in crate::api) const PREFIX: &str = "lock/";
+/// The largest text that names a holder, in bytes.
+pub(in crate::api) const HOLDER_BYTES_MAX: usize = 1024;
+/// The longest time that one request waits for a lock.
+pub(in crate::api) const WAIT_MAX: Duration = Duration::from_secs(60);
+/// The pause before a lock that should have expired is tried again.
+const PAUSE: Duration = Duration::from_millis(10);
+
+/// A lock that was taken or renewed.
+#[derive(Debug, Clone, Copy)]
+pub(in crate::api) struct TakenLock {
+    /// Its key's version. Tokens of one lock only rise.
+    pub(in crate::api) token: Ballot,
+    /// The date from which another may have it.
+    pub(in crate::api) expires: Expiry,
+    /// How long after it sent its request the holder may take itself for the holder, by its own clock.
+    pub(in crate::api) valid: Duration,
+}
+
+/// The time for which a lock is asked for.
+#[derive(Debug, Clone, Copy)]
+struct Lease {
+    /// By the monotonic clock.
+    since: Duration,
+    ttl: Duration,
+    expires: Expiry,
+}
+
+impl Guest {
+    /// Takes a lock, as soon as it is free, or names its holder.
+    pub(in crate::api) async fn take_lock(
+        &self,
+        at: &Address,
+        holder: Value,
+        ttl: Duration,
+        wait: Duration,
+    ) -> Result<TakenLock, ApiError> {
+        let began = self.monotonic();
+        let left = || (began + wait).saturating_sub(self.monotonic());
+        let place = self.lock_queues().join(at);
+        // A caller that may not wait takes no turn either: it learns the lock's holder.
+        let _turn = self.presence().unless_left(tokio::time::timeout(left(), place.queue.lock())).await?;
+        // A lock whose token reaches no client could be neither renewed nor released.
+        let has_given_up = || self.presence().has_left();
+        loop {
+            if has_given_up() {
+                return Err(client_left());
+            }
+            let bell = Arc::new(Notify::new());
+            // Before it is tried: a release right after that must be heard of.
+            let watch = if left().is_zero() {
+                None
+            } else {
+                Some(self.subscribe(&at.shard, vec![at.key.to_string()], &bell)?)
+            };
+            let lease = self.lease(at, ttl)?;
+            let change = Change::Put(holder.clone().expiring(Some(lease.expires)));
+            let mut held = match self.write_lock(at, Condition::Absent, change).await? {
+                Ok(token) if has_given_up() => return self.release_lock(at, token).await.and(Err(client_left())),
+                Ok(token) => return Ok(self.taken(token, lease, began)),
+                Err(held) => held,
+            };
+            let Some(watch) = watch else { return Err(ApiError::LockHeld(self.holder(at, held.as_ref()))) };
+            let freed = tokio::time::timeout(left(), self.freed(&watch, &at.key, &mut held));
+            match self.presence().unless_left(freed).await? {
+                Ok(freed) => freed?,
+                Err(_) => return Err(ApiError::LockHeld(self.holder(at, held.as_ref()))),
+            }
+        }
+    }
+
+    /// Waits until the lock may be free: it was released, or should have expired.
+    async fn freed(&self, watch: &Watch, key: &Key, held: &mut Option<Row>) -> Result<(), ApiError> {
+        while let Some(row) = held {
+            // What does not expire was put there by hand.
+            let expires = row.value.expires().map_or(WAIT_MAX, |expires| expires.after(self.time()).max(PAUSE));
+            if tokio::time::timeout(expires, watch.changed()).await.is_err() {
+                return Ok(());
+            }
+            let taken = match watch.take(PORTION_EVENTS_MAX, PORTION_BYTES_SOFT_MAX) {
+                Ok(taken) => taken,
+                Err(stopping @ Cut::Stopping) => return Err(stopping.into()),
+                // Something was missed: look at the lock itself.
+                Err(Cut::Overrun | Cut::Lost) => return Ok(()),
+            };
+            // Others may begin with this key.
+            for event in taken.events.into_iter().filter(|event| event.key == *key) {
+                match event.op {
+                    _ if event.upd <= row.upd => {}
+                    Op::Del => return Ok(()),
+                    Op::Put(value) => *row = Row { value, upd: event.upd },
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Has a lock expire later, for a caller that shows its latest token.
+    pub(in crate::api) async fn renew_lock(
+        &self,
+        at: &Address,
+        token: Ballot,
+        ttl: Duration,
+    ) -> Result<TakenLock, ApiError> {
+        let lease = self.lease(at, ttl)?;
+        let renewed = self.write_lock(at, Condition::UpdIs(token), Change::Expire(Some(lease.expires))).await?;
+        renewed
+            .map(|token| self.taken(token, lease, lease.since))
+            .map_err(|now| ApiError::LockLost(self.holder(at, now.as_ref())))
+    }
+
+    /// Lets others have a lock, for a caller that shows its latest token.
+    pub(in crate::api) async fn release_lock(&self, at: &Address, token: Ballot) -> Result<(), ApiError> {
+        let released = self.write_lock(at, Condition::UpdIs(token), Change::Del).await?;
+        released.map(drop).map_err(|now| ApiError::LockLost(self.holder(at, now.as_ref())))
+    }
+
+    /// The version that was written, or what is there instead.
+    async fn write_lock(
+        &self,
+        at: &Address,
+        condition: Condition,
+        change: Change,
+    ) -> Result<Result<Ballot, Option<Row>>, ApiError> {
+        let expires = match &change {
+            Change::Put(value) => value.expires(),
+            Change::Expire(expires) => *expires,
+            _ => None,
+        };
+        let update = Update { condition, change };
+        let write = Write { at: at.clone(), update, consistency: Consistency::Quorum, timeout: None };
+        match self.write(write).await {
+            Ok(Outcome { verdict: Verdict::ConditionFailed, before, .. }) => Ok(Err(before)),
+            Ok(Outcome { after, .. }) => Ok(Ok(after.map(|row| row.upd).unwrap_or_default())),
+            Err(unknown @ ApiError::Timeout(Written::Unknown)) => {
+                // Nobody else has it expire at the same nanosecond.
+                let get = Get { at: at.clone(), consistency: Consistency::Quorum, timeout: None };
+                let found = self.get(get).await.ok().flatten();
+                let ours = found.filter(|row| expires.is_some() && row.value.expires() == expires);
+                ours.map(|row| Ok(row.upd)).ok_or(unknown)
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    fn lease(&self, at: &Address, ttl: Duration) -> Result<Lease, ApiError> {
+        if self.is_time_in_doubt() {
+            self.check(Want::Write(&at.shard))?;
+            let why = "since this node started, no majority has agreed on the time; `outrigger status` shows the voters and their clocks";
+            return Err(ApiError::NoQuorum(why.to_owned()));
+        }
+        Ok(Lease { since: self.monotonic(), ttl, expires: Expiry(self.time().saturating_add(nanos(ttl))) })
+    }
+
+    /// For a request that came at `asked`, by the monotonic clock.
+    fn taken(&self, token: Ballot, Lease { since, ttl, expires }: Lease, asked: Duration) -> TakenLock {
+        // A node may join whose clock is ahead, and the lock expires by that.
+        let margin = self.config().max_skew.min(ttl / 2);
+        // A machine that stood still finds out only during the round how late it is.
+        let left = expires.after(self.time().max(token.nanos()));
+        let skipped = Duration::from_secs((since + ttl).saturating_sub(self.monotonic() + left).as_secs());
+        TakenLock {
+            token,
+            expires: self.lead().shown(expires),
+            valid: (since + ttl).saturating_sub(asked + margin + skipped),
+        }
+    }
+
+    fn holder(&self, at: &Address, held: Option<&Row>) -> Box<Holder> {
+        Box::new(Holder {
+            lock: at.key.as_str().strip_prefix(PREFIX).unwrap_or_default().to_owned(),
+            name: held.map(|row| String::from_utf8_lossy(row.value.as_bytes()).into_owned()),
+            expires: held.and_then(|row| row.value.expires()).map(|expires| self.lead().shown(expires)),
+        })
+    }
+}
+
+/// Whether a row is a lock, which is never restored: that would take it from its holder, and give it to one that has no token for it.
+#[must_use]
+pub fn is_lock(key: &str, expires: Option<Expiry>) -> bool {
+    expires.is_some() && key.starts_with(PREFIX)
+}

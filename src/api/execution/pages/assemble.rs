@@ -1,0 +1,219 @@
+//! All of a paged collection as one flat value, for HTTP, which has no reads of single elements.
+
+use std::collections::BTreeSet;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use super::reader::PageReader;
+use super::supply::{COPY_WAIT_MAX, PageSupply};
+use super::written::WrittenPages;
+use crate::api::access::Want;
+use crate::api::access::caller::Guest;
+use crate::api::admission::budget::{Budget, Deadline, READ_STEPS, Slice, Stop};
+use crate::api::error::ApiError;
+use crate::api::execution::command::{Address, Consistency, Get};
+use crate::api::execution::service::Service;
+use crate::cluster::protocol::ProtocolLevel;
+use crate::collections::paged::{PageSource, life_of};
+use crate::collections::{self, Form};
+use crate::store::transaction::{SMALL_KEYS_MAX, Transaction};
+use crate::store::update::{Change, Row};
+use crate::store::{ReplacedRows, Shard};
+use crate::types::{Key, ShardId, Value, ValueType};
+
+/// The most bytes of a collection that is read or written whole.
+pub(in crate::api) const ASSEMBLED_BYTES_MAX: usize = 64 * 1024 * 1024;
+
+/// The most bytes of paged collections that one transaction gets and replaces. Their pages take a little more.
+const TAKEN_BYTES_MAX: usize = ReplacedRows::BYTES_MAX / 4 * 3;
+
+impl ApiError {
+    pub(in crate::api) fn too_large_to_assemble(kind: ValueType) -> Self {
+        Self::TooLarge(format!(
+            "the {kind} takes more than {ASSEMBLED_BYTES_MAX} bytes, the most that HTTP reads at once: read it in parts over the \
+             Redis protocol (HSCAN, SSCAN, ZSCAN, LRANGE, XRANGE)"
+        ))
+    }
+}
+
+impl Service {
+    /// What `get` answers, which has found `row`. Where writers have replaced its pages, that is a later row.
+    pub(in crate::api) async fn assemble(self: &Arc<Self>, mut get: Get, row: Row) -> Result<Option<Row>, ApiError> {
+        let deadline = self.deadline(get.timeout.unwrap_or(self.config().timeout_max));
+        let (mut pages, mut found) = (self.pages_for_all(&get.at.shard), Some(row));
+        while let Some(Row { value, upd }) = found.take_if(|row| row.value.is_paged()) {
+            match self.flatten(&get.at, &value, &mut pages, &deadline).await {
+                Ok(value) => return Ok(Some(Row { value, upd })),
+                Err(stop) => pages.before_retry(stop, "the read", &deadline, &mut get.consistency).await?,
+            }
+            found = self.get(get.clone()).await?;
+        }
+        Ok(found)
+    }
+
+    pub(in crate::api) fn pages_for_all(self: &Arc<Self>, shard: &ShardId) -> Arc<PageSupply> {
+        let mut pages = PageSupply::new(Arc::clone(self), shard.clone());
+        pages.has_time_for_many = true;
+        Arc::new(pages)
+    }
+
+    async fn flatten(
+        &self,
+        at: &Address,
+        head: &Value,
+        pages: &mut Arc<PageSupply>,
+        deadline: &Deadline,
+    ) -> Result<Value, Stop> {
+        keep_pages_of(head, pages);
+        let (head, pages) = (head.clone(), Arc::clone(pages));
+        let work = move |budget: &Budget| {
+            let (kind, reader) = (head.value_type(), PageReader::new(&pages, WrittenPages::default(), budget));
+            let form = Form::open(&head, || Rc::clone(&reader) as Rc<dyn PageSource>);
+            let flat = form.map_err(|why| ApiError::Invalid(why.to_string()))?.flattened(kind, ASSEMBLED_BYTES_MAX);
+            reader.check()?;
+            let flat = flat.ok_or_else(|| ApiError::too_large_to_assemble(kind))?;
+            Ok(Value::from(flat.bytes().clone()).of_kind(kind).expiring(head.expires()))
+        };
+        self.compute(&at.shard.org, deadline, work).await
+    }
+}
+
+fn keep_pages_of(head: &Value, pages: &mut Arc<PageSupply>) {
+    if let Some(life) = life_of(head) {
+        Arc::make_mut(pages).keep_replaced(life);
+    }
+}
+
+/// Assembles the very versions that a transaction has read: later ones would not be of its moment.
+pub(in crate::api) struct VersionAssembler<'a> {
+    service: &'a Arc<Service>,
+    shard: &'a ShardId,
+    pages: Arc<PageSupply>,
+}
+
+impl Guest {
+    /// Ends a read that the gate has let through: see [`Service::assemble`].
+    pub(in crate::api) async fn assemble(&self, get: Get, row: Row) -> Result<Option<Row>, ApiError> {
+        self.service().assemble(get, row).await
+    }
+
+    /// For a transaction that is about to be made. From now on, pages that are replaced under its reads are kept.
+    ///
+    /// Refuses one that would take a collection from its key, and might not be able to answer with it afterwards.
+    pub(in crate::api) async fn assembler<'a>(
+        &'a self,
+        shard: &'a ShardId,
+        transaction: &Transaction,
+    ) -> Result<VersionAssembler<'a>, ApiError> {
+        let service = self.service();
+        let mut assembler = VersionAssembler { service, shard, pages: service.pages_for_all(shard) };
+
+        if service.replicator.protocol_level() < ProtocolLevel::PAGED_VALUES {
+            return Ok(assembler);
+        }
+        let branches = [&transaction.then, &transaction.otherwise];
+        // A caller that may not write is refused next.
+        let taken =
+            if self.may(Want::Write(shard)) { branches.map(|branch| taken_by(branch)) } else { Default::default() };
+        let copy = if service.replicator.has_copy(shard) && taken.iter().any(|keys| !keys.is_empty()) {
+            // What keeps the file from being opened is for the transaction to tell.
+            tokio::time::timeout(COPY_WAIT_MAX, service.find(shard)).await.ok().and_then(Result::ok).flatten()
+        } else {
+            service.open_shard(shard)
+        };
+        let Some(copy) = copy else { return Ok(assembler) };
+        // Further ones are kept from the transaction's end on.
+        let first = branches.into_iter().flatten().take(SMALL_KEYS_MAX).filter(|(_, change)| *change == Change::Read);
+        assembler.keep_all(&copy, first.map(|(key, _)| key).collect()).await;
+        let mut taken_bytes = 0;
+        for keys in taken {
+            taken_bytes = taken_bytes.max(assembler.keep_all(&copy, keys).await);
+        }
+        if taken_bytes > TAKEN_BYTES_MAX {
+            return Err(ApiError::TooLarge(format!(
+                "a transaction both gets and writes at most {TAKEN_BYTES_MAX} bytes of large collections; nothing was written: get \
+                 them first, and write them on the condition of their versions"
+            )));
+        }
+        if taken_bytes > 0 && !assembler.pages.is_keeping() {
+            let why = "too many reads of this shard's large collections are under way; nothing was written, try again";
+            return Err(ApiError::Busy(why.to_owned()));
+        }
+        Ok(assembler)
+    }
+}
+
+/// The keys that a branch gets, and writes afterwards.
+fn taken_by(branch: &[(Key, Change)]) -> Vec<&Key> {
+    let (mut got, mut taken) = (BTreeSet::new(), Vec::new());
+    for (key, change) in branch {
+        if *change == Change::Read {
+            got.insert(key);
+        } else if got.remove(key) {
+            taken.push(key);
+        }
+    }
+    taken
+}
+
+impl VersionAssembler<'_> {
+    /// [Keeps](Self::keep) what these keys have in `copy`. Returns about how many bytes their pages have.
+    async fn keep_all(&mut self, copy: &Arc<Shard>, keys: Vec<&Key>) -> usize {
+        let (mut bytes, mut slice) = (0, Slice::default());
+        for key in keys {
+            slice.pause(READ_STEPS).await;
+            let Ok(Some(Row { value, .. })) = copy.read_elsewhere(key).await else { continue };
+            self.keep(&value);
+            bytes += if value.is_paged() { collections::stored_bytes(&value) } else { 0 };
+            slice.pause(value.as_bytes().len()).await;
+        }
+        bytes
+    }
+
+    /// Keeps the pages of this value that are replaced from now on.
+    pub(in crate::api) fn keep(&mut self, value: &Value) {
+        keep_pages_of(value, &mut self.pages);
+    }
+
+    /// The flat value of this version of a paged collection.
+    pub(in crate::api) async fn assemble(&self, key: &Key, row: &Row, deadline: &Deadline) -> Result<Value, ApiError> {
+        let (at, mut pages) = (Address { shard: self.shard.clone(), key: key.clone() }, Arc::clone(&self.pages));
+        let failure = loop {
+            match self.service.flatten(&at, &row.value, &mut pages, deadline).await {
+                Ok(value) => return Ok(value),
+                Err(Stop::NeedsPages(missing)) => {
+                    match Arc::make_mut(&mut pages).refill_for_same_heads(*missing, deadline).await {
+                        Ok(()) => {}
+                        Err(why) => break why,
+                    }
+                }
+                Err(Stop::NeedsMemory) => pages.memory.wait(&self.shard.org, deadline).await?,
+                Err(stop) => return Err(stop.error("the read", deadline.within)),
+            }
+        };
+        // A page of another version is a loss only under a head that is still the latest.
+        let now = self.service.get(Get { at, consistency: Consistency::Quorum, timeout: None }).await?;
+        if now.is_some_and(|now| now.upd == row.upd) {
+            return Err(failure);
+        }
+        Err(ApiError::Busy(format!(
+            "the {} has changed since the transaction, and its version {} cannot be put together any more; the transaction stands: \
+             read the key again",
+            row.value.value_type(),
+            row.upd
+        )))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_get_before_a_write_takes_a_collection() {
+        let (get, del) = (Change::Read, Change::Del);
+        let branch = [("a", &get), ("b", &del), ("b", &get), ("c", &get), ("a", &del), ("d", &del)];
+        let branch = branch.map(|(key, change)| (Key::parse(key).unwrap(), change.clone()));
+        assert_eq!(taken_by(&branch), [&branch[0].0]);
+    }
+}

@@ -1,0 +1,112 @@
+//! The other nodes, as far as commands go to them: which one is a shard's home, and the calls between an origin and a home.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::{Buf, Bytes};
+use parking_lot::RwLock;
+use serde::Serialize;
+use tokio::sync::mpsc;
+
+use crate::cluster::hello::VERSION_WITH_SHIPMENTS;
+use crate::replication::quorum::Greeter;
+use crate::transport::{Call, CallError, Transport};
+use crate::types::{Ballot, Key, NodeId, ShardId};
+
+/// What each request begins with: a text in MessagePack, which tells it from the calls of others.
+const REQUEST: &[u8] = b"\xaacommands 1";
+
+type CallHandler = Box<dyn Fn(Call) + Send + Sync>;
+
+pub(crate) struct Peers {
+    transport: Arc<dyn Transport>,
+    greeter: Arc<Greeter>,
+    /// None until the node serves clients.
+    handler: RwLock<Option<CallHandler>>,
+}
+
+pub(in crate::api) struct Home {
+    pub(in crate::api) node: NodeId,
+    pub(in crate::api) round_trip: Duration,
+}
+
+impl Peers {
+    pub(crate) fn new(transport: Arc<dyn Transport>, greeter: Arc<Greeter>) -> Arc<Self> {
+        Arc::new(Self { transport, greeter, handler: RwLock::new(None) })
+    }
+
+    /// Takes its own calls out, and hands all others on, until the transport ends.
+    pub(crate) async fn serve(self: Arc<Self>, mut calls: mpsc::Receiver<Call>, others: mpsc::Sender<Call>) {
+        while let Some(mut call) = calls.recv().await {
+            if call.request.starts_with(REQUEST) {
+                call.request.advance(REQUEST.len());
+                if let Some(handler) = &*self.handler.read() {
+                    handler(call);
+                }
+            } else if others.send(call).await.is_err() {
+                return;
+            }
+        }
+    }
+
+    pub(in crate::api) fn answer_with(&self, handler: impl Fn(Call) + Send + Sync + 'static) {
+        *self.handler.write() = Some(Box::new(handler));
+    }
+
+    pub(in crate::api) async fn call(
+        &self,
+        node: &NodeId,
+        request: &impl Serialize,
+    ) -> Result<mpsc::Receiver<Result<Bytes, CallError>>, CallError> {
+        if self.greeter.older_than(VERSION_WITH_SHIPMENTS).contains(node) {
+            return Err(CallError::NotConnected(node.clone()));
+        }
+        let mut bytes = REQUEST.to_vec();
+        rmp_serde::encode::write(&mut bytes, request)
+            .map_err(|why| CallError::Broken(node.clone(), why.to_string()))?;
+        self.transport.call(node, bytes.into()).await
+    }
+
+    /// The best of the shard's replicas by rendezvous hash, among those that are in reach and fit. None if that is this node.
+    pub(in crate::api) fn home(&self, shard: &ShardId, is_fit: impl Fn(&NodeId) -> bool) -> Option<Home> {
+        let (membership, links, me) = (self.greeter.membership(), self.transport.links(), self.greeter.node());
+        let link = |node: &NodeId| links.iter().find(|link| link.node == *node);
+        let older = self.greeter.older_than(VERSION_WITH_SHIPMENTS);
+        let is_candidate =
+            |node: &NodeId| *node == me || (link(node).is_some() && !older.contains(node) && is_fit(node));
+        let home = membership.home(shard, &Key::internal(format_args!("home")), |member| is_candidate(&member.node))?;
+        link(&home.node).map(|link| Home { node: link.node.clone(), round_trip: link.round_trip })
+    }
+
+    pub(in crate::api) fn round_trip(&self, node: &NodeId) -> Option<Duration> {
+        self.transport.links().iter().find(|link| link.node == *node).map(|link| link.round_trip)
+    }
+
+    /// Whether this node votes on the shard, as far as it knows. Only such a node is a home, so shipments never wait in a circle.
+    pub(in crate::api) fn is_replica(&self, shard: &ShardId) -> bool {
+        self.greeter.slot().is_some_and(|slot| self.greeter.membership().is_replica(shard, slot.replica()))
+    }
+
+    pub(in crate::api) fn other_replicas(&self, shard: &ShardId) -> Vec<NodeId> {
+        let (membership, me) = (self.greeter.membership(), self.greeter.node());
+        let members = membership.members().iter().filter(|member| membership.is_replica(shard, member.replica()));
+        members.map(|member| member.node.clone()).filter(|node| *node != me).collect()
+    }
+
+    /// The longest round trip to any peer, while one is connected that ships no commands.
+    pub(in crate::api) fn round_trip_beside_older(&self) -> Option<Duration> {
+        if self.greeter.older_than(VERSION_WITH_SHIPMENTS).is_empty() {
+            return None;
+        }
+        self.transport.links().iter().map(|link| link.round_trip).max()
+    }
+
+    pub(in crate::api) fn is_own(&self, version: Ballot) -> bool {
+        self.greeter.slot() == Some(version.slot())
+    }
+
+    /// The node whose round wrote this version.
+    pub(in crate::api) fn writer_of(&self, version: Ballot) -> Option<NodeId> {
+        Some(self.greeter.membership().member(version.slot().replica())?.node.clone())
+    }
+}

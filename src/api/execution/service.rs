@@ -1,0 +1,576 @@
+//! Carries out the commands of both dialects: writes go to the replicator, local reads to the store.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
+
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio_util::sync::{CancellationToken, DropGuard};
+use tokio_util::task::TaskTracker;
+use tokio_util::task::task_tracker::TaskTrackerToken;
+
+use super::command::{Address, Consistency, Get, Scope, Write};
+use super::key_locks::Queues;
+use super::peers::Peers;
+use crate::api::admission::fair::Places;
+use crate::api::admission::load::{Demand, Load, Pass};
+use crate::api::admission::pools::Pools;
+use crate::api::error::{ApiError, Written};
+use crate::api::messages::Hub;
+use crate::api::metrics::Metrics;
+use crate::api::quota::state::ShardQuotas;
+use crate::clock::Clock;
+use crate::cluster::protocol::ProtocolLevel;
+use crate::cluster::status::{Govern, Observe};
+use crate::memory::MemoryBounds;
+use crate::replication::register::OnLoss;
+use crate::replication::writes::{self, AckBy};
+use crate::replication::{LocalReplicator, Proposal, Replicator};
+use crate::store::error::Error as StoreError;
+use crate::store::feed::Feed;
+use crate::store::update::{Change, Outcome, Row, Update};
+use crate::store::{Rejection, Shard, Store};
+use crate::traces::Tracer;
+use crate::types::{Key, ShardId, Value, ValueType};
+
+/// The most blocking jobs (pages, figures of a shard) of all connections at once. One org gets half of them.
+const BLOCKING_JOBS_MAX: usize = 16;
+/// The most scripts and other long computations at once. One org gets half of them.
+const COMPUTATIONS_MAX: usize = 8;
+/// How many copies of shards are on this node's disk at once; further ones wait.
+pub(super) const COPIES_MAX: usize = 2;
+/// How many large bodies are parsed at once. One org gets half of them.
+const PARSERS_MAX: usize = 4;
+
+/// How many whole lists of orgs are in memory at once; further ones wait, and are refused as busy then.
+const ORG_LISTS_MAX: usize = 4;
+/// How much longer than the client's timeout a proposal is waited for: the replicator's own timer should win, as it
+/// knows whether anything was written.
+pub(in crate::api) const REPLICATOR_SLACK: Duration = Duration::from_millis(500);
+
+/// For so long after the cluster has refused pages it is not asked again.
+const PAGES_REFUSED_FOR: Duration = Duration::from_secs(2);
+
+/// The bounds that requests are held to.
+#[derive(Debug, Clone)]
+pub struct ServiceConfig {
+    /// `key_size_max`, in bytes.
+    pub key_bytes_max: usize,
+    /// `value_size_max`, in bytes.
+    pub value_bytes_max: usize,
+    /// How many bytes of input all connections may buffer together, beyond a small allowance for each.
+    pub input_bytes_max: usize,
+    /// How long a request without a timeout of its own waits.
+    pub timeout_default: Duration,
+    /// The longest timeout a request may name.
+    pub timeout_max: Duration,
+    /// How far the nodes' clocks may be apart: a lock's holder gives it up so much earlier.
+    pub max_skew: Duration,
+}
+
+/// Carries out commands. One per node, shared by every connection.
+pub struct Service {
+    /// For work that outlives a borrow of the service.
+    pub(in crate::api) this: Weak<Self>,
+    config: ServiceConfig,
+    pub(in crate::api) pools: Pools,
+    pub(in crate::api) load: Load,
+    pub(in crate::api) parsers: Places,
+    pub(super) snapshots: Places,
+    pub(in crate::api) replicator: Arc<dyn Replicator>,
+    store: Arc<Store>,
+    observe: Arc<dyn Observe>,
+    govern: Option<Arc<dyn Govern>>,
+    pub(in crate::api) clock: Arc<dyn Clock>,
+    pub(in crate::api) store_jobs: Places,
+    pub(in crate::api) computations: Places,
+    /// For those that may take longer than a script could wait.
+    pub(in crate::api) long_computations: Places,
+    /// For commands that turn out to change many rows, from then until they have ended. Taken before weight.
+    pub(super) wide_commands: Places,
+    org_lists: Arc<Semaphore>,
+    pub(super) copies: Arc<Semaphore>,
+    pub(in crate::api) lock_queues: Queues,
+    pub(crate) messages: Arc<Hub>,
+    pub(crate) quotas: ShardQuotas,
+    /// None without a cluster.
+    pub(in crate::api) peers: OnceLock<Arc<Peers>>,
+    /// Why collections may not get pages, and when the cluster said so.
+    pages_refused: parking_lot::Mutex<Option<(ApiError, Duration)>>,
+    has_page: AtomicBool,
+    pub(in crate::api) tracer: OnceLock<Arc<Tracer>>,
+    draining: AtomicBool,
+    is_filling: AtomicBool,
+    /// Cancelled once Redis clients are served. Without one they are from the start.
+    warm_up: OnceLock<CancellationToken>,
+    in_flight: TaskTracker,
+    pub(in crate::api) metrics: Metrics,
+}
+
+impl Service {
+    /// A service over `store`, which has its replicator already. Without `govern` the cluster can't be changed through it.
+    #[must_use]
+    pub fn new(
+        config: ServiceConfig,
+        store: Arc<Store>,
+        observe: Arc<dyn Observe>,
+        govern: Option<Arc<dyn Govern>>,
+    ) -> Arc<Self> {
+        let pools = Pools::new(&MemoryBounds { input: config.input_bytes_max, ..*store.memory() });
+        let messages = Hub::new(&pools, store.memory());
+        let clock = store.clock();
+        let replicator = store.replicator().unwrap_or_else(|| LocalReplicator::new(&store, Arc::clone(&clock)));
+        Arc::new_cyclic(|this| Self {
+            this: Weak::clone(this),
+            load: Load::new(
+                &pools,
+                Arc::clone(&store),
+                Arc::clone(&replicator),
+                Arc::clone(&clock),
+                config.timeout_default,
+                config.timeout_max,
+            ),
+            config,
+            parsers: pools.places("parsers", PARSERS_MAX),
+            snapshots: pools.places("snapshots", store.open_shards_max()),
+            replicator,
+            store,
+            observe,
+            govern,
+            clock,
+            store_jobs: pools.places("store_jobs", BLOCKING_JOBS_MAX),
+            computations: pools.places("computations", COMPUTATIONS_MAX),
+            long_computations: pools.places("long_computations", COMPUTATIONS_MAX),
+            wide_commands: pools.places("wide_commands", COMPUTATIONS_MAX),
+            org_lists: Arc::new(Semaphore::new(ORG_LISTS_MAX)),
+            copies: Arc::new(Semaphore::new(COPIES_MAX)),
+            lock_queues: Queues::default(),
+            messages,
+            quotas: ShardQuotas::default(),
+            peers: OnceLock::new(),
+            pages_refused: parking_lot::Mutex::default(),
+            has_page: AtomicBool::new(false),
+            tracer: OnceLock::new(),
+            draining: AtomicBool::new(false),
+            is_filling: AtomicBool::new(false),
+            warm_up: OnceLock::new(),
+            in_flight: TaskTracker::new(),
+            metrics: Metrics::new(),
+            pools,
+        })
+    }
+
+    /// Whether the TCP port serves the key browser, and takes that page's requests.
+    pub(crate) fn set_page(&self, has_page: bool) {
+        self.has_page.store(has_page, Ordering::Relaxed);
+    }
+
+    pub(in crate::api) fn has_page(&self) -> bool {
+        self.has_page.load(Ordering::Relaxed)
+    }
+
+    /// Lets commands go to other nodes, and come from them. To be called before clients are served.
+    pub(crate) fn set_peers(&self, peers: Arc<Peers>) {
+        let _ = self.peers.set(peers);
+    }
+
+    /// Has requests traced from now on. The first tracer stays.
+    pub(crate) fn set_tracer(&self, tracer: Arc<Tracer>) {
+        let _ = self.tracer.set(tracer);
+    }
+
+    /// From now on writes and copies are refused as busy, and watches end; reads go on. Cannot be taken back.
+    pub fn drain(&self) {
+        self.draining.store(true, Ordering::SeqCst);
+        self.feed().close();
+        self.in_flight.close();
+    }
+
+    /// While a new cluster fills itself from its backups, guests get at no shard.
+    pub(crate) fn set_filling(&self, is_filling: bool) {
+        self.is_filling.store(is_filling, Ordering::Relaxed);
+    }
+
+    pub(in crate::api) fn is_filling(&self) -> bool {
+        self.is_filling.load(Ordering::Relaxed)
+    }
+
+    /// Has Redis clients wait until the guard is dropped. They ask no probe, and do not try again after an error.
+    pub(crate) fn begin_warm_up(&self) -> DropGuard {
+        self.warm_up.get_or_init(CancellationToken::new).clone().drop_guard()
+    }
+
+    pub(in crate::api) async fn warmed_up(&self) {
+        if let Some(warm_up) = self.warm_up.get() {
+            warm_up.cancelled().await;
+        }
+    }
+
+    /// Requests under way that wait for something: every write, every page, every copy that is made.
+    #[must_use]
+    pub fn in_flight(&self) -> usize {
+        self.in_flight.len()
+    }
+
+    /// After [`Service::drain`]: waits until no request is under way.
+    pub async fn drained(&self) {
+        self.in_flight.wait().await;
+    }
+
+    /// The bounds that requests are held to.
+    #[must_use]
+    pub fn config(&self) -> &ServiceConfig {
+        &self.config
+    }
+
+    /// What the bounds on this node's memory derive from, in bytes; none where nothing limits it.
+    #[must_use]
+    pub fn memory_max(&self) -> Option<u64> {
+        self.memory().limit
+    }
+
+    /// Has the metrics tell how much of each pool is taken.
+    pub(crate) fn show_pools(&self) {
+        self.pools.show();
+    }
+
+    pub(in crate::api) fn memory(&self) -> &MemoryBounds {
+        self.store.memory()
+    }
+
+    pub(in crate::api) fn store(&self) -> &Arc<Store> {
+        &self.store
+    }
+
+    /// The way to change the cluster.
+    pub(in crate::api) fn govern(&self) -> Result<&dyn Govern, ApiError> {
+        if self.is_draining() {
+            return Err(ApiError::Busy("this node is shutting down; ask another".to_owned()));
+        }
+        self.govern
+            .as_deref()
+            .ok_or_else(|| ApiError::NotSupported("there is no cluster behind this socket".to_owned()))
+    }
+
+    pub(in crate::api) fn is_draining(&self) -> bool {
+        self.draining.load(Ordering::SeqCst)
+    }
+
+    pub(in crate::api) fn feed(&self) -> &Arc<Feed> {
+        self.store.feed()
+    }
+
+    pub(in crate::api) fn observe(&self) -> &dyn Observe {
+        &*self.observe
+    }
+
+    /// Time since some fixed moment, to take differences of.
+    pub(in crate::api) fn monotonic(&self) -> Duration {
+        self.clock.monotonic()
+    }
+
+    /// Counts a request as under way for as long as the token lives.
+    pub(in crate::api) fn begin(&self) -> TaskTrackerToken {
+        self.in_flight.token()
+    }
+
+    /// Counts a request as under way, unless the node drains.
+    pub(in crate::api) fn begin_unless_draining(&self) -> Result<TaskTrackerToken, ApiError> {
+        // Counted before the flag is looked at, so that a drain either sees this request or refuses it.
+        let token = self.begin();
+        self.check_not_draining()?;
+        Ok(token)
+    }
+
+    /// Refuses what would only be cut off: the node is about to stop.
+    pub(in crate::api) fn check_not_draining(&self) -> Result<(), ApiError> {
+        if self.is_draining() {
+            return Err(ApiError::Busy("this node is shutting down; its peers serve on".to_owned()));
+        }
+        Ok(())
+    }
+
+    /// The timeout to use where a client asked for `wanted`.
+    pub(in crate::api) fn timeout(&self, wanted: Option<Duration>) -> Duration {
+        wanted.unwrap_or(self.config.timeout_default).min(self.config.timeout_max)
+    }
+
+    /// Sees to it that the cluster is at `level`, before `what` is proposed. The first request that needs a level raises it.
+    pub async fn require_protocol(&self, level: ProtocolLevel, what: &str) -> Result<(), ApiError> {
+        if self.replicator.protocol_level() >= level {
+            return Ok(());
+        }
+        let raising = Box::pin(tokio::time::timeout(self.timeout(None), self.replicator.raise_protocol(level)));
+        let needs = |why: &str| format!("{what} needs protocol level {level}: {why}");
+        match raising.await {
+            Ok(Err(Rejection::Refused(why))) => Err(ApiError::Rejected(needs(&why))),
+            Ok(raised) => Ok(raised?),
+            Err(_) => Err(ApiError::NoQuorum(needs("no majority has agreed to it in time; try again"))),
+        }
+    }
+
+    /// Refuses a change to a collection that some member could not read, or that would be handed on later without this check.
+    pub(super) async fn allow_type(&self, change: &Change, consistency: Consistency) -> Result<(), ApiError> {
+        let (level, what) = match change.value().map(Value::value_type) {
+            None | Some(ValueType::String) => return Ok(()),
+            Some(ValueType::Stream) => (ProtocolLevel::STREAMS, "a stream"),
+            Some(_) => (ProtocolLevel::TYPED_VALUES, "a hash, list, set or sorted set"),
+        };
+        if consistency == Consistency::Local {
+            return Err(ApiError::Invalid(format!("{what} needs a quorum: local writes take strings alone")));
+        }
+        self.require_protocol(level, what).await
+    }
+
+    /// Asks the cluster whether collections may get pages. One that may not stays one value, as far as that goes.
+    pub(in crate::api) async fn ask_for_pages(&self) -> Result<(), ApiError> {
+        match self.require_protocol(ProtocolLevel::PAGED_VALUES, "a collection of more than value_size_max").await {
+            Err(why @ ApiError::Rejected(_)) => *self.pages_refused.lock() = Some((why, self.monotonic())),
+            ended => ended?,
+        }
+        Ok(())
+    }
+
+    pub(in crate::api) fn recent_refusal_of_pages(&self) -> Option<ApiError> {
+        let (why, at) = self.pages_refused.lock().clone()?;
+        (self.monotonic() < at + PAGES_REFUSED_FOR).then_some(why)
+    }
+
+    /// The shard, if it can be read without waiting for it to be opened.
+    pub(in crate::api) fn open_shard(&self, shard: &ShardId) -> Option<Arc<Shard>> {
+        if self.replicator.has_copy(shard) { self.store.cached(shard) } else { None }
+    }
+
+    /// The row of a key in a shard that is not [open](Self::open_shard), where memory has it. So it is with new shards, and with more
+    /// than may be open at once.
+    pub(super) fn row_in_memory(&self, shard: &ShardId, key: &Key) -> Option<Row> {
+        self.store.resident(shard).filter(|_| self.replicator.has_copy(shard))?.read_from_memory(key)
+    }
+
+    /// A guess at the key's row, from the open file or from memory. It may block where files are slow, unless the key was just weighed.
+    pub(super) fn row_at_hand(&self, shard: &ShardId, key: &Key) -> Option<Row> {
+        match self.open_shard(shard) {
+            Some(open) => open.read(key).ok().flatten(),
+            None => self.row_in_memory(shard, key),
+        }
+    }
+
+    /// [`Service::row_at_hand`] for a task that serves.
+    pub(in crate::api) async fn row_at_hand_elsewhere(&self, shard: &ShardId, key: &Key) -> Option<Row> {
+        match self.open_shard(shard) {
+            Some(open) => open.read_elsewhere(key).await.ok().flatten(),
+            None => self.row_in_memory(shard, key),
+        }
+    }
+
+    /// Reads one key. A local read of a shard that is not stored here finds nothing and creates nothing.
+    pub async fn get(&self, get: Get) -> Result<Option<Row>, ApiError> {
+        if get.consistency == Consistency::Quorum {
+            // Not counted: these go on until the replicator takes no more, and would keep a drain from ever ending.
+            return self.read_quorum(get.at, get.timeout).await;
+        }
+        if self.replicator.is_behind()
+            && let Some(row) = Box::pin(self.read_while_behind(&get)).await?
+        {
+            return Ok(row);
+        }
+        let _token = self.begin();
+        let read = self.read_local(&get.at, self.timeout(get.timeout));
+        let has_copy = self.replicator.has_copy(&get.at.shard);
+        match if has_copy { read.await } else { Box::pin(self.read_beside_first_copy(&get, read)).await } {
+            Ok(row) => Ok(row),
+            // A restart left the key's last write undecided; a quorum read settles it.
+            Err(StoreError::Unsettled) => {
+                Box::pin(self.read_row(&get.at, get.timeout)).await.map_err(ApiError::timeout_as_no_quorum)
+            }
+            Err(error) => Err(ApiError::from_store(error, Written::No)),
+        }
+    }
+
+    async fn read_local(&self, at: &Address, within: Duration) -> Result<Option<Row>, StoreError> {
+        // A local write of this node is what it shows of the key, whatever else of the shard is here.
+        let has_own = || self.store.resident(&at.shard).is_some_and(|shard| shard.has_own(&at.key));
+        if !self.replicator.has_copy(&at.shard) && !has_own() {
+            let fetched = tokio::time::timeout(within, self.fetch_copy(&at.shard)).await;
+            fetched.map_err(|_| Rejection::no_copy_within(&at.shard, within))??;
+        }
+        let Some(shard) = self.store.find(&at.shard).await? else { return Ok(None) };
+        shard.read_elsewhere(&at.key).await
+    }
+
+    pub(super) async fn read_quorum(&self, at: Address, timeout: Option<Duration>) -> Result<Option<Row>, ApiError> {
+        let pass = self.load.enter(demand(&at, &Update::read(), Consistency::Quorum, timeout)).await?;
+        self.read_with(&pass, at, pass.timeout).await
+    }
+
+    /// A quorum read that ends as crowded out if it keeps losing to other nodes.
+    pub(in crate::api) async fn read_or_return(
+        &self,
+        at: Address,
+        timeout: Option<Duration>,
+    ) -> Result<Option<Row>, ApiError> {
+        let pass = self.load.enter(demand(&at, &Update::read(), Consistency::Quorum, timeout)).await?;
+        Ok(self.update(at, Update::read(), AckBy::QuorumOrReturn, pass.timeout, Written::No).await?.after)
+    }
+
+    /// A quorum read that is part of a command which was let in.
+    pub(super) async fn read_with(&self, _: &Pass, at: Address, timeout: Duration) -> Result<Option<Row>, ApiError> {
+        Ok(self.update(at, Update::read(), AckBy::Quorum, timeout, Written::No).await?.after)
+    }
+
+    /// Carries out one update. That its condition does not hold is an outcome, not an error.
+    pub async fn write(&self, write: Write) -> Result<Outcome, ApiError> {
+        self.write_weighed(write, None).await
+    }
+
+    /// [`Service::write`] for a caller that may have `found` how many bytes the key holds.
+    pub(in crate::api) async fn write_weighed(&self, write: Write, found: Option<usize>) -> Result<Outcome, ApiError> {
+        let Write { at, update, consistency, timeout } = write;
+        if consistency == Consistency::Local && update.blind().is_none() {
+            return Err(not_blind());
+        }
+        self.check_not_draining()?;
+        if update.change.brings_collection() {
+            self.allow_type(&update.change, consistency).await?;
+        }
+        let pass = self.load.enter_weighed(demand(&at, &update, consistency, timeout), found).await?;
+        // After the wait, so that a drain refuses what has not begun.
+        let _token = self.begin_unless_draining()?;
+        let by = if consistency == Consistency::Local { AckBy::ThisNode } else { AckBy::Quorum };
+        self.update(at, update, by, pass.timeout, Written::Unknown).await
+    }
+
+    /// A quorum write that is part of a command which was let in.
+    pub(super) async fn write_with(
+        &self,
+        pass: &mut Pass,
+        at: Address,
+        update: Update,
+        timeout: Duration,
+        on_loss: OnLoss,
+    ) -> Result<Outcome, ApiError> {
+        if update.change.brings_collection() {
+            self.allow_type(&update.change, Consistency::Quorum).await?;
+        }
+        self.load.grow(pass, demand(&at, &update, Consistency::Quorum, None)).await?;
+        let _token = self.begin_unless_draining()?;
+        let by = if on_loss == OnLoss::Return { AckBy::QuorumOrReturn } else { AckBy::Quorum };
+        self.update(at, update, by, timeout, Written::Unknown).await
+    }
+
+    /// A quorum write of a row of the node's own, for a request that is under way. It goes on while the node drains.
+    pub(in crate::api) async fn write_own(&self, at: Address, update: Update) -> Result<Outcome, ApiError> {
+        self.update(at, update, AckBy::Quorum, self.timeout(None), Written::Unknown).await
+    }
+
+    async fn update(
+        &self,
+        at: Address,
+        update: Update,
+        by: AckBy,
+        timeout: Duration,
+        on_failure: Written,
+    ) -> Result<Outcome, ApiError> {
+        let shard = self.store.shard(&at.shard);
+        let proposal = Proposal { shard: at.shard, key: at.key, update, timeout: Some(timeout) };
+        let run = writes::update(&*self.replicator, &shard, proposal, by);
+        match tokio::time::timeout(timeout + REPLICATOR_SLACK, run).await {
+            Ok(ended) => {
+                ended.map_err(|error| ApiError::from_proposal(error, on_failure, self.replicator.is_durable()))
+            }
+            Err(_) => Err(ApiError::Timeout(on_failure)),
+        }
+    }
+
+    /// The shard if anything is stored in it. Never creates it; where this node has no copy of it yet, that is waited for.
+    pub(in crate::api) async fn find(&self, shard: &ShardId) -> Result<Option<Arc<Shard>>, ApiError> {
+        self.fetch_copy(shard).await.map_err(|error| ApiError::from_store(error, Written::No))?;
+        self.find_here(shard).await
+    }
+
+    /// [`Service::find`] for a look at many keys: waits, as long as a request may, while the copy holds a part of a transaction.
+    pub(super) async fn find_untorn(&self, shard: &ShardId) -> Result<Option<Arc<Shard>>, ApiError> {
+        let found = self.find_current(shard).await?;
+        self.store.mended(shard, self.timeout(None)).await?;
+        Ok(found)
+    }
+
+    /// The shard if it is stored here.
+    async fn find_here(&self, shard: &ShardId) -> Result<Option<Arc<Shard>>, ApiError> {
+        self.store.find(shard).await.map_err(|error| ApiError::from_store(error, Written::No))
+    }
+
+    /// Why a list came to nothing in time.
+    pub(in crate::api) fn late(&self, scope: &Scope, within: Duration) -> ApiError {
+        match scope {
+            Scope::Shard(shard) if !self.replicator.has_copy(shard) => Rejection::no_copy_within(shard, within).into(),
+            Scope::Shard(shard) if self.store.is_torn(shard) => Rejection::torn(shard).into(),
+            _ => ApiError::Timeout(Written::No),
+        }
+    }
+
+    pub(super) async fn fetch_copy(&self, shard: &ShardId) -> Result<(), StoreError> {
+        if self.replicator.has_copy(shard) { Ok(()) } else { Ok(self.replicator.fetch_copy(shard).await?) }
+    }
+
+    /// Holds a write back while its shard's [throttle](crate::store::Throttle) has no credit. It goes on in the end, and is never refused.
+    pub(in crate::api) async fn wait_for_credit(&self, shard: &ShardId) {
+        let throttles = self.store.throttles();
+        if throttles.is_exhausted(shard) {
+            metrics::counter!(crate::telemetry::THROTTLED_WRITES).increment(1);
+            let _ = Box::pin(tokio::time::timeout(2 * self.timeout(None), throttles.credit(shard))).await;
+        }
+    }
+
+    /// Waits for the turn to have a whole list of an org in memory.
+    pub(super) async fn org_list_turn(&self) -> Result<OwnedSemaphorePermit, ApiError> {
+        match tokio::time::timeout(self.config.timeout_default, Arc::clone(&self.org_lists).acquire_owned()).await {
+            Ok(Ok(turn)) => Ok(turn),
+            _ => Err(ApiError::Busy("too many lists of orgs are under way; try again".to_owned())),
+        }
+    }
+
+    /// How many bytes the shards of `shard`'s org take up on this node's disk, about. It opens `shard`, if that is there: of
+    /// a shard that is open, room that deletions left does not count.
+    pub(in crate::api) async fn stored_bytes(&self, shard: &ShardId) -> Result<u64, ApiError> {
+        let (store, org) = (Arc::clone(&self.store), shard.org.clone());
+        let _held_open = self.find_here(shard).await?;
+        // As the node's own work: writes wait for it, and should not wait for their org's lists.
+        self.blocking(None, move |_| store.stored_bytes(&org)).await
+    }
+
+    /// The number of live keys of a shard; 0 where it is not stored here.
+    pub async fn count(&self, shard: &ShardId) -> Result<u64, ApiError> {
+        let Some(found) = self.find_current(shard).await? else { return Ok(0) };
+        Ok(self.blocking(Some(&shard.org), move |_| found.stats()).await?.keys)
+    }
+
+    /// Has a shard of this node scrubbed.
+    pub async fn scrub(&self, shard: &ShardId) -> Result<(), ApiError> {
+        if self.find_here(shard).await?.is_none() {
+            return Err(ApiError::NotFound(format!("there is no shard {shard} on this node")));
+        }
+        Ok(self.govern()?.scrub(Some(shard.clone()))?)
+    }
+
+    /// Writes a shard's WAL back into its file and truncates it.
+    pub async fn checkpoint(&self, shard: &ShardId) -> Result<(), ApiError> {
+        let _token = self.begin();
+        let Some(found) = self.find_here(shard).await? else {
+            return Err(ApiError::NotFound(format!("there is no shard {shard} on this node")));
+        };
+        found.checkpoint().await.map_err(|error| ApiError::from_store(error, Written::No))
+    }
+}
+
+fn demand<'a>(at: &'a Address, update: &Update, consistency: Consistency, timeout: Option<Duration>) -> Demand<'a> {
+    let (bytes, writes) = (update.change.weight(), update.change.may_write());
+    Demand { shard: &at.shard, keys: std::slice::from_ref(&at.key), bytes, writes, consistency, timeout }
+}
+
+/// What a local write is told that is more than a write.
+pub(in crate::api) fn not_blind() -> ApiError {
+    let why = "a condition, and a change of the value that is there, need a quorum: leave consistency=local out, or write \
+               a whole value without a condition";
+    ApiError::Invalid(why.to_owned())
+}

@@ -1,0 +1,203 @@
+//! Transactions over keys of one shard, for both dialects.
+
+use std::time::Duration;
+
+use super::command::Consistency;
+use super::service::{REPLICATOR_SLACK, Service};
+use crate::api::access::Want;
+use crate::api::access::caller::Guest;
+use crate::api::access::limits::growth;
+use crate::api::admission::budget::Stop;
+use crate::api::admission::load::{BUNDLED_TIMES, Demand, Pass};
+use crate::api::admission::work_memory::{AGREEMENT_COPIES, MemoryUse};
+use crate::api::error::{ApiError, Written};
+use crate::cluster::protocol::ProtocolLevel;
+use crate::replication::register::OnLoss;
+use crate::replication::writes;
+use crate::store::transaction::{
+    InvalidTransaction, SMALL_BYTES_MAX, SMALL_KEYS_MAX, TRANSACTION_BYTES_MAX, TRANSACTION_KEYS_MAX,
+    TRANSACTION_PARTS_MAX, Transacted, Transaction,
+};
+use crate::types::{Key, ShardId};
+
+/// A large transaction gets a second more for so many keys, and for so many bytes.
+pub(super) const KEYS_PER_SECOND: usize = 512;
+const BYTES_PER_SECOND: usize = 4 * 1024 * 1024;
+
+impl Service {
+    /// The time for a transaction of this size whose client names none.
+    pub(super) fn time_to_transact(&self, keys: usize, bytes: usize) -> Duration {
+        let seconds = keys / KEYS_PER_SECOND + bytes / BYTES_PER_SECOND;
+        self.timeout(Some(self.timeout(None) + Duration::from_secs(seconds as u64)))
+    }
+
+    /// The most keys and bytes of a transaction that does not raise the protocol level.
+    pub(in crate::api) fn transaction_bounds(&self) -> (usize, usize) {
+        if self.replicator.protocol_level() < ProtocolLevel::LARGE_TRANSACTIONS {
+            return (SMALL_KEYS_MAX, SMALL_BYTES_MAX);
+        }
+        (TRANSACTION_KEYS_MAX, self.memory().transaction)
+    }
+
+    /// Has a transaction over keys of `shard` agreed on. That what must hold does not is an outcome, not an error.
+    pub async fn transact(
+        &self,
+        shard: &ShardId,
+        transaction: Transaction,
+        timeout: Option<Duration>,
+    ) -> Result<Transacted, ApiError> {
+        self.transact_on_loss(shard, transaction, timeout, OnLoss::Retry).await
+    }
+
+    pub(in crate::api) async fn transact_on_loss(
+        &self,
+        shard: &ShardId,
+        transaction: Transaction,
+        timeout: Option<Duration>,
+        on_loss: OnLoss,
+    ) -> Result<Transacted, ApiError> {
+        check(&transaction)?;
+        let keys: Vec<_> = transaction.keys().into_iter().cloned().collect();
+        let (memory, patience) =
+            (self.pools.work.memory(), self.deadline(timeout.unwrap_or(self.config().timeout_max)));
+        let mut pass = self.load.enter(demand(shard, &keys, &transaction, timeout)).await?;
+        let held = memory.hold(MemoryUse::Agreement, AGREEMENT_COPIES.saturating_mul(pass.bytes()));
+        match memory.hold(MemoryUse::Rows, pass.bytes() / BUNDLED_TIMES).and(held) {
+            Ok(()) => {}
+            Err(Stop::NeedsMemory) => {
+                // Who has memory may wait for its weight.
+                pass.leave();
+                Box::pin(memory.wait(&shard.org, &patience)).await?;
+                pass = self
+                    .load
+                    .enter(demand(shard, &keys, &transaction, timeout.map(|_| patience.for_replicas())))
+                    .await?;
+            }
+            Err(stop) => return Err(stop.error("the transaction", patience.within)),
+        }
+        let timeout = timeout.map_or_else(|| self.time_to_transact(keys.len(), pass.bytes()), |_| pass.timeout);
+        self.transact_with(&mut pass, shard, transaction, timeout, on_loss).await
+    }
+
+    /// A transaction as part of a command that was let in with what these keys hold.
+    pub(super) async fn transact_with(
+        &self,
+        pass: &mut Pass,
+        shard: &ShardId,
+        transaction: Transaction,
+        timeout: Duration,
+        on_loss: OnLoss,
+    ) -> Result<Transacted, ApiError> {
+        let max = self.memory().transaction;
+        if max < TRANSACTION_BYTES_MAX && transaction.weight() > max {
+            return Err(ApiError::TooLarge(format!(
+                "a transaction has at most {max} bytes on this node ([node] memory_max); nothing was written: split it"
+            )));
+        }
+        if transaction.is_large() {
+            self.require_protocol(ProtocolLevel::LARGE_TRANSACTIONS, "a transaction of more than 128 keys or 4 MiB")
+                .await?;
+        }
+        self.load.grow(pass, demand(shard, &[], &transaction, None)).await?;
+        for (_, change) in transaction.then.iter().chain(&transaction.otherwise) {
+            self.allow_type(change, Consistency::Quorum).await?;
+        }
+        // Reads go on while the node drains, as those of one key do.
+        let is_read = transaction.is_read();
+        let _token = if is_read { None } else { Some(self.begin_unless_draining()?) };
+        let on_failure = if is_read { Written::No } else { Written::Unknown };
+        let shard = self.store().shard(shard);
+        let run = writes::transact(&*self.replicator, &shard, transaction, Some(timeout), on_loss);
+        match tokio::time::timeout(timeout + REPLICATOR_SLACK, run).await {
+            Ok(ended) => {
+                ended.map_err(|error| ApiError::from_proposal(error, on_failure, self.replicator.is_durable()))
+            }
+            Err(_) => Err(ApiError::Timeout(on_failure)),
+        }
+    }
+}
+
+impl Guest {
+    /// The service, once the gate has let the transaction through. Each key counts as an operation, as it would alone.
+    pub(in crate::api) async fn admit_transaction(
+        &self,
+        shard: &ShardId,
+        transaction: &Transaction,
+    ) -> Result<&Service, ApiError> {
+        // Before it costs the org anything.
+        check(transaction)?;
+        let want = if transaction.is_read() { Want::Read(shard) } else { Want::Write(shard) };
+        let named = transaction.keys().into_iter().filter(|key| !key.is_internal()).count();
+        let more = growth_by(transaction);
+        if more.is_some() && self.may(want) {
+            self.service().wait_for_credit(shard).await;
+        }
+        self.let_through(want, shard, named, more).await
+    }
+}
+
+fn demand<'a>(shard: &'a ShardId, keys: &'a [Key], transaction: &Transaction, timeout: Option<Duration>) -> Demand<'a> {
+    let (bytes, writes) = (transaction.weight(), transaction.may_write());
+    Demand { shard, keys, bytes, writes, consistency: Consistency::Quorum, timeout }
+}
+
+/// Refuses what no node would take.
+pub(in crate::api) fn check(transaction: &Transaction) -> Result<(), ApiError> {
+    let Transaction { when, then, otherwise } = transaction;
+    let parts = when.len().max(then.len()).max(otherwise.len());
+    if parts > TRANSACTION_PARTS_MAX {
+        let why =
+            format!("a transaction has at most {TRANSACTION_PARTS_MAX} conditions or operations; this one has {parts}");
+        return Err(ApiError::Invalid(why));
+    }
+    Ok(transaction.check()?)
+}
+
+impl From<InvalidTransaction> for ApiError {
+    fn from(why: InvalidTransaction) -> Self {
+        match why {
+            InvalidTransaction::TooLarge(_) => Self::TooLarge(why.to_string()),
+            _ => Self::Invalid(why.to_string()),
+        }
+    }
+}
+
+/// What it adds to what is stored, in bytes, whichever branch is taken; none where it adds nothing, so that it is always let in.
+fn growth_by(transaction: &Transaction) -> Option<u64> {
+    let branches = [&transaction.then, &transaction.otherwise];
+    let by_branch = branches.map(|branch| {
+        let each = branch.iter().filter_map(|(key, change)| growth(key, change));
+        each.reduce(u64::saturating_add)
+    });
+    by_branch.into_iter().flatten().max()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::store::update::Change;
+    use crate::types::{Key, Value};
+
+    fn key(name: &str) -> Key {
+        Key::parse(name).unwrap()
+    }
+
+    #[test]
+    fn the_branch_that_adds_more_counts_against_the_quota() {
+        let put = |name, bytes: usize| (key(name), Change::Put(Value::from(vec![0; bytes])));
+        let transaction = |then, otherwise| Transaction { when: Vec::new(), then, otherwise };
+        assert_eq!(growth_by(&transaction(vec![put("a", 10), put("bc", 5)], vec![put("a", 17)])), Some(18));
+        assert_eq!(growth_by(&transaction(vec![(key("a"), Change::Del)], vec![(key("a"), Change::Read)])), None);
+    }
+
+    #[test]
+    fn what_no_node_takes_is_told_apart() {
+        let large = Change::Put(Value::from(vec![0; TRANSACTION_BYTES_MAX]));
+        let reads = vec![(key("a"), Change::Read); TRANSACTION_PARTS_MAX + 1];
+        for (then, status) in [(Vec::new(), 400), (reads, 400), (vec![(key("a"), large)], 413)] {
+            let refused = check(&Transaction { then, ..Transaction::default() }).unwrap_err();
+            assert_eq!(refused.row().status.as_u16(), status, "{refused}");
+        }
+        assert_eq!(check(&Transaction::read([key("a")])), Ok(()));
+    }
+}

@@ -1,0 +1,39 @@
+//! Redis connections without a socket, for a node in a simulation.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use bytes::BytesMut;
+use tokio::io::{AsyncRead, AsyncWrite};
+
+use super::listener::CONNECTIONS_MAX;
+use super::presence::Presence;
+use crate::api::access::authorizer::Gate;
+use crate::api::access::caller::Guest;
+use crate::api::admission::backlog::{REPLIES_BYTES_MAX, REPLIES_TOTAL_BYTES_MAX, WaitingReplies};
+use crate::api::execution::service::Service;
+use crate::api::resp::{self, Shared};
+
+/// What the connections of one node share. No rule of access holds for them.
+#[derive(Clone)]
+pub struct RespInMemory {
+    service: Arc<Service>,
+    gate: Arc<Gate>,
+    shared: Arc<Shared>,
+    replies: Arc<WaitingReplies>,
+}
+
+impl RespInMemory {
+    #[must_use]
+    pub fn new(service: Arc<Service>) -> Self {
+        let shared = Shared::new(Path::new("memory"), CONNECTIONS_MAX, &service);
+        let replies = WaitingReplies::new(REPLIES_BYTES_MAX, service.pools.replies(REPLIES_TOTAL_BYTES_MAX));
+        Self { service, gate: Gate::open(), shared, replies }
+    }
+
+    /// Serves one connection until its input ends.
+    pub async fn serve(self, mut stream: impl AsyncRead + AsyncWrite + Unpin) {
+        let guest = Guest::new(self.service, self.gate, None, Presence::InMemory);
+        resp::serve(&mut stream, BytesMut::new(), guest, self.shared, self.replies.backlog()).await;
+    }
+}

@@ -1,0 +1,498 @@
+//! Owns the socket file and its connections: who gets in, which dialect each speaks, and how they end.
+
+use std::io;
+use std::net::{Shutdown, SocketAddr};
+use std::path::PathBuf;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use bytes::{Buf, Bytes, BytesMut};
+use socket2::SockRef;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+use tokio::task::JoinHandle;
+use tokio::time::MissedTickBehavior;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+use super::buffered_stream::{GracefulStream, Guarded, Patience};
+use super::cancel::Cancellation;
+use super::dialect::{self, Dialect};
+use super::port::{self, PortError};
+use super::socket::SocketStream;
+use super::socket_file::{Error, SocketFile};
+use super::tls::{ClientStream, PortTls, may_be_plain};
+use crate::api::access::Peer;
+use crate::api::access::authorizer::Gate;
+use crate::api::access::caller::{Guest, STRANGER_TIMEOUT};
+use crate::api::admission::backlog::{REPLIES_BYTES_MAX, REPLIES_TOTAL_BYTES_MAX, WaitingReplies};
+use crate::api::execution::service::Service;
+use crate::api::resp::{self, Shared};
+use crate::api::{ApiError, http};
+use crate::telemetry;
+use crate::transport::port_identity::PortIdentity;
+
+/// How many connections are served at once, where nothing else is configured.
+pub const CONNECTIONS_MAX: usize = 2_048;
+/// The socket file's mode, where nothing else is configured: its owner and group.
+pub const SOCKET_MODE: u32 = 0o660;
+/// Those whom no rule knows by uid or gid, and who have to show a token first, have no more than one place in so many.
+const STRANGERS_ONE_IN: usize = 2;
+/// A client is dropped that reads nothing for this long while something waits for it: nor sends anything, or whatever it does.
+const PATIENCE: Patience = Patience { silence: Duration::from_secs(30), unread: Duration::from_secs(600) };
+/// How many connections over the bound are told so at once, where nothing else is configured; further ones are closed without a
+/// word.
+pub const REFUSALS_MAX: usize = 64;
+/// How often it is looked whether the socket's file is still there.
+const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a client may take for the rest of its first line.
+const FIRST_LINE_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a refused client may take to show its dialect, and to take note of the refusal.
+const REFUSAL_TIMEOUT: Duration = Duration::from_secs(1);
+/// The most bytes read and thrown away so that a refusal is not lost with them.
+const REFUSAL_DISCARD_BYTES_MAX: usize = 1024 * 1024;
+/// How long to wait before accepting again where the process has run out of file descriptors.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+
+/// Where and for whom to listen.
+#[derive(Clone)]
+pub struct Config {
+    /// The socket file.
+    pub path: PathBuf,
+    /// The socket file's permissions, such as `0o660`.
+    pub mode: u32,
+    /// How many connections are served at once; beyond it clients are told `BUSY`.
+    pub connections_max: usize,
+    /// How many are told so at once; further ones are closed without a word.
+    pub refusals_max: usize,
+    /// How many bytes of replies may wait in memory for one client.
+    pub replies_bytes_max: usize,
+    /// How many may wait for all clients together.
+    pub replies_total_bytes_max: usize,
+    /// Who may do what.
+    pub gate: Arc<Gate>,
+}
+
+impl Config {
+    /// At `path`, with the defaults: open to any process that can open the socket's file.
+    #[must_use]
+    pub fn at(path: impl Into<PathBuf>) -> Self {
+        Self {
+            path: path.into(),
+            mode: SOCKET_MODE,
+            connections_max: CONNECTIONS_MAX,
+            refusals_max: REFUSALS_MAX,
+            replies_bytes_max: REPLIES_BYTES_MAX,
+            replies_total_bytes_max: REPLIES_TOTAL_BYTES_MAX,
+            gate: Gate::open(),
+        }
+    }
+}
+
+/// The listening socket. Dropping it stops accepting; [`Server::shutdown`] ends it properly.
+#[derive(Debug)]
+pub struct Server {
+    path: PathBuf,
+    obstacle: watch::Receiver<Option<String>>,
+    door: Door,
+    accepting: JoinHandle<()>,
+    tls: Option<PortIdentity>,
+}
+
+/// Listens on the socket and serves every connection, until [`Server::shutdown`].
+///
+/// The file of a process that is gone is replaced; that of one that answers is an error. A file that is removed or replaced
+/// later is noticed within a second, and listened on anew once its place is free; see [`Server::obstacle`].
+pub async fn serve(config: Config, service: Arc<Service>) -> Result<Server, Error> {
+    let (place, listener) = SocketFile::take(config.path.clone(), config.mode).await?;
+    let (stop, abort, connections) = (CancellationToken::new(), CancellationToken::new(), TaskTracker::new());
+    connections.spawn(Arc::clone(&config.gate).follow_files(stop.clone()));
+    let (blocked, obstacle) = watch::channel(None);
+    let shared = Shared::new(&config.path, config.connections_max, &service);
+    let replies = WaitingReplies::new(config.replies_bytes_max, service.pools.replies(config.replies_total_bytes_max));
+    let door = Door {
+        service,
+        gate: config.gate,
+        shared,
+        replies,
+        places_max: config.connections_max,
+        places: Arc::new(Semaphore::new(config.connections_max)),
+        strangers: Arc::new(Semaphore::new(config.connections_max.div_ceil(STRANGERS_ONE_IN))),
+        refusals: Arc::new(Semaphore::new(config.refusals_max)),
+        stop,
+        stop_http: CancellationToken::new(),
+        not_http: TaskTracker::new(),
+        abort,
+        connections,
+        tls: None,
+        bound: None,
+    };
+    let accepting = tokio::spawn(door.clone().accept(place, listener, blocked));
+    Ok(Server { path: config.path, obstacle, door, accepting, tls: None })
+}
+
+impl Server {
+    /// Serves clients over TCP too. Returns the address, with the port that the system chose for a 0.
+    pub fn listen(&self, address: SocketAddr) -> Result<SocketAddr, PortError> {
+        self.door.gate.guard(address)?;
+        let tls = self.tls.clone().map(PortTls::load).transpose().map_err(|why| PortError::Tls(why.to_string()))?;
+        let (listener, bound) = port::bind(address).map_err(|why| PortError::Listen(address, why))?;
+        self.door.shared.port.store(bound.port(), Ordering::Relaxed);
+        let tls = tls.map(|(tls, follow_files)| {
+            self.door.connections.spawn(self.door.stop.clone().run_until_cancelled_owned(follow_files));
+            tls
+        });
+        self.door.connections.spawn(Door { tls, bound: Some(bound), ..self.door.clone() }.accept_tcp(listener));
+        Ok(bound)
+    }
+
+    /// For the TCP ports that are opened from now on.
+    pub(crate) fn set_tls(&mut self, files: Option<PortIdentity>) {
+        self.tls = files;
+    }
+
+    /// The socket file.
+    #[must_use]
+    pub fn path(&self) -> &std::path::Path {
+        &self.path
+    }
+
+    /// Why nobody new gets in at the moment, if that is so: the socket's file was removed or replaced.
+    #[must_use]
+    pub fn obstacle(&self) -> watch::Receiver<Option<String>> {
+        self.obstacle.clone()
+    }
+
+    /// Stops listening, and ends the connections of Redis clients while their commands still succeed: they know a closed connection,
+    /// and no error of a node that stops. Workers first get no more jobs, and `lame_duck` for those that they hold.
+    pub(crate) async fn dismiss_redis_clients(&self, lame_duck: Duration, deadline: Duration) {
+        let Door { shared, stop, not_http, .. } = &self.door;
+        if shared.withhold_jobs() {
+            tokio::time::sleep(lame_duck).await;
+        }
+        stop.cancel();
+        shared.dismiss_blocked();
+        not_http.close();
+        let _ = tokio::time::timeout(deadline, not_http.wait()).await;
+    }
+
+    /// Removes the socket file, lets every connection finish the requests that clients have sent, and closes those that
+    /// are not done by the deadline. Nothing that was sent is left without an answer: what a client sends later fails
+    /// at once, as a broken pipe. Returns how many had to be closed.
+    pub async fn shutdown(self, deadline: Duration) -> usize {
+        let Door { stop, stop_http, abort, connections, shared, .. } = self.door;
+        stop.cancel();
+        stop_http.cancel();
+        shared.dismiss_blocked();
+        let _ = self.accepting.await;
+        connections.close();
+        if tokio::time::timeout(deadline, connections.wait()).await.is_ok() {
+            return 0;
+        }
+        let closed = connections.len();
+        abort.cancel();
+        connections.wait().await;
+        closed
+    }
+}
+
+/// What every connection is given.
+#[derive(Clone)]
+struct Door {
+    service: Arc<Service>,
+    gate: Arc<Gate>,
+    shared: Arc<Shared>,
+    replies: Arc<WaitingReplies>,
+    places_max: usize,
+    places: Arc<Semaphore>,
+    strangers: Arc<Semaphore>,
+    refusals: Arc<Semaphore>,
+    /// Ends the listeners, and the input of all connections but those of HTTP.
+    stop: CancellationToken,
+    stop_http: CancellationToken,
+    /// The connections that `stop` ends.
+    not_http: TaskTracker,
+    abort: CancellationToken,
+    connections: TaskTracker,
+    tls: Option<Arc<PortTls>>,
+    /// The TCP port that its connections come from.
+    bound: Option<SocketAddr>,
+}
+
+impl std::fmt::Debug for Door {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Door").field("connections", &self.connections).finish_non_exhaustive()
+    }
+}
+
+impl Door {
+    async fn accept(self, mut place: SocketFile, mut listener: UnixListener, blocked: watch::Sender<Option<String>>) {
+        let mut looks = tokio::time::interval(LOOK_INTERVAL);
+        looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            let accepted = tokio::select! {
+                biased;
+                _ = looks.tick() => {
+                    if let Some(anew) = look_after(&mut place, &blocked).await {
+                        self.retire(std::mem::replace(&mut listener, anew));
+                    }
+                    continue;
+                }
+                () = self.stop.cancelled() => {
+                    // The socket's file goes first, so that nobody new gets in; who was let in by the system may have
+                    // sent something already, and is served.
+                    place.leave();
+                    self.retire(listener);
+                    return;
+                }
+                accepted = listener.accept() => accepted,
+            };
+            self.admit_or_pause(accepted.map(|(stream, _)| SocketStream::Left(stream))).await;
+        }
+    }
+
+    async fn accept_tcp(self, listener: TcpListener) {
+        while let Some(accepted) = self.stop.run_until_cancelled(listener.accept()).await {
+            self.admit_or_pause(accepted.map(|(stream, _)| SocketStream::Right(stream))).await;
+        }
+        // Clients that the system has let in may have sent something.
+        let Ok(listener) = listener.into_std() else { return };
+        for stream in listener.incoming().map_while(Result::ok).take(self.places_max) {
+            if let Ok(stream) = stream.set_nonblocking(true).and_then(|()| TcpStream::from_std(stream)) {
+                self.admit(SocketStream::Right(stream));
+            }
+        }
+    }
+
+    async fn admit_or_pause(&self, accepted: io::Result<SocketStream>) {
+        match accepted {
+            Ok(stream) => self.admit(stream),
+            Err(error) => {
+                // Out of file descriptors, mostly: the connections that there are will end.
+                tracing::warn!(%error, "cannot accept a connection");
+                tokio::time::sleep(ACCEPT_PAUSE).await;
+            }
+        }
+    }
+
+    /// Closes a listener, once those are admitted whom the system has let in already.
+    fn retire(&self, listener: UnixListener) {
+        let door = self.clone();
+        self.connections.spawn(async move {
+            if let Some(Err(error)) = door.abort.run_until_cancelled(door.admit_waiting(listener)).await {
+                tracing::warn!(%error, "cannot accept the last connections of a socket");
+            }
+        });
+    }
+
+    async fn admit_waiting(&self, listener: UnixListener) -> io::Result<()> {
+        // The system is asked itself: the runtime also says "none" where it has not looked yet, or this task has done much.
+        let listener = listener.into_std()?;
+        // Linux refuses further connections from here on, and keeps those that wait.
+        let _ = SockRef::from(&listener).shutdown(Shutdown::Read);
+        loop {
+            // So that one too many is told so, and not closed without a word.
+            drop(tokio::time::timeout(REFUSAL_TIMEOUT, self.refusals.acquire()).await);
+            let stream = match listener.accept() {
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(()),
+                accepted => accepted?.0,
+            };
+            stream.set_nonblocking(true)?;
+            self.admit(SocketStream::Left(UnixStream::from_std(stream)?));
+        }
+    }
+
+    fn admit(&self, stream: SocketStream) {
+        let peer = match &stream {
+            SocketStream::Left(unix) => unix.peer_cred().ok().map(|peer| Peer { uid: peer.uid(), gid: peer.gid() }),
+            SocketStream::Right(_) => None,
+        };
+        let stream = GracefulStream::new(stream, self.stop.clone());
+        let guest = Guest::new(Arc::clone(&self.service), Arc::clone(&self.gate), peer, stream.presence());
+        if let Some(place) = self.place(&guest) {
+            let door = self.clone();
+            self.connections.spawn(async move {
+                let abort = Cancellation::of(door.abort.clone());
+                let _ = abort.or(pin!(door.serve(stream, guest, place))).await;
+            });
+        } else if let Ok(refusal) = Arc::clone(&self.refusals).try_acquire_owned() {
+            let (why, door) = (self.too_many(&guest), self.clone());
+            self.connections.spawn(async move {
+                let _refusal = refusal;
+                let refused = async {
+                    let (stream, dialect) = door.open(stream, &mut BytesMut::new()).await?;
+                    refuse(stream, dialect, why).await
+                };
+                let _ = tokio::time::timeout(REFUSAL_TIMEOUT, refused).await;
+            });
+        }
+    }
+
+    /// Why there is no place for a connection.
+    fn too_many(&self, guest: &Guest) -> ApiError {
+        let (max, whose) = if guest.is_stranger() && self.strangers.available_permits() == 0 {
+            (self.places_max.div_ceil(STRANGERS_ONE_IN), " of clients that need a token")
+        } else {
+            (self.places_max, "")
+        };
+        let or = if self.places_max < self.service.memory().connections {
+            ", or raise the node's limit of open files (ulimit -Hn)"
+        } else if self.places_max < CONNECTIONS_MAX {
+            ", or raise [node] memory_max"
+        } else {
+            ""
+        };
+        ApiError::Busy(format!("too many connections on this socket: it takes {max}{whose} at once; close some{or}"))
+    }
+
+    /// A place for a connection, of those that its kind of caller may have.
+    fn place(&self, guest: &Guest) -> Option<Vec<OwnedSemaphorePermit>> {
+        let stranger = guest.is_stranger().then_some(&self.strangers);
+        let places = std::iter::once(&self.places).chain(stranger);
+        places.map(|places| Arc::clone(places).try_acquire_owned().ok()).collect()
+    }
+
+    /// Shakes hands if the client speaks TLS, and reads until its dialect is clear.
+    async fn open(&self, stream: GracefulStream, first: &mut BytesMut) -> io::Result<(ClientStream, Dialect)> {
+        let mut stream = ClientStream::accept(stream, self.tls.as_deref()).await?;
+        let dialect = listen(&mut stream, first).await?;
+        Ok((stream, dialect))
+    }
+
+    fn needs_tls(&self, guest: &Guest) -> bool {
+        let Some(bound) = self.bound.filter(|_| self.tls.is_some()) else { return false };
+        !guest.presence().addresses().is_some_and(|[client, _]| may_be_plain(client, bound))
+    }
+
+    async fn serve(self, stream: GracefulStream, guest: Guest, _place: Vec<OwnedSemaphorePermit>) {
+        let (_counted, not_http) = (Counted::new(&self), self.not_http.token());
+        let mut first = BytesMut::with_capacity(4 * 1024);
+        let within = if guest.is_stranger() { STRANGER_TIMEOUT } else { Duration::MAX };
+        let Ok(Ok((mut stream, dialect))) = tokio::time::timeout(within, self.open(stream, &mut first)).await else {
+            return;
+        };
+        if stream.is_plain() && self.needs_tls(&guest) {
+            let why = ApiError::Invalid("this port takes TLS alone: connect with rediss:// or https://".to_owned());
+            return drop(tokio::time::timeout(REFUSAL_TIMEOUT, refuse(stream, dialect, why)).await);
+        }
+        let is_resp = dialect == Dialect::Resp;
+        if is_resp {
+            self.stop.run_until_cancelled(self.service.warmed_up()).await;
+        } else {
+            stream.socket().stop_with(self.stop_http.clone());
+            drop(not_http);
+        }
+        let (input, again) = if is_resp { (first, Bytes::new()) } else { (BytesMut::new(), first.freeze()) };
+        let backlog = self.replies.backlog();
+        let mut guarded = Guarded::new(stream, again, Arc::clone(&backlog), PATIENCE);
+        let has_unread = if is_resp {
+            match resp::serve(&mut guarded, input, guest, self.shared, backlog).await {
+                resp::Ended::Killed => return,
+                ended => ended == resp::Ended::Unread,
+            }
+        } else {
+            http::serve(&mut guarded, guest, self.shared, backlog).await == http::HttpEnd::Unread
+        };
+        // What waits for the client goes out first.
+        if guarded.shutdown().await.is_ok() && has_unread {
+            let _ = tokio::time::timeout(REFUSAL_TIMEOUT, part(&mut guarded)).await;
+        }
+    }
+}
+
+/// Reads until it is clear which dialect the client speaks.
+async fn listen(stream: &mut (impl AsyncRead + Unpin), first: &mut BytesMut) -> io::Result<Dialect> {
+    // Who has said nothing yet is waited for.
+    if stream.read_buf(first).await? == 0 {
+        return Err(io::ErrorKind::UnexpectedEof.into());
+    }
+    let rest = async {
+        loop {
+            // Blank lines are nothing in either dialect.
+            let blank = first.iter().take_while(|byte| matches!(byte, b'\r' | b'\n')).count();
+            first.advance(blank);
+            if let Some(dialect) = dialect::tell(first) {
+                return Ok(dialect);
+            }
+            if stream.read_buf(first).await? == 0 {
+                return Ok(dialect::guess(first));
+            }
+        }
+    };
+    tokio::time::timeout(FIRST_LINE_TIMEOUT, rest).await?
+}
+
+/// Looks whether the socket's file is still ours. Where it is not, says so, and listens anew if that is possible.
+async fn look_after(place: &mut SocketFile, blocked: &watch::Sender<Option<String>>) -> Option<UnixListener> {
+    let path = place.path().display().to_string();
+    if place.is_ours() {
+        if blocked.send_replace(None).is_some() {
+            tracing::warn!(path, "the socket's file is back: clients get in again");
+        }
+        return None;
+    }
+    if blocked.borrow().is_none() {
+        metrics::counter!(telemetry::SOCKET_LOST).increment(1);
+        tracing::warn!(path, "the socket's file was removed or replaced, so nobody new gets in; listening anew");
+    }
+    let why = match place.retake().await {
+        Ok(Some(listener)) => {
+            tracing::warn!(path, "listening anew: clients get in again");
+            blocked.send_replace(None);
+            return Some(listener);
+        }
+        Ok(None) => format!("{path}: the socket's file was replaced by that of a process that is gone"),
+        Err(error) => format!("the socket's file was removed or replaced, and cannot be made anew: {error}"),
+    };
+    let is_news = blocked.borrow().as_ref() != Some(&why);
+    if is_news {
+        tracing::warn!(path, why, "nobody new gets in by the socket");
+        blocked.send_replace(Some(why));
+    }
+    None
+}
+
+/// Keeps the count of connections.
+struct Counted(Arc<Service>, Arc<Shared>);
+
+impl Counted {
+    fn new(door: &Door) -> Self {
+        door.shared.connections.fetch_add(1, Ordering::Relaxed);
+        door.service.metrics.connections.increment(1.0);
+        Self(Arc::clone(&door.service), Arc::clone(&door.shared))
+    }
+}
+
+impl Drop for Counted {
+    fn drop(&mut self) {
+        self.1.connections.fetch_sub(1, Ordering::Relaxed);
+        self.0.metrics.connections.decrement(1.0);
+    }
+}
+
+/// Tells a client why it is not served, in its own dialect.
+async fn refuse(mut stream: ClientStream, dialect: Dialect, why: ApiError) -> io::Result<()> {
+    let answer = match dialect {
+        Dialect::Resp => Bytes::from(format!("-{}\r\n", why.resp_line())),
+        Dialect::Http => http::raw_answer(&why, None),
+    };
+    stream.write_all(&answer).await?;
+    part(&mut stream).await
+}
+
+/// Ends our side and reads on for a little: closing with bytes unread would tell the client of a broken connection
+/// before it has read our last words.
+async fn part(stream: &mut (impl AsyncReadExt + AsyncWriteExt + Unpin)) -> io::Result<()> {
+    stream.shutdown().await?;
+    let (mut discarded, mut piece) = (0, [0_u8; 4 * 1024]);
+    while discarded < REFUSAL_DISCARD_BYTES_MAX {
+        match stream.read(&mut piece).await? {
+            0 => break,
+            count => discarded += count,
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,143 @@
+//! Whether a connection's client is still there to read an answer.
+//!
+//! The end of its input does not tell: a client may shut down its sending side and read on. A write of no bytes does. It sends
+//! nothing, and fails with `EPIPE` once the other side receives no more, however much of its input is still unread.
+//!
+//! TCP cannot tell the two apart without sending. There the end of the input counts as leaving, as it does in Redis.
+//! So it does everywhere for a blocked client, which [hangs up](Presence::has_hung_up) to stop waiting.
+
+use std::io::ErrorKind;
+use std::net::SocketAddr;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use socket2::SockRef;
+
+use super::socket::Socket;
+use crate::api::error::ApiError;
+
+/// How often a client that sends no more is looked at. The runtime has no event for its leaving.
+const LOOK_INTERVAL: Duration = Duration::from_millis(100);
+/// How long a read goes on after a TCP client has ended its input, as `nc` does before it reads the answer.
+const TCP_GRACE: Duration = Duration::from_secs(1);
+
+/// The client of one connection. Costs nothing until it is asked, and does not keep the connection open.
+#[derive(Debug, Clone)]
+pub(in crate::api) enum Presence {
+    Socket(Weak<Socket>),
+    /// A client in this process, which stays.
+    InMemory,
+}
+
+impl Presence {
+    pub(in crate::api) fn of(socket: &Arc<Socket>) -> Self {
+        Self::Socket(Arc::downgrade(socket))
+    }
+
+    pub(in crate::api) fn is_over_tcp(&self) -> bool {
+        matches!(self, Self::Socket(socket) if socket.upgrade().is_some_and(|socket| socket.is_tcp()))
+    }
+
+    pub(in crate::api) fn is_over_tls(&self) -> bool {
+        matches!(self, Self::Socket(socket) if socket.upgrade().is_some_and(|socket| socket.is_tls.load(Ordering::Relaxed)))
+    }
+
+    /// See [`Socket::addresses`].
+    pub(in crate::api) fn addresses(&self) -> Option<[SocketAddr; 2]> {
+        let Self::Socket(socket) = self else { return None };
+        socket.upgrade()?.addresses()
+    }
+
+    /// True once no answer can reach the client. One system call, from any thread.
+    pub(in crate::api) fn has_left(&self) -> bool {
+        let Self::Socket(socket) = self else { return false };
+        socket.upgrade().is_none_or(|socket| {
+            (socket.is_tcp() && socket.has_client_ended_input())
+                || SockRef::from(&socket).send(&[]).is_err_and(|error| error.kind() == ErrorKind::BrokenPipe)
+        })
+    }
+
+    /// True once the client has left, or sends no more.
+    pub(in crate::api) fn has_hung_up(&self) -> bool {
+        self.has_left()
+            || matches!(self, Self::Socket(socket) if socket.upgrade().is_some_and(|socket| socket.has_client_ended_input()))
+    }
+
+    /// Waits until the client has left. For the connection's own task: the socket stays open while this waits.
+    pub(in crate::api) async fn left(&self) {
+        self.until(Self::has_left, TCP_GRACE).await;
+    }
+
+    /// Waits until [`Presence::has_hung_up`] holds.
+    pub(in crate::api) async fn hung_up(&self) {
+        self.until(Self::has_hung_up, Duration::ZERO).await;
+    }
+
+    async fn until(&self, is_so: fn(&Self) -> bool, tcp_grace: Duration) {
+        let Self::Socket(socket) = self else { return std::future::pending().await };
+        if let Some(socket) = socket.upgrade() {
+            let _ = socket.input_ended().await;
+            if socket.is_tcp() {
+                tokio::time::sleep(tcp_grace).await;
+            }
+        }
+        while !is_so(self) {
+            tokio::time::sleep(LOOK_INTERVAL).await;
+        }
+    }
+
+    /// Waits for `work`, and drops it when the client leaves. Not for writes: one that was sent whole is carried out.
+    pub(in crate::api) async fn unless_left<T>(&self, work: impl Future<Output = T>) -> Result<T, ApiError> {
+        tokio::select! {
+            biased;
+            done = work => Ok(done),
+            () = self.left() => Err(client_left()),
+        }
+    }
+}
+
+/// How a request ends whose client has left. Only the metrics see it.
+pub(in crate::api) fn client_left() -> ApiError {
+    ApiError::SlowClient("the client left before its answer".to_owned())
+}
+
+/// How the wait of a blocked client ends that has hung up.
+pub(in crate::api) fn client_hung_up() -> ApiError {
+    ApiError::SlowClient("the client has shut down its sending side, so it waits no more; nothing was taken".to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::pending;
+
+    use futures_util::FutureExt;
+    use tokio::io::AsyncWriteExt;
+    use tokio::net::UnixStream;
+
+    use super::*;
+    use crate::api::listening::socket::SocketStream;
+
+    #[tokio::test]
+    async fn a_client_has_left_when_it_closes_and_not_when_it_only_sends_no_more() {
+        for is_half_closed_first in [false, true] {
+            let (ours, mut theirs) = UnixStream::pair().unwrap();
+            ours.writable().await.unwrap();
+            let writer = Arc::new(Socket::split(SocketStream::Left(ours)).1);
+            let presence = Presence::of(&writer);
+            // Neither unread input nor a full socket is taken for it, or hides it.
+            theirs.write_all(b"unread").await.unwrap();
+            while writer.try_write(&[0; 4096]).is_ok() {}
+            if is_half_closed_first {
+                theirs.shutdown().await.unwrap();
+            }
+            tokio::task::yield_now().await;
+            let mut waiting = Box::pin(presence.unless_left(pending::<()>()));
+            assert!(!presence.has_left() && waiting.as_mut().now_or_never().is_none());
+            drop(theirs);
+            assert_eq!(tokio::time::timeout(Duration::from_secs(60), waiting).await, Ok(Err(client_left())));
+            drop(writer);
+            assert!(presence.has_left());
+        }
+    }
+}

@@ -1,0 +1,113 @@
+//! A client's connection, over the Unix socket or over TCP.
+
+use std::io::{self, IoSlice};
+use std::net::{Shutdown, SocketAddr};
+use std::os::fd::{AsFd, BorrowedFd};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll};
+
+use futures_util::FutureExt as _;
+use socket2::SockRef;
+use tokio::io::{Interest, Ready};
+use tokio::net::{TcpStream, UnixStream, tcp, unix};
+use tokio_util::either::Either;
+
+pub(in crate::api) type SocketStream = Either<UnixStream, TcpStream>;
+pub(in crate::api) type ReadHalf = Either<unix::OwnedReadHalf, tcp::OwnedReadHalf>;
+
+/// All of a connection but its reading. It can be shared.
+#[derive(Debug)]
+pub(in crate::api) struct Socket {
+    writer: Either<unix::OwnedWriteHalf, tcp::OwnedWriteHalf>,
+    /// This side has ended the input, not the client.
+    is_deaf: AtomicBool,
+    pub(in crate::api) is_tls: AtomicBool,
+}
+
+/// Calls a method that both kinds of stream have.
+macro_rules! on_stream {
+    ($socket:expr, $($call:tt)+) => {
+        match &$socket.writer {
+            Either::Left(writer) => writer.as_ref().$($call)+,
+            Either::Right(writer) => writer.as_ref().$($call)+,
+        }
+    };
+}
+
+impl Socket {
+    pub(in crate::api) fn split(stream: SocketStream) -> (ReadHalf, Self) {
+        let (reader, writer) = match stream {
+            Either::Left(stream) => {
+                let (reader, writer) = stream.into_split();
+                (Either::Left(reader), Either::Left(writer))
+            }
+            Either::Right(stream) => {
+                let (reader, writer) = stream.into_split();
+                (Either::Right(reader), Either::Right(writer))
+            }
+        };
+        (reader, Self { writer, is_deaf: AtomicBool::new(false), is_tls: AtomicBool::new(false) })
+    }
+
+    pub(super) fn is_tcp(&self) -> bool {
+        matches!(self.writer, Either::Right(_))
+    }
+
+    /// The client's and this side's; none on a Unix socket, and where the connection has ended.
+    pub(in crate::api) fn addresses(&self) -> Option<[SocketAddr; 2]> {
+        let Either::Right(writer) = &self.writer else { return None };
+        Some([writer.peer_addr().ok()?, writer.local_addr().ok()?])
+    }
+
+    pub(super) fn is_deaf(&self) -> bool {
+        self.is_deaf.load(Ordering::Relaxed)
+    }
+
+    /// Has the input end behind what has arrived.
+    pub(super) fn end_input(&self) {
+        self.is_deaf.store(true, Ordering::Relaxed);
+        // Fails only where the client has gone.
+        let _ = SockRef::from(self).shutdown(Shutdown::Read);
+    }
+
+    /// Waits until the input has an end, however much of it is unread.
+    pub(in crate::api) async fn input_ended(&self) -> io::Result<Ready> {
+        // The socket is not registered for urgent data, so nothing else ends this wait.
+        #[cfg(target_os = "linux")]
+        let interest = Interest::PRIORITY;
+        #[cfg(not(target_os = "linux"))]
+        let interest = Interest::READABLE;
+        on_stream!(self, ready(interest).await)
+    }
+
+    pub(super) fn has_client_ended_input(&self) -> bool {
+        let known = tokio::task::unconstrained(self.input_ended()).now_or_never();
+        matches!(known, Some(Ok(ready)) if ready.is_read_closed()) && !self.is_deaf()
+    }
+
+    pub(super) fn poll_read_ready(&self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        on_stream!(self, poll_read_ready(context))
+    }
+
+    pub(super) fn poll_write_ready(&self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        on_stream!(self, poll_write_ready(context))
+    }
+
+    pub(super) fn try_io(&self, interest: Interest, io: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
+        on_stream!(self, try_io(interest, io))
+    }
+
+    pub(super) fn try_write(&self, buf: &[u8]) -> io::Result<usize> {
+        on_stream!(self, try_write(buf))
+    }
+
+    pub(super) fn try_write_vectored(&self, bufs: &[IoSlice<'_>]) -> io::Result<usize> {
+        on_stream!(self, try_write_vectored(bufs))
+    }
+}
+
+impl AsFd for Socket {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        on_stream!(self, as_fd())
+    }
+}

@@ -1,0 +1,349 @@
+//! Works the commands of a batch out, one after the other on one scratch. Nothing of a draft has taken effect yet.
+//!
+//! A draft is of the batch's first so many commands. It ends before a command that would hold the others up or make their write large.
+//! That one is undone, and leads a later batch, where it may take its time. A command that fails is undone too, and costs no other.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::command::{CommandResult, EntrySource, LatchName, QueueEntry, QueuedCommand, ShipmentError};
+use super::receipt::{Receipt, RecordedReply, ShipmentFate};
+use super::state::RunningBatch;
+use super::waiters::ReservedWaiter;
+use crate::api::admission::budget::{Budget, ITEM_STEPS, Slice, Stop};
+use crate::api::error::ApiError;
+use crate::api::execution::attempts::Attempts;
+use crate::api::execution::command::Address;
+use crate::api::execution::transaction_buffer::{CommandEffect, Scratch};
+use crate::api::listening::presence::client_left;
+use crate::api::messages::Publication;
+use crate::api::resp::context::Answered;
+use crate::store::transaction::SMALL_KEYS_MAX;
+use crate::types::{Key, ValueType};
+
+/// No further command joins after so much work.
+const WORK_MAX: Duration = Duration::from_millis(20);
+/// How long a command may compute while the replies to those before it wait.
+const FOLLOWER_TIME: Duration = Duration::from_millis(5);
+/// No command adds rows to a draft that holds so many bytes then. With its receipts, it stays below a large transaction.
+const ROWS_BYTES_MAX: usize = 2 * 1024 * 1024;
+/// No further command joins once replies and messages have so many bytes.
+const REPLIES_BYTES_MAX: usize = 256 * 1024;
+/// A command whose reply and messages have more runs at its origin.
+const RECORDED_BYTES_MAX: usize = 1_280 * 1024;
+/// After so many waits for keys that it had not named, a command runs without their latches. Its conditions keep it atomic.
+const REQUEUES_MAX: u8 = 2;
+
+pub(super) struct Draft {
+    pub(super) scratch: Scratch,
+    /// Of the batch's first so many entries.
+    pub(super) ends: Vec<EntryEnd>,
+    pub(super) served: Vec<(ReservedWaiter, CommandResult)>,
+    /// To be published, in this order, once it has taken effect.
+    pub(super) messages: Vec<Publication>,
+}
+
+pub(super) enum EntryEnd {
+    Client(CommandResult),
+    Origin(Result<(), ShipmentError>),
+}
+
+/// What one command came to. All but the first are undone.
+enum CommandRun {
+    Done(Option<Answered>, CommandEffect),
+    Failed(ApiError),
+    /// It is left to a later batch.
+    Deferred,
+    /// It leads the batch, and has to run again once it has got what it stopped for.
+    Needs(Stop),
+}
+
+/// Makes one draft.
+pub(super) struct Drafter<'a, 'b> {
+    batch: &'a mut RunningBatch,
+    attempts: &'a Attempts<'b>,
+    draft: Draft,
+    /// The entry that is being worked out.
+    place: usize,
+    has_done_any: bool,
+    is_closed: bool,
+    reply_bytes: usize,
+    until: Duration,
+    slice: Slice,
+}
+
+impl<'a, 'b> Drafter<'a, 'b> {
+    pub(super) fn new(batch: &'a mut RunningBatch, attempts: &'a Attempts<'b>) -> Self {
+        let draft = Draft { scratch: attempts.scratch(), ends: Vec::new(), served: Vec::new(), messages: Vec::new() };
+        let (until, slice) = (batch.service.monotonic() + WORK_MAX, Slice::default());
+        Self { batch, attempts, draft, place: 0, has_done_any: false, is_closed: false, reply_bytes: 0, until, slice }
+    }
+
+    /// An error is what the first command has stopped for.
+    pub(super) async fn work_out(mut self) -> Result<Draft, Stop> {
+        while !self.is_closed
+            && let Some(entry) = self.batch.latched.entries.get(self.place).map(|ticketed| &ticketed.entry)
+            && (self.place == 0 || !entry.is_alone)
+        {
+            let is_alone = entry.is_alone;
+            let end = match &entry.source {
+                _ if entry.is_abandoned() => Some(EntryEnd::Client(Err(client_left()))),
+                EntrySource::Client(command, _) => self.of_client(&Arc::clone(command)).await?,
+                EntrySource::Origin(..) => Box::pin(self.of_origin()).await?,
+            };
+            self.is_closed |= is_alone || end.is_none();
+            self.draft.ends.extend(end);
+            self.place += 1;
+        }
+        Ok(self.draft)
+    }
+
+    async fn of_client(&mut self, command: &Arc<QueuedCommand>) -> Result<Option<EntryEnd>, Stop> {
+        // Blocked clients came first. The element may be one that another node has pushed. A blocked client's own try, though, is
+        // ahead of all who still wait for its key, and so are the tries behind it.
+        let source = command.keys.first().filter(|_| command.is_of_waiter());
+        if self.has_waiters()
+            && source.is_none()
+            && !command.is_charged_by_effect()
+            && self.attempts.load(&command.keys, &mut self.draft.scratch).await.is_ok()
+        {
+            Box::pin(self.serve_waiters(command.keys.clone())).await;
+        }
+        let result = match self.run(command).await {
+            CommandRun::Done(answered, _) => Ok(answered),
+            CommandRun::Failed(why) => Err(why),
+            CommandRun::Deferred => return Ok(None),
+            CommandRun::Needs(stop) => return Err(stop),
+        };
+        self.draft.messages.extend(self.draft.scratch.take_messages());
+        if result.is_ok() && self.has_waiters() {
+            let used = self.draft.scratch.used_keys().filter(|key| Some(*key) != source).cloned().collect();
+            Box::pin(self.serve_waiters(used)).await;
+        }
+        Ok(Some(EntryEnd::Client(result)))
+    }
+
+    /// Runs the first so many commands of a shipment, and writes their receipt (rule 18).
+    async fn of_origin(&mut self) -> Result<Option<EntryEnd>, Stop> {
+        let Some(EntrySource::Origin(shipment, _)) = self.batch.entries().nth(self.place).map(|entry| &entry.source)
+        else {
+            return Ok(None);
+        };
+        let (key, number, commands) = (shipment.receipt.clone(), shipment.number, shipment.commands.clone());
+        let (mut bytes_left, shared) = (shipment.bytes_left, shipment.hot.clone());
+        if self.has_done_any && self.draft.scratch.rows() >= SMALL_KEYS_MAX {
+            return Ok(None);
+        }
+        if let Err(why) = self.attempts.load(std::slice::from_ref(&key), &mut self.draft.scratch).await {
+            return if self.place == 0 { Err(why) } else { Ok(None) };
+        }
+        self.draft.scratch.begin_command();
+        if Receipt::fate(self.draft.scratch.get(&key).as_ref(), number) != ShipmentFate::Open {
+            return Ok(Some(EntryEnd::Origin(Err(ShipmentError::Closed))));
+        }
+        let (mut replies, mut keys, mut refusal) = (Vec::new(), BTreeSet::new(), None);
+        for command in &commands {
+            let (answered, effect) = match self.run(command).await {
+                CommandRun::Done(answered, effect) => (answered, effect),
+                CommandRun::Needs(stop) => return Err(stop),
+                CommandRun::Deferred => break,
+                CommandRun::Failed(why) => {
+                    refusal = Some(ShipmentError::Failed(why));
+                    break;
+                }
+            };
+            let reply = recorded(command, answered, effect, self.draft.scratch.take_messages());
+            let left = bytes_left.map(|left| left.checked_sub(reply.growth.unwrap_or(0)));
+            let is_forbidden = !command.may_write && (effect.writes || !reply.messages.is_empty());
+            if is_forbidden || left == Some(None) || weight_of(&reply) > RECORDED_BYTES_MAX {
+                self.draft.scratch.undo_command();
+                refusal = Some(ShipmentError::Returned);
+                break;
+            }
+            bytes_left = left.flatten();
+            replies.push(reply);
+            let used: Vec<_> = self.draft.scratch.used_keys().cloned().collect();
+            keys.extend(used.iter().cloned());
+            if self.has_waiters() {
+                Box::pin(self.serve_waiters(used)).await;
+            }
+            if self.is_closed {
+                break;
+            }
+        }
+        if replies.is_empty() {
+            return Ok(refusal.map(|refusal| EntryEnd::Origin(Err(refusal))));
+        }
+        let shared = self.batch.executor().hot_among(&self.batch.service, &self.batch.shard, &shared);
+        let receipt = Receipt { number, replies, keys: keys.into_iter().collect(), shared };
+        self.draft.scratch.begin_command();
+        self.draft.scratch.put(&key, Some(receipt.value(self.draft.scratch.time())));
+        Ok(Some(EntryEnd::Origin(Ok(()))))
+    }
+
+    /// Whether there may be some to serve in this write.
+    fn has_waiters(&self) -> bool {
+        self.batch.executor().blocked.count() > 0 && !self.batch.entries().next().is_some_and(|first| first.is_alone)
+    }
+
+    /// Gives the elements of these keys to the blocked clients of this node, before a later command can take them.
+    async fn serve_waiters(&mut self, mut keys: Vec<Key>) {
+        loop {
+            let ready = |key: &Key| {
+                let kind = self
+                    .draft
+                    .scratch
+                    .peek_kind(key)
+                    .filter(|kind| matches!(kind, ValueType::List | ValueType::SortedSet));
+                kind.map(|kind| (Address { shard: self.batch.shard.clone(), key: key.clone() }, kind))
+            };
+            let ready: Vec<_> = keys.iter().filter_map(ready).collect();
+            let Some((waiter, source)) = self.batch.executor().blocked.reserve_first(&ready) else { return };
+            let pop = waiter.try_at(source);
+            let result = match self.try_command(&pop, true).await {
+                CommandRun::Done(answered, _) => Ok(answered),
+                CommandRun::Failed(why) => Err(why),
+                // The task that watches the key sees to it.
+                CommandRun::Deferred | CommandRun::Needs(_) => return,
+            };
+            keys.extend(pop.keys.get(1).filter(|target| !keys.contains(target)).cloned());
+            self.draft.served.push((waiter, result));
+        }
+    }
+
+    /// Runs a command of the entry at hand.
+    async fn run(&mut self, command: &Arc<QueuedCommand>) -> CommandRun {
+        let ran = self.try_command(command, false).await;
+        match &ran {
+            CommandRun::Done(answered, _) => {
+                self.has_done_any = true;
+                self.reply_bytes += answered.as_ref().map_or(0, |answered| {
+                    answered.out.len() + answered.transaction.as_ref().map_or(0, |drafted| drafted.weight())
+                });
+                self.reply_bytes += self.draft.scratch.message_bytes();
+            }
+            CommandRun::Deferred => self.is_closed = true,
+            CommandRun::Failed(_) | CommandRun::Needs(_) => {}
+        }
+        self.is_closed |= self.reply_bytes >= REPLIES_BYTES_MAX || self.batch.service.monotonic() >= self.until;
+        ran
+    }
+
+    /// `is_extra` where it is no entry of the batch, so that it has none of its latches yet.
+    async fn try_command(&mut self, command: &Arc<QueuedCommand>, is_extra: bool) -> CommandRun {
+        let leads = self.place == 0 && !self.has_done_any;
+        let rows_before = if leads { 0 } else { self.draft.scratch.rows() };
+        self.draft.scratch.begin_command();
+        let ran = match self.compute(command, leads).await {
+            // The bound may be one on all that the scratch holds.
+            Err(Stop::Failed(ApiError::TooLarge(_))) if !leads => CommandRun::Deferred,
+            Err(Stop::Failed(why)) => CommandRun::Failed(why),
+            Err(stop) if leads => CommandRun::Needs(stop),
+            Err(_) => CommandRun::Deferred,
+            Ok(_) if self.draft.scratch.breaks_seal() => CommandRun::Deferred,
+            Ok(_) if !leads && self.has_outgrown(rows_before) => CommandRun::Deferred,
+            Ok(_) if !self.latch_used_keys(if is_extra { None } else { Some(&command.keys) }) => CommandRun::Deferred,
+            Ok(answered) => {
+                let effect = self.draft.scratch.effect();
+                match command.admit_effect(effect).await {
+                    Ok(()) => return CommandRun::Done(answered, effect),
+                    Err(why) => CommandRun::Failed(why),
+                }
+            }
+        };
+        self.draft.scratch.undo_command();
+        ran
+    }
+
+    fn has_outgrown(&self, rows_before: usize) -> bool {
+        let rows = self.draft.scratch.rows();
+        rows > rows_before && (rows > SMALL_KEYS_MAX || self.draft.scratch.bytes() > ROWS_BYTES_MAX)
+    }
+
+    /// On this task, or where that takes too long, anew on another thread.
+    async fn compute(&mut self, command: &Arc<QueuedCommand>, leads: bool) -> Result<Option<Answered>, Stop> {
+        command.admit().await?;
+        let (attempts, scratch) = (self.attempts, &mut self.draft.scratch);
+        attempts.load(&command.keys, scratch).await?;
+        let budget = Budget::of_steps(command.steps_max());
+        let ran = command.run(scratch, attempts.local_copy(), attempts.pages(), &budget);
+        self.slice.pause(ITEM_STEPS + command.steps_max() - budget.steps_left()).await;
+        if !matches!(ran, Err(Stop::Spent)) {
+            return ran;
+        }
+        scratch.undo_command();
+        Box::pin(self.compute_beside(command, leads)).await
+    }
+
+    async fn compute_beside(&mut self, command: &Arc<QueuedCommand>, leads: bool) -> Result<Option<Answered>, Stop> {
+        let (service, org) = (Arc::clone(&self.batch.service), self.batch.shard.org.clone());
+        let deadline = if leads { self.attempts.deadline.clone() } else { service.deadline(FOLLOWER_TIME) };
+        let since = self.batch.entries().nth(self.place).map_or(Duration::ZERO, QueueEntry::waits_since);
+        let since = since.max(*self.batch.executor().last_outage.lock());
+        // Otherwise a line of endless scripts would hold the key for the time of each.
+        if leads
+            && command.has_script()
+            && self.attempts.is_light()
+            && self.attempts.refusals() == 0
+            && service.monotonic() >= since + deadline.within
+        {
+            return Err(Stop::Waited);
+        }
+        let _long = leads.then(|| self.batch.executor().long_commands.add(self.batch.shard.clone()));
+        let (command, mut scratch) = (Arc::clone(command), self.draft.scratch.clone());
+        let (copy, pages) = (self.attempts.local_copy().clone(), Arc::clone(self.attempts.pages()));
+        let work = move |budget: &Budget| Ok((command.run(&mut scratch, &copy, &pages, budget)?, scratch));
+        let Some(entry) = self.batch.entry_mut(self.place) else { return Err(Stop::Waited) };
+        let (answered, scratch) = tokio::select! {
+            biased;
+            () = entry.abandoned(), if leads => return Err(client_left().into()),
+            computed = service.compute(&org, &deadline, work) => computed?,
+        };
+        self.draft.scratch = scratch;
+        Ok(answered)
+    }
+
+    /// Latches what the last command has used beside the keys that its entry has `named`. False if another batch has some of that: the
+    /// entry waits for those keys too from now on.
+    fn latch_used_keys(&mut self, named: Option<&[Key]>) -> bool {
+        let RunningBatch { shared, shard, latched, .. } = &mut *self.batch;
+        let is_named = |key: &&Key| {
+            named.is_some_and(|named| named.len() <= 2 && named.contains(key) || named.binary_search(key).is_ok())
+        };
+        let mut further = self.draft.scratch.used_keys().filter(|key| !is_named(key)).peekable();
+        if further.peek().is_none() {
+            return true;
+        }
+        let taken = shared.executor.schedule.lock().latch(latched, further.map(|key| LatchName::of(shard, key)));
+        match latched.entries.get_mut(self.place).filter(|_| named.is_some()) {
+            _ if taken.is_empty() => true,
+            Some(ticketed) if ticketed.entry.requeues >= REQUEUES_MAX => true,
+            Some(ticketed) => {
+                ticketed.entry.requeues += 1;
+                ticketed.latches.extend(taken);
+                false
+            }
+            None => false,
+        }
+    }
+}
+
+fn recorded(
+    command: &QueuedCommand,
+    mut answered: Option<Answered>,
+    effect: CommandEffect,
+    messages: Vec<Publication>,
+) -> RecordedReply {
+    let transaction = answered.as_mut().and_then(|answered| answered.transaction.take());
+    let (error, out) = answered.map(|answered| (answered.error.map(str::to_owned), answered.out.freeze())).unzip();
+    let operations = effect.keys.saturating_sub(command.keys.len()) + messages.len();
+    let growth = command.growth_by(effect);
+    RecordedReply { out, error: error.flatten(), messages, operations, growth, transaction }
+}
+
+fn weight_of(reply: &RecordedReply) -> usize {
+    reply.out.as_ref().map_or(0, bytes::Bytes::len)
+        + reply.transaction.as_ref().map_or(0, |drafted| drafted.weight())
+        + reply.messages.iter().map(Publication::weight).sum::<usize>()
+}

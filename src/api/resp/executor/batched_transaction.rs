@@ -1,0 +1,196 @@
+//! Transactions that name their conditions and changes, as those of `/v1/txn` do, as commands of a batch. Pure.
+//!
+//! They tell versions, and a row that the batch writes has none until the batch is agreed on. So such a row is *sealed* when it is told
+//! of: no later command of the batch writes its key. Its version is filled in afterwards.
+
+use serde::{Deserialize, Serialize};
+
+use crate::api::admission::budget::{Budget, ITEM_STEPS, Stop};
+use crate::api::error::ApiError;
+use crate::api::execution::transaction_buffer::Scratch;
+use crate::replication::register::crowded_out;
+use crate::store::transaction::{Transacted, Transaction};
+use crate::store::update::{Change, Condition, Outcome, Row, Update, Verdict};
+use crate::types::{Ballot, Key, Value};
+
+/// What a transaction came to in a draft. Of its outcomes only `after` is kept, and of a write not its bytes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(in crate::api::resp) struct DraftedTransaction {
+    pub(super) transacted: Transacted,
+    /// The places of the outcomes whose rows the batch writes.
+    sealed: Vec<usize>,
+}
+
+impl DraftedTransaction {
+    /// Evaluates it as [`Transaction::evaluate`] would, on a scratch that covers its keys.
+    pub(super) fn run(transaction: &Transaction, scratch: &mut Scratch, budget: &Budget) -> Result<Self, Stop> {
+        let Transaction { when, then, otherwise } = transaction;
+        budget.pay((when.len() + then.len() + otherwise.len()) * ITEM_STEPS + transaction.weight())?;
+        let succeeded = when.iter().all(|(key, condition)| holds(key, condition, scratch));
+        let branch = if succeeded { then } else { otherwise };
+        // Its gets see what was there before it.
+        let (gets, writes): (Vec<_>, Vec<_>) = branch.iter().enumerate().partition(|(_, (_, change))| is_get(change));
+        let (mut outcomes, mut sealed) = (Vec::with_capacity(branch.len()), Vec::new());
+        for (place, (key, change)) in gets.into_iter().chain(writes) {
+            // A scratch keeps no value that has expired, so this one would get no version.
+            if matches!(change, Change::Put(value) if value.has_expired(scratch.time())) {
+                return Err(ApiError::from(crowded_out()).into());
+            }
+            let Outcome { verdict, mut after, .. } = scratch.update(key, &Update::always(change.clone()), false);
+            if let Verdict::Invalid(why) = verdict {
+                return Err(ApiError::Invalid(why.to_string()).into());
+            }
+            if after.is_some() && scratch.is_written(key) {
+                scratch.seal(key);
+                sealed.push(place);
+            }
+            if !is_get(change) {
+                after = after.map(|row| Row { value: Value::default(), ..row });
+            }
+            outcomes.push((place, Outcome { verdict, before: None, after }));
+        }
+        outcomes.sort_unstable_by_key(|(place, _)| *place);
+        let outcomes = outcomes.into_iter().map(|(_, outcome)| outcome).collect();
+        Ok(Self { transacted: Transacted { succeeded, outcomes }, sealed })
+    }
+
+    /// The batch was agreed on, and its rows have this version.
+    pub(super) fn set_version(&mut self, version: Ballot) {
+        for place in self.sealed.drain(..) {
+            if let Some(Outcome { after: Some(row), .. }) = self.transacted.outcomes.get_mut(place) {
+                row.upd = version;
+            }
+        }
+    }
+
+    pub(super) fn weight(&self) -> usize {
+        let bytes = |outcome: &Outcome| outcome.after.as_ref().map_or(0, |row| row.value.as_bytes().len());
+        self.transacted.outcomes.iter().map(|outcome| 64 + bytes(outcome)).sum()
+    }
+}
+
+fn is_get(change: &Change) -> bool {
+    *change == Change::Read
+}
+
+fn holds(key: &Key, condition: &Condition, scratch: &mut Scratch) -> bool {
+    if let Condition::UpdIs(version) = condition {
+        return scratch.has_version(key, Some(*version));
+    }
+    let update = Update { condition: condition.clone(), change: Change::Read };
+    scratch.update(key, &update, true).verdict != Verdict::ConditionFailed
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use proptest::prelude::*;
+    use proptest::test_runner::RngSeed;
+
+    use super::*;
+    use crate::clock::Lead;
+    use crate::types::Expiry;
+
+    fn key() -> impl Strategy<Value = Key> {
+        "[abc]".prop_map(|name| Key::parse(&name).unwrap())
+    }
+
+    fn value() -> impl Strategy<Value = Value> {
+        "[xy]".prop_map(|text| Value::from(text.into_bytes()))
+    }
+
+    fn transaction() -> impl Strategy<Value = Transaction> {
+        let condition = prop_oneof![
+            Just(Condition::Absent),
+            Just(Condition::Present),
+            (1..6_i64).prop_map(|version| Condition::UpdIs(Ballot(version))),
+            value().prop_map(Condition::ValueIs),
+        ];
+        let change = || prop_oneof![Just(Change::Read), Just(Change::Del), value().prop_map(Change::Put)];
+        let branch = || prop::collection::vec((key(), change()), 0..4);
+        (prop::collection::vec((key(), condition), 0..2), branch(), branch())
+            .prop_map(|(when, then, otherwise)| Transaction { when, then, otherwise })
+            .prop_filter("a key is written twice", |transaction| transaction.check().is_ok())
+    }
+
+    /// Drafts the first so many, as a batch does, and agrees on them with this version.
+    fn batch(rows: &mut BTreeMap<Key, Row>, waiting: &[Transaction], version: Ballot) -> Vec<Transacted> {
+        let (mut scratch, mut all) = (Scratch::new(&*rows, version.0, Lead::NONE, 100), Vec::new());
+        for transaction in waiting {
+            scratch.begin_command();
+            match DraftedTransaction::run(transaction, &mut scratch, &Budget::of_steps(usize::MAX)) {
+                Ok(mut drafted) if !scratch.breaks_seal() => {
+                    drafted.set_version(version);
+                    all.push(drafted.transacted);
+                }
+                _ => {
+                    scratch.undo_command();
+                    break;
+                }
+            }
+        }
+        for (key, change) in scratch.transaction().then {
+            match change {
+                Change::Put(value) => rows.insert(key, Row { value, upd: version }),
+                _ => rows.remove(&key),
+            };
+        }
+        all
+    }
+
+    #[test]
+    fn a_put_depends_on_nothing_and_one_that_has_expired_is_left_to_its_proposer() {
+        let key = Key::parse("k").unwrap();
+        for (expires, is_drafted) in [(11, true), (10, false)] {
+            let put = Change::Put(Value::from("v").expiring(Some(Expiry(expires))));
+            let transaction = Transaction { then: vec![(key.clone(), put)], ..Transaction::default() };
+            let mut scratch = Scratch::new(&BTreeMap::<Key, Row>::new(), 10, Lead::NONE, 100);
+            let drafted = DraftedTransaction::run(&transaction, &mut scratch, &Budget::of_steps(usize::MAX));
+            assert_eq!((drafted.is_ok(), scratch.transaction().when.len()), (is_drafted, 0));
+        }
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(47), ..ProptestConfig::default() })]
+
+        #[test]
+        fn a_batch_answers_as_one_transaction_after_the_other_and_tells_only_versions_that_were_stored(
+            transactions in prop::collection::vec(transaction(), 1..24),
+        ) {
+            let (mut rows, mut plain, mut waiting) = (BTreeMap::new(), BTreeMap::new(), &transactions[..]);
+            for version in (1..).map(Ballot) {
+                let (before, told) = (rows.clone(), batch(&mut rows, waiting, version));
+                prop_assert_eq!(told.is_empty(), waiting.is_empty());
+                for (transaction, told) in waiting.iter().zip(&told) {
+                    // Nobody can know the version of a row before it is written.
+                    let hidden = |(key, row): (&Key, &Row)| {
+                        let upd = if row.upd == version { Ballot::ZERO } else { row.upd };
+                        (key.clone(), (Some(Row { upd, ..row.clone() }), upd))
+                    };
+                    let expected = transaction.evaluate(&plain.iter().map(hidden).collect(), version, 100);
+                    prop_assert_eq!(told.succeeded, expected.succeeded);
+                    let branch = if told.succeeded { &transaction.then } else { &transaction.otherwise };
+                    for (((key, change), told), expected) in branch.iter().zip(&told.outcomes).zip(&expected.outcomes) {
+                        prop_assert_eq!(told.after.is_some(), expected.after.is_some());
+                        let (Some(told), Some(expected)) = (&told.after, &expected.after) else { continue };
+                        let stored = if told.upd == version { rows.get(key) } else { before.get(key) };
+                        prop_assert_eq!(stored, Some(&Row { upd: told.upd, value: expected.value.clone() }));
+                        prop_assert!(!is_get(change) || told.value == expected.value);
+                    }
+                    for (key, op) in transaction.writes(&expected) {
+                        match op.value() {
+                            Some(value) => plain.insert(key.clone(), Row { value: value.clone(), upd: version }),
+                            None => plain.remove(key),
+                        };
+                    }
+                }
+                prop_assert_eq!(&rows, &plain);
+                waiting = &waiting[told.len()..];
+                if waiting.is_empty() {
+                    break;
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,331 @@
+//! The task that takes an origin's batches to the home, one shipment after the other, and finds out what became of each (rule 18).
+//!
+//! The replies come with the receipt, in this node's own copy. So a client that has its reply reads what it wrote.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use futures_util::TryFutureExt;
+use futures_util::future::try_join_all;
+use metrics::counter;
+
+use super::command::{CommandResult, QueuedCommand};
+use super::forwarded_batch::{HomeAnswer, PeerRequest, SHIPPED_BYTES_MAX, Shipment, ShippedCommand};
+use super::outbound::{OutboundBatch, OwnReceipt, ShippedBatch};
+use super::receipt::{Receipt, RecordedReply, ShipmentFate};
+use crate::api::error::{ApiError, LABELS, Written};
+use crate::api::execution::attempts::is_refused;
+use crate::api::execution::command::{Address, Consistency, Get};
+use crate::api::execution::peers::Home;
+use crate::api::execution::service::Service;
+use crate::api::execution::transaction_buffer::unchanged_since;
+use crate::api::listening::presence::Presence;
+use crate::api::resp::Shared;
+use crate::api::resp::context::Answered;
+use crate::api::resp::workers::{is_outage, retry_in_outage};
+use crate::cluster::protocol::ProtocolLevel;
+use crate::store::update::{Change, Row, Update};
+use crate::types::{Ballot, Key, ShardId};
+use crate::{messagepack, telemetry};
+
+/// A home that has said nothing for so long, and two round trips, has its shipment taken back.
+pub(super) const SILENCE_MAX: Duration = Duration::from_millis(100);
+
+pub(super) struct HomeShipper {
+    pub(super) service: Arc<Service>,
+    pub(super) shared: Arc<Shared>,
+    pub(super) shard: ShardId,
+}
+
+struct ShipperTask {
+    shipper: HomeShipper,
+    is_over: bool,
+}
+
+impl ShipperTask {
+    fn end(&mut self) {
+        self.is_over = true;
+    }
+}
+
+impl Drop for ShipperTask {
+    fn drop(&mut self) {
+        if !self.is_over {
+            self.shipper.shared.executor.outbound.on_shipper_lost(&self.shipper.shard);
+        }
+    }
+}
+
+/// How a call to the home has ended.
+enum CallEnd {
+    /// This node's copy has the shipment's receipt, in this version.
+    Received(Receipt, Ballot),
+    /// `Working` where a client has left whose pop still waits at the home.
+    Answered(HomeAnswer),
+    /// The home is silent or gone, or knows no shipments.
+    Lost,
+}
+
+impl HomeShipper {
+    /// Where the shard's commands on hot keys go, unless they run on this node.
+    pub(super) fn home(&self) -> Option<Home> {
+        let Self { service, shared, shard } = self;
+        // A home would not see this node's local writes.
+        let is_ready = service.replicator.has_copy(shard)
+            && !service.store().resident(shard).is_some_and(|shard| shard.has_any_own())
+            && !service.is_draining()
+            && service.recent_refusal_of_pages().is_none();
+        let (peers, now) = (service.peers.get().filter(|_| is_ready)?, service.monotonic());
+        peers.home(shard, |node| !shared.executor.outbound.is_passed_over(node, now))
+    }
+
+    /// The task for which [`Outbound::push`](super::outbound::Outbound::push) has asked.
+    pub(super) fn start(self) -> impl Future<Output = ()> {
+        let mut task = ShipperTask { shipper: self, is_over: false };
+        async move {
+            task.shipper.run().await;
+            task.end();
+        }
+    }
+
+    async fn run(&self) {
+        let (outbound, mut receipt) = (&self.shared.executor.outbound, None);
+        loop {
+            let batches = outbound.next(&self.shard, &mut receipt, SHIPPED_BYTES_MAX, self.service.monotonic());
+            if batches.is_empty() {
+                return;
+            }
+            let ShippedBatch { results, mut is_returned } = self.ship(&batches, &mut receipt).await;
+            let mut results = results.into_iter();
+            for OutboundBatch { commands, done, .. } in batches {
+                let results: Vec<_> = results.by_ref().take(commands.len()).collect();
+                let is_returned = results.len() < commands.len() && std::mem::take(&mut is_returned);
+                let _ = done.send(ShippedBatch { results, is_returned });
+            }
+        }
+    }
+
+    async fn ship(&self, batches: &[OutboundBatch], receipt: &mut Option<OwnReceipt>) -> ShippedBatch {
+        let commands: Vec<_> = batches.iter().flat_map(|batch| &batch.commands).collect();
+        let hot = batches.iter().flat_map(|batch| &batch.hot).cloned().collect();
+        let shipped = self.try_to_ship(&commands, hot, receipt).await;
+        shipped.unwrap_or_else(|why| {
+            *receipt = None;
+            ShippedBatch { results: commands.iter().map(|_| Err(why.clone())).collect(), is_returned: false }
+        })
+    }
+
+    /// An error is that of all the commands.
+    async fn try_to_ship(
+        &self,
+        commands: &[&Arc<QueuedCommand>],
+        hot: Vec<Key>,
+        own: &mut Option<OwnReceipt>,
+    ) -> Result<ShippedBatch, ApiError> {
+        let _token = self.service.begin_unless_draining()?;
+        let returned = || Ok(ShippedBatch { results: Vec::new(), is_returned: true });
+        if own.is_none() {
+            *own = match self.create_receipt().await {
+                // A full disk may take the commands, and no receipt.
+                Err(ApiError::DiskFull(_) | ApiError::Rejected(_)) => return returned(),
+                // They wait for a majority here.
+                Err(why) if is_outage(&why) && self.outage_wait().is_some() => return returned(),
+                created => created?,
+            };
+        }
+        let (Some(home), Some(receipt), Some(first)) = (self.home(), own.as_mut(), commands.first()) else {
+            return Ok(ShippedBatch::default());
+        };
+        let Some(shipped) = commands.iter().map(|command| ShippedCommand::of(command)).collect() else {
+            return returned();
+        };
+        receipt.number += 1;
+        let (key, number) = (&receipt.key.clone(), receipt.number);
+        let bytes_left = first.context.guest.bytes_left(&self.shard).await?;
+        let (shard, scripts) = (self.shard.clone(), Vec::new());
+        let mut request = PeerRequest::Run(Shipment {
+            shard,
+            receipt: key.clone(),
+            number,
+            hot,
+            bytes_left,
+            scripts,
+            commands: shipped,
+        });
+        let mut end = self.call(&home, &request, commands, key, number).await;
+        if let (CallEnd::Answered(HomeAnswer::NeedsScripts), PeerRequest::Run(shipment)) = (&end, &mut request) {
+            shipment.scripts = texts_of(commands);
+            end = self.call(&home, &request, commands, key, number).await;
+        }
+        let (outbound, now) = (&self.shared.executor.outbound, self.service.monotonic());
+        match end {
+            CallEnd::Lost | CallEnd::Answered(HomeAnswer::Unfit | HomeAnswer::Closed) => {
+                outbound.pass_over(&home.node, now);
+            }
+            _ => outbound.on_served(&home.node, now),
+        }
+        let (ended, version) = match end {
+            CallEnd::Received(receipt, version) => (receipt, version),
+            CallEnd::Lost | CallEnd::Answered(HomeAnswer::SeeReceipt | HomeAnswer::Working | HomeAnswer::Granted) => {
+                counter!(telemetry::SHIPMENTS_TAKEN_BACK).increment(1);
+                self.outlast(|| self.take_back(key, number)).await.map_err(|_| ApiError::Timeout(Written::Unknown))?
+            }
+            CallEnd::Answered(HomeAnswer::Failed(reply)) => {
+                return Ok(ShippedBatch { results: vec![self.deliver(first, reply).await], is_returned: false });
+            }
+            CallEnd::Answered(HomeAnswer::Returned | HomeAnswer::NeedsScripts) => return returned(),
+            CallEnd::Answered(HomeAnswer::Unfit) => return Ok(ShippedBatch::default()),
+            CallEnd::Answered(HomeAnswer::Closed) => {
+                *own = None;
+                return Ok(ShippedBatch::default());
+            }
+        };
+        receipt.written = now;
+        Ok(self.receive(commands, ended, version).await)
+    }
+
+    fn outage_wait(&self) -> Option<Duration> {
+        self.shared.outage_wait(&self.shard, &self.service)
+    }
+
+    /// For what finds out the fate of commands, and may be done twice.
+    async fn outlast<T, F: Future<Output = Result<T, ApiError>>>(
+        &self,
+        attempt: impl Fn() -> F,
+    ) -> Result<T, ApiError> {
+        let Some(wait) = self.outage_wait() else { return attempt().await };
+        let again = |_| attempt().map_err(ApiError::timeout_as_no_quorum);
+        Box::pin(retry_in_outage(&self.service, &Presence::InMemory, wait, again)).await
+    }
+
+    /// None where the cluster may have no internal rows yet.
+    async fn create_receipt(&self) -> Result<Option<OwnReceipt>, ApiError> {
+        self.service.ask_for_pages().await?;
+        if self.service.replicator.protocol_level() < ProtocolLevel::PAGED_VALUES {
+            return Ok(None);
+        }
+        let (key, value) = (Receipt::key(rand::random()), Receipt::of_nothing(0).value(self.service.store().time()));
+        match self.service.write_own(self.address(&key), Update::put(value)).await {
+            Ok(_) => Ok(Some(OwnReceipt { key, number: 0, written: self.service.monotonic() })),
+            // None of the commands has left this node.
+            Err(ApiError::Timeout(_)) => Err(ApiError::Timeout(Written::No)),
+            Err(why) => Err(why),
+        }
+    }
+
+    async fn call(
+        &self,
+        home: &Home,
+        request: &PeerRequest,
+        commands: &[&Arc<QueuedCommand>],
+        key: &Key,
+        number: u64,
+    ) -> CallEnd {
+        let (listening, patience) =
+            (self.shared.executor.outbound.bells.listen(key), SILENCE_MAX + 2 * home.round_trip);
+        let Some(peers) = self.service.peers.get() else { return CallEnd::Lost };
+        let Ok(Ok(mut answers)) = tokio::time::timeout(patience, peers.call(&home.node, request)).await else {
+            return CallEnd::Lost;
+        };
+        // It goes on saying that it works for as long as it has the shipment.
+        let (deadline, mut is_ended) = (self.service.deadline(3 * self.service.config().timeout_max), false);
+        while !deadline.left().is_zero() {
+            tokio::select! {
+                biased;
+                () = listening.bell.notified() => {
+                    if let Some(row) = self.local_row(key).await
+                        && let ShipmentFate::Ended(receipt) = Receipt::fate(Some(&row.value), number)
+                    {
+                        return CallEnd::Received(receipt, row.upd);
+                    }
+                }
+                answer = answers.recv(), if !is_ended => {
+                    match answer.and_then(|answer| messagepack::decode(&answer.ok()?).ok()) {
+                        Some(HomeAnswer::Working) if commands.iter().all(|one| one.check_taker().is_ok()) => {}
+                        // The receipt is on its way to this node's copy.
+                        Some(HomeAnswer::SeeReceipt) => is_ended = true,
+                        Some(answer) => return CallEnd::Answered(answer),
+                        None => break,
+                    }
+                }
+                () = tokio::time::sleep(patience) => break,
+            }
+        }
+        if is_ended { CallEnd::Answered(HomeAnswer::SeeReceipt) } else { CallEnd::Lost }
+    }
+
+    /// Ends a shipment, unless the home has. The receipt that stands then lists exactly what took effect.
+    async fn take_back(&self, key: &Key, number: u64) -> Result<(Receipt, Ballot), ApiError> {
+        let mut row = self.local_row(key).await;
+        let mut is_proved = false;
+        loop {
+            let change = match (Receipt::fate(row.as_ref().map(|row| &row.value), number), &row) {
+                (ShipmentFate::Ended(receipt), Some(row)) => return Ok((receipt, row.upd)),
+                (ShipmentFate::Open, _) => Change::Put(Receipt::of_nothing(number).value(self.service.store().time())),
+                _ if is_proved => return Err(ApiError::Timeout(Written::Unknown)),
+                _ => Change::Read,
+            };
+            let is_write = change != Change::Read;
+            let update = Update { condition: unchanged_since(row.map(|row| row.upd)), change };
+            let outcome = self.service.write_own(self.address(key), update).await?;
+            (row, is_proved) = (if is_write && !is_refused(&outcome) { outcome.after } else { outcome.before }, true);
+        }
+    }
+
+    /// Answers from a receipt of this `version`, once this node shows all that the commands have seen and done.
+    async fn receive(
+        &self,
+        commands: &[&Arc<QueuedCommand>],
+        Receipt { replies, keys, shared, .. }: Receipt,
+        version: Ballot,
+    ) -> ShippedBatch {
+        let copy = self.service.store().resident(&self.shard);
+        let is_behind =
+            |key: &&Key| copy.as_ref().and_then(|copy| copy.recall(key)).is_none_or(|row| row.ballot() < version);
+        let read =
+            |key| self.service.get(Get { at: self.address(key), consistency: Consistency::Quorum, timeout: None });
+        let reads = || try_join_all(keys.iter().filter(is_behind).map(read).collect::<Vec<_>>());
+        let is_shown = self.outlast(reads).await.is_ok();
+        self.shared.executor.heat(&self.service, &self.shard, &shared);
+        counter!(telemetry::SHIPPED_COMMANDS).increment(replies.len() as u64);
+        let mut results = Vec::with_capacity(replies.len());
+        for (command, mut reply) in commands.iter().zip(replies) {
+            reply.transaction.iter_mut().for_each(|drafted| drafted.set_version(version));
+            let result = self.deliver(command, reply).await;
+            results.push(if is_shown { result } else { Err(ApiError::Timeout(Written::Unknown)) });
+        }
+        ShippedBatch { results, is_returned: false }
+    }
+
+    /// What has taken effect cannot be refused any more. The org's limits only take note of it.
+    async fn deliver(&self, command: &QueuedCommand, reply: RecordedReply) -> CommandResult {
+        let (guest, org) = (&command.context.guest, &self.shard.org);
+        guest.note_use(&self.shard, reply.operations, reply.growth);
+        if !reply.messages.is_empty() {
+            guest.messages().publish_all(reply.messages).await;
+        }
+        Ok(reply.out.map(|out| {
+            let mut share = guest.answer_share(org);
+            let _ = share.resize(out.len());
+            let error = reply.error.and_then(|label| LABELS.iter().copied().find(|known| *known == label));
+            let transaction = reply.transaction;
+            Answered { out: BytesMut::from(out), error, share: Some(share), transaction, ..Answered::default() }
+        }))
+    }
+
+    async fn local_row(&self, key: &Key) -> Option<Row> {
+        self.service.row_at_hand_elsewhere(&self.shard, key).await
+    }
+
+    fn address(&self, key: &Key) -> Address {
+        Address { shard: self.shard.clone(), key: key.clone() }
+    }
+}
+
+fn texts_of(commands: &[&Arc<QueuedCommand>]) -> Vec<Bytes> {
+    let mut texts: Vec<_> = commands.iter().flat_map(|command| command.scripts()).map(|call| &call.script).collect();
+    texts.sort_unstable();
+    texts.dedup();
+    texts.into_iter().cloned().collect()
+}

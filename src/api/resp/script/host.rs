@@ -1,0 +1,154 @@
+//! `redis.call`: the commands of a script.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::BytesMut;
+use mlua::{MultiValue, Value};
+
+use super::super::operation::{Fetch, Operation, Workspace};
+use super::super::reply::{Reply, Version};
+use super::super::request::{Alone, AtOnce, Job, Request};
+use super::source::out_of_memory;
+use super::values;
+use crate::api::access::caller::Guest;
+use crate::api::admission::budget::{Budget, ITEM_STEPS, Stop};
+use crate::api::admission::work_memory::MemoryUse;
+use crate::api::execution::local_copy::LocalCopy;
+use crate::api::execution::pages::PageSupply;
+use crate::api::execution::transaction_buffer::Scratch;
+use crate::api::resp::args::{Args, Limits, Refusal, shown};
+use crate::api::resp::commands::{Spec, explained, spec_of};
+use crate::api::resp::keyspace::{Keyspace, one_database, several_shards};
+
+const NOT_ALLOWED: &str = "ERR This Redis command is not allowed from script";
+/// What it takes to get an argument from Lua, beside its bytes.
+const ARGUMENT_STEPS: usize = 64;
+/// Larger buffers are not kept for the next run.
+const KEPT_BYTES_MAX: usize = 32 * 1024;
+
+/// The command under way and its reply.
+#[derive(Default)]
+pub(super) struct CallBuffers {
+    words: Vec<u8>,
+    places: Vec<Range<usize>>,
+    pub(super) reply: BytesMut,
+}
+
+impl CallBuffers {
+    pub(super) fn shrink(&mut self) {
+        let places = self.places.capacity() * size_of::<Range<usize>>();
+        if self.words.capacity() + places + self.reply.capacity() > KEPT_BYTES_MAX {
+            *self = Self::default();
+        }
+    }
+}
+
+/// What a script may do with keys.
+pub(super) struct Desk<'a> {
+    pub(super) copy: &'a LocalCopy,
+    pub(super) guest: &'a Guest,
+    pub(super) is_read_only: bool,
+    pub(super) scratch: &'a mut Scratch,
+    pub(super) keyspace: &'a Keyspace,
+    pub(super) supply: &'a Arc<PageSupply>,
+}
+
+impl Desk<'_> {
+    /// Leaves the reply in the buffers, as a client would get it.
+    pub(super) fn serve(
+        &mut self,
+        arguments: &MultiValue,
+        version: Version,
+        buffers: &mut CallBuffers,
+        budget: &Budget,
+    ) -> Result<(), Stop> {
+        // One text may be given many times, and each is copied.
+        let bytes: usize = arguments.iter().filter_map(Value::as_string).map(|text| text.as_bytes().len()).sum();
+        let bytes_max = self.supply.memory_bounds().script;
+        if bytes > bytes_max {
+            return Err(out_of_memory(bytes_max));
+        }
+        self.supply.memory.hold(MemoryUse::Copies, 2 * bytes)?;
+        budget.pay(ITEM_STEPS + arguments.len() * ARGUMENT_STEPS + bytes)?;
+        let request = self.understand(arguments, buffers);
+        buffers.reply.clear();
+        let mut reply = Reply::new(&mut buffers.reply, version);
+        match request {
+            Ok(Request::OnKey(key, single)) => self.apply(&Operation::Single(key, single), budget, &mut reply)?,
+            Ok(Request::Alone(Alone::Keys(several))) => self.apply(&Operation::Several(several), budget, &mut reply)?,
+            Ok(Request::Alone(Alone::Job(Job { in_script: Some(search), .. }))) => {
+                // A list is read from files.
+                if !budget.has_time() {
+                    return Err(Stop::Spent);
+                }
+                search(self.copy, &Workspace::new(self.scratch, budget, self.keyspace, self.supply, None), &mut reply)?;
+            }
+            Ok(Request::Publish(publish)) => {
+                budget.pay(publish.defer(self.scratch, self.keyspace, self.guest, &mut reply)?)?;
+            }
+            Ok(Request::AtOnce(AtOnce::Constant(answer))) => answer(&mut reply),
+            Ok(Request::AtOnce(AtOnce::Ping(text))) => reply.pong(text.as_deref()),
+            Ok(Request::AtOnce(AtOnce::Select(database))) if database == self.keyspace.database() => reply.ok(),
+            Ok(Request::AtOnce(AtOnce::Select(_))) => reply.failure(&one_database("a script")),
+            Ok(_) => reply.error(NOT_ALLOWED),
+            Err(refusal) => reply.error(&refusal.line),
+        }
+        Ok(())
+    }
+
+    fn understand(&self, arguments: &MultiValue, buffers: &mut CallBuffers) -> Result<Request, Refusal> {
+        if arguments.is_empty() {
+            return Err(Refusal::new("ERR Please specify at least one argument for this redis lib call"));
+        }
+        let CallBuffers { words, places, .. } = buffers;
+        words.clear();
+        places.clear();
+        for argument in arguments {
+            let start = words.len();
+            if !values::add_argument(argument, words) {
+                return Err(Refusal::new("ERR Lua redis lib command arguments must be strings or integers"));
+            }
+            places.push(start..words.len());
+        }
+        let args = Args::new(words, places);
+        let spec = self.check(args)?;
+        let (key_bytes_max, value_bytes_max) = (self.guest.config().key_bytes_max, self.scratch.value_bytes_max());
+        let clock = || (self.scratch.time(), self.scratch.lead());
+        (spec.parse)(args, Limits { key_bytes_max, value_bytes_max, clock: &clock })
+    }
+
+    fn apply(&mut self, operation: &Operation, budget: &Budget, reply: &mut Reply<'_>) -> Result<(), Stop> {
+        for key in operation.keys() {
+            if self.scratch.covers(key) {
+                continue;
+            }
+            match self.keyspace.shard_of(key.as_str()) {
+                Ok(shard) if *shard == self.copy.shard => self.copy.load(key, self.guest, self.scratch, budget)?,
+                other => {
+                    reply.failure(&other.err().unwrap_or_else(several_shards));
+                    return Ok(());
+                }
+            }
+        }
+        let fetch: Fetch<'_> = &|key, scratch| self.copy.load(key, self.guest, scratch, budget);
+        let unnamed = Some((&self.copy.shard, fetch));
+        operation.apply(&mut Workspace::new(self.scratch, budget, self.keyspace, self.supply, unnamed), reply)
+    }
+
+    fn check(&self, args: Args<'_>) -> Result<&'static Spec, Refusal> {
+        let spec = spec_of(args).map_err(|refusal| {
+            if refusal.line.starts_with("ERR wrong number") {
+                return Refusal::new("ERR Wrong number of args calling Redis command from script");
+            }
+            Refusal::new(explained("ERR Unknown Redis command called from script".to_owned(), &shown(args.at(0))))
+        })?;
+        if !spec.is_for_scripts {
+            return Err(Refusal::new(NOT_ALLOWED));
+        }
+        if self.is_read_only && (spec.flag == "write" || spec.flag == "pubsub") {
+            return Err(Refusal::new("ERR Write commands are not allowed from read-only scripts."));
+        }
+        Ok(spec)
+    }
+}
