@@ -94,8 +94,10 @@ async fn consumers_share_a_stream_in_pages_and_none_gets_what_another_has() {
     let all = futures_util::future::join_all((0..4).map(consume)).await.concat();
     assert_eq!((all.len(), all.iter().collect::<BTreeSet<_>>().len()), (2_000, 2_000));
     assert!(node.typed("XPENDING s g").await.starts_with("*4 :80 $3 1-0 $6 1976-0"));
-    // 38 of these entries take 4 KiB.
-    assert_eq!(node.typed("XTRIM s MAXLEN ~ 950; XTRIM s MINID 1976; XLEN s").await, ":1026 :949 :25");
+    // A step of `~` is about 4 KiB, which is estimated from the pages: fewer than 40 of these entries.
+    let trimmed: usize = node.typed("XTRIM s MAXLEN ~ 950").await[1..].parse().unwrap();
+    assert!((1_011..=1_050).contains(&trimmed), "{trimmed}");
+    assert_eq!(node.typed("XTRIM s MINID 1976; XLEN s").await, format!(":{} :25", 1_975 - trimmed));
     let claimed = node.typed("XAUTOCLAIM s g heir 0 - JUSTID").await;
     assert!(claimed.starts_with("*3 $3 0-0 *1 $6 1976-0 *79 $3 1-0"), "{claimed}");
     assert_eq!(
