@@ -3,8 +3,10 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
+use tokio::io::AsyncWriteExt;
+
 use super::redis::{Redis, checkpoint};
-use crate::common::{Cluster, Node, eventually, start_all};
+use crate::common::{Cluster, Node, Signal, eventually, start_all, until};
 
 /// A node that has met no majority so long after its start answers from its copy.
 const CONNECT_WITHIN: Duration = Duration::from_secs(2);
@@ -48,6 +50,25 @@ async fn the_first_reads_after_a_restart_are_right() {
         ask("DBSIZE", "4001"),
         over_http
     );
+}
+
+/// A deleted session was valid for a quarter of a second, until the node had found its connections closed.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_first_reads_after_a_pause_are_right() {
+    let cluster = Cluster::start(3).await;
+    let [writer, _, paused] = &cluster.nodes[..] else { unreachable!() };
+    let mut reader = Redis::at(&paused.socket()).await;
+    reader.ask("SET session valid").await;
+    paused.stop().await;
+    for node in &cluster.nodes[..2] {
+        until("the connection has ended", async || node.metric("outrigger_peers_live").await == Some(1.0)).await;
+    }
+    assert_eq!(Redis::at(&writer.socket()).await.ask("DEL session").await, ["1"]);
+    reader.0.write_all(b"GET session\r\n").await.unwrap();
+    let woken = Instant::now();
+    paused.signal(Signal::CONT);
+    let read = reader.reply().await;
+    assert!(read.is_empty() || woken.elapsed() >= CONNECT_WITHIN, "{read:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

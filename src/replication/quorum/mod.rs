@@ -65,7 +65,7 @@ pub use self::greeter::Greeter;
 use self::handles::{Handles, Subscribers};
 use self::idle::IdleTimer;
 use self::input::Input;
-use self::lag::Lag;
+use self::lag::{Lag, LagWatch};
 pub use self::status::{OutboxStatus, PeerStatus, QuorumStatus};
 pub use self::voters::installed::{Installed, StartError};
 pub(crate) use self::voters::reconcile::Reconciler;
@@ -115,7 +115,7 @@ pub struct QuorumReplicator {
     inputs: mpsc::Sender<Input>,
     subscribers: Subscribers,
     status: watch::Receiver<QuorumStatus>,
-    is_behind: watch::Receiver<bool>,
+    lag: LagWatch,
     membership: watch::Receiver<Membership>,
     progress: watch::Receiver<Option<ChangeStatus>>,
     lost: watch::Receiver<BTreeSet<ShardId>>,
@@ -168,9 +168,9 @@ impl QuorumReplicator {
         // 3. The channels. The store subscribes before anything is committed.
         let (inputs, inbox) = mpsc::channel(INPUTS_MAX);
         let (shown, status) = watch::channel(QuorumStatus::default());
-        let (lag, is_behind) = Lag::new(clock.clone());
+        let (lag, lag_watch) = Lag::new(clock.clone());
         let handles = Handles::new(clock, greeter, manager, transport, inputs, installed.membership.clone());
-        let (this, channels) = Self::new(&handles, status, is_behind, config.scrub);
+        let (this, channels) = Self::new(&handles, status, lag_watch, config.scrub);
         handles.manager.with_replicator(this.clone());
         used_shards::begin(&handles).await;
 
@@ -201,7 +201,7 @@ impl QuorumReplicator {
     fn new(
         handles: &Handles,
         status: watch::Receiver<QuorumStatus>,
-        is_behind: watch::Receiver<bool>,
+        lag: LagWatch,
         scrub: ScrubConfig,
     ) -> (Arc<Self>, HelperChannels) {
         let (levels, wanted) = mpsc::channel(level::WANTED_MAX);
@@ -215,7 +215,7 @@ impl QuorumReplicator {
             inputs: handles.inputs.clone(),
             subscribers: handles.subscribers.clone(),
             status,
-            is_behind,
+            lag,
             membership: handles.membership.subscribe(),
             progress: handles.progress.subscribe(),
             lost: handles.lost.subscribe(),
@@ -258,6 +258,7 @@ impl QuorumReplicator {
         helpers.spawn(used_shards::serve(wanted_copies, handles.clone()));
         helpers.spawn(used_shards::follow(handles.clone(), self.first_copies.clone(), config.unused_drop_after));
         helpers.spawn(roots::ask(handles.clone()));
+        helpers.spawn(self.lag.clone().send_heartbeats());
         helpers.spawn(scrub::run(handles.clone(), config.scrub, scrub_orders, scrub_shown, self.scrub_changed.clone()));
         helpers.spawn(expire::delete_expired(handles.clone()));
         helpers.spawn(garbage::expiry_backlog::keep_up(handles.clone()));
@@ -513,12 +514,11 @@ impl Replicator for QuorumReplicator {
     }
 
     fn is_behind(&self) -> bool {
-        *self.is_behind.borrow()
+        self.lag.is_behind()
     }
 
     async fn caught_up(&self) {
-        // An error means that the driver has ended.
-        let _ = self.is_behind.clone().wait_for(|is_behind| !is_behind).await;
+        self.lag.caught_up().await;
     }
 
     fn holds_every_shard(&self) -> bool {
