@@ -324,7 +324,7 @@ impl Service {
 
     /// Asks the cluster whether collections may get pages. One that may not stays one value, as far as that goes.
     pub(super) async fn ask_for_pages(&self) -> Result<(), ApiError> {
-        match self.require_protocol(ProtocolLevel::PAGED_VALUES, "a collection of more than value_size_max").await {
+        match self.require_protocol(ProtocolLevel::PAGED_VALUES, "a collection in pages, or a contended key,").await {
             Err(why @ ApiError::Rejected(_)) => *self.pages_refused.lock() = Some((why, self.monotonic())),
             ended => ended?,
         }
