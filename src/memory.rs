@@ -43,6 +43,8 @@ pub struct MemoryBounds {
     pub peer_queue: usize,
     /// Published messages that wait for one peer.
     pub peer_messages: usize,
+    /// The versions of a shard's rows while they are compared with a peer's.
+    pub compared_versions: usize,
 
     /// The pool that the following share.
     pub clients: usize,
@@ -81,6 +83,8 @@ pub struct MemoryBounds {
     pub script_first: usize,
     /// The Lua states that all threads keep between runs, but for a small one of each.
     pub idle_scripts: usize,
+    /// The scripts that are kept for `EVALSHA`.
+    pub script_cache: usize,
     /// What one org has under way in agreement.
     pub org_load: usize,
     /// One page of a list.
@@ -116,6 +120,7 @@ impl MemoryBounds {
             backup_changes: parts(part, 5, 96),
             peer_queue: parts(part, 2, 96),
             peer_messages: parts(part, 2, 32),
+            compared_versions: parts(part, 2, 32),
 
             clients: part.saturating_mul(29),
             input: parts(part, 9, 256),
@@ -137,6 +142,8 @@ impl MemoryBounds {
             script: parts(part, 4, 64),
             script_first: parts(part / 4, 1, 64),
             idle_scripts: part.saturating_mul(2),
+            // Job queues load dozens of scripts, and expect them all to stay.
+            script_cache: between(part, 4 * MIB, 16 * MIB),
             org_load: least(part / 2, 8 * MIB),
             list_page: parts(part, 1, 16),
         }
@@ -212,7 +219,7 @@ mod tests {
         let (all, unlimited) = (of_mib(1_024), MemoryBounds::UNLIMITED);
         let of_one = |all: MemoryBounds| [all.connections, all.connection_replies, all.outbox, all.org_load];
         assert_eq!(of_one(all), of_one(unlimited));
-        let of_command = |all: MemoryBounds| [all.held, all.transaction, all.script];
+        let of_command = |all: MemoryBounds| [all.held, all.transaction, all.script, all.script_cache];
         assert_eq!(of_command(all), of_command(unlimited));
         assert!(all.request_work + all.input <= all.clients, "those that wait must not keep out the first");
         assert!(all.input > 2 * TRANSACTION_BYTES_MAX && all.org_answers > TRANSACTION_BYTES_MAX);

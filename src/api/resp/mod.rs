@@ -123,7 +123,7 @@ impl Shared {
             slow_log: parking_lot::Mutex::default(),
             key_counts: KeptCounts::default(),
             crowd: Arc::clone(&service.pools.crowd),
-            scripts: Scripts::default(),
+            scripts: Scripts::new(service.memory().script_cache),
             trackers: Trackers::default(),
             executor: Executor::default(),
             workers: Arc::default(),

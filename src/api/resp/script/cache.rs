@@ -13,12 +13,8 @@ use crate::api::error::ApiError;
 use crate::api::resp::args::Refusal;
 use crate::types::Org;
 
-/// How many bytes of scripts are kept, with the room for their code. Those that were not used lately go first.
-const CACHE_BYTES_MAX: u64 = 16 * 1024 * 1024;
 /// What a script costs beside its text and code, roughly.
 const ENTRY_OVERHEAD_BYTES: usize = 256;
-/// The longest script that is kept. The cache takes nothing that would nearly fill it.
-const SCRIPT_BYTES_MAX: usize = 15 * 1024 * 1024;
 
 /// Each org has scripts of its own, so that no tenant learns of another's, or has it forget them.
 type Name = (Org, ScriptDigest);
@@ -37,19 +33,24 @@ impl Weighter<Name, Arc<Script>> for Weigh {
 pub(in super::super) struct Scripts {
     /// In one part. The cache for many threads has four for each core, and takes no script that is larger than one of them.
     known: Mutex<Cache<Name, Arc<Script>, Weigh>>,
-}
-
-impl Default for Scripts {
-    fn default() -> Self {
-        Self { known: Mutex::new(Cache::with_weighter(CACHE_BYTES_MAX, Weigh)) }
-    }
+    /// The longest script that is kept. The cache takes nothing that would nearly fill it.
+    script_bytes_max: usize,
 }
 
 impl Scripts {
+    /// Keeps up to `bytes_max` of scripts and their compiled code. The least recently used go first.
+    pub(in super::super) fn new(bytes_max: usize) -> Self {
+        let known = Mutex::new(Cache::with_weighter(bytes_max as u64, Weigh));
+        Self { known, script_bytes_max: bytes_max.saturating_sub(1024 * 1024) }
+    }
+
     /// Keeps a script, and says what it is called.
     pub(in super::super) fn keep(&self, org: &Org, text: Bytes) -> Result<String, Refusal> {
-        if text.len() > SCRIPT_BYTES_MAX {
-            let why = format!("a script that is kept has at most {SCRIPT_BYTES_MAX} bytes: send this one with EVAL");
+        let max = self.script_bytes_max;
+        if text.len() > max {
+            let why = format!(
+                "a script that is kept has at most {max} bytes, which [node] memory_max lowers below 1 GiB: send this one with EVAL"
+            );
             return Err(ApiError::TooLarge(why).into());
         }
         Ok(String::from_utf8_lossy(&self.learn(org, text).digest).into_owned())
@@ -62,7 +63,7 @@ impl Scripts {
             return Arc::clone(known);
         }
         let script = Arc::new(Script::called(name.1, text));
-        if script.text.len() <= SCRIPT_BYTES_MAX {
+        if script.text.len() <= self.script_bytes_max {
             self.known.lock().insert(name, Arc::clone(&script));
         }
         script
@@ -98,9 +99,12 @@ impl Scripts {
 mod tests {
     use super::*;
 
+    const BYTES_MAX: usize = 4 * 1024 * 1024;
+    const SCRIPT_BYTES_MAX: usize = 3 * 1024 * 1024;
+
     #[test]
     fn each_org_has_scripts_of_its_own() {
-        let (scripts, a, b) = (Scripts::default(), Org::parse("a").unwrap(), Org::parse("b").unwrap());
+        let (scripts, a, b) = (Scripts::new(BYTES_MAX), Org::parse("a").unwrap(), Org::parse("b").unwrap());
         let digest = scripts.keep(&a, Bytes::from_static(b"return 1")).unwrap();
         assert_eq!(digest, "e0e1f9fabfc9d4800c877a703b823ac0578ff8db", "as Redis calls it");
         assert!(scripts.find(&a, digest.to_uppercase().as_bytes()).is_some());
@@ -113,11 +117,11 @@ mod tests {
     #[test]
     #[ignore = "long"]
     fn the_oldest_go_and_the_largest_is_kept() {
-        let (scripts, a) = (Scripts::default(), Org::parse("a").unwrap());
+        let (scripts, a) = (Scripts::new(BYTES_MAX), Org::parse("a").unwrap());
         for n in 0..40_u8 {
-            scripts.keep(&a, Bytes::from(vec![n; 1024 * 1024])).unwrap();
+            scripts.keep(&a, Bytes::from(vec![n; 256 * 1024])).unwrap();
         }
-        assert!(scripts.known.lock().weight() <= CACHE_BYTES_MAX);
+        assert!(scripts.known.lock().weight() <= BYTES_MAX as u64);
         // With 64 cores, a script of 70 KiB was given its digest and not kept.
         let digest = scripts.keep(&a, Bytes::from(vec![0; SCRIPT_BYTES_MAX])).unwrap();
         assert!(scripts.find(&a, digest.as_bytes()).is_some());

@@ -41,8 +41,8 @@ const NEWCOMER_FIRST: Duration = Duration::from_millis(300);
 /// How often this node looks whether it may fetch more rows, where many committed ones wait for their files: clients' writes come
 /// first.
 const APPLY_BACKLOG_POLL: Duration = Duration::from_millis(5);
-/// Rows of this node whose versions are kept in memory while a peer's are compared with them; 16 bytes each.
-const VERSIONS_MAX: usize = 2 << 20;
+/// What the version of one row takes in memory during a comparison.
+const VERSION_BYTES: usize = 16;
 /// Rows that a node may find deleted by others while it was behind.
 const FORGOTTEN_MAX: usize = 1 << 20;
 /// Parts of answers that are on their way to the disk.
@@ -383,7 +383,7 @@ impl<'a> With<'a> {
             let mut answers = self.ask(&Request::Pairs(open.id().clone(), left.clone())).await?;
             while let Some(answer) = answers.next().await? {
                 let Answer::Pairs(pairs) = answer else { return Err(HelperError::Incomplete) };
-                theirs.add(&pairs, VERSIONS_MAX);
+                theirs.add(&pairs, self.versions_max());
             }
             theirs.sort();
             let listed = theirs.buckets.clone();
@@ -404,8 +404,8 @@ impl<'a> With<'a> {
 
     async fn fetch_missed(&mut self, open: &Arc<Shard>, shard: &ShardId, buckets: Buckets) -> Result<(), HelperError> {
         let mut answers = self.ask(&Request::Pairs(shard.clone(), buckets.clone())).await?;
-        let own = open.clone();
-        let versions = Arc::new(blocking(move || own.versions(&buckets, VERSIONS_MAX)).await?);
+        let (own, versions_max) = (open.clone(), self.versions_max());
+        let versions = Arc::new(blocking(move || own.versions(&buckets, versions_max)).await?);
         let mut wanted = Vec::new();
         while let Some(answer) = answers.next().await? {
             let Answer::Pairs(pairs) = answer else { return Err(HelperError::Incomplete) };
@@ -424,6 +424,11 @@ impl<'a> With<'a> {
             self.fetch(shard, keys).await?;
         }
         Ok(())
+    }
+
+    /// How many rows' versions a comparison keeps in memory.
+    fn versions_max(&self) -> usize {
+        self.handles.manager.memory().compared_versions / VERSION_BYTES
     }
 
     async fn fetch(&mut self, shard: &ShardId, keys: Vec<Key>) -> Result<(), HelperError> {
