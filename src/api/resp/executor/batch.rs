@@ -1,4 +1,5 @@
-//! Runs a batch on this node: drafts it, has the draft agreed on, and answers. If a row has changed meanwhile, it is drafted again.
+//! Runs a batch on this node: executes its commands, proposes the resulting write, and replies. If a row that the batch has read has
+//! changed in the meantime, the batch is executed again.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -19,9 +20,9 @@ use crate::types::Key;
 const SPLIT_AFTER_REFUSALS: usize = 2;
 
 pub(super) enum BatchEnd {
-    /// The entries that are left are for a later batch.
+    /// The remaining entries are left to a later batch.
     Over,
-    /// Nothing was written. Other nodes use these keys too, and the batch can go to the home.
+    /// Nothing was written. Other nodes also use these keys, and the batch can be forwarded to the home.
     Contended(Vec<Key>),
 }
 
@@ -30,7 +31,7 @@ pub(super) async fn run(batch: &mut RunningBatch) -> BatchEnd {
         return BatchEnd::Over;
     };
     let (service, found) = (Arc::clone(&batch.service), batch.entry_mut(0).and_then(|entry| entry.found.take()));
-    // Before its time begins.
+    // Wait before the batch's timeout starts.
     if first.growth().is_some() || first.is_charged_by_effect() {
         service.wait_for_credit(&first.shard).await;
     }
@@ -63,7 +64,7 @@ pub(super) async fn run(batch: &mut RunningBatch) -> BatchEnd {
             outage::note_wait(batch);
         }
         let Some(lost) = lost else { return BatchEnd::Over };
-        // Those who join have the batch's deadline. Rows that were told before they came prove nothing to them.
+        // Commands that join now share the batch's deadline. Rows that a majority reported before they arrived may be stale for them.
         if attempts.refusals() == 1 && attempts.deadline.left() > attempts.deadline.within / 2 && batch.fill() {
             attempts.forget_proof();
         }
@@ -71,7 +72,7 @@ pub(super) async fn run(batch: &mut RunningBatch) -> BatchEnd {
         if !hot.is_empty() && origin::may_ship(batch) {
             return BatchEnd::Contended(hot);
         }
-        // A round sees the rows of its own moment, so it is not overtaken as a draft is.
+        // The proposer can evaluate the transaction inside a round, on the current rows, where no other write can overtake it.
         if attempts.refusals() >= SPLIT_AFTER_REFUSALS && matches!(first.work, CommandWork::Transaction { .. }) {
             return fail_first(batch, crowded_out().into());
         }
@@ -82,7 +83,7 @@ pub(super) async fn run(batch: &mut RunningBatch) -> BatchEnd {
     }
 }
 
-/// If the batch has to be drafted again, returns the keys that it has lost on.
+/// Proposes the write of one attempt, and replies. If the batch has to be executed again, returns the keys on which it conflicted.
 async fn agree(
     batch: &mut RunningBatch,
     attempts: &mut Attempts<'_>,
@@ -124,7 +125,7 @@ async fn agree(
         waiter.end_try(result);
     }
     for end in ends {
-        // Who has gone needs no answer.
+        // A client that has disconnected needs no reply.
         match (batch.take_first().map(|entry| entry.source), end) {
             (Some(EntrySource::Client(_, answer)), EntryEnd::Client(mut result)) => {
                 if let Ok(Some(Answered { transaction: Some(drafted), .. })) = &mut result {
@@ -139,7 +140,8 @@ async fn agree(
     None
 }
 
-/// Has the few entries that name one of these keys go alone, so that who keeps writing those does not hold up all the others.
+/// Makes the entries that name one of these keys run alone, if they are at most half of the batch. Then a writer that keeps changing
+/// those keys does not delay all the other entries.
 fn split_off(batch: &mut RunningBatch, overtaken: &[(Key, RowVersion)]) {
     let overtaken: BTreeSet<_> = overtaken.iter().map(|(key, _)| key).collect();
     let names_one =
@@ -155,7 +157,7 @@ fn fail_first(batch: &mut RunningBatch, why: ApiError) -> BatchEnd {
         Some(EntrySource::Origin(_, answer)) if is_of_a_command(&why) => {
             drop(answer.send(Err(ShipmentError::Failed(why))));
         }
-        // That is no fault of this home, which the origin would pass over.
+        // This is not the home's fault. If it were reported as a failed batch, the origin would avoid this home.
         Some(EntrySource::Origin(_, answer)) if why == crowded_out().into() => {
             drop(answer.send(Err(ShipmentError::Returned)));
         }
@@ -165,15 +167,15 @@ fn fail_first(batch: &mut RunningBatch, why: ApiError) -> BatchEnd {
     BatchEnd::Over
 }
 
-/// Whether nothing was written, for a reason that may hold for one command and not for the next.
+/// Whether nothing was written, for a reason that may apply to one command of the batch and not to the next.
 fn is_of_a_command(why: &ApiError) -> bool {
     matches!(why, ApiError::Rejected(_) | ApiError::TooLarge(_) | ApiError::Invalid(_) | ApiError::DiskFull(_))
 }
 
-/// The draft was not agreed on.
+/// Handles an attempt whose write has failed.
 fn fail(batch: &mut RunningBatch, Draft { ends, served, .. }: Draft, why: &ApiError) {
     if is_of_a_command(why) && ends.len() + served.len() > 1 {
-        // The tasks that watch the waiters' keys try those by themselves.
+        // The waiters are retried separately, by the tasks that watch their keys.
         let entries = batch.latched.entries.iter_mut().take(ends.len());
         return entries.for_each(|ticketed| ticketed.entry.is_alone = true);
     }
@@ -186,7 +188,7 @@ fn fail(batch: &mut RunningBatch, Draft { ends, served, .. }: Draft, why: &ApiEr
     }
 }
 
-/// Tells the table of hot keys that this node's own clients use these keys. Shipments have done so when they came.
+/// Records in the hot key table that this node's own clients use these keys. Forwarded batches were recorded when they arrived.
 fn note_origins(batch: &RunningBatch, draft: &Draft) {
     let mut hot = batch.executor().hot.lock();
     if !hot.is_empty() && draft.ends.iter().any(|end| matches!(end, EntryEnd::Client(_))) {
@@ -197,7 +199,8 @@ fn note_origins(batch: &RunningBatch, draft: &Draft) {
     }
 }
 
-/// Other nodes' rounds keep this one from some of these keys. The replicas are told, and those that have written them last.
+/// Handles a round that other nodes' rounds have outbid on some of these keys. Marks the keys as hot, and announces that to the
+/// replicas and to the nodes that wrote the keys last.
 async fn note_fight(batch: &mut RunningBatch, keys: &[Key]) {
     let RunningBatch { service, shard, shared, .. } = &*batch;
     let (Some(peers), mut hot) = (service.peers.get(), Vec::new()) else { return };
@@ -212,16 +215,16 @@ async fn note_fight(batch: &mut RunningBatch, keys: &[Key]) {
     origin::announce(batch, hot);
 }
 
-/// These keys had other versions than the batch took them to have, and it has been refused so often. A node that keeps winning never
-/// learns that others lose, so it is told.
+/// Records that these keys had other versions than the batch expected, and that the batch has been refused `refusals` times. A node
+/// that keeps winning would never notice the contention, so keys that become hot are announced to it.
 fn note_losses(batch: &RunningBatch, overtaken: &[(Key, RowVersion)], refusals: usize) {
     let RunningBatch { service, shard, .. } = batch;
     let Some(peers) = service.peers.get().filter(|_| !overtaken.is_empty()) else { return };
-    // Without a copy, the first attempt is only a question.
+    // Without a local copy, the first attempt only serves to fetch the rows, so its refusal is no conflict.
     let losses = refusals.saturating_sub(usize::from(!service.replicator.has_copy(shard)));
     let (now, mut hot) = (service.monotonic(), Vec::new());
     for (key, version) in overtaken.iter().filter(|(key, _)| losses > 0 && !key.is_internal()) {
-        // A row that is gone may have expired.
+        // A missing row may have expired, so it is no sign of another writer.
         let Some(version) = version.filter(|version| !peers.is_own(*version)) else { continue };
         if batch.executor().hot.lock().on_lost(Address { shard: shard.clone(), key: key.clone() }, losses, now) {
             hot.extend(peers.writer_of(version).map(|writer| (writer, key.clone())));

@@ -1,7 +1,9 @@
-//! Blocking pops. One first tries its keys in order. Then it waits in their lines, and holds nothing else.
+//! Blocking pops, such as `BLPOP`. A pop first tries its keys in order. If all are empty, it waits in the queue of each key as a
+//! *waiter*, and holds nothing else.
 //!
-//! A batch of this node that leaves an element serves the waiters in the same write. For elements that come any other way, a task
-//! watches each key, and queues one try for each element that it sees. Readers of streams wait in the same lines, and that task serves them.
+//! If a batch on this node leaves an element in a key, it serves the key's waiters in the same write. For elements that arrive in any
+//! other way, a task watches each key, and queues one *try* (a non-blocking attempt of the pop) for each element that it sees. Blocked
+//! readers of streams wait in the same queues, and are served by that task.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -28,11 +30,11 @@ use crate::replication::register::OnLoss;
 use crate::store::transaction::{SMALL_KEYS_MAX, Transaction};
 use crate::types::{ShardId, Value};
 
-/// Up to so many keys are tried one by one. Of more, those that seem empty are read together first.
+/// Up to this many keys are tried one by one. If there are more, the keys that seem empty are first read together.
 const TRIED_KEYS_MAX: usize = 4;
-/// How long waiters are left alone after this node could not serve them.
+/// How long to wait before the next try, after this node has failed to serve the waiters.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
-/// So many looks in a row whose tries have found nothing count as a failure.
+/// This many consecutive checks whose tries have found nothing count as a failure.
 const FRUITLESS_LOOKS_MAX: u32 = 8;
 
 impl Context {
@@ -45,7 +47,7 @@ impl Context {
         };
         if let Err(why) = Box::pin(self.give_back(command, &answered.out)).await {
             tracing::warn!(%why, "an element that was popped for a client that has left could not be put back");
-            // A TCP client that only sends no more would still get it.
+            // Reply with the element: a TCP client that has only closed its sending side would still receive it.
             return if why.row().written == Written::No { Ok(answered) } else { Err(why) };
         }
         Ok(Answered { has_blocked: true, is_last: true, ..self.answer(|reply| reply.failure(&client_hung_up())) })
@@ -90,7 +92,7 @@ impl Context {
             () = give_up => answer.await,
         };
         let ended = ended.unwrap_or_else(|_| Err(ended_early()));
-        // A pop that was sent behind this one would take an element.
+        // End the connection. Otherwise a pop pipelined after this one would take an element.
         let is_last = matches!(&ended, Err(why) if *why == client_hung_up());
         let answered = match ended {
             Ok(Some(answered)) => answered,
@@ -100,8 +102,9 @@ impl Context {
         Ok(Answered { has_blocked: true, is_last: is_last || answered.is_last, ..answered })
     }
 
-    /// Reads the streams of an `XREAD` as its connection does, and has each `$` stand for the last id of now. That brings this node's copy
-    /// up to date, so the tries read that alone. They need no majority then, and none of them outlasts the command's timeout.
+    /// Reads the streams of an `XREAD` at its connection's consistency, and resolves each `$` to the stream's current last id. The read
+    /// brings this node's copy up to date, so later tries read only that copy. They need no majority, and so none of them outlasts the
+    /// command's timeout.
     async fn begin_read(&self, pop: &BlockingPop) -> Result<(), ApiError> {
         let Awaited::EntryAfter(ids) = &pop.wait.awaited else { return Ok(()) };
         let mut consistency = self.consistency;
@@ -123,7 +126,7 @@ impl Context {
         Ok(())
     }
 
-    /// One try. One that may write has its place in the schedule on return.
+    /// Tries the pop once. A try that may write is queued in the schedule before this function returns.
     fn try_at(
         &self,
         source: Address,
@@ -151,7 +154,7 @@ impl Context {
     async fn try_in_order(&self, pop: &Arc<BlockingPop>, sources: &[Address]) -> CommandResult {
         let (executor, service) = (&self.shared.executor, self.guest.service());
         let is_quiet = |at: &Address| self.guest.value_bytes(at) == Some(0) && !executor.is_in_use(at, service);
-        // One try is at all streams.
+        // A single try covers all the streams.
         let sources = if pop.wait.awaited.is_of_streams() { sources.get(..1).unwrap_or_default() } else { sources };
         let mut rest = sources;
         while let Some(first) = rest.first().filter(|_| !executor.blocked.is_withheld()) {
@@ -171,19 +174,19 @@ impl Context {
         Ok(None)
     }
 
-    /// Asks a majority about all these keys in one round.
+    /// Whether all these keys are absent. Asks a majority about all of them in one round.
     async fn has_no_values(&self, shard: &ShardId, keys: &[Address]) -> Result<bool, ApiError> {
         let read = Transaction::read(keys.iter().map(|at| at.key.clone()));
         let service = self.guest.admit_transaction(shard, &read).await?;
         match Box::pin(service.transact_on_loss(shard, read, None, OnLoss::Return)).await {
             Ok(found) => Ok(found.outcomes.iter().all(|outcome| outcome.before.is_none())),
             Err(why) if is_outage(&why) => Err(why),
-            // Others write them, or they hold much.
+            // Other nodes are writing the keys, or their values are large.
             Err(_) => Ok(false),
         }
     }
 
-    /// Where a pop looks for elements, each key once.
+    /// The keys from which a pop may take elements, without duplicates.
     fn sources(&self, pop: &BlockingPop) -> Result<Vec<Address>, ApiError> {
         let keys = &pop.wait.keys;
         if keys.len() > WAITED_KEYS_MAX {
@@ -198,7 +201,8 @@ impl Context {
         keys.iter().filter(|key| seen.insert(*key)).map(|key| self.keyspace.address(key.clone())).collect()
     }
 
-    /// Serves a key's waiters for as long as there are any. The context is only the way to the service: rights are those of each.
+    /// Serves a key's waiters for as long as there are any. This context only gives access to the service: each try runs with the
+    /// rights of its own waiter.
     async fn watch_key(self, at: Address, bell: Arc<Notify>) {
         let mut fruitless = 0;
         while let Some(waiters) = self.shared.executor.blocked.line_or_close(&at) {
@@ -244,7 +248,7 @@ impl Context {
         }
     }
 
-    /// The first of the waiter's keys that has an element here. `ready` has one.
+    /// The first of the waiter's keys that has an element in the local copy. `ready` is known to have one.
     async fn first_source(&self, waiter: &Waiter, ready: &Address) -> Address {
         let Awaited::Element(kind) = waiter.pop.wait.awaited else { return ready.clone() };
         for at in waiter.sources.iter().take_while(|at| *at != ready) {
@@ -261,17 +265,17 @@ impl Context {
     }
 }
 
-/// Ends a connection as a Redis does that stops. Workers connect again then, and end at an error.
+/// Closes the connection without a reply, as Redis does when it stops. Workers reconnect after that, whereas an error would end them.
 fn no_answer() -> Answered {
     Answered { is_last: true, ..Answered::default() }
 }
 
-/// What one look at a key came to.
+/// The outcome of one check of a key.
 enum Look {
-    /// It has no element that a waiter could take.
+    /// The key has no element that a waiter could take.
     Idle,
     Served,
-    /// The replicas had none, though this node's copy showed one.
+    /// This node's copy showed an element, but the replicas had none.
     Fruitless,
     Failed,
 }

@@ -1,4 +1,4 @@
-//! A command as the executor has it, and the way of its reply.
+//! The executor's representation of a command: what the command does, its entry in the schedule, and the channel for its reply.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -26,39 +26,40 @@ use crate::store::transaction::Transaction;
 use crate::traces::TraceSpan;
 use crate::types::{Key, ShardId};
 
-/// The most work of a command that is done on a task that serves. There may be many edits side by side.
+/// The most steps that a command may compute on an async task. The limit for edits is low, because many may run concurrently.
 const EDIT_STEPS_MAX: usize = SMALL_STEPS_MAX + ITEM_STEPS;
 const ATOMIC_STEPS_MAX: usize = 2 * SLICE_STEPS;
 
-/// How a command has ended. None where a pop has found nothing.
+/// The result of a command. `None` if a pop has found nothing.
 pub(super) type CommandResult = Result<Option<Answered>, ApiError>;
 
 pub(super) struct QueuedCommand {
     pub(super) context: Context,
     pub(super) shard: ShardId,
-    /// Those that it names, each once. The key of an edit, and the one that a pop takes from, come first.
+    /// The keys that the command names, without duplicates. The key of an edit, or the key that a pop takes from, comes first.
     pub(super) keys: Vec<Key>,
     pub(super) work: CommandWork,
-    /// How many operations its org's limits have counted for it. Each counts once, however often it runs.
+    /// How many operations were charged to the org's limits for this command. They are charged once, however often the command runs.
     charged: AtomicUsize,
-    /// False for a shipped command whose client may only read. Its origin refuses it if it turns out to write.
+    /// False for a forwarded command whose client may only read. If the command turns out to write, its origin refuses it.
     pub(super) may_write: bool,
 }
 
 pub(super) enum CommandWork {
-    /// It makes the value longer by `growth` bytes at most.
+    /// A read-modify-write command on one key. It makes the value longer by at most `growth` bytes.
     Edit { single: Single, growth: usize },
-    /// One try, at one of its keys or at all of its streams. The client `has_blocked` if it is not the first.
+    /// One try of a blocking pop, on one of its keys or on all of its streams. `has_blocked` is true if the client is already waiting.
     Pop { pop: Arc<BlockingPop>, has_blocked: bool },
-    /// It answers nil unless the `watched` keys have these versions.
+    /// Commands that run atomically. The reply is nil unless the `watched` keys still have these versions.
     Atomic { batch: CommandBatch, watched: BTreeMap<Key, RowVersion> },
-    /// Its org's limits have counted it. If it ends as crowded out, its proposer works it out.
+    /// A transaction that is already charged to its org's limits. If it ends as crowded out (it has lost to other writers), the
+    /// proposer evaluates it instead.
     Transaction { transaction: Transaction, permit: Arc<StartPermit> },
-    /// Nothing but its latches, for a batch on another node. It keeps them until its answer is no longer waited for.
+    /// Only holds latches, on behalf of a batch on another node. They are held until the receiver of the reply is dropped.
     Lease { granted: Arc<Notify> },
 }
 
-/// Decides between a command's first run and its client's timeout.
+/// Decides the race between a command's first run and its client's timeout.
 #[derive(Debug, Default)]
 pub(super) struct StartPermit(AtomicU8);
 
@@ -66,12 +67,12 @@ impl StartPermit {
     const TAKEN: u8 = 1;
     const REVOKED: u8 = 2;
 
-    /// Before each run. False if it must not run any more.
+    /// Called before each run. Returns false if the command must not run any more.
     fn take(&self) -> bool {
         self.0.fetch_or(Self::TAKEN, Ordering::Relaxed) & Self::REVOKED == 0
     }
 
-    /// True if it has never run.
+    /// Forbids further runs. Returns true if the command has never run.
     pub(super) fn revoke(&self) -> bool {
         self.0.fetch_or(Self::REVOKED, Ordering::Relaxed) & Self::TAKEN == 0
     }
@@ -114,12 +115,12 @@ impl QueuedCommand {
         Self::new(context, from.shard, keys, CommandWork::Pop { pop, has_blocked })
     }
 
-    /// Whether it is a try for a client that is blocked.
+    /// Whether this is a try on behalf of a blocked client.
     pub(super) fn is_of_waiter(&self) -> bool {
         matches!(self.work, CommandWork::Pop { has_blocked: true, .. })
     }
 
-    /// What errors call it.
+    /// The command's name in error messages.
     pub(super) fn name(&self) -> &'static str {
         match &self.work {
             CommandWork::Atomic { batch, .. } => batch.name(),
@@ -132,28 +133,29 @@ impl QueuedCommand {
         if matches!(self.work, CommandWork::Atomic { .. }) { ATOMIC_STEPS_MAX } else { EDIT_STEPS_MAX }
     }
 
-    /// The bytes that it is known to add, before it has run.
+    /// The bytes that the command adds, if they are known before it runs.
     pub(super) fn growth(&self) -> Option<usize> {
         let CommandWork::Edit { growth: growth @ 1.., .. } = self.work else { return None };
         Some(self.keys.first()?.as_str().len().saturating_add(growth))
     }
 
-    /// The bytes that it has turned out to add, if they were not known before.
+    /// The bytes that the command has added, if they were not known before it ran.
     pub(super) fn growth_by(&self, effect: CommandEffect) -> Option<u64> {
         effect.growth.filter(|_| matches!(self.work, CommandWork::Atomic { .. } | CommandWork::Pop { .. }))
     }
 
-    /// A script or a transaction is known by what it has done. An edit counts as one write of its growth, however large the value is.
+    /// Whether the command is charged by what it has done, as scripts and transactions are. An edit is charged as one write of its
+    /// growth, however large the value is.
     pub(super) fn is_charged_by_effect(&self) -> bool {
         matches!(self.work, CommandWork::Atomic { .. })
     }
 
-    /// Whether it is left out once nobody waits for its answer. Edits are carried out all the same.
+    /// Whether the command is skipped once no client waits for its reply. Edits and pops are not skipped.
     fn ends_with_its_client(&self) -> bool {
         !matches!(self.work, CommandWork::Edit { .. } | CommandWork::Pop { .. })
     }
 
-    /// Refuses it before it runs.
+    /// Checks rights and limits before the command runs.
     pub(super) async fn admit(&self) -> Result<(), ApiError> {
         let guest = &self.context.guest;
         match &self.work {
@@ -169,7 +171,7 @@ impl QueuedCommand {
         }
     }
 
-    /// Refuses a blocking pop whose element nobody would get.
+    /// Refuses a blocking pop whose client is no longer there to receive the element.
     pub(super) fn check_taker(&self) -> Result<(), ApiError> {
         let presence = self.context.guest.presence();
         match &self.work {
@@ -179,7 +181,7 @@ impl QueuedCommand {
         }
     }
 
-    /// Refuses it before it runs on another node.
+    /// Checks rights and limits before the command is forwarded to another node.
     pub(super) async fn admit_to_ship(&self) -> Result<(), ApiError> {
         self.admit().await?;
         if self.is_charged_by_effect() {
@@ -189,7 +191,7 @@ impl QueuedCommand {
         }
     }
 
-    /// Refuses it after it has run. Each key counts as an operation, as it would alone.
+    /// Checks rights and limits after the command has run. Each key counts as one operation, as it would in a command of its own.
     pub(super) async fn admit_effect(&self, effect: CommandEffect) -> Result<(), ApiError> {
         if self.is_charged_by_effect() && effect.keys > 0 {
             let want = if effect.writes { Want::Write(&self.shard) } else { Want::Read(&self.shard) };
@@ -204,7 +206,7 @@ impl QueuedCommand {
     async fn charge(&self, want: Want<'_>, operations: usize, growth: Option<u64>) -> Result<(), ApiError> {
         let unpaid = operations.saturating_sub(self.charged.load(Ordering::Relaxed));
         if unpaid == 0 {
-            // A token may have been taken back meanwhile.
+            // The token may have been revoked in the meantime.
             return self.context.guest.check(want);
         }
         self.context.guest.let_through(want, &self.shard, unpaid, growth).await?;
@@ -212,7 +214,7 @@ impl QueuedCommand {
         Ok(())
     }
 
-    /// Works it out on a scratch that covers its keys. What it leaves there is to be undone if it stops.
+    /// Executes the command on a transaction buffer that covers its keys. After an error, the caller has to undo the command's changes.
     pub(super) fn run(
         &self,
         scratch: &mut Scratch,
@@ -227,7 +229,7 @@ impl QueuedCommand {
         let (mut has_answer, mut selects, mut transaction) = (true, None, None);
         let mut answered = Answered::unless_stopped(*version, |reply| match (&self.work, self.keys.first()) {
             (CommandWork::Atomic { batch, watched }, _) => {
-                // Each of them becomes a condition, so a copy that lags tells no wrong nil.
+                // Each version that is checked becomes a condition of the write, so a lagging copy cannot cause a wrong nil reply.
                 if !watched.iter().all(|(key, version)| work.scratch.has_version(key, *version)) {
                     reply.nil_array();
                     return Ok(());
@@ -247,9 +249,9 @@ impl QueuedCommand {
             }
             (CommandWork::Edit { .. }, None) | (CommandWork::Lease { .. }, _) => Ok(()),
         })?;
-        // An error among its answers is none of `EXEC`.
+        // An error among the replies of a transaction is not an error of `EXEC` itself.
         answered.error.take_if(|_| matches!(&self.work, CommandWork::Atomic { batch, .. } if batch.is_multi));
-        // Before anything is written.
+        // Reserve the memory now, so that a refusal comes before anything is written.
         pages.memory.hold(MemoryUse::Agreement, AGREEMENT_COPIES * scratch.bytes())?;
         let mut share = guest.answer_share(&self.shard.org);
         share.resize(answered.out.len())?;
@@ -257,11 +259,11 @@ impl QueuedCommand {
     }
 }
 
-/// What the schedule orders commands by.
+/// The name of a latch. The schedule runs commands that need the same latch in order.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(super) enum LatchName {
     Key(Address),
-    /// For the commands of this connection that follow each other. Each latch is of one shard, and so each batch is.
+    /// Orders the commands of one connection's sequence. Every latch belongs to one shard, so that every batch does too.
     Connection(ShardId, i64),
 }
 
@@ -271,21 +273,21 @@ impl LatchName {
     }
 }
 
-/// What stands in the schedule.
+/// An entry of the schedule: one command of a local client, or a batch that another node has forwarded.
 pub(super) struct QueueEntry {
     pub(super) source: EntrySource,
-    /// By the monotonic clock.
+    /// When the entry was queued, by the monotonic clock.
     pub(super) since: Duration,
     pub(super) sequence: Option<Arc<SequenceTag>>,
-    /// The bytes of an edit's value, if its connection has just looked.
+    /// The size of an edit's value in bytes, if its connection has just read it.
     pub(super) found: Option<usize>,
-    /// Until a batch takes it up.
+    /// The trace span of the wait. It ends when a batch starts to run the entry.
     pub(super) waiting: Option<TraceSpan>,
-    /// A batch with it was refused, maybe for its sake. It is agreed on by itself.
+    /// The entry is proposed by itself, because a batch that contained it was refused, possibly because of it.
     pub(super) is_alone: bool,
-    /// It cannot be shipped.
+    /// The entry cannot be forwarded.
     pub(super) stays: bool,
-    /// How often it went back to wait for a key that it had not named.
+    /// How often the entry was queued again to wait for a key that it had not named.
     pub(super) requeues: u8,
 }
 
@@ -294,23 +296,23 @@ pub(super) enum EntrySource {
     Origin(Box<ArrivedShipment>, oneshot::Sender<Result<(), ShipmentError>>),
 }
 
-/// Commands of another node's clients.
+/// The commands that another node has forwarded for its clients.
 pub(super) struct ArrivedShipment {
     pub(super) receipt: Key,
     pub(super) number: u64,
     pub(super) hot: Vec<Key>,
-    /// What the org's quota on the origin leaves.
+    /// The bytes that remain of the org's quota on the origin.
     pub(super) bytes_left: Option<u64>,
     pub(super) commands: Vec<Arc<QueuedCommand>>,
 }
 
-/// Why a home has written no receipt, as far as it knows.
+/// Why the home has, as far as it knows, written no receipt.
 pub(super) enum ShipmentError {
     /// The first command failed, and none has run.
     Failed(ApiError),
-    /// The first command is for the origin to run.
+    /// The origin has to run the first command itself.
     Returned,
-    /// The row does not let the shipment run.
+    /// The receipt's row does not allow the forwarded batch to run.
     Closed,
     /// The batch was not agreed on.
     Batch(ApiError),
@@ -332,13 +334,14 @@ impl QueueEntry {
         self.commands().first().is_some_and(|command| matches!(command.work, CommandWork::Lease { .. }))
     }
 
-    /// Since when it waits for others than the earlier commands of its own connection.
+    /// Since when the entry has been waiting, not counting the wait for earlier commands of its own connection.
     pub(super) fn waits_since(&self) -> Duration {
         self.sequence.as_ref().map_or(self.since, |sequence| sequence.last_reply().max(self.since))
     }
 
-    /// Whether it is a script or a transaction whose connection was killed, or whose client has given up. So is any command beside
-    /// workers that has waited beyond its usual time, once its client has left: the library may have sent it again.
+    /// Whether the entry should no longer run. That holds for a script or transaction whose connection was killed or whose client has
+    /// given up. In a shard with workers, it also holds for any command that has waited beyond the usual timeout and whose client has
+    /// left, because the client library may have sent the command again.
     pub(super) fn is_abandoned(&self) -> bool {
         let EntrySource::Client(command, answer) = &self.source else { return false };
         let Context { guest, shared, .. } = &command.context;
@@ -349,16 +352,16 @@ impl QueueEntry {
                 && guest.presence().has_left())
     }
 
-    /// Ends it with an error that is not a command's own.
+    /// Fails the entry with an error that none of its commands has caused.
     pub(super) fn fail(self, why: ApiError) {
-        // Who has gone needs no answer.
+        // A client that has disconnected needs no reply.
         match self.source {
             EntrySource::Client(_, answer) => drop(answer.send(Err(why))),
             EntrySource::Origin(_, answer) => drop(answer.send(Err(ShipmentError::Batch(why)))),
         }
     }
 
-    /// Waits until it is abandoned, or its origin has taken it back.
+    /// Waits until the entry's client abandons it, or its origin cancels it.
     pub(super) async fn abandoned(&mut self) {
         match &mut self.source {
             EntrySource::Client(command, answer) if command.ends_with_its_client() => answer.closed().await,

@@ -1,7 +1,9 @@
-//! Works the commands of a batch out, one after the other on one scratch. Nothing of a draft has taken effect yet.
+//! Executes the commands of a batch one after the other, on one transaction buffer. One such execution is an *attempt*. It has no
+//! effect until its write is agreed on.
 //!
-//! A draft is of the batch's first so many commands. It ends before a command that would hold the others up or make their write large.
-//! That one is undone, and leads a later batch, where it may take its time. A command that fails is undone too, and costs no other.
+//! An attempt covers a prefix of the batch's commands. It ends before a command that would delay the others or make their write large.
+//! That command is undone, and becomes the first of a later batch, where it may run for longer. A command that fails is undone too, and
+//! does not affect the others.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -22,25 +24,26 @@ use crate::api::scratch::{CommandEffect, Scratch};
 use crate::store::transaction::SMALL_KEYS_MAX;
 use crate::types::{Key, ValueType};
 
-/// No further command joins after so much work.
+/// No further command joins an attempt that has run for this long.
 const WORK_MAX: Duration = Duration::from_millis(20);
-/// How long a command may compute while the replies to those before it wait.
+/// How long a command may compute while the replies to earlier commands wait for it.
 const FOLLOWER_TIME: Duration = Duration::from_millis(5);
-/// No command adds rows to a draft that holds so many bytes then. With its receipts, it stays below a large transaction.
+/// A later command may not add rows if the buffer would then exceed this many bytes. Even with its receipts, the write then stays below
+/// the size of a large transaction.
 const ROWS_BYTES_MAX: usize = 2 * 1024 * 1024;
-/// No further command joins once replies and messages have so many bytes.
+/// No further command joins once the replies and messages total this many bytes.
 const REPLIES_BYTES_MAX: usize = 256 * 1024;
-/// A command whose reply and messages have more runs at its origin.
+/// A forwarded command whose reply and messages are larger than this has to run at its origin.
 const RECORDED_BYTES_MAX: usize = 1_280 * 1024;
-/// After so many waits for keys that it had not named, a command runs without their latches. Its conditions keep it atomic.
+/// After this many waits for keys that it had not named, a command runs without their latches. Its conditions keep it atomic.
 const REQUEUES_MAX: u8 = 2;
 
 pub(super) struct Draft {
     pub(super) scratch: Scratch,
-    /// Of the batch's first so many entries.
+    /// The results of the entries that have run, which are a prefix of the batch.
     pub(super) ends: Vec<EntryEnd>,
     pub(super) served: Vec<(ReservedWaiter, CommandResult)>,
-    /// To be published, in this order, once it has taken effect.
+    /// The messages to publish, in this order, once the write has taken effect.
     pub(super) messages: Vec<Publication>,
 }
 
@@ -49,22 +52,22 @@ pub(super) enum EntryEnd {
     Origin(Result<(), ShipmentError>),
 }
 
-/// What one command came to. All but the first are undone.
+/// The outcome of running one command. In every case but the first, the command is undone.
 enum CommandRun {
     Done(Option<Answered>, CommandEffect),
     Failed(ApiError),
-    /// It is left to a later batch.
+    /// The command is left to a later batch.
     Deferred,
-    /// It leads the batch, and has to run again once it has got what it stopped for.
+    /// The command is the first of the batch. It has to run again once it has been given what it stopped for.
     Needs(Stop),
 }
 
-/// Makes one draft.
+/// Runs one attempt of a batch.
 pub(super) struct Drafter<'a, 'b> {
     batch: &'a mut RunningBatch,
     attempts: &'a Attempts<'b>,
     draft: Draft,
-    /// The entry that is being worked out.
+    /// The index of the entry that is being executed.
     place: usize,
     has_done_any: bool,
     is_closed: bool,
@@ -80,7 +83,7 @@ impl<'a, 'b> Drafter<'a, 'b> {
         Self { batch, attempts, draft, place: 0, has_done_any: false, is_closed: false, reply_bytes: 0, until, slice }
     }
 
-    /// An error is what the first command has stopped for.
+    /// Executes the entries. An error says what the first command needs before it can run.
     pub(super) async fn work_out(mut self) -> Result<Draft, Stop> {
         while !self.is_closed
             && let Some(entry) = self.batch.latched.entries.get(self.place).map(|ticketed| &ticketed.entry)
@@ -100,8 +103,8 @@ impl<'a, 'b> Drafter<'a, 'b> {
     }
 
     async fn of_client(&mut self, command: &Arc<QueuedCommand>) -> Result<Option<EntryEnd>, Stop> {
-        // Blocked clients came first. The element may be one that another node has pushed. A blocked client's own try, though, is
-        // ahead of all who still wait for its key, and so are the tries behind it.
+        // Serve blocked clients first, because they came first: the key may hold an element that another node has pushed. The exception
+        // is a blocked client's own try. It is ahead of all clients that still wait for its key, and so are the tries queued after it.
         let source = command.keys.first().filter(|_| command.is_of_waiter());
         if self.has_waiters()
             && source.is_none()
@@ -124,7 +127,7 @@ impl<'a, 'b> Drafter<'a, 'b> {
         Ok(Some(EntryEnd::Client(result)))
     }
 
-    /// Runs the first so many commands of a shipment, and writes their receipt (rule 18).
+    /// Runs a prefix of the commands of a forwarded batch, and writes their receipt (rule 18).
     async fn of_origin(&mut self) -> Result<Option<EntryEnd>, Stop> {
         let Some(EntrySource::Origin(shipment, _)) = self.batch.entries().nth(self.place).map(|entry| &entry.source)
         else {
@@ -182,7 +185,7 @@ impl<'a, 'b> Drafter<'a, 'b> {
         Ok(Some(EntryEnd::Origin(Ok(()))))
     }
 
-    /// Whether there may be some to serve in this write.
+    /// Whether there may be blocked clients to serve in this write.
     fn has_waiters(&self) -> bool {
         self.batch.executor().blocked.count() > 0 && !self.batch.entries().next().is_some_and(|first| first.is_alone)
     }
@@ -204,7 +207,7 @@ impl<'a, 'b> Drafter<'a, 'b> {
             let result = match self.try_command(&pop, true).await {
                 CommandRun::Done(answered, _) => Ok(answered),
                 CommandRun::Failed(why) => Err(why),
-                // The task that watches the key sees to it.
+                // The task that watches the key will serve the waiter.
                 CommandRun::Deferred | CommandRun::Needs(_) => return,
             };
             keys.extend(pop.keys.get(1).filter(|target| !keys.contains(target)).cloned());
@@ -212,7 +215,7 @@ impl<'a, 'b> Drafter<'a, 'b> {
         }
     }
 
-    /// Runs a command of the entry at hand.
+    /// Runs a command of the current entry.
     async fn run(&mut self, command: &Arc<QueuedCommand>) -> CommandRun {
         let ran = self.try_command(command, false).await;
         match &ran {
@@ -230,13 +233,13 @@ impl<'a, 'b> Drafter<'a, 'b> {
         ran
     }
 
-    /// `is_extra` where it is no entry of the batch, so that it has none of its latches yet.
+    /// `is_extra` is true if the command is not an entry of the batch, and so has none of its latches yet.
     async fn try_command(&mut self, command: &Arc<QueuedCommand>, is_extra: bool) -> CommandRun {
         let leads = self.place == 0 && !self.has_done_any;
         let rows_before = if leads { 0 } else { self.draft.scratch.rows() };
         self.draft.scratch.begin_command();
         let ran = match self.compute(command, leads).await {
-            // The bound may be one on all that the scratch holds.
+            // The limit that was exceeded may be one on the whole transaction buffer.
             Err(Stop::Failed(ApiError::TooLarge(_))) if !leads => CommandRun::Deferred,
             Err(Stop::Failed(why)) => CommandRun::Failed(why),
             Err(stop) if leads => CommandRun::Needs(stop),
@@ -261,7 +264,7 @@ impl<'a, 'b> Drafter<'a, 'b> {
         rows > rows_before && (rows > SMALL_KEYS_MAX || self.draft.scratch.bytes() > ROWS_BYTES_MAX)
     }
 
-    /// On this task, or where that takes too long, anew on another thread.
+    /// Runs the command on this task. If that takes too long, starts it again on another thread.
     async fn compute(&mut self, command: &Arc<QueuedCommand>, leads: bool) -> Result<Option<Answered>, Stop> {
         command.admit().await?;
         let (attempts, scratch) = (self.attempts, &mut self.draft.scratch);
@@ -281,7 +284,7 @@ impl<'a, 'b> Drafter<'a, 'b> {
         let deadline = if leads { self.attempts.deadline.clone() } else { service.deadline(FOLLOWER_TIME) };
         let since = self.batch.entries().nth(self.place).map_or(Duration::ZERO, QueueEntry::waits_since);
         let since = since.max(*self.batch.executor().last_outage.lock());
-        // Otherwise a line of endless scripts would hold the key for the time of each.
+        // Otherwise each of a queue of endless scripts would hold the key for its full timeout.
         if leads
             && command.has_script()
             && self.attempts.is_light()
@@ -304,8 +307,8 @@ impl<'a, 'b> Drafter<'a, 'b> {
         Ok(answered)
     }
 
-    /// Latches what the last command has used beside the keys that its entry has `named`. False if another batch has some of that: the
-    /// entry waits for those keys too from now on.
+    /// Latches the keys that the last command has used beyond those that its entry has `named`. Returns false if another batch holds
+    /// one of them. From then on, the entry also waits for those keys.
     fn latch_used_keys(&mut self, named: Option<&[Key]>) -> bool {
         let RunningBatch { shared, shard, latched, .. } = &mut *self.batch;
         let is_named = |key: &&Key| {

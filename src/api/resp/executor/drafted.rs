@@ -1,7 +1,7 @@
-//! Transactions that name their conditions and changes, as those of `/v1/txn` do, as commands of a batch. Pure.
+//! Runs transactions with explicit conditions and changes, such as those of `/v1/txn`, as commands of a batch. Pure.
 //!
-//! They tell versions, and a row that the batch writes has none until the batch is agreed on. So such a row is *sealed* when it is told
-//! of: no later command of the batch writes its key. Its version is filled in afterwards.
+//! Their results include row versions, but a row that the batch writes has no version until the batch is agreed on. So such a row is
+//! *sealed* when a result reports it: no later command of the batch may write its key. The version is filled in afterwards.
 
 use serde::{Deserialize, Serialize};
 
@@ -13,26 +13,26 @@ use crate::store::transaction::{Transacted, Transaction};
 use crate::store::update::{Change, Condition, Outcome, Row, Update, Verdict};
 use crate::types::{Ballot, Key, Value};
 
-/// What a transaction came to in a draft. Of its outcomes only `after` is kept, and of a write not its bytes.
+/// The result of a transaction in one attempt of a batch. Each outcome keeps only `after`, and for a write omits the value's bytes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::api::resp) struct DraftedTransaction {
     pub(super) transacted: Transacted,
-    /// The places of the outcomes whose rows the batch writes.
+    /// The indexes of the outcomes whose rows the batch writes.
     sealed: Vec<usize>,
 }
 
 impl DraftedTransaction {
-    /// Evaluates it as [`Transaction::evaluate`] would, on a scratch that covers its keys.
+    /// Evaluates the transaction as [`Transaction::evaluate`] would, on a transaction buffer that covers its keys.
     pub(super) fn run(transaction: &Transaction, scratch: &mut Scratch, budget: &Budget) -> Result<Self, Stop> {
         let Transaction { when, then, otherwise } = transaction;
         budget.pay((when.len() + then.len() + otherwise.len()) * ITEM_STEPS + transaction.weight())?;
         let succeeded = when.iter().all(|(key, condition)| holds(key, condition, scratch));
         let branch = if succeeded { then } else { otherwise };
-        // Its gets see what was there before it.
+        // Gets run first, so that they see the rows as they were before the transaction.
         let (gets, writes): (Vec<_>, Vec<_>) = branch.iter().enumerate().partition(|(_, (_, change))| is_get(change));
         let (mut outcomes, mut sealed) = (Vec::with_capacity(branch.len()), Vec::new());
         for (place, (key, change)) in gets.into_iter().chain(writes) {
-            // A scratch keeps no value that has expired, so this one would get no version.
+            // The transaction buffer keeps no expired value, so this value would get no version.
             if matches!(change, Change::Put(value) if value.has_expired(scratch.time())) {
                 return Err(ApiError::from(crowded_out()).into());
             }
@@ -54,7 +54,7 @@ impl DraftedTransaction {
         Ok(Self { transacted: Transacted { succeeded, outcomes }, sealed })
     }
 
-    /// The batch was agreed on, and its rows have this version.
+    /// Fills in the version of the sealed rows, once the batch is agreed on.
     pub(super) fn set_version(&mut self, version: Ballot) {
         for place in self.sealed.drain(..) {
             if let Some(Outcome { after: Some(row), .. }) = self.transacted.outcomes.get_mut(place) {
@@ -114,7 +114,7 @@ mod tests {
             .prop_filter("a key is written twice", |transaction| transaction.check().is_ok())
     }
 
-    /// Drafts the first so many, as a batch does, and agrees on them with this version.
+    /// Executes a prefix of the waiting transactions, as a batch does, and commits it with this version.
     fn batch(rows: &mut BTreeMap<Key, Row>, waiting: &[Transaction], version: Ballot) -> Vec<Transacted> {
         let (mut scratch, mut all) = (Scratch::new(&*rows, version.0, Lead::NONE, 100), Vec::new());
         for transaction in waiting {

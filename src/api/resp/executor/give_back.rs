@@ -1,4 +1,5 @@
-//! Puts back what a blocking pop has taken for a client that has left meanwhile. Clients give up while their node waits for a majority.
+//! Puts back the elements that a blocking pop has taken, if its client has left in the meantime. This happens because clients time out
+//! while their node waits for a majority.
 
 use std::sync::Arc;
 
@@ -12,12 +13,13 @@ use crate::api::resp::parse::parse_i64;
 use crate::api::resp::request::Request;
 
 impl Context {
-    /// `command` adds at the end that the pop has taken from; its options follow its name. Nothing is done for a `reply` without elements.
+    /// `command` is the name, followed by the options, of the command that pushes to the end that the pop took from. Does nothing if
+    /// `reply` has no elements.
     pub(super) async fn give_back(&self, command: &str, reply: &[u8]) -> Result<(), ApiError> {
         let Some(words) = reversal(command, reply) else { return Ok(()) };
         let Ok(Request::OnKey(key, single)) = parsed(&words, self) else { return Ok(()) };
         let context = Context { guest: self.guest.for_undoing(), words: Some(Arc::new(words)), ..self.clone() };
-        // It takes the room that the pop has freed, so no quota refuses it.
+        // The elements only take the space that the pop has freed, so no quota may refuse them.
         let (at, work) = (self.keyspace.address(key)?, CommandWork::Edit { single, growth: 0 });
         let answered = submit(&QueuedCommand::new(context, at.shard, vec![at.key], work), None).await?;
         match answered.and_then(|answered| answered.error) {
@@ -27,7 +29,8 @@ impl Context {
     }
 }
 
-/// The key comes first in the reply. Its elements go back last first, which also puts each score before its member.
+/// Builds the command that undoes a pop, from the pop's reply. The key comes first in the reply. The elements are put back in reverse
+/// order, which also puts each score before its member.
 fn reversal(command: &str, mut reply: &[u8]) -> Option<LineWords> {
     let mut texts = Vec::new();
     while let Some(end) = reply.windows(2).position(|two| two == b"\r\n") {

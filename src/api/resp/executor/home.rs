@@ -1,4 +1,5 @@
-//! Takes in the shipments and leases of other nodes. Each is one entry of the schedule, beside the commands of this node's clients.
+//! The home's side of forwarding: accepts forwarded batches and lease requests from other nodes (the origins). Each becomes one entry
+//! of the schedule, alongside the commands of this node's own clients.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -25,10 +26,10 @@ use crate::messagepack;
 use crate::transport::Call;
 use crate::types::{Key, NodeId, ShardId};
 
-/// How often an origin is told that its shipment is being worked on.
+/// How often the home reports to an origin that it is still working on the forwarded batch.
 const HEARTBEAT: Duration = Duration::from_millis(25);
 
-/// Has the node be a home, and learn of its receipts, for as long as `shared` lives.
+/// Makes this node serve as a home, and subscribes it to commits of its own receipts, for as long as `shared` lives.
 pub(in crate::api::resp) fn serve_origins(shared: &Arc<Shared>, service: &Arc<Service>) {
     let Some(peers) = service.peers.get() else { return };
     service.replicator.subscribe(Arc::clone(&shared.executor.outbound.bells) as _);
@@ -53,7 +54,7 @@ async fn answer(context: Context, Call { node, request, answers }: Call) -> Opti
             return Some(());
         }
     };
-    // Only the replies of Redis can be written here.
+    // The home can format an error reply only for a Redis command.
     let is_of_redis = shipment.commands.first().is_some_and(ShippedCommand::is_of_redis);
     let ended = match take_in(&context, &node, shipment) {
         Ok(ended) => with_heartbeat(&context.shared.executor, &answers, ended).await?.ok()?,
@@ -63,7 +64,7 @@ async fn answer(context: Context, Call { node, request, answers }: Call) -> Opti
     let answer = match ended {
         Ok(()) => HomeAnswer::SeeReceipt,
         Err(ShipmentError::Closed) => HomeAnswer::Closed,
-        // That is how things are here, and need not be at the origin.
+        // The cause is local to this node, and may not apply at the origin.
         Err(ShipmentError::Returned | ShipmentError::Failed(ApiError::Busy(_))) => HomeAnswer::Returned,
         Err(ShipmentError::Failed(_)) if !is_of_redis => HomeAnswer::Returned,
         Err(ShipmentError::Failed(why)) => {
@@ -72,7 +73,7 @@ async fn answer(context: Context, Call { node, request, answers }: Call) -> Opti
             HomeAnswer::Failed(RecordedReply { out, error, ..RecordedReply::default() })
         }
         Err(ShipmentError::Batch(why)) if why.row().written == Written::No => HomeAnswer::Unfit,
-        // Without an answer the origin takes the shipment back, and goes to another home.
+        // Without an answer, the origin cancels the forwarded batch and turns to another home.
         Err(ShipmentError::Batch(_)) => return None,
     };
     tell(&answers, answer).await
@@ -111,7 +112,7 @@ async fn grant_lease(
     Some(())
 }
 
-/// Ends when the origin is dead or paused. Its link would tell that only after seconds.
+/// Returns when the origin is dead or paused. The connection to it would take seconds to report that.
 async fn until_silent(service: &Service, origin: &NodeId) -> Option<()> {
     let peers = service.peers.get()?;
     loop {
@@ -121,13 +122,13 @@ async fn until_silent(service: &Service, origin: &NodeId) -> Option<()> {
     }
 }
 
-/// None if the origin has ended the call.
+/// Sends an answer. `None` if the origin has ended the call.
 async fn tell(answers: &mpsc::Sender<Bytes>, answer: HomeAnswer) -> Option<()> {
     answers.send(rmp_serde::to_vec(&answer).ok()?.into()).await.ok()
 }
 
-/// Waits for `work`, and lets the origin know meanwhile that this node is alive. While it gets nothing agreed, the origin had
-/// better go on without it.
+/// Waits for `work`, and meanwhile sends heartbeats to the origin. Gives up if this node has batches that are overdue for a majority,
+/// because the origin is then better off without this home.
 async fn with_heartbeat<T>(
     executor: &Executor,
     answers: &mpsc::Sender<Bytes>,

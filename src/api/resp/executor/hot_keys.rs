@@ -1,21 +1,21 @@
-//! Which keys several nodes write at once. Pure. A hint: it only decides where commands run.
+//! Tracks *hot* keys: keys that several nodes are writing at the same time. Pure. This is only a hint that decides where commands run.
 
 use std::time::Duration;
 
 use crate::api::command::Address;
 use crate::types::{KeyMap, NodeId};
 
-/// A key is hot for so long after the last sign that another node uses it.
+/// A key stays hot for this long after the last sign that another node uses it.
 const HOT_FOR: Duration = Duration::from_secs(1);
 const KEYS_MAX: usize = 4_096;
 
-/// Times are those of the monotonic clock.
+/// The table of hot keys. Times are by the monotonic clock.
 #[derive(Debug, Default)]
 pub(super) struct HotKeys {
     marks: KeyMap<Address, HotMark>,
-    /// No key is hot from then on.
+    /// The time after which no key is hot.
     until: Duration,
-    /// When a full table may be cleared again.
+    /// The earliest time at which a full table may again be swept for expired marks.
     clear_from: Duration,
 }
 
@@ -24,7 +24,7 @@ struct HotMark {
     hot_until: Duration,
     kept_until: Duration,
     has_lost: bool,
-    /// Whose command ran here last. The inner none is this node.
+    /// The node whose command on the key ran here last. `Some(None)` is this node.
     origin: Option<Option<NodeId>>,
 }
 
@@ -41,13 +41,15 @@ impl HotKeys {
         self.heat_if(at, now, |_| true);
     }
 
-    /// Another node's write came between a look at the key and this node's write. Once may be a copy that lagged. One batch's
-    /// `losses` count together however long its attempts take. True if it is hot.
+    /// Records a conflict: another node wrote the key between this node's read and its write. A single conflict may be due to a lagging
+    /// copy, so it takes two to make the key hot. The `losses` of one batch add up, however long its attempts take. Returns whether the
+    /// key is hot.
     pub(super) fn on_lost(&mut self, at: Address, losses: usize, now: Duration) -> bool {
         self.heat_if(at, now, |mark| std::mem::replace(&mut mark.has_lost, true) || losses > 1)
     }
 
-    /// A command of `origin`, or of this node, runs here. True if the key is hot: its origin is to go on shipping.
+    /// Records that a command from `origin` (`None` for this node) runs here. Returns whether the key is hot, in which case the origin
+    /// should keep forwarding.
     pub(super) fn on_run(&mut self, at: Address, origin: Option<&NodeId>, now: Duration) -> bool {
         if origin.is_none() && self.marks.get(&at).is_none_or(|mark| mark.kept_until <= now) {
             return false;

@@ -1,6 +1,7 @@
-//! A lease on the home's latches, for a batch on hot keys that cannot be shipped. It would never get between the home's batches otherwise.
+//! A lease on the home's latches, for a batch on hot keys that cannot be forwarded. Without the lease, such a batch would always lose
+//! to the home's back-to-back batches.
 //!
-//! A hint: the batch's conditions decide, also if its lease is over.
+//! Safety does not depend on the lease: the conditions of the batch's write decide, even if the lease has expired.
 
 use std::time::Duration;
 
@@ -15,16 +16,17 @@ use crate::transport::CallError;
 use crate::types::Key;
 
 const KEYS_MAX: usize = 128;
-/// The first attempt under a lease may be made with a copy that lags.
+/// How many attempts a lease allows time for. The first attempt may run on a lagging copy.
 const ATTEMPTS: u32 = 3;
 
-/// Dropping it ends it.
+/// A granted lease. Dropping it ends the lease.
 pub(super) struct HomeLease {
     call: mpsc::Receiver<Result<Bytes, CallError>>,
 }
 
 impl HomeLease {
-    /// For a batch whose attempts take so long each. None if this node is the home, or the home grants none.
+    /// Requests a lease for a batch that needs the time `attempt` per attempt. `None` if this node is the home, or the home grants
+    /// none.
     pub(super) async fn take(batch: &RunningBatch, mut keys: Vec<Key>, attempt: Duration) -> Option<Self> {
         let RunningBatch { service, shard, .. } = batch;
         let (peers, outbound) = (service.peers.get()?, &batch.executor().outbound);

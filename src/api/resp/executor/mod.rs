@@ -1,4 +1,5 @@
-//! The one way of all commands that are worked out before they are agreed on: edits, pops, moves, transactions and scripts.
+//! The executor. It runs every command whose effect is computed first and agreed on afterwards: read-modify-write commands such as
+//! `HSET` (*edits*), pops, moves, transactions and scripts.
 //!
 //! ```text
 //!   command ─► schedule ─► runner ─┬─► batch: draft ─► one conditional write ─► replies
@@ -6,13 +7,14 @@
 //!                 └───── home ◄────── another node ◄──────┘             the receipt ─┘
 //! ```
 //!
-//! Commands that wait for the same keys form a *batch*. They run in order on one scratch, and their net effect is one write, on the
-//! condition that all they have read is unchanged. So a busy key takes one round for many commands.
+//! Commands that wait for the same keys form a *batch*. They run in order on one transaction buffer. Their net effect is proposed as
+//! one write, on the condition that every row they have read is unchanged. So many commands on a busy key share one Paxos round.
 //!
-//! Keys that other nodes write too become *hot*. A batch with such a key is shipped from its *origin* to the shard's *home*, and
-//! runs there with the commands of all other nodes. That is a hint: two homes at once only collide. A *receipt* tells the origin what
-//! became of its commands, whatever becomes of the home (rule 18). What cannot be shipped runs at its origin, with a *lease* on the
-//! home's latches.
+//! A key that other nodes also write becomes *hot*. A batch with a hot key is forwarded from its *origin* (the node of its clients) to
+//! the shard's *home* node, and runs there together with the commands of all other nodes. Safety does not depend on this: if two nodes
+//! act as the home at once, their writes merely conflict. A *receipt*, which is a replicated row, gives the origin the outcome of its
+//! commands even if the home fails (rule 18). A batch that cannot be forwarded runs at its origin, with a *lease* on the home's latches
+//! (its per-key locks).
 
 mod batch;
 mod blocking;
@@ -56,9 +58,9 @@ use crate::api::access::Want;
 use crate::api::command::Address;
 use crate::api::error::ApiError;
 
-/// Each command has its place in the schedule on return, before its future is polled.
+/// These methods queue the command in the schedule before they return, not when the future is first polled.
 impl Context {
-    /// `found` is the size of the key's value, where that is known.
+    /// Runs a read-modify-write command on one key. `found` is the size of the key's value, if it is known.
     pub(super) fn edit(
         self,
         at: Address,
@@ -69,11 +71,11 @@ impl Context {
             let work = CommandWork::Edit { growth: single.growth(), single };
             submit_weighed(&QueuedCommand::new(self, at.shard, vec![at.key], work), None, found)
         });
-        // Only a pop can find nothing to answer.
+        // Only a pop can end without a reply.
         async move { Ok(queued?.await?.unwrap_or_default()) }
     }
 
-    /// Carries out commands at one moment, unless a `watched` key has changed. They follow the earlier ones of their `sequence`.
+    /// Runs commands atomically, unless a `watched` key has changed. They run after the earlier commands of their `sequence`.
     pub(super) fn atomically(
         self,
         batch: CommandBatch,
@@ -84,7 +86,7 @@ impl Context {
             watched.failed.map_or(Ok(()), Err)?;
             let named = batch.keys().chain(watched.keys.keys().map(|at| &at.key)).collect();
             let (shard, keys) = self.gather(named, batch.is_multi)?;
-            // The login may have changed since.
+            // The connection may have logged in to another shard since `WATCH`.
             if watched.keys.keys().any(|at| at.shard != shard) {
                 return Err(several_shards());
             }

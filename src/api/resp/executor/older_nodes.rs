@@ -1,20 +1,21 @@
-//! What a rolling upgrade needs. Pure.
+//! Pauses between batches, which let older nodes write during a rolling upgrade. Pure.
 //!
-//! A node of a build without shipments works its commands out by itself, on the version that it saw last. It would never get between
-//! the batches of a busy key. So while such a node is connected, all newer ones leave it a gap at the same moments.
+//! A node whose build cannot forward commands executes them itself, against the last version that it saw. On a busy key it would always
+//! lose to the back-to-back batches of newer nodes. So while such a node is connected, all newer nodes pause at the same moments, which
+//! leaves it a *gap*.
 
 use std::time::Duration;
 
-/// How long batches begin without a pause. An older node gets several gaps within the default timeout.
+/// The time between two gaps. An older node gets several gaps within the default timeout.
 const RUN: Duration = Duration::from_millis(200);
-/// A gap has room for the batch under way, and for an older node's look and write.
+/// A gap is long enough for the batch in progress, and for an older node's read and write.
 const GAP_ROUND_TRIPS: u32 = 8;
 const GAP: Duration = Duration::from_millis(20);
 const GAP_MAX: Duration = Duration::from_millis(320);
 
-/// How long a batch waits that is to begin at this time of the cluster, in nanoseconds.
+/// How long a batch has to wait if it would start at `time`, the cluster's time in nanoseconds.
 pub(super) fn pause(time: i64, round_trip: Duration) -> Duration {
-    // Rounded, so that nodes whose round trips differ a little agree.
+    // Rounded, so that nodes with slightly different round-trip times compute the same gap.
     let steps = (round_trip * GAP_ROUND_TRIPS).as_millis() / GAP.as_millis() + 1;
     let gap = GAP.saturating_mul(u32::try_from(steps.next_power_of_two()).unwrap_or(u32::MAX)).min(GAP_MAX);
     let period = u64::try_from((RUN + gap).as_nanos()).unwrap_or(u64::MAX);

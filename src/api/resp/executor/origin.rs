@@ -1,6 +1,7 @@
-//! Decides whether a batch goes to its shard's home, and hands it to the tasks that ship.
+//! The origin's side of forwarding: decides whether a batch goes to its shard's home, and hands it to the forwarder tasks.
 //!
-//! Rights and limits are those of this node. The home is told whether a client may write, and what its quota leaves. No token travels.
+//! The rights and limits of this node apply. The home receives only whether a client may write, and how much of its quota remains. No
+//! access token is sent.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,10 +15,10 @@ use super::shipper::HomeShipper;
 use super::state::RunningBatch;
 use crate::types::{Key, NodeId};
 
-/// The most keys that a node is told of at once.
+/// The most hot keys that are announced at once.
 const ANNOUNCED_KEYS_MAX: usize = 128;
 
-/// The entry's command and its size, if it can be shipped. A home never ships on.
+/// The entry's command and its size, if it can be forwarded. A home never forwards a command a second time.
 fn shippable(entry: &QueueEntry) -> Option<(&Arc<QueuedCommand>, usize)> {
     let EntrySource::Client(command, _) = &entry.source else { return None };
     (!entry.stays && !entry.is_abandoned()).then_some(command).zip(command.shipped_bytes())
@@ -31,7 +32,7 @@ fn shipper(batch: &RunningBatch) -> HomeShipper {
     HomeShipper { service: Arc::clone(&batch.service), shared: Arc::clone(&batch.shared), shard: batch.shard.clone() }
 }
 
-/// Has the home run the batch's first entries, for the sake of these `hot` keys. Those that have not ended stay in the batch.
+/// Forwards the batch's first entries to the home, because of these `hot` keys. Entries that have not finished stay in the batch.
 pub(super) async fn ship(batch: &mut RunningBatch, hot: Vec<Key>) {
     let (mut commands, mut bytes) = (Vec::new(), 0);
     loop {
@@ -60,7 +61,7 @@ pub(super) async fn ship(batch: &mut RunningBatch, hot: Vec<Key>) {
     };
     for result in shipped.results {
         if let Some(EntrySource::Client(_, answer)) = batch.take_first().map(|entry| entry.source) {
-            // A client that has gone needs no answer.
+            // A client that has disconnected needs no reply.
             let _ = answer.send(result);
         }
     }
@@ -69,7 +70,7 @@ pub(super) async fn ship(batch: &mut RunningBatch, hot: Vec<Key>) {
     }
 }
 
-/// Tells the nodes whose writes this one loses to that the keys are hot. Nothing depends on whether that arrives.
+/// Announces that the keys are hot to the nodes whose writes this node loses to. Nothing depends on the message arriving.
 pub(super) fn announce(batch: &RunningBatch, losses: Vec<(NodeId, Key)>) {
     let mut by_node = BTreeMap::<_, Vec<_>>::new();
     losses.into_iter().take(ANNOUNCED_KEYS_MAX).for_each(|(node, key)| by_node.entry(node).or_default().push(key));

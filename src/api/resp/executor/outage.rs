@@ -1,5 +1,5 @@
-//! A batch without a majority, or on an overloaded node, in a shard with [workers](crate::api::resp::workers). Its commands keep their
-//! places, and run again.
+//! Handles a batch that finds no majority, or an overloaded node, in a shard with [workers](crate::api::resp::workers). Instead of
+//! failing, its commands keep their positions in the schedule and run again.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,38 +20,38 @@ pub(super) fn overtime(batch: &RunningBatch) -> Option<Overtime> {
     wait_of(batch).map(|wait| Overtime { deadline: batch.service.deadline(wait), users: users(), is_used: false })
 }
 
-/// Whether a batch that has failed so is to be [held](hold).
+/// Whether a batch that has failed with this error should be [held](hold).
 pub(super) fn holds(batch: &RunningBatch, why: &ApiError) -> bool {
     is_outage(why) && wait_of(batch).is_some()
 }
 
-/// Whether a batch whose draft was not agreed on is to be [held](hold). A heavy one that runs out of time would do so again, and keep
-/// its keys from the workers meanwhile.
+/// Whether a batch whose write was not agreed on should be [held](hold). A heavy batch that has timed out is not: it would time out
+/// again, and meanwhile keep the workers from its keys.
 pub(super) fn holds_draft(batch: &RunningBatch, attempts: &Attempts<'_>, why: &ApiError) -> bool {
     let is_overload = matches!(why, ApiError::Busy(_)) && attempts.is_light();
     (is_outage(why) || is_overload) && wait_of(batch).is_some()
 }
 
-/// Ends the entries that wait no longer, and backs off. The others stay in the batch.
+/// Fails the entries that may wait no longer, and backs off. The other entries stay in the batch.
 pub(super) async fn hold(batch: &mut RunningBatch, why: &ApiError) {
     let (now, wait) = (batch.service.monotonic(), wait_of(batch).unwrap_or_default());
     note_wait(batch);
     end_if(batch, why, |entry| !may_wait(entry) || now >= entry.since + wait);
     if !batch.latched.entries.is_empty() {
         tokio::time::sleep(OUTAGE_BACK_OFF).await;
-        // It may have sent the command again.
+        // A client that has left may have sent the command again.
         end_if(batch, &client_left(), |entry| {
             entry.commands().iter().any(|one| one.context.guest.presence().has_left())
         });
     }
 }
 
-/// The batch has waited for a majority until now.
+/// Records that the batch has been waiting for a majority until now.
 pub(super) fn note_wait(batch: &RunningBatch) {
     *batch.executor().last_outage.lock() = batch.service.monotonic();
 }
 
-/// A blocking pop waits in its own way, and another node's commands wait there.
+/// Only local edits and atomic commands wait here. A blocking pop has its own way to wait, and forwarded commands wait at their origin.
 fn may_wait(entry: &QueueEntry) -> bool {
     matches!(&entry.source, EntrySource::Client(command, _) if matches!(command.work, CommandWork::Edit { .. } | CommandWork::Atomic { .. }))
 }

@@ -1,4 +1,4 @@
-//! What an origin keeps: the batches that wait to be shipped, its receipts, and the homes that it passes over.
+//! An origin's forwarding state: the batches that wait to be forwarded, its receipts, and the homes that it avoids after a failure.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -11,19 +11,19 @@ use super::command::{CommandResult, QueuedCommand};
 use crate::store::{Frame, Subscriber};
 use crate::types::{Key, KeyMap, NodeId, ShardId};
 
-/// The most shipments of one shard under way. More than one, so that a slow script holds up no other keys.
+/// The most forwarded batches in flight for one shard. More than one, so that a slow script does not delay other keys.
 const SHIPMENTS_MAX: usize = 3;
-/// A receipt that was not written for so long is left to expire.
+/// A receipt that has not been written for this long is no longer used, and left to expire.
 const RECEIPT_IDLE_MAX: Duration = Duration::from_secs(60);
-/// How long a home is passed over after it has failed. It is twice as long each time, until it has served again.
+/// How long a home is avoided after it has failed. The time doubles with each failure, until the home has served a batch again.
 const PASSED_OVER_MIN: Duration = Duration::from_secs(1);
 const PASSED_OVER_MAX: Duration = Duration::from_secs(16);
 
-/// Times are those of the monotonic clock.
+/// The forwarding state of all shards. Times are by the monotonic clock.
 #[derive(Default)]
 pub(super) struct Outbound {
     by_shard: Mutex<HashMap<ShardId, ShardOutbound>>,
-    /// Until when, and for how long it was.
+    /// For each home that is avoided: until when, and the length of that back-off.
     passed_over: Mutex<HashMap<NodeId, (Duration, Duration)>>,
     pub(super) bells: Arc<ReceiptBells>,
 }
@@ -31,12 +31,12 @@ pub(super) struct Outbound {
 #[derive(Default)]
 struct ShardOutbound {
     waiting: VecDeque<OutboundBatch>,
-    /// The tasks that ship them. Each has a receipt to itself.
+    /// The number of forwarder tasks. Each has its own receipt.
     shippers: usize,
     idle: Vec<OwnReceipt>,
 }
 
-/// Commands whose latches are held while they are away.
+/// Commands to forward. The origin holds their latches until the result is known.
 pub(super) struct OutboundBatch {
     pub(super) commands: Vec<Arc<QueuedCommand>>,
     pub(super) bytes: usize,
@@ -44,18 +44,18 @@ pub(super) struct OutboundBatch {
     pub(super) done: oneshot::Sender<ShippedBatch>,
 }
 
-/// What became of an [`OutboundBatch`].
+/// The result of an [`OutboundBatch`].
 #[derive(Default)]
 pub(super) struct ShippedBatch {
-    /// Of its first so many commands. The others have not run.
+    /// The results of a prefix of its commands. The other commands have not run.
     pub(super) results: Vec<CommandResult>,
-    /// The next one has to run on this node.
+    /// The first command without a result has to run on this node.
     pub(super) is_returned: bool,
 }
 
 pub(super) struct OwnReceipt {
     pub(super) key: Key,
-    /// Of its last shipment.
+    /// The number of the last batch that was forwarded with this receipt.
     pub(super) number: u64,
     /// When its row was last known to be written.
     pub(super) written: Duration,
@@ -68,7 +68,7 @@ impl OwnReceipt {
 }
 
 impl Outbound {
-    /// True if the caller has to start a task that ships.
+    /// Queues a batch. Returns true if the caller has to start a forwarder task.
     pub(super) fn push(&self, shard: &ShardId, batch: OutboundBatch) -> bool {
         let mut by_shard = self.by_shard.lock();
         let outbound = by_shard.entry(shard.clone()).or_default();
@@ -78,7 +78,8 @@ impl Outbound {
         is_needed
     }
 
-    /// The batches of the next shipment. A task that has no `receipt` may get one. If there are no batches it has to end.
+    /// Takes the batches to forward together next, and puts an idle receipt into `receipt` if there is one. If no batches are returned,
+    /// the calling task has to end.
     pub(super) fn next(
         &self,
         shard: &ShardId,
@@ -106,7 +107,7 @@ impl Outbound {
         batches
     }
 
-    /// A task that ships has ended early. Nothing may wait for it.
+    /// Called if a forwarder task has ended early. Drops the queued batches, so that none waits for that task.
     pub(super) fn on_shipper_lost(&self, shard: &ShardId) {
         let waiting = self.by_shard.lock().get_mut(shard).map(|outbound| {
             outbound.shippers -= 1;
@@ -123,7 +124,7 @@ impl Outbound {
         let mut passed_over = self.passed_over.lock();
         passed_over.retain(|_, (until, _)| now < *until + PASSED_OVER_MAX);
         let period = match passed_over.get(home) {
-            // Shipments that fail together count once.
+            // Forwarded batches that fail together count as one failure.
             Some((until, _)) if now < *until => return,
             Some((_, period)) => (*period * 2).min(PASSED_OVER_MAX),
             None => PASSED_OVER_MIN,
@@ -136,7 +137,7 @@ impl Outbound {
     }
 }
 
-/// Rings when this node's copy gets a new version of a receipt that is waited for.
+/// Notifies a forwarder when this node's copy gets a new version of the receipt that it waits for.
 #[derive(Default)]
 pub(super) struct ReceiptBells(Mutex<KeyMap<Key, Arc<Notify>>>);
 

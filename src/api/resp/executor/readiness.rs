@@ -1,4 +1,5 @@
-//! Which blocked clients a key can serve, as this node's copy shows it. Their tries find out what is true.
+//! Estimates from this node's copy which blocked clients a key can serve. The copy may lag, so only a client's try gives the real
+//! answer.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -14,14 +15,15 @@ use crate::collections::stream::{Stream, StreamId};
 use crate::collections::{self, Collection as _, Form};
 use crate::types::{Key, Value, ValueType};
 
-/// What is left for the next waiter.
+/// What a key still has to offer to the next waiter.
 #[derive(Default)]
 pub(super) struct Readiness<'a> {
-    /// Of a list or a sorted set.
+    /// For a list or a sorted set: its type, and the number of elements left.
     elements: Option<(ValueType, usize)>,
-    /// Of a stream.
+    /// For a stream: the id of its last entry.
     last_entry: StreamId,
-    /// How many entries each group has not been given. A group that is not here is gone, which ends the wait of its consumers.
+    /// The number of undelivered entries of each consumer group. A group that is missing here no longer exists, which ends the wait of
+    /// its consumers.
     undelivered: BTreeMap<&'a [u8], usize>,
 }
 
@@ -57,7 +59,8 @@ impl<'a> Readiness<'a> {
                 Awaited::Element(_) => {}
             }
         }
-        // A page is missing. The tries get it: of each group one, and of all readers that the header does not rule out.
+        // A page is missing, and a try will fetch it. Allow one try for each group, and one for every reader that the header does not
+        // rule out.
         if pages.check().is_err() {
             let undelivered = groups.into_keys().map(|group| (group, 1)).collect();
             return Self { elements: None, last_entry: stream.header().last_id, undelivered };
@@ -66,7 +69,7 @@ impl<'a> Readiness<'a> {
         Self { elements: None, last_entry: last_entry.unwrap_or_default(), undelivered }
     }
 
-    /// Whether a try at `key` is worth while.
+    /// Whether a try on `key` is likely to find something.
     pub(super) fn serves(&self, wait: &Wait, key: &Key) -> bool {
         match &wait.awaited {
             Awaited::Element(wanted) => self.elements.is_some_and(|(kind, left)| kind == *wanted && left > 0),
@@ -78,7 +81,7 @@ impl<'a> Readiness<'a> {
         }
     }
 
-    /// Takes off what that try will take.
+    /// Subtracts what this waiter's try will take.
     pub(super) fn take(&mut self, wait: &Wait) {
         let (left, taken) = match &wait.awaited {
             Awaited::Element(_) => (self.elements.as_mut().map(|(_, left)| left), 1),

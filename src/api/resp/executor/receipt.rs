@@ -1,7 +1,8 @@
-//! The row that says what became of the commands that a node has shipped (rule 18). Pure.
+//! A *receipt* is the internal row that records the outcome of the commands that a node has forwarded (rule 18). Pure.
 //!
-//! An origin numbers its shipments, and has one under way for each receipt. The row gets each number once: from the home, in the bundle
-//! of the commands, or from the origin, which so takes them back. Both write on the condition that the row is the one that they read.
+//! An origin numbers its forwarded batches, and has at most one in flight for each receipt. Each number is written to the row once:
+//! either by the home, in the same bundle as the effects of the commands, or by the origin, which thereby cancels the commands. Both
+//! write on the condition that the row is unchanged since they read it.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -11,53 +12,53 @@ use crate::api::messages::Publication;
 use crate::messagepack;
 use crate::types::{Expiry, Key, Value};
 
-/// How long a receipt stays after its last write, in nanoseconds. Far longer than a shipment is under way.
+/// How long a receipt is kept after its last write, in nanoseconds. Far longer than a forwarded batch is in flight.
 const LIFETIME_NANOS: i64 = 600 * 1_000_000_000;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Receipt {
-    /// Of the last shipment that has ended.
+    /// The number of the last forwarded batch that has ended.
     pub(super) number: u64,
-    /// To its first so many commands. The others have not run, and never will.
+    /// The replies to a prefix of that batch's commands. The other commands have not run, and never will.
     pub(super) replies: Vec<RecordedReply>,
-    /// What these have read or written.
+    /// The keys that those commands have read or written.
     pub(super) keys: Vec<Key>,
-    /// Those of the shipment's hot keys that another node has used lately.
+    /// The hot keys of the batch that another node has used recently.
     pub(super) shared: Vec<Key>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct RecordedReply {
-    /// None where a pop has found nothing.
+    /// The encoded reply. `None` if a pop has found nothing.
     pub(super) out: Option<Bytes>,
-    /// The label of the error that it is.
+    /// The error's label, if the reply is an error.
     pub(super) error: Option<String>,
-    /// For the origin to publish.
+    /// The messages that the origin has to publish.
     pub(super) messages: Vec<Publication>,
-    /// For the origin to count against the org's limits: the keys that were used without being named, and the bytes added.
+    /// What the origin charges to the org's limits: the keys that were used without being named, and the bytes added.
     pub(super) operations: usize,
     pub(super) growth: Option<u64>,
-    /// The rows that it has sealed have the version of the receipt.
+    /// The result of a transaction. Its sealed rows have the same version as the receipt.
     pub(super) transaction: Option<Box<DraftedTransaction>>,
 }
 
-/// Where a shipment stands, by its receipt.
+/// The state of a forwarded batch, according to its receipt.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum ShipmentFate {
-    /// Nothing of it has taken effect so far. The home may run it, and the origin may take it back.
+    /// Nothing of the batch has taken effect so far. The home may run it, and the origin may cancel it.
     Open,
     Ended(Receipt),
-    /// The row has expired, or has gone on to a later shipment. Nothing of this one may run any more.
+    /// The row has expired, or already records a later batch. Nothing of this batch may run any more.
     Forgotten,
 }
 
 impl Receipt {
-    /// The key of a new one.
+    /// The key of a new receipt.
     pub(super) fn key(token: u128) -> Key {
         Key::internal(format_args!("r{token:032x}"))
     }
 
-    /// What the origin writes: first to create the row, later to take a shipment back.
+    /// A receipt without replies. The origin writes one to create the row, and later to cancel a forwarded batch.
     pub(super) fn of_nothing(number: u64) -> Self {
         Self { number, ..Self::default() }
     }
@@ -77,15 +78,16 @@ impl Receipt {
     }
 }
 
-/// Every order of the steps of an origin, of homes that may stop anywhere, and of the row's expiry. The row is a register with
-/// conditional writes, which the worlds of `replication::register` show. A write whose proposer has given up may land at any later time.
+/// Explores every interleaving of the steps of an origin, of homes that may stop at any point, and of the row's expiry. The row is
+/// modelled as a register with conditional writes, which the model checks of `replication::register` justify. A write whose proposer
+/// has given up may take effect at any later time.
 #[cfg(test)]
 mod tests {
     use std::collections::HashSet;
 
     use super::*;
 
-    /// Of one command, which is shipped again for as long as it has not run.
+    /// How often the one command may be forwarded. It is forwarded again for as long as it has not run.
     const SHIPMENTS: u64 = 3;
 
     /// A part of the rule that is left out.
@@ -93,16 +95,16 @@ mod tests {
     enum Omission {
         /// The origin reads the row and does not write it.
         TakingBack,
-        /// The home writes whatever the row's version is.
+        /// The home writes without checking the row's version.
         HomeCondition,
         OriginCondition,
-        /// The home takes a row that is absent for an open one.
+        /// The home treats an absent row as an open one.
         HomeNeverCreates,
-        /// The origin takes a row that is absent for one that lists nothing.
+        /// The origin treats an absent row as one that lists no commands.
         UnknownIfForgotten,
     }
 
-    /// With its version.
+    /// The receipt's row, with its version.
     type StoredReceipt = Option<(u8, Value)>;
 
     #[derive(Clone, PartialEq, Eq, Hash)]
@@ -116,9 +118,9 @@ mod tests {
     enum OriginStep {
         Waiting,
         Read(StoredReceipt),
-        /// Its client was told that the command ran, or that this is unknown.
+        /// The client got a reply: either that the command ran, or that its outcome is unknown.
         Answered(bool),
-        /// It knows that no shipment so far has run.
+        /// The origin knows that no forwarded batch has run so far.
         Free,
     }
 
@@ -126,7 +128,7 @@ mod tests {
     struct ReceiptWorld {
         row: StoredReceipt,
         writes: u8,
-        /// Of each shipment.
+        /// The home's state for each forwarded batch.
         homes: Vec<HomeStep>,
         origin: OriginStep,
         runs: u8,
@@ -154,7 +156,7 @@ mod tests {
                     self.runs += 1;
                     HomeStep::Over
                 }
-                // Its batch is refused, and drafted again.
+                // The home's batch is refused, and executed again.
                 HomeStep::Read(_) => HomeStep::Sent,
                 HomeStep::Sent | HomeStep::Over => HomeStep::Over,
             };
@@ -194,7 +196,7 @@ mod tests {
         }
     }
 
-    /// How many states there are. None if one is wrong.
+    /// The number of reachable states. `None` if any of them is wrong.
     fn states(omitted: Option<Omission>) -> Option<usize> {
         let mut first = ReceiptWorld { row: None, writes: 0, homes: Vec::new(), origin: OriginStep::Free, runs: 0 };
         first.write(&Receipt::of_nothing(0));

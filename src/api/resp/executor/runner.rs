@@ -1,4 +1,5 @@
-//! Takes commands in, and gives each batch a task that sees it to its end, here or at the shard's home.
+//! Queues commands in the schedule, and spawns a task for each batch. The task runs the batch to its end, either on this node or by
+//! forwarding it to the shard's home.
 
 use std::sync::Arc;
 
@@ -13,7 +14,7 @@ use crate::api::admission::budget::Stop;
 use crate::api::resp::sequence::SequenceTag;
 use crate::traces::{self, SpanParent};
 
-/// Queues a command, behind the earlier ones of its `sequence`. It has its place on return.
+/// Queues a command after the earlier commands of its `sequence`. The command is queued on return, before the future is polled.
 pub(super) fn submit(
     command: &Arc<QueuedCommand>,
     sequence: Option<Arc<SequenceTag>>,
@@ -21,7 +22,7 @@ pub(super) fn submit(
     submit_weighed(command, sequence, None)
 }
 
-/// [`submit`] for a caller that may have `found` how many bytes the command's keys hold.
+/// Like [`submit`], for a caller that may already have `found` how many bytes the command's keys hold.
 pub(super) fn submit_weighed(
     command: &Arc<QueuedCommand>,
     sequence: Option<Arc<SequenceTag>>,
@@ -37,7 +38,7 @@ pub(super) fn submit_weighed(
     entry.waiting = context.span.as_ref().map(|span| span.child("wait for key"));
     let ready = context.shared.executor.schedule.lock().push(latches, entry);
     if let Some(mut latched) = ready {
-        // It holds only for a command that does not wait.
+        // The size is only valid for a command that does not have to wait.
         latched.entries.iter_mut().for_each(|ticketed| ticketed.entry.found = found);
         start(latched);
     }
@@ -62,10 +63,10 @@ pub(super) fn spawn_unless_stopped(task: impl Future<Output: Send> + Send + 'sta
     }
 }
 
-/// Dropping it frees the batch's latches, and starts the batches that have waited for them.
+/// The task that runs one batch. Dropping it releases the batch's latches, and starts the batches that were waiting for them.
 struct BatchTask {
     batch: RunningBatch,
-    /// The entries that are left in the batch have had no effect, and may run in a later one.
+    /// The run has ended normally. The entries that remain in the batch have had no effect, and may run in a later batch.
     is_over: bool,
 }
 
@@ -118,12 +119,12 @@ async fn carry_out(batch: &mut RunningBatch) {
     Box::pin(origin::ship(batch, hot)).await;
 }
 
-/// If the batch's first entry is a lease, waits for its end, and is true.
+/// If the batch's first entry is a lease, grants it, waits until it ends, and returns true.
 async fn serve_lease(batch: &mut RunningBatch) -> bool {
     if !batch.entries().next().is_some_and(QueueEntry::is_lease) {
         return false;
     }
-    // Those behind it wait for its keys, and would keep their other keys meanwhile.
+    // Requeue the later entries. They have to wait for the lease's keys, and would otherwise hold their other keys all that time.
     let ready = batch.shared.executor.schedule.lock().keep_first(&mut batch.latched);
     ready.into_iter().for_each(start);
     let Some(EntrySource::Client(command, answer)) = batch.entry_mut(0).map(|entry| &mut entry.source) else {
@@ -142,7 +143,7 @@ fn refuse_overdue(batch: &mut RunningBatch) {
     }
 }
 
-/// Ends the spans of the entries that are traced. The batch appears in the trace of each.
+/// Ends the wait spans of the traced entries. The batch appears in the trace of each of them.
 fn end_waits(batch: &mut RunningBatch) -> Option<SpanParent> {
     batch.service.tracer.get()?;
     batch.latched.entries.iter_mut().for_each(|ticketed| ticketed.entry.waiting = None);

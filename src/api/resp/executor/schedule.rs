@@ -1,8 +1,8 @@
-//! Which commands run together, and which wait. Pure.
+//! The latch table, which decides which commands run together and which wait. Pure.
 //!
-//! A command needs a *latch* for each of its keys. One whose latches are free is a batch at once. Any other waits in the line of each
-//! latch, and holds nothing. When a batch ends, the commands that it held up become the next batches. In each line commands run in the
-//! order of their tickets, so nothing waits in a circle.
+//! A command needs a *latch* (an exclusive lock) for each of its keys. If all its latches are free, it becomes a batch at once.
+//! Otherwise it waits in the queue of each latch, and holds none of them. When a batch ends, the commands that waited for it become the
+//! next batches. Each command gets a *ticket*, an increasing number. Every queue is in ticket order, so there is no deadlock.
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
@@ -11,11 +11,11 @@ use std::hash::Hash;
 use crate::types::KeyMap;
 
 const ENTRIES_MAX: usize = 1_024;
-/// No entry that needs a further latch joins a batch with so many.
+/// Once a batch holds this many latches, no entry that needs another latch joins it.
 const LATCHES_MAX: usize = 256;
 
 pub(super) struct LatchTable<L, E> {
-    /// Of the latches that are held or waited for.
+    /// The queue of each latch that is held or waited for.
     lines: KeyMap<L, LatchLine>,
     waiting: KeyMap<u64, Ticketed<L, E>>,
     /// The last number given to an entry or a batch.
@@ -24,20 +24,20 @@ pub(super) struct LatchTable<L, E> {
 
 #[derive(Default)]
 struct LatchLine {
-    /// The number of a batch.
+    /// The number of the batch that holds the latch.
     holder: Option<u64>,
-    /// Rising.
+    /// The tickets of the waiting entries, in ascending order.
     tickets: VecDeque<u64>,
 }
 
 pub(super) struct Ticketed<L, E> {
     ticket: u64,
-    /// Each once.
+    /// The latches that the entry needs, without duplicates.
     pub(super) latches: Vec<L>,
     pub(super) entry: E,
 }
 
-/// Entries that may run, in this order. It has their latches until it is [finished](LatchTable::finish).
+/// Entries that may run, in this order. The batch holds their latches until it is [finished](LatchTable::finish).
 pub(super) struct LatchedBatch<L, E> {
     number: u64,
     held: Vec<L>,
@@ -61,7 +61,7 @@ impl<L: Clone + Eq + Hash, E> LatchTable<L, E> {
         !self.lines.is_empty() && self.lines.contains_key(latch)
     }
 
-    /// Takes an entry in. Returns it as a batch if it need not wait.
+    /// Adds an entry. Returns it as a batch if it need not wait.
     pub(super) fn push(&mut self, latches: Vec<L>, entry: E) -> Option<LatchedBatch<L, E>> {
         self.counter += 1;
         let entry = Ticketed { ticket: self.counter, latches, entry };
@@ -75,7 +75,7 @@ impl<L: Clone + Eq + Hash, E> LatchTable<L, E> {
         Some(batch)
     }
 
-    /// Adds the entries that wait for this batch alone.
+    /// Adds to the batch the entries that wait only for this batch.
     pub(super) fn fill(&mut self, batch: &mut LatchedBatch<L, E>) {
         if !self.waiting.is_empty() {
             let firsts = batch.held.iter().filter_map(|latch| self.first_at(latch)).collect();
@@ -100,7 +100,8 @@ impl<L: Clone + Eq + Hash, E> LatchTable<L, E> {
         taken
     }
 
-    /// Frees the latches of a batch. The entries that are still in it get their old places back. Returns the batches that may run now.
+    /// Releases the latches of a batch. Entries that are still in it return to their old queue positions. Returns the batches that may
+    /// run now.
     pub(super) fn finish(&mut self, batch: LatchedBatch<L, E>) -> Vec<LatchedBatch<L, E>> {
         let mut firsts: Vec<_> = batch.entries.iter().map(|entry| entry.ticket).collect();
         batch.entries.into_iter().rev().for_each(|entry| self.line_up(entry));
@@ -148,9 +149,10 @@ impl<L: Clone + Eq + Hash, E> LatchTable<L, E> {
         self.waiting.insert(entry.ticket, entry);
     }
 
-    /// Adds those of these entries that may run, and all that are linked to them by latches.
+    /// Adds to the batch the entries with these tickets that may run, and all runnable entries that are linked to them by latches.
     ///
-    /// An entry that a full batch leaves out waits for one of that batch's latches, or is among the `tickets` of [`LatchTable::finish`].
+    /// No entry is stranded if the batch is full: an entry that is left out either waits for one of this batch's latches, or is among
+    /// the `tickets` of [`LatchTable::finish`].
     fn grow(&mut self, batch: &mut LatchedBatch<L, E>, tickets: Vec<u64>) {
         let mut candidates: BinaryHeap<_> = tickets.into_iter().map(Reverse).collect();
         while batch.entries.len() < ENTRIES_MAX
@@ -167,7 +169,7 @@ impl<L: Clone + Eq + Hash, E> LatchTable<L, E> {
                 continue;
             }
             if let Some(ahead) = ahead {
-                // If that one joins, this one is looked at again.
+                // If the entry ahead joins the batch, this entry becomes a candidate again.
                 candidates.push(Reverse(ahead));
                 continue;
             }

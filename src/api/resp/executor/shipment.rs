@@ -1,4 +1,5 @@
-//! What an origin and a home say to each other. Commands travel as the words that their clients sent, and the home parses them again.
+//! The messages between an origin and a home. A command is forwarded as the arguments that its client sent, and the home parses them
+//! again.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,16 +26,16 @@ use crate::api::scratch::RowVersion;
 use crate::store::transaction::Transaction;
 use crate::types::{Key, ShardId};
 
-/// The most bytes of commands in one shipment, and so of one command that can be shipped. A call's request has 1 MiB.
+/// The most bytes of commands in one forwarded batch, and so also of one forwarded command. A call's request is limited to 1 MiB.
 pub(in crate::api::resp) const SHIPPED_BYTES_MAX: usize = 768 * 1024;
 
 /// The request of a call.
 #[derive(Serialize, Deserialize)]
 pub(super) enum PeerRequest {
     Run(Shipment),
-    /// The caller loses to the callee's writes of these keys. It has no answer.
+    /// The caller's writes of these keys are losing to the callee's. This request has no answer.
     Hot(ShardId, Vec<Key>),
-    /// The caller wants the home's latches of these keys until it ends the call, and for so long at most.
+    /// The caller asks for the home's latches of these keys until it ends the call, for at most this duration.
     Lease(ShardId, Vec<Key>, Duration),
     /// A home asks whether the holder of a lease is alive.
     Ping,
@@ -45,9 +46,9 @@ pub(super) struct Shipment {
     pub(super) shard: ShardId,
     pub(super) receipt: Key,
     pub(super) number: u64,
-    /// For whose sake it is shipped.
+    /// The hot keys that are the reason for forwarding.
     pub(super) hot: Vec<Key>,
-    /// What the org's quota on the origin leaves.
+    /// The bytes that remain of the org's quota on the origin.
     pub(super) bytes_left: Option<u64>,
     /// The texts of its scripts, if the home has asked for them.
     pub(super) scripts: Vec<Bytes>,
@@ -57,21 +58,21 @@ pub(super) struct Shipment {
 /// The answers of a call. The replies themselves come with the receipt.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum HomeAnswer {
-    /// It is alive, and has the shipment. Any other answer is the last.
+    /// A heartbeat: the home is alive, and has the forwarded batch. Any other answer is the last of its call.
     Working,
     /// The lease has begun.
     Granted,
-    /// The receipt tells what became of the shipment.
+    /// The outcome of the forwarded batch is in the receipt.
     SeeReceipt,
-    /// It does not know a script. After this answer and the ones below, nothing of the shipment has run, and nothing will.
+    /// The home does not know one of the scripts. After this answer and those below, nothing of the batch has run, and nothing will.
     NeedsScripts,
     /// The reply to the first command, which has failed.
     Failed(RecordedReply),
-    /// The first command is for the origin to run.
+    /// The origin has to run the first command itself.
     Returned,
-    /// The receipt's row does not let the shipment run.
+    /// The receipt's row does not allow the batch to run.
     Closed,
-    /// It cannot be a home just now.
+    /// The node cannot serve as a home at the moment.
     Unfit,
 }
 
@@ -101,14 +102,14 @@ enum ShippedItem {
         arguments: Vec<Bytes>,
         is_read_only: bool,
     },
-    /// A question about the connection, which the origin has answered.
+    /// The reply to a command about the connection, which the origin has already computed.
     Answered(Bytes),
 }
 
 /// Why a home cannot run a command.
 pub(super) enum UnpackError {
     UnknownScript,
-    /// Its limits may be others than the origin's.
+    /// The home refuses the command. Its limits may differ from the origin's.
     Refused,
 }
 
@@ -119,13 +120,14 @@ impl From<Refusal> for UnpackError {
 }
 
 impl QueuedCommand {
-    /// Whether its client may write the shard, and publish. Channels belong to database 0.
+    /// Whether the command's client may write to the shard and publish. Channels belong to database 0.
     fn has_all_rights(&self) -> bool {
         let Context { guest, keyspace, .. } = &self.context;
         guest.may(Want::Write(&self.shard)) && guest.may(Want::Write(&keyspace.home()))
     }
 
-    /// About what it adds to a shipment, the texts of scripts included. None where its words were not kept.
+    /// The approximate size that the command adds to a forwarded batch, including script texts. `None` if it cannot be forwarded, for
+    /// example because its arguments were not kept.
     pub(super) fn shipped_bytes(&self) -> Option<usize> {
         let keys = self.keys.iter().map(|key| 4 * (key.as_str().len() + 16)).sum::<usize>();
         let scripts = self.scripts().map(|call| call.script.len()).sum::<usize>();
@@ -175,7 +177,7 @@ impl ShippedCommand {
         !matches!(self.work, ShippedWork::Transaction(_))
     }
 
-    /// The command as the home runs it. `context` has all rights: the origin has checked that its client may read.
+    /// Rebuilds the command for the home to run. `context` has all rights, because the origin has checked that the client may read.
     pub(super) fn unpack(self, shard: &ShardId, context: &Context) -> Result<Arc<QueuedCommand>, UnpackError> {
         let version = if self.is_resp3 { Version::Resp3 } else { Version::Resp2 };
         let context = Context { keyspace: self.keyspace, version, ..context.clone() };

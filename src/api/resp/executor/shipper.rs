@@ -1,6 +1,7 @@
-//! The task that takes an origin's batches to the home, one shipment after the other, and finds out what became of each (rule 18).
+//! The forwarder: a task that sends an origin's batches to the home, one request at a time, and finds out the outcome of each (rule
+//! 18).
 //!
-//! The replies come with the receipt, in this node's own copy. So a client that has its reply reads what it wrote.
+//! The replies arrive in the receipt, through this node's own copy of the shard. So a client that has its reply can read its own write.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,7 +30,7 @@ use crate::store::update::{Change, Row, Update};
 use crate::types::{Ballot, Key, ShardId};
 use crate::{messagepack, telemetry};
 
-/// A home that has said nothing for so long, and two round trips, has its shipment taken back.
+/// If a home is silent for this long plus two round trips, the origin cancels the forwarded batch.
 pub(super) const SILENCE_MAX: Duration = Duration::from_millis(100);
 
 pub(super) struct HomeShipper {
@@ -59,16 +60,16 @@ impl Drop for ShipperTask {
 
 /// How a call to the home has ended.
 enum CallEnd {
-    /// This node's copy has the shipment's receipt, in this version.
+    /// This node's copy has the batch's receipt, with this version.
     Received(Receipt, Ballot),
-    /// `Working` where a client has left whose pop still waits at the home.
+    /// The home's last answer. It is `Working` if a client has left while its pop still waits at the home.
     Answered(HomeAnswer),
-    /// The home is silent or gone, or knows no shipments.
+    /// The home is silent or unreachable, or does not support forwarding.
     Lost,
 }
 
 impl HomeShipper {
-    /// Where the shard's commands on hot keys go, unless they run on this node.
+    /// The node to which the shard's commands on hot keys are forwarded. `None` if they have to run on this node.
     pub(super) fn home(&self) -> Option<Home> {
         let Self { service, shared, shard } = self;
         // A home would not see this node's local writes.
@@ -80,7 +81,7 @@ impl HomeShipper {
         peers.home(shard, |node| !shared.executor.outbound.is_passed_over(node, now))
     }
 
-    /// The task for which [`Outbound::push`](super::outbound::Outbound::push) has asked.
+    /// The task to spawn when [`Outbound::push`](super::outbound::Outbound::push) asks for one.
     pub(super) fn start(self) -> impl Future<Output = ()> {
         let mut task = ShipperTask { shipper: self, is_over: false };
         async move {
@@ -116,7 +117,7 @@ impl HomeShipper {
         })
     }
 
-    /// An error is that of all the commands.
+    /// An error applies to all the commands.
     async fn try_to_ship(
         &self,
         commands: &[&Arc<QueuedCommand>],
@@ -127,9 +128,9 @@ impl HomeShipper {
         let returned = || Ok(ShippedBatch { results: Vec::new(), is_returned: true });
         if own.is_none() {
             *own = match self.create_receipt().await {
-                // A full disk may take the commands, and no receipt.
+                // A full disk may refuse the receipt and still accept the commands.
                 Err(ApiError::DiskFull(_) | ApiError::Rejected(_)) => return returned(),
-                // They wait for a majority here.
+                // The commands wait for a majority on this node.
                 Err(why) if is_outage(&why) && self.outage_wait().is_some() => return returned(),
                 created => created?,
             };
@@ -189,7 +190,7 @@ impl HomeShipper {
         self.shared.outage_wait(&self.shard, &self.service)
     }
 
-    /// For what finds out the fate of commands, and may be done twice.
+    /// Retries `attempt` during an outage, if the shard has workers. Only for idempotent steps that find out the outcome of commands.
     async fn outlast<T, F: Future<Output = Result<T, ApiError>>>(
         &self,
         attempt: impl Fn() -> F,
@@ -199,7 +200,7 @@ impl HomeShipper {
         Box::pin(retry_in_outage(&self.service, &Presence::InMemory, wait, again)).await
     }
 
-    /// None where the cluster may have no internal rows yet.
+    /// Creates a receipt's row. `None` if the cluster's protocol level does not allow internal rows yet.
     async fn create_receipt(&self) -> Result<Option<OwnReceipt>, ApiError> {
         self.service.ask_for_pages().await?;
         if self.service.replicator.protocol_level() < ProtocolLevel::PAGED_VALUES {
@@ -228,7 +229,7 @@ impl HomeShipper {
         let Ok(Ok(mut answers)) = tokio::time::timeout(patience, peers.call(&home.node, request)).await else {
             return CallEnd::Lost;
         };
-        // It goes on saying that it works for as long as it has the shipment.
+        // The home keeps sending heartbeats for as long as it has the batch, so the wait needs a deadline of its own.
         let (deadline, mut is_ended) = (self.service.deadline(3 * self.service.config().timeout_max), false);
         while !deadline.left().is_zero() {
             tokio::select! {
@@ -255,7 +256,7 @@ impl HomeShipper {
         if is_ended { CallEnd::Answered(HomeAnswer::SeeReceipt) } else { CallEnd::Lost }
     }
 
-    /// Ends a shipment, unless the home has. The receipt that stands then lists exactly what took effect.
+    /// Cancels a forwarded batch, unless the home has already ended it. The resulting receipt lists exactly what took effect.
     async fn take_back(&self, key: &Key, number: u64) -> Result<(Receipt, Ballot), ApiError> {
         let mut row = self.local_row(key).await;
         let mut is_proved = false;
@@ -273,7 +274,8 @@ impl HomeShipper {
         }
     }
 
-    /// Answers from a receipt of this `version`, once this node shows all that the commands have seen and done.
+    /// Builds the replies from a receipt of this `version`, once this node's copy has everything that the commands have read and
+    /// written.
     async fn receive(
         &self,
         commands: &[&Arc<QueuedCommand>],
@@ -298,7 +300,7 @@ impl HomeShipper {
         ShippedBatch { results, is_returned: false }
     }
 
-    /// What has taken effect cannot be refused any more. The org's limits only take note of it.
+    /// Delivers one reply. The command has taken effect and can no longer be refused, so the org's limits only record its usage.
     async fn deliver(&self, command: &QueuedCommand, reply: RecordedReply) -> CommandResult {
         let (guest, org) = (&command.context.guest, &self.shard.org);
         guest.note_use(&self.shard, reply.operations, reply.growth);

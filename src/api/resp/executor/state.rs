@@ -1,4 +1,4 @@
-//! What the executor keeps: the schedule, the hot keys, the blocked clients and the shipments.
+//! The executor's state: the schedule, the hot keys, the blocked clients and the batches being forwarded.
 
 use std::fmt;
 use std::sync::Arc;
@@ -22,11 +22,11 @@ pub(in crate::api::resp) struct Executor {
     pub(super) schedule: Mutex<LatchTable<LatchName, QueueEntry>>,
     pub(super) hot: Mutex<HotKeys>,
     pub(super) outbound: Outbound,
-    /// The commands that lead their batch and compute on another thread.
+    /// Counts, per shard, the commands that are first in their batch and are computing on another thread.
     pub(super) long_commands: Arc<ShardCounts>,
     /// Each batch that waits for a majority beyond the usual time holds a clone.
     pub(super) overdue: Arc<()>,
-    /// When one last did, by the monotonic clock.
+    /// When a batch last waited for a majority, by the monotonic clock.
     pub(super) last_outage: Mutex<Duration>,
     pub(in crate::api::resp) blocked: BlockedClients,
 }
@@ -43,8 +43,8 @@ impl Executor {
         !hot.is_empty() && hot.has_any(service.monotonic())
     }
 
-    /// Whether a plain write of this key has to queue. It would void the batches that have read the key. It does not wait for a
-    /// command that may be endless, though.
+    /// Whether a plain write of this key has to queue in the schedule, because it would invalidate batches that have read the key. It
+    /// does not queue while the shard has a long-running command, which may never end.
     pub(in crate::api::resp) fn is_in_use(&self, at: &Address, service: &Service) -> bool {
         let is_latched = self.schedule.lock().is_in_use(&LatchName::Key(at.clone()));
         (is_latched || !self.hot_among(service, &at.shard, [&at.key]).is_empty())
@@ -79,7 +79,7 @@ impl Executor {
     }
 }
 
-/// A batch while it runs. Entries are taken out of it as they end.
+/// A batch that is running. Entries are removed from it as they end.
 pub(super) struct RunningBatch {
     pub(super) service: Arc<Service>,
     pub(super) shared: Arc<Shared>,
@@ -110,7 +110,7 @@ impl RunningBatch {
         self.latched.entries.pop_front().map(|ticketed| ticketed.entry)
     }
 
-    /// Takes in the entries that have come meanwhile, and wait for this batch alone. True if there were some.
+    /// Adds the entries that have arrived in the meantime and wait only for this batch. Returns true if there were any.
     pub(super) fn fill(&mut self) -> bool {
         let before = self.latched.entries.len();
         self.shared.executor.schedule.lock().fill(&mut self.latched);

@@ -1,4 +1,4 @@
-//! The way of a transaction of `/v1/txn`: straight to its proposer, or through the schedule.
+//! Routes a transaction of `/v1/txn`: either straight to the proposer, or through the executor's schedule.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -19,10 +19,10 @@ use crate::traces;
 use crate::types::{Key, ShardId};
 
 impl Shared {
-    /// A transaction of this caller. Of its outcomes only `after` counts, and of a write not its bytes.
+    /// Runs a transaction for this caller. In each outcome only `after` is meaningful, and for a write not the value's bytes.
     ///
-    /// Its proposer can work it out inside the round, where no write of this node comes in between. So, like a plain write, it queues
-    /// only if batches use its keys, or once it has lost to other nodes.
+    /// The proposer can evaluate a transaction inside the round, where no other write of this node can intervene. So, like a plain
+    /// write, a transaction queues only if batches are using its keys, or after it has lost to other nodes.
     pub(in crate::api) async fn transact(
         self: &Arc<Self>,
         guest: &Guest,
@@ -72,7 +72,7 @@ impl Shared {
         let answered = match tokio::time::timeout(guest.service().timeout(timeout), &mut ended).await {
             Ok(answered) => answered,
             Err(_) if permit.revoke() => Err(waited_too_long()),
-            // Its batch has the time that its keys call for.
+            // The caller named no timeout, so the batch's own applies, which depends on its keys.
             Err(_) if timeout.is_none() => ended.await,
             Err(_) => {
                 tokio::time::timeout(REPLICATOR_SLACK, ended).await.unwrap_or(Err(ApiError::Timeout(Written::Unknown)))

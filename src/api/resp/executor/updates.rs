@@ -1,5 +1,5 @@
-//! Quorum reads and plain writes of one key, of either dialect. While the key is hot their own rounds would never get between the
-//! home's batches, so they go through the schedule as transactions.
+//! Quorum reads and plain writes of one key, over HTTP or RESP. While the key is hot, their own rounds would always lose to the home's
+//! back-to-back batches, so they go through the schedule as transactions.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use crate::replication::register::crowded_out;
 use crate::store::transaction::{Transacted, Transaction};
 use crate::store::update::{Change, Condition, Outcome, Row, Update, Verdict};
 
-/// After so many a read takes rounds of its own again.
+/// After this many barrier transactions, a read falls back to rounds of its own.
 const BARRIERS_MAX: usize = 4;
 
 impl Shared {
@@ -35,7 +35,7 @@ impl Shared {
         Box::pin(guest.read_with_room(&get, || self.get_hot(guest, get.clone()))).await
     }
 
-    /// Of the outcome only verdict and versions count, and `before` only if the condition has failed.
+    /// In the outcome only the verdict and the versions are meaningful, and `before` only if the condition has failed.
     pub(in crate::api) async fn write(self: &Arc<Self>, guest: &Guest, write: Write) -> Result<Outcome, ApiError> {
         let Update { condition, change } = &write.update;
         let is_drafted =
@@ -57,8 +57,8 @@ impl Shared {
             && !service.store().resident(&at.shard).is_some_and(|shard| shard.has_own(&at.key))
     }
 
-    /// It tries by itself first, so that readers alone keep no key hot. Once it has lost, a transaction that depends on the key and
-    /// changes nothing brings this node's copy up to date.
+    /// Reads a hot key. The read first tries a round of its own, so that readers alone do not keep a key hot. If that round loses, a
+    /// *barrier* (a transaction that depends on the key and changes nothing) brings this node's copy up to date.
     async fn get_hot(self: &Arc<Self>, guest: &Guest, mut get: Get) -> Result<Option<Row>, ApiError> {
         guest.admit_get(&mut get)?;
         let (service, Address { shard, key }) = (guest.service(), &get.at);
@@ -77,7 +77,7 @@ impl Shared {
                 Err(ApiError::Timeout(_)) => return Err(ApiError::Timeout(Written::No)),
                 Err(why) => return Err(why),
             }
-            // If it is gone by now, it may have expired by this node's clock alone (rule 15).
+            // If the row is missing by now, it may have expired only by this node's clock (rule 15), so try again.
             if let Some(row) =
                 service.get(Get { consistency: Consistency::Local, timeout: left(), ..get.clone() }).await?
             {

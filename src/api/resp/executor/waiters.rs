@@ -1,4 +1,4 @@
-//! The clients that are blocked, by the keys that they wait for. Each connection has one at most.
+//! The table of blocked clients (*waiters*), indexed by the keys that they wait for. A connection has at most one waiter.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -24,12 +24,12 @@ type AnswerSender = oneshot::Sender<CommandResult>;
 pub(in crate::api::resp) struct BlockedClients {
     /// A key is here exactly while a task watches it.
     by_key: Mutex<KeyMap<Address, WaiterLine>>,
-    /// Of the pops under way, by the number of their connection.
+    /// The unblocker of each pop in progress, by the number of its connection.
     unblockers: Mutex<HashMap<i64, Arc<Unblocker>>>,
-    /// How many of them wait.
+    /// How many clients are waiting.
     count: AtomicUsize,
     tickets: AtomicU64,
-    /// The node is about to stop, and a worker could not finish another job.
+    /// Pops take nothing any more: the node is about to stop, and a worker could not finish another job.
     is_withheld: AtomicBool,
     dismissed: CancellationToken,
 }
@@ -42,33 +42,33 @@ struct WaiterLine {
     _alarm: KeyAlarm,
 }
 
-/// A blocked client. It stands in the lines of all its keys, and is served from one.
+/// A blocked client. It waits in the queues of all its keys, and is served from one of them.
 pub(super) struct Waiter {
     pub(super) context: Context,
     pub(super) pop: Arc<BlockingPop>,
-    /// In the order in which it names them.
+    /// The keys that the client waits for, in the order in which it named them.
     pub(super) sources: Vec<Address>,
-    /// Locked while an element may be being taken for it. None once it is answered.
+    /// Locked while a try may be taking an element for the client. `None` once the client has its reply.
     answer: Arc<tokio::sync::Mutex<Option<AnswerSender>>>,
     bells: Vec<Arc<Notify>>,
-    /// It is reserved for a try that stands in the schedule. No batch serves a later waiter ahead of that.
+    /// The waiter is reserved for a try that is queued in the schedule. No batch serves a later waiter before that try has run.
     has_queued_try: AtomicBool,
 }
 
 impl Waiter {
-    /// Called with the table locked, as it would make a reservation at the same moment fail.
+    /// Call this with the table locked, because it would make a concurrent reservation fail.
     fn is_free(&self) -> bool {
         self.answer.try_lock().is_ok_and(|answer| answer.is_some())
     }
 
-    /// None where it has its answer, or is reserved already.
+    /// `None` if the waiter has its reply, or is already reserved.
     fn reserve(self: &Arc<Self>) -> Option<ReservedWaiter> {
         let answer = Arc::clone(&self.answer).try_lock_owned().ok()?;
         let is_waiting = answer.as_ref().is_some_and(|answer| !answer.is_closed());
         is_waiting.then(|| ReservedWaiter { answer: Some(answer), waiter: Arc::clone(self) })
     }
 
-    /// Ends it with `result`, unless a try that is under way serves it: an element that was taken must not be dropped.
+    /// Ends the wait with `result`, unless a try in progress serves the waiter: an element that was taken must not be dropped.
     pub(super) async fn withdraw(&self, result: CommandResult) {
         if let Some(answer) = self.answer.lock().await.take() {
             let _ = answer.send(result);
@@ -76,7 +76,7 @@ impl Waiter {
     }
 }
 
-/// The sole right to answer a waiter. Dropping it lets the waiter wait on.
+/// The exclusive right to reply to a waiter. If it is dropped unused, the waiter keeps waiting.
 pub(super) struct ReservedWaiter {
     answer: Option<OwnedMutexGuard<Option<AnswerSender>>>,
     waiter: Arc<Waiter>,
@@ -87,7 +87,8 @@ impl ReservedWaiter {
         QueuedCommand::pop(self.waiter.context.clone(), source, Arc::clone(&self.waiter.pop), true)
     }
 
-    /// Answers it, unless its try has taken nothing and the next may succeed: many workers end at an error. True if it did.
+    /// Replies to the waiter, unless its try has taken nothing and the next try may succeed. Transient errors are not passed on,
+    /// because many workers exit on an error. Returns true if it has replied.
     pub(super) fn end_try(mut self, result: CommandResult) -> bool {
         if result.as_ref().map_or_else(is_transient, Option::is_none) {
             return false;
@@ -99,7 +100,7 @@ impl ReservedWaiter {
     }
 }
 
-/// Whether a try that failed so has taken nothing, and the next may succeed.
+/// Whether a try that failed with this error has taken nothing, and the next try may succeed.
 pub(super) fn is_transient(why: &ApiError) -> bool {
     use ApiError::{Busy, NoQuorum, RateLimited, Timeout};
     matches!(why, Busy(_) | RateLimited(_) | NoQuorum(_) | Timeout(Written::No))
@@ -108,14 +109,14 @@ pub(super) fn is_transient(why: &ApiError) -> bool {
 impl Drop for ReservedWaiter {
     fn drop(&mut self) {
         self.waiter.has_queued_try.store(false, Ordering::Relaxed);
-        // Unlocked first. It may have been passed over meanwhile.
+        // Unlock first, then notify: the waiter may have been skipped while it was reserved.
         if self.answer.take().is_some() {
             self.waiter.bells.iter().for_each(|bell| bell.notify_one());
         }
     }
 }
 
-/// What `CLIENT UNBLOCK` ends a pop with. It is kept for a pop that is still trying its keys.
+/// The signals with which `CLIENT UNBLOCK` ends a pop. A signal is stored if the pop is still trying its keys.
 pub(super) struct Unblocker {
     shard: ShardId,
     time_out: Notify,
@@ -132,7 +133,7 @@ impl Unblocker {
     }
 }
 
-/// For connections.
+/// Methods that connections call.
 impl BlockedClients {
     pub(super) fn begin_pop(&self, client: i64, shard: ShardId) -> BegunPop<'_> {
         let unblocker = Arc::new(Unblocker { shard, time_out: Notify::new(), fail: Notify::new() });
@@ -140,7 +141,8 @@ impl BlockedClients {
         BegunPop { table: self, client, ticket: self.tickets.fetch_add(1, Ordering::Relaxed), unblocker }
     }
 
-    /// Has a pop wait in the lines of its `sources`. For a key that nobody watches yet, `watch` starts a task with its bell.
+    /// Adds a pop to the queues of its `sources`. For each key that has no watching task yet, `watch` starts one, and is given the
+    /// notification that wakes it.
     pub(super) fn block(
         &self,
         context: &Context,
@@ -213,7 +215,7 @@ impl BlockedClients {
         self.unblockers.lock().contains_key(&client)
     }
 
-    /// `CLIENT UNBLOCK`. False where that connection has no pop under way in a shard that `guest` may write.
+    /// `CLIENT UNBLOCK`. Returns false if that connection has no pop in progress in a shard that `guest` may write.
     pub(in crate::api::resp) fn unblock(&self, client: i64, is_error: bool, guest: &Guest) -> bool {
         let found = self.unblockers.lock().get(&client).cloned();
         let found = found.filter(|unblocker| guest.may(Want::Write(&unblocker.shard)));
@@ -221,9 +223,10 @@ impl BlockedClients {
     }
 }
 
-/// For who serves them.
+/// Methods for the batches and tasks that serve waiters.
 impl BlockedClients {
-    /// Reserves the client that has waited longest for one of these keys, which have values of these kinds. Returns its first such key.
+    /// Reserves the client that has waited longest for one of these keys, whose values have the given types. Also returns the first of
+    /// that client's keys that is ready.
     pub(super) fn reserve_first(&self, ready: &[(Address, ValueType)]) -> Option<(ReservedWaiter, Address)> {
         let by_key = self.by_key.lock();
         let first_at = |(at, kind): &(Address, ValueType)| {
@@ -241,13 +244,13 @@ impl BlockedClients {
         Some((waiter.reserve()?, waiter.sources.iter().find(is_ready)?.clone()))
     }
 
-    /// Whether it may be served, and is not reserved.
+    /// Whether the waiter may be served, and is not reserved.
     pub(super) fn is_free(&self, waiter: &Waiter) -> bool {
         let _table = self.by_key.lock();
         waiter.is_free() && !self.is_withheld()
     }
 
-    /// Reserves a waiter and has its try queued, as one step. The tasks of its keys would reorder the tries otherwise.
+    /// Reserves a waiter and queues its try, as one atomic step. Otherwise the tasks that watch its keys could reorder the tries.
     pub(super) fn reserve_and<T>(
         &self,
         waiter: &Arc<Waiter>,
@@ -260,7 +263,7 @@ impl BlockedClients {
         Some((reserved, queued))
     }
 
-    /// Who waits for a key, the first first. None if nobody does: its task has to end then.
+    /// The waiters of a key, oldest first. If there are none, removes the key and returns `None`: the task that watches it has to end.
     pub(super) fn line_or_close(&self, at: &Address) -> Option<Vec<Arc<Waiter>>> {
         let mut by_key = self.by_key.lock();
         let waiters: Vec<_> = by_key.get(at)?.waiters.values().cloned().collect();
@@ -272,7 +275,7 @@ impl BlockedClients {
     }
 }
 
-/// A blocking pop, from before it tries its keys.
+/// Registers a blocking pop in progress, from before it first tries its keys.
 pub(super) struct BegunPop<'a> {
     table: &'a BlockedClients,
     client: i64,
@@ -287,7 +290,7 @@ impl Drop for BegunPop<'_> {
     }
 }
 
-/// A waiter's places in the lines. Dropping it leaves them.
+/// A waiter's entries in the queues of its keys. Dropping it removes them.
 pub(super) struct WaitingPlace<'a> {
     table: &'a BlockedClients,
     ticket: u64,
