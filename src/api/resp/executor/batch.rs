@@ -72,7 +72,7 @@ pub(super) async fn run(batch: &mut RunningBatch) -> BatchEnd {
         if !hot.is_empty() && origin::may_ship(batch) {
             return BatchEnd::Contended(hot);
         }
-        // The proposer can evaluate the transaction inside a round, on the current rows, where no other write can overtake it.
+        // The proposer can evaluate the transaction inside a round, on the current rows, so it is not overtaken as an attempt is.
         if attempts.refusals() >= SPLIT_AFTER_REFUSALS && matches!(first.work, CommandWork::Transaction { .. }) {
             return fail_first(batch, crowded_out().into());
         }

@@ -2,9 +2,9 @@
 //! `HSET` (*edits*), pops, moves, transactions and scripts.
 //!
 //! ```text
-//!   command ─► schedule ─► runner ─┬─► batch: draft ─► one conditional write ─► replies
-//!                 ▲                └─► origin ─► shipper ─┐ its keys are hot         ▲
-//!                 └───── home ◄────── another node ◄──────┘             the receipt ─┘
+//!   command ─► schedule ─► runner ─┬─► batch: attempt ─► one conditional write ─► replies
+//!                 ▲                └─► origin ─► shipper ─┐ forwarded: keys are hot    ▲
+//!                 └───── home ◄────── another node ◄──────┘               the receipt ─┘
 //! ```
 //!
 //! Commands that wait for the same keys form a *batch*. They run in order on one transaction buffer. Their net effect is proposed as
