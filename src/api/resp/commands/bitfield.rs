@@ -1,4 +1,4 @@
-//! `BITFIELD`: numbers of any width among a value's bits. Pure.
+//! `BITFIELD`: integers of any width, at any bit offset in a value. Pure.
 
 use std::ops::RangeInclusive;
 
@@ -18,7 +18,7 @@ pub(super) static COMMANDS: &[Spec] = &[
         .about("bitmap", "6.0.0", O_1, "Reads numbers of any width among the bits of a value"),
 ];
 
-/// `BITFIELD`, and `BITFIELD_RO`, which `only_reads`
+/// Parses `BITFIELD`, or `BITFIELD_RO` if `only_reads` is set.
 fn bit_field(args: Args<'_>, limits: Limits<'_>, only_reads: bool) -> Result<Request, Refusal> {
     let key = limits.key(args.at(1))?;
     let steps = parse(args)?;
@@ -52,7 +52,7 @@ fn bit_field(args: Args<'_>, limits: Limits<'_>, only_reads: bool) -> Result<Req
     }))
 }
 
-/// A number's type, and the place of its first bit, which is its highest.
+/// An integer's type, and the offset of its first bit, which is the most significant.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Field {
     is_signed: bool,
@@ -67,11 +67,11 @@ enum Does {
     Add(i64),
 }
 
-/// What becomes of a number that its field has no room for.
+/// What happens to a number that does not fit into its field.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Overflow {
     Wrap,
-    /// The nearest number takes its place.
+    /// The nearest number that fits is stored instead.
     Saturate,
     /// The field stays as it is.
     Fail,
@@ -96,7 +96,7 @@ impl Field {
                 "ERR Invalid bitfield type. Use something like i16 u8. Note that u64 is not supported but i64 is.",
             )
         })?;
-        // `#2` is behind two numbers of the same type.
+        // `#2` is the offset after two numbers of the same type.
         let place = match offset.strip_prefix(b"#") {
             Some(count) => place(count, width)?,
             None => place(offset, 1)?,
@@ -104,7 +104,7 @@ impl Field {
         Ok(Self { is_signed, width, place })
     }
 
-    /// How many bytes a value has that ends with it.
+    /// The length in bytes of a value that ends with this field.
     fn end(self) -> usize {
         (self.place + self.width).div_ceil(8)
     }
@@ -125,7 +125,7 @@ impl Field {
         }
     }
 
-    /// The number of its range that has the same lowest bits.
+    /// The number in the field's range that has the same lowest bits.
     fn wrapped(self, number: i128) -> i128 {
         let (count, first) = (1 << self.width, *self.range().start());
         (number - first).rem_euclid(count) + first
@@ -143,7 +143,7 @@ impl Field {
 }
 
 impl FieldStep {
-    /// The answer; none where the number did not fit.
+    /// Returns the reply. `None` if the number did not fit.
     fn run(self, bytes: &mut BytesMut) -> Option<i64> {
         let Self { field, does, overflow } = self;
         let before = field.get(bytes);
@@ -162,12 +162,12 @@ fn answer(number: i128) -> i64 {
     i64::try_from(number).unwrap_or(i64::MAX)
 }
 
-/// How long a value becomes at least.
+/// The minimum length of the value after these steps.
 fn length(steps: &[FieldStep]) -> usize {
     steps.iter().filter(|step| step.does != Does::Get).map(|step| step.field.end()).max().unwrap_or_default()
 }
 
-/// What the arguments of `BITFIELD` behind the key ask for.
+/// Parses the arguments of `BITFIELD` after the key.
 fn parse(args: Args<'_>) -> Result<Vec<FieldStep>, Refusal> {
     let (mut options, mut steps, mut overflow) = (OptionReader::new(args, 2), Vec::new(), Overflow::Wrap);
     while options.left() > 0 {
@@ -193,7 +193,7 @@ fn parse(args: Args<'_>) -> Result<Vec<FieldStep>, Refusal> {
     Ok(steps)
 }
 
-/// The fields, where nothing is done but to read them.
+/// The fields, if all steps only read.
 fn only_read(steps: &[FieldStep]) -> Option<Vec<Field>> {
     steps.iter().map(|step| (step.does == Does::Get).then_some(step.field)).collect()
 }

@@ -1,4 +1,4 @@
-//! Commands on values as rows of bits, the highest of each byte first. Pure.
+//! Commands that treat a value as a bitmap, with the highest bit of each byte first. Pure.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -60,7 +60,7 @@ fn counted_part(args: Args<'_>) -> Result<Part, Refusal> {
     match args.len() {
         2 => Ok(Part::ALL),
         4 | 5 => {
-            // Unlike `BITPOS`, it looks at the word behind the numbers last, and only where that could matter.
+            // Unlike `BITPOS`, this command checks the word after the numbers last, and only if it could matter.
             let span = Span { first: integer(args.at(2))?, last: integer(args.at(3))? };
             if span.is_backward() { Ok(Part::NONE) } else { part(args, 2) }
         }
@@ -111,21 +111,21 @@ fn combine(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     }))
 }
 
-/// What is asked of a value's bits.
+/// A query on a value's bits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum BitQuery {
-    /// The one at this place.
+    /// The bit at this offset.
     At(usize),
     /// How many are set.
     Count(Part),
-    /// Where the first is that is set, or clear.
+    /// The offset of the first bit that is set, or clear.
     First { is_set: bool, part: Part, has_end: bool },
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Part {
     span: Span,
-    /// It counts in bytes otherwise.
+    /// Whether the range counts bits. Otherwise it counts bytes.
     is_in_bits: bool,
 }
 
@@ -133,7 +133,7 @@ impl Part {
     const ALL: Self = Self { span: Span { first: 0, last: -1 }, is_in_bits: false };
     const NONE: Self = Self { span: Span { first: 1, last: 0 }, is_in_bits: false };
 
-    /// The places of the first and the last bit in so many bytes, where `cut` tells which places a span has.
+    /// The offsets of the first and the last bit, in a value of `length` bytes. `cut` resolves a span to its positions.
     fn of(
         self,
         length: usize,
@@ -165,7 +165,7 @@ impl View for BitQuery {
         let answer = match *self {
             Self::At(place) => Some(usize::from(bit(bytes, place))),
             Self::Count(part) => Some(part.of(bytes.len(), Span::of).map_or(0, |places| count(bytes, places))),
-            // What is not there is all zeros, without an end.
+            // A missing value is an endless run of zeros.
             Self::First { is_set, .. } if value.is_none() => (!is_set).then_some(0),
             Self::First { is_set, part, has_end } => part.of(bytes.len(), Span::cut).and_then(|places| {
                 let found = first(bytes, places, is_set);
@@ -180,7 +180,7 @@ pub(super) fn bit(bytes: &[u8], place: usize) -> bool {
     bytes.get(place / 8).is_some_and(|byte| byte & mask(place) != 0)
 }
 
-/// Sets or clears a bit that is there.
+/// Sets or clears a bit, if it is within `bytes`.
 pub(super) fn put_bit(bytes: &mut [u8], place: usize, is_set: bool) {
     if let Some(byte) = bytes.get_mut(place / 8) {
         *byte = if is_set { *byte | mask(place) } else { *byte & !mask(place) };
@@ -191,7 +191,7 @@ fn mask(place: usize) -> u8 {
     0x80 >> (place % 8)
 }
 
-/// The bytes that hold these bits, the others of the first and the last byte being `others`.
+/// The bytes that hold these bits. The remaining bits of the first and the last byte are set to `others`.
 fn within(bytes: &[u8], places: &RangeInclusive<usize>, others: bool) -> impl Iterator<Item = u8> {
     let (start, end) = (places.start() / 8, places.end() / 8);
     let (head, tail) = (0xff_u8 >> (places.start() % 8), 0xff_u8 << (7 - places.end() % 8));
@@ -213,7 +213,7 @@ fn first(bytes: &[u8], places: RangeInclusive<usize>, is_set: bool) -> Option<us
         .map(|(at, byte)| (start + at) * 8 + zeros(byte))
 }
 
-/// The place of the bit behind so many of these `steps`.
+/// Parses a number of units, each `step` bits wide, and returns the offset of the bit after them.
 pub(super) fn place(argument: &[u8], step: usize) -> Result<usize, Refusal> {
     let count = integer(argument).ok().and_then(|count| usize::try_from(count).ok());
     count
@@ -222,10 +222,10 @@ pub(super) fn place(argument: &[u8], step: usize) -> Result<usize, Refusal> {
         .ok_or_else(|| Refusal::new("ERR bit offset is not an integer or out of range"))
 }
 
-/// The part that the arguments from `place` on name: both ends, and in what they count.
+/// Parses the range in the arguments from `place` on: both ends, and their unit.
 fn part(args: Args<'_>, place: usize) -> Result<Part, Refusal> {
     let first = integer(args.at(place))?;
-    // In Redis' order, which says what a command with two faults is told.
+    // Checked in Redis' order, which decides the error that a command with two mistakes gets.
     let is_in_bits = match args.len() - place {
         1 | 2 => false,
         3 if args.is(place + 2, "BYTE") => false,
@@ -236,7 +236,7 @@ fn part(args: Args<'_>, place: usize) -> Result<Part, Refusal> {
     Ok(Part { span: Span { first, last }, is_in_bits })
 }
 
-/// What `BITOP` makes of the bits of several values.
+/// How `BITOP` combines the bits of several values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Operator {
     And,
@@ -246,7 +246,8 @@ enum Operator {
 }
 
 impl Operator {
-    /// As long as the longest of the values: the others end in zeros. Each value is gone through once, however often it is named.
+    /// The result is as long as the longest value, and shorter values are padded with zeros. Each value is read once, however often it
+    /// is named.
     fn combine(self, from: &[Key], mut get: impl FnMut(&Key) -> Value, budget: &Budget) -> Result<Value, Stop> {
         let mut named = BTreeMap::new();
         for key in from {

@@ -1,4 +1,4 @@
-//! `PUBLISH`, `SUBSCRIBE` and their kin. `pubsub.rs` keeps the subscriptions and delivers their messages.
+//! `PUBLISH`, `SUBSCRIBE` and related commands. `pubsub.rs` keeps the subscriptions and delivers their messages.
 
 use bytes::{Bytes, BytesMut};
 

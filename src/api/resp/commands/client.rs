@@ -1,4 +1,4 @@
-//! `CLIENT`: names and settings of this connection, and the list of all.
+//! `CLIENT`: the name and settings of this connection, and the list of all connections.
 
 use bytes::Bytes;
 
@@ -49,7 +49,7 @@ const O_CLIENTS: &str = "O(N) where N is the number of connections";
 /// The longest name that a connection may give itself, or its library, in bytes.
 const CLIENT_NAME_BYTES_MAX: usize = 256;
 
-/// Refuses one that is too long.
+/// Whether the name is valid. A name that is too long is an error.
 fn is_name(name: &[u8]) -> Result<bool, Refusal> {
     if name.len() > CLIENT_NAME_BYTES_MAX {
         return Err(Refusal::new(format!(
@@ -170,7 +170,7 @@ fn unblock(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
     }))
 }
 
-/// Ends connections, and counts them.
+/// Kills the matching connections, and returns their number.
 fn end(which: &ClientFilter, caller: &mut Caller<'_>) -> usize {
     let (count, is_me) = caller.shared.clients.kill(which, caller.client, caller.guest);
     caller.session.ended |= is_me;

@@ -1,4 +1,4 @@
-//! Commands by which a connection logs in, chooses for itself, and ends.
+//! Commands with which a connection logs in, changes its settings, and closes.
 
 use super::client::client_name;
 use super::spec::{NO_KEY, O_1, Spec};
@@ -54,7 +54,7 @@ fn read_from(consistency: Consistency) -> Request {
     Request::setting(move |session| session.consistency = consistency)
 }
 
-/// Behind a user, it does what `READWRITE` does. No name has a `~`, and a URL need not escape one.
+/// As a suffix of a user name, this has the effect of `READWRITE`. No name contains a `~`, and a URL need not escape one.
 const QUORUM_SUFFIX: &[u8] = b"~quorum";
 
 fn login(name: &[u8], password: &[u8]) -> Result<Login, Refusal> {

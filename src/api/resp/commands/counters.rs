@@ -25,11 +25,11 @@ pub(super) static COMMANDS: &[Spec] = &[
         .about("string", "1.0.0", O_1, "Takes from the integer of a key"),
     Spec::new("incrbyfloat", 3, "write", ONE_KEY, add_float)
         .about("string", "2.6.0", O_1, "Adds to the number of a key, which may have a fraction")
-        // Even a short number is read with thousands of digits where its exponent is large.
+        // Parsing even a short number takes thousands of digits if its exponent is large.
         .costs(|bytes| LARGE_ITEM_STEPS + 128 * bytes),
 ];
 
-/// What a sum with a fraction is taken to add to the stored bytes.
+/// The bytes that a floating-point increment is assumed to add to the stored value.
 const FLOAT_BYTES: usize = 40;
 
 const INTEGER_AFTER: &Answer =

@@ -1,4 +1,4 @@
-//! Commands on all keys of a database. They are jobs: each runs alone, and waits for the service.
+//! Commands on all keys of a database. They are jobs: each runs alone on its connection, and waits for the service.
 
 use bytes::{Bytes, BytesMut};
 
@@ -41,8 +41,8 @@ async fn size(mut context: Context) -> Result<Answered, ApiError> {
     Ok(context.answer(|reply| reply.count(usize::try_from(count).unwrap_or(usize::MAX))))
 }
 
-/// Empties the selected database, and those of the `others` that the caller may write: the rest may be another tenant's namespaces.
-/// It is answered when all is deleted, whether `SYNC` or `ASYNC` is asked for.
+/// Empties the selected database, and those of the `others` that the caller may write. The rest may be another tenant's namespaces.
+/// Replies once everything is deleted, with either `SYNC` or `ASYNC`.
 fn flush(args: Args<'_>, others: fn(&Keyspace) -> Vec<Keyspace>) -> Result<Request, Refusal> {
     if args.len() > 1 + usize::from(args.is(1, "SYNC") || args.is(1, "ASYNC")) {
         return Err(syntax());
@@ -96,18 +96,18 @@ fn keys_in_script(pattern: Bytes) -> KeySearch {
     })
 }
 
-/// What the keys of a pattern begin with, if they live in the script's shard.
+/// The prefix of the keys that match a pattern. Fails unless they live in the script's shard.
 fn prefix_in(copy: &LocalCopy, keyspace: &Keyspace, pattern: &[u8]) -> Result<String, ApiError> {
     let (shard, prefix) = keyspace.of_pattern(&literal_prefix(pattern))?;
     if shard == copy.shard { Ok(prefix) } else { Err(several_shards()) }
 }
 
-/// What follows the cursor of `SCAN` and its kin.
+/// The options after the cursor of `SCAN` and related commands.
 #[derive(Clone)]
 pub(super) struct Scan {
     pub(super) pattern: Option<Bytes>,
     pub(super) count: usize,
-    /// False where `TYPE` asks for something that no key here is.
+    /// False if `TYPE` asks for a type that no key here can have.
     is_type_known: bool,
     only: Option<ValueType>,
 }
@@ -138,7 +138,7 @@ fn scan(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     Ok(Job { in_script, ..Job::reading(move |context| scan_page(context, cursor, scan)) }.into())
 }
 
-/// A cursor as Redis reads one: nothing is 0, and there may be a sign.
+/// Parses a cursor as Redis does: an empty one is 0, and there may be a sign.
 pub(super) fn cursor(word: &[u8]) -> Result<u64, Refusal> {
     let number = |text| std::str::from_utf8(text).ok()?.parse().ok();
     let cursor = match until_nul(word) {
@@ -152,7 +152,7 @@ pub(super) fn cursor(word: &[u8]) -> Result<u64, Refusal> {
 async fn scan_page(mut context: Context, cursor: u64, scan: Scan) -> Result<Answered, ApiError> {
     let pattern = scan.pattern.as_deref().unwrap_or(b"*");
     let ((shard, _), glob) = (context.keyspace.of_pattern(&literal_prefix(pattern))?, Glob::new(pattern));
-    // A scan promises the keys that are there from its first page on.
+    // A scan has to return the keys that exist from its first page on, so a new scan catches up first.
     if !context.guest.service().store().resident(&shard).is_some_and(|copy| copy.has_issued(cursor)) {
         context.catch_up_to_list(&shard).await?;
     }

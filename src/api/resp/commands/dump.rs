@@ -1,4 +1,4 @@
-//! `DUMP` and `RESTORE`: values on their way from and to Redis, in the form in which its own files keep them. Pure.
+//! `DUMP` and `RESTORE`: exchange values with Redis, in the serialization format of its RDB files. Pure.
 //!
 //! ```text
 //!   type │ object │ version of the form, 2 bytes │ CRC-64 of all before it, 8 bytes
@@ -32,11 +32,11 @@ pub(super) static COMMANDS: &[Spec] = &[
         .costs(restore_steps),
 ];
 
-/// What every Redis since 2.6 reads. Sorted sets need Redis 4, whatever this says.
+/// The format version that every Redis since 2.6 reads. Sorted sets need Redis 4, whatever the version says.
 const VERSION: u16 = 6;
-/// By how much the dump of a string is longer than that.
+/// The most bytes by which the dump of a string is longer than the string.
 const FRAME_BYTES_MAX: usize = 16;
-/// The first byte of such a dump.
+/// The first byte of the dump of a string.
 const STRING_TYPE: u8 = 0;
 
 const OK_OR_BUSY_KEY: &Answer = &Answer::of(|outcome, reply| match outcome.verdict {
@@ -44,9 +44,9 @@ const OK_OR_BUSY_KEY: &Answer = &Answer::of(|outcome, reply| match outcome.verdi
     _ => reply.ok(),
 });
 
-/// A dump is unpacked to so many times its length at most.
+/// A dump expands to at most this multiple of its length.
 const UNPACKED_TIMES_MAX: usize = 88;
-/// What is unpacked takes so many times its bytes until it is cut into pages, where its elements are short.
+/// If its elements are short, unpacked data takes this multiple of its size in memory until it is split into pages.
 const UNPACKED_COPIES: usize = 6;
 
 pub(super) fn restore_steps(bytes: usize) -> usize {
@@ -93,7 +93,7 @@ fn restore(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     let key = limits.key(args.at(1))?;
     let (mut condition, mut answer, mut since) = (Condition::Absent, OK_OR_BUSY_KEY, Since::Now);
     let mut options = OptionReader::new(args, 4);
-    // How often a value is used is told of those from Redis, and of no use here.
+    // These options give the usage statistics of a value in Redis, which are of no use here.
     let (mut has_idle_time, mut has_frequency) = (false, false);
     while options.left() > 0 {
         if options.takes("REPLACE", 0) {
@@ -128,7 +128,7 @@ fn restore(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     if condition == Condition::Always { Err(refusal) } else { Ok(Request::faulty(key, refusal, Unless::Present)) }
 }
 
-/// Of a collection that is too large for one value. No edit: a quota has to count what the dump expands to.
+/// Restores a collection that is too large for one value. This is not an edit, because a quota has to count the dump's expanded size.
 fn restore_large(key: Key, dumped: Vec<u8>, expires: Option<Expiry>, replaces: bool) -> Request {
     Request::atomic(vec![key.clone()], move |work, reply| {
         let key = &key;
@@ -174,7 +174,7 @@ fn expiry_of(args: Args<'_>, since: Since, limits: Limits<'_>) -> Result<Option<
     }
 }
 
-/// The value in what `DUMP` answered, here or in Redis. The time that it takes goes by `bytes_max`.
+/// Decodes the output of `DUMP`, from here or from Redis. `bytes_max` bounds the time that this takes.
 fn undump(dumped: &[u8], bytes_max: usize) -> Result<Value, Unreadable> {
     undump_within(dumped, bytes_max, usize::MAX)
 }
@@ -217,7 +217,7 @@ mod tests {
         dumped
     }
 
-    /// The first is of Redis 2.6, the others of 7.0.
+    /// The first dump is from Redis 2.6, the others from 7.0.
     #[test]
     fn what_redis_dumped_is_read() {
         let of_old = b"\x00\x01v\x06\x00\x07\xe5\xa62\xecm\xb6]";
@@ -250,7 +250,7 @@ mod tests {
         );
     }
 
-    /// A dump of 0.9 MB took 560 MiB before it was refused.
+    /// Regression test: a dump of 0.9 MB took 560 MiB before it was refused.
     #[test]
     fn a_dump_is_refused_once_it_has_unpacked_to_the_bound() {
         let of_ones = |form: u8| sealed(&[&[form, 0x41, 0x00][..], &b"\xc0\x01".repeat(256)].concat());

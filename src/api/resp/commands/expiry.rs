@@ -1,4 +1,4 @@
-//! Commands about when values expire, with Redis' own bounds and words. Pure.
+//! Commands that set or report when values expire, with Redis' own limits and error messages. Pure.
 
 use super::spec::{O_1, ONE_KEY, Spec};
 use crate::api::resp::args::{Args, Limits, OptionReader, Refusal, integer, shown, syntax};
@@ -29,7 +29,7 @@ pub(super) static COMMANDS: &[Spec] = &[
         .about("generic", "7.0.0", O_1, "When a value expires, as a Unix time in milliseconds"),
 ];
 
-/// In what a command counts.
+/// The time unit of a command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Unit {
     Seconds,
@@ -42,12 +42,12 @@ pub(super) enum Since {
     Epoch,
 }
 
-/// 1 where there was a value and the condition held, whether or not anything had to be written.
+/// Replies 1 if there was a value and the condition held, whether or not anything had to be written.
 const ONE_IF_MET: &Answer = &Answer::of(|outcome, reply| {
     reply.count(usize::from(outcome.verdict != Verdict::ConditionFailed && outcome.before.is_some()));
 });
 
-/// The options of `SET` and `GETEX` that tell when to expire.
+/// The options of `SET` and `GETEX` that give an expiry.
 const OPTIONS: [(&str, Unit, Since); 4] = [
     ("EX", Unit::Seconds, Since::Now),
     ("PX", Unit::Millis, Since::Now),
@@ -55,7 +55,7 @@ const OPTIONS: [(&str, Unit, Since); 4] = [
     ("PXAT", Unit::Millis, Since::Epoch),
 ];
 
-/// When the option at `place` has the value of `command` expire; none where there is no such option with an argument.
+/// Parses the expiry option of `command` at index `place`. `None` if there is no such option with an argument.
 pub(super) fn option(
     command: &str,
     args: Args<'_>,
@@ -79,7 +79,7 @@ pub(super) fn positive(
     if count <= 0 { Err(invalid(command)) } else { expiry(command, count, unit, since, limits) }
 }
 
-/// Redis counts in milliseconds, and refuses what those cannot hold.
+/// Redis counts in milliseconds, and refuses a time that overflows in that unit.
 pub(super) fn expiry(
     command: &str,
     count: i64,

@@ -1,27 +1,27 @@
-//! Numbers with a fraction, as Redis counts in them: 80-bit floating point, told with 17 decimals. Pure.
+//! Floating-point numbers as Redis computes with them: 80-bit extended precision, printed with 17 decimals. Pure.
 //!
-//! With the 64 bits of an `f64`, 0.1 and 0.2 would be 0.30000000000000004.
+//! With the 64 bits of an `f64`, the sum of 0.1 and 0.2 would be 0.30000000000000004.
 
 use std::fmt;
 
 use rustc_apfloat::ieee::X87DoubleExtended;
 use rustc_apfloat::{Float as _, Round, Status, StatusAnd};
 
-/// What Redis reads at most, in bytes.
+/// The longest number that Redis parses, in bytes.
 const TEXT_BYTES_MAX: usize = 5 * 1024 - 1;
 /// More digits than the largest number has.
 const DIGITS_MAX: usize = 5_000;
 /// 10 to the power of the decimals.
 const UNIT: u128 = 100_000_000_000_000_000;
 
-/// A number, or an infinite one.
+/// A finite or infinite number, never NaN.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) struct Float(X87DoubleExtended);
 
 impl Float {
     pub(super) const ZERO: Self = Self(X87DoubleExtended::ZERO);
 
-    /// Reads what C's `strtold` reads, but for NaN, which Redis refuses.
+    /// Parses what C's `strtold` parses, except NaN, which Redis refuses.
     pub(super) fn parse(text: &[u8]) -> Option<Self> {
         let text = std::str::from_utf8(text).ok().filter(|text| text.len() <= TEXT_BYTES_MAX)?;
         let (is_negative, number) = match text.strip_prefix('-') {
@@ -33,24 +33,24 @@ impl Float {
         Some(Self(if is_negative { -number } else { number }))
     }
 
-    /// Whether it has few digits before its point, so that it is quickly written.
+    /// Whether the number has few digits before its point, so that it is quick to format.
     pub(super) fn is_modest(self) -> bool {
         self.0.ilogb() < 128
     }
 
-    /// Whether a text that has not been read yet is such a number.
+    /// Whether a text is such a number, judged without parsing it.
     pub(super) fn looks_modest(text: &[u8]) -> bool {
         text.len() <= 40 && !text.iter().any(u8::is_ascii_alphabetic)
     }
 
-    /// The sum, unless it is infinite or no number.
+    /// The sum, unless it is infinite or NaN.
     pub(super) fn plus(self, more: Self) -> Option<Self> {
         let sum = (self.0 + more.0).value;
         sum.is_finite().then_some(Self(sum))
     }
 }
 
-/// Digits, with a point among them and an exponent behind them if need be; after `0x` they are hexadecimal.
+/// Parses digits with an optional point and an optional exponent. After `0x` they are hexadecimal.
 fn finite(text: &str) -> Option<X87DoubleExtended> {
     let (prefix, radix, mark, text) = match text.strip_prefix("0x").or(text.strip_prefix("0X")) {
         Some(text) => ("0x", 16, 'p', text),

@@ -1,4 +1,4 @@
-//! `COMMAND` and `HELP`: what the tables say of every command, in the fields of Redis 7. Pure.
+//! `COMMAND` and `HELP`: report the command tables, with the fields of Redis 7. Pure.
 
 use bytes::Bytes;
 
@@ -107,7 +107,7 @@ fn describe(spec: &Spec, reply: &mut Reply<'_>) {
     subcommands(spec.name).for_each(|sub| describe(sub, reply));
 }
 
-/// Where the keys are, as Redis 7 tells it.
+/// Writes the positions of the keys, in the format of Redis 7.
 fn key_specs(spec: &Spec, reply: &mut Reply<'_>) {
     let (first, last, step) = spec.keys;
     reply.array(usize::from(first > 0) + usize::from(spec.movable.is_some()));

@@ -51,7 +51,7 @@ pub(super) static COMMANDS: &[Spec] = &[
         .about("server", "4.0.0", O_1, "The bytes of a key and its value"),
 ];
 
-/// The longest value that Redis keeps in one piece with its header, in bytes.
+/// The longest value that Redis embeds in the same allocation as its header, in bytes.
 const EMBEDDED_BYTES_MAX: usize = 44;
 
 const NO_FREQUENCY: &str = "ERR An LFU maxmemory policy is not selected, access frequency not tracked";
@@ -124,7 +124,7 @@ fn copy(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
         let value = work.scratch.get(&from).filter(|_| replaces || work.scratch.get(&to).is_none());
         reply.count(usize::from(value.is_some()));
         match value {
-            // Pages belong to one key.
+            // Pages belong to one key, so the collection has to be copied.
             Some(head) if head.is_paged() => {
                 let copy = work.value_of(&work.flattened(&head, TRANSACTION_BYTES_MAX)?, head.value_type(), true)?;
                 work.scratch.put(&to, Some(copy.expiring(head.expires())));

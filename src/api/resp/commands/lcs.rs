@@ -1,6 +1,6 @@
 //! `LCS`: the longest common subsequence of two values. Pure.
 //!
-//! Of several that are as long it finds the one that Redis finds.
+//! If several have the same length, it finds the one that Redis finds.
 
 use std::ops::RangeInclusive;
 
@@ -23,7 +23,7 @@ pub(super) static COMMANDS: &[Spec] = &[
 enum LcsForm {
     Text,
     Length,
-    /// Where they are in both values.
+    /// The positions of the matches in both values.
     Places {
         /// Leaves out shorter runs.
         run_min: usize,
@@ -31,16 +31,16 @@ enum LcsForm {
     },
 }
 
-/// The most pairs of bytes that are compared: half a second's work. Redis stops there, too, as it takes 512 MiB for them.
+/// The most pairs of bytes that are compared: half a second's work. Redis has the same limit, because it needs 512 MiB for that many.
 const PAIRS_MAX: usize = 512 * 1024 * 1024 / 4;
 
 /// The longest common subsequence.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Common {
     length: usize,
-    /// None where only the length was asked for.
+    /// Empty if only the length was asked for.
     text: Vec<u8>,
-    /// Runs of bytes that follow each other in both values, the last first.
+    /// The runs of bytes that are consecutive in both values, last run first.
     runs: Vec<(RangeInclusive<usize>, RangeInclusive<usize>)>,
 }
 
@@ -92,19 +92,19 @@ fn check(one: &[u8], other: &[u8]) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// What it takes to compare two values.
+/// The cost in steps of comparing two values.
 fn steps(one: &[u8], other: &[u8]) -> usize {
     (one.len() + 1).saturating_mul(other.len() + 1).saturating_mul(4)
 }
 
 impl Common {
-    /// Takes as long as `one` and `other` have pairs of bytes, and one bit of memory for each.
+    /// Takes time proportional to the number of byte pairs of `one` and `other`, and one bit of memory for each pair.
     fn of(one: &[u8], other: &[u8], form: LcsForm, budget: &Budget) -> Result<Self, Stop> {
         budget.pay(steps(one, other))?;
-        // Of each pair of beginnings: whether dropping the last byte of the first leaves more in common than dropping that of
-        // the second.
+        // One bit for each pair of prefixes: whether dropping the last byte of the first leaves a longer common subsequence than
+        // dropping the last byte of the second.
         let mut drops_first = vec![0; if form == LcsForm::Length { 0 } else { (one.len() * other.len()).div_ceil(8) }];
-        // How much the beginnings of `other` have in common with that of `one`.
+        // For each prefix of `other`, the length of its longest common subsequence with the current prefix of `one`.
         let mut lengths = vec![0_u32; other.len() + 1];
         for (row, byte) in one.iter().enumerate() {
             budget.pay(steps(&[], other))?;
@@ -127,7 +127,7 @@ impl Common {
         Ok(common)
     }
 
-    /// Goes back from both ends.
+    /// Backtracks from the ends of both values.
     fn trace(&mut self, one: &[u8], other: &[u8], drops_first: &[u8]) {
         let (mut in_one, mut in_other) = (one.len(), other.len());
         let mut run = 0;

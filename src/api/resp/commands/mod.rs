@@ -1,9 +1,9 @@
-//! Every command, in a file per family: its syntax, its description, its cost and what it does.
+//! All Redis commands, with one file for each family: their syntax, description, cost and implementation.
 //!
-//! A family begins with its table of [`Spec`]s. A row's function reads the arguments and returns a [`Request`], which carries the
+//! Each family begins with its table of [`Spec`]s. A spec's function parses the arguments and returns a [`Request`], which carries the
 //! command's meaning as an update or a closure. Nothing outside this folder knows a command on keys by name.
 //!
-//! Families of commands on keys are pure. `database` and `scripting` also have jobs, which wait for the service.
+//! The families of commands on keys are pure. `database` and `scripting` also have *jobs*: commands that wait for the service.
 
 mod bitfield;
 mod bits;
@@ -107,7 +107,7 @@ fn subcommands(command: &'static str) -> impl Iterator<Item = &'static Spec> + C
     specs().filter(move |spec| spec.word_after(command).is_some())
 }
 
-/// Which command it is, and what it asks for.
+/// A command's spec, and its parsed request.
 pub(super) type Parsed = Result<(&'static Spec, Request), Refusal>;
 
 pub(super) fn parse(args: Args<'_>, limits: Limits<'_>) -> Parsed {
@@ -115,12 +115,12 @@ pub(super) fn parse(args: Args<'_>, limits: Limits<'_>) -> Parsed {
     Ok((spec, (spec.parse)(args, limits)?))
 }
 
-/// What it took to parse a command of so many bytes. One that was refused may have been of the costliest kind.
+/// The steps spent on parsing a command of this many bytes. A refused command is charged as the most expensive kind.
 pub(super) fn parse_steps(parsed: &Parsed, bytes: usize) -> usize {
     parsed.as_ref().map_or_else(|_| dump::restore_steps(bytes), |(spec, _)| (spec.steps)(bytes))
 }
 
-/// Which command it is, if there is such a one that takes so many arguments.
+/// The command's spec, if the command exists and accepts this number of arguments.
 pub(super) fn spec_of(args: Args<'_>) -> Result<&'static Spec, Refusal> {
     let spec = spec_named(args)?;
     let count = i64::try_from(args.len()).unwrap_or(i64::MAX);
@@ -130,7 +130,7 @@ pub(super) fn spec_of(args: Args<'_>) -> Result<&'static Spec, Refusal> {
     Ok(spec)
 }
 
-/// Which command it is, however many arguments it has.
+/// The command's spec, without checking the number of arguments.
 pub(super) fn spec_named(args: Args<'_>) -> Result<&'static Spec, Refusal> {
     let name = args.at(0);
     let candidates = INDEX.get(first_letter(name)).map(Vec::as_slice).unwrap_or_default();

@@ -1,4 +1,5 @@
-//! What the node tells of itself in Redis' words: `INFO`, `ROLE` and `CONFIG GET`. Only what is so: what there is nothing like is left out.
+//! What the node reports about itself in Redis' terms: `INFO`, `ROLE` and `CONFIG GET`. Only true values are reported, and fields that
+//! have no counterpart here are left out.
 
 use std::sync::atomic::Ordering;
 
@@ -65,7 +66,7 @@ fn info(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
     Ok(Job { at_once: (!is_exact).then_some(at_once), ..job }.into())
 }
 
-/// What `INFO` answers to these sections, or to none: all but the keyspace, whose keys have to be counted.
+/// The reply of `INFO` for these sections, or for none. Leaves out the keyspace section, whose keys have to be counted.
 fn report(sections: &[Bytes], keyspace: &Keyspace, guest: &Guest, shared: &Shared) -> String {
     let is_asked = |name: &str| {
         let is_named = |word: &str| sections.iter().any(|section| word.as_bytes().eq_ignore_ascii_case(section));
@@ -123,7 +124,7 @@ fn clients(shared: &Shared) -> Vec<String> {
     ]
 }
 
-/// In Redis' words, the nearest to what the selected database does.
+/// The name of the Redis eviction policy that is closest to what the selected database does.
 fn policy(guest: &Guest, keyspace: &Keyspace) -> &'static str {
     if guest.is_cache(&keyspace.shard) { "allkeys-lru" } else { "noeviction" }
 }
@@ -145,7 +146,7 @@ fn memory(used_bytes: Option<u64>, bytes_max: u64, policy: &str) -> Vec<String> 
     used.chain([format!("maxmemory:{bytes_max}"), format!("maxmemory_policy:{policy}")]).collect()
 }
 
-/// Clients that see it loading hold their commands back.
+/// Clients that see the node as loading hold back their commands.
 fn persistence(guest: &Guest) -> Vec<String> {
     let loading = if guest.service().is_filling() { "loading:1" } else { "loading:0" };
     [loading, "rdb_bgsave_in_progress:0", "aof_enabled:1", "aof_rewrite_in_progress:0"].map(str::to_owned).to_vec()

@@ -1,8 +1,8 @@
-//! Parts of a value, as `GETRANGE` and `BITCOUNT` name them. Pure.
+//! Ranges within a value, as `GETRANGE` and `BITCOUNT` give them. Pure.
 
 use std::ops::RangeInclusive;
 
-/// From one place to another, both included. Negative ones count from the end, which is -1.
+/// An inclusive range of positions. Negative positions count from the end, which is -1.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Span {
     pub(super) first: i64,
@@ -10,17 +10,18 @@ pub(super) struct Span {
 }
 
 impl Span {
-    /// Whether it counts from the end, and ends before it begins.
+    /// Whether the span counts from the end, and ends before it begins.
     pub(super) fn is_backward(self) -> bool {
         self.last < self.first && self.first < 0
     }
 
-    /// Which of `length` places these are; none where that is empty.
+    /// The positions that the span covers in a value of this `length`. `None` if there are none.
     pub(super) fn of(self, length: usize) -> Option<RangeInclusive<usize>> {
         if self.is_backward() { None } else { self.cut(length) }
     }
 
-    /// As [`Span::of`], but what ends before it begins, and both before the first place, is the first place: so `BITPOS` has it.
+    /// Like [`Span::of`], except for a backward span with both ends before the first position: that yields the first position, as in
+    /// `BITPOS`.
     pub(super) fn cut(self, length: usize) -> Option<RangeInclusive<usize>> {
         let Self { first, last } = self;
         let count = i64::try_from(length).unwrap_or(i64::MAX);

@@ -4,24 +4,24 @@ use crate::api::admission::budget::{ITEM_STEPS, LARGE_ITEM_STEPS, SLICE_STEPS};
 use crate::api::resp::args::{Args, Limits, Refusal};
 use crate::api::resp::request::Request;
 
-/// Places of the first and the last key (-1: the last argument), and the step between keys.
+/// The argument indexes of the first and the last key (-1: the last argument), and the step between keys.
 pub(super) type KeyPlaces = (i64, i64, i64);
 
 pub(super) const NO_KEY: KeyPlaces = (0, 0, 0);
 pub(super) const ONE_KEY: KeyPlaces = (1, 1, 1);
-/// The key behind a subcommand.
+/// The key after a subcommand.
 pub(super) const SECOND_KEY: KeyPlaces = (2, 2, 1);
 pub(super) const TWO_KEYS: KeyPlaces = (1, 2, 1);
 pub(super) const ALL_KEYS: KeyPlaces = (1, -1, 1);
 
-/// Keys whose places depend on other arguments.
+/// Keys whose positions depend on other arguments.
 #[derive(Clone, Copy)]
 pub(super) enum MovableKeys {
-    /// Their number is at this place, and they follow it.
+    /// The number of keys is at this index, and the keys follow it.
     Counted(usize),
-    /// One may follow `STORE` among the options, which begin at this place.
+    /// A key may follow `STORE` among the options, which begin at this index.
     Stored(usize),
-    /// They are the first half of what follows `STREAMS`, which is at this place or behind it.
+    /// The keys are the first half of the arguments after `STREAMS`, which is at this index or later.
     Streams(usize),
 }
 
@@ -33,7 +33,7 @@ pub(super) const O_KEYS: &str = "O(N) where N is the number of keys";
 pub(super) const O_LENGTH: &str = "O(N) where N is the length of the value";
 pub(super) const O_NAMES: &str = "O(N) where N is the number of names";
 
-/// What it takes to go through all connections, scripts or commands.
+/// The cost in steps of going through all connections, scripts or commands.
 pub(super) const TABLE_STEPS: usize = SLICE_STEPS / 2;
 
 type Parse = fn(Args<'_>, Limits<'_>) -> Result<Request, Refusal>;
@@ -41,22 +41,22 @@ type Parse = fn(Args<'_>, Limits<'_>) -> Result<Request, Refusal>;
 pub(in crate::api::resp) struct Spec {
     /// In lower case. A subcommand is named as `client|id`.
     pub(in crate::api::resp) name: &'static str,
-    /// How many arguments, the name included; at least so many where negative.
+    /// The number of arguments, including the name. A negative number means at least that many.
     pub(super) arity: i64,
     /// `write`, `readonly`, `pubsub`, `admin`, or `fast` for those that touch no key.
     pub(in crate::api::resp) flag: &'static str,
     pub(super) keys: KeyPlaces,
     pub(super) movable: Option<MovableKeys>,
     pub(super) may_block: bool,
-    /// Reads arguments whose number is right.
+    /// Parses the arguments, whose number has already been checked.
     pub(in crate::api::resp) parse: Parse,
     pub(super) about: About,
-    /// The [steps](crate::api::admission::budget) to parse a command of so many bytes, and to answer it where it concerns no key.
+    /// The [steps](crate::api::admission::budget) to parse a command of this many bytes, and also to answer it if it uses no key.
     pub(in crate::api::resp) steps: fn(usize) -> usize,
     pub(in crate::api::resp) is_for_scripts: bool,
 }
 
-/// What `COMMAND DOCS` tells.
+/// What `COMMAND DOCS` reports.
 pub(super) struct About {
     pub(super) group: &'static str,
     /// The Redis version that had it first.

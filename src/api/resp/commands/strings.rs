@@ -50,15 +50,15 @@ pub(super) static COMMANDS: &[Spec] = &[
         .about("string", "1.0.1", O_KEYS, "Sets the values of keys at once, where none of them has one"),
 ];
 
-/// Where strings end in Redis. What ends before that and is too long here is told so when it is made.
+/// Redis' limit on the length of a string. A string within this limit but too long for this node is refused when it is created.
 pub(super) const STRING_BYTES_MAX: usize = 512 * 1024 * 1024;
 
-/// Where the option stands that says how long a value lives. It may be repeated, and then the last one counts.
+/// The index of the option that gives a value's lifetime. The option may be repeated, and then the last one counts.
 #[derive(Default)]
 struct SetLifetime(Option<usize>);
 
 impl SetLifetime {
-    /// Takes the option at `place`, which is a time or the `word` for none, and tells how many arguments that were.
+    /// Consumes the option at `place`, which is either a time or the keyword `word`. Returns the number of arguments consumed.
     fn take(&mut self, args: Args<'_>, place: usize, word: &str) -> Result<usize, Refusal> {
         let is_time = ["EX", "PX", "EXAT", "PXAT"].iter().any(|name| args.is(place, name)) && place + 1 < args.len();
         let is_alone = self.0.replace(place).is_none_or(|before| args.at(before).eq_ignore_ascii_case(args.at(place)));
@@ -74,7 +74,7 @@ fn set(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     let mut place = 3;
     while place < args.len() {
         place += if let Some((asked, taken)) = condition_at(args, place, limits)? {
-            // The same again is no other condition.
+            // Repeating the same condition is allowed.
             if condition != Condition::Always && condition != asked {
                 return Err(syntax());
             }
@@ -205,7 +205,7 @@ fn pairs(command: &str, args: Args<'_>, limits: Limits<'_>) -> Result<Vec<(Key, 
 fn set_all_if_absent(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     let pairs = pairs("msetnx", args, limits)?;
     Ok(Request::atomic(pairs.iter().map(|(key, _)| key.clone()).collect(), move |work, reply| {
-        // All are looked at, as the answer depends on each.
+        // Every key is read, because the reply depends on each.
         let is_free = pairs.iter().filter(|(key, _)| work.scratch.get(key).is_some()).count() == 0;
         if is_free {
             pairs.iter().for_each(|(key, value)| work.scratch.put(key, Some(value.clone())));

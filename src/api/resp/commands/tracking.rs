@@ -1,4 +1,4 @@
-//! `CLIENT TRACKING` and its kin. [`tracking`](crate::api::resp::tracking) does the work.
+//! `CLIENT TRACKING` and related commands. [`tracking`](crate::api::resp::tracking) does the work.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -42,7 +42,7 @@ fn tracking(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
             b"bcast" => is_broadcast = true,
             b"optin" => opts_in = true,
             b"optout" => opts_out = true,
-            // A change does not say which connection made it.
+            // Accepted but ignored, because a change does not record which connection made it.
             b"noloop" => {}
             b"redirect" if redirect.is_some() => {
                 return Err(Refusal::new("ERR A client can only redirect to a single other client"));

@@ -1,4 +1,5 @@
-//! `MULTI` and its kin. They change what the commands behind them mean, so `admission.rs` sees them first and keeps the queue.
+//! `MULTI` and related commands. They change the meaning of the commands after them, so `admission.rs` sees them first and keeps the
+//! queue.
 
 use super::spec::{ALL_KEYS, NO_KEY, O_1, O_KEYS, Spec};
 use crate::api::resp::args::Refusal;

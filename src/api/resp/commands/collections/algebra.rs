@@ -1,4 +1,4 @@
-//! Unions, intersections and differences of sets and of sorted sets. All keys are read at one moment.
+//! Unions, intersections and differences of sets and of sorted sets. All keys are read atomically.
 
 use std::cmp::Ordering;
 use std::collections::HashMap;
@@ -59,7 +59,7 @@ pub(in crate::api::resp::commands) static COMMANDS: &[Spec] = &[
 
 const O_ALL: &str = "O(N log N) where N is the number of members of all sets";
 
-/// What a member of a union takes in memory beside its bytes. It counts against the bound of a reply.
+/// The memory overhead of one member of a union. It counts against the size limit of a reply.
 const UNION_MEMBER_BYTES: usize = 64;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -92,7 +92,7 @@ impl SetOperand {
         }
     }
 
-    /// Pays for sorting and answering them too.
+    /// All members with their weighted scores. Also charges the cost of sorting them and writing them to the reply.
     fn entries(&self, weight: f64, work: &Workspace<'_>) -> Ran<ScoredMembers<'_>> {
         let weighted = |(score, member)| (or_zero(weight * score), member);
         match self {
@@ -101,7 +101,7 @@ impl SetOperand {
         }
     }
 
-    /// The members at `places`, each with the score 0. Pays for these alone.
+    /// The members at the indexes `places`, each with the score 0. Charges only for these members.
     fn members_at(&self, places: Range<usize>, work: &Workspace<'_>) -> Ran<ScoredMembers<'_>> {
         work.check_collection(places.len() * HELD_ELEMENT_BYTES)?;
         work.pay_each(places.len())?;
@@ -171,7 +171,7 @@ impl Combination {
         Ok(())
     }
 
-    /// In no order.
+    /// The resulting members, unordered.
     fn result(&self, work: &Workspace<'_>) -> Ran<ScoredMembers<'_>> {
         let mut operands: Vec<_> = self.operands.iter().collect();
         // The smallest first: that is the least work, and the order in which Redis rounds its sums.
@@ -184,8 +184,8 @@ impl Combination {
         self.filter(first.entries(*weight, work)?, others, work)
     }
 
-    /// The size of an intersection, up to `count_max`. It goes through the smallest operand in portions that double, and no further
-    /// than it has to.
+    /// The size of an intersection, up to `count_max`. Goes through the smallest operand in chunks of doubling size, and stops as early
+    /// as possible.
     fn count(&self, work: &Workspace<'_>) -> Ran<usize> {
         let mut operands: Vec<_> = self.operands.iter().collect();
         operands.sort_by_key(|(operand, _)| operand.len());
@@ -199,7 +199,7 @@ impl Combination {
         Ok(count.min(self.count_max))
     }
 
-    /// Keeps the members that all of `others` have, or for a difference none.
+    /// Keeps the members that are in all of `others`, or for a difference, in none of them.
     fn filter<'a>(
         &self,
         mut kept: ScoredMembers<'a>,
@@ -249,7 +249,7 @@ fn limit(options: &mut OptionReader<'_>) -> Result<usize, Refusal> {
     at_least(0, options.word(), "LIMIT can't be negative").map(or_unlimited)
 }
 
-/// With an `event`, the result goes to the first key.
+/// If there is an `event`, the result is stored under the first key.
 fn of_sets(
     args: Args<'_>,
     limits: Limits<'_>,

@@ -1,4 +1,4 @@
-//! Counts, scores and ranges, as Redis reads and refuses them.
+//! Parses counts, scores and ranges, and refuses invalid ones, as Redis does.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -34,7 +34,7 @@ pub(super) fn timeout_of_millis(millis: i64, limits: Limits<'_>) -> Result<Optio
     }
 }
 
-/// An integer whose sign says which way to go.
+/// An integer whose sign gives a direction.
 pub(super) fn signed_count(word: &[u8]) -> Result<i64, Refusal> {
     match integer(word)? {
         i64::MIN => refuse(&format!("value is out of range, value must between {} and {}", -i64::MAX, i64::MAX)),
@@ -46,7 +46,7 @@ pub(super) fn magnitude(number: i64) -> usize {
     usize::try_from(number.unsigned_abs()).unwrap_or(usize::MAX)
 }
 
-/// Where 0 stands for no limit.
+/// Maps 0 to no limit.
 pub(super) fn or_unlimited(count: usize) -> usize {
     if count == 0 { usize::MAX } else { count }
 }
@@ -59,7 +59,7 @@ pub(super) fn double_or(word: &[u8], otherwise: &str) -> Result<f64, Refusal> {
     whole_double(word).filter(|number| !is_out_of_range(word, *number)).map_or_else(|| refuse(otherwise), Ok)
 }
 
-/// Ends of ranges are read more freely: blanks may lead, and nothing is 0.
+/// The ends of ranges are parsed more leniently: leading spaces are allowed, and an empty word is 0.
 pub(super) fn lenient_double(word: &[u8]) -> Option<f64> {
     match until_nul(word) {
         [] => Some(0.0),
@@ -81,7 +81,7 @@ pub(super) fn is_out_of_range(word: &[u8], number: f64) -> bool {
     letters.take_while(|letter| ![exponent, 0].contains(letter)).any(|digit| digit.is_ascii_hexdigit() && digit != b'0')
 }
 
-/// From one index to another, both included. Negative ones count from the end, which is -1.
+/// An inclusive range of indexes. Negative ones count from the end, which is -1.
 #[derive(Clone, Copy)]
 pub(super) struct Indexes(i64, i64);
 
@@ -99,7 +99,7 @@ impl Indexes {
         start..place(self.1, 1).max(start)
     }
 
-    /// How many they are at most, of any collection.
+    /// The most indexes that the range can cover, in a collection of any length.
     pub(super) fn count_max(self) -> usize {
         self.of(u32::MAX as usize).len().max(if self.0 < 0 && self.1 >= 0 { magnitude(self.0) } else { 0 })
     }

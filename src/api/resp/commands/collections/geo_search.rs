@@ -49,7 +49,7 @@ struct GeoSearch<'a> {
     with_distance: bool,
     with_score: bool,
     with_coordinates: bool,
-    /// None where no order is asked for.
+    /// `None` if no order is asked for.
     is_descending: Option<bool>,
     count: Option<usize>,
     /// The first that are found will do.
@@ -60,7 +60,7 @@ struct GeoSearch<'a> {
 
 fn search(args: Args<'_>, limits: Limits<'_>, form: GeoSyntax, writes: bool) -> Result<Request, Refusal> {
     let source = limits.key(args.at(1 + usize::from(form == Keywords && writes)))?;
-    // Only the target matters yet: a wrong type and an unknown member are told before the faults behind them.
+    // Only the target matters at this point: a wrong type or an unknown member is reported before errors in later arguments.
     let mut early = GeoSearch::default();
     let target =
         early.parse(args, form, writes, false).ok().and(early.target).map(|key| limits.key(key)).transpose()?;
@@ -92,7 +92,7 @@ fn search(args: Args<'_>, limits: Limits<'_>, form: GeoSyntax, writes: bool) -> 
 }
 
 impl<'a> GeoSearch<'a> {
-    /// Keeps what it has read up to a fault.
+    /// On an error, keeps the options that were parsed before it.
     fn parse(&mut self, args: Args<'a>, form: GeoSyntax, writes: bool, has_members: bool) -> Result<(), Refusal> {
         let mut options = OptionReader::new(args, 2 + usize::from(form == Keywords && writes));
         match form {
@@ -102,7 +102,7 @@ impl<'a> GeoSearch<'a> {
         }
         if form != Keywords {
             let circle = self.circle(&mut options);
-            // Redis does not look at the radius around a member of a key without a value.
+            // Redis does not validate the radius around a member if the key has no value.
             if form == AroundPoint || has_members {
                 circle?;
             }
@@ -181,12 +181,12 @@ impl<'a> GeoSearch<'a> {
         }
     }
 
-    /// How much is told of a member beside its name.
+    /// How many fields the reply has for each member, besides its name.
     fn extras(&self) -> usize {
         [self.with_distance, self.with_score, self.with_coordinates].into_iter().map(usize::from).sum()
     }
 
-    /// Distances in the unit that was asked for, and ranks.
+    /// The distance, in the requested unit, and the rank of each member that is found.
     fn find(&self, set: &SortedSet, center: GeoPoint, work: &Workspace<'_>) -> Ran<Vec<(f64, usize)>> {
         let within = |score| Some(self.area?.distance(center, GeoPoint::of_score(score))? / self.unit_meters);
         let count = self.count.unwrap_or(usize::MAX);

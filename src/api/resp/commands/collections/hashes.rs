@@ -45,7 +45,7 @@ pub(in crate::api::resp::commands) static COMMANDS: &[Spec] = &[
         .costs(|bytes| LARGE_ITEM_STEPS + 128 * bytes),
 ];
 
-/// So many fields of `HMGET` are compared with each other when it is parsed.
+/// Up to this many fields of `HMGET` are checked for duplicates when the command is parsed.
 const COMPARED_FIELDS_MAX: usize = 32;
 
 fn get(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {

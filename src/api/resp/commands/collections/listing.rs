@@ -1,4 +1,4 @@
-//! Elements in replies.
+//! Writes the elements of a collection to a reply.
 
 use std::ops::{ControlFlow, Range};
 
@@ -9,20 +9,21 @@ use crate::api::resp::operation::Workspace;
 use crate::api::resp::reply::{REPLY_BYTES_MAX, Reply, check_reply_bytes};
 use crate::collections::{Collection, Element, Set, SortedSet};
 
-/// Places of a collection, and whether to go through them downward.
+/// A range of indexes in a collection, and whether to go through it in reverse.
 pub(super) type Listed = (Range<usize>, bool);
 
 pub(super) fn all_of(collection: &impl Collection) -> Listed {
     (0..collection.len(), false)
 }
 
-/// `places` upward, or downward.
+/// `places` in ascending or descending order.
 pub(super) fn directed(places: Range<usize>, is_reverse: bool) -> impl ExactSizeIterator<Item = usize> + Clone {
     let Range { start, end } = places;
     places.map(move |place| if is_reverse { end - 1 - (place - start) } else { place })
 }
 
-/// Answers each element at `places`. It ends once the reply is too long, for which the caller has to [check](super::typed::check_listed).
+/// Writes each element at `places` to the reply. Stops once the reply is too long, which the caller has to
+/// [check](super::typed::check_listed).
 pub(super) fn list_each(
     from: &impl Collection,
     (places, is_reverse): Listed,
@@ -41,7 +42,7 @@ pub(super) fn names(from: &impl Collection, span: Listed, reply: &mut Reply<'_>)
     list_each(from, span, reply, |element, reply| reply.bulk(element.name));
 }
 
-/// An element of a reply that may repeat elements without end.
+/// Writes one element, and checks the reply's size. For replies that can repeat elements without limit.
 pub(super) fn bounded_bulk(element: Option<&[u8]>, work: &Workspace<'_>, reply: &mut Reply<'_>) -> Ran {
     let length = element.map_or(0, <[u8]>::len);
     check_reply_bytes(reply.bytes() + length)?;
@@ -64,7 +65,7 @@ pub(super) fn scored(set: &SortedSet, span: Listed, with_scores: bool, reply: &m
     list_each(set, span, reply, |member, reply| answer(member.score, member.name, reply));
 }
 
-/// Begins a reply of so many members of a sorted set. Returns what answers each.
+/// Begins a reply with this many members of a sorted set. Returns the function that writes each member.
 pub(super) fn begin_scored(count: usize, with_scores: bool, reply: &mut Reply<'_>) -> fn(f64, &[u8], &mut Reply<'_>) {
     if !with_scores {
         reply.array(count);

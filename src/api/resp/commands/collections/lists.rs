@@ -40,7 +40,7 @@ pub(in crate::api::resp::commands) static COMMANDS: &[Spec] = &[
         .about("list", "6.0.6", O_LENGTH, "The indexes of elements that equal a given one"),
 ];
 
-/// The most equal elements that one command finds. Their indexes are too many for a reply, too.
+/// The most equal elements that one command may find. The indexes of more would not fit into a reply either.
 const FOUND_MAX: usize = REPLY_BYTES_MAX / 8;
 
 /// An end of a list or of a sorted set.
@@ -50,7 +50,7 @@ pub(super) enum Extremity {
     Last,
 }
 
-/// The places of up to `count` elements at an end.
+/// The indexes of up to `count` elements at one end.
 pub(super) fn outermost(length: usize, end: Extremity, count: usize) -> Range<usize> {
     if end == Extremity::First { 0..count.min(length) } else { length.saturating_sub(count)..length }
 }
@@ -107,7 +107,7 @@ fn set(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     })
 }
 
-/// The places of the elements that equal `wanted`: up to `count` of them, after `skipped` others.
+/// The indexes of the elements that equal `wanted`: up to `count` of them, after the first `skipped` matches.
 fn places_of(list: &List, wanted: &[u8], (places, is_reverse): Listed, skipped: usize, count: usize) -> Vec<usize> {
     let (mut found, mut equal, mut each_place) = (Vec::new(), 0, directed(places.clone(), is_reverse));
     list.walk(places, is_reverse, |element| {

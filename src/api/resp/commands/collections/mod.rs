@@ -1,6 +1,7 @@
 //! Commands on hashes, lists, sets, sorted sets and streams. Pure.
 //!
-//! `typed.rs` opens a key's collection, saves it, and pays for both. The families know a collection by its methods alone.
+//! `typed.rs` opens and saves a key's collection, and charges both to the command's budget of steps (it *pays* for them). The command
+//! families use a collection only through its methods.
 
 pub(super) mod algebra;
 mod arguments;

@@ -24,17 +24,17 @@ pub(in crate::api::resp::commands) static COMMANDS: &[Spec] = &[
         .about("sorted-set", "6.2.0", O_ANSWERED, "Random members"),
 ];
 
-/// What the empty string takes in a reply.
+/// The size of the empty string in a reply.
 const BULK_BYTES_MIN: usize = 6;
 
-/// Answers what goes with the name at a place.
+/// Writes the value or score that belongs to the name at an index.
 type Companion<C> = fn(&C, usize, &Workspace<'_>, &mut Reply<'_>) -> Ran;
 
 fn below(bound: usize, work: &mut Workspace<'_>) -> usize {
     (work.scratch.random() as usize).checked_rem(bound).unwrap_or(0)
 }
 
-/// Up to `count` different places: the beginning of a shuffle, which remembers only the places that it has swapped.
+/// Up to `count` distinct random indexes: the start of a shuffle that stores only the indexes that it has swapped.
 fn distinct(length: usize, count: usize, work: &mut Workspace<'_>) -> Ran<Vec<usize>> {
     work.check_collection(count.min(length) * HELD_ELEMENT_BYTES)?;
     work.pay_each(2 * count.min(length))?;

@@ -69,7 +69,7 @@ const ALL_BUT_LAST: KeyPlaces = (1, -2, 1);
 trait Poppable: Collection {
     /// What commands call the first end and the last.
     const ENDS: [&str; 2];
-    /// How many replies an element makes.
+    /// How many reply items one element takes.
     const WIDTH: usize;
 
     fn event(end: Extremity) -> &'static str;
@@ -130,7 +130,7 @@ fn ends(args: Args<'_>) -> Result<(Extremity, Extremity), Refusal> {
     Ok((end_at::<List>(args, 3)?, end_at::<List>(args, 4)?))
 }
 
-/// Saves `from` without up to `count` elements, and returns their places, the outermost first.
+/// Removes up to `count` elements from `from` and saves the result. Returns their indexes, outermost first.
 fn take<C: Poppable>(from: &C, key: &Key, end: Extremity, count: usize, work: &mut Workspace<'_>) -> Ran<Listed> {
     let places = outermost(from.len(), end, count);
     if !places.is_empty() {
@@ -168,13 +168,13 @@ fn pop_sorted(args: Args<'_>, limits: Limits<'_>, end: Extremity) -> Result<Requ
     })
 }
 
-/// Seconds, of which 0 is for ever.
+/// Parses a timeout in seconds. 0 means for ever.
 fn timeout(word: &[u8], limits: Limits<'_>) -> Result<Option<Duration>, Refusal> {
     let millis = (double_or(word, "timeout is not a float or out of range")? * 1_000.0).ceil();
     timeout_of_millis(millis as i64, limits)
 }
 
-/// A command that takes from one of `keys`, and waits if it has `seconds`. `pop` returns false where it has found nothing.
+/// A command that pops from one of `keys`, and blocks if it has `seconds`. `pop` returns false if it has found nothing.
 fn taking<C: Poppable>(
     keys: Vec<Key>,
     end: Extremity,
@@ -271,7 +271,7 @@ fn move_one(
         let (element, rest) = (source.name(places.start), source.cut(places));
         let (after, event) = pushed(if from == to { &rest } else { &target }, to_end, [element].into_iter());
         work.save(&to, &after, event)?;
-        // A list that turns is never empty, and so keeps its expiry.
+        // A list that is rotated is never empty in between, and so keeps its expiry.
         work.save(&from, if from == to { &after } else { &rest }, List::event(from_end))?;
         reply.bulk(element);
         Ok(true)

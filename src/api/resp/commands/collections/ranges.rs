@@ -46,7 +46,7 @@ enum RangeBy {
     Name,
 }
 
-/// A point between two members. With `true` it lies behind those that equal the score or name.
+/// A boundary between two members. With `true` it comes after the members that equal the score or name.
 enum RangeEdge {
     Lowest,
     Highest,
@@ -115,7 +115,7 @@ struct RangeQuery {
 }
 
 impl RangeQuery {
-    /// `fixed` is what the name of the command says: by what, and whether downward.
+    /// `fixed` is what the command's name already determines: the kind of range, and whether it is reversed.
     fn parse(args: Args<'_>, fixed: Option<(RangeBy, bool)>, stores: bool) -> Result<Self, Refusal> {
         let mut options = OptionReader::new(args, 2 + usize::from(stores));
         let (from, to) = (options.word(), options.word());

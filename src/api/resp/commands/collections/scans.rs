@@ -1,7 +1,7 @@
 //! `HSCAN`, `SSCAN` and `ZSCAN`.
 //!
-//! A page has the names whose checksums lie between two cursors. A name's checksum is the same on every node, whatever else comes
-//! and goes: so an element that stays through a whole scan is answered exactly once.
+//! A page of a scan has the names whose checksums lie between two cursors. A name's checksum is the same on every node, whatever other
+//! elements are added or removed. So an element that exists throughout a scan is returned exactly once.
 
 use std::ops::{ControlFlow, Range};
 
@@ -28,18 +28,18 @@ pub(in crate::api::resp::commands) static COMMANDS: &[Spec] = &[
 
 /// How many checksums there are.
 const CURSORS: u64 = 1 << 32;
-/// So many elements are one page whatever `COUNT` says, as in Redis.
+/// Up to this many elements are returned as one page, whatever `COUNT` says, as in Redis.
 const ONE_PAGE_MAX: usize = 128;
-/// Each page of a flat collection looks at every name, so pages grow with the collection.
+/// Each page of a scan of a flat collection checks every name, so the number of pages is limited and their size grows instead.
 const PAGES_MAX: usize = 64;
-/// The most elements of a larger one that a page looks at, and about the most bytes that it answers.
+/// For a paged collection: the most elements that one page of a scan checks, and roughly the most bytes that it returns.
 const COUNT_MAX: usize = 100_000;
 const PAGE_BYTES_MAX: usize = 16 * 1024 * 1024;
 
-/// What is answered behind a name.
+/// Produces the value or score that follows a name in the reply.
 type ScanCompanion = fn(Element<'_>) -> Vec<u8>;
 
-/// The checksums of about `count` of `length` names.
+/// The range of checksums that covers about `count` of `length` names.
 fn page(start: u64, count: usize, length: usize) -> Range<u64> {
     let pages = if length <= ONE_PAGE_MAX { 1 } else { length.div_ceil(count).min(PAGES_MAX) };
     start..start.saturating_add(CURSORS.div_ceil(pages as u64)).min(CURSORS)
@@ -72,7 +72,7 @@ fn scan<C: Collection>(
     })
 }
 
-/// Hands `each` the elements of the page at `start`; it tells whether there is room for more. Returns the next cursor.
+/// Passes the elements of the page at `start` to `each`, which returns whether the reply can take more. Returns the next cursor.
 fn each_of_page<C: Collection>(
     from: &C,
     start: u64,

@@ -1,4 +1,4 @@
-//! `SORT`. The keys that its patterns name are part of its transaction, as those that a script finds are.
+//! `SORT`. The keys that its patterns name join its transaction, like the keys that a script uses without declaring them.
 
 use bytes::Bytes;
 
@@ -31,7 +31,7 @@ const O_SORT: &str = "O(N log N) where N is the number of elements";
 struct SortOptions {
     is_descending: bool,
     is_alpha: bool,
-    /// A `BY` names no key.
+    /// The pattern of `BY` names no key, so the elements are not sorted.
     keeps_order: bool,
     skipped: usize,
     count: Option<usize>,
@@ -115,7 +115,7 @@ impl SortOptions {
         )
     }
 
-    /// The places of the elements, sorted.
+    /// The indexes of the elements, in sorted order.
     fn order(&self, from: &impl Collection, work: &mut Workspace<'_>) -> Ran<Vec<usize>> {
         let (mut rows, mut bytes) = (Vec::with_capacity(from.len()), 0);
         for (place, element) in from.names().enumerate() {
@@ -150,7 +150,8 @@ fn number_of(text: &[u8]) -> Result<f64, Refusal> {
     }
 }
 
-/// `#` is the element. In any other pattern it takes the place of the first `*`, which names a string, or with `->` a field of a hash.
+/// Resolves a pattern for an element. `#` is the element itself. In any other pattern the element replaces the first `*`, and the
+/// result names a string, or with `->` a field of a hash.
 fn look_up(pattern: &[u8], element: &[u8], work: &mut Workspace<'_>) -> Result<Option<Bytes>, Stop> {
     work.budget.pay(ELEMENT_STEPS + pattern.len() + element.len())?;
     let mut halves = pattern.splitn(2, |byte| *byte == b'*');

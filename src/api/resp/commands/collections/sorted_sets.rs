@@ -33,7 +33,7 @@ pub(in crate::api::resp::commands) static COMMANDS: &[Spec] = &[
         .about("sorted-set", "2.0.0", O_LOG, "How many members come after a given one"),
 ];
 
-/// What it takes to parse a command that is full of numbers.
+/// The cost in steps of parsing a command that consists mostly of numbers.
 pub(super) fn number_steps(bytes: usize) -> usize {
     ELEMENT_STEPS + 8 * bytes
 }
@@ -50,7 +50,7 @@ pub(super) struct Scoring {
 }
 
 impl Scoring {
-    /// The score that a member gets; none where it is left alone.
+    /// The score that a member gets. `None` if the member is left unchanged.
     fn score(self, before: Option<f64>, given: f64) -> Result<Option<f64>, Refusal> {
         let Some(before) = before else { return Ok((!self.only_old).then_some(given)) };
         match if self.increments { before + given } else { given } {
@@ -96,7 +96,7 @@ impl Scoring {
     }
 }
 
-/// Pays for finding so many members by name. An edit has paid for the first.
+/// Charges the cost of finding this many members by name. An edit has already been charged for the first.
 fn pay_search(set: &SortedSet, names: usize, work: &Workspace<'_>) -> Result<(), Stop> {
     work.budget.pay(names.saturating_sub(1).min(8) * pass_steps(set))
 }

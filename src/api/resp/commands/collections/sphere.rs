@@ -1,4 +1,4 @@
-//! Points on the earth, and the scores that stand for them: 26 bits of longitude and of latitude, in turns.
+//! Points on the earth, and the scores that encode them: 26 bits each of longitude and latitude, interleaved.
 //!
 //! The constants are those of Redis, so that scores and distances are the same here and there.
 
@@ -12,7 +12,7 @@ const EARTH_RADIUS_METERS: f64 = 6_372_797.560_856;
 /// Into how many cells each axis is cut.
 const CELLS: f64 = (1 << CELL_BITS) as f64;
 const CELL_BITS: u32 = 26;
-/// A search looks at so many squares of cells along each axis, at most.
+/// The most squares of cells that a search covers along each axis.
 const SQUARES_ACROSS_MAX: i64 = 3;
 const GEOHASH_DIGITS: &[u8; 32] = b"0123456789bcdefghjkmnpqrstuvwxyz";
 
@@ -82,16 +82,16 @@ pub(super) enum GeoArea {
 }
 
 impl GeoArea {
-    /// Ranges of scores, in order, that have all points of the area. Each excludes its end, unless that is infinite.
+    /// Ranges of scores, in order, that cover all points of the area. Each excludes its end, unless that is infinite.
     pub(super) fn scores_around(self, center: GeoPoint) -> Vec<(f64, f64)> {
         let (across, along) = self.reach(center);
-        // Two cells more for what rounding does.
+        // Two extra cells allow for rounding.
         let cells =
             |middle: f64, reach: f64, max: f64| (cell_of(middle - reach, max) - 2, cell_of(middle + reach, max) + 2);
         let (west, east) = cells(center.longitude, across, LONGITUDE_MAX);
         let (south, north) = cells(center.latitude, along, LATITUDE_MAX);
         let (south, north) = (south.max(0), north.min((1 << CELL_BITS) - 1));
-        // The scores of a square of `1 << shift` cells a side follow each other.
+        // The scores within a square of `1 << shift` cells a side are consecutive.
         let is_few = |shift: &u32| {
             ((east >> shift) - (west >> shift)).max((north >> shift) - (south >> shift)) < SQUARES_ACROSS_MAX
         };

@@ -1,7 +1,8 @@
-//! The shapes of `operation.rs` for a key that has to hold a collection of one type. A key without a value holds the empty one.
+//! Builds the operations of `operation.rs` for a key that has to hold a collection of one type. A key without a value counts as an
+//! empty collection.
 //!
-//! A command gets a copy of its arguments when it runs, as Redis finds some faults in them only after it has looked at the key.
-//! It checks, then saves, then answers: a refusal leaves neither a change nor half a reply.
+//! A command gets a copy of its arguments when it runs, because Redis reports some errors in them only after it has read the key. A
+//! command first validates, then saves, then replies. So a refusal leaves neither a change nor half a reply.
 
 use std::marker::PhantomData;
 
@@ -17,20 +18,20 @@ use crate::collections::{CELL_OVERHEAD_BYTES, Collection, Form, Malformed};
 use crate::store::transaction::FOUND_BYTES_MAX;
 use crate::types::{Key, Value};
 
-/// What it takes to find, sort or answer one element.
+/// The cost in steps of finding or sorting one element, or of writing it to a reply.
 pub(super) const ELEMENT_STEPS: usize = 256;
 
-/// What an element that a command holds takes in memory, beside its bytes.
+/// The memory overhead of an element that a command holds.
 pub(in super::super) const HELD_ELEMENT_BYTES: usize = 48;
-/// A command that deals with more at once gets the time of a large transaction.
+/// A command that handles more elements at once gets the longer timeout of a large transaction.
 const ELEMENTS_IN_USUAL_TIME: usize = 4_096;
 
-/// A change of a paged collection with more arguments gets that time too: each may rewrite a page.
+/// A change of a paged collection with more arguments also gets that timeout, because each argument may rewrite a page.
 const PAGED_ARGUMENTS_IN_USUAL_TIME: usize = 1_024;
 
 /// Why a command ends early.
 pub(super) enum Halt {
-    /// This is its answer, and its transaction goes on.
+    /// The command replies with this error, and its transaction continues.
     Refused(Refusal),
     Stopped(Stop),
 }
@@ -91,14 +92,14 @@ impl Workspace<'_> {
         Ok(self.opened(value.as_ref())?)
     }
 
-    /// Pays for a copy of its value, and for one pass over that. Pages are paid for as they are read.
+    /// Opens a collection, and charges for a copy of its value and for one pass over it. Pages are charged as they are read.
     pub(super) fn open_to_change<C: Collection>(&mut self, key: &Key) -> Ran<C> {
         let collection: C = self.open(key)?;
         self.budget.pay(pass_steps(&collection))?;
         Ok(collection)
     }
 
-    /// Pays for sorting, hashing or answering all of it, which keeps all of it in memory.
+    /// Charges for sorting, hashing or returning the whole collection, which keeps all of it in memory.
     pub(super) fn pay_all(&self, collection: &impl Collection) -> Ran {
         let bytes = collection.form().weight();
         self.check_collection(bytes + collection.len() * HELD_ELEMENT_BYTES)?;
@@ -113,7 +114,7 @@ impl Workspace<'_> {
         Ok(self.budget.pay(elements.saturating_mul(ELEMENT_STEPS))?)
     }
 
-    /// Refuses to have elements of so many bytes in memory at once.
+    /// Fails if elements of this many bytes are too much to hold in memory at once.
     pub(super) fn check_collection(&self, bytes: usize) -> Ran {
         if bytes > FOUND_BYTES_MAX {
             return Err(ApiError::TooLarge(format!(
@@ -125,10 +126,10 @@ impl Workspace<'_> {
         Ok(self.hold(MemoryUse::Elements, bytes)?)
     }
 
-    /// Puts a changed collection, which expires when it would have. `event` is the name of its keyspace event.
+    /// Stores a changed collection, which keeps its expiry. `event` is the name of its keyspace event.
     ///
-    /// Where it is too large, the whole transaction ends. Scripts written for Redis take a job from one key and add it to another, and
-    /// would lose it if only the second command failed.
+    /// If the collection is too large, the whole transaction ends. Scripts written for Redis take a job from one key and add it to
+    /// another, and would lose the job if only the second command failed.
     pub(super) fn save<C: Collection>(&mut self, key: &Key, collection: &C, event: &str) -> Ran {
         if collection.is_empty() {
             self.scratch.put(key, None);
@@ -140,7 +141,7 @@ impl Workspace<'_> {
         Ok(())
     }
 
-    /// Puts a result in the place of whatever the key holds, and answers its length.
+    /// Replaces whatever the key holds with a result, and replies with the result's length.
     pub(super) fn store(&mut self, key: &Key, result: &impl Collection, event: &str, reply: &mut Reply<'_>) -> Ran {
         if !result.is_empty() || self.scratch.get(key).is_some() {
             self.scratch.put(key, None);
@@ -151,20 +152,20 @@ impl Workspace<'_> {
     }
 }
 
-/// What it takes to copy a collection's value and to look at each element in it.
+/// The cost in steps of copying a collection's value and visiting each element in it.
 pub(super) fn pass_steps(collection: &impl Collection) -> usize {
     let bytes = collection.bytes().len();
     copy_steps(bytes) + if collection.is_paged() { bytes } else { 8 * collection.len() }
 }
 
-/// What a read takes.
+/// The cost class of a read.
 #[derive(Clone, Copy)]
 pub(super) enum Effort {
-    /// It answers numbers, and finds them by bisection.
+    /// Replies with numbers, which it finds by binary search.
     Lookup,
-    /// It answers numbers, and looks at every element for them.
+    /// Replies with numbers, for which it visits every element.
     Pass,
-    /// It answers so many elements at most, none of them twice.
+    /// Replies with at most this many elements, none of them twice.
     Elements(usize),
 }
 
@@ -223,7 +224,7 @@ impl<C: Collection, F: Fn(&C, Args<'_>, &mut Reply<'_>) + Send + Sync> View for 
     }
 }
 
-/// Refuses a reply whose elements were cut short, as there were too many.
+/// Refuses a reply that was truncated because it had too many elements.
 pub(super) fn check_listed(reply: &Reply<'_>) -> Result<(), ApiError> {
     if reply.bytes() > REPLY_BYTES_MAX {
         return Err(ApiError::TooLarge(format!(
@@ -244,7 +245,7 @@ pub(super) fn read<C: Collection>(
     effort: Effort,
     answer: impl Fn(&C, Args<'_>, &mut Reply<'_>) + Send + Sync + 'static,
 ) -> Result<Request, Refusal> {
-    // A view of a key without a value is answered on the spot, whatever that takes.
+    // A view of a key without a value runs inline, whatever it costs. So a command with many arguments runs as a query.
     if args.len() > SMALL_STEPS_MAX / ELEMENT_STEPS {
         return query(args, limits, move |collection: &C, args, work, reply| {
             work.budget.pay(8 * collection.bytes().len())?;
@@ -267,7 +268,7 @@ pub(super) fn length<C: Collection>(args: Args<'_>, limits: Limits<'_>) -> Resul
     }))
 }
 
-/// A read that pays as it goes: the length of the value bounds neither its work nor its reply.
+/// A read that is charged as it proceeds, because the length of the value bounds neither its work nor its reply.
 pub(super) fn query<C: Collection>(
     args: Args<'_>,
     limits: Limits<'_>,
@@ -291,7 +292,7 @@ pub(super) fn program<F: Fn(Args<'_>, &mut Workspace<'_>, &mut Reply<'_>) -> Ran
     }
 }
 
-/// What a change of one key works with.
+/// The arguments and the workspace of a command that changes one key.
 pub(super) struct Editor<'a, 'w> {
     pub(super) args: Args<'a>,
     pub(super) work: &'a mut Workspace<'w>,
@@ -303,7 +304,7 @@ impl Editor<'_, '_> {
         self.work.save(self.key, after, event)
     }
 
-    /// Saves it if elements came or went, and answers how many.
+    /// Saves the collection if elements were added or removed, and replies with their number.
     pub(super) fn save_counted<C: Collection>(
         &mut self,
         before: &C,
@@ -346,7 +347,7 @@ pub(super) fn edit_at<C: Collection>(
 ) -> Result<Request, Refusal> {
     let growth = match adds {
         Adds::Nothing => 0,
-        // With room for a score.
+        // Allows for a score with each argument.
         Adds::Arguments => args.from(2).map(|word| word.len() + 2 * CELL_OVERHEAD_BYTES).sum(),
     };
     let longest = if growth > 0 { args.from(2).map(<[u8]>::len).max().unwrap_or(0) } else { 0 };

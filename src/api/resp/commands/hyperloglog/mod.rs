@@ -1,6 +1,7 @@
 //! Commands on HyperLogLogs, which are strings. Pure.
 //!
-//! `PFCOUNT` uses a count that Redis has cached, but stores none. That would make it a write, which needs a majority and the right to write.
+//! `PFCOUNT` uses a count that Redis has cached in the value, but stores none. Storing one would make it a write, which needs a
+//! majority and the right to write.
 
 mod sketch;
 
@@ -23,7 +24,7 @@ pub(super) static COMMANDS: &[Spec] = &[
         .about("hyperloglog", "2.8.9", O_KEYS, "Adds the elements of other HyperLogLogs to one"),
 ];
 
-/// What it takes to go through all registers.
+/// The cost in steps of going through all registers.
 const REGISTERS_STEPS: usize = 4 * REGISTERS;
 
 impl From<Invalid> for Refusal {
@@ -35,7 +36,7 @@ impl From<Invalid> for Refusal {
     }
 }
 
-/// A key without a value holds the empty one.
+/// A key without a value counts as an empty sketch.
 fn sketch_of(value: Option<&Value>) -> Result<Sketch, Refusal> {
     match value {
         None => Ok(Sketch::default()),
@@ -44,7 +45,7 @@ fn sketch_of(value: Option<&Value>) -> Result<Sketch, Refusal> {
     }
 }
 
-/// Writes the sketch, or answers why not. It expires when the value before would have.
+/// Writes the sketch, or replies with an error. The key keeps its expiry.
 fn save(key: &Key, sketch: Sketch, work: &mut Workspace<'_>, reply: &mut Reply<'_>) -> bool {
     let bytes = sketch.into_changed_bytes();
     let fits = work.check_length(bytes.len()).inspect_err(|why| reply.failure(why)).is_ok();

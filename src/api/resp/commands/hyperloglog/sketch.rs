@@ -1,4 +1,4 @@
-//! A HyperLogLog in the bytes that Redis gives it. Pure.
+//! A HyperLogLog in Redis' byte format. Pure.
 //!
 //! ```text
 //!   "HYLL" │ 0 dense, 1 sparse │ 3 unused │ cached count, 8 bytes, little-endian; the top bit says stale │ registers
@@ -13,7 +13,8 @@
 //! | `01nnnnnn nnnnnnnn` | n + 1 zeros |
 //! | `1rrrrrnn` | n + 1 times the rank r + 1 |
 //!
-//! The same registers can be cut into runs in many ways. To get Redis' bytes, a change splits one run and joins only those near it.
+//! The same registers can be encoded as runs in many ways. To produce the same bytes as Redis, a change splits one run and merges only
+//! the runs near it.
 
 const INDEX_BITS: u32 = 14;
 pub(super) const REGISTERS: usize = 1 << INDEX_BITS;
@@ -27,17 +28,17 @@ const SPARSE: u8 = 1;
 const HEADER_BYTES: usize = 16;
 pub(super) const DENSE_BYTES: usize = HEADER_BYTES + REGISTERS * REGISTER_BITS / 8;
 
-/// A sparse one becomes dense when it would grow past this: the default of Redis' `hll-sparse-max-bytes`.
+/// A sparse sketch becomes dense when it would grow past this size: the default of Redis' `hll-sparse-max-bytes`.
 const SPARSE_BYTES_MAX: usize = 3000;
 const SPARSE_RANK_MAX: u8 = 32;
 const SHORT_ZEROS_MAX: usize = 64;
 const RANKED_RUN_MAX: usize = 4;
-/// How many times a change looks for runs to join, from the one before it on.
+/// How many times a change checks for runs to merge, starting at the run before the changed one.
 const JOIN_STEPS: usize = 5;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Invalid {
-    /// It has not the header of a HyperLogLog.
+    /// The value does not have a HyperLogLog header.
     OtherString,
     /// Its runs do not cover the registers.
     Corrupted,
@@ -60,7 +61,7 @@ impl Default for Sketch {
 }
 
 impl Sketch {
-    /// As Redis does, it checks the header alone. Faults in the runs show when they are used.
+    /// Checks only the header, as Redis does. Corrupt runs are detected when they are used.
     pub(super) fn parse(bytes: &[u8]) -> Result<Self, Invalid> {
         let (header, body) = bytes.split_first_chunk::<HEADER_BYTES>().ok_or(Invalid::OtherString)?;
         let [h, y, l, m, form, a, b, c, count @ ..] = *header;
@@ -182,7 +183,7 @@ impl Sketch {
     }
 }
 
-/// Registers in a row that have the same rank.
+/// Consecutive registers that have the same rank.
 #[derive(Clone, Copy)]
 struct RankRun {
     rank: u8,
@@ -201,7 +202,7 @@ impl RankRun {
         Some((Self { rank, length: usize::from(more) + 1 }, at + bytes))
     }
 
-    /// None for an empty run.
+    /// The encoded run. An empty run has no bytes.
     fn bytes(self) -> impl Iterator<Item = u8> + Clone {
         let [.., high, low] = self.length.saturating_sub(1).to_be_bytes();
         let (bytes, count) = match (self.rank, self.length) {

@@ -28,7 +28,7 @@ pub(in crate::api::resp::commands) static COMMANDS: &[Spec] = &[
 
 const AUTOCLAIM_COUNT_DEFAULT: usize = 100;
 const AUTOCLAIM_COUNT_MAX: i64 = i64::MAX / 16;
-/// `XAUTOCLAIM` looks at so many pending entries for each that it may claim.
+/// `XAUTOCLAIM` examines this many pending entries for each one that it may claim.
 const AUTOCLAIM_LOOKS: usize = 10;
 
 fn acknowledge(stream: &Stream, editor: &mut Editor<'_, '_>, reply: &mut Reply<'_>) -> Ran {
@@ -111,7 +111,7 @@ fn integer_or(word: &[u8], otherwise: &str) -> Result<i64, Refusal> {
     parse_i64(word).map_or_else(|| refuse(otherwise), Ok)
 }
 
-/// A claim is no edit: a quota counts what it turns out to add.
+/// A claim is not an edit, so that a quota counts the bytes that it actually adds.
 fn taking(
     args: Args<'_>,
     limits: Limits<'_>,
@@ -126,30 +126,30 @@ fn taking(
     Ok(Request::atomic(keys, run))
 }
 
-/// What a claim makes of the entries that it takes.
+/// The options of a claim, which determine the new state of the claimed entries.
 #[derive(Clone, Copy, Default)]
 struct ClaimOptions {
     idle_min: i64,
-    /// Instead of now.
+    /// The delivery time to record, instead of the current time.
     delivered_at: Option<i64>,
-    /// Instead of one more.
+    /// The delivery count to record, instead of incrementing it.
     deliveries: Option<i64>,
-    /// Entries that are not pending become so.
+    /// Entries that are not pending become pending.
     is_forced: bool,
-    /// The reply has ids alone, which counts as no delivery.
+    /// The reply has only ids, which does not count as a delivery.
     is_just_id: bool,
 }
 
-/// A consumer takes pending entries over.
+/// A claim in progress: a consumer takes over pending entries.
 struct Claiming<'a> {
     stream: &'a Stream,
     edit: StreamEdit<'a>,
     group: Vec<u8>,
     asking: AskingConsumer,
     options: ClaimOptions,
-    /// With their places.
+    /// The claimed ids, with the indexes of their entries.
     claimed: Vec<(StreamId, usize)>,
-    /// They were pending, and their entries are gone.
+    /// The ids that were pending, but whose entries are deleted.
     dropped: Vec<StreamId>,
 }
 
@@ -181,7 +181,7 @@ impl<'a> Claiming<'a> {
         self.claimed.push((id, place));
     }
 
-    /// Saves it, and answers `head` and the entries. Returns the ids that were dropped.
+    /// Saves the stream, and replies with `head` and the entries. Returns the ids that were dropped.
     fn finish(
         mut self,
         editor: &mut Editor<'_, '_>,

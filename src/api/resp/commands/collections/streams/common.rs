@@ -14,16 +14,16 @@ use crate::collections::stream::{
 };
 use crate::types::{Causes, Key};
 
-/// Redis reads no longer id.
+/// The longest id that Redis parses.
 const ID_BYTES_MAX: usize = 127;
 
-/// An id whose sequence number may be left out, and is `sequence` then.
+/// Parses an id. If its sequence number is left out, it defaults to `sequence`.
 pub(super) fn strict_id(word: &[u8], sequence: u64) -> Result<StreamId, Refusal> {
     let id = StreamId::parse(word, sequence).filter(|_| word.len() <= ID_BYTES_MAX);
     id.map_or_else(|| refuse("Invalid stream ID specified as stream command argument"), Ok)
 }
 
-/// That, or `-` or `+`.
+/// Parses an id, or `-` or `+`.
 pub(super) fn id_or_end(word: &[u8], sequence: u64) -> Result<StreamId, Refusal> {
     match word {
         b"-" => Ok(StreamId::ZERO),
@@ -36,7 +36,7 @@ pub(super) fn strict_ids(args: Args<'_>, from: usize) -> Result<Vec<StreamId>, R
     args.from(from).map(|word| strict_id(word, 0)).collect()
 }
 
-/// The first id of a range. Behind `(` it is left out.
+/// The first id of a range. An id after `(` is exclusive.
 pub(super) fn range_start(word: &[u8]) -> Result<StreamId, Refusal> {
     let Some(excluded) = word.strip_prefix(b"(") else { return id_or_end(word, 0) };
     strict_id(excluded, 0)?.next().map_or_else(|| refuse("invalid start ID for the interval"), Ok)
@@ -50,12 +50,12 @@ pub(super) fn id_range(start: &[u8], end: &[u8]) -> Result<RangeInclusive<Stream
         .map_or_else(|| refuse("invalid end ID for the interval"), |end| Ok(start..=end))
 }
 
-/// A count, of which a negative one is 0.
+/// A count, with negative numbers taken as 0.
 pub(super) fn not_negative(count: i64) -> usize {
     usize::try_from(count).unwrap_or(0)
 }
 
-/// The first so many places.
+/// The first `count` indexes of a range.
 pub(super) fn first_of(places: Range<usize>, count: usize) -> Range<usize> {
     places.start..places.end.min(places.start.saturating_add(count))
 }
@@ -74,14 +74,14 @@ pub(super) fn no_group(key: &[u8], group: &[u8], context: &str) -> Refusal {
     Refusal::new(format!("NOGROUP No such key '{}' or consumer group '{}'{context}", shown(key), shown(group)))
 }
 
-/// The group that a subcommand names behind its key.
+/// The group that a subcommand names after its key.
 pub(super) fn group_of_subcommand(stream: &Stream, args: Args<'_>) -> Result<ConsumerGroup, Refusal> {
     let (key, group) = (shown(args.at(2)), shown(args.at(3)));
     let missing = || Refusal::new(format!("NOGROUP No such consumer group '{group}' for key name '{key}'"));
     stream.group(args.at(3)).ok_or_else(missing)
 }
 
-/// Of a new group or consumer.
+/// Validates the name of a new group or consumer.
 pub(super) fn checked_name(name: &[u8]) -> Result<Vec<u8>, Refusal> {
     if name.len() > STREAM_NAME_BYTES_MAX {
         let why = format!("a name has at most {STREAM_NAME_BYTES_MAX} bytes in a stream; this one has {}", name.len());
@@ -90,7 +90,7 @@ pub(super) fn checked_name(name: &[u8]) -> Result<Vec<u8>, Refusal> {
     Ok(name.to_vec())
 }
 
-/// A consumer that asks for entries, which makes it one of its group.
+/// A consumer that asks for entries. Asking makes it a member of its group.
 pub(super) struct AskingConsumer {
     pub(super) state: StreamConsumer,
     pub(super) is_new: bool,
@@ -107,7 +107,7 @@ impl AskingConsumer {
         Ok(Self { state, is_new: known.is_none() })
     }
 
-    /// Adds it to `edit`, and returns the keyspace event of the whole.
+    /// Records the consumer in `edit`, and returns the keyspace event for the whole change.
     pub(super) fn finish(mut self, group: &[u8], has_got_entries: bool, edit: &mut StreamEdit<'_>) -> &'static str {
         self.state.active_at = has_got_entries.then_some(self.state.seen_at).or(self.state.active_at);
         edit.set_consumer(group, self.state);
@@ -126,8 +126,8 @@ impl Workspace<'_> {
         edit.changed().map_or(Ok(()), |after| self.save(key, &after, event))
     }
 
-    /// The stream after what a consumer has taken, unless it is the same. An org that is at its quota can still work its streams off:
-    /// new consumers and pending entries may use the margin.
+    /// The stream after a consumer has taken entries, or `None` if it is unchanged. New consumers and pending entries may use the
+    /// quota's margin, so that an org at its quota can still drain its streams.
     pub(super) fn taken(&mut self, before: &Stream, edit: StreamEdit<'_>) -> Option<Stream> {
         let (bytes, after) = (edit.bytes(), edit.changed()?);
         self.scratch.set_freeing(true);
@@ -135,7 +135,7 @@ impl Workspace<'_> {
         Some(after)
     }
 
-    /// Pays for so many pending entries that a command reads or changes, with names of so many bytes. Each has two cells.
+    /// Charges for `count` pending entries that a command reads or changes, with names of `name_bytes`. Each entry has two cells.
     pub(super) fn pay_pending(&self, count: usize, name_bytes: usize) -> Ran {
         self.check_collection(count.saturating_mul(4 * (HELD_ELEMENT_BYTES + name_bytes)))?;
         self.pay_each(count.saturating_mul(4))
@@ -153,7 +153,7 @@ pub(super) fn answer_entry(entry: StreamEntry<'_>, reply: &mut Reply<'_>) {
     entry.words().for_each(|word| reply.bulk(word));
 }
 
-/// It ends once the reply is too long, for which the caller has to [check](super::super::typed::check_listed).
+/// Writes entries to the reply. Stops once the reply is too long, which the caller has to [check](super::super::typed::check_listed).
 pub(super) fn answer_entries(stream: &Stream, places: Range<usize>, is_reverse: bool, reply: &mut Reply<'_>) {
     reply.array(places.len());
     stream.walk_entries(places, is_reverse, |entry| {

@@ -28,12 +28,12 @@ pub(in crate::api::resp::commands) static COMMANDS: &[Spec] = &[
         .about("stream", "5.0.0", O_LOG, "Sets the last id of a stream, and its counts"),
 ];
 
-/// Trimming with `~` goes in steps of so many entries, or of as many as take about so many bytes.
+/// Trimming with `~` removes entries in steps of this many, or of as many as take about the following number of bytes.
 const TRIM_STEP_ENTRIES: usize = 100;
 const TRIM_STEP_BYTES: usize = 4 * 1024;
-/// An id takes so much more room here than in Redis.
+/// An id takes this many more bytes here than in Redis.
 const ID_BYTES: usize = 16;
-/// The most entries that it removes without a `LIMIT`.
+/// The most entries that trimming with `~` removes without a `LIMIT`.
 const TRIM_LIMIT_DEFAULT: usize = 100 * TRIM_STEP_ENTRIES;
 
 /// The id that `XADD` asks for.
@@ -54,7 +54,7 @@ impl WantedId {
         }
     }
 
-    /// The id of the entry behind `last`. The clock only proposes one: ids rise whatever it shows.
+    /// The id of the entry after `last`. The clock only suggests an id: ids increase even if the clock goes back.
     fn after(self, last: StreamId, now: i64) -> Result<StreamId, Refusal> {
         let Some(next) = last.next() else {
             return refuse("The stream has exhausted the last possible ID, unable to add more items");
@@ -84,7 +84,7 @@ enum TrimTo {
 struct TrimOptions {
     to: Option<TrimTo>,
     is_approximate: bool,
-    /// 0 is none.
+    /// 0 means no limit.
     limit: Option<usize>,
 }
 
@@ -127,7 +127,7 @@ impl TrimOptions {
         }
     }
 
-    /// How many entries go.
+    /// How many entries to remove.
     fn count(&self, stream: &Stream) -> usize {
         let length = stream.header().length;
         let excess = match self.to {
@@ -141,12 +141,12 @@ impl TrimOptions {
         }
         let entry_bytes = (stream.form().weight() / stream.len().max(1)).saturating_sub(ID_BYTES);
         let step = (TRIM_STEP_BYTES / entry_bytes.max(1)).clamp(1, TRIM_STEP_ENTRIES);
-        // Steps count from the first entry ever, as Redis' nodes do.
+        // Steps are counted from the first entry ever added, like the nodes of Redis' radix tree.
         let begun = not_negative(stream.header().entries_added).saturating_sub(length) % step;
         ((begun + excess.min(limit)) / step * step).saturating_sub(begun)
     }
 
-    /// The trimmed stream and how many entries went, if any did.
+    /// The trimmed stream and the number of removed entries. `None` if none were removed.
     fn apply(&self, stream: &Stream) -> Option<(Stream, usize)> {
         let (count, mut edit) = (Some(self.count(stream)).filter(|count| *count > 0)?, stream.edit());
         edit.trim(count);

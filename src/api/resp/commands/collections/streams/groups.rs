@@ -32,7 +32,7 @@ pub(in crate::api::resp::commands) static COMMANDS: &[Spec] = &[
 const NO_STREAM: &str = "The XGROUP subcommand requires the key to exist. Note that for CREATE you may want to use the MKSTREAM \
                          option to create an empty stream automatically.";
 
-/// A change of a stream that has to be there.
+/// A change of a stream that has to exist.
 fn change(
     args: Args<'_>,
     limits: Limits<'_>,

@@ -1,4 +1,4 @@
-//! `XINFO`: what a stream, its groups and their consumers are at.
+//! `XINFO`: the state of a stream, its groups and their consumers.
 
 use super::super::arguments::{or_unlimited, refuse};
 use super::super::typed::{Ran, check_listed, program};
@@ -28,7 +28,7 @@ pub(in crate::api::resp::commands) static COMMANDS: &[Spec] = &[
 
 /// How many entries, and pending entries of each group and consumer, `FULL` lists by default.
 const FULL_COUNT_DEFAULT: usize = 10;
-/// There is no radix tree here. Its figures are about those that Redis would have, with so many entries in a node.
+/// There is no radix tree here. The reported figures approximate those of Redis, assuming this many entries in each node.
 const NODE_ENTRIES: usize = 100;
 
 type Describe = fn(&Stream, Args<'_>, &Workspace<'_>, &mut Reply<'_>) -> Ran;
@@ -49,7 +49,7 @@ fn field<'r, 'b>(reply: &'r mut Reply<'b>, name: &str) -> &'r mut Reply<'b> {
     reply
 }
 
-/// Before each group, consumer or pending entry of a reply.
+/// Checks the reply's size and charges the budget. Called before each group, consumer or pending entry of a reply.
 fn pay_one(work: &Workspace<'_>, reply: &Reply<'_>) -> Ran {
     check_listed(reply)?;
     work.pay_each(4)
@@ -84,7 +84,7 @@ fn groups(stream: &Stream, _: Args<'_>, work: &Workspace<'_>, reply: &mut Reply<
     Ok(())
 }
 
-/// Three fields.
+/// Writes the three fields that show a group's progress.
 fn progress(stream: &Stream, group: &ConsumerGroup, reply: &mut Reply<'_>) {
     answer_id(group.last_delivered_id, field(reply, "last-delivered-id"));
     for (name, count) in [("entries-read", group.entries_read), ("lag", stream.lag(group))] {

@@ -1,6 +1,6 @@
 //! Commands on streams. Pure.
 //!
-//! Redis finds some faults in their arguments before it looks at the key and some after. The order is kept.
+//! Redis reports some errors in their arguments before it reads the key, and some after. These commands keep that order.
 
 pub(in crate::api::resp::commands) mod claims;
 mod common;

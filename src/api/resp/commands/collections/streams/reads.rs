@@ -1,4 +1,4 @@
-//! `XREAD` and `XREADGROUP`: the entries behind an id, or those that a group has not been given, from several streams at once.
+//! `XREAD` and `XREADGROUP`: read the entries after an id, or those not yet delivered to a group, from several streams at once.
 
 use std::collections::BTreeMap;
 use std::ops::{ControlFlow, Range};
@@ -40,7 +40,7 @@ struct StreamRead {
     words: LineWords,
     keys: Vec<Key>,
     count: usize,
-    /// None if it does not wait, and no time if it waits for ever.
+    /// `None` if the command does not block, and `Some(None)` if it blocks for ever.
     block: Option<Option<Duration>>,
     /// The names of the group and the consumer.
     names: Option<[Vec<u8>; 2]>,
@@ -95,18 +95,18 @@ impl StreamRead {
         Ok(Self { words: LineWords::copy(args), keys, count: or_unlimited(count), block, names, needs_ack })
     }
 
-    /// Each key with what stands for its id.
+    /// Each key with its id argument.
     fn streams(&self) -> impl Iterator<Item = (&Key, &[u8])> {
         let args = self.words.args();
         self.keys.iter().zip(args.from(args.len() - self.keys.len()))
     }
 
-    /// Any other id has an answer at once, which no new entry is needed for.
+    /// Blocks only if `is_awaited` holds for all ids. Any other id has an immediate reply, which needs no new entry.
     fn wait_only_with(&mut self, is_awaited: impl Fn(&[u8]) -> bool) {
         self.block = self.block.filter(|_| self.streams().all(|(_, word)| is_awaited(word)));
     }
 
-    /// `run` returns false where it has found nothing.
+    /// `run` returns false if it has found nothing.
     fn into_request(
         self,
         awaited: Awaited,
@@ -127,10 +127,10 @@ impl StreamRead {
     }
 }
 
-/// What one stream adds to the reply, by places.
+/// The entries that one stream adds to the reply, by index.
 enum FoundEntries {
     New(Range<usize>),
-    /// A pending entry has no place once it is deleted.
+    /// A pending entry has no index once it is deleted.
     Pending(Vec<(StreamId, Option<usize>)>),
 }
 
@@ -238,7 +238,7 @@ fn read_group(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     }))
 }
 
-/// The id behind which a consumer asks for its pending entries. None asks for new ones.
+/// The id after which a consumer asks for its pending entries. `None` if it asks for new entries.
 fn history_after(word: &[u8]) -> Result<Option<StreamId>, Refusal> {
     match word {
         b">" => Ok(None),
@@ -250,7 +250,7 @@ fn history_after(word: &[u8]) -> Result<Option<StreamId>, Refusal> {
     }
 }
 
-/// Entries of one stream on their way to a consumer.
+/// The delivery of one stream's entries to a consumer.
 struct GroupDelivery<'a> {
     stream: &'a Stream,
     edit: StreamEdit<'a>,
