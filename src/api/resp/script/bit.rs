@@ -6,7 +6,7 @@ type Binary = fn(i32, i32) -> i32;
 
 /// These take any number of operands.
 const FOLDS: [(&str, Binary); 3] = [("band", |a, b| a & b), ("bor", |a, b| a | b), ("bxor", |a, b| a ^ b)];
-/// By 0 to 31 places.
+/// These shift or rotate by 0 to 31 bits.
 const SHIFTS: [(&str, Binary); 5] = [
     ("lshift", |bits, by| bits << by),
     ("rshift", |bits, by| (bits.cast_unsigned() >> by).cast_signed()),
@@ -36,7 +36,7 @@ fn bits(given: Given<'_>, place: usize) -> mlua::Result<i32> {
     Ok((given.number(place)? + (3_u64 << 51) as f64).to_bits() as i32)
 }
 
-/// The last so many digits; in upper case where their count is negative.
+/// The last digits of a number, as many as the second argument says. They are in upper case if that count is negative.
 fn hexadecimal(given: Given<'_>) -> mlua::Result<String> {
     let number = bits(given, 1)?;
     let count = if given.values.len() < 2 { 8 } else { bits(given, 2)? };

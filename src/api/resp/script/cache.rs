@@ -1,4 +1,4 @@
-//! Scripts that were sent before, for `EVALSHA`.
+//! The cache of scripts that clients have sent, for `EVALSHA`.
 
 use std::sync::Arc;
 
@@ -13,14 +13,15 @@ use crate::api::error::ApiError;
 use crate::api::resp::args::Refusal;
 use crate::types::Org;
 
-/// How many bytes of scripts are kept, with the room for their code. Those that were not used lately go first.
+/// The size of the cache in bytes, including the space reserved for compiled code. Scripts that were not used recently are evicted
+/// first.
 const CACHE_BYTES_MAX: u64 = 16 * 1024 * 1024;
-/// What a script costs beside its text and code, roughly.
+/// The approximate overhead of a script, besides its text and code.
 const ENTRY_OVERHEAD_BYTES: usize = 256;
-/// The longest script that is kept. The cache takes nothing that would nearly fill it.
+/// The longest script that is cached. The cache rejects an entry that would nearly fill it.
 const SCRIPT_BYTES_MAX: usize = 15 * 1024 * 1024;
 
-/// Each org has scripts of its own, so that no tenant learns of another's, or has it forget them.
+/// Scripts are cached per org, so that a tenant can neither see nor flush another tenant's scripts.
 type Name = (Org, ScriptDigest);
 
 #[derive(Debug, Clone)]
@@ -35,7 +36,7 @@ impl Weighter<Name, Arc<Script>> for Weigh {
 /// The scripts of a node.
 #[derive(Debug)]
 pub(in super::super) struct Scripts {
-    /// In one part. The cache for many threads has four for each core, and takes no script that is larger than one of them.
+    /// Not sharded. The concurrent variant of this cache has four shards for each core, and rejects a script that is larger than one.
     known: Mutex<Cache<Name, Arc<Script>, Weigh>>,
 }
 
@@ -46,7 +47,7 @@ impl Default for Scripts {
 }
 
 impl Scripts {
-    /// Keeps a script, and says what it is called.
+    /// Caches a script, and returns its digest.
     pub(in super::super) fn keep(&self, org: &Org, text: Bytes) -> Result<String, Refusal> {
         if text.len() > SCRIPT_BYTES_MAX {
             let why = format!("a script that is kept has at most {SCRIPT_BYTES_MAX} bytes: send this one with EVAL");
@@ -55,7 +56,7 @@ impl Scripts {
         Ok(String::from_utf8_lossy(&self.learn(org, text).digest).into_owned())
     }
 
-    /// The script of a text. One that is known has its code already; one that is too long is not kept.
+    /// The script for a text. A cached script already has its compiled code. A script that is too long is not cached.
     fn learn(&self, org: &Org, text: Bytes) -> Arc<Script> {
         let name = (org.clone(), digest_of(&text));
         if let Some(known) = self.known.lock().get(&name) {
@@ -78,12 +79,12 @@ impl Scripts {
         self.script(org, digest).map(|script| script.text.clone())
     }
 
-    /// Forgets all scripts of an org.
+    /// Removes all scripts of an org.
     pub(in super::super) fn forget(&self, org: &Org) {
         self.known.lock().retain(|(of, _), _| of != org);
     }
 
-    /// Finds the script of a call, and keeps one that is sent along.
+    /// Finds the script of a call. If the call carries the script's text, caches it.
     pub(in super::super) fn resolve(&self, org: &Org, call: ScriptCall) -> Result<ScriptCall, Refusal> {
         let script = if call.is_digest {
             self.script(org, &call.script).ok_or_else(no_script)?
@@ -118,7 +119,7 @@ mod tests {
             scripts.keep(&a, Bytes::from(vec![n; 1024 * 1024])).unwrap();
         }
         assert!(scripts.known.lock().weight() <= CACHE_BYTES_MAX);
-        // With 64 cores, a script of 70 KiB was given its digest and not kept.
+        // Regression: with 64 cores, a script of 70 KiB got its digest but was not cached.
         let digest = scripts.keep(&a, Bytes::from(vec![0; SCRIPT_BYTES_MAX])).unwrap();
         assert!(scripts.find(&a, digest.as_bytes()).is_some());
         assert!(scripts.keep(&a, Bytes::from(vec![0; SCRIPT_BYTES_MAX + 1])).is_err());

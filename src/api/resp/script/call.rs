@@ -1,4 +1,4 @@
-//! What `EVAL`, `EVALSHA` and their read-only forms ask for.
+//! The parsed arguments of `EVAL`, `EVALSHA` and their read-only forms.
 
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ use crate::types::Key;
 /// One run of a script.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in super::super) struct ScriptCall {
-    /// Its text, or the SHA-1 of that as hexadecimal digits.
+    /// The script's text, or its SHA-1 as hexadecimal digits.
     pub(in super::super) script: Bytes,
     /// False once `EVALSHA` has found its script, which is before it runs.
     pub(in super::super) is_digest: bool,
@@ -38,7 +38,7 @@ impl ScriptCall {
         Self { is_digest: true, ..Self::of_text(digest, keys, arguments, is_read_only) }
     }
 
-    /// The 40 hexadecimal digits by which its script is called.
+    /// The 40 hexadecimal digits that identify the script.
     pub(in super::super) fn digest_text(&self) -> Bytes {
         match &self.found {
             Some(script) => script.digest_text.clone(),
@@ -47,7 +47,8 @@ impl ScriptCall {
         }
     }
 
-    /// A guess for a script without keys, by its text. It only decides whether the script goes on when its client leaves.
+    /// Whether the script may write. For a script without keys, this is a guess from its text. It only decides whether the script keeps
+    /// running if its client leaves.
     pub(in super::super) fn may_write(&self) -> bool {
         !self.is_read_only && (!self.keys.is_empty() || self.found.as_ref().is_none_or(|script| script.may_call))
     }

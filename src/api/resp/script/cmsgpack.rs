@@ -1,11 +1,11 @@
-//! `cmsgpack`: MessagePack as Redis' scripts have it, without the types `bin` and `ext`. Each byte counts as an instruction.
+//! The Lua library `cmsgpack`: MessagePack as in Redis' scripts, without the types `bin` and `ext`. Each byte counts as an instruction.
 
 use mlua::{LuaString, MultiValue, Table, Value};
 
 use super::native::{DEPTH_MAX, Given, Library, RESULTS_MAX};
 use crate::api::resp::numbers::{signed, unsigned};
 
-/// A table that lies deeper is written as nil, as in Redis.
+/// A table that is nested more deeply is written as nil, as in Redis.
 const PACKED_DEPTH_MAX: usize = 16;
 const NIL: u8 = 0xc0;
 
@@ -80,7 +80,7 @@ impl Packer<'_> {
         self.given.append(&mut self.out, text)
     }
 
-    /// The head of an array or a map, by its markers for a count of 4 bits and of 16.
+    /// Writes the header of an array or a map, given its markers for a 4-bit count and for a 16-bit count.
     fn count(&mut self, (short, long): (u8, u8), count: usize) -> mlua::Result<()> {
         match count {
             ..0x10 => self.head(short | count as u8, 0, 0),
@@ -105,13 +105,14 @@ impl Packer<'_> {
     }
 }
 
-/// Where to go on (-1 at the end), and `limit` values from `offset` on. Where both are 0: all values, and nothing before them.
+/// Returns the next offset (-1 at the end), followed by `limit` values from `offset` on. If both are 0, returns all values and no
+/// offset.
 fn unpack(given: Given<'_>, limit: i64, offset: i64) -> mlua::Result<MultiValue> {
     let text = given.text(1)?;
     let text = text.as_bytes();
     let (is_all, length) = (limit == 0 && offset == 0, text.len());
     let (Ok(limit), Ok(from)) = (usize::try_from(limit), usize::try_from(offset)) else {
-        // Redis shows the length in the place of the limit.
+        // Redis' message shows the length instead of the limit.
         return Err(given.error(format!("Invalid request to unpack with offset of {offset} and limit of {length}.")));
     };
     let beyond = || given.error(format!("Start offset {offset} greater than input length {length}."));
@@ -132,7 +133,7 @@ fn unpack(given: Given<'_>, limit: i64, offset: i64) -> mlua::Result<MultiValue>
     Ok(values)
 }
 
-/// What a marker begins.
+/// What a marker byte starts: a complete value, or a table whose entries follow.
 enum Marked {
     Whole(Value),
     Open(UnpackingTable),
@@ -144,7 +145,7 @@ struct UnpackingTable {
     is_map: bool,
     entries: u64,
     length: u64,
-    /// It waits for its value.
+    /// A map key whose value has not been read yet.
     key: Option<Value>,
 }
 
@@ -171,7 +172,7 @@ struct LuaUnpacker<'a> {
 }
 
 impl<'a> LuaUnpacker<'a> {
-    /// Does not recurse, so nesting takes no room on the thread's stack.
+    /// Does not recurse, so nesting uses no space on the thread's stack.
     fn value(&mut self) -> mlua::Result<Value> {
         let (mut above, mut item) = (Vec::<UnpackingTable>::new(), self.item()?);
         loop {

@@ -1,4 +1,4 @@
-//! Makes functions of texts.
+//! Compiles Lua source text to functions, in chunks, so that compiling can be interrupted.
 
 use std::sync::OnceLock;
 
@@ -7,15 +7,14 @@ use mlua::{Function, Lua, LuaString, Table};
 
 use super::meter::Meter;
 
-/// How much of a text the compiler gets between two looks at the time. Its time can go with the square of the length, as in
-/// `a or a or …`.
+/// How much text the compiler gets between two checks of the time. Compile time can be quadratic in the length, as in `a or a or …`.
 const PIECE_BYTES: usize = 2 * 1024;
-/// What Lua takes for compiled code begins with this byte.
+/// Lua treats input that begins with this byte as compiled code.
 const COMPILED: u8 = 0x1b;
-/// What it counts to compile a byte of a short text.
+/// How many instructions are charged for compiling one byte of a short text.
 const BYTE_INSTRUCTIONS: usize = 16;
 
-/// Compiles a [`text`] within a run. On a budget of steps, one of more than a piece ends the run.
+/// Compiles a [`text`] within a run. On a budget of steps, a text of more than one chunk ends the run.
 pub(super) fn metered(
     lua: &Lua,
     source: &[u8],
@@ -27,7 +26,8 @@ pub(super) fn metered(
     text(lua, source, name, globals, &|| meter.has_time())
 }
 
-/// Compiles what a client sent: text alone, as what claims to be compiled may do anything. The inner error is one of syntax.
+/// Compiles what a client sent. Only source text is accepted, because forged bytecode can do anything. The inner error is a syntax
+/// error.
 pub(super) fn text(
     lua: &Lua,
     text: &[u8],

@@ -1,4 +1,4 @@
-//! `redis.call`: the commands of a script.
+//! The script host: runs the commands that a script issues with `redis.call`.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -22,12 +22,12 @@ use crate::api::resp::keyspace::{Keyspace, one_database, several_shards};
 use crate::api::scratch::Scratch;
 
 const NOT_ALLOWED: &str = "ERR This Redis command is not allowed from script";
-/// What it takes to get an argument from Lua, beside its bytes.
+/// The cost in steps of getting one argument from Lua, apart from its bytes.
 const ARGUMENT_STEPS: usize = 64;
 /// Larger buffers are not kept for the next run.
 const KEPT_BYTES_MAX: usize = 32 * 1024;
 
-/// The command under way and its reply.
+/// The buffers for the current command and its reply.
 #[derive(Default)]
 pub(super) struct CallBuffers {
     words: Vec<u8>,
@@ -44,7 +44,7 @@ impl CallBuffers {
     }
 }
 
-/// What a script may do with keys.
+/// A script's access to keys.
 pub(super) struct Desk<'a> {
     pub(super) copy: &'a LocalCopy,
     pub(super) guest: &'a Guest,
@@ -55,7 +55,7 @@ pub(super) struct Desk<'a> {
 }
 
 impl Desk<'_> {
-    /// Leaves the reply in the buffers, as a client would get it.
+    /// Runs one command, and leaves its reply in the buffers, encoded as for a client.
     pub(super) fn serve(
         &mut self,
         arguments: &MultiValue,
@@ -63,7 +63,7 @@ impl Desk<'_> {
         buffers: &mut CallBuffers,
         budget: &Budget,
     ) -> Result<(), Stop> {
-        // One text may be given many times, and each is copied.
+        // The same string may be passed many times, and is copied each time.
         let bytes: usize = arguments.iter().filter_map(Value::as_string).map(|text| text.as_bytes().len()).sum();
         let bytes_max = self.supply.memory_bounds().script;
         if bytes > bytes_max {
@@ -78,7 +78,7 @@ impl Desk<'_> {
             Ok(Request::OnKey(key, single)) => self.apply(&Operation::Single(key, single), budget, &mut reply)?,
             Ok(Request::Alone(Alone::Keys(several))) => self.apply(&Operation::Several(several), budget, &mut reply)?,
             Ok(Request::Alone(Alone::Job(Job { in_script: Some(search), .. }))) => {
-                // A list is read from files.
+                // Listing keys reads files, so it needs a budget of time.
                 if !budget.has_time() {
                     return Err(Stop::Spent);
                 }

@@ -1,4 +1,4 @@
-//! Runs a script, within bounds.
+//! Runs a script in a Lua state, within its limits on instructions, time and memory.
 
 use std::borrow::Cow;
 use std::cell::Cell;
@@ -20,12 +20,13 @@ use crate::api::guest::Guest;
 use crate::api::local_copy::LocalCopy;
 use crate::api::resp::spelling::bytes_of;
 
-/// What it takes to begin and end a run.
+/// The cost in steps of starting and ending a run.
 const RUN_STEPS: usize = 8 * ITEM_STEPS;
 
-/// Runs the script of a resolved call on the scratch, and answers. An error where it was stopped: then nothing of it may take effect.
+/// Runs the script of a resolved call on the transaction buffer, and writes its reply. Returns an error if the script was stopped, in
+/// which case none of its writes may take effect.
 ///
-/// On a budget of steps, a script that is not small in every way ends with [`Stop::Spent`].
+/// On a budget of steps, a script that is not small in every respect ends with [`Stop::Spent`].
 pub(in super::super) fn run(
     call: &ScriptCall,
     Workspace { scratch, budget, keyspace, supply, .. }: &mut Workspace<'_>,
@@ -46,7 +47,7 @@ pub(in super::super) fn run(
     };
     budget.pay(RUN_STEPS)?;
     let (org, (bytes_max, has_all_memory)) = (&keyspace.shard.org, supply.memory.for_script());
-    // Runs on steps are small, and one at a time on each thread that serves.
+    // A run on a budget of steps reserves no memory: it is small, and each async worker thread runs only one at a time.
     if budget.has_time() {
         supply.memory.hold(MemoryUse::Script, bytes_max)?;
     }
@@ -79,7 +80,7 @@ pub(in super::super) fn run(
         }
         (None, Err(why)) => (Err(if is_on_steps { Stop::Spent } else { failed(&why) }), false),
     };
-    // A state that is kept counts against no pool.
+    // An idle state is not charged to any memory pool, so only a small one is kept.
     let is_small = is_on_steps || state.lua.used_memory() <= supply.memory_bounds().script_first;
     if is_sound && is_small && !has_panicked.get() {
         state.put_back(!is_on_steps, supply.memory_bounds().idle_scripts);
@@ -102,7 +103,7 @@ fn perform(
         let is_quiet = arguments.pop_front_if(|first| *first == tools::QUIET).is_some();
         let buffers = &mut *state.buffers.borrow_mut();
         meter.lend(budget, || {
-            // Lua would make an error of a panic, which a script can catch.
+            // Lua would turn a panic into an error, which a script can catch.
             let served = catch_unwind(AssertUnwindSafe(|| desk.serve(&arguments, version.get(), buffers, budget)));
             served.unwrap_or_else(|_| {
                 has_panicked.set(true);
@@ -114,7 +115,7 @@ fn perform(
             reply => values::of_reply(lua, meter, reply),
         }
     };
-    // The one function that is made for each run, as it borrows the scratch.
+    // The only function that is created for each run, because it borrows the transaction buffer.
     let (is_done, value): (bool, Value) = lua
         .scope(|scope| state.guard.call((state.loaded(script)?, scope.create_function_mut(serve)?, keys, arguments)))?;
     match (is_done, &value) {
@@ -123,12 +124,12 @@ fn perform(
             reply.error(&told(why, &String::from_utf8_lossy(&call.digest_text()))?);
             Ok(())
         }
-        // What has no room even to be told.
+        // There was not even enough memory to describe the error.
         (false, _) => Err(mlua::Error::MemoryError(String::new())),
     }
 }
 
-/// An error that a script did not catch, in Redis' words.
+/// Formats an error that a script did not catch, as Redis does.
 fn told(why: &Table, script: &str) -> mlua::Result<String> {
     let text = values::line(why, "err")?.unwrap_or_else(|| "ERR unknown error".to_owned());
     let line = why.raw_get::<Value>("line")?.as_integer();

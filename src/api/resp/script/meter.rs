@@ -1,4 +1,6 @@
-//! Counts what a script does, and tells at which of its lines it is.
+//! Meters a script's instructions and time, stops the script at its limits, and finds the line that it is executing.
+//!
+//! A run has either a budget of steps (a small run on an async task) or a budget of time (on a thread for long work).
 
 use std::cell::{Cell, RefCell};
 use std::fmt::Display;
@@ -14,50 +16,52 @@ use crate::api::guest::Guest;
 /// The most instructions of one run. A step within a pattern counts as one.
 const INSTRUCTIONS_MAX: usize = 500_000_000;
 
-/// The most instructions between two looks at the time.
+/// The most instructions between two checks of the time.
 const INSTRUCTIONS_CHECKED: u32 = 512;
-/// The instructions between two looks at first, and where they are slow: on a long text one may take many milliseconds.
+/// The instructions between two checks at the start of a run, and while instructions are slow. On a long string, a single instruction
+/// may take many milliseconds.
 const INSTRUCTIONS_CHECKED_MIN: u32 = 8;
-/// The instructions between two looks on a budget of steps, where no text is long.
+/// The instructions between two checks on a budget of steps, under which no string can be long.
 const SMALL_INSTRUCTIONS_CHECKED: u32 = 64;
-/// What an instruction takes of a budget of steps.
+/// The cost of one instruction in steps.
 const INSTRUCTION_STEPS: usize = 4;
-/// However few its instructions, a run pays a step for so much time. More than a step takes, as the thread may have been kept waiting.
+/// However few instructions it executes, a run is charged one step for this much time. That is longer than a step takes, because the
+/// thread may have been descheduled.
 const STEP_NANOSECONDS_MAX: u128 = 4;
-/// Instructions are slow where more than this passed between two looks.
+/// Instructions count as slow if more than this time has passed between two checks.
 const QUICK_MAX: Duration = Duration::from_millis(1);
-/// How many calls deep the script's line is looked for.
+/// How many stack frames are searched for the script's line.
 const LEVELS_MAX: usize = 256;
 
-/// What a script is called where Lua tells of it.
+/// The script's name in Lua's messages.
 pub(super) const NAME: &str = "@user_script";
 
-/// Counts what the runs of a state do, one after another, and stops them.
+/// Meters the successive runs of one Lua state, and stops them.
 ///
-/// Lua's functions outlive a run, so they cannot borrow its budget. The meter counts steps for them, and pays those before each
-/// command and at the end.
+/// Lua's functions outlive a run, so they cannot borrow its budget. Instead the meter counts their steps, and charges those to the
+/// budget before each command and at the end.
 #[derive(Default)]
 pub(super) struct Meter {
-    /// Which run it is.
+    /// The number of the current run.
     run: Cell<u64>,
-    /// Tells the time of the run. None between runs.
+    /// Measures the time of the run. `None` between runs.
     watch: RefCell<Option<Deadline>>,
     /// None on a budget of steps.
     timed: RefCell<Option<Budget>>,
     /// The instructions of this run.
     counted: Cell<usize>,
-    /// At which count it looks next.
+    /// The instruction count at which the limits are checked next.
     checked_at: Cell<usize>,
-    /// The steps of this run that the budget has paid, and the most that it can. Both are without those of commands.
+    /// The steps of this run that were charged to the budget, and the most that can be. Neither includes the steps of commands.
     paid: Cell<usize>,
     steps_max: Cell<usize>,
     /// After how many instructions Lua calls the hook, and when it last did.
     every: Cell<u32>,
     hooked_at: Cell<Duration>,
-    /// Whether the run has all the memory that a script gets, and whether it has run out of less.
+    /// Whether the run has the full memory limit of a script, and whether it has exceeded a lower limit.
     pub(super) has_all_memory: Cell<bool>,
     pub(super) wants_all_memory: Cell<bool>,
-    /// Why it has to stop.
+    /// Why the run has to stop.
     met: RefCell<Option<Stop>>,
 }
 
@@ -74,7 +78,7 @@ impl Meter {
         self.hook(lua, if self.is_on_steps() { SMALL_INSTRUCTIONS_CHECKED } else { INSTRUCTIONS_CHECKED_MIN })
     }
 
-    /// Pays what is left to pay, and tells why the run was stopped.
+    /// Charges the remaining steps, and returns why the run was stopped, if it was.
     pub(super) fn end(&self, budget: &Budget) -> Option<Stop> {
         self.look();
         self.settle(budget);
@@ -100,7 +104,7 @@ impl Meter {
         self.watch.borrow().as_ref().map_or(Duration::ZERO, |watch| watch.within.saturating_sub(watch.left()))
     }
 
-    /// Takes note of so many instructions; false where it has to stop.
+    /// Counts this many instructions. Returns false if the script has to stop.
     pub(super) fn pay(&self, instructions: usize) -> bool {
         self.counted.set(self.counted.get().saturating_add(instructions));
         if self.counted.get() >= self.checked_at.get() {
@@ -109,12 +113,12 @@ impl Meter {
         !self.is_stopped()
     }
 
-    /// Pays for instructions, and fails where the script has to stop.
+    /// Counts instructions, and fails if the script has to stop.
     pub(super) fn charge(&self, instructions: usize) -> mlua::Result<()> {
         if self.pay(instructions) { Ok(()) } else { Err(stopped()) }
     }
 
-    /// Does work that pays from the budget by itself, unless the script has to stop.
+    /// Runs work that charges the budget itself, unless the script has to stop.
     pub(super) fn lend(&self, budget: &Budget, work: impl FnOnce() -> Result<(), Stop>) -> mlua::Result<()> {
         self.settle(budget);
         if self.is_stopped() {
@@ -125,7 +129,7 @@ impl Meter {
         done.map_err(|why| self.stop(why))
     }
 
-    /// Whether work of unknown cost may go on. If not, the script has to stop.
+    /// Whether work of unknown cost may continue. If not, the script has to stop.
     pub(super) fn has_time(&self) -> bool {
         if !self.timed.borrow().as_ref().is_some_and(Budget::has_time) {
             self.stop(Stop::Spent);
@@ -133,7 +137,8 @@ impl Meter {
         !self.is_stopped()
     }
 
-    /// A run on steps has less memory than a script may use, and so may a first one. It must not go on after an error that may come from that.
+    /// Called after an error that may be due to a lack of memory. A run on a budget of steps has less memory than a script may use, and
+    /// so may a first run. Such a run must not continue after that error.
     pub(super) fn ran_short(&self) {
         if self.is_on_steps() {
             self.stop(Stop::Spent);
@@ -179,7 +184,7 @@ impl Meter {
         self.checked_at.set(self.counted.get().saturating_add(INSTRUCTIONS_CHECKED as usize));
     }
 
-    /// Has Lua call the hook after every so many instructions. The hook stays from one run to the next.
+    /// Makes Lua call the hook after each `every` instructions. The hook stays installed from one run to the next.
     fn hook(self: &Rc<Self>, lua: &Lua, every: u32) -> mlua::Result<()> {
         if self.every.replace(every) == every {
             return Ok(());
@@ -190,7 +195,7 @@ impl Meter {
         })
     }
 
-    /// Counts instructions, and chooses the next look by their speed.
+    /// Counts instructions, and schedules the next check according to their speed.
     fn hooked(self: &Rc<Self>, lua: &Lua) -> mlua::Result<()> {
         if self.watch.borrow().is_none() {
             return Ok(());
@@ -202,7 +207,7 @@ impl Meter {
         }
         let paid = self.charge(every as usize);
         let next = match paid {
-            // A script may catch an error, but not one at every step.
+            // A script can catch one error, but not an error at every instruction.
             Err(_) => 1,
             Ok(()) if is_slow => INSTRUCTIONS_CHECKED_MIN,
             Ok(()) if self.is_on_steps() => every,
@@ -216,12 +221,12 @@ fn stopped() -> mlua::Error {
     mlua::Error::runtime("the script was stopped")
 }
 
-/// What a script is told that took more than `bound`.
+/// The error for a script that took more than `bound`.
 pub(super) fn exceeded(bound: &str) -> Stop {
     ApiError::TooLarge(format!("the script took more than {bound}: it was stopped, and nothing was written")).into()
 }
 
-/// An error with the line of the script that it comes from, as Lua tells its own.
+/// An error with the script's line number, formatted like Lua's own errors.
 pub(super) fn located(lua: &Lua, why: &impl Display) -> mlua::Error {
     // Lua names the line of the caller, and `pcall` has none.
     let has_line = lua.inspect_stack(1, |caller| caller.source().what != "C") == Some(true);
@@ -231,7 +236,7 @@ pub(super) fn located(lua: &Lua, why: &impl Display) -> mlua::Error {
     }
 }
 
-/// The line of the script that runs, or from which something was called that does.
+/// The script's line that is executing, or that has called the function that is executing.
 pub(super) fn line(lua: &Lua) -> Option<usize> {
     let at = |level| {
         lua.inspect_stack(level, |frame| {
@@ -239,6 +244,6 @@ pub(super) fn line(lua: &Lua) -> Option<usize> {
             is_script.then(|| frame.current_line()).flatten()
         })
     };
-    // Ends where the stack does.
+    // Stops at the end of the stack.
     (0..LEVELS_MAX).map_while(at).flatten().next()
 }

@@ -1,4 +1,4 @@
-//! Scripts: `EVAL` and its kin, in Lua 5.1, as Redis runs them.
+//! Lua scripts: `EVAL` and related commands, in Lua 5.1, as Redis runs them.
 //!
 //! ```text
 //!   EVAL ────► cache: text, code ──► lua: a run in a state ──► values ──► reply
@@ -7,22 +7,23 @@
 //!                                   desk ──► operation ──► values
 //! ```
 //!
-//! A script works on a [`Scratch`](crate::api::scratch::Scratch) of its keys, which takes in others as they are used. What it writes
-//! takes effect when it has ended, as one transaction, or it runs again on what others wrote meanwhile. So it may run several times,
-//! and only the last one counts.
+//! A script works on a [`Scratch`](crate::api::scratch::Scratch), a transaction buffer that holds its declared keys and loads other
+//! keys as they are used. Its writes take effect as one transaction when it has ended. If other writers have changed its keys in the
+//! meantime, it runs again. So a script may run several times, and only the last run counts.
 //!
-//! A script is compiled once (`source.rs`), and runs in a state that its thread keeps for its org (`state.rs`). A run gets a copy of each
-//! library that it names, so it leaves nothing to the next (`prelude.lua`). It has no files, processes, modules or clock but `os.clock`.
+//! A script is compiled once (`source.rs`), and runs in a Lua state that its thread keeps for its org (`state.rs`). A run gets a copy
+//! of each library that it names, so it cannot affect the next run (`prelude.lua`). It has no files, processes or modules, and no clock
+//! but `os.clock`.
 //!
-//! Its instructions, time and memory are bounded (`meter.rs`). What Lua would do in a single instruction, however long it takes, is done
-//! in pieces: patterns (`patterns.rs`), compiling (`compile.rs`), sorting and the like (`prelude.lua`).
+//! Its instructions, time and memory are limited (`meter.rs`). Operations that Lua would run as a single instruction, however long they
+//! take, are done in interruptible chunks: patterns (`patterns.rs`), compiling (`compile.rs`), sorting and the like (`prelude.lua`).
 //!
-//! On a budget of steps a run has little memory, lists no keys and compiles only short texts. If it needs more, it ends as spent, and
-//! its caller runs it anew with a budget of time.
+//! A run on a budget of steps (on an async task) has little memory, cannot list keys and compiles only short texts. If it needs more,
+//! it ends with its budget spent, and its caller runs it again with a budget of time.
 //!
-//! The libraries `cjson`, `cmsgpack`, `struct` and `bit` are written in Rust, and count their work (`native.rs`).
+//! The libraries `cjson`, `cmsgpack`, `struct` and `bit` are written in Rust, and account for their work (`native.rs`).
 //!
-//! Absent on purpose: `redis.breakpoint`, functions (`FCALL`) and coroutines.
+//! Deliberately not supported: `redis.breakpoint`, functions (`FCALL`) and coroutines.
 
 mod bit;
 mod cache;

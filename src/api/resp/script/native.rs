@@ -1,4 +1,5 @@
-//! Functions for scripts that are written in Rust: they take arguments and refuse them as Lua's own do, and their work is counted.
+//! Support for Lua functions that are written in Rust. They read and refuse arguments as Lua's own functions do, and their work is
+//! metered.
 
 use std::cell::Cell;
 use std::fmt::Display;
@@ -8,16 +9,16 @@ use mlua::{IntoLuaMulti, Lua, LuaString, Table, Value, Variadic};
 
 use super::meter::{Meter, located};
 
-/// The longest text that a library writes, in bytes. Until it is finished, it does not count as memory of the script.
+/// The longest string that a library builds, in bytes. Until it is finished, it does not count towards the script's memory.
 const TEXT_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// How deep the tables may be nested that a library reads from a text, or writes into one.
+/// The maximum nesting depth of tables that a library decodes or encodes.
 pub(super) const DEPTH_MAX: usize = 1_000;
-/// The most values that one call returns: Lua's stack has room for 8,000.
+/// The most values that one call returns. Lua's stack holds 8,000.
 pub(super) const RESULTS_MAX: usize = 7_000;
-/// What it counts to go through a table, beside its entries: one that was emptied keeps its size.
+/// The instructions charged for iterating over a table, apart from its entries. A table that was emptied keeps its capacity.
 pub(super) const TABLE_INSTRUCTIONS: usize = 32;
 
-/// A table of such functions.
+/// A Lua table of such functions.
 pub(super) struct Library<'a> {
     lua: &'a Lua,
     meter: &'a Rc<Meter>,
@@ -43,7 +44,7 @@ impl<'a> Library<'a> {
     }
 }
 
-/// What a library remembers, for one run alone.
+/// State of a library that lasts for one run only.
 pub(super) struct PerRun<T>(Cell<Option<(u64, T)>>);
 
 impl<T: Copy> PerRun<T> {
@@ -61,7 +62,7 @@ impl<T: Copy> PerRun<T> {
     }
 }
 
-/// What one call is given. Places count from 1, as in Lua's errors.
+/// The arguments of one call. Positions count from 1, as in Lua's errors.
 #[derive(Clone, Copy)]
 pub(super) struct Given<'a> {
     pub(super) lua: &'a Lua,
@@ -76,18 +77,18 @@ impl<'a> Given<'a> {
         fill(&library).map(|()| library.table)
     }
 
-    /// None where it is missing or nil.
+    /// `None` if the argument is missing or nil.
     pub(super) fn at(self, place: usize) -> Option<&'a Value> {
         self.values.get(place - 1).filter(|value| !value.is_nil())
     }
 
-    /// A text, or a number as one.
+    /// A string argument, or a number converted to a string.
     pub(super) fn text(self, place: usize) -> mlua::Result<LuaString> {
         let text = self.lua.coerce_string(self.at(place).cloned().unwrap_or_default())?;
         text.ok_or_else(|| self.expected(place, "string"))
     }
 
-    /// A number, or a text that is one.
+    /// A number argument, or a string converted to a number.
     pub(super) fn number(self, place: usize) -> mlua::Result<f64> {
         let value = self.at(place).cloned().unwrap_or_default();
         self.meter.charge(value.as_string().map_or(0, |text| text.as_bytes().len()))?;
@@ -107,14 +108,14 @@ impl<'a> Given<'a> {
         self.bad(place, format!("{kind} expected, got {}", self.values.get(place - 1).map_or("no value", type_of)))
     }
 
-    /// The error for an argument. It has the name by which the script called the function.
+    /// The error for a bad argument. It uses the name by which the script called the function.
     pub(super) fn bad(self, place: usize, why: impl Display) -> mlua::Error {
         let called = self.lua.inspect_stack(0, |frame| {
             let names = frame.names();
             Some((names.name?.into_owned(), names.name_what == Some("method")))
         });
         let (name, is_method) = called.flatten().unwrap_or_else(|| ("?".to_owned(), false));
-        // The error's traceback keeps the whole name, where Lua does not count it.
+        // The error's traceback keeps the whole name, in memory that Lua does not count.
         if let Err(spent) = self.meter.charge(4 * name.len()) {
             return spent;
         }
@@ -136,7 +137,7 @@ impl<'a> Given<'a> {
         self.meter.charge(bytes.len())
     }
 
-    /// The highest key of a table and how many it has, if all are places of a list.
+    /// The highest key of a table and the number of its keys, if all of them are list indexes.
     pub(super) fn places(self, table: &Table) -> mlua::Result<Option<(usize, usize)>> {
         self.meter.charge(TABLE_INSTRUCTIONS)?;
         let (mut last, mut count) = (0, 0);
@@ -149,12 +150,12 @@ impl<'a> Given<'a> {
     }
 }
 
-/// Lua 5.1 has one type of number, which `mlua` tells apart.
+/// Lua 5.1 has a single number type, which `mlua` splits into integers and floats.
 pub(super) fn number_of(value: &Value) -> Option<f64> {
     value.as_number().or_else(|| value.as_integer().map(|number| number as f64))
 }
 
-/// As Lua's `type` says it.
+/// The type's name, as Lua's `type` returns it.
 pub(super) fn type_of(value: &Value) -> &'static str {
     match value {
         Value::Integer(_) => "number",

@@ -1,17 +1,17 @@
-//! Lua's patterns, matched a step at a time. Pure.
+//! An interruptible matcher for Lua's patterns. Pure.
 //!
-//! Lua's own matcher is one instruction to the meter, and may take years, or more stack than there is. This one follows it
-//! (`match` in `lstrlib.c` of Lua 5.1), pays for each step, and goes no deeper than it may.
+//! Lua's own matcher counts as one instruction for the meter, yet may run for years or overflow the stack. This one follows the same
+//! algorithm (`match` in `lstrlib.c` of Lua 5.1), but charges for each step and limits its recursion depth.
 
-/// How deep choices within a pattern may be nested.
+/// The maximum recursion depth of backtracking within a pattern.
 const DEPTH_MAX: usize = 200;
 /// The most captures. Lua's own bound.
 const CAPTURES_MAX: usize = 32;
 
-/// Why there is no answer.
+/// Why matching has failed to produce a result.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Fault {
-    /// In Lua's words.
+    /// With Lua's error message.
     #[error("{0}")]
     Malformed(&'static str),
     #[error("the script was stopped")]
@@ -28,7 +28,7 @@ pub(super) enum Capture {
         start: usize,
         end: usize,
     },
-    /// `()`: where it is, and not what.
+    /// `()`: captures a position, not text.
     Place(usize),
 }
 
@@ -40,7 +40,7 @@ pub(super) struct Found {
     pub(super) captures: Vec<Capture>,
 }
 
-/// Takes the price of some steps; false where there is nothing left.
+/// Charges for some steps. Returns false if the budget is used up.
 pub(super) type Pay<'a> = dyn FnMut(usize) -> bool + 'a;
 
 struct Matcher<'a, 'b> {
@@ -52,7 +52,7 @@ struct Matcher<'a, 'b> {
 
 type Matched<T> = Result<T, Fault>;
 
-/// The first place from `from` on that matches. A `^` at the start is an anchor if `is_anchored`.
+/// The first match at or after `from`. A `^` at the start is an anchor if `is_anchored`.
 pub(super) fn find(
     subject: &[u8],
     pattern: &[u8],
@@ -77,7 +77,7 @@ pub(super) fn find(
     Ok(None)
 }
 
-/// The first place from `from` on where `text` is.
+/// The first occurrence of `text` at or after `from`.
 pub(super) fn find_plain(subject: &[u8], text: &[u8], from: usize, pay: &mut Pay<'_>) -> Matched<Option<Found>> {
     for start in from..=subject.len() {
         let rest = subject.get(start..).unwrap_or_default();
@@ -101,7 +101,7 @@ impl Matcher<'_, '_> {
         self.pattern.get(place).copied()
     }
 
-    /// Where what matches the pattern from `p` on ends, if it begins at `s`.
+    /// Matches the pattern from position `p` against the subject from position `s`, and returns the end of the match.
     fn at(&mut self, mut s: usize, mut p: usize, depth: usize) -> Matched<Option<usize>> {
         let Some(deeper) = depth.checked_sub(1) else { return Err(Fault::Malformed("pattern too complex")) };
         loop {
@@ -225,7 +225,7 @@ impl Matcher<'_, '_> {
         Ok(None)
     }
 
-    /// `%f[set]`: where the pattern goes on.
+    /// `%f[set]`: returns the position at which the pattern continues.
     fn frontier(&mut self, s: usize, p: usize) -> Matched<Option<usize>> {
         if self.byte(p) != Some(b'[') {
             return Err(Fault::Malformed("missing '[' after '%f' in pattern"));
@@ -258,7 +258,7 @@ impl Matcher<'_, '_> {
             Some(b'%') => Ok(p + 2),
             Some(b'[') => {
                 let mut place = if self.byte(p + 1) == Some(b'^') { p + 2 } else { p + 1 };
-                // The first one is part of the set, even if it is a bracket.
+                // The first character is part of the set, even if it is a bracket.
                 loop {
                     place += match self.byte(place) {
                         None => return Err(Fault::Malformed("malformed pattern (missing ']')")),
@@ -342,7 +342,7 @@ mod tests {
         }
     }
 
-    /// Each as `string.match` of Lua 5.1 has it.
+    /// The expected results are those of `string.match` in Lua 5.1.
     #[test]
     fn patterns_match_as_in_lua() {
         for (subject, pattern, expected) in [

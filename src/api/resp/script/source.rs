@@ -12,16 +12,16 @@ use crate::api::error::{ApiError, Written};
 use crate::api::resp::args::Refusal;
 use crate::memory::MemoryBounds;
 
-/// The most memory that a script may use, in bytes. Less under a small limit of memory.
+/// The most memory that a script may use, in bytes. It is less if the node has a small memory limit.
 pub(super) const MEMORY_BYTES_MAX: usize = MemoryBounds::UNLIMITED.script;
 
-/// What a script may say of itself. All but the first ask for what is so anyway, or cannot be.
+/// The flags that a script may declare. All but the first have no effect: they ask for what holds anyway, or for what cannot occur.
 const FLAGS: [&str; 5] = ["no-writes", "allow-oom", "allow-stale", "no-cluster", "allow-cross-slot-keys"];
 
 /// The most compiled code that is kept with a script, in bytes.
 const CODE_BYTES_MAX: usize = 256 * 1024;
 
-/// The SHA-1 of a text, as hexadecimal digits in lower case: what a script is called.
+/// The SHA-1 of a script's text, as lower-case hexadecimal digits. It identifies the script.
 pub(super) type ScriptDigest = [u8; 40];
 
 pub(super) fn digest_of(text: &[u8]) -> ScriptDigest {
@@ -34,13 +34,13 @@ pub(super) fn digest_of(text: &[u8]) -> ScriptDigest {
     digest
 }
 
-/// A script, and all that is worked out once for its runs.
+/// A script, and everything that is computed once for all its runs.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Script {
     pub(super) digest: ScriptDigest,
     pub(super) digest_text: Bytes,
     pub(super) text: Bytes,
-    /// The error is the line of a reply.
+    /// The error is the line to reply with.
     pub(super) shebang: Result<Shebang, String>,
     /// Whether its text looks as if it calls commands.
     pub(super) may_call: bool,
@@ -51,7 +51,7 @@ pub(super) struct Script {
 /// What `#!lua flags=…` in the first line says.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Shebang {
-    /// Without the end of its line, so that Lua counts that line.
+    /// The length of that line. It excludes the line break, so that Lua still counts the line.
     bytes: usize,
     pub(super) only_reads: bool,
 }
@@ -72,12 +72,12 @@ impl Script {
         }
     }
 
-    /// What Lua is given.
+    /// The text that Lua compiles: the script without its shebang.
     pub(super) fn body(&self) -> &[u8] {
         self.text.get(self.shebang.as_ref().map_or(0, |shebang| shebang.bytes)..).unwrap_or_default()
     }
 
-    /// The room for its compiled code. Usual code is about as long as its text.
+    /// The space reserved for the compiled code. Typical code is about as long as its source text.
     pub(super) fn code_bytes_max(&self) -> usize {
         (4 * self.text.len() + 512).min(CODE_BYTES_MAX)
     }
@@ -86,7 +86,7 @@ impl Script {
         self.code.get().map(|code| &**code)
     }
 
-    /// Keeps the code of what its [body](Self::body) was compiled to, if there is room.
+    /// Stores the code that its [body](Self::body) was compiled to, if that fits into the reserved space.
     pub(super) fn keep_code(&self, compiled: &Function) {
         let code = (self.text.len() <= 4 * CODE_BYTES_MAX).then(|| compiled.dump(false));
         if let Some(code) = code.filter(|code| code.len() <= self.code_bytes_max()) {
@@ -134,7 +134,7 @@ fn shebang(text: &[u8]) -> Result<Shebang, Refusal> {
     Ok(Shebang { bytes: 2 + end, only_reads })
 }
 
-/// Whether a script can be compiled; the error otherwise.
+/// Checks that a script compiles. The inner error says why it does not.
 pub(in super::super) fn check(text: &[u8], budget: &Budget) -> Result<Result<(), Refusal>, Stop> {
     let text = match shebang(text) {
         Ok(shebang) => text.split_at(shebang.bytes).1,

@@ -1,4 +1,4 @@
-//! Lua states that serve one run after another, and the scripts that are loaded in them.
+//! Lua states, which are reused from one run to the next, and the scripts that are loaded in them.
 //!
 //! A state belongs to one thread and one org. It is taken out of the thread's list for a run, so a panic drops it.
 
@@ -17,7 +17,7 @@ use super::{compile, tools};
 use crate::api::resp::reply::Version;
 use crate::types::Org;
 
-/// What it takes to make a state.
+/// The cost in steps of creating a state.
 pub(super) const NEW_STATE_STEPS: usize = 1 << 18;
 /// The most states that a thread keeps.
 const STATES_MAX: usize = 64;
@@ -25,17 +25,17 @@ const STATES_MAX: usize = 64;
 const THREAD_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// A state that is larger after a run is dropped.
 const STATE_BYTES_MAX: usize = 8 * 1024 * 1024;
-/// What a thread may keep in one state, whatever the others keep.
+/// A thread may always keep one state of this size, however much the other threads keep.
 const ALLOWED_BYTES: usize = 512 * 1024;
 /// The most scripts that are loaded in a state.
 const LOADED_MAX: usize = 512;
-/// The most memory of those, about.
+/// The approximate limit on the memory of those scripts.
 const LOADED_BYTES_MAX: usize = 3 * 1024 * 1024;
-/// How much a state may grow in a run on a budget of steps. What one instruction can do in so little memory is short.
+/// How much a state may grow in a run on a budget of steps. With so little memory, no single instruction can take long.
 const SMALL_GROWTH_BYTES_MAX: usize = 512 * 1024;
 
 thread_local! {
-    /// The one that was used last comes last.
+    /// The thread's idle states, with the most recently used one last.
     static IDLE: RefCell<Vec<IdleState>> = const { RefCell::new(Vec::new()) };
 }
 
@@ -67,13 +67,13 @@ pub(super) struct LuaState {
     org: Org,
     /// Runs a script. It takes the script, `redis.call`, `KEYS` and `ARGV`.
     pub(super) guard: Function,
-    /// Undoes what a run did; false where it cannot.
+    /// Undoes what a run did to the state. Returns false if it cannot.
     clean: Function,
     globals: Table,
     loaded: HashMap<ScriptDigest, RegistryKey>,
     loaded_bytes: usize,
     pub(super) meter: Rc<Meter>,
-    /// In which the script gets replies: see `redis.setresp`.
+    /// The RESP version in which the script gets replies: see `redis.setresp`.
     pub(super) version: Rc<Cell<Version>>,
     pub(super) buffers: RefCell<CallBuffers>,
     pub(super) lua: Lua,
@@ -96,8 +96,8 @@ impl LuaState {
         })
     }
 
-    /// Keeps it for the next run, if it is small and can be cleaned. The threads for long work are many, so each keeps one state.
-    /// While all threads together keep more than `all_bytes_max`, each keeps one small state.
+    /// Keeps the state for the next run, if it is small and can be cleaned. There are many threads for long work, so each of them keeps
+    /// only one state. While all threads together keep more than `all_bytes_max`, each keeps only one small state.
     pub(super) fn put_back(mut self: Box<Self>, was_long_work: bool, all_bytes_max: usize) {
         let is_over = |more: usize| IDLE_BYTES.load(Ordering::Relaxed) + more > all_bytes_max;
         let mut bytes = self.lua.used_memory();
@@ -106,7 +106,7 @@ impl LuaState {
             return;
         }
         if bytes > ALLOWED_BYTES && is_over(bytes) {
-            // Much of it is garbage, as a rule.
+            // Much of the memory is usually garbage.
             if self.lua.gc_collect().is_err() {
                 return;
             }
@@ -126,12 +126,12 @@ impl LuaState {
         });
     }
 
-    /// Lets it grow by so much from here, so that what earlier runs left does not count.
+    /// Lets the state grow by `bytes` from its current size, so that what earlier runs left does not count.
     fn allow(&self, bytes: usize) -> mlua::Result<()> {
         self.lua.set_memory_limit(self.lua.used_memory() + bytes).map(drop)
     }
 
-    /// Loads a script unless it is loaded, and bounds the memory of its run. The inner error is one of syntax.
+    /// Loads a script unless it is already loaded, and limits the memory of its run. The inner error is a syntax error.
     pub(super) fn prepare(&mut self, script: &Script, bytes_max: usize) -> mlua::Result<Result<(), String>> {
         self.allow(bytes_max)?;
         if !self.loaded.contains_key(&script.digest) {
@@ -165,7 +165,7 @@ impl LuaState {
         if let Some(code) = script.code() {
             self.meter.charge(code.len())?;
             let chunk = self.lua.load(code).set_name(NAME).set_mode(ChunkMode::Binary);
-            // Lua checks compiled code more strictly than it compiles. What it refuses is compiled anew.
+            // Lua's check of compiled code is stricter than its compiler. If it refuses the code, the text is compiled again.
             if let Ok(function) = chunk.set_environment(self.globals.clone()).into_function() {
                 return Ok(Ok(function));
             }
@@ -195,7 +195,8 @@ mod tests {
         assert_eq!(IDLE.with_borrow(Vec::len), 1);
     }
 
-    /// Each thread kept 16 MiB whatever the node's memory, and a node has as many threads as its machine has cores.
+    /// Regression test: each thread kept 16 MiB whatever the node's memory limit, and a node has as many threads as its machine has
+    /// cores.
     #[test]
     fn beyond_the_bound_of_all_threads_one_small_state_is_kept() {
         let [a, b] = ["a", "b"].map(|org| Org::parse(org).unwrap());

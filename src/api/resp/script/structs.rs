@@ -1,4 +1,4 @@
-//! `struct`: numbers and texts in the layouts of C. Sizes and byte order are those of x86-64 on every node.
+//! The Lua library `struct`: packs numbers and strings in C layouts. Sizes and byte order are those of x86-64 on every node.
 //!
 //! Each byte of a format and of the data counts as an instruction.
 
@@ -24,9 +24,9 @@ enum PackKind {
     Double,
     /// A zero byte.
     Gap,
-    /// Of a fixed size; of any where that is 0.
+    /// A string of a fixed size, or of any size if that is 0.
     Text,
-    /// It ends with a zero byte.
+    /// A string that ends with a zero byte.
     Terminated,
     /// Says how the following fields are laid out.
     Setting(u8),
@@ -35,7 +35,7 @@ enum PackKind {
 struct PackField {
     kind: PackKind,
     size: usize,
-    /// Bytes before it, so that it is aligned.
+    /// The padding bytes before the field, for alignment.
     padding: usize,
 }
 
@@ -73,7 +73,7 @@ impl<'a> PackFormat<'a> {
         if kind == integer && size > INTEGER_BYTES_MAX {
             return Err(self.given.error(format!("integral size {size} is larger than limit of {INTEGER_BYTES_MAX}")));
         }
-        // Redis masks with sizes that are no power of two as well, and data has to lie where it puts it.
+        // Redis also masks with sizes that are not a power of two, and the layout has to match that of Redis.
         let mask = if kind == PackKind::Text { 0 } else { size.min(self.alignment).saturating_sub(1) };
         Ok(Some(PackField { kind, size, padding: (mask + 1 - (offset & mask)) & mask }))
     }
@@ -149,7 +149,7 @@ fn big_endian(number: f64, kind: PackKind, size: usize) -> Vec<u8> {
     (0..size).rev().map(|place| bits.to_le_bytes().get(place).copied().unwrap_or(0)).collect()
 }
 
-/// The values, and the place behind them.
+/// Returns the values, and the position after them.
 fn unpack(given: Given<'_>) -> mlua::Result<MultiValue> {
     let (text, data) = (given.text(1)?, given.text(2)?);
     let (text, data) = (text.as_bytes(), data.as_bytes());
@@ -200,7 +200,7 @@ fn size(given: Given<'_>) -> mlua::Result<usize> {
         match kind {
             PackKind::Terminated => return Err(given.bad(1, "option 's' has no fixed size")),
             PackKind::Text if size == 0 => return Err(given.bad(1, "option 'c0' has no fixed size")),
-            // Only here Redis passes over letters that mean nothing.
+            // Only here does Redis skip unknown letters.
             PackKind::Setting(setting) if !setting.is_ascii_alphanumeric() => format.set(setting)?,
             _ => total = total.saturating_add(padding + size),
         }

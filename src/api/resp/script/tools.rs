@@ -1,4 +1,4 @@
-//! What `prelude.lua` is given to make a script's surroundings of.
+//! The Rust functions from which `prelude.lua` builds a script's environment.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -13,11 +13,11 @@ use super::{bit, cjson, cmsgpack, compile, structs, values};
 use crate::api::resp::REDIS_VERSION;
 use crate::api::resp::reply::Version;
 
-/// Where a line of `redis.log` is cut.
+/// A line of `redis.log` is truncated to this length.
 const LOG_BYTES_MAX: usize = 16 * 1024;
-/// Stands for a capture that was never closed. That is an error only where the capture is used.
+/// Stands for a capture that was never closed. That is an error only if the capture is used.
 const UNFINISHED: Value = Value::Boolean(false);
-/// As the first argument of `redis.call`, it makes that `redis.pcall`. No script can get hold of it.
+/// As the first argument of `redis.call`, this makes it behave as `redis.pcall`. No script can obtain this value.
 pub(super) const QUIET: Value = Value::LightUserData(LightUserData(std::ptr::dangling_mut()));
 
 type Fill = fn(&Library<'_>) -> mlua::Result<()>;
@@ -25,7 +25,7 @@ type Fill = fn(&Library<'_>) -> mlua::Result<()>;
 const LIBRARIES: [(&str, Fill); 4] =
     [("cjson", cjson::fill), ("cmsgpack", cmsgpack::fill), ("struct", structs::fill), ("bit", bit::fill)];
 
-/// An error in the words of a reply.
+/// An error that is already formatted as an error reply.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 struct ErrorReply(String);
@@ -34,7 +34,7 @@ pub(super) fn refused(line: impl Into<String>) -> mlua::Error {
     mlua::Error::external(ErrorReply(line.into()))
 }
 
-/// Everything but what the keys are needed for.
+/// All functions except those that need access to keys.
 pub(super) fn all(lua: &Lua, meter: &Rc<Meter>, chosen: &Rc<Cell<Version>>) -> mlua::Result<Table> {
     let library = Library::new(lua, meter)?;
     let node = &library.table;
@@ -84,7 +84,7 @@ fn hash(given: Given<'_>) -> mlua::Result<LuaString> {
     given.lua.create_string(digest_of(&text.as_bytes()))
 }
 
-/// The text of an error that one of these functions raised, and whether it is in the words of a reply.
+/// The text of an error that one of these functions raised, and whether it is already formatted as an error reply.
 fn reason(why: &Value, meter: &Meter) -> (String, bool) {
     let Value::Error(why) = why else { return ("an error of an unknown kind".to_owned(), false) };
     let mut why = &**why;
@@ -171,16 +171,16 @@ fn search_in(given: Given<'_>) -> mlua::Result<MultiValue> {
     places(given.lua, &text.as_bytes(), found)
 }
 
-/// How to look.
+/// What to search for.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum How {
-    /// For the text itself.
+    /// The literal text.
     Plain,
-    /// For a pattern, whose `^` is an anchor.
+    /// A pattern, in which a leading `^` is an anchor.
     Anchored,
-    /// For a pattern, where it is none.
+    /// A pattern, in which `^` is not an anchor.
     Free,
-    /// For the text itself, unless it has signs of a pattern.
+    /// The literal text, unless it contains special characters of patterns.
     Either,
 }
 
@@ -204,7 +204,7 @@ fn number(number: usize) -> Value {
     Value::Integer(i64::try_from(number).unwrap_or(i64::MAX))
 }
 
-/// The first and the last place, and the captures.
+/// The first and the last position of the match, and the captures.
 fn places(lua: &Lua, text: &[u8], found: Option<Found>) -> mlua::Result<MultiValue> {
     let Some(found) = found else { return Ok(MultiValue::from_vec(vec![Value::Nil])) };
     let mut values = captured(lua, text, &found)?;
@@ -222,7 +222,7 @@ fn captured(lua: &Lua, text: &[u8], found: &Found) -> mlua::Result<MultiValue> {
     Ok(MultiValue::from_vec(found.captures.iter().map(value).collect::<mlua::Result<_>>()?))
 }
 
-/// `math.random` and its seed: the numbers that Redis draws from the same seed. Without one they are others each time.
+/// `math.random` and its seed. The same seed gives the same numbers as in Redis. Without a seed, they differ in each run.
 fn chance(library: &Library<'_>) -> mlua::Result<()> {
     let state = PerRun::new();
     let seeding = Rc::clone(&state);
@@ -242,13 +242,13 @@ fn chance(library: &Library<'_>) -> mlua::Result<()> {
     })
 }
 
-/// Where `drand48` begins.
+/// The initial state of `drand48` for a seed.
 #[expect(clippy::cast_sign_loss, reason = "48 bits of it, whatever they mean")]
 fn seeded(seed: i64) -> u64 {
     ((seed as u64) << 16 | 0x330e) & ((1 << 48) - 1)
 }
 
-/// The next state, and a number from 0 to 1, which it never is.
+/// The next state, and a number that is at least 0 and less than 1.
 fn next_random(state: u64) -> (u64, f64) {
     let next = state.wrapping_mul(0x5_deec_e66d).wrapping_add(0xb) & ((1 << 48) - 1);
     let drawn = u32::try_from(next >> 17).unwrap_or_default() % 0x7fff_ffff;

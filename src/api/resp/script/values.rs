@@ -1,4 +1,4 @@
-//! Replies as a script sees them, and what a script returns as a reply. Both ways as Redis has it.
+//! Converts replies to Lua values, and a script's return value to a reply. Both conversions follow Redis.
 
 use std::borrow::Cow;
 
@@ -11,9 +11,9 @@ use super::native::{TABLE_INSTRUCTIONS, number_of};
 use crate::api::admission::work_memory::{MemoryUse, WorkMemory};
 use crate::api::resp::numbers::{leading, shortest};
 
-/// How deep a list of lists may be that a script returns.
+/// The maximum nesting depth of the lists that a script returns.
 const DEPTH_MAX: usize = 64;
-/// What it counts to hand a value to Lua, beside its bytes.
+/// The instructions charged for passing a value to Lua, apart from its bytes.
 const VALUE_INSTRUCTIONS: usize = 32;
 
 /// `KEYS` or `ARGV`.
@@ -22,7 +22,7 @@ pub(super) fn list<'a>(
     meter: &Meter,
     texts: impl ExactSizeIterator<Item = Cow<'a, [u8]>>,
 ) -> mlua::Result<Table> {
-    // The size to which it would grow: what `#` says of a list with gaps depends on it.
+    // Allocate the size to which the table would grow, because the result of `#` on a list with gaps depends on it.
     let room = if texts.len() == 0 { 0 } else { texts.len().next_power_of_two() };
     let table = lua.create_table_with_capacity(room, 0)?;
     for (text, place) in texts.zip(1..) {
@@ -32,7 +32,7 @@ pub(super) fn list<'a>(
     Ok(table)
 }
 
-/// What a script gets of a reply, which is whole. Of the types of RESP3, it knows those that commands on keys answer.
+/// Converts a complete reply to a Lua value. Of the RESP3 types, it supports those that commands on keys reply with.
 pub(super) fn of_reply(lua: &Lua, meter: &Meter, reply: &[u8]) -> mlua::Result<Value> {
     meter.charge(reply.len() / 8)?;
     read(lua, meter, &mut &*reply)
@@ -86,18 +86,18 @@ fn read(lua: &Lua, meter: &Meter, rest: &mut &[u8]) -> mlua::Result<Value> {
     }
 }
 
-/// Adds an argument of `redis.call` to `words`; false where it is no text and no number.
+/// Adds an argument of `redis.call` to `words`. Returns false if it is neither a string nor a number.
 pub(super) fn add_argument(value: &Value, words: &mut Vec<u8>) -> bool {
     match (value, number_of(value)) {
         (Value::String(text), _) => words.extend_from_slice(&text.as_bytes()),
-        // Adding zero takes the sign from -0.
+        // Adding zero turns -0 into 0.
         (_, Some(number)) => words.extend_from_slice(shortest(number + 0.0).as_bytes()),
         _ => return false,
     }
     true
 }
 
-/// Writes what a script returned. `chosen` is the version that the script has asked for, whichever its client speaks.
+/// Writes what a script returned. `chosen` is the RESP version that the script has asked for, which may differ from its client's.
 pub(super) fn write(
     value: &Value,
     chosen: Version,
@@ -108,7 +108,7 @@ pub(super) fn write(
     ValueWriter { reply, chosen, meter, memory, room: REPLY_BYTES_MAX }.value(value, DEPTH_MAX)
 }
 
-/// A table may hold another many times, so a reply can be far larger than the memory that it is made of.
+/// Writes a Lua value as a reply. A table may contain another many times, so the reply can be far larger than the value's memory.
 struct ValueWriter<'a, 'b> {
     reply: &'a mut Reply<'b>,
     chosen: Version,
@@ -148,7 +148,7 @@ impl ValueWriter<'_, '_> {
         self.take(text.len()).map(|()| self.reply.line_of(kind, text))
     }
 
-    /// The first of these fields that has the right type says what a table stands for.
+    /// The first of these fields that has the right type decides what kind of reply the table becomes.
     fn table(&mut self, table: &Table, depth: usize) -> mlua::Result<()> {
         if let Value::String(text) = table.raw_get("err")? {
             let text = text.as_bytes();
@@ -205,7 +205,7 @@ impl ValueWriter<'_, '_> {
     }
 
     fn list(&mut self, table: &Table, depth: usize) -> mlua::Result<()> {
-        // It ends where the first one is missing, whatever comes behind.
+        // The list ends at the first missing element, whatever follows it.
         let mut length = 0;
         while !table.raw_get::<Value>(length + 1)?.is_nil() {
             self.take(8)?;
@@ -216,7 +216,7 @@ impl ValueWriter<'_, '_> {
     }
 }
 
-/// The text that a table has under a name.
+/// The string in the table's field `name`.
 pub(super) fn line(table: &Table, name: &str) -> mlua::Result<Option<String>> {
     let text: Value = table.raw_get(name)?;
     Ok(text.as_string().map(LuaString::to_string_lossy))

@@ -1,4 +1,4 @@
-//! `cjson.decode`. As in Redis it takes more than JSON: any byte but NUL in a string, and numbers as C writes them.
+//! `cjson.decode`. As in Redis, it accepts more than JSON: any byte but NUL in a string, and numbers in C's syntax.
 //!
 //! Lua's values are made as the text is read, so they count against the script's memory.
 
@@ -17,7 +17,7 @@ enum JsonToken {
 }
 
 impl JsonToken {
-    /// What Redis' errors call it.
+    /// The token's name in Redis' error messages.
     fn name(&self) -> &'static str {
         match self {
             Self::Mark(b'{') => "T_OBJ_BEGIN",
@@ -39,7 +39,7 @@ impl JsonToken {
 /// A table that is partly read.
 struct DecodingTable {
     table: Table,
-    /// The mark that ends it.
+    /// The bracket that closes the table.
     end: u8,
     entries: usize,
 }
@@ -50,7 +50,7 @@ struct Decoder<'a> {
     text: &'a [u8],
     /// The next byte to read.
     at: usize,
-    /// Where the last token began, or went wrong.
+    /// The offset to report in errors: where the last token began, or where it became invalid.
     blamed: usize,
     open: Vec<DecodingTable>,
 }
@@ -94,7 +94,7 @@ impl<'a> Decoder<'a> {
         Ok(Value::Table(table))
     }
 
-    /// Begins the next entry of a table, unless that ends.
+    /// Begins the next entry of a table, unless the table ends here.
     fn resume(&mut self, DecodingTable { table, end, entries }: DecodingTable) -> mlua::Result<()> {
         let is_list = end == b']';
         let token = match self.token()? {
@@ -112,7 +112,7 @@ impl<'a> Decoder<'a> {
         table.raw_set(name, self.begin(token)?)
     }
 
-    /// The key that this token is. Its colon is read, too.
+    /// Takes this token as an object's key, and also reads the colon after it.
     fn name(&mut self, token: JsonToken) -> mlua::Result<LuaString> {
         let JsonToken::Scalar(Value::String(name)) = token else {
             return Err(self.expected("object key string", &token));

@@ -48,7 +48,7 @@ impl Encoder<'_> {
         self.given.error(format!("Cannot serialise {kind}: {why}"))
     }
 
-    /// Writes a value; of a table only its bracket.
+    /// Writes a value. For a table, writes only the opening bracket.
     fn begin(&mut self, value: &Value) -> mlua::Result<()> {
         match (value, number_of(value)) {
             (_, Some(number)) => self.number(number),

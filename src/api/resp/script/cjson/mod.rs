@@ -1,6 +1,6 @@
-//! `cjson`: what Redis' scripts read and write JSON with. Each byte of JSON counts as an instruction.
+//! The Lua library `cjson`, with which Redis' scripts read and write JSON. Each byte of JSON counts as an instruction.
 //!
-//! Neither direction recurses, so nesting takes no room on the thread's stack.
+//! Neither direction recurses, so nesting uses no space on the thread's stack.
 
 mod decode;
 mod encode;
@@ -13,7 +13,7 @@ use mlua::Value;
 use self::settings::{SETTERS, Settings};
 use super::native::{Given, Library, PerRun};
 
-/// Each library has settings of its own, which each run begins anew.
+/// Each instance of the library has its own settings, which are reset for each run.
 pub(super) fn fill(library: &Library<'_>) -> mlua::Result<()> {
     let settings = PerRun::new();
     let (writing, reading) = (Rc::clone(&settings), Rc::clone(&settings));

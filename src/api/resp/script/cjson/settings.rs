@@ -1,4 +1,5 @@
-//! What a script may choose about JSON. Each function takes new values, or nil for none, and returns those that hold.
+//! The settings of `cjson` that a script may change. Each function takes new values (nil keeps the old one), and returns those in
+//! effect.
 
 use mlua::{IntoLuaMulti as _, MultiValue, Value};
 
@@ -20,9 +21,9 @@ pub(super) enum NotFinite {
 pub(super) struct Settings {
     /// Whether a list with too many gaps becomes an object. It is refused otherwise.
     pub(super) converts_sparse: bool,
-    /// How many places a list may have for each value; any number if 0.
+    /// The highest allowed ratio of a list's length to its number of values. 0 means no limit.
     pub(super) sparse_ratio: usize,
-    /// A list that is no longer may have any gaps.
+    /// A list up to this length may have any number of gaps.
     pub(super) sparse_safe: usize,
     pub(super) encode_depth_max: usize,
     pub(super) decode_depth_max: usize,
@@ -30,7 +31,7 @@ pub(super) struct Settings {
     pub(super) not_finite: NotFinite,
     /// Whether `0x10`, `01`, `+1`, `inf` and `nan` are read.
     pub(super) reads_any_number: bool,
-    /// Changes no result.
+    /// Has no effect on results.
     keeps_buffer: bool,
 }
 
@@ -50,7 +51,7 @@ impl Settings {
 
 type Setter = fn(Given<'_>, &mut Settings) -> mlua::Result<MultiValue>;
 
-/// Each with its name, and the most arguments that it takes.
+/// Each setter, with its name and the most arguments that it takes.
 pub(super) const SETTERS: [(&str, usize, Setter); 7] = [
     ("encode_sparse_array", 3, sparse),
     ("encode_max_depth", 1, |g, s| count(g, 1, (1, COUNT_MAX), &mut s.encode_depth_max)?.into_lua_multi(g.lua)),
