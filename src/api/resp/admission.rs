@@ -1,13 +1,13 @@
-//! Which commands a connection carries out just now. Pure.
+//! Decides whether a connection may run a command in its current state. Pure.
 //!
-//! A client may send a pipeline before it reads one answer, so whatever follows a command that failed is on its way already. Two
-//! commands change what those behind it mean, and where they fail, nothing behind them may be carried out:
+//! A client may send a whole pipeline before it reads any reply, so the commands after a failed one are already on their way. Two
+//! commands change the meaning of the commands after them. If one of the two fails, those later commands must not run:
 //!
-//! - `MULTI`: what comes up to `EXEC` happens as one, or not at all. Each command is looked at and waits in a [`Queue`]. Where one
-//!   cannot be part of it, `EXEC` answers with `EXECABORT`.
-//! - `AUTH`, or `HELLO … AUTH`: it picks the shard. Where a connection's first one failed, its client means another shard than
-//!   `_/default`, where it would go on otherwise; so it is in no shard until an `AUTH` succeeds. One that has logged in stays
-//!   where it was, as in Redis.
+//! - `MULTI`: the commands up to `EXEC` run atomically, or not at all. Each is checked and then waits in a [`Queue`]. If one cannot be
+//!   part of the transaction, `EXEC` replies with `EXECABORT`.
+//! - `AUTH`, or `HELLO … AUTH`: it selects the shard. If a connection's first login fails, its commands would go to `_/default`, which
+//!   is not the shard that the client means. So the connection has no shard until an `AUTH` succeeds. A connection that has already
+//!   logged in keeps its shard, as in Redis.
 
 use super::args::{Args, Limits, Refusal};
 use super::commands::{EXEC, Parsed, Spec, parse, spec_of};
@@ -17,13 +17,13 @@ use crate::store::transaction::{TRANSACTION_BYTES_MAX, TRANSACTION_KEYS_MAX};
 
 /// The most commands between `MULTI` and `EXEC`.
 const QUEUE_MAX: usize = 8 * TRANSACTION_KEYS_MAX;
-/// The most bytes that they take in memory: those of the largest transaction, and 256 for each command.
+/// The most memory that those commands may take: the bytes of the largest transaction, plus 256 for each command.
 const QUEUE_BYTES_MAX: usize = TRANSACTION_BYTES_MAX + 256 * QUEUE_MAX;
 
-/// What holds commands up, if anything does.
+/// The state of a connection that can keep commands from running: an open `MULTI`, or a failed login.
 #[derive(Debug, Default)]
 pub(super) struct Admission {
-    /// Where `MULTI` was the last word.
+    /// The queued commands, between `MULTI` and `EXEC`.
     queue: Option<Queue>,
     has_logged_in: bool,
     is_locked_out: bool,
@@ -32,7 +32,7 @@ pub(super) struct Admission {
 impl Queue {
     fn add(&mut self, args: Args<'_>, limits: Limits<'_>) -> Result<&'static Spec, Refusal> {
         let spec = spec_of(args)?;
-        // A fault in its arguments is told by EXEC, in its place.
+        // An error in the command's arguments is reported by EXEC, as that command's reply.
         if (spec.parse)(args, limits).is_ok_and(|request| !request.fits_transaction()) {
             let name = spec.name.replace('|', " ").to_uppercase();
             return Err(Refusal::new(format!(
@@ -52,20 +52,20 @@ impl Queue {
         Ok(spec)
     }
 
-    /// None of it will be carried out.
+    /// Marks the transaction as failed: none of its commands will run.
     fn spoil(&mut self) {
         *self = Self { is_spoilt: true, ..Self::default() };
     }
 }
 
 impl Admission {
-    /// True for what a web browser sends that was made to write to a port of Redis: its headers are no commands, but its body
-    /// may be. Redis' own guard, which ends the connection.
+    /// True for an HTTP request from a web browser that was tricked into writing to a Redis port. Its headers are not commands, but its
+    /// body may be. Redis has the same guard, which closes the connection.
     pub(super) fn is_http(args: Args<'_>) -> bool {
         args.is(0, "post") || args.is(0, "host:")
     }
 
-    /// What a command asks for, if it may be carried out just now.
+    /// Parses a command into a request, if the command may run in the connection's current state.
     pub(super) fn understand(&mut self, args: Args<'_>, is_subscribed: bool, limits: Limits<'_>) -> Parsed {
         let allowed = if is_subscribed { check_while_subscribed(args) } else { Ok(()) };
         let parsed = allowed.and_then(|()| self.admit(args, limits));
@@ -75,7 +75,7 @@ impl Admission {
         parsed
     }
 
-    /// Lets a command through, has it wait for `EXEC`, or says why neither.
+    /// Admits a command, queues it for `EXEC`, or refuses it.
     fn admit(&mut self, args: Args<'_>, limits: Limits<'_>) -> Parsed {
         let is = |names: &[&str]| names.iter().any(|name| args.is(0, name));
         if self.is_locked_out && !is(&["auth", "hello", "quit", "reset"]) {
@@ -126,21 +126,21 @@ impl Admission {
         self.queue.as_ref().map_or(0, |queue| queue.bytes)
     }
 
-    /// A command was lost that would have waited for `EXEC`, or there is no room for those that do.
+    /// Fails the open transaction, if any: one of its commands was discarded, or the queued commands exceed the memory budget.
     pub(super) fn spoil(&mut self) {
         if let Some(queue) = &mut self.queue {
             queue.spoil();
         }
     }
 
-    /// Learns how a login ended.
+    /// Records the outcome of a login.
     pub(super) fn on_login(&mut self, succeeded: bool) {
         self.has_logged_in |= succeeded;
         self.is_locked_out = !self.has_logged_in;
     }
 }
 
-/// Refuses what RESP2 has no words for between messages of subscriptions.
+/// Refuses the commands whose replies RESP2 cannot distinguish from the messages of a subscription.
 fn check_while_subscribed(args: Args<'_>) -> Result<(), Refusal> {
     let name = spec_of(args)?.name;
     if name.ends_with("subscribe") || matches!(name, "ping" | "quit" | "reset") {
@@ -163,7 +163,7 @@ mod tests {
     use crate::api::resp::reply::Version;
     use crate::api::resp::request::AtOnce;
 
-    /// Sends these commands, one after the other; what became of each: `ok`, `queued`, or the first word of the error.
+    /// Sends these commands in order, and returns the outcome of each: `ok`, `queued`, or the first word of the error.
     fn told(admission: &mut Admission, commands: &[&str]) -> Vec<String> {
         let limits = Limits { key_bytes_max: 100, value_bytes_max: 100, clock: &Default::default };
         let tell = |command: &&str| match admission.admit(LineWords::of(command.as_bytes()).unwrap().args(), limits) {
@@ -190,7 +190,7 @@ mod tests {
         assert_eq!(told(&mut Admission::default(), &["multi now", "get a"]), ["ERR", "ok"], "that is no MULTI");
     }
 
-    /// A MULTI was refused, and the commands behind it were carried out all the same.
+    /// Regression test: a MULTI was refused, and the commands after it ran all the same.
     #[test]
     fn a_command_that_cannot_wait_takes_all_others_along() {
         for wrong in

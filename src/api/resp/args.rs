@@ -1,4 +1,4 @@
-//! What every command needs: its arguments, their bounds, and the words in which it is refused.
+//! Helpers for parsing any command: access to its arguments, their limits, and the errors with which a command is refused.
 
 use std::borrow::Cow;
 use std::ops::Range;
@@ -11,7 +11,7 @@ use crate::api::error::ApiError;
 use crate::clock::Lead;
 use crate::types::{Key, Value};
 
-/// The arguments of one command, where they lie in the connection's input.
+/// The arguments of one command, as ranges of the connection's input buffer.
 #[derive(Clone, Copy)]
 pub(super) struct Args<'a> {
     buf: &'a [u8],
@@ -27,7 +27,7 @@ impl<'a> Args<'a> {
         self.ranges.len()
     }
 
-    /// The argument at `place`, 0 being the command's name; empty where there is none.
+    /// The argument at index `place`, 0 being the command's name. Empty if there is none.
     pub(super) fn at(&self, place: usize) -> &'a [u8] {
         self.ranges.get(place).and_then(|range| self.buf.get(range.clone())).unwrap_or_default()
     }
@@ -75,7 +75,7 @@ impl<'a> OptionReader<'a> {
         self.args.at(self.place - 1)
     }
 
-    /// Takes words as long as they are among `names`, and tells which of those were there.
+    /// Consumes words as long as they are among `names`, and returns which of the names were present.
     pub(super) fn flags<const N: usize>(&mut self, names: [&str; N]) -> [bool; N] {
         let mut flags = [false; N];
         while let Some((_, flag)) = names.iter().zip(&mut flags).find(|(name, _)| self.takes(name, 0)) {
@@ -85,12 +85,12 @@ impl<'a> OptionReader<'a> {
     }
 }
 
-/// The bounds of what is parsed.
+/// The limits and the clock that parsing a command needs.
 #[derive(Clone, Copy)]
 pub(super) struct Limits<'a> {
     pub(super) key_bytes_max: usize,
     pub(super) value_bytes_max: usize,
-    /// Tells the time by which values expire, and its lead: asked only where it matters.
+    /// Returns the time by which values expire, and its clock offset. Called only if a command needs them.
     pub(super) clock: &'a dyn Fn() -> (i64, Lead),
 }
 
@@ -112,7 +112,8 @@ impl Limits<'_> {
         words.map(|key| self.key(key)).collect()
     }
 
-    /// A pattern or a channel. There is room for a class of two for each byte of the longest key, and for a channel's beginning.
+    /// Copies a pattern or a channel name. The limit allows for a two-character class for each byte of the longest key, plus a
+    /// channel's prefix.
     pub(super) fn pattern(&self, bytes: &[u8]) -> Result<Bytes, Refusal> {
         let (length, max) = (bytes.len(), 4 * self.key_bytes_max + 64);
         if length > max {
@@ -123,7 +124,7 @@ impl Limits<'_> {
         Ok(copy(bytes))
     }
 
-    /// Copies the value: kept as a slice it would hold on to all of the connection's input around it.
+    /// Copies the value, because a slice of the input would keep the connection's whole input buffer alive.
     pub(super) fn value(&self, bytes: &[u8]) -> Result<Value, Refusal> {
         if bytes.len() > self.value_bytes_max {
             let too_large = crate::types::InvalidInput::ValueTooLarge { bytes: bytes.len(), max: self.value_bytes_max };
@@ -133,7 +134,7 @@ impl Limits<'_> {
     }
 }
 
-/// A command that is not carried out: the error line to answer, and the label to count it by.
+/// The refusal of a command: the error line to reply with, and the label under which metrics count it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Refusal {
     pub(super) line: String,
@@ -155,7 +156,7 @@ impl From<ApiError> for Refusal {
 /// The most bytes of what a client sent that an error shows.
 pub(super) const SHOWN_BYTES_MAX: usize = 128;
 
-/// The beginning of an argument, for an error. What is no text is shown as such.
+/// The start of an argument, for an error message. Invalid UTF-8 is shown as replacement characters.
 pub(super) fn shown(argument: &[u8]) -> Cow<'_, str> {
     String::from_utf8_lossy(until_nul(argument.get(..SHOWN_BYTES_MAX).unwrap_or(argument)))
 }
@@ -186,7 +187,7 @@ pub(super) fn database(number: &[u8]) -> Result<u8, Refusal> {
     number.filter(|number| *number < DATABASES).ok_or_else(|| Refusal::new("ERR DB index is out of range"))
 }
 
-/// What Redis sees of a text where it takes it for a string of C.
+/// The text up to its first NUL, which is what Redis sees when it treats the text as a C string.
 pub(super) fn until_nul(text: &[u8]) -> &[u8] {
     text.split(|byte| *byte == 0).next().unwrap_or_default()
 }
@@ -199,7 +200,7 @@ pub(super) fn lowered(args: Args<'_>, from: usize) -> Vec<Bytes> {
     args.from(from).map(|word| Bytes::from(word.to_ascii_lowercase())).collect()
 }
 
-/// The most commands, settings or sections that one question about the server names: many times as many as there are.
+/// The most commands, settings or sections that one query about the server may name. Many times more than exist.
 const TOPICS_MAX: usize = 1_024;
 /// The most bytes of their names together.
 const TOPICS_BYTES_MAX: usize = 64 * 1024;

@@ -1,6 +1,6 @@
-//! Commands that take effect at one moment: a transaction, a script, `RENAME` and the like.
+//! Commands that take effect atomically: a transaction, a script, `RENAME` and the like.
 //!
-//! The [executor](super::executor) runs them on a copy of the rows, until what they leave is agreed on.
+//! The [executor](super::executor) runs them on a copy of the rows, and repeats that until the resulting write is agreed on.
 
 use std::sync::Arc;
 
@@ -25,16 +25,16 @@ use crate::api::service::not_blind;
 use crate::store::transaction::{InvalidTransaction, TRANSACTION_KEYS_MAX};
 use crate::types::{Key, ShardId};
 
-/// The operation for the time of a workspace. None if it cannot be had for that.
+/// Parses a command again with the time of a workspace. `None` if that yields no operation.
 type Reparse = Box<dyn Fn(&Workspace<'_>) -> Result<Option<Operation>, Stop> + Send + Sync>;
 
 pub(super) enum BatchItem {
     Operation(Operation),
-    /// One whose arguments depend on the time.
+    /// An operation whose arguments depend on the current time.
     Timed(Operation, Reparse),
     Script(ScriptCall),
     Publish(Publish),
-    /// It asks for nothing that has to do with keys, or its arguments are wrong.
+    /// The ready-made reply of a command that uses no keys, or whose arguments are wrong.
     Answered(BytesMut),
 }
 
@@ -54,11 +54,11 @@ impl BatchItem {
     }
 }
 
-/// Commands that happen at one moment.
+/// Commands that take effect atomically.
 #[derive(Default)]
 pub(super) struct CommandBatch {
     pub(super) items: Vec<BatchItem>,
-    /// Of a transaction that may be shipped: each item as it was sent.
+    /// For a transaction that may be forwarded: the arguments of each item, as the client sent them.
     pub(super) words: Option<Vec<Arc<LineWords>>>,
     /// Whether the answers come as one array.
     pub(super) is_multi: bool,
@@ -105,7 +105,7 @@ impl CommandBatch {
         Ok(())
     }
 
-    /// What errors call it.
+    /// The batch's name in error messages.
     pub(super) fn name(&self) -> &'static str {
         match self.items.first() {
             _ if self.is_multi => "the transaction",
@@ -120,7 +120,7 @@ impl Context {
         if self.writes == Consistency::Local { Err(not_blind()) } else { Ok(()) }
     }
 
-    /// The one shard in which all of these keys are, and each of them once, in order.
+    /// The single shard that holds all these keys, and the keys sorted and without duplicates.
     pub(super) fn gather(&self, mut keys: Vec<&Key>, is_multi: bool) -> Result<(ShardId, Vec<Key>), ApiError> {
         keys.sort_unstable();
         keys.dedup();
@@ -138,7 +138,8 @@ impl Context {
         Ok((shard, keys.into_iter().cloned().collect()))
     }
 
-    /// The call with the text of its script. One that is sent along is kept, so strangers may not send any.
+    /// Resolves the text of the call's script. A script that is sent with the call is cached, so unauthenticated clients may not send
+    /// any.
     pub(super) fn find_script(&self, call: ScriptCall) -> Result<ScriptCall, Refusal> {
         self.guest.check(Want::Anything)?;
         self.shared.scripts.resolve(&self.keyspace.shard.org, call)

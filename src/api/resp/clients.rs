@@ -1,6 +1,7 @@
-//! The connections that speak RESP, for `CLIENT LIST` and `CLIENT KILL`.
+//! The registry of RESP connections, for `CLIENT LIST` and `CLIENT KILL`.
 //!
-//! A caller sees those whose shard it may read, and ends those whose shard it may write; its own it always sees.
+//! A caller can list the connections whose shard it may read, and kill those whose shard it may write. It can always see its own
+//! connection.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -21,11 +22,11 @@ use crate::api::guest::Guest;
 pub(super) enum ClientKind {
     Normal,
     Pubsub,
-    /// A master or a replica: other nodes do not come by the socket.
+    /// A master or a replica. No connection has this type, because other nodes do not connect through the socket.
     Peer,
 }
 
-/// Which connections are meant: those that meet every condition.
+/// Selects the connections that meet every condition.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct ClientFilter {
     pub(super) ids: Option<BTreeSet<i64>>,
@@ -36,10 +37,10 @@ pub(super) struct ClientFilter {
     pub(super) but_me: bool,
 }
 
-/// All of them, by number. No more than the socket has places for.
+/// All RESP connections, by id. The socket's connection limit bounds their number.
 #[derive(Debug)]
 pub(super) struct Clients {
-    /// Of both ends of each connection to the Unix socket, as Redis shows it.
+    /// The address that Redis shows for both ends of a connection to the Unix socket.
     unix_address: String,
     known: Mutex<ClientTable>,
 }
@@ -50,12 +51,12 @@ struct ClientTable {
     clients: BTreeMap<i64, Arc<Client>>,
 }
 
-/// What others may know of a connection.
+/// The state of a connection that other connections can see.
 #[derive(Debug)]
 pub(super) struct Client {
     id: i64,
     opened: Duration,
-    /// Its own and the node's, if it came over TCP.
+    /// The client's address and the node's, if the connection is over TCP.
     addresses: Option<[String; 2]>,
     killed: CancellationToken,
     shown: Mutex<(Session, Activity)>,
@@ -63,7 +64,7 @@ pub(super) struct Client {
     pub(super) invalidations: Arc<Invalidations>,
 }
 
-/// What a connection does.
+/// A connection's current activity.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Activity {
     /// When its last command was read.
@@ -85,7 +86,7 @@ impl Clients {
         Self { unix_address: format!("{path}:0"), known: Mutex::default() }
     }
 
-    /// One more, until it [leaves](Self::leave).
+    /// Registers a connection, until it [leaves](Self::leave).
     pub(super) fn enter(&self, now: Duration, addresses: Option<[SocketAddr; 2]>) -> Arc<Client> {
         let addresses = addresses.map(|both| both.map(|address| address.to_string()));
         let mut known = self.known.lock();
@@ -102,17 +103,17 @@ impl Clients {
         self.known.lock().clients.remove(&client.id);
     }
 
-    /// How many there were.
+    /// How many connections were ever registered.
     pub(super) fn entered(&self) -> i64 {
         self.known.lock().last_id
     }
 
-    /// How many track keys.
+    /// How many connections have key tracking on.
     pub(super) fn tracking(&self) -> usize {
         self.known.lock().clients.values().filter(|client| client.shown.lock().0.is_tracking).count()
     }
 
-    /// The one of this number, if `me` may see it.
+    /// The connection with this id, if `me` may see it.
     pub(super) fn visible(&self, id: i64, me: &Client, guest: &Guest) -> Option<Arc<Client>> {
         let found = self.known.lock().clients.get(&id).cloned();
         found.filter(|client| id == me.id || guest.may(Want::Read(&client.session().keyspace.home())))
@@ -123,7 +124,7 @@ impl Clients {
         client.addresses.as_ref().map_or([&self.unix_address; 2], <[String; 2]>::each_ref)
     }
 
-    /// Those that are meant, and that `me` may see or end.
+    /// The connections that match the filter, and that `me` may see or kill.
     fn find(&self, which: &ClientFilter, me: &Client, may: impl Fn(&Session) -> bool) -> Vec<Arc<Client>> {
         let is_meant = |client: &&Arc<Client>| {
             let (session, activity) = &*client.shown.lock();
@@ -139,7 +140,7 @@ impl Clients {
         self.known.lock().clients.values().filter(is_meant).cloned().collect()
     }
 
-    /// A line for each.
+    /// One line for each matching connection.
     pub(super) fn list(
         &self,
         which: &ClientFilter,
@@ -151,7 +152,8 @@ impl Clients {
         found.iter().map(|client| self.line(client, is_blocked(client.id), guest.monotonic())).collect()
     }
 
-    /// Ends them at once, whatever they were doing, and returns how many. `me` is left to end by itself: whether it is to.
+    /// Kills the matching connections at once, whatever they are doing. Returns their number, and whether `me` is among them. `me` is
+    /// not killed here: it has to close itself.
     pub(super) fn kill(&self, which: &ClientFilter, me: &Client, guest: &Guest) -> (usize, bool) {
         let found = self.find(which, me, |session| guest.may(Want::Write(&session.keyspace.home())));
         let others = found.iter().filter(|client| client.id != me.id);
@@ -159,7 +161,7 @@ impl Clients {
         (found.len(), others.count() < found.len())
     }
 
-    /// What Redis 7.2 tells of a connection. Where nothing is like what a field is about, it has what Redis says for nothing.
+    /// The line that Redis 7.2 reports for a connection. A field that has no counterpart here shows Redis' empty value.
     pub(super) fn line(&self, client: &Client, is_blocked: bool, now: Duration) -> String {
         let redirect = client.redirect();
         let (session, activity) = &*client.shown.lock();
@@ -201,7 +203,7 @@ impl Clients {
 }
 
 impl Client {
-    /// What the connection has chosen so far.
+    /// The connection's current settings.
     pub(super) fn session(&self) -> Session {
         self.shown.lock().0.clone()
     }
@@ -216,7 +218,7 @@ impl Client {
         shown.1 = activity;
     }
 
-    /// The connection that gets its invalidations: 0 for itself, -1 where it does not track.
+    /// The id of the connection that gets this one's invalidations: 0 for itself, -1 if tracking is off.
     pub(super) fn redirect(&self) -> i64 {
         self.tracking.lock().as_ref().map_or(-1, |tracking| tracking.redirect().map_or(0, |(id, _)| id))
     }
@@ -225,7 +227,7 @@ impl Client {
         (*self.tracking.lock(), session.is_tracking) = (None, false);
     }
 
-    /// Done once another connection has killed it.
+    /// Cancelled once another connection has killed this one.
     pub(super) fn killed(&self) -> &CancellationToken {
         &self.killed
     }

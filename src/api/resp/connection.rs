@@ -1,4 +1,4 @@
-//! One connection: cuts its input into commands, runs what may run at the same time, and answers in order.
+//! The state of one RESP connection: splits its input into commands, runs them concurrently if they allow it, and replies in order.
 //!
 //! [`Connection::dispatch`] makes all the decisions and never waits; [`serve`](super::serve) waits and decides nothing.
 
@@ -48,20 +48,20 @@ use crate::api::metrics::{Class, DialectMetrics};
 use crate::traces::TraceSpan;
 use crate::types::{Key, KeyMap, Seeded};
 
-/// No further command is begun while this many bytes of replies wait for one before them, or to be handed to the stream.
+/// No further command starts while this many bytes of replies wait for an earlier reply, or to be handed to the stream.
 pub(super) const OUTPUT_BYTES_MAX: usize = 1024 * 1024;
 /// An idle connection keeps no larger buffer for replies.
 const IDLE_BUFFER_BYTES_MAX: usize = 256 * 1024;
-/// The most bytes of one command's arguments together, where values are small enough for it.
+/// The most bytes of one command's arguments together, unless the limit on values calls for more.
 pub(super) const COMMAND_BYTES_MAX: usize = 64 * 1024 * 1024;
-/// A command of so many bytes takes milliseconds to understand: another thread serves the other connections meanwhile.
+/// A command of this size takes milliseconds to parse, so another thread serves the other connections meanwhile.
 const LARGE_COMMAND_BYTES: usize = 4 * 1024 * 1024;
 
-/// How much is read behind a blocking pop. Over TCP the end of the input waits behind what is unread, and only it tells that the client
-/// has left.
+/// How much input is read ahead during a blocking pop. Over TCP, only the end of the input shows that the client has left, and it comes
+/// after all unread bytes.
 const READ_AHEAD_BYTES_MAX: usize = 8 * 1024 * 1024;
 
-/// What an argument takes up besides its bytes, at least.
+/// The minimum memory overhead of one argument.
 const ARG_BYTES: usize = size_of::<Key>() + size_of::<Range<usize>>();
 
 /// Which later commands of its connection wait for a command.
@@ -74,9 +74,9 @@ pub(super) enum Order {
     Alone,
 }
 
-/// The end of something that waited.
+/// The result of an asynchronous command that has finished.
 pub(super) struct Finished {
-    /// Its reply's place.
+    /// The position of its reply in the order of replies.
     slot: u64,
     order: Order,
     weight: Weight,
@@ -91,9 +91,9 @@ pub(super) struct Finished {
 pub(in crate::api) enum Ended {
     /// Both sides are done, or the client is gone.
     Done,
-    /// What came was no RESP, or too much for a client that does not read; there may be more of it to read.
+    /// The input was not RESP, or the client sent too much without reading its replies. Unread input may remain.
     Unread,
-    /// Another connection's `CLIENT KILL` was for this one.
+    /// Another connection killed this one with `CLIENT KILL`.
     Killed,
 }
 
@@ -108,54 +108,54 @@ pub(super) struct Connection {
     pub(super) value_bytes_max: usize,
     parser: Parser,
     pub(super) input: ReadBuffer,
-    /// What was done since other tasks last had their turn.
+    /// The work done since the connection last yielded to other tasks.
     pub(super) slice: Slice,
     pub(super) replies: Replies,
     pub(super) backlog: Arc<Backlog>,
     pub(super) running: FuturesUnordered<BoxFuture<'static, Finished>>,
     flight: Flight,
-    /// The room that `input` and what is in flight take up.
+    /// The share of the memory budget for `input` and the commands in flight.
     share: Share,
-    /// The room that the largest reply takes up, until the client has read all. The backlog bounds the others.
+    /// The share of the memory budget for the largest reply, held until the client has read all replies. The backlog bounds the others.
     answer_share: Option<Share>,
-    /// Why the command being read is thrown away, where it is not for its size.
+    /// Why the command being read is discarded, if the reason is not its size.
     turned_away: Option<ApiError>,
     pub(super) busy_keys: HashSet<Address, Seeded>,
-    /// How many edits are under way, of the busy keys that have nothing else.
+    /// The number of edits in flight on each busy key that has only edits in flight.
     pub(super) queued_edits: KeyMap<Address, usize>,
     pub(super) subscriptions: Option<Box<Subscriptions>>,
-    /// The peers are to take in what this connection has subscribed to or published, before it goes on.
+    /// The connection has to wait until the peers have processed what it has subscribed to or published.
     pub(super) waits_for_peers: bool,
     pub(super) admission: Admission,
     pub(super) watched: SharedWatched,
     /// A command that runs alone is running.
     pub(super) alone: bool,
-    /// It is a blocking pop of a TCP client, and there is room for what comes behind it.
+    /// That command is a blocking pop of a TCP client, and the memory budget allows reading the input after it.
     pub(super) reads_ahead: bool,
     pub(super) sequence: Sequence,
-    /// Since its first blocking pop.
+    /// Counts the connection as a worker, from its first blocking pop on.
     pub(super) worker: Option<CountGuard>,
-    /// A command was told `LOADING`. So is the rest of its pipeline, as clients send all of that again.
+    /// A command was refused with `LOADING`. So is the rest of its pipeline, because clients resend the whole pipeline.
     pub(super) is_loading: bool,
-    /// A command that must wait for others, and the bytes it took.
+    /// A command that must wait for others, and its size in the input.
     pub(super) held_back: Option<(Request, usize)>,
-    /// The input holds no further whole command.
+    /// The input holds no further complete command.
     pub(super) starved: bool,
-    /// The client will send no more, or nothing more is read of it.
+    /// The client will send no more, or the connection has stopped reading.
     pub(super) input_ended: bool,
     garbage: bool,
-    /// Of the command that was read last, until it is answered or its job takes it along.
+    /// The trace span of the command that was read last, until the command is answered or its job takes the span over.
     span: Option<TraceSpan>,
-    /// Of the same command, if it may have to be shipped to another node.
+    /// The arguments of that command, if it may have to be forwarded to another node.
     words: Option<Arc<LineWords>>,
-    /// Of the same command, for the log of slow ones.
+    /// The first arguments of that command, for the slow log.
     head: CommandHead,
 }
 
 /// Whether a command could be begun.
 pub(super) enum Begun {
     Yes,
-    /// It goes first once others have ended.
+    /// The command has to wait for others, and is the first to start once they have ended.
     NotYet(Request),
 }
 
@@ -216,7 +216,7 @@ impl Connection {
         self.shared.commands.fetch_add(begun, Ordering::Relaxed);
     }
 
-    /// Lets others see what this connection does.
+    /// Publishes this connection's activity to the client registry.
     pub(super) fn show(&mut self, has_begun: bool) {
         if has_begun {
             self.last = self.guest.monotonic();
@@ -239,13 +239,13 @@ impl Connection {
         self.client.act(self.session.command, activity);
     }
 
-    /// True where no more will be answered and all answers are on their way.
+    /// True if no more commands will be answered, and all replies have been handed to the stream.
     pub(super) fn is_finished(&self) -> bool {
         let no_more = self.session.ended || self.garbage || (self.input_ended && self.starved);
         no_more && self.held_back.is_none() && self.running.is_empty() && self.replies.output.is_empty()
     }
 
-    /// True where the client has sent part of a command and is waited for.
+    /// True if the client has sent part of a command, and the connection waits for the rest.
     pub(super) fn is_midway(&self) -> bool {
         self.starved && !self.input_ended && (self.parser.is_midway() || !self.input.is_empty())
     }
@@ -258,7 +258,7 @@ impl Connection {
         self.replies.bytes() >= OUTPUT_BYTES_MAX || self.slice.is_overdrawn() || self.backlog.met().is_some()
     }
 
-    /// Counts the replies that are here among those that wait for the client.
+    /// Counts the buffered replies in the backlog of replies that wait for the client.
     pub(super) fn count_replies(&mut self) {
         self.answer_share.take_if(|_| self.replies.bytes() + self.backlog.queued() == 0);
         self.backlog.hold(self.replies.bytes());
@@ -267,19 +267,19 @@ impl Connection {
         }
     }
 
-    /// What it was that ended the connection, once all is done.
+    /// Why the connection ended. Valid once it is finished.
     pub(super) fn ended(&self) -> Ended {
         if self.garbage || self.backlog.is_over() { Ended::Unread } else { Ended::Done }
     }
 
-    /// The client reads nothing and sends on: this is its last reply, in the place of all that it sent and was not begun.
+    /// Gives up on a client that keeps sending without reading. This error is its last reply, in place of all commands not yet started.
     pub(super) fn give_up(&mut self, why: &ApiError) {
         self.fail(why);
         self.held_back = None;
         self.session.ended = true;
     }
 
-    /// Begins every command that is there and may begin, and takes up room for what is left.
+    /// Starts every buffered command that may start, and reserves memory for the remaining input.
     pub(super) fn dispatch(&mut self) {
         let is_large = self.parser.args().len() >= ARGS_MANY
             || self.input.len() >= LARGE_COMMAND_BYTES
@@ -301,17 +301,17 @@ impl Connection {
             && self.is_midway()
             && self.turned_away.is_none()
         {
-            // No room for the rest of this command: from here on it is thrown away.
+            // The memory budget does not cover the rest of this command, so the rest is discarded.
             self.parser.skip();
             self.turned_away = Some(busy);
             self.begin_all();
-            // Gives back what it had taken.
+            // Releases the memory that the command had reserved.
             let _ = self.take_room();
         }
         self.input.resize(self.input_wanted());
     }
 
-    /// True where more is to be read of the client.
+    /// True if more input should be read from the client.
     pub(super) fn may_read(&self) -> bool {
         (self.starved || (self.reads_ahead && self.input.len() < READ_AHEAD_BYTES_MAX)) && !self.input_ended
     }
@@ -320,7 +320,7 @@ impl Connection {
         self.input.wanted(self.may_read().then(|| self.parser.needed()))
     }
 
-    /// Takes room for the memory that input is about to take, filled or not, but for one read's worth.
+    /// Reserves memory for the size that the input buffer is about to have, filled or not, minus the size of one read.
     fn take_room(&mut self) -> Result<(), ApiError> {
         let input_bytes = self.input_wanted().saturating_sub(READ_BYTES).max(self.input.len());
         let held_bytes = self.held_back.as_ref().map_or(0, |(_, bytes)| *bytes);
@@ -344,7 +344,7 @@ impl Connection {
         }
     }
 
-    /// The next command of the input and the bytes it took. What cannot be carried out is answered on the way.
+    /// The next command of the input, and its size in bytes. Commands that cannot run are answered with an error and skipped.
     pub(super) fn next_request(&mut self) -> Option<(Request, usize)> {
         let is_subscribed = self.is_subscribed();
         (self.span, self.words) = (None, None);
@@ -438,7 +438,7 @@ impl Connection {
         })
     }
 
-    /// Where the next command begins is unknown, or it must not be carried out.
+    /// Ends the input, because the start of the next command is unknown, or that command must not run.
     fn end_as_garbage(&mut self, why: &str) {
         self.reject(&Refusal::new(why));
         self.garbage = true;
@@ -463,12 +463,12 @@ impl Connection {
         }
     }
 
-    /// The weight of a command on one key whose reply may be the value.
+    /// The size estimate of a command on one key whose reply may be the value.
     pub(super) fn weigh_with_reply(&self, at: &Address, input_bytes: usize) -> Weight {
         Weight::of_row(input_bytes, self.guest.value_bytes(at), Some(self.value_bytes_max))
     }
 
-    /// The client is gone. Its writes that were begun are carried out, also those that wait for their turn.
+    /// Called when the client is gone. Completes the writes that it has started, including those that are still queued.
     pub(super) async fn finish_writes(&mut self) -> Ended {
         while self.flight.writes > 0
             && let Some(finished) = self.running.next().await
@@ -478,7 +478,7 @@ impl Connection {
         Ended::Done
     }
 
-    /// Begins what waits, and keeps its reply's place.
+    /// Starts an asynchronous command, and reserves a slot for its reply.
     pub(super) fn start(
         &mut self,
         order: Order,
@@ -503,7 +503,7 @@ impl Connection {
         self.running.push(spans::around(self.span.take(), finished.boxed(), |ended| ended.answered.error));
     }
 
-    /// Puts a finished reply in its place, and sends on what is now in order.
+    /// Puts the reply of a finished command in its slot, and outputs the replies that are now in order.
     pub(super) fn finish(&mut self, finished: Finished) {
         let took = self.guest.monotonic().saturating_sub(finished.started);
         let tallies = self.shared.statistics.of(finished.command.0);
@@ -533,7 +533,7 @@ impl Connection {
             Order::Alone => (self.alone, self.reads_ahead) = (false, false),
         }
         self.flight.remove(finished.weight, finished.class);
-        // It may never have let other tasks run: what it waited for can be there at the first look.
+        // Charge the time slice: the command may never have yielded, because its result can be ready at the first poll.
         self.slice.spend(READ_STEPS + copy_steps(finished.answered.out.len().max(finished.weight.bytes)));
         match finished.answered.share {
             Some(share) if matches!(finished.order, Order::Sequence) && share.taken() > 0 && self.is_output_full() => {
@@ -548,7 +548,7 @@ impl Connection {
         let (shard, words_max) = match (&finished.order, self.session.keyspace.only()) {
             (Order::Key(at), _) => (&at.shard, usize::MAX),
             (_, Some(shard)) => (shard, usize::MAX),
-            // Its keys may be of shards that the readers of this one must not see.
+            // The command's keys may belong to shards that readers of this shard must not see.
             (_, None) => (&self.session.keyspace.shard, 1),
         };
         let [address, _] = self.shared.clients.addresses(&self.client);
@@ -563,7 +563,7 @@ impl Connection {
         self.shared.slow_log.lock().add(command);
     }
 
-    /// Those of the command that was read last.
+    /// The statistics of the command that was read last.
     pub(super) fn tallies(&self) -> &CommandTallies {
         self.shared.statistics.of(self.session.command)
     }
@@ -580,12 +580,12 @@ impl Connection {
         self.busy_keys.remove(key);
     }
 
-    /// Keeps the room of the largest reply until all are sent. The [`Backlog`] bounds how many there are.
+    /// Keeps the memory share of the largest reply until all replies are sent. The [`Backlog`] bounds how many replies there are.
     pub(super) fn keep_room(&mut self, share: Share) {
         self.answer_share = self.answer_share.take().into_iter().chain([share]).max_by_key(Share::taken);
     }
 
-    /// Takes everything else that has finished meanwhile, so that the replies leave in one piece.
+    /// Collects all other commands that have finished in the meantime, so that their replies are sent in one write.
     pub(super) fn finish_all_ready(&mut self) {
         while let Some(Some(finished)) = self.running.next().now_or_never() {
             self.finish(finished);
@@ -612,17 +612,17 @@ impl Connection {
         self.reject(refusal);
     }
 
-    /// Refuses what has not become a command.
+    /// Replies with an error to input that could not be parsed as a command.
     fn reject(&mut self, refusal: &Refusal) {
         self.metrics().count_error(refusal.label);
         spans::fail(&mut self.span, refusal.label);
         self.replies.write(self.session.version, |reply| reply.error(&refusal.line));
     }
 
-    /// Gives back the room that one large reply took.
+    /// Frees the buffer that one large reply has left behind.
     pub(super) fn shrink(&mut self) {
         let output = &mut self.replies.output;
-        // Its capacity does not tell: that leaves out what has been sent.
+        // The buffer's capacity does not show its real size, because it excludes the part that has been sent.
         if output.is_empty() && output.try_reclaim(IDLE_BUFFER_BYTES_MAX + 1) {
             *output = BytesMut::new();
         }

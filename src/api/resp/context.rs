@@ -1,4 +1,4 @@
-//! What a command that waits has of its connection, and the reply that it hands back.
+//! The part of a connection's state that an asynchronous command takes along, and the reply that the command returns.
 
 use std::sync::Arc;
 
@@ -18,19 +18,19 @@ use crate::store::update::Row;
 use crate::traces::SpanParent;
 use crate::types::Key;
 
-/// What a job needs of its connection, as it was when the command was read.
+/// A snapshot of the connection's state, taken when the command was read.
 #[derive(Clone)]
 pub(super) struct Context {
     pub(super) guest: Guest,
     pub(super) keyspace: Keyspace,
     pub(super) consistency: Consistency,
-    /// Of its writes.
+    /// The consistency of the connection's writes.
     pub(super) writes: Consistency,
     pub(super) version: Version,
     pub(super) shared: Arc<Shared>,
-    /// For work that another task does for a command that is traced.
+    /// The parent span for work that another task does for a traced command.
     pub(super) span: Option<SpanParent>,
-    /// The command as it was sent, if it may have to be shipped to another node.
+    /// The command as the client sent it, if it may have to be forwarded to another node.
     pub(super) words: Option<Arc<LineWords>>,
 }
 
@@ -38,17 +38,17 @@ pub(super) struct Context {
 #[derive(Default)]
 pub(super) struct Answered {
     pub(super) out: BytesMut,
-    /// The label of the error that it is.
+    /// The error's label, if the reply is an error.
     pub(super) error: Option<&'static str>,
-    /// Its part of the room for answers, where it may be large.
+    /// The reply's share of the memory budget for replies, if the reply may be large.
     pub(super) share: Option<Share>,
-    /// The database in which a transaction leaves its connection.
+    /// The database that the connection has selected after a transaction.
     pub(super) selects: Option<u8>,
-    /// It has waited for an element, so its time says nothing of this node.
+    /// The command has waited for an element, so its duration says nothing about this node's speed.
     pub(super) has_blocked: bool,
-    /// No later command of its connection is carried out.
+    /// No later command of the connection runs.
     pub(super) is_last: bool,
-    /// In place of `out`, for a transaction of another dialect.
+    /// The result of an HTTP transaction, in place of `out`.
     pub(super) transaction: Option<Box<DraftedTransaction>>,
 }
 
@@ -71,7 +71,7 @@ impl Answered {
 }
 
 impl Context {
-    /// For what comes from another node, or in another dialect.
+    /// A context for commands that come from another node, or over HTTP.
     pub(super) fn without_connection(guest: Guest, shared: Arc<Shared>) -> Self {
         Self {
             guest,
@@ -93,7 +93,7 @@ impl Context {
         self.get_at(self.keyspace.address(key)?).await
     }
 
-    /// Tries `work` on this task. Where it takes more than `steps_max`, it is begun anew beside the threads that serve.
+    /// Tries `work` on this task. If it takes more than `steps_max`, it is started again outside the async worker threads.
     pub(super) async fn compute<T: Send + 'static>(
         &self,
         steps_max: usize,
@@ -108,7 +108,7 @@ impl Context {
         Box::pin(self.guest.compute(&self.keyspace.shard.org, deadline, work)).await
     }
 
-    /// Computes for a read. That holds up no key, so it has the longest time that a request may ask for.
+    /// Runs the computation of a read. A read blocks no key, so it gets the longest timeout that a request may ask for.
     pub(super) async fn compute_read<T: Send + 'static>(
         &self,
         steps_max: usize,

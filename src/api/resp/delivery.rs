@@ -1,4 +1,4 @@
-//! A connection's subscriptions, and what it is sent between its replies: messages and invalidations.
+//! A connection's subscriptions, and what is pushed to it between replies: published messages and cache invalidations.
 
 use super::connection::{Begun, Connection, OUTPUT_BYTES_MAX};
 use super::pubsub::{Publish, Pubsub, Subscriptions};
@@ -7,7 +7,7 @@ use super::request::Request;
 use super::tracking::{self, Tracking};
 
 impl Connection {
-    /// True where RESP2 has no way to tell a reply from a message.
+    /// True for a RESP2 connection with subscriptions, on which a reply cannot be distinguished from a message.
     pub(super) fn is_subscribed(&self) -> bool {
         self.session.version == Version::Resp2 && self.subscriptions.is_some()
     }
@@ -51,7 +51,7 @@ impl Connection {
         }
     }
 
-    /// Puts the messages that there are behind the replies that there are, as far as there is room.
+    /// Appends pending messages after the replies that are ready, as far as the output limit allows.
     pub(super) fn deliver(&mut self) {
         if self.session.is_tracking {
             self.client.tracking.lock().iter().for_each(Tracking::catch_up);
@@ -84,7 +84,7 @@ impl Connection {
         self.replies
             .write(self.session.version, |reply| cut = subscriptions.deliver(&self.guest, &mut self.slice, reply));
         if let Err(cut) = cut {
-            // What Redis does to a subscriber that it has no room for, with a word more.
+            // Redis also disconnects a subscriber whose buffer overflows. Here the client gets an error first.
             self.give_up(&cut);
             self.subscriptions = None;
         }

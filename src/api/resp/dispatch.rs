@@ -1,4 +1,4 @@
-//! When a connection's next request may begin, and which way it takes.
+//! Decides when a connection's next request may start, and routes it to the code that runs it.
 
 use std::sync::Arc;
 
@@ -22,11 +22,11 @@ use crate::api::error::ApiError;
 use crate::api::guest::FILLING;
 use crate::api::metrics::Class;
 
-/// A command or transaction of so many bytes is queued while another thread serves the other connections.
+/// While a command or transaction of at least this size is being queued, another thread serves the other connections.
 const LONG_COMMAND_BYTES: usize = 256 * 1024;
 
 impl Connection {
-    /// Begins a request whose command took so many `bytes`, unless its order has it wait.
+    /// Starts a request whose command had this many `bytes`, unless it has to wait for earlier commands.
     pub(super) fn begin(&mut self, request: Request, bytes: usize) -> Begun {
         let is_sequenced = fits_sequence(&request, bytes) && self.may_sequence();
         let follows = is_sequenced && !self.sequence.is_empty() && self.sequence.has_room();
@@ -68,13 +68,15 @@ impl Connection {
         Begun::Yes
     }
 
-    /// Clients know that word, and wait. One that has yet to show a token is told that first.
+    /// Whether to reply with `LOADING`, which clients know and wait on. An unauthenticated client gets the authentication error
+    /// instead.
     fn refuses_as_loading(&mut self) -> bool {
         self.is_loading |= self.guest.service().is_filling() && !self.guest.is_stranger();
         self.is_loading
     }
 
-    /// The executor keeps an order within one shard. A connection that tracks notes its keys when all earlier commands have ended.
+    /// Whether commands may join the sequence. The executor keeps order only within one shard. A connection with key tracking records
+    /// its keys only once all earlier commands have ended.
     fn may_sequence(&self) -> bool {
         self.session.keyspace.only().is_some()
             && !self.session.is_tracking
@@ -115,7 +117,7 @@ impl Connection {
     fn begin_edit(&mut self, at: Address, single: Single, bytes: usize) {
         let queued = self.queued_edits.entry(at.clone()).or_default();
         *queued += 1;
-        // Edits of one key share its row. A few bytes may ask for a large value.
+        // Edits of one key share its row, so only the first counts the row's size. A short command may still create a large value.
         let is_first = *queued == 1;
         let found = if is_first { self.guest.value_bytes(&at) } else { Some(0) };
         let weight = Weight::of_row(bytes, found, None).at_least(single.growth().min(self.value_bytes_max));
@@ -157,7 +159,7 @@ impl Connection {
         }
     }
 
-    /// Runs a handler. `CLIENT LIST` is up to date for it, and with what it changed.
+    /// Runs a handler. The connection's entry in `CLIENT LIST` is updated before the handler runs, and again with what it changed.
     fn handle(&mut self, handler: impl FnOnce(&mut Caller<'_>, &mut Reply<'_>)) {
         self.show(true);
         let Self { session, guest, shared, client, replies, .. } = self;
@@ -171,7 +173,8 @@ impl Connection {
         client.choose(session);
     }
 
-    /// Asks for no rights: each command does. After a refusal, a pipeline would go on in the database before.
+    /// Checks no rights, because each command does. If `SELECT` were refused, the rest of a pipeline would run in the previous
+    /// database.
     pub(super) fn select(&mut self, database: u8) -> Result<(), ApiError> {
         self.session.keyspace = self.session.keyspace.select(database)?;
         self.client.choose(&self.session);
@@ -179,14 +182,14 @@ impl Connection {
         Ok(())
     }
 
-    /// A connection whose prefixes cannot be tracked in its new shard ends: clients empty their cache then.
+    /// Closes the connection if its prefixes cannot be tracked in its new shard. That makes the client empty its cache.
     fn renew_tracking(&mut self) {
         if let Some(tracking) = &mut *self.client.tracking.lock() {
             self.session.ended |= tracking.renew(&self.shared.trackers, &self.guest, &self.session.keyspace).is_err();
         }
     }
 
-    /// The number of the database stays, as in Redis.
+    /// The selected database number does not change, as in Redis.
     fn log_in(&mut self, login: &Login) -> Result<(), ApiError> {
         let (named, current) = (login.keyspace.as_ref(), &self.session.keyspace);
         let guest = self.guest.log_in(named.and_then(Keyspace::only), login.token);
@@ -278,7 +281,8 @@ impl Connection {
         self.start(order, Class::Write, bytes, job);
     }
 
-    /// Begins a job that ends when its client leaves. One that may write does not: a client need not wait for its answer.
+    /// Starts a job that is cancelled if its client leaves. A job that may write is not cancelled, because a client need not wait for
+    /// its reply.
     fn start_read(
         &mut self,
         class: Class,
@@ -294,7 +298,7 @@ fn order_of(sequence: Option<&SequenceTag>) -> Order {
     if sequence.is_some() { Order::Sequence } else { Order::Alone }
 }
 
-/// Does work that goes with the length of a command.
+/// Runs work whose duration is proportional to the length of a command.
 fn at_length<T>(bytes: usize, work: impl FnOnce() -> T) -> T {
     if bytes >= LONG_COMMAND_BYTES { crate::blocking::in_place(work) } else { work() }
 }

@@ -1,10 +1,10 @@
-//! Faults in arguments that Redis 7.2 finds only after it has looked for the key. Such a command writes nothing. Pure.
+//! Errors in arguments that Redis 7.2 reports only after it has looked up the key. Such a command writes nothing. Pure.
 
 use super::args::Refusal;
 use super::reply::Reply;
 use crate::types::Value;
 
-/// What `RESTORE` answers where it may not replace a value.
+/// The reply of `RESTORE` if it may not replace an existing value.
 pub(super) const BUSY_KEY: &str = "BUSYKEY Target key name already exists.";
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -13,12 +13,12 @@ pub(super) struct Faulty {
     pub(super) unless: Unless,
 }
 
-/// Where the key decides the answer.
+/// The case in which the key, not the error in the arguments, decides the reply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Unless {
-    /// Without a value it is this number, or nil.
+    /// If the key has no value, the reply is this number, or nil.
     Absent(Option<i64>),
-    /// With a value it is [`BUSY_KEY`].
+    /// If the key has a value, the reply is [`BUSY_KEY`].
     Present,
 }
 

@@ -1,7 +1,7 @@
 //! Inline commands: a line of words, as a user types it into telnet. Pure.
 //!
-//! The words are told apart, and quoted, as Redis does: `"…"` with `\n`, `\r`, `\t`, `\b`, `\a`, `\xHH` and `\` before any other
-//! character; `'…'` with `\'` alone. A quote may begin within a word, and ends it.
+//! Words are split and quoted as in Redis. Within `"…"` the escapes are `\n`, `\r`, `\t`, `\b`, `\a`, `\xHH` and `\` before any other
+//! character. Within `'…'` the only escape is `\'`. A quote may begin within a word, and its end is the end of the word.
 
 use std::ops::Range;
 
@@ -9,16 +9,16 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::args::Args;
 
-/// The words of a line, or of a command that was sent some other way and is kept.
+/// An owned list of arguments: the words of an inline command, or a copy of the arguments of any other command.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct LineWords {
-    /// One behind the other, without their quotes.
+    /// The words, concatenated and without their quotes.
     text: Vec<u8>,
     places: Vec<Range<usize>>,
 }
 
 impl LineWords {
-    /// Cuts a line into words; none where a quote has no end, or something right behind it.
+    /// Splits a line into words. `None` if a quote is not closed, or if the closing quote is directly followed by more text.
     pub(super) fn of(line: &[u8]) -> Option<Self> {
         let mut words = Self::default();
         let mut rest = skip_blanks(line);
@@ -30,7 +30,7 @@ impl LineWords {
         Some(words)
     }
 
-    /// The arguments of a command, to be kept.
+    /// Copies the arguments of a command.
     pub(super) fn copy(args: Args<'_>) -> Self {
         let text = Vec::with_capacity(args.from(0).map(<[u8]>::len).sum());
         let mut words = Self { text, places: Vec::with_capacity(args.len()) };
@@ -45,7 +45,7 @@ impl LineWords {
         self.places.push(start..self.text.len());
     }
 
-    /// How many bytes it takes up, about.
+    /// The approximate size in memory, in bytes.
     pub(super) fn weight(&self) -> usize {
         size_of::<Self>() + self.text.len() + self.places.len() * size_of::<Range<usize>>()
     }
@@ -56,7 +56,7 @@ impl LineWords {
     }
 }
 
-/// A list of byte strings.
+/// Serialized as a list of byte strings.
 impl Serialize for LineWords {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         struct Word<'a>(&'a [u8]);
@@ -79,7 +79,7 @@ impl<'de> Deserialize<'de> for LineWords {
     }
 }
 
-/// What C calls a space.
+/// As C's `isspace`.
 fn is_blank(byte: u8) -> bool {
     matches!(byte, b' ' | 9..=13)
 }
@@ -137,7 +137,7 @@ fn hex(digit: u8) -> u8 {
 mod tests {
     use super::*;
 
-    /// As `redis-server` answers `ECHO` and `MGET` of such words.
+    /// The expected words are what `redis-server` replies to `ECHO` and `MGET` with such lines.
     #[test]
     fn lines_are_cut_and_quoted_as_redis_does() {
         type Case = (&'static [u8], Option<&'static [&'static [u8]]>);

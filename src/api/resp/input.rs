@@ -1,17 +1,17 @@
-//! What has been read of a connection and not carried out yet. Pure.
+//! A connection's input buffer: the bytes that have been read and not yet processed. Pure.
 //!
-//! The buffer changes its size only when it is told to, so that the room for it can be taken first.
+//! The buffer is only resized explicitly, so that the memory for it can be reserved first.
 
-/// How much is read at once, where commands are small.
+/// How much is read at once if commands are small.
 pub(super) const READ_BYTES: usize = 16 * 1024;
-/// The least that is worth a read.
+/// The least spare capacity that is worth a read.
 const SPARE_BYTES_MIN: usize = READ_BYTES / 4;
-/// A length that a client claims is believed up to so many times what it has sent.
+/// A length that a client announces is trusted only up to this multiple of the bytes that it has sent.
 const GROWTH_MAX: usize = 16;
 
 pub(super) struct ReadBuffer {
     buffer: Vec<u8>,
-    /// What lies before is done with.
+    /// The bytes before this offset are consumed.
     start: usize,
 }
 
@@ -37,7 +37,7 @@ impl ReadBuffer {
         self.start += bytes;
     }
 
-    /// The capacity that it should have. `needed` is how long the input is known to become, where more is to be read now.
+    /// The capacity that the buffer should have. If more is to be read now, `needed` is the length that the input is known to reach.
     pub(super) fn wanted(&self, needed: Option<usize>) -> usize {
         let (length, capacity) = (self.len(), self.capacity());
         match needed {
@@ -58,7 +58,7 @@ impl ReadBuffer {
         }
     }
 
-    /// What to read into: it has as much capacity to spare as can be.
+    /// Drops the consumed bytes, and returns the buffer to read into, with as much spare capacity as possible.
     pub(super) fn compact(&mut self) -> &mut Vec<u8> {
         self.buffer.drain(..std::mem::take(&mut self.start));
         &mut self.buffer
@@ -69,7 +69,8 @@ impl ReadBuffer {
 mod tests {
     use super::*;
 
-    /// Half-sent commands took three times their bound: a buffer doubled, and kept its size when its command was thrown away.
+    /// Regression test: half-sent commands took three times their limit, because a buffer doubled, and kept its size after its command
+    /// was discarded.
     #[test]
     fn a_buffer_is_little_larger_than_its_command_and_shrinks_behind_it() {
         let mut input = ReadBuffer::new(vec![0; 30]);

@@ -1,7 +1,8 @@
-//! In which shard the keys of a connection live. Pure.
+//! Maps the keys of a connection to shards. Pure.
 //!
-//! Every key of a connection lives in the connection's shard, whatever its name. A connection that logged in for `<org>/*` asks for
-//! more: there a key in the canonical layout (`wf/payments/…`) lives in the namespace that it names, and any other in `default`.
+//! Normally every key lives in the connection's shard, whatever its name. The exception is a connection that has logged in as
+//! `<org>/*`. There, a key in the canonical layout (`wf/payments/…`) lives in the namespace that it names, and any other key in
+//! `default`.
 //!
 //! Database 3 of the namespace `ns` is the namespace `ns.3`, and database 0 is `ns` itself.
 
@@ -16,15 +17,15 @@ use crate::api::error::ApiError;
 use crate::store::{CANONICAL_KINDS, ns_from_key};
 use crate::types::{Key, NAME_BYTES_MAX, Namespace, Org, ShardId};
 
-/// In place of a namespace: whichever the key names.
+/// Stands for the namespace in a user name, and lets each key name its own.
 const ANY_NAMESPACE: &str = "*";
 
-/// What a connection's keys mean.
+/// How a connection's keys map to shards.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Keyspace {
-    /// Where keys live that name no namespace, in the selected database.
+    /// The shard of the keys that name no namespace, in the selected database.
     pub(super) shard: ShardId,
-    /// Whether keys may name one.
+    /// Whether keys may name their namespace.
     is_org_wide: bool,
     database: u8,
 }
@@ -39,13 +40,13 @@ impl Keyspace {
         }
     }
 
-    /// What a user name stands for: `<org>/<namespace>` or `<org>/*`; none for Redis' user `default`, which changes nothing.
+    /// The keyspace of a user name, which is `<org>/<namespace>` or `<org>/*`. `None` for Redis' user `default`, which changes nothing.
     pub(super) fn of_user(name: &[u8]) -> Result<Option<Self>, Refusal> {
         if name == b"default" {
             return Ok(None);
         }
         let text = std::str::from_utf8(name).unwrap_or_default();
-        // Some clients send the user of a URL as it stands there.
+        // Some clients send the user name of a URL without decoding it.
         let Some((org, namespace)) = ["/", "%2F", "%2f"].iter().find_map(|slash| text.split_once(slash)) else {
             let got = name.get(..name.len().min(128)).unwrap_or_default().escape_ascii();
             return Err(Refusal::new(format!(
@@ -81,7 +82,7 @@ impl Keyspace {
         (0..DATABASES).filter_map(|database| self.select(database).ok()).collect()
     }
 
-    /// The one shard in which all keys live, if there is one. Where there is not, each command is judged by where its keys go.
+    /// The single shard in which all keys live, if there is one. Otherwise each command is authorized for the shards of its keys.
     pub(super) fn only(&self) -> Option<&ShardId> {
         (!self.is_org_wide).then_some(&self.shard)
     }
@@ -100,8 +101,8 @@ impl Keyspace {
         Ok(Cow::Owned(ShardId { org: self.shard.org.clone(), namespace }))
     }
 
-    /// Where the keys that match a pattern live, and what they begin with: `literal`, as far as that is text. One that spells
-    /// out `kind/namespace/` may look in another namespace than the connection's.
+    /// The shard and the prefix of the keys that match a pattern. The prefix is `literal`, as far as that is valid text. A pattern that
+    /// spells out `kind/namespace/` may refer to another namespace than the connection's.
     pub(super) fn of_pattern(&self, literal: &[u8]) -> Result<(ShardId, String), ApiError> {
         let valid = prefix_of(literal);
         let names_one = valid.splitn(3, '/').count() == 3;
@@ -122,7 +123,7 @@ fn numbered(namespace: Namespace, database: u8) -> Result<Namespace, ApiError> {
 })
 }
 
-/// Why `what`, such as "a script", cannot go on in another database.
+/// The error for `what`, such as "a script", if it tries to continue in another database.
 pub(super) fn one_database(what: &str) -> ApiError {
     ApiError::Invalid(format!("{what} works on the keys of one database, as each database is a shard of its own"))
 }
@@ -143,7 +144,7 @@ mod tests {
         of(user).shard_of(key).map_or_else(|error| error.resp_line(), |shard| shard.to_string())
     }
 
-    /// `SET id/42 alice` went to a namespace 42, silently, and `SET id/user:7/x` was an error.
+    /// Regression test: `SET id/42 alice` silently went to a namespace 42, and `SET id/user:7/x` was an error.
     #[test]
     fn only_an_org_wide_connection_sends_keys_elsewhere() {
         for key in ["id/42", "id/user:7/x", "idem/0b2f-1c/x", "ns/a", "wf/mail/1", "k", "wf/"] {

@@ -1,4 +1,4 @@
-//! The keyspace section of `INFO`: the keys of the selected database, and of the others that the caller may read.
+//! The keyspace section of `INFO`: key counts of the selected database, and of the other databases that the caller may read.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,18 +11,18 @@ use crate::api::resp::context::Context;
 use crate::store::KeyCounts;
 use crate::types::{KeyMap, ShardId};
 
-/// A count that took so long stands for so many times as long.
+/// A count that took at least this long is cached, for the following multiple of the time that it took.
 const COSTLY_FROM: Duration = Duration::from_millis(10);
 const KEPT_FOR_COUNTS: u32 = 20;
 
-/// A plain `INFO` waits no longer for counts. It then tells the last ones.
+/// A plain `INFO` waits at most this long for counts. After that it reports the last known ones.
 const AT_HAND_WITHIN: Duration = Duration::from_millis(250);
-/// Of so many large shards the last counts are kept.
+/// The most large shards whose last counts are cached.
 const KEPT_MAX: usize = 1_024;
 
 #[derive(Debug, Default)]
 pub(super) struct KeptCounts {
-    /// The last counts of large shards, each with the time until which it stands.
+    /// The last counts of large shards, each with the time until which it is valid.
     last: Mutex<KeyMap<ShardId, (Duration, KeyCounts)>>,
     /// One count runs at a time, however many clients connect at once.
     counting: Arc<tokio::sync::Mutex<()>>,
@@ -49,7 +49,7 @@ fn line(database: u8, KeyCounts { keys, expiring, mean_ttl }: KeyCounts) -> Opti
     (keys > 0).then(|| format!("db{database}:keys={keys},expires={expiring},avg_ttl={}", mean_ttl.as_millis()))
 }
 
-/// For a client that asks for this section. It counts as one operation.
+/// The lines for a client that asks for this section by name. Charged as one operation.
 pub(super) async fn exact(mut context: Context) -> Result<Vec<String>, ApiError> {
     let (selected, mut lines) = (context.keyspace.shard.clone(), Vec::new());
     context.guest.check(Want::Read(&selected))?;
@@ -63,8 +63,8 @@ pub(super) async fn exact(mut context: Context) -> Result<Vec<String>, ApiError>
     Ok(lines)
 }
 
-/// For a plain `INFO`, which client libraries send when they connect. It fetches no shard and never fails: what cannot be counted in
-/// time, and never was, is left out.
+/// The lines for a plain `INFO`, which client libraries send when they connect. Fetches no shard and never fails. A database is left
+/// out if it cannot be counted in time and has no earlier count.
 pub(super) async fn at_hand(context: &Context) -> Vec<String> {
     let (guest, service) = (&context.guest, context.guest.service());
     let (deadline, mut lines) = (guest.deadline(AT_HAND_WITHIN), Vec::new());
@@ -86,7 +86,7 @@ async fn count_or_recall(context: &Context, shard: &ShardId) -> Option<KeyCounts
     if let Some(kept) = shared.key_counts.get(shard, clock.monotonic()) {
         return Some(kept);
     }
-    // It is kept also where its caller has not waited for it.
+    // The count is cached even if the caller has stopped waiting for it.
     let count = move |_: &_| {
         let (_permit, began) = (permit, clock.monotonic());
         let (counts, now) = (found.key_counts()?, clock.monotonic());

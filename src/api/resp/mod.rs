@@ -1,4 +1,4 @@
-//! The Redis dialect: RESP2 and, after `HELLO 3`, RESP3.
+//! The Redis protocol front end (the Redis *dialect*): RESP2 and, after `HELLO 3`, RESP3.
 //!
 //! ```text
 //!   bytes ─► parse ─► admission ─► commands ─► request ─► dispatch ─┬─► reads, shortcuts ──┬─► service
@@ -6,19 +6,19 @@
 //!   bytes ◄─ replies ◄─ reply
 //! ```
 //!
-//! `commands` has all that is particular to a command. The other files know only kinds of `request`, and shapes of `operation`.
+//! `commands` has everything that is specific to a command. The other files know only the kinds of `request` and of `operation`.
 //!
-//! Order: replies come in the order of commands. Commands of one connection that touch the same key take effect in
-//! their order, reads included; those on different keys run at the same time. Scripts, transactions and moves
-//! follow each other into the executor (`sequence`). Any other command of several keys or of the whole keyspace runs alone, and so does
-//! one that changes subscriptions; messages come between replies.
+//! Ordering: replies are sent in the order of their commands. Commands of one connection on the same key take effect in order, reads
+//! included. Commands on different keys run concurrently. Scripts, transactions and moves enter the executor in order (`sequence`). Any
+//! other command on several keys or on the whole keyspace runs alone on its connection, and so does a command that changes
+//! subscriptions. Published messages are sent between replies.
 //!
-//! At one moment: what comes between `MULTI` and `EXEC` waits in `admission`. It runs on a copy of the rows (`transaction`, `atomic`),
-//! and so do scripts and commands that write several keys. Edits and blocking pops go the same way.
-//! `DEL` of several keys is an update of each.
+//! Atomicity: the commands between `MULTI` and `EXEC` are queued in `admission`. They run on a copy of the rows (`transaction`,
+//! `atomic`), and so do scripts and commands that write several keys. Read-modify-write commands (*edits*) and blocking pops take the
+//! same path. `DEL` of several keys is a separate update of each key.
 //!
-//! Long work: each command says what it takes. A connection lets other tasks run after each slice of that. What is too much for one
-//! slice, and cannot pause, runs beside the threads that serve, on a [`budget`](super::admission::budget).
+//! Long work: each command accounts for its cost. A connection yields to other tasks after each time slice of work. Work that exceeds
+//! one slice and cannot pause runs outside the async worker threads, on a [`budget`](super::admission::budget).
 
 mod admission;
 mod args;
@@ -86,14 +86,14 @@ const REDIS_VERSION: &str = "7.2.0";
 /// What all RESP connections of a node share. Transactions over HTTP use its executor too.
 #[derive(Debug)]
 pub(super) struct Shared {
-    /// Connections of both dialects, as `INFO` tells.
+    /// The number of open connections, HTTP and RESP together, as `INFO` reports it.
     pub(super) connections: AtomicUsize,
     connections_max: usize,
     path: String,
     /// The TCP port, or 0.
     pub(super) port: AtomicU16,
     started: Duration,
-    /// Commands that were begun.
+    /// The number of commands that were started.
     commands: AtomicU64,
     statistics: Statistics,
     slow_log: parking_lot::Mutex<SlowLog>,
@@ -108,7 +108,7 @@ pub(super) struct Shared {
 }
 
 impl Shared {
-    /// For the socket at `path`. From now on the node also runs commands that other nodes ship to it.
+    /// Creates the state for the socket at `path`. From now on the node also runs commands that other nodes forward to it.
     pub(super) fn new(path: &Path, connections_max: usize, service: &Arc<Service>) -> Arc<Self> {
         let (path, started) = (path.display().to_string(), service.monotonic());
         let shared = Arc::new(Self {
@@ -132,7 +132,7 @@ impl Shared {
         shared
     }
 
-    /// From now on blocking pops take nothing. True if there are workers, which may hold what they have taken.
+    /// Makes blocking pops take nothing from now on. Returns true if there are workers, which may still hold jobs that they have taken.
     pub(super) fn withhold_jobs(&self) -> bool {
         self.executor.blocked.withhold();
         self.workers.has_any()
@@ -144,8 +144,8 @@ impl Shared {
     }
 }
 
-/// Cuts whole commands out of `input`, as a connection does: how many there are, and how many bytes of arguments. Stops
-/// where the input does, or where it is no RESP. For benchmarks.
+/// Parses complete commands from `input`, as a connection does. Returns the number of commands and the total bytes of their arguments.
+/// Stops at the end of the input, or at the first bytes that are not RESP. For benchmarks.
 #[doc(hidden)]
 #[must_use]
 pub fn cut(mut input: &[u8]) -> (usize, usize) {

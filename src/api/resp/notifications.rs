@@ -3,16 +3,16 @@
 //! | channel | message | when |
 //! | --- | --- | --- |
 //! | `__keyspace@0__:<key>` | `set`, `del` or `expired` | this key was written, deleted, or has expired |
-//! | `__keyevent@0__:set`, `…:del`, `…:expired` | the key | any key of the connection's shard was |
+//! | `__keyevent@0__:set`, `…:del`, `…:expired` | the key | that happened to any key of the connection's shard |
 //!
-//! A change of a collection is told by Redis' name for it, such as `hset` or `lpop`, where its record has brought that along, and as
-//! `restore` otherwise. Commands that went as one record are told once for each name.
+//! A change of a collection is reported under Redis' event name, such as `hset` or `lpop`, if its record carries the name, and as
+//! `restore` otherwise. For commands that were committed as one record, each name is reported once.
 //!
-//! The 0 is the database. A pattern that leaves it open tells of the selected one.
+//! The 0 is the database. A pattern that does not name a database reports on the selected one.
 //!
-//! A subscription stays with the shard that the connection had chosen when it was made; a channel or pattern that spells out
-//! a key of the canonical layout, with the namespace that the key names. As in Redis, what happens while nobody is subscribed
-//! is not told later, and a subscriber that reads too slowly is cut off.
+//! A subscription stays with the shard that the connection had selected when it subscribed. A channel or pattern that spells out a key
+//! of the canonical layout stays with the namespace that the key names. As in Redis, changes made while no client is subscribed are not
+//! reported later, and a subscriber that reads too slowly is disconnected.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
@@ -36,27 +36,28 @@ use crate::store::feed::{Event, Taken, Watch};
 use crate::store::update::Op;
 use crate::types::{Causes, ShardId};
 
-/// The most channels and patterns of one connection that may tell of changes.
+/// The most channels and patterns of one connection that can match keyspace notifications.
 const SUBSCRIPTIONS_MAX: usize = 256;
-/// The most messages that a portion of changes becomes before they leave: a change may be told once for each subscription.
+/// The most messages that one chunk of changes expands to before they are sent. A change may be reported once for each subscription.
 const PORTION_MESSAGES_SOFT_MAX: usize = 512;
-/// The store picks changes by so much of a key's beginning at most, as all of a connection's prefixes are told anew when one changes.
+/// The store filters changes by a key prefix of at most this length, because all of a connection's prefixes are registered again when
+/// one of them changes.
 const PREFIX_BYTES_MAX: usize = 256;
-/// The most that one pattern may take over one key. None can take as much where keys have at most 4 KiB.
+/// The most steps that matching one pattern against one key may take. No match takes as many if keys have at most 4 KiB.
 const MATCH_STEPS_MAX: usize = 16 * SLICE_STEPS;
 
 const KEYSPACE: &str = "__keyspace@";
 const KEYEVENT: &str = "__keyevent@";
 const EVENTS: [&str; 3] = ["set", "del", "expired"];
 
-/// A shard, and the number that its channels have.
+/// A shard, and the database number that appears in its channel names.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct Origin {
     shard: ShardId,
     database: u8,
 }
 
-/// Where to look for what one channel or pattern tells of.
+/// Where the changes come from that one channel or pattern reports.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Source {
     origin: Origin,
@@ -65,23 +66,23 @@ struct Source {
     glob: Glob,
 }
 
-/// A message, for every subscription that it matches.
+/// A notification, to be sent to every subscription that it matches.
 #[derive(Debug)]
 struct Notice {
     origin: Origin,
     channel: Vec<u8>,
     message: Vec<u8>,
-    /// The last pattern that was tried, where a slice ended before all were.
+    /// The last pattern that was tried, if the time slice ended before all were tried.
     after: Option<Bytes>,
 }
 
-/// Those of a connection's subscriptions that may tell of changes.
+/// The subscriptions of a connection that can match keyspace notifications.
 #[derive(Debug, Default)]
 pub(super) struct Notifications {
     channels: BTreeMap<Bytes, Source>,
     patterns: BTreeMap<Bytes, Source>,
     watches: BTreeMap<Origin, Watch>,
-    /// Of one portion of changes of each watch.
+    /// The pending notifications: those of one chunk of changes from each watch.
     notices: VecDeque<Notice>,
 }
 
@@ -98,7 +99,8 @@ impl Notifications {
         if by == By::Pattern { &mut self.patterns } else { &mut self.channels }
     }
 
-    /// Subscribes to all of `names` that may tell of changes, or to none. The `bell` rings when there are some.
+    /// Subscribes to all `names` that can match keyspace notifications, or on an error to none. `bell` is notified when there are
+    /// changes.
     pub(super) fn subscribe<'a>(
         &mut self,
         by: By,
@@ -132,7 +134,7 @@ impl Notifications {
             self.of(by).remove(&name);
             self.of(by).extend(source.map(|source| (name, source)));
         }
-        // What there was before fits.
+        // The previous subscriptions are within the limits, so this cannot fail.
         let _ = self.watch(guest, bell);
         Err(why.into())
     }
@@ -144,7 +146,7 @@ impl Notifications {
             self.of(by).retain(|name, _| is_kept(by, name));
         }
         if self.len() < before {
-            // Fewer than before always fit.
+            // Fewer subscriptions than before are always within the limits.
             let _ = self.watch(guest, bell);
         }
     }
@@ -171,8 +173,8 @@ impl Notifications {
         Ok(())
     }
 
-    /// Writes the messages of some changes, for as long as the slice lasts. True where there may be more.
-    /// An error is the end of all subscriptions.
+    /// Writes the messages for some changes, until the time slice ends. Returns true if there may be more. An error ends all
+    /// subscriptions.
     pub(super) fn deliver(
         &mut self,
         guest: &Guest,
@@ -191,14 +193,14 @@ impl Notifications {
         Ok(has_more || !self.notices.is_empty())
     }
 
-    /// Takes a portion of changes from each watch. True where one has more.
+    /// Takes a chunk of changes from each watch. Returns true if a watch has more.
     fn take(&mut self, guest: &Guest, slice: &mut Slice) -> Result<bool, ApiError> {
         let mut has_more = false;
-        // By key and by event, each to its channel and to every pattern.
+        // A change makes two notifications, by key and by event. Each may go to its channel and to every pattern.
         let events_max = (PORTION_MESSAGES_SOFT_MAX / (2 * (self.watches.len() + self.patterns.len()).max(1))).max(1);
         slice.spend(self.len() * ITEM_STEPS);
         for (origin, watch) in &self.watches {
-            // A token may have been taken back meanwhile.
+            // The token may have been revoked in the meantime.
             guest.check_right(Want::Read(&origin.shard))?;
             let Taken { events, more, .. } = watch.take(events_max, PORTION_BYTES_SOFT_MAX)?;
             has_more |= more;
@@ -209,7 +211,7 @@ impl Notifications {
         Ok(has_more)
     }
 
-    /// Tells the subscriptions that match. Where the slice ends first, returns the last pattern that was tried.
+    /// Writes a notification for each subscription that matches. If the time slice ends first, returns the last pattern that was tried.
     fn tell(&self, notice: &Notice, slice: &mut Slice, reply: &mut Reply<'_>) -> Result<Option<Bytes>, ApiError> {
         let (name, message) = (&*notice.channel, &*notice.message);
         slice.spend(ITEM_STEPS + name.len());
@@ -245,7 +247,7 @@ fn event_names(event: &Event) -> Vec<&'static str> {
         Op::Put(value) if value.causes().names().next().is_some() => {
             value.causes().names().filter(|name| *name != Causes::UNANNOUNCED).collect()
         }
-        // Not `set`, which listeners answer with `GET`.
+        // Not `set`, because listeners react to that with `GET`.
         Op::Put(value) if value.is_collection() => vec!["restore"],
         Op::Put(_) => vec!["set"],
         Op::Del if event.has_expired => vec!["expired"],
@@ -253,7 +255,7 @@ fn event_names(event: &Event) -> Vec<&'static str> {
     }
 }
 
-/// A change by its key, and by `what` happened.
+/// The two notifications of a change: one on the channel of its key, and one on the channel of the event `what`.
 fn notices(origin: &Origin, event: &Event, what: &str) -> [Notice; 2] {
     let key = &*bytes_of(&event.key);
     [(KEYSPACE, key, what.as_bytes()), (KEYEVENT, what.as_bytes(), key)].map(|(kind, subject, message)| Notice {
@@ -274,7 +276,7 @@ fn named_database(literal: &[u8]) -> Option<u8> {
     database(rest.split(|byte| *byte == b'_').next()?).ok()
 }
 
-/// Where to look for what `name` tells of, on a connection with this keyspace.
+/// The source of the changes that the channel or pattern `name` reports, on a connection with this keyspace.
 fn source(by: By, name: &[u8], keyspace: &Keyspace) -> Result<Option<Source>, Refusal> {
     let literal = if by == By::Pattern { glob::literal_prefix(name) } else { name.to_vec() };
     if literal.first().is_some_and(|first| *first != b'_') {

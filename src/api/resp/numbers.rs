@@ -1,12 +1,12 @@
-//! Scores and Lua's numbers as texts and bytes, as Redis and the C library write and read them. Pure.
+//! Formats and parses scores and Lua numbers, in text and in binary, as Redis and the C library do. Pure.
 
 use rustc_apfloat::ieee::Double;
 use rustc_apfloat::{Float as _, Round};
 
-/// Up to here Redis writes a whole number with all of its digits.
+/// Up to this magnitude, Redis writes an integer with all its digits.
 const WHOLE_MAX: f64 = (1_u64 << 62) as f64;
 
-/// The fewest digits that tell a number from all others, as Redis 7.2 writes them.
+/// The shortest digits that identify the number uniquely, as Redis 7.2 writes them.
 pub(super) fn shortest(number: f64) -> String {
     if number.fract() == 0.0 && number.abs() <= WHOLE_MAX {
         // Integers are written much faster, but have no -0.
@@ -34,7 +34,7 @@ pub(super) fn rounded(number: f64, precision: usize) -> String {
     }
 }
 
-/// The digits and the exponent of what `{:e}` wrote; none of a number that is not finite.
+/// The digits and the exponent of what `{:e}` wrote. `None` if the number is not finite.
 fn parts(text: &str) -> Option<(&str, i32)> {
     let (digits, exponent) = text.split_once('e')?;
     Some((digits, exponent.parse().ok()?))
@@ -45,7 +45,7 @@ pub(super) fn begins(text: &[u8], word: &str) -> bool {
     text.get(..word.len()).is_some_and(|head| head.eq_ignore_ascii_case(word.as_bytes()))
 }
 
-/// The number that a text begins with and how many bytes it has, as C's `strtod` finds them.
+/// The number at the start of a text and its length in bytes, as C's `strtod` parses it.
 pub(super) fn leading(text: &[u8]) -> Option<(f64, usize)> {
     match text {
         [b'-', rest @ ..] => magnitude(rest).map(|(number, length)| (-number, length + 1)),
@@ -70,7 +70,7 @@ fn magnitude(text: &[u8]) -> Option<(f64, usize)> {
     Some((digits.parse().ok()?, digits.len()))
 }
 
-/// The digits that a text begins with, with their point and the exponent behind `mark`.
+/// The digits at the start of a text, including their point and the exponent after `mark`.
 fn numeral(text: &[u8], radix: u32, mark: u8) -> Option<&str> {
     let digits = |from, radix| text.iter().skip(from).take_while(|byte| char::from(**byte).is_digit(radix)).count();
     let whole = digits(0, radix);

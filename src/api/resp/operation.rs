@@ -1,7 +1,8 @@
-//! The shapes of commands on keys, and the one machine that carries them out: on a [`Scratch`]. Pure.
+//! The kinds of operation that a command on keys is parsed into, and their one implementation, which runs on a [`Scratch`] (the
+//! transaction buffer). Pure.
 //!
-//! [`Operation::apply`] says what each shape means, in a transaction, in a script and alone. `shortcuts.rs` has faster ways to the
-//! same result for shapes that need no copy of the rows.
+//! [`Operation::apply`] defines what each kind means, whether in a transaction, in a script or alone. `shortcuts.rs` has faster paths
+//! to the same result for the kinds that need no copy of the rows.
 
 use std::cell::OnceCell;
 use std::rc::Rc;
@@ -30,12 +31,13 @@ pub(super) enum Operation {
     Several(Several),
 }
 
-/// A command on one key. It runs beside those on other keys.
+/// A command on one key. It runs concurrently with commands on other keys.
 pub(super) enum Single {
     Read(Box<dyn View>),
-    /// What the replicas work out themselves, in one round.
+    /// An update that is evaluated within a single Paxos round.
     Write(Update, &'static Answer),
-    /// Any other change. It makes the value longer by `growth` bytes at most. Without any, an org that is at its quota may make it.
+    /// Any other change, done as a read-modify-write. It makes the value longer by at most `growth` bytes. If that is 0, it is allowed
+    /// even for an org that is at its quota.
     Edit {
         growth: usize,
         program: Program,
@@ -44,9 +46,9 @@ pub(super) enum Single {
 
 /// A command on several keys, or one that may wait.
 pub(super) enum Several {
-    /// Reads and writes its keys at one moment.
+    /// Reads and writes its keys atomically.
     Atomic(Vec<Key>, Program),
-    /// Only reads: outside a transaction, as fresh as the connection's other reads.
+    /// Only reads. Outside a transaction, it has the same consistency as the connection's other reads.
     Query(Vec<Key>, Program),
     ReadEach(Vec<Key>, Tally),
     /// Answers how many of the keys had a value.
@@ -57,28 +59,28 @@ pub(super) enum Several {
     Blocking(Arc<BlockingPop>),
 }
 
-/// The most keys that one command waits for. Each takes an alarm of the feed. Celery names four for each queue.
+/// The most keys that one command may wait for. Each takes a key watch on the change feed. Celery names four for each queue.
 pub(super) const WAITED_KEYS_MAX: usize = 1_024;
 
 /// What a blocking command waits for.
 pub(super) struct Wait {
-    /// One of these has to have what is `awaited`.
+    /// One of these keys has to have what is `awaited`.
     pub(super) keys: Vec<Key>,
     pub(super) awaited: Awaited,
-    /// Where it puts what it takes.
+    /// The key to which the command moves the element.
     pub(super) target: Option<Key>,
-    /// The command that puts back what it takes. None with a `target`.
+    /// The command that puts a popped element back. `None` if there is a `target`.
     pub(super) put_back: Option<&'static str>,
     /// None waits for ever.
     pub(super) timeout: Option<Duration>,
 }
 
 pub(super) enum Awaited {
-    /// A list or a sorted set. A try takes from one key.
+    /// An element of a list or a sorted set. One try takes from one key.
     Element(ValueType),
-    /// An entry of a stream behind the id for its key. That of `$` is set when the wait begins. A try only reads.
+    /// A stream entry after the id that is given for its key. The id for `$` is set when the wait begins. A try only reads.
     EntryAfter(Arc<[OnceLock<StreamId>]>),
-    /// An entry that the group has not been given, or the end of the group. A try takes up to `count` from each key.
+    /// An entry not yet delivered to the group, or the deletion of the group. A try takes up to `count` entries from each key.
     Undelivered { group: Vec<u8>, count: usize },
 }
 
@@ -98,11 +100,11 @@ impl Awaited {
 
 pub(super) struct BlockingPop {
     pub(super) wait: Wait,
-    /// The command as it is where it may not wait. False where it has found nothing.
+    /// The non-blocking form of the command. Returns false if it has found nothing.
     pub(super) program: Program<bool>,
 }
 
-/// What to answer of many keys.
+/// What the reply to a read of many keys contains.
 #[derive(Clone, Copy)]
 pub(super) enum Tally {
     Values,
@@ -110,38 +112,38 @@ pub(super) enum Tally {
     Count,
 }
 
-/// What a command does. It may run many times, and pays for long work before it does it. An error of the command goes into the
-/// reply; a [`Stop`] ends the whole transaction.
+/// The implementation of a command. It may run many times, and charges long work to its budget before doing it. A command's own error
+/// goes into the reply, whereas a [`Stop`] ends the whole transaction.
 pub(super) type Program<T = ()> = Box<dyn Fn(&mut Workspace<'_>, &mut Reply<'_>) -> Result<T, Stop> + Send + Sync>;
 
-/// What to answer of one value. A view without fields takes no allocation.
+/// Computes a reply from one value. A view without fields needs no allocation.
 pub(super) trait View: Send + Sync {
     fn answer(&self, value: Option<&Value>, reply: &mut Reply<'_>);
 
-    /// What the answer takes for a value of this length, beside copying it.
+    /// The steps that the reply costs for a value of this length, apart from copying the value.
     fn steps(&self, _length: usize) -> usize {
         0
     }
 
-    /// What to answer of a collection that has pages, where its head does not tell.
+    /// The view to use for a paged collection, if its head alone is not enough for the reply.
     fn of_pages(&self) -> Option<&dyn PagedView> {
         None
     }
 
-    /// Whether the reply has to find room for all of the value.
+    /// Whether the reply has to reserve memory for the whole value.
     fn sends_value(&self) -> bool {
         false
     }
 }
 
 pub(super) trait PagedView {
-    /// About how long the reply gets at most.
+    /// An estimate of the reply's maximum length.
     fn reply_bytes(&self, head: &Value) -> usize;
 
     fn answer_paged(&self, head: &Value, work: &Workspace<'_>, reply: &mut Reply<'_>) -> Result<(), Stop>;
 }
 
-/// Whether the answer takes more than the value.
+/// Whether the reply needs the collection's pages, and not only its head.
 pub(super) fn needs_pages(view: &dyn View, value: Option<&Value>) -> bool {
     value.is_some_and(Value::is_paged) && view.of_pages().is_some()
 }
@@ -167,24 +169,24 @@ impl View for WholeValue {
     }
 }
 
-/// One of the values of `MGET`, to which a collection is none.
+/// Writes one value of an `MGET` reply. A collection counts as nil there.
 pub(super) fn string_or_nil(value: Option<&Value>, reply: &mut Reply<'_>) {
     reply.bulk_or_nil(value.filter(|value| !value.is_collection()).map(Value::as_bytes));
 }
 
-/// What to answer of an update's outcome.
+/// Computes the reply from the outcome of an update.
 pub(super) struct Answer {
     pub(super) needs: Needs,
     write: fn(&Outcome, &mut Reply<'_>),
 }
 
-/// How much an [`Answer`] tells of the row before.
+/// How much an [`Answer`] needs to know about the row before the update.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Needs {
     /// Only whether the update's condition held.
     Condition,
     Outcome,
-    /// The string that was there. The update must leave a collection alone.
+    /// The previous string. The update must not change a collection.
     ValueBefore,
 }
 
@@ -195,7 +197,7 @@ impl Answer {
     };
     pub(super) const BEFORE: &Self =
         &Self { needs: Needs::ValueBefore, write: |outcome, reply| WholeValue.answer(value_before(outcome), reply) };
-    /// Of an update whose condition compares strings.
+    /// For an update whose condition compares strings.
     pub(super) const OK_IF_COMPARED: &Self = &Self::of(|outcome, reply| {
         if !reply.refuses_collection(value_before(outcome)) {
             Self::OK_OR_NIL.write(outcome, reply);
@@ -221,20 +223,20 @@ pub(super) fn value_before(outcome: &Outcome) -> Option<&Value> {
     outcome.before.as_ref().map(|row| &row.value)
 }
 
-/// Brings the row of a key that no command has named into the scratch.
+/// Loads the row of a key that no command has named into the transaction buffer.
 pub(super) type Fetch<'a> = &'a dyn Fn(&Key, &mut Scratch) -> Result<(), Stop>;
 
-/// All that a [`Program`] may touch.
+/// Everything that a [`Program`] may access.
 pub(super) struct Workspace<'a> {
     pub(super) scratch: &'a mut Scratch,
     pub(super) budget: &'a Budget,
     pub(super) keyspace: &'a Keyspace,
-    /// The shard of the scratch, and the way to its other keys. Edits and queries have none.
+    /// The shard of the transaction buffer, and the function that loads its other keys. `None` for edits and queries.
     pub(super) unnamed: Option<(&'a ShardId, Fetch<'a>)>,
     pub(super) supply: &'a Arc<PageSupply>,
-    /// The one of its keys that a blocking pop tries, outside a transaction.
+    /// The key that a blocking pop is trying, outside a transaction.
     pub(super) source: Option<&'a Key>,
-    /// Of the command under way, once that has met a collection with pages.
+    /// The page reader of the current command, created when the command first opens a paged collection.
     pages: OnceCell<Rc<PageReader>>,
 }
 
@@ -249,7 +251,7 @@ impl<'a> Workspace<'a> {
         Self { scratch, budget, keyspace, supply, unnamed, source: None, pages: OnceCell::new() }
     }
 
-    /// Runs one command. Whatever that has come to does not count where it has missed a page.
+    /// Runs one command. If a page that it needed was missing, its result is discarded.
     pub(super) fn command<T>(&mut self, run: impl FnOnce(&mut Self) -> Result<T, Stop>) -> Result<T, Stop> {
         let ran = run(self);
         match self.pages.take().map(|reader| reader.finish(self.budget)) {
@@ -263,7 +265,7 @@ impl<'a> Workspace<'a> {
         }
     }
 
-    /// Counts memory that the command is about to take.
+    /// Accounts for memory that the command is about to allocate.
     pub(super) fn hold(&self, what: MemoryUse, bytes: usize) -> Result<(), Stop> {
         self.supply.memory.hold(what, bytes)
     }
@@ -274,7 +276,7 @@ impl<'a> Workspace<'a> {
         )
     }
 
-    /// The value of a key that the command has not named. What cannot be a key has none.
+    /// The value of a key that the command has not named. A name that is not a valid key has no value.
     pub(super) fn load(&mut self, name: &[u8]) -> Result<Option<Value>, Stop> {
         let Ok(key) = key_of(name, KEY_BYTES_LIMIT) else { return Ok(None) };
         if !self.scratch.covers(&key) {
@@ -285,7 +287,7 @@ impl<'a> Workspace<'a> {
         Ok(self.scratch.get(&key))
     }
 
-    /// Changes the bytes of a value, which zeros first fill up to `length`. It expires when it would have.
+    /// Changes the bytes of a value, after padding it with zeros to `length`. The value keeps its expiry.
     pub(super) fn patch(
         &mut self,
         key: &Key,
@@ -333,7 +335,7 @@ impl Operation {
         }
     }
 
-    /// Carries it out and answers it.
+    /// Runs the operation and writes its reply.
     pub(super) fn apply(&self, work: &mut Workspace<'_>, reply: &mut Reply<'_>) -> Result<(), Stop> {
         work.budget.pay(ITEM_STEPS)?;
         work.scratch.check_size()?;
@@ -354,7 +356,7 @@ impl Operation {
 }
 
 impl Single {
-    /// How many bytes longer it makes the value at most.
+    /// The most bytes that the command adds to the value.
     pub(super) fn growth(&self) -> usize {
         match self {
             Self::Read(_) => 0,

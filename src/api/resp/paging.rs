@@ -1,4 +1,4 @@
-//! How a command opens and saves a collection of either form.
+//! How a command opens and saves a collection, whether it is flat (one value) or paged (a tree of pages).
 
 use std::rc::Rc;
 
@@ -10,7 +10,7 @@ use crate::collections::paged::PageSource;
 use crate::collections::{Form, Malformed};
 use crate::types::{InvalidInput, Value, ValueType};
 
-/// So much is copied in the time that any command has.
+/// This many bytes can be copied within the usual timeout of a command.
 const USUAL_BYTES_MAX: usize = 256 * 1024;
 
 impl Workspace<'_> {
@@ -18,7 +18,7 @@ impl Workspace<'_> {
         Form::open(value, || self.page_reader() as Rc<dyn PageSource>)
     }
 
-    /// The value that a key gets for a collection. Its pages are written when the command ends.
+    /// The value to store under the collection's key. The collection's pages are written when the command ends.
     pub(super) fn value_of(&self, form: &Form, kind: ValueType, is_first_change: bool) -> Result<Value, Stop> {
         let (value, writes) = self.supply.stored(form, kind, is_first_change, self.budget)?;
         if let Some(writes) = writes {
@@ -27,25 +27,25 @@ impl Workspace<'_> {
         Ok(value)
     }
 
-    /// Ends the whole transaction where an element is too long, as one from a script or a dump can be.
+    /// Ends the whole transaction if an element is too long, as one from a script or a dump can be.
     pub(super) fn check_element(&self, bytes: usize) -> Result<(), ApiError> {
         let max = self.scratch.value_bytes_max();
         if bytes > max { Err(InvalidInput::ValueTooLarge { bytes, max }.into()) } else { Ok(()) }
     }
 
-    /// Stops the command unless it has the time of a large transaction. It is then run again with that.
+    /// Stops the command unless it has the longer timeout of a large transaction. The command is then run again with that timeout.
     pub(super) fn take_time_for_many(&self) -> Result<(), Stop> {
         if self.supply.has_time_for_many { Ok(()) } else { Err(Stop::NeedsTime) }
     }
 
-    /// All of a collection in the flat form, for a command that makes at most `bytes_max` of it.
+    /// The whole collection in the flat form, which may take at most `bytes_max` bytes.
     pub(super) fn flattened(&self, value: &Value, bytes_max: usize) -> Result<Form, Stop> {
         let form = self.form_of(value).map_err(|why| ApiError::Invalid(why.to_string()))?;
         if form.weight() > USUAL_BYTES_MAX {
             self.take_time_for_many()?;
         }
         let bytes_max = bytes_max.min(self.supply.memory_bounds().transaction);
-        // In one piece, and as a dump or as new pages.
+        // Two copies: the flat form, and the dump or the new pages made from it.
         self.hold(MemoryUse::Copies, 2 * form.weight().min(bytes_max))?;
         self.budget.pay(8 * form.weight())?;
         let too_large = || {

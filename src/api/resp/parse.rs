@@ -1,20 +1,20 @@
-//! Cuts a connection's bytes into commands: `*<n>\r\n` and then n times `$<len>\r\n<bytes>\r\n`, or a line that does not begin
-//! with `*`, as people type it.
+//! The RESP request parser. It splits a connection's bytes into commands: either `*<n>\r\n` followed by n times
+//! `$<len>\r\n<bytes>\r\n`, or an inline command, which is a line that does not begin with `*`.
 //!
-//! Clients send nothing but these: flat arrays of bulk strings, and lines. A general RESP decoder starts
-//! over whenever more bytes arrive, recurses on nested arrays and has no bounds; this one remembers where it was, so
-//! a command that arrives in a thousand pieces is still read once, and it allocates nothing per command.
+//! Clients send only these two forms: flat arrays of bulk strings, and lines. A general RESP decoder starts over whenever more bytes
+//! arrive, recurses on nested arrays and has no limits. This parser keeps its position, so a command that arrives in a thousand chunks
+//! is still read only once, and it allocates nothing per command.
 //!
-//! What is too large for its bound is not buffered: the rest of that command is thrown away as it arrives, the
-//! client is told, and the connection stays usable.
+//! A command that exceeds a size limit is not buffered. The rest of it is discarded as it arrives, the client gets an error, and the
+//! connection stays usable.
 
 use std::ops::Range;
 
 /// The most arguments in one command, its name included. Redis' own limit.
 const ARGS_MAX: usize = 1024 * 1024;
-/// A command of so many arguments takes milliseconds to understand.
+/// A command with this many arguments takes milliseconds to parse.
 pub(super) const ARGS_MANY: usize = 32 * 1024;
-/// Room for the places of so many arguments is kept from one command to the next.
+/// Capacity for the ranges of this many arguments is kept from one command to the next.
 const IDLE_ARGS_MAX: usize = 1024;
 /// The longest inline command, in bytes. Redis' own limit.
 const INLINE_BYTES_MAX: usize = 64 * 1024;
@@ -23,19 +23,19 @@ const LINE_BYTES_MAX: usize = 32;
 /// A bulk string longer than this is not skipped: the connection is closed. Redis' own limit.
 const BULK_BYTES_LIMIT: usize = 512 * 1024 * 1024;
 
-/// Bytes that are no RESP command. The connection cannot go on, as it is unknown where the next command would begin.
+/// The input is not a RESP command. The connection cannot continue, because the start of the next command is unknown.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("Protocol error: {0}")]
 pub(super) struct ProtocolError(String);
 
-/// What the bytes given so far came to.
+/// The result of parsing the bytes given so far.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Step {
-    /// A whole command: its arguments are in [`Parser::args`], and it took this many bytes.
+    /// A complete command of this many bytes. Its arguments are in [`Parser::args`].
     Command(usize),
-    /// A whole line of so many bytes, its end included: an inline command, or a blank line, which is nothing.
+    /// A complete line of this many bytes, including its end: an inline command, or a blank line, which is ignored.
     Inline(usize),
-    /// A whole command that was over a bound, skipped, of which this many bytes are still in the buffer.
+    /// The end of a command that exceeded a limit and was skipped. This many of its bytes are still in the buffer.
     TooLarge(usize),
     /// This many bytes belong to a command that is being skipped: drop them and ask again.
     Skip(usize),
@@ -43,16 +43,16 @@ pub(super) enum Step {
     Incomplete,
 }
 
-/// Where the reading of one command stands.
+/// The state of parsing one command.
 #[derive(Debug, Default)]
 pub(super) struct Parser {
     bulk_bytes_max: usize,
     command_bytes_max: usize,
     /// The next byte of the buffer to look at.
     at: usize,
-    /// Arguments still to come; none before the array's head was read.
+    /// The number of arguments still to come. `None` until the array's header is read.
     missing: Option<usize>,
-    /// The length of the argument whose head was read.
+    /// The length of the argument whose header was read.
     bulk: Option<usize>,
     args: Vec<Range<usize>>,
     args_bytes: usize,
@@ -71,7 +71,7 @@ impl Parser {
         &self.args
     }
 
-    /// The memory that the places of the arguments take, beyond what is always kept.
+    /// The memory that the argument ranges take, beyond the capacity that is always kept.
     pub(super) fn args_capacity_bytes(&self) -> usize {
         self.args.capacity().saturating_sub(IDLE_ARGS_MAX) * size_of::<Range<usize>>()
     }
@@ -81,12 +81,12 @@ impl Parser {
         self.bulk.filter(|_| !self.skipping).map_or(0, |bytes| self.at + bytes + 2)
     }
 
-    /// The bound of all arguments together, unless a single one of a command that is too large is over its own.
+    /// For a command that is too large: the limit on all arguments together. `None` if a single argument exceeded its own limit.
     pub(super) fn bound_of_all_met(&self) -> Option<usize> {
         (self.longest <= self.bulk_bytes_max).then_some(self.command_bytes_max)
     }
 
-    /// True where a command has begun and not ended, though none of it may be left in the buffer.
+    /// True if a command has begun and not ended, even if none of it is left in the buffer.
     pub(super) fn is_midway(&self) -> bool {
         self.missing.is_some()
     }
@@ -108,7 +108,7 @@ impl Parser {
         self.skipping = false;
     }
 
-    /// Reads on. `buf` begins where the command began, except for what [`Step::Skip`] had dropped.
+    /// Continues parsing. `buf` begins where the command began, except for the bytes that [`Step::Skip`] has dropped.
     pub(super) fn next(&mut self, buf: &[u8]) -> Result<Step, ProtocolError> {
         let mut missing = match self.missing {
             Some(missing) => missing,
@@ -129,7 +129,7 @@ impl Parser {
         Ok(if self.skipping { Step::TooLarge(self.at) } else { Step::Command(self.at) })
     }
 
-    /// While skipping, hands back what was looked at instead of keeping it.
+    /// Waits for more input. While a command is being skipped, releases the bytes seen so far instead of keeping them.
     fn pause(&mut self) -> Step {
         if self.skipping && self.at > 0 {
             self.args = Vec::new();
@@ -138,7 +138,7 @@ impl Parser {
         Step::Incomplete
     }
 
-    /// A line that is no array.
+    /// Reads an inline command: a line that is not an array.
     fn inline(&mut self, buf: &[u8]) -> Result<Step, ProtocolError> {
         let unseen = buf.get(self.at..).unwrap_or_default();
         let Some(length) = unseen.iter().position(|byte| *byte == b'\n') else {
@@ -157,7 +157,7 @@ impl Parser {
         Ok(())
     }
 
-    /// The array's head: how many arguments.
+    /// Reads the array's header, which gives the number of arguments.
     fn head(&mut self, buf: &[u8]) -> Result<Option<usize>, ProtocolError> {
         let Some((number, end)) = line(buf, 1, "too big mbulk count string")? else { return Ok(None) };
         let bad = || ProtocolError("invalid multibulk length".to_owned());
@@ -166,7 +166,7 @@ impl Parser {
             return Err(bad());
         }
         self.at = end;
-        // An array of none, or a null array, is a command of nothing: Redis ignores it too.
+        // An empty or null array is an empty command. Redis ignores it too.
         Ok(Some(usize::try_from(count).unwrap_or(0)))
     }
 
@@ -176,7 +176,7 @@ impl Parser {
         matches!(&*self.args, [name, _, _] if buf.get(name.clone()).is_some_and(is_restore))
     }
 
-    /// One argument; false where it is not all there.
+    /// Reads one argument. Returns false if it is incomplete.
     fn argument(&mut self, buf: &[u8]) -> Result<bool, ProtocolError> {
         let bytes = match self.bulk {
             Some(bytes) => bytes,
@@ -222,8 +222,8 @@ impl Parser {
     }
 }
 
-/// The number on the line that begins at `from`, and where the next line begins. The outer `None`: the line has not
-/// ended yet. The inner one: it is no number.
+/// The number on the line that begins at `from`, and the offset of the next line. The outer `None` means that the line is incomplete,
+/// the inner one that it is not a number.
 fn line(buf: &[u8], from: usize, too_long: &str) -> Result<Option<(Option<i64>, usize)>, ProtocolError> {
     let rest = buf.get(from..).unwrap_or_default();
     let Some(length) = rest.iter().take(LINE_BYTES_MAX).position(|byte| *byte == b'\n') else {
@@ -266,8 +266,7 @@ mod tests {
     const BULK: usize = 100;
     const COMMAND: usize = 1_000;
 
-    /// Feeds the bytes in pieces; each command as its arguments, `None` for one that was skipped, and the most bytes
-    /// ever buffered.
+    /// Feeds the bytes in chunks. Returns the arguments of each command (`None` for a skipped one), and the most bytes ever buffered.
     #[expect(clippy::type_complexity, reason = "a test's own tuple")]
     fn feed(pieces: &[&[u8]]) -> Result<(Vec<Option<Vec<Vec<u8>>>>, usize), ProtocolError> {
         let (mut parser, mut buf) = (Parser::new(BULK, COMMAND), BytesMut::new());
@@ -313,7 +312,8 @@ mod tests {
         assert_eq!(commands, [args(&["PING"]), args(&[]), args(&[]), args(&["GET", ""])]);
     }
 
-    /// `redis-cli --pipe` stored everything and exited with 1: a blank line between commands ended the connection.
+    /// Regression test: `redis-cli --pipe` stored everything but exited with 1, because a blank line between commands ended the
+    /// connection.
     #[test]
     fn lines_between_commands_are_cut_too() {
         let (commands, _) = feed(&[b"*1\r\n$4\r\nPING\r\n\r", b"\n\nGET", b" a\r\n*1\r\n$4\r\nPONG\r\n"]).unwrap();

@@ -23,7 +23,7 @@ use crate::types::ShardId;
 /// The most channels and patterns of one connection.
 const SUBSCRIPTIONS_MAX: usize = 128 * 1024;
 
-/// A change of what a connection is subscribed to. One of many names takes several slices.
+/// A change of a connection's subscriptions. A change with many names takes several time slices.
 pub(super) struct Pubsub {
     by: By,
     names: VecDeque<Bytes>,
@@ -43,7 +43,7 @@ impl Pubsub {
         Self { by, names, step: PubsubStep::Check }
     }
 
-    /// From all of the kind where none is named.
+    /// Without names, unsubscribes from all subscriptions of that kind.
     pub(super) fn unsubscribe(by: By, names: VecDeque<Bytes>) -> Self {
         Self { by, names, step: PubsubStep::Drain }
     }
@@ -85,7 +85,8 @@ impl Publish {
         Ok(Publication { channel: Topic::new(scope, self.by, self.channel), payload: self.payload })
     }
 
-    /// In a transaction or a script: the message waits in the scratch until that has taken effect. Returns the steps taken.
+    /// Publishes from a transaction or a script: the message waits in the transaction buffer until the transaction has taken effect.
+    /// Returns the steps spent.
     pub(super) fn defer(
         self,
         scratch: &mut Scratch,
@@ -100,7 +101,7 @@ impl Publish {
     }
 }
 
-/// Of a connection, from its first subscription on. Dropping it ends them all.
+/// The subscriptions of a connection, created with its first one. Dropping this ends them all.
 pub(super) struct Subscriptions {
     hub: Arc<Hub>,
     mailbox: Arc<Mailbox>,
@@ -109,7 +110,7 @@ pub(super) struct Subscriptions {
     notifications: Notifications,
     bytes: usize,
     share: Share,
-    /// How many messages have to leave before subscriptions end.
+    /// How many messages still have to be sent before the connection may unsubscribe.
     owed: usize,
     /// There may be something to deliver.
     pub(super) is_rung: bool,
@@ -137,14 +138,14 @@ impl Subscriptions {
         self.scopes.get(&by)?.get(name)
     }
 
-    /// Waits until there is something to deliver that was not known of.
+    /// Waits for a new notification that there is something to deliver.
     pub(super) async fn rung(&mut self) {
         if self.is_rung {
             return std::future::pending().await;
         }
         self.mailbox.bell.notified().await;
         self.is_rung = true;
-        // A task that is woken runs next. Other publishers go first, so that their messages leave in the same write.
+        // A task that is woken runs next. Yield to other publishers first, so that their messages are sent in the same write.
         tokio::select! {
             biased;
             () = self.mailbox.bell.notified() => {}
@@ -152,7 +153,7 @@ impl Subscriptions {
         }
     }
 
-    /// True while messages wait that had arrived before a `change` that ends subscriptions.
+    /// True while there are undelivered messages that arrived before an unsubscribing `change`.
     pub(super) fn owes_before(&mut self, change: &mut Pubsub) -> bool {
         if change.step == PubsubStep::Drain {
             (change.step, self.owed) = (PubsubStep::Unsubscribe, self.mailbox.waiting());
@@ -160,7 +161,7 @@ impl Subscriptions {
         self.owed > 0
     }
 
-    /// Goes through the names for as long as the slice lasts, and confirms each. A refusal is for all that are left.
+    /// Processes and confirms names until the time slice ends. An error applies to all remaining names.
     pub(super) fn change(
         &mut self,
         change: &mut Pubsub,
@@ -199,7 +200,7 @@ impl Subscriptions {
         if outcome.is_err() || change.ends_some() {
             let is_kept = |by, name: &Bytes| self.scopes.get(&by).is_some_and(|names| names.contains_key(name));
             self.notifications.retain(is_kept, guest, &self.mailbox.bell);
-            // It only shrinks.
+            // The share only shrinks, so this cannot fail.
             let _ = self.share.resize(self.bytes);
         }
         Ok(outcome?)
@@ -217,7 +218,7 @@ impl Subscriptions {
         if self.scope(topic.by, &topic.name) == Some(&topic.scope) {
             return Ok(());
         }
-        // The user `org/*` may be allowed the changes of a key's namespace, and not the channels of its default one.
+        // The user `org/*` may have the right to see changes in a key's namespace, but not the channels of the default namespace.
         let is_for_messages = guest.may(Want::Read(&topic.scope)) || !self.notifications.has(topic.by, &topic.name);
         if is_for_messages {
             guest.check_right(Want::Read(&topic.scope))?;
@@ -245,7 +246,7 @@ impl Subscriptions {
         }
     }
 
-    /// Writes a portion of messages. An error is the end of all subscriptions.
+    /// Writes a chunk of messages. An error ends all subscriptions.
     pub(super) fn deliver(&mut self, guest: &Guest, slice: &mut Slice, reply: &mut Reply<'_>) -> Result<(), ApiError> {
         let (deliveries, has_more) = self.mailbox.take(PORTION_BYTES_SOFT_MAX)?;
         self.owed = self.owed.saturating_sub(deliveries.len());
@@ -260,7 +261,7 @@ impl Subscriptions {
                 if self.scope(by, name) != Some(&channel.scope) {
                     continue;
                 }
-                // A token may have been taken back meanwhile.
+                // The token may have been revoked in the meantime.
                 guest.check_right(Want::Read(&channel.scope))?;
                 allowed = Some((by, name, &channel.scope));
             }
@@ -278,7 +279,7 @@ impl Subscriptions {
 }
 
 impl Drop for Subscriptions {
-    /// What does not fit into one slice is left to a task.
+    /// Unsubscribes from everything. What does not fit into one time slice is left to a spawned task.
     fn drop(&mut self) {
         let (hub, mailbox, mut slice) = (Arc::clone(&self.hub), Arc::clone(&self.mailbox), Slice::default());
         let of_kind =

@@ -1,4 +1,4 @@
-//! Reads of this node's copy, answered on the connection's own task: whole runs of them at a time.
+//! Reads from this node's copy, answered on the connection's own task. Consecutive reads of one shard are handled together, as a *run*.
 
 use super::connection::{Connection, Order};
 use super::operation::{Single, View, needs_pages};
@@ -12,7 +12,7 @@ use crate::store::Reads;
 use crate::store::error::Error as StoreError;
 use crate::types::{Key, ShardId, Value};
 
-/// A read, and the bytes that its command took.
+/// A read, and the size of its command in bytes.
 struct PendingRead {
     key: Key,
     view: Box<dyn View>,
@@ -22,9 +22,9 @@ struct PendingRead {
 /// Why a value that was read is not answered at once.
 enum Deferred {
     MuchWork(Value),
-    /// It is the head of a collection, and the answer lies in the pages.
+    /// The value is the head of a paged collection, and the reply needs the pages.
     Paged(Value),
-    /// The reply has to wait for room for so many bytes.
+    /// The reply has to wait until the memory budget has this many bytes.
     NoRoom(usize),
 }
 
@@ -36,7 +36,7 @@ impl Connection {
         {
             return self.fail(&error);
         }
-        // It waits for a quorum or a file. The run may have gone on to another key.
+        // This read has to wait for a quorum or a file. It may be a later read of the run, with another key.
         if let Some(PendingRead { key, view, bytes }) = next {
             let at = Address { shard, key };
             let (weight, job) = (self.weigh_with_reply(&at, bytes), self.context().read(at.clone(), view));
@@ -44,7 +44,7 @@ impl Connection {
         }
     }
 
-    /// Answers `next`, and the reads of the same shard right behind it. Leaves the first one that has to wait in `next`.
+    /// Answers `next`, and the reads of the same shard that directly follow it. Leaves the first read that has to wait in `next`.
     fn read_here(&mut self, shard: &ShardId, next: &mut Option<PendingRead>) -> Result<(), ApiError> {
         let Some(open) = self.guest.open_shard(shard)? else { return Ok(()) };
         let (started, command) = (self.guest.monotonic(), self.session.command);
@@ -53,7 +53,7 @@ impl Connection {
         self.metrics().seconds(Class::Read).record(took);
         self.shared.statistics.of(command).took(took);
         match ended {
-            // Waiting settles the key, or opens the file again.
+            // The asynchronous path settles the key, or reopens the file.
             Ok(()) | Err(StoreError::Unsettled | StoreError::Closed) => Ok(()),
             Err(error) => Err(ApiError::from_store(error, Written::No)),
         }
@@ -66,7 +66,7 @@ impl Connection {
         next: &mut Option<PendingRead>,
     ) -> Result<(), StoreError> {
         while let Some(read) = next.as_ref().filter(|read| !reads.would_wait(&read.key)) {
-            // One that has to wait is counted again where it does.
+            // A read that has to wait is charged again on the asynchronous path.
             if let Err(refused) = self.guest.charge_request(&shard.org) {
                 self.fail(&refused);
             } else if let Some(deferred) =
@@ -93,7 +93,7 @@ impl Connection {
 
     fn look_up(&mut self, shard: &ShardId, value: Option<&Value>, view: &dyn View) -> Option<Deferred> {
         let deferred = self.answer_read(shard, value, view);
-        // That one is read again.
+        // A read that has to wait for memory is repeated, and counted then.
         if !matches!(deferred, Some(Deferred::NoRoom(_))) {
             self.shared.statistics.note_lookup(value.is_some());
         }
@@ -140,7 +140,7 @@ impl Connection {
         share.resize(bytes).map(|()| self.keep_room(share)).is_ok()
     }
 
-    /// True where `key` lives in `shard`, and no command on it is under way.
+    /// True if `key` lives in `shard`, and no command on it is in flight.
     fn is_free(&self, shard: &ShardId, key: &Key) -> bool {
         self.session.keyspace.shard_of(key.as_str()).is_ok_and(|at| *at == *shard)
             && (self.busy_keys.is_empty()

@@ -1,4 +1,4 @@
-//! A connection's replies, in the order of its commands, though those end in any order.
+//! Puts a connection's replies into the order of its commands, which may finish in any order.
 
 use std::collections::VecDeque;
 
@@ -8,9 +8,10 @@ use super::reply::{Reply, Version};
 
 #[derive(Default)]
 pub(super) struct Replies {
-    /// Those whose turn it is, on their way to the client.
+    /// The replies that are in order, and ready to be sent to the client.
     pub(super) output: BytesMut,
-    /// Replies behind the first one that is not there yet. A slot that is ready has one reply, or several in a row.
+    /// One slot for the first reply that is not ready yet, and slots for the replies after it. A filled slot holds one reply, or
+    /// several consecutive ones.
     slots: VecDeque<Option<BytesMut>>,
     /// The number of the first of `slots`, counted from the connection's beginning.
     first_slot: u64,
@@ -19,23 +20,23 @@ pub(super) struct Replies {
 }
 
 impl Replies {
-    /// How many bytes there are.
+    /// The total bytes of all buffered replies.
     pub(super) fn bytes(&self) -> usize {
         self.output.len() + self.held_bytes
     }
 
-    /// How many wait for their turn, and their bytes.
+    /// The number of slots that wait for an earlier reply, and their bytes.
     pub(super) fn held(&self) -> (usize, usize) {
         (self.slots.len(), self.held_bytes)
     }
 
-    /// Keeps a place for a reply that is not there yet.
+    /// Reserves a slot for a reply that is not ready yet.
     pub(super) fn reserve(&mut self) -> u64 {
         self.slots.push_back(None);
         self.first_slot + self.slots.len() as u64 - 1
     }
 
-    /// Puts a reply in its place, and sends on what is now in order.
+    /// Puts a reply in its slot, and moves the replies that are now in order to the output.
     pub(super) fn fill(&mut self, slot: u64, reply: BytesMut) {
         self.held_bytes += reply.len();
         let place = usize::try_from(slot - self.first_slot).unwrap_or(usize::MAX);
@@ -45,12 +46,12 @@ impl Replies {
         while let Some(Some(reply)) = self.slots.pop_front_if(|slot| slot.is_some()) {
             self.first_slot += 1;
             self.held_bytes = self.held_bytes.saturating_sub(reply.len());
-            // Takes the buffer over where the output is empty, and copies otherwise.
+            // Takes over the buffer if the output is empty, and copies otherwise.
             self.output.unsplit(reply);
         }
     }
 
-    /// Writes a reply behind all others.
+    /// Writes a reply after all others.
     pub(super) fn write(&mut self, version: Version, write: impl FnOnce(&mut Reply<'_>)) {
         if self.slots.is_empty() {
             return write(&mut Reply::new(&mut self.output, version));

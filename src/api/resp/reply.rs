@@ -1,4 +1,4 @@
-//! Writes replies, in the words of RESP2 or RESP3, straight into a connection's output.
+//! Encodes replies in RESP2 or RESP3, directly into a connection's output buffer.
 
 use std::fmt::Display;
 use std::io::Write as _;
@@ -31,7 +31,7 @@ pub(super) enum Version {
     Resp3,
 }
 
-/// The replies of one line that a script can make.
+/// The single-line replies that a script can produce.
 #[derive(Clone, Copy)]
 pub(super) enum LineReply {
     Status,
@@ -56,7 +56,7 @@ impl<'a> Reply<'a> {
         self.version = version;
     }
 
-    /// Writes one whole reply, and tells whether that is an error. Not every error has a [label](Self::error_label).
+    /// Writes one complete reply, and returns whether it is an error. Not every error has a [label](Self::error_label).
     pub(super) fn fails_in(&mut self, write: impl FnOnce(&mut Self)) -> bool {
         let start = self.out.len();
         write(self);
@@ -68,12 +68,12 @@ impl<'a> Reply<'a> {
         self.out.len()
     }
 
-    /// By which the last failure or refusal is counted.
+    /// The label under which metrics count the last failure or refusal.
     pub(super) fn error_label(&self) -> Option<&'static str> {
         self.error_label
     }
 
-    /// A reply that was written before.
+    /// Appends a reply that is already encoded.
     pub(super) fn encoded(&mut self, reply: &[u8]) {
         self.out.put_slice(reply);
     }
@@ -90,7 +90,7 @@ impl<'a> Reply<'a> {
 
     /// One line with a number: the most frequent thing written, so without the formatting machinery.
     fn integer_line(&mut self, kind: u8, number: i64) {
-        // Pieces of a known size are copied without a call.
+        // Slices of a constant size are copied without a function call.
         match u8::try_from(number) {
             Ok(n @ ..10) => return self.out.extend_from_slice(&[kind, b'0' + n, b'\r', b'\n']),
             Ok(n @ ..100) => return self.out.extend_from_slice(&[kind, b'0' + n / 10, b'0' + n % 10, b'\r', b'\n']),
@@ -126,7 +126,7 @@ impl<'a> Reply<'a> {
         self.line(b'+', text);
     }
 
-    /// `-line`: an error that begins with its word; line ends in it become blanks.
+    /// `-line`: an error that begins with its error code. Line breaks in it become spaces.
     pub(super) fn error(&mut self, line: &str) {
         if line.contains(['\r', '\n']) {
             return self.line(b'-', line.replace(['\r', '\n'], " "));
@@ -134,7 +134,7 @@ impl<'a> Reply<'a> {
         self.line(b'-', line);
     }
 
-    /// What the table says of `error`.
+    /// Writes the line that the table of errors gives for `error`.
     pub(super) fn failure(&mut self, error: &ApiError) {
         self.error_label = Some(error.row().label);
         self.line(b'-', error.resp_line());
@@ -149,7 +149,7 @@ impl<'a> Reply<'a> {
         self.refusal(&wrong_type());
     }
 
-    /// Answers `WRONGTYPE` where a command on strings has found a collection, and tells whether it has.
+    /// Replies with `WRONGTYPE` if a string command has found a collection. Returns whether it did.
     pub(super) fn refuses_collection(&mut self, found: Option<&Value>) -> bool {
         found.filter(|value| value.is_collection()).inspect(|_| self.wrong_type()).is_some()
     }
@@ -200,12 +200,12 @@ impl<'a> Reply<'a> {
         }
     }
 
-    /// Text for people: told apart from other bulk strings in RESP3.
+    /// Human-readable text, which RESP3 distinguishes from other bulk strings.
     pub(super) fn verbatim(&mut self, text: &str) {
         self.verbatim_as(b"txt", text.as_bytes());
     }
 
-    /// Text in any format, whose name is cut or filled up to three bytes.
+    /// Text in any format. The format's name is truncated or padded to three bytes.
     pub(super) fn verbatim_as(&mut self, format: &[u8], text: &[u8]) {
         match self.version {
             Version::Resp2 => self.bulk(text),
@@ -226,7 +226,7 @@ impl<'a> Reply<'a> {
         }
     }
 
-    /// A line of any bytes; line ends in it become blanks. Numbers are bulk strings in RESP2.
+    /// A line of arbitrary bytes. Line breaks in it become spaces. Numbers are bulk strings in RESP2.
     pub(super) fn line_of(&mut self, kind: LineReply, text: &[u8]) {
         match (kind, self.version) {
             (LineReply::Status, _) => self.out.put_u8(b'+'),

@@ -1,4 +1,4 @@
-//! What a command asks for, parsed and checked. The kinds differ in how they are run, and know nothing of single commands.
+//! A parsed and validated command. The kinds of request differ in how they are run, and know nothing about individual commands.
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -23,17 +23,18 @@ use crate::store::update::Update;
 use crate::token::TokenDigest;
 use crate::types::{Key, Value};
 
-/// A whole command, by the order that it keeps with the others of its connection.
+/// A command, classified by how it is ordered with the other commands of its connection.
 pub(super) enum Request {
     /// Waits for earlier commands on this key.
     OnKey(Key, Single),
     /// Waits for nothing but a command that runs alone.
     AtOnce(AtOnce),
-    /// Waits for all earlier commands, and all later ones wait for it. Those of a [sequence](super::sequence) follow each other.
+    /// Waits for all earlier commands, and all later ones wait for it. The commands of a [sequence](super::sequence) are pipelined
+    /// instead.
     Alone(Alone),
-    /// Waits for all earlier commands, and is carried out on the spot.
+    /// Waits for all earlier commands, and then runs synchronously.
     Pubsub(Pubsub),
-    /// In the order of `Pubsub`: a message may tell of the writes before it.
+    /// Ordered like `Pubsub`, because a message may announce the writes before it.
     Publish(Publish),
 }
 
@@ -43,9 +44,9 @@ pub(super) enum AtOnce {
     Constant(Box<dyn FnOnce(&mut Reply<'_>) + Send>),
     /// Changes nothing, so it may be part of a transaction.
     Question(Handler),
-    /// Changes the connection or the server, once the login has succeeded, if there is one.
+    /// Changes the connection or the server. If the command includes a login, that has to succeed first.
     Action(Option<Box<Login>>, Handler),
-    /// Its reply has another form between messages.
+    /// Its reply has a different form on a subscribed connection.
     Ping(Option<Bytes>),
     Select(u8),
     Unwatch,
@@ -57,15 +58,15 @@ pub(super) enum Alone {
     Script(ScriptCall),
     Job(Job),
     Watch(Vec<Key>),
-    /// What came since `MULTI`.
+    /// The commands queued since `MULTI`.
     Exec(Queue),
-    /// It is refused, and ends the transaction and its watches all the same.
+    /// This is refused, but still ends the transaction and its watches.
     ExecWithArguments,
 }
 
 pub(super) type Handler = Box<dyn FnOnce(&mut Caller<'_>, &mut Reply<'_>) + Send>;
 
-/// All that a [`Handler`] may touch.
+/// Everything that a [`Handler`] may access.
 pub(super) struct Caller<'a> {
     pub(super) session: &'a mut Session,
     pub(super) guest: &'a Guest,
@@ -74,7 +75,8 @@ pub(super) struct Caller<'a> {
 }
 
 impl Caller<'_> {
-    /// Remembers the keys that a request is about to read, where the connection tracks. `command` is its number, or that of its `MULTI`.
+    /// Records the keys that a request is about to read, if the connection has key tracking on. `command` is the request's number on
+    /// its connection, or the number of its `MULTI`.
     pub(super) fn track(&self, request: &Request, command: u64) {
         if let Some(tracking) = &mut *self.client.tracking.lock() {
             let keys = match request {
@@ -128,7 +130,7 @@ impl Request {
         Several::Query(keys.into(), Box::new(program)).into()
     }
 
-    /// `program` is the command as it is where it may not wait, and returns false where it has found nothing.
+    /// `program` is the non-blocking form of the command, and returns false if it has found nothing.
     pub(super) fn blocking(
         wait: Wait,
         program: impl Fn(&mut Workspace<'_>, &mut Reply<'_>) -> Result<bool, Stop> + Send + Sync + 'static,
@@ -140,7 +142,7 @@ impl Request {
         Several::Faulty(key, Faulty { refusal, unless }).into()
     }
 
-    /// The length of the value that a write of one key brings along: of `RESTORE`, more than was sent.
+    /// The length of the value that a single-key write carries. For `RESTORE`, that can be more than the client sent.
     pub(super) fn value_bytes(&self) -> usize {
         if let Self::OnKey(_, Single::Write(update, _)) = self { update.change.weight() } else { 0 }
     }
@@ -179,7 +181,7 @@ impl Request {
         })
     }
 
-    /// Whether it can be carried out with others at one moment.
+    /// Whether the request may be part of a transaction.
     pub(super) fn fits_transaction(&self) -> bool {
         match self {
             Self::OnKey(..) | Self::Publish(_) => true,
@@ -212,9 +214,9 @@ type Running = BoxFuture<'static, Result<Answered, ApiError>>;
 pub(super) struct Job {
     pub(super) run: Box<dyn FnOnce(Context) -> Running + Send>,
     pub(super) may_write: bool,
-    /// What it does in a script, which cannot wait.
+    /// What the command does in a script, which cannot wait.
     pub(super) in_script: Option<KeySearch>,
-    /// What answers in its place in a transaction, and while the cluster fills itself.
+    /// The handler that replies instead in a transaction, and while the cluster is still loading its data.
     pub(super) at_once: Option<Handler>,
 }
 
@@ -234,7 +236,7 @@ impl Job {
     }
 }
 
-/// What `AUTH` says, or `HELLO … AUTH`.
+/// The arguments of `AUTH`, or of `HELLO … AUTH`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Login {
     /// Where the user's keys live; none for Redis' user `default`, which changes nothing.
@@ -243,12 +245,12 @@ pub(super) struct Login {
     pub(super) wants_quorum_reads: bool,
 }
 
-/// The commands behind `MULTI`, as they were sent: what they mean may depend on when they are carried out.
+/// The commands after `MULTI`, kept as they were sent, because their meaning may depend on when they run.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct Queue {
     pub(super) commands: Vec<LineWords>,
     pub(super) bytes: usize,
-    /// A command was refused, so that none is carried out.
+    /// A command was refused, so none of them will run.
     pub(super) is_spoilt: bool,
     /// One of them is `SELECT`.
     pub(super) selects: bool,

@@ -1,4 +1,4 @@
-//! A command's reads and plain writes of one row. In a shard with [workers](super::workers) they outlast an outage.
+//! A command's reads and plain writes of one row. In a shard with [workers](super::workers), they are retried during an outage.
 
 use std::time::Duration;
 
@@ -23,7 +23,8 @@ impl Context {
             .await
     }
 
-    /// Before a look at all keys. With quorum reads, this node's copy first gets all that any node has acknowledged.
+    /// Called before listing keys. With quorum reads, this node's copy first catches up with every write that any node has
+    /// acknowledged.
     pub(super) async fn catch_up_to_list(&mut self, shard: &ShardId) -> Result<(), ApiError> {
         if self.guest.reads_of(shard, self.consistency) == Consistency::Local {
             return Ok(());
@@ -33,7 +34,7 @@ impl Context {
         self.outlast(self.outage_wait(shard), (), |(), _| self.guest.service().catch_up_to_list(shard)).await
     }
 
-    /// `found` is the size of the key's value, where that is known.
+    /// `found` is the size of the key's value, if it is known.
     pub(super) async fn update(&self, at: Address, update: Update, found: Option<usize>) -> Result<Outcome, ApiError> {
         let (wait, consistency) = (self.outage_wait(&at.shard), self.writes);
         let write = |(at, update), timeout| self.guest.write_weighed(Write { at, update, consistency, timeout }, found);
@@ -51,7 +52,7 @@ impl Context {
         Ok(Box::pin(self.outlast(wait, at, write)).await?.verdict == Verdict::Written)
     }
 
-    /// `attempt` gets the request with its timeout, where that is not the usual one.
+    /// Retries `attempt` during an outage, for up to `wait`. `attempt` gets the request, and a timeout if the usual one does not apply.
     async fn outlast<R: Clone, T, F: Future<Output = Result<T, ApiError>>>(
         &self,
         wait: Option<Duration>,
@@ -60,7 +61,7 @@ impl Context {
     ) -> Result<T, ApiError> {
         let Some(wait) = wait else { return attempt(request, None).await };
         let again = |timeout| attempt(request.clone(), Some(timeout));
-        // Boxed, so that the futures of other programs' commands stay small.
+        // Boxed, so that the futures of commands that never retry stay small.
         Box::pin(retry_in_outage(self.guest.service(), self.guest.presence(), wait, again)).await
     }
 

@@ -1,6 +1,7 @@
-//! The scripts, transactions and moves that one connection has under way. They run in their order, many in one batch.
+//! A connection's *sequence*: its scripts, transactions and moves in flight. They run in order, and many can share one batch.
 //!
-//! Nothing tells beforehand how long their replies get. So a connection goes by the replies that it has had, and begins with one.
+//! The length of their replies is not known in advance. So a connection estimates it from earlier replies, and starts with only one
+//! command in flight.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,9 +16,9 @@ use crate::store::transaction::{SMALL_BYTES_MAX, SMALL_KEYS_MAX};
 
 pub(super) struct Sequence {
     len: usize,
-    /// What each reply is expected to take.
+    /// The expected size of each reply.
     reply_bytes: usize,
-    /// The room of the replies that came while the client did not read. It bounds what a wrong guess costs.
+    /// The memory shares of the replies that arrived while the client was not reading. They bound the cost of a wrong estimate.
     pub(super) unread: Vec<Share>,
     tag: Option<Arc<SequenceTag>>,
 }
@@ -25,7 +26,7 @@ pub(super) struct Sequence {
 /// What the executor knows of a sequence.
 pub(super) struct SequenceTag {
     pub(super) connection: i64,
-    /// By the monotonic clock.
+    /// When the last reply arrived, by the monotonic clock.
     last_reply: Mutex<Duration>,
 }
 
@@ -65,7 +66,7 @@ impl Sequence {
     }
 }
 
-/// Whether it goes to the executor as one command, and changes nothing of its connection.
+/// Whether a request can join a sequence: it goes to the executor as one command, and does not change its connection's state.
 pub(super) fn fits_sequence(request: &Request, bytes: usize) -> bool {
     match request {
         Request::Alone(Alone::Script(_) | Alone::Keys(Several::Atomic(..))) => true,
@@ -77,7 +78,7 @@ pub(super) fn fits_sequence(request: &Request, bytes: usize) -> bool {
     }
 }
 
-/// Whether its reply depends on no command before it, as `QUEUED`.
+/// Whether a request need not wait for the sequence, because its reply (such as `QUEUED`) depends on no earlier command.
 pub(super) fn passes_sequence(request: &Request) -> bool {
     matches!(request, Request::AtOnce(AtOnce::Constant(_) | AtOnce::Ping(_)))
 }

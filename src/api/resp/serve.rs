@@ -1,4 +1,4 @@
-//! One connection's loop: waits for the client, for what is under way and for time, and decides nothing.
+//! The I/O loop of one connection. It waits for the client, for commands in flight and for timers, and makes no decisions.
 
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
@@ -25,10 +25,10 @@ use crate::api::guest::{Guest, STRANGER_TIMEOUT};
 
 /// How long a client may take to send the rest of a command.
 const HALF_SENT_TIMEOUT: Duration = Duration::from_secs(60);
-/// The most bytes that are handed to the stream before other tasks may run. It copies what the client does not take.
+/// The most bytes that are handed to the stream before other tasks may run. The stream copies what the client does not read at once.
 const PUSHED_BYTES_MAX: usize = 1024 * 1024;
 
-/// Serves one connection until either side ends it. `input` is what was read of it already.
+/// Serves one connection until either side ends it. `input` is what has already been read from it.
 pub(in crate::api) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
     stream: &mut S,
     input: BytesMut,
@@ -39,7 +39,7 @@ pub(in crate::api) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
     shared.statistics.input_bytes.add(input.len());
     let connection = Connection::new(guest, shared, input, Arc::clone(&backlog));
     let killed = Cancellation::of(connection.client.killed().clone());
-    // Whatever it waits for, and whether or not its client reads.
+    // A kill ends the connection whatever it is waiting for, and whether or not its client reads.
     killed.or(pin!(converse(stream, connection, &backlog))).await.unwrap_or(Ended::Killed)
 }
 
@@ -55,7 +55,7 @@ async fn converse<S: AsyncRead + AsyncWrite + Unpin>(
     loop {
         let commands_before = connection.session.commands;
         let mut has_more = false;
-        // Each has a slice of its own, so that neither keeps the other waiting.
+        // Commands and messages each get their own time slice, so that neither starves the other.
         for work in [Connection::dispatch, Connection::deliver] {
             work(&mut connection);
             has_more |= connection.slice.is_overdrawn();
@@ -77,7 +77,7 @@ async fn converse<S: AsyncRead + AsyncWrite + Unpin>(
             room = Some(Arc::clone(backlog).room().boxed());
         }
         if connection.guest.is_stranger() {
-            // Whatever it sends meanwhile.
+            // The timer of an unauthenticated client keeps running, whatever the client sends.
             if stranger.is_none() {
                 stranger.set(Some(tokio::time::sleep(STRANGER_TIMEOUT)));
             }
@@ -125,7 +125,7 @@ async fn converse<S: AsyncRead + AsyncWrite + Unpin>(
                 stranger.set(None);
             }
             () = or_never(half_sent.as_mut().as_pin_mut()) => {
-                // In case the client still listens; what is left of the command is not waited for.
+                // Reply in case the client is still reading. The rest of the command is not waited for.
                 connection.refuse(&Refusal::new("ERR the rest of the command did not arrive in time"));
                 connection.input_ended = true;
                 half_sent.set(None);
@@ -137,8 +137,8 @@ async fn converse<S: AsyncRead + AsyncWrite + Unpin>(
     connection.ended()
 }
 
-/// Hands replies to the stream, and tells how many bytes. Where there are none, waits until the client has taken some of those
-/// that wait there.
+/// Hands replies to the stream, and returns how many bytes. If there are no replies, waits until the client has read some of those that
+/// are buffered in the stream.
 async fn push(
     writer: &mut (impl AsyncWrite + Unpin),
     output: &mut BytesMut,
@@ -158,7 +158,7 @@ async fn push(
     .await
 }
 
-/// Waits for the event, and for ever where there is none.
+/// Waits for the event, or for ever if there is none.
 async fn or_never<F: Future>(event: Option<F>) -> F::Output {
     match event {
         Some(event) => event.await,
@@ -171,7 +171,7 @@ mod tests {
     use super::*;
     use crate::api::admission::backlog::WaitingReplies;
 
-    /// A reply of 64 MiB was copied in one go.
+    /// Regression test: a reply of 64 MiB was copied without yielding.
     #[tokio::test]
     async fn a_long_reply_is_handed_on_in_parts() {
         let (backlog, mut output) = (WaitingReplies::alone(1, 1).backlog(), BytesMut::zeroed(PUSHED_BYTES_MAX + 7));

@@ -1,4 +1,4 @@
-//! What a connection has chosen for itself.
+//! A connection's settings, such as its keyspace, consistency and protocol version.
 
 use bytes::Bytes;
 
@@ -12,11 +12,11 @@ pub(super) struct Session {
     pub(super) id: i64,
     pub(super) keyspace: Keyspace,
     pub(super) consistency: Consistency,
-    /// Of its writes.
+    /// The consistency of the connection's writes.
     pub(super) writes: Consistency,
     pub(super) version: Version,
     pub(super) name: Bytes,
-    /// What the client says of its library.
+    /// The client library, as the client reports it.
     pub(super) library_name: Bytes,
     pub(super) library_version: Bytes,
     /// The name of the last command.
@@ -25,7 +25,7 @@ pub(super) struct Session {
     pub(super) commands: u64,
     /// `CLIENT TRACKING` is on.
     pub(super) is_tracking: bool,
-    /// True after `QUIT`: what was sent behind it is ignored.
+    /// True after `QUIT`: any input after it is ignored.
     pub(super) ended: bool,
 }
 
@@ -47,7 +47,7 @@ impl Session {
         }
     }
 
-    /// Forgets what was chosen. What the client said of its library stays.
+    /// Resets the settings. The library's name and version stay.
     pub(super) fn reset(&mut self) {
         let library_name = std::mem::take(&mut self.library_name);
         let library_version = std::mem::take(&mut self.library_version);

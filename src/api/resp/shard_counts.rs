@@ -1,4 +1,4 @@
-//! How many there are of something in each shard. Cheap to ask while there are none.
+//! A counter for each shard, such as of its worker connections. Cheap to query while all counts are zero.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ pub(super) struct ShardCounts {
     has_any: AtomicBool,
 }
 
-/// Counts as one until it is dropped.
+/// Adds one to a shard's count until it is dropped.
 pub(super) struct CountGuard {
     counts: Arc<ShardCounts>,
     pub(super) shard: ShardId,

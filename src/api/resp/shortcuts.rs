@@ -1,6 +1,7 @@
-//! Operations that need no transaction: reads, updates that the replicas work out, and many keys each by itself.
+//! Fast paths for operations that need no transaction: reads, updates that are evaluated within one round, and commands that treat each
+//! of many keys separately.
 //!
-//! They save rounds or have no bound on their keys. `operation.rs` says what each means.
+//! These paths save rounds, or have no limit on the number of keys. `operation.rs` defines what each operation means.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -28,16 +29,16 @@ use crate::store::transaction::SMALL_KEYS_MAX;
 use crate::store::update::{Change, Condition, Outcome, Row, Update, Verdict};
 use crate::types::{Ballot, Key, ShardId, Value};
 
-/// The most keys of one command under way at once.
+/// The most keys of one command in flight at once.
 const FAN_OUT_MAX: usize = 64;
 
-/// The most keys of a query that are read at once. All of its rows together are bounded as a reply is.
+/// The most keys of a query that are read at once. The total size of its rows has the same limit as a reply.
 const QUERIED_AT_ONCE_MAX: usize = 16;
 
-/// What it takes to write one key of many.
+/// The cost in steps of writing one of many keys.
 const KEY_STEPS: usize = 8 * ITEM_STEPS;
 
-/// One key.
+/// Operations on one key.
 impl Context {
     pub(super) async fn read(self, at: Address, view: Box<dyn View>) -> Result<Answered, ApiError> {
         let (row, share) = match view.sends_value() {
@@ -66,7 +67,7 @@ impl Context {
         self.query_rows(shard, keys, rows, Box::new(move |work, reply| read.apply(&key, work, reply))).await
     }
 
-    /// Answers from a value that has been read, where that is much work.
+    /// Computes the reply from a value that has been read, if that is too much work for the connection's task.
     pub(super) async fn view_large(self, value: Value, view: Box<dyn View>) -> Result<Answered, ApiError> {
         let version = self.version;
         let work = move |budget: &Budget| {
@@ -76,14 +77,14 @@ impl Context {
         self.with_room(self.compute_read(SMALL_STEPS_MAX, work).await?)
     }
 
-    /// Counts a reply whose length was not known beforehand against the room for answers.
+    /// Charges a reply whose length was not known in advance to the memory budget for replies.
     fn with_room(&self, answered: Answered) -> Result<Answered, ApiError> {
         let mut share = self.guest.answer_share(&self.keyspace.shard.org);
         share.resize(answered.out.len())?;
         Ok(Answered { share: Some(share), ..answered })
     }
 
-    /// `found` is the size of the key's value, where that is known.
+    /// `found` is the size of the key's value, if it is known.
     pub(super) async fn write(
         self,
         at: Address,
@@ -95,17 +96,17 @@ impl Context {
         Ok(self.answer(|reply| answer.write(&outcome, reply)))
     }
 
-    /// An update that answers with the string before, and so must not touch a collection.
+    /// An update that replies with the previous string, and so must not change a collection.
     ///
-    /// No condition says just "a string", but comparisons hold of strings alone. "Not the empty string" takes one round, which folds
-    /// with those of other nodes. The cases that it leaves out are edits.
+    /// There is no condition "is a string", but comparisons hold only for strings. The condition "is not the empty string" takes one
+    /// round, which can be combined with the updates of other nodes. The cases that it does not cover run as edits.
     pub(super) async fn exchange(
         self,
         at: Address,
         update: Update,
         answer: &'static Answer,
     ) -> Result<Answered, ApiError> {
-        // What was there before is for a quorum to say.
+        // Only a quorum knows the previous value.
         if self.writes == Consistency::Local {
             return Err(not_blind());
         }
@@ -129,7 +130,7 @@ impl Context {
     }
 
     pub(super) async fn faulty(self, key: Key, faulty: Faulty) -> Result<Answered, ApiError> {
-        // Where the key cannot be read, the fault is the more useful answer.
+        // If the key cannot be read, the error in the arguments is the more useful reply.
         Ok(match self.get(key).await {
             Ok(row) => self.answer(|reply| faulty.answer(value_of(row.as_ref()), reply)),
             Err(_) => self.answer(|reply| reply.refusal(&faulty.refusal)),
@@ -163,7 +164,8 @@ impl Context {
         Scratch::new(rows, self.guest.time(), self.guest.lead(), self.guest.config().value_bytes_max)
     }
 
-    /// Runs a read on the `rows` of `keys`, and on later ones where it has missed a page. It has the time of [`Context::compute_read`].
+    /// Runs a read on the `rows` of `keys`. If a page is missing, runs it again on newer rows. Has the timeout of
+    /// [`Context::compute_read`].
     async fn query_rows(
         mut self,
         shard: ShardId,
@@ -208,7 +210,7 @@ impl Context {
         let mut out = BytesMut::new();
         let mut reply = Reply::new(&mut out, self.version);
         reply.array(keys.len());
-        // A row that waits for an earlier one counts too.
+        // A row that is buffered until an earlier row arrives also counts against the memory budget.
         let held = parking_lot::Mutex::new((0, self.guest.answer_share(&self.keyspace.shard.org)));
         let keep = |row: Option<Row>| {
             let (bytes, share) = &mut *held.lock();
@@ -220,7 +222,8 @@ impl Context {
         Ok(Answered { out, share: Some(held.into_inner().1), ..Answered::default() })
     }
 
-    /// Reads keys. Each row goes to `keep` as soon as it is read, and what that makes of it to `each` in the order of the keys.
+    /// Reads keys. Each row is passed to `keep` as soon as it is read. The results of `keep` are passed to `each` in the order of the
+    /// keys.
     async fn read_all<T>(
         &self,
         keys: Vec<Key>,
@@ -245,8 +248,8 @@ impl Context {
 
 /// Writes of several keys.
 impl Context {
-    /// All at once where they fit into a transaction, and otherwise each by itself. It never raises the protocol level: an
-    /// application that ran on the release before must not close the way back to it.
+    /// Writes the pairs atomically if they fit into a transaction, and otherwise one by one. Never raises the protocol level: an
+    /// application that ran on the previous release must not make a rollback to that release impossible.
     pub(super) async fn put_each(mut self, pairs: Vec<(Key, Value)>) -> Result<Answered, ApiError> {
         self.guest.prepay(&self.keyspace.shard, pairs.len())?;
         let bytes: usize = pairs.iter().map(|(key, value)| key.as_str().len() + value.as_bytes().len()).sum();
@@ -258,12 +261,12 @@ impl Context {
         if is_one {
             let batch = CommandBatch::of(Several::PutEach(pairs.clone()));
             match self.clone().atomically(batch, Watched::default(), None).await {
-                // The old values are more than a transaction may find.
+                // The old values are larger than a transaction may read.
                 Err(ApiError::TooLarge(_)) if pairs.len() > SMALL_KEYS_MAX => {}
                 ended => return ended,
             }
         }
-        // Of a key given twice the last value stays, as if they were set one after the other.
+        // If a key is given twice, the last value wins, as if the keys were set in order.
         let (mut last, mut slice) = (BTreeMap::new(), Slice::default());
         for (key, value) in pairs {
             last.insert(key, value);
@@ -279,8 +282,9 @@ impl Context {
         Ok(self.answer(|reply| reply.count(count)))
     }
 
-    /// How many of the keys had a value before. Once one has failed and a request's time is over, no more are begun: without a
-    /// quorum each would wait for its own time. The first failure is the answer, and the other writes stand.
+    /// Applies the changes, and returns how many of the keys had a value before. Once one has failed and the request timeout has
+    /// passed, no more are started: without a quorum, each would wait for its own timeout. The first failure is returned, and the other
+    /// writes remain in effect.
     async fn change_all(&self, changes: impl Iterator<Item = (Key, Change)>) -> Result<usize, ApiError> {
         let write = |(key, change)| async move {
             match change {

@@ -1,4 +1,4 @@
-//! The last commands that took long, for `SLOWLOG`. Pure.
+//! The most recent slow commands, for `SLOWLOG`. Pure.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -16,11 +16,11 @@ const WORDS_MAX: usize = 8;
 const WORD_BYTES_MAX: usize = 96;
 const HEAD_BYTES_MAX: usize = 192;
 
-/// The beginning of a command. It is kept of each, so it takes no allocation.
+/// The start of a command. It is recorded for every command, so it must not allocate.
 #[derive(Debug, Clone)]
 pub(super) struct CommandHead {
     bytes: [u8; HEAD_BYTES_MAX],
-    /// The whole length of each of the first words.
+    /// The full length of each of the first words.
     lengths: [u32; WORDS_MAX],
     count: usize,
 }
@@ -44,7 +44,7 @@ impl CommandHead {
         }
     }
 
-    /// Its first so many words, with Redis' notes on what is left out.
+    /// The first `most` words, with Redis' notes on what is left out.
     pub(super) fn words(&self, most: usize) -> Vec<Vec<u8>> {
         let (mut words, mut left) = (Vec::new(), &self.bytes[..]);
         for length in self.lengths.iter().take(self.count.min(most)).map(|length| *length as usize) {
@@ -62,7 +62,7 @@ impl CommandHead {
 
 #[derive(Debug, Clone)]
 pub(super) struct SlowCommand {
-    /// Whose readers may see it.
+    /// Only callers that may read this shard see the entry.
     pub(super) shard: ShardId,
     pub(super) unix_seconds: i64,
     pub(super) took: Duration,

@@ -1,4 +1,4 @@
-//! The span of a Redis command: from when it is read until its reply is made.
+//! The trace span of a Redis command, from when the command is read until its reply is ready.
 
 use std::pin::pin;
 
@@ -24,7 +24,7 @@ pub(super) fn fail(span: &mut Option<TraceSpan>, label: &'static str) {
     }
 }
 
-/// Has the span last as long as `job`, and be the parent of what that does.
+/// Makes the span last as long as `job`, and makes it the parent of the job's spans.
 pub(super) fn around<T: 'static>(
     span: Option<TraceSpan>,
     job: BoxFuture<'static, T>,

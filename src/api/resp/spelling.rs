@@ -1,10 +1,10 @@
-//! Redis' keys are any bytes, and a shard's are text without NUL: the spelling between them, one to one. Pure.
+//! A one-to-one encoding (the *spelling*) of Redis keys, which are arbitrary bytes, as shard keys, which are text without NUL. Pure.
 //!
 //! | Redis key | stored as |
 //! | --- | --- |
-//! | no bytes | [`EMPTY`] |
-//! | no text | each NUL, each byte that is no UTF-8 and each byte of a [`MARK`] as a mark and two hexadecimal digits |
-//! | text that is such a spelling, with any marks behind it | with one more mark behind it |
+//! | empty | [`EMPTY`] |
+//! | not valid text | each NUL, invalid UTF-8 byte and byte of a [`MARK`] as a mark and two hexadecimal digits |
+//! | text that equals such an encoding, followed by any number of marks | the text with one more mark appended |
 //! | any other text | itself |
 
 use std::borrow::Cow;
@@ -13,10 +13,10 @@ use crate::types::{InvalidInput, Key};
 
 /// A noncharacter, which Unicode keeps for a program's internal use.
 const MARK: char = '\u{fdd0}';
-/// The spelling of no bytes. Libraries send them for a prefix that is not set.
+/// The encoding of the empty key. Client libraries send that key for a prefix that is not set.
 const EMPTY: &str = "\u{fdd0}empty";
 
-/// The key that is stored for `bytes`. Its spelling may have `max` bytes.
+/// The key that is stored for `bytes`. The encoded key may have up to `max` bytes.
 pub(super) fn key_of(bytes: &[u8], max: usize) -> Result<Key, InvalidInput> {
     match Key::parse_bytes(bytes, max) {
         Ok(key) if unspell(key.as_str()).is_some() => Key::parse_bytes(format!("{key}{MARK}").as_bytes(), max),
@@ -36,7 +36,7 @@ pub(super) fn bytes_of(key: &Key) -> Cow<'_, [u8]> {
     }
 }
 
-/// What the stored keys begin with whose bytes begin with `literal`.
+/// The common prefix of the stored keys of all Redis keys that begin with `literal`.
 pub(super) fn prefix_of(literal: &[u8]) -> &str {
     literal.utf8_chunks().next().and_then(|chunk| chunk.valid().split(['\0', MARK]).next()).unwrap_or_default()
 }
@@ -61,7 +61,7 @@ fn spell(bytes: &[u8]) -> String {
     text
 }
 
-/// The bytes that are no key as they stand and are spelled so, marks at the end apart.
+/// If `text`, ignoring trailing marks, is the encoding of bytes that are not a valid key as they are, returns those bytes.
 fn unspell(text: &str) -> Option<Vec<u8>> {
     if text.is_ascii() {
         return None;

@@ -1,4 +1,4 @@
-//! What `INFO` counts of the commands of all connections, since the node started.
+//! The command statistics of `INFO`, over all connections since the node started.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -23,7 +23,7 @@ impl Counter {
 pub(super) struct CommandTallies {
     pub(super) calls: Counter,
     nanos: Counter,
-    /// Refused for its arguments, before it began.
+    /// Commands that were refused because of their arguments, before they started.
     pub(super) rejected: Counter,
     pub(super) failed: Counter,
 }
@@ -56,7 +56,7 @@ impl Statistics {
         self.by_command.get(command).unwrap_or(&self.of_none)
     }
 
-    /// A command that reads has looked for a key.
+    /// Counts a key lookup of a reading command as a hit or a miss.
     pub(super) fn note_lookup(&self, is_found: bool) {
         (if is_found { &self.hits } else { &self.misses }).add(1);
     }

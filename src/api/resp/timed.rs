@@ -1,4 +1,4 @@
-//! Commands of a transaction that name a time to live. It counts from when the transaction runs, so they are parsed again for that moment.
+//! Commands in a transaction that give a time to live. It counts from when the transaction runs, so they are parsed again at that time.
 //!
 //! Otherwise `SET k 0 PX 100 NX; INCR k` would leave a counter that never expires if it had waited for 100 ms.
 
@@ -13,7 +13,7 @@ use super::operation::{Operation, Workspace};
 use super::request::{Alone, Request};
 use crate::api::guest::Guest;
 
-/// Parses a command for the time of now, and makes it an item with `into_item`.
+/// Parses a command with the current time, and converts it to an item with `into_item`.
 pub(super) fn parse_item<E: From<Refusal>>(
     words: &Arc<LineWords>,
     guest: &Guest,

@@ -1,4 +1,4 @@
-//! `EXEC`: the commands that waited since `MULTI` are parsed, and become one batch.
+//! `EXEC`: parses the commands queued since `MULTI`, and runs them as one atomic batch.
 
 use std::sync::Arc;
 
@@ -20,7 +20,8 @@ use super::watched::Watched;
 use crate::api::error::ApiError;
 
 impl Context {
-    /// `session` and `client` are for the questions among the commands. It follows the earlier commands of its `sequence`.
+    /// Runs the transaction after the earlier commands of its `sequence`. `session` and `client` are needed by queued commands that ask
+    /// about the connection.
     pub(super) fn exec(
         self,
         queue: Queue,
@@ -39,7 +40,7 @@ impl Context {
         async move { queued?.await }
     }
 
-    /// The commands, and the database of those that are on keys. Their words are `kept`, if there is a list for them.
+    /// The parsed commands, and the database of those that use keys. If `kept` is a list, the commands' arguments are added to it.
     fn items(
         &self,
         commands: Vec<LineWords>,

@@ -18,16 +18,16 @@ use crate::types::Key;
 
 /// The most keys that one `WATCH` looks up at once.
 const LOOKUPS_MAX: usize = 64;
-/// What it takes to look one up.
+/// The cost in steps of looking up one key.
 const LOOKUP_STEPS: usize = 16 * ITEM_STEPS;
 
 /// The keys that `WATCH` named, and which versions they had then.
 #[derive(Debug, Default)]
 pub(super) struct Watched {
     pub(super) keys: HashMap<Address, RowVersion>,
-    /// Why it is unknown whether a key has changed.
+    /// The error that makes it unknown whether a key has changed.
     pub(super) failed: Option<ApiError>,
-    /// The memory of the keys, which counts as input that waits.
+    /// The memory that the keys take. It is charged as buffered input.
     bytes: usize,
     share: Option<Share>,
 }
@@ -46,7 +46,7 @@ impl Watched {
 pub(super) type SharedWatched = Arc<Mutex<Watched>>;
 
 impl Context {
-    /// `WATCH`. It `is_pipelined` where its client has sent more without waiting for the answer.
+    /// `WATCH`. `is_pipelined` is true if the client has sent more without waiting for the reply.
     pub(super) async fn watch(
         self,
         keys: Vec<Key>,
@@ -55,17 +55,17 @@ impl Context {
     ) -> Result<Answered, ApiError> {
         let (ended, ends_transaction) = match self.unwatched(keys, &watched).await {
             Ok(keys) => (self.note_versions(keys, &watched).await, true),
-            // A client that hears this sends no `UNWATCH`, and its pool hands the connection on.
+            // A client that gets this error sends no `UNWATCH`, and its pool reuses the connection.
             Err(refused) => (Err(refused), is_pipelined),
         };
-        // Its client may have sent the transaction already, which must not be carried out as if nothing had changed.
+        // The client may already have sent the transaction, which must not run as if nothing had changed.
         if ends_transaction && let Err(why) = &ended {
             watched.lock().failed = Some(why.clone());
         }
         ended.map(|()| self.answer(|reply| reply.ok()))
     }
 
-    /// Those of the keys that are not watched yet, if there is room for all of them.
+    /// The keys that are not watched yet. Fails if they would exceed the limit on watched keys.
     async fn unwatched(&self, keys: Vec<Key>, watched: &SharedWatched) -> Result<HashSet<Address>, ApiError> {
         let (mut new, mut slice) = (HashSet::new(), Slice::default());
         for key in keys {

@@ -1,5 +1,6 @@
-//! Workers: connections that have sent a blocking pop. Programs that take jobs end at an error which they do not know, and may lose the
-//! job that they hold. So in a shard with workers, commands wait for a lost majority where others are refused at once.
+//! *Workers* are connections that have sent a blocking pop, typically job queue consumers. Such programs exit on an error that they do
+//! not know, and may lose the job that they hold. So if the majority is lost, commands in a shard with workers wait for it to return,
+//! whereas commands in other shards are refused at once.
 
 use std::time::Duration;
 
@@ -11,25 +12,25 @@ use crate::types::ShardId;
 
 /// How long a command waits for a majority. Less than a command may wait for its keys.
 const OUTAGE_WAIT: Duration = Duration::from_secs(30);
-/// Between two looks for a majority.
+/// The pause between two attempts to reach a majority.
 pub(super) const OUTAGE_BACK_OFF: Duration = Duration::from_millis(50);
 
 impl Shared {
-    /// How long a command in this shard waits for a majority. None where it does not.
+    /// How long a command in this shard waits for a majority. `None` if it does not wait.
     pub(super) fn outage_wait(&self, shard: &ShardId, service: &Service) -> Option<Duration> {
         let waits = self.workers.has_any_in(shard) && !service.is_draining();
         waits.then(|| OUTAGE_WAIT.min(service.config().timeout_max / 2))
     }
 }
 
-/// Whether nothing was written, for want of a majority.
+/// Whether the error means that nothing was written because there was no majority.
 pub(super) fn is_outage(why: &ApiError) -> bool {
     matches!(why, ApiError::NoQuorum(_) | ApiError::Timeout(Written::No))
 }
 
-/// Makes an `attempt`, with the time that it has, until one has met a majority or `wait` is over.
+/// Repeats `attempt`, passing it the time that it may take, until it reaches a majority or `wait` is over.
 ///
-/// None is made for a client that has left: it may have sent the command again.
+/// There is no retry for a client that has left, because the client may have sent the command again.
 pub(super) async fn retry_in_outage<T, F: Future<Output = Result<T, ApiError>>>(
     service: &Service,
     presence: &Presence,

@@ -1,4 +1,4 @@
-//! Which connections are to be told when a key of one shard changes. Pure.
+//! Which connections have to be notified when a key of one shard changes. Pure.
 
 use std::collections::BTreeSet;
 
@@ -7,18 +7,19 @@ use bytes::Bytes;
 use crate::api::resp::spelling::bytes_of;
 use crate::types::Key;
 
-/// What a remembered read takes in memory beside its key, roughly.
+/// The approximate memory overhead of a recorded read, besides its key.
 const READ_BYTES: usize = 96;
 
-/// Connections are named by their numbers.
+/// Connections are identified by their ids.
 #[derive(Debug, Default)]
 pub(super) struct Interests {
-    /// Told once. Those of a connection that has gone stay until their key changes, or room is short.
+    /// The recorded reads, each of which is notified once. Those of a closed connection stay until their key changes or memory runs
+    /// short.
     reads: BTreeSet<(Key, i64)>,
     bytes: usize,
-    /// Evictions go round the keys from here, so that none is always the first to go.
+    /// Eviction continues round-robin from this read, so that no key is always evicted first.
     evicted: Option<(Key, i64)>,
-    /// Told of every change.
+    /// The tracked prefixes, which are notified of every change.
     prefixes: Vec<(Bytes, i64)>,
 }
 
@@ -49,7 +50,7 @@ impl Interests {
         self.prefixes.retain(|(_, of)| *of != id);
     }
 
-    /// The connections to tell that the key has changed.
+    /// The connections to notify that the key has changed.
     pub(super) fn changed(&mut self, key: &Key) -> Vec<i64> {
         let readers = self.reads.extract_if((key.clone(), i64::MIN)..=(key.clone(), i64::MAX), |_| true);
         let mut ids: Vec<_> = readers.map(|(_, id)| id).collect();
@@ -59,7 +60,7 @@ impl Interests {
         ids
     }
 
-    /// Forgets one read. Its connection has to be told as if the key had changed.
+    /// Evicts one read. Its connection has to be notified as if the key had changed.
     pub(super) fn evict(&mut self) -> Option<(Key, i64)> {
         let later = self.evicted.as_ref().and_then(|last| self.reads.range(last..).find(|read| *read != last));
         let read = later.or(self.reads.first())?.clone();

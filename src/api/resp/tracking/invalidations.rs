@@ -1,4 +1,5 @@
-//! What waits to be told to one connection. Past a bound it becomes one message: forget everything.
+//! The invalidations that wait to be sent to one connection. Past a size limit they collapse into one message that invalidates
+//! everything.
 
 use std::future::poll_fn;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,14 +12,14 @@ use crate::api::resp::reply::{Reply, Version};
 use crate::api::resp::spelling::bytes_of;
 use crate::types::Key;
 
-/// What a connection that speaks RESP2 subscribes to, to be told.
+/// The channel that a RESP2 connection subscribes to in order to get invalidations.
 pub(in crate::api::resp) const CHANNEL: &[u8] = b"__redis__:invalidate";
 const BYTES_MAX: usize = 128 * 1024;
 
 #[derive(Debug, Default)]
 pub(in crate::api::resp) struct Invalidations {
     untold: Mutex<Untold>,
-    /// Every connection looks at these two after every command, so they take no lock.
+    /// Every connection checks these two fields after every command, so they take no lock.
     has_news: AtomicBool,
     waker: AtomicWaker,
 }
@@ -28,12 +29,12 @@ pub(in crate::api::resp) struct Untold {
     keys: Vec<Key>,
     bytes: usize,
     is_everything: bool,
-    /// The connection that was to be told in the place of this one, and is gone.
+    /// The id of the connection that invalidations were redirected to, if that connection has closed.
     broken_redirect: Option<i64>,
 }
 
 impl Invalidations {
-    /// Of one key, or of all.
+    /// Queues the invalidation of one key, or with `None` of all keys.
     pub(super) fn put(&self, key: Option<&Key>) {
         self.change(|untold| match key {
             Some(key) if !untold.is_everything && untold.bytes < BYTES_MAX => {
@@ -70,7 +71,7 @@ impl Invalidations {
 }
 
 impl Untold {
-    /// A message for each key: some clients look at no more than the first key of one.
+    /// Writes one message for each key, because some clients read only the first key of a message.
     pub(in crate::api::resp) fn write(self, version: Version, reply: &mut Reply<'_>) {
         let head: &[&[u8]] = if version == Version::Resp3 { &[b"invalidate"] } else { &[b"message", CHANNEL] };
         for key in self.keys.iter().map(Some).chain(self.is_everything.then_some(None)) {

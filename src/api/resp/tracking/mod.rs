@@ -1,12 +1,13 @@
-//! `CLIENT TRACKING`: a client keeps what it has read, and is told when to forget it.
+//! `CLIENT TRACKING`, for client-side caching: a client caches what it has read, and gets an *invalidation* when a key changes.
 //!
 //! ```text
 //!   a read ─► Tracking ─► Tracker of the shard ◄─ the store's feed
 //!                              └─► Invalidations of the connection ─► behind its replies
 //! ```
 //!
-//! A key is remembered before it is read, and invalidations go behind the places of all replies under way. So a reply that has
-//! become old is always followed by one. Where a key cannot be remembered, it is invalidated at once: too many do no harm.
+//! A key is recorded before it is read, and invalidations are queued after the slots of all replies in flight. So a reply that has
+//! become stale is always followed by an invalidation. A key that cannot be recorded is invalidated at once, since extra invalidations
+//! do no harm.
 
 mod interests;
 mod invalidations;
@@ -26,12 +27,12 @@ use crate::api::error::ApiError;
 use crate::api::guest::Guest;
 use crate::types::{Key, ShardId};
 
-/// The most keys of one command that are remembered.
+/// The most keys of one command that are tracked.
 const KEYS_MAX: usize = 16_384;
-/// The most shards that one connection follows: each takes a watch.
+/// The most shards that one connection tracks. Each takes a watch.
 const SHARDS_MAX: usize = 64;
 
-/// Which keys a connection is told of.
+/// Which keys a connection gets invalidations for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) enum TrackingMode {
     #[default]
@@ -40,11 +41,11 @@ pub(super) enum TrackingMode {
     OptIn,
     /// Those not read right after `CLIENT CACHING NO`.
     OptOut,
-    /// All under its prefixes.
+    /// All keys under its prefixes.
     Broadcast,
 }
 
-/// Of one connection, while it is on.
+/// The tracking state of one connection, while tracking is on.
 pub(super) struct Tracking {
     id: i64,
     pub(super) mode: TrackingMode,
@@ -67,7 +68,7 @@ impl Tracking {
         Self { id, mode, prefixes, marked: 0, follower: Follower { guest, own, redirect: None }, shards }
     }
 
-    /// The connection that is told in the place of this one, and whether that is still there.
+    /// The connection that gets the invalidations instead of this one, and whether it still exists.
     pub(super) fn redirect(&self) -> Option<(i64, bool)> {
         self.follower.redirect.as_ref().map(|(id, other)| (*id, other.strong_count() > 0))
     }
@@ -76,7 +77,7 @@ impl Tracking {
         self.follower.redirect = redirect;
     }
 
-    /// Goes by the options, the database and the login of now. Shards that were followed before stay so.
+    /// Applies the current options, database and login. Shards that were tracked before remain tracked.
     pub(super) fn renew(&mut self, trackers: &Trackers, guest: &Guest, keyspace: &Keyspace) -> Result<(), ApiError> {
         self.follower.guest = guest.clone();
         for prefix in self.prefixes.clone() {
@@ -99,7 +100,7 @@ impl Tracking {
         self.shards.get_mut(shard).ok_or_else(too_many)
     }
 
-    /// The command of this number, or the transaction that began with it, is about to read these keys.
+    /// Records keys that are about to be read by the command with this number, or by the transaction that began with it.
     pub(super) fn remember(&mut self, trackers: &Trackers, keyspace: &Keyspace, command: u64, keys: &[&Key]) {
         let is_wanted = match self.mode {
             TrackingMode::AllReads => true,
@@ -119,7 +120,7 @@ impl Tracking {
         }
     }
 
-    /// Does the trackers' work, so that the reply to a write leaves together with its invalidation.
+    /// Processes the trackers' pending changes now, so that the reply to a write is sent together with its invalidation.
     pub(super) fn catch_up(&self) {
         self.shards.values().for_each(|(tracker, _)| tracker.catch_up());
     }

@@ -1,4 +1,4 @@
-//! One watch of a shard for all connections that track its keys: a write wakes only those that it concerns.
+//! One watch on a shard, shared by all connections that track its keys. A write wakes only the connections that it affects.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Weak};
@@ -16,22 +16,22 @@ use crate::api::guest::Guest;
 use crate::store::feed::{Cut, Watch};
 use crate::types::{Key, ShardId};
 
-/// The most prefixes of all connections to a shard: each is tried on each change.
+/// The most prefixes of all connections to a shard. Each prefix is compared with each change.
 const PREFIXES_MAX: usize = 4096;
-/// How many changes are looked at before other tasks run.
+/// How many changes are processed before other tasks run.
 const PORTION_EVENTS: usize = 64;
 
-/// A connection that tracks.
+/// A connection that has tracking on.
 #[derive(Clone)]
 pub(super) struct Follower {
     pub(super) guest: Guest,
     pub(super) own: Arc<Invalidations>,
-    /// The connection that is told in its place.
+    /// The connection that gets the invalidations instead.
     pub(super) redirect: Option<(i64, Weak<Invalidations>)>,
 }
 
 impl Follower {
-    /// Of one key, or of all.
+    /// Sends the invalidation of one key, or with `None` of all keys.
     pub(super) fn tell(&self, key: Option<&Key>) {
         match self.redirect.as_ref().map(|(id, other)| other.upgrade().ok_or(*id)) {
             None => self.own.put(key),
@@ -97,14 +97,14 @@ struct TrackerState {
 impl TrackerState {
     fn tell(&self, id: i64, key: &Key) {
         if let Some(follower) = self.followers.get(&id) {
-            // A token may have been taken back meanwhile: its holder learns no more names.
+            // The token may have been revoked in the meantime. Its holder must not learn any more key names.
             follower.tell(follower.guest.may(Want::Read(&self.shard)).then_some(key));
         }
     }
 }
 
 impl Tracker {
-    /// Adds a follower, or takes this in the place of what was known of it.
+    /// Adds a follower, or replaces the entry with the same id.
     pub(super) fn enter(&self, id: i64, follower: Follower, prefixes: Vec<Bytes>) -> Result<(), ApiError> {
         let mut state = self.state.lock();
         if state.interests.prefixes_beside(id) + prefixes.len() > PREFIXES_MAX {
@@ -136,14 +136,14 @@ impl Tracker {
         }
     }
 
-    /// Tells of a portion of changes, unless the node stops.
+    /// Sends the invalidations for a chunk of changes, unless the node is stopping.
     pub(super) fn catch_up(&self) {
         if self.watch.check_open().is_ok() {
             self.tell_changes();
         }
     }
 
-    /// True where there are more.
+    /// Returns true if there are more changes.
     fn tell_changes(&self) -> bool {
         let state = &mut *self.state.lock();
         let taken = self.watch.take(PORTION_EVENTS, usize::MAX).inspect_err(|cut| {
@@ -156,14 +156,14 @@ impl Tracker {
         for event in &taken.events {
             state.interests.changed(&event.key).into_iter().for_each(|id| state.tell(id, &event.key));
         }
-        // It only shrinks.
+        // The share only shrinks, so this cannot fail.
         let _ = state.share.resize(state.interests.bytes());
         taken.more
     }
 }
 
 impl Drop for Tracker {
-    /// Ends its task.
+    /// Ends the tracker's task.
     fn drop(&mut self) {
         self.bell.notify_one();
     }
