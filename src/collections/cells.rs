@@ -1,11 +1,11 @@
-//! The stored form of a flat collection, and of the parts of a page: a sequence of byte strings, any of which is found without reading the others.
+//! The stored form of a flat collection, and of the parts of a page: a sequence of byte strings (*cells*) with random access.
 //!
 //! ```text
 //!   format: 1 │ n, 4 bytes │ n ends, 4 bytes each │ the bytes of the n cells
 //! ```
 //!
-//! Numbers are big-endian. An end is counted from the first byte of the first cell. Shard files and backups hold this form, and
-//! docs/guide/collections.md reads it in SQL: another layout needs another first byte.
+//! Numbers are big-endian. An *end* is the offset at which a cell ends, counted from the first byte of the first cell. Shard files and
+//! backups hold this form, and docs/guide/collections.md reads it in SQL, so a different layout needs a different first byte.
 
 use std::ops::Range;
 
@@ -13,10 +13,10 @@ use bytes::Bytes;
 
 const FORMAT: u8 = 1;
 const HEADER_BYTES: usize = 5;
-/// What a cell takes beside its bytes.
+/// The overhead of a cell, besides its bytes.
 pub const CELL_OVERHEAD_BYTES: usize = 4;
 
-/// Why bytes are no collection.
+/// Why bytes are not a valid collection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the value is not a well-formed collection: {0}")]
 pub struct Malformed(pub(super) &'static str);
@@ -31,11 +31,11 @@ pub struct Cells {
     count: usize,
 }
 
-/// Takes out the cells at `places`, and puts at most one in their place.
+/// A change that removes the cells at the indexes `places`, and inserts at most one cell instead.
 #[derive(Clone)]
 pub(super) struct Splice<'a> {
     pub(super) places: Range<usize>,
-    /// The new cell begins with it.
+    /// A score that precedes the bytes of the new cell.
     pub(super) score: Option<f64>,
     pub(super) cell: Option<&'a [u8]>,
 }
@@ -108,14 +108,14 @@ impl Cells {
         self.ends().get(place.wrapping_sub(1)).copied().map_or(0, read)
     }
 
-    /// The bytes of several cells in a row.
+    /// The bytes of several consecutive cells.
     fn run(&self, places: &Range<usize>) -> &[u8] {
         self.data().get(self.start(places.start)..self.start(places.end)).unwrap_or_default()
     }
 
-    /// With these changes, which come in the order of their places. Allocates once, and no more than it needs.
+    /// A copy with these changes, which have to be in index order. Allocates once, and no more than it needs.
     pub(super) fn spliced<'a>(&self, splices: impl Iterator<Item = Splice<'a>> + Clone) -> Self {
-        // Each change with the cells that stay before it.
+        // Pairs each change with the unchanged cells before it.
         let steps = splices.chain([Splice::remove(self.count..self.count)]).scan(0, |next, splice| {
             let kept = *next..splice.places.start.clamp(*next, self.count);
             *next = splice.places.end.clamp(kept.end, self.count);
@@ -146,7 +146,7 @@ impl Cells {
         Self { bytes: bytes.into(), count }
     }
 
-    /// Without the entries at `places`, in any order, each of `width` cells.
+    /// A copy without the entries at `places`, which may be in any order. Each entry consists of `width` cells.
     pub(super) fn without(&self, mut places: Vec<usize>, width: usize) -> Self {
         places.sort_unstable();
         self.spliced(places.iter().map(|place| Splice::remove(width * place..width * (place + 1))))
@@ -170,7 +170,7 @@ impl CellsBuilder {
         self.ends.push(narrow(self.data.len()).to_be_bytes());
     }
 
-    /// Of the stored form.
+    /// The size of the stored form.
     pub(super) fn bytes(&self) -> usize {
         HEADER_BYTES + CELL_OVERHEAD_BYTES * self.ends.len() + self.data.len()
     }
@@ -207,12 +207,12 @@ pub(super) fn read(number: [u8; 4]) -> usize {
     u32::from_be_bytes(number) as usize
 }
 
-/// The limit of a value is far below what four bytes hold.
+/// The size limit of a value is far below what four bytes can hold.
 pub(super) fn narrow(number: usize) -> u32 {
     u32::try_from(number).unwrap_or(u32::MAX)
 }
 
-/// The first of `count` places that is not before what is looked for.
+/// Binary search: the first of `count` indexes for which `is_before` is false.
 pub(super) fn partition(count: usize, is_before: impl Fn(usize) -> bool) -> usize {
     let (mut low, mut high) = (0, count);
     while low < high {
@@ -222,7 +222,7 @@ pub(super) fn partition(count: usize, is_before: impl Fn(usize) -> bool) -> usiz
     low
 }
 
-/// Where `name` is among `count` sorted names, or where it belongs.
+/// The index of `name` among `count` sorted names, or the index at which it would be inserted.
 pub(super) fn search<'a>(count: usize, name_at: impl Fn(usize) -> &'a [u8], name: &[u8]) -> Result<usize, usize> {
     let place = partition(count, |place| name_at(place) < name);
     if place < count && name_at(place) == name { Ok(place) } else { Err(place) }

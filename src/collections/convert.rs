@@ -1,4 +1,4 @@
-//! From one form to the other: when a collection gets pages and loses them, and portions of a large one as small ones.
+//! Converts between the flat and the paged form: decides when a collection changes form, and splits a large one into flat chunks.
 
 use std::ops::{ControlFlow, Range};
 
@@ -12,40 +12,42 @@ use super::stream::Stream;
 use super::{Collection, Hash, List, Set, SortedSet};
 use crate::types::ValueType;
 
-/// A larger collection gets pages. It loses them at half of this.
+/// A larger collection becomes paged. It becomes flat again at half this size.
 const FLAT_BYTES_MAX: usize = 16 * 1024;
-/// So few elements stay one value up to a larger size: a queue of a few large jobs would get pages and lose them all the time.
+/// A collection with at most this many elements stays flat up to a larger size. Otherwise a queue of a few large jobs would change form
+/// all the time.
 const FEW_ELEMENTS: usize = 16;
 const FEW_ELEMENTS_BYTES_MAX: usize = 128 * 1024;
 /// The most elements of a collection. Pages count them in four bytes.
 pub const ELEMENTS_MAX: usize = u32::MAX as usize;
 
-/// A flush takes three steps where a write of the head takes one, and so loses to other writers. They put it off.
+/// A flush takes three steps, whereas a write of the head takes one, so a flush tends to lose to other writers. On a contended key, the
+/// head may therefore hold this many times more changes before it is flushed.
 const CONTENDED_PATIENCE: usize = 4;
 
-/// What decides on the form in which a changed collection is stored.
+/// The inputs that decide the form in which a changed collection is stored.
 #[derive(Debug, Clone, Copy)]
 pub struct Storing {
     pub value_bytes_max: usize,
-    /// Of the changes that go into one write.
+    /// Whether this is the first of the changes that go into one write.
     pub is_first_change: bool,
     /// Other nodes write the key too.
     pub is_contended: bool,
 }
 
 impl Form {
-    /// How many fields, elements, members or entries it has. It reads no page.
+    /// The number of fields, elements, members or entries. Reads no page.
     pub fn count(&self, kind: ValueType) -> usize {
         if kind == ValueType::Stream { Stream(self.clone()).header().length } else { self.len(kind) }
     }
 
-    /// Whether it is one value, and too large for that.
+    /// Whether the collection is flat, and too large to stay flat.
     pub fn wants_pages(&self, kind: ValueType, value_bytes_max: usize) -> bool {
         let max = if self.len(kind) <= FEW_ELEMENTS { FEW_ELEMENTS_BYTES_MAX } else { FLAT_BYTES_MAX };
         matches!(self, Self::Flat(cells) if cells.bytes().len() > max.min(value_bytes_max))
     }
 
-    /// The value of its key, and the rows to write with it. `random` is asked only where pages are written.
+    /// The value to store under the collection's key, and the page rows to write with it. `random` is called only if pages are written.
     pub fn stored(
         &self,
         kind: ValueType,
@@ -72,7 +74,7 @@ impl Form {
         }
     }
 
-    /// All of it in the flat form, unless that takes more than `bytes_max`.
+    /// The whole collection in the flat form, unless that takes more than `bytes_max`.
     pub fn flattened(&self, kind: ValueType, bytes_max: usize) -> Option<Self> {
         if let Self::Flat(cells) = self {
             return (cells.bytes().len() <= bytes_max).then(|| self.clone());
@@ -81,7 +83,8 @@ impl Form {
         (bytes <= bytes_max).then(|| assembled(kind, cells))
     }
 
-    /// The elements from the place `start` on in the flat form, until they take more than `bytes`; and the place behind them.
+    /// A flat chunk with the elements from the index `start` on, until they take more than `bytes`. Also returns the index after the
+    /// chunk.
     pub fn portion(&self, kind: ValueType, start: usize, bytes: usize) -> (Self, usize) {
         if kind == ValueType::Stream {
             let (portion, behind) = Stream(self.clone()).portion(start, bytes);
@@ -92,7 +95,7 @@ impl Form {
         (assembled(kind, cells), behind)
     }
 
-    /// Elements as the cells of the flat form, in the order of their places, up to the first that exceeds `bytes_max`; and their bytes.
+    /// Collects elements as flat cells, in index order, up to the first that exceeds `bytes_max`. Also returns their size in bytes.
     fn gather(&self, kind: ValueType, places: Range<usize>, bytes_max: usize) -> (Cells, usize) {
         let mut cells = CellsBuilder::default();
         self.walk(kind, places, false, |Element { name, value, score }| {
@@ -107,7 +110,7 @@ impl Form {
         (cells.finish(), bytes)
     }
 
-    /// Whether it could have just been [extended](Self::extended) by `more`.
+    /// Whether the collection could have just been [extended](Self::extended) by `more`.
     pub fn ends_with(self, kind: ValueType, more: &Self) -> bool {
         let mut elements = (0..more.len(kind)).map(|place| more.element(kind, place));
         match kind {
@@ -131,7 +134,7 @@ impl Form {
         }
     }
 
-    /// With the elements of `more`: behind its own in a list, and in the place of those of the same name otherwise.
+    /// A copy with the elements of `more`. A list appends them. In the other types they replace elements of the same name.
     pub fn extended(self, kind: ValueType, more: &Self) -> Self {
         let elements = (0..more.len(kind)).map(|place| more.element(kind, place));
         match kind {

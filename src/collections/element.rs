@@ -4,9 +4,9 @@
 pub struct Element<'a> {
     /// The field, the element of a list, or the member.
     pub name: &'a [u8],
-    /// Of a field.
+    /// The value, for a field of a hash.
     pub value: &'a [u8],
-    /// Of a member of a sorted set.
+    /// The score, for a member of a sorted set.
     pub score: f64,
 }
 

@@ -1,4 +1,4 @@
-//! The two forms of a collection, and reading either.
+//! The two forms of a collection, flat and paged, and reading elements from either.
 
 use std::ops::{ControlFlow, Range};
 use std::rc::Rc;
@@ -12,7 +12,7 @@ use crate::types::{Value, ValueType};
 
 #[derive(Debug, Clone)]
 pub enum Form {
-    /// One value holds all of it.
+    /// One value holds the whole collection.
     Flat(Cells),
     Paged(Box<Paged>),
 }
@@ -24,7 +24,7 @@ impl Default for Form {
 }
 
 impl Form {
-    /// Opens a value that is a collection. Only a paged one asks for `pages`.
+    /// Opens a value that is a collection. `pages` is called only if it is paged.
     pub fn open(value: &Value, pages: impl FnOnce() -> Rc<dyn PageSource>) -> Result<Self, Malformed> {
         if !value.is_paged() {
             return Self::flat(value);
@@ -37,12 +37,12 @@ impl Form {
         Cells::open(value.clone().into_bytes()).map(Self::Flat)
     }
 
-    /// Opens a value for its length and its weight. A paged one has no elements then.
+    /// Opens a value only to get its length and its size. The elements of a paged collection cannot be read then.
     pub fn without_pages(value: &Value) -> Result<Self, Malformed> {
         Self::open(value, || Rc::new(NoPages))
     }
 
-    /// The value of a flat one. Of a paged one, the head that it was opened from.
+    /// The value of a flat collection. For a paged one, the head that it was opened from.
     pub fn bytes(&self) -> &Bytes {
         match self {
             Self::Flat(cells) => cells.bytes(),
@@ -58,7 +58,7 @@ impl Form {
         }
     }
 
-    /// About how many bytes its elements take.
+    /// The approximate size of the elements in bytes.
     pub fn weight(&self) -> usize {
         match self {
             Self::Flat(cells) => cells.bytes().len(),

@@ -1,12 +1,12 @@
-//! A hash. Flat, it has a cell for each field, and one for its value behind it.
+//! A hash. In the flat form, each field has one cell for its name, followed by one for its value.
 
 use super::Collection;
 use super::cells::{Cells, Malformed, Splice, are_distinct, require, search};
 use super::form::Form;
 use crate::types::ValueType;
 
-/// So many fields keep the order in which they came: Redis does not promise that, but programs rely on it. More are sorted by name.
-/// The number is part of the stored form.
+/// Up to this many fields keep their insertion order. Redis does not promise that, but programs rely on it. More fields are sorted by
+/// name. The number is part of the stored format.
 const UNSORTED_MAX: usize = 128;
 
 #[derive(Debug, Clone, Default)]
@@ -40,7 +40,7 @@ impl Hash {
         (0..self.len()).map(|place| self.element(place)).map(|field| (field.name, field.value))
     }
 
-    /// With these fields and values, as if they were set one after the other.
+    /// A copy with these fields and values, as if they were set one after the other.
     pub fn with<'a>(&self, pairs: impl IntoIterator<Item = (&'a [u8], &'a [u8])>) -> Self {
         let pairs = pairs.into_iter();
         Self(match &self.0 {
@@ -90,7 +90,7 @@ fn sorted(cells: &Cells) -> Cells {
     Cells::default().spliced(pairs.as_flattened().iter().map(|cell| Splice::insert(0, cell)))
 }
 
-/// Where a field is, or where it belongs.
+/// The index of a field, or the index at which it would be inserted.
 fn find(cells: &Cells, field: &[u8]) -> Result<usize, usize> {
     if is_sorted(cells) {
         return search(cells.len() / 2, |place| cells.get(2 * place), field);

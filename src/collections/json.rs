@@ -38,7 +38,7 @@ pub fn to_json(kind: ValueType, bytes: &Bytes) -> Vec<u8> {
     json.into_inner()
 }
 
-/// The way back from [`to_json`], without loss. The result is checked, and may be longer than the JSON.
+/// The lossless inverse of [`to_json`]. The result is validated, and may be longer than the JSON.
 pub fn from_json(kind: ValueType, json: &[u8]) -> serde_json::Result<Bytes> {
     let elements = || serde_json::from_slice::<Vec<JsonText>>(json);
     let bytes = match kind {

@@ -1,4 +1,4 @@
-//! A list: a cell for each element, the head first.
+//! A list: one cell for each element, starting at the left end.
 
 use std::ops::Range;
 
@@ -23,7 +23,7 @@ impl Collection for List {
 }
 
 impl List {
-    /// With `elements` instead of those at `places`. Either may be empty.
+    /// A copy with `elements` instead of those at the indexes `places`. Either may be empty.
     pub fn spliced<'a>(
         &self,
         places: Range<usize>,
@@ -39,7 +39,7 @@ impl List {
         })
     }
 
-    /// Only the elements at `places`.
+    /// A copy with only the elements at the indexes `places`.
     pub fn trimmed(&self, places: Range<usize>) -> Self {
         self.without_all([0..places.start, places.end..self.len()].into_iter())
     }

@@ -1,9 +1,10 @@
-//! Hashes, lists, sets, sorted sets and streams. Pure.
+//! The collection types: hashes, lists, sets, sorted sets and streams. Pure.
 //!
-//! Commands know the types by their methods alone. A small collection is *flat*: the bytes of one value (`cells.rs`). A large one
-//! is *paged* (`paged/`). Opening a collection reads its header and nothing else. A change returns a new collection.
+//! Commands use the types only through their methods. A small collection is *flat*: it is stored as one value, a sequence of byte
+//! strings called *cells* (`cells.rs`). A large collection is *paged*: it is stored as trees of pages (`paged/`). Opening a collection
+//! reads only its header. A change returns a new collection.
 //!
-//! Bytes from outside go through [`check`]. Unchecked garbage yields wrong elements, and never a panic.
+//! Bytes from outside are validated by [`check`]. Invalid bytes that were not checked yield wrong elements, but never a panic.
 
 mod cells;
 mod convert;
@@ -39,7 +40,7 @@ pub use self::sorted_set::SortedSet;
 use self::stream::Stream;
 use crate::types::{Value, ValueType};
 
-/// What the types have in common. The default is the empty one, which is never stored.
+/// What the collection types have in common. The default is the empty collection, which is never stored.
 pub trait Collection: Default + Clone + 'static {
     const KIND: ValueType;
 
@@ -47,7 +48,7 @@ pub trait Collection: Default + Clone + 'static {
 
     fn form(&self) -> &Form;
 
-    /// The stored form of a flat one. Of a paged one, the head that it was opened from.
+    /// The stored bytes of a flat collection. For a paged one, the head that it was opened from.
     fn bytes(&self) -> &Bytes {
         self.form().bytes()
     }
@@ -56,7 +57,7 @@ pub trait Collection: Default + Clone + 'static {
         matches!(self.form(), Form::Paged(_))
     }
 
-    /// How many fields, elements or members it has. Of a stream, how many cells.
+    /// The number of fields, elements or members. For a stream, the number of cells.
     fn len(&self) -> usize {
         self.form().len(Self::KIND)
     }
@@ -65,7 +66,7 @@ pub trait Collection: Default + Clone + 'static {
         self.len() == 0
     }
 
-    /// Empty past the end. Its page stays in memory as long as the collection.
+    /// The element at the index `place`, or an empty one past the end. Its page stays in memory as long as the collection.
     fn element(&self, place: usize) -> Element<'_> {
         self.form().element(Self::KIND, place)
     }
@@ -79,13 +80,13 @@ pub trait Collection: Default + Clone + 'static {
         (0..self.len()).map(|place| self.name(place))
     }
 
-    /// Hands the elements at `places` to `visit` until that breaks off. It keeps no pages.
+    /// Passes the elements at the indexes `places` to `visit`, until `visit` breaks. Keeps no pages in memory.
     fn walk(&self, places: Range<usize>, is_reverse: bool, visit: impl FnMut(Element<'_>) -> ControlFlow<()>) {
         self.form().walk(Self::KIND, places, is_reverse, visit);
     }
 }
 
-/// Whether commands could have left these bytes as a flat value of this kind.
+/// Checks that these bytes are a flat value of this kind that commands could have produced.
 pub fn check(kind: ValueType, bytes: &Bytes) -> Result<(), Malformed> {
     let cells = || Cells::open(bytes.clone())?.checked();
     match kind {
@@ -108,7 +109,7 @@ pub fn len_of(value: &Value) -> Result<usize, Malformed> {
     Ok(Form::without_pages(value)?.count(value.value_type()))
 }
 
-/// The bytes of a value, with about those of its pages.
+/// The size of a value in bytes, plus the approximate size of its pages.
 pub fn stored_bytes(value: &Value) -> usize {
     match value.is_paged().then(|| Form::without_pages(value)) {
         Some(Ok(Form::Paged(paged))) => paged.stored_bytes(),
@@ -116,7 +117,7 @@ pub fn stored_bytes(value: &Value) -> usize {
     }
 }
 
-/// How Redis 7.2 would keep such a collection by default, for `OBJECT ENCODING`.
+/// The encoding that Redis 7.2 would use for such a collection by default, for `OBJECT ENCODING`.
 pub fn redis_encoding(value: &Value) -> &'static str {
     let cells = Cells::or_empty(&value.clone().into_bytes());
     let fits =

@@ -1,22 +1,24 @@
-//! A large collection as a row of flat ones, each of which one transaction can add to another.
+//! Splits a large collection into flat chunks, each small enough for one transaction to add it to another collection.
 
 use super::form::Form;
 use super::stream::Stream;
 use super::{Collection as _, Hash, Set};
 use crate::types::ValueType;
 
-/// A portion ends with the element that takes it beyond so many bytes.
+/// A chunk ends with the element that takes it beyond this many bytes.
 const PORTION_BYTES: usize = 512 * 1024;
-/// Each member of a sorted set goes into another page of one of its trees, and all those pages are in memory at once.
+/// Chunks of a sorted set are smaller: in one of its two trees each member goes into a different page, and all those pages are in
+/// memory at once.
 const SCORED_PORTION_BYTES: usize = 64 * 1024;
 
 impl Form {
-    /// The portion that begins at the place `start`, and the place behind it.
+    /// The chunk that begins at the index `start`, and the index after it.
     pub fn next_portion(&self, kind: ValueType, start: usize) -> (Self, usize) {
         self.portion(kind, start, if kind == ValueType::SortedSet { SCORED_PORTION_BYTES } else { PORTION_BYTES })
     }
 
-    /// All portions of a flat one. Those of a hash or a set come in the order of its pages: in that of the names each would rewrite all.
+    /// All chunks of a flat collection. The chunks of a hash or a set follow the order of its pages. In the order of names, each chunk
+    /// would rewrite all pages.
     pub fn portions(&self, kind: ValueType) -> Vec<Self> {
         let (mut portions, mut start) = (Vec::new(), 0);
         if !matches!(kind, ValueType::Hash | ValueType::Set) {
@@ -44,7 +46,7 @@ impl Form {
         portions
     }
 
-    /// The bytes of the longest field, value, element, member or entry of a flat one.
+    /// The size of the longest field, value, element, member or entry of a flat collection.
     pub fn longest(&self, kind: ValueType) -> usize {
         if kind == ValueType::Stream {
             return Stream(self.clone()).longest();

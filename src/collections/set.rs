@@ -1,11 +1,11 @@
-//! A set. Flat, it has a cell for each member, in the order of their bytes.
+//! A set. In the flat form it has one cell for each member, sorted by their bytes.
 
 use super::Collection;
 use super::cells::{Cells, Malformed, Splice, require, search};
 use super::form::Form;
 use crate::types::ValueType;
 
-/// So many integers Redis keeps in the order of their values.
+/// Redis keeps a set of up to this many integers in numeric order.
 const FEW_INTEGERS_MAX: usize = 512;
 
 #[derive(Debug, Clone, Default)]
@@ -54,7 +54,7 @@ impl Set {
         })
     }
 
-    /// The places of a small set of integers, by value. Redis lists such a set in that order, and programs rely on it.
+    /// The indexes of a small set of integers, in numeric order. Redis lists such a set in that order, and programs rely on it.
     pub fn as_few_integers(&self) -> Option<Vec<usize>> {
         if self.len() > FEW_INTEGERS_MAX {
             return None;
@@ -74,7 +74,7 @@ pub(super) fn check(cells: &Cells) -> Result<(), Malformed> {
     require(cells.iter().is_sorted_by(|one, next| one < next), "its members are out of order, or there twice")
 }
 
-/// An integer in its shortest spelling.
+/// Parses an integer, if the text is its shortest form.
 fn integer(text: &[u8]) -> Option<i64> {
     let is_shortest = text.len() <= 20 && matches!(text, b"0" | [b'1'..=b'9', ..] | [b'-', b'1'..=b'9', ..]);
     std::str::from_utf8(is_shortest.then_some(text)?).ok()?.parse().ok()

@@ -1,6 +1,6 @@
-//! A sorted set. Flat, it has a cell for each member, by score and then by name.
+//! A sorted set. In the flat form it has one cell for each member, sorted by score and then by name.
 //!
-//! There ranks and scores are found by bisection; names by one pass, however many are looked for.
+//! In that form, ranks and scores are found by binary search. Names are found by one linear scan, however many are looked for.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -10,7 +10,7 @@ use super::cells::{Cells, Malformed, Splice, are_distinct, partition, require};
 use super::form::{Form, flat_entry};
 use crate::types::ValueType;
 
-/// For so many names, a pass for each is faster than hashing every member.
+/// For up to this many names, one scan for each is faster than hashing every member.
 const PASSES_MAX: usize = 4;
 
 #[derive(Debug, Clone, Default)]
@@ -57,7 +57,7 @@ impl SortedSet {
         }
     }
 
-    /// How many members have a lower score; with `is_behind`, or the same.
+    /// How many members have a lower score. With `is_behind`, members with an equal score count too.
     pub fn rank_of_score(&self, edge: f64, is_behind: bool) -> usize {
         match &self.0 {
             Form::Flat(cells) => rank_where(cells, |(score, _)| score < edge || is_behind && score == edge),
@@ -66,7 +66,7 @@ impl SortedSet {
         }
     }
 
-    /// How many members have a lower name; with `is_behind`, or the same. All have to have one score.
+    /// How many members have a lower name. With `is_behind`, an equal name counts too. All members must have the same score.
     pub fn rank_of_name(&self, edge: &[u8], is_behind: bool) -> usize {
         match &self.0 {
             Form::Flat(cells) => rank_where(cells, |(_, name)| name < edge || is_behind && name == edge),
@@ -75,7 +75,7 @@ impl SortedSet {
         }
     }
 
-    /// With these scores. No member is among them twice, and no score is NaN.
+    /// A copy with these scores. No member may appear twice, and no score may be NaN.
     pub fn with<'a>(&self, entries: impl IntoIterator<Item = (f64, &'a [u8])>) -> Self {
         // Adding 0 turns -0 into 0.
         let entries = entries.into_iter().map(|(score, member)| (score + 0.0, member));
@@ -122,7 +122,7 @@ fn ranks_in<'a>(cells: &Cells, members: impl ExactSizeIterator<Item = &'a [u8]> 
     members.map(|member| *found.get(member)?).collect()
 }
 
-/// The first rank whose score and member are not before what is looked for.
+/// The first rank for whose score and member `is_before` is false.
 fn rank_where(cells: &Cells, is_before: impl Fn((f64, &[u8])) -> bool) -> usize {
     partition(cells.len(), |rank| is_before(flat_entry(cells.get(rank))))
 }

@@ -1,4 +1,4 @@
-//! Each type beside a plain model, the stored form byte for byte, and garbage.
+//! Tests each type against a simple model, the stored form byte for byte, and invalid input.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,8 +10,8 @@ use super::*;
 
 const KINDS: [ValueType; 4] = [ValueType::Hash, ValueType::List, ValueType::Set, ValueType::SortedSet];
 
-/// Makes random changes with a few names each. `step` hears whether to add: it mostly does, and then mostly does not, so that a hash
-/// crosses the size at which it is sorted both ways.
+/// Makes random changes with a few names each. `step` is given whether to add: mostly true at first, and mostly false later, so that a
+/// hash crosses the size at which it is sorted in both directions.
 fn walk<C: Collection, M: Default>(step: impl Fn(&C, &mut M, bool, &[&[u8]], &mut StdRng) -> C) {
     let name = |number: u8| vec![number; usize::from(number % 17)];
     for (seed, highest) in [(1, 3), (2, 20), (3, 255)] {
@@ -107,7 +107,7 @@ fn json(kind: ValueType, bytes: &Bytes) -> String {
     String::from_utf8(to_json(kind, bytes)).unwrap()
 }
 
-/// Files hold these bytes: they never change.
+/// Stored files hold these bytes, so they must never change.
 #[test]
 fn the_stored_form_and_its_json() {
     let hash = Hash::default().with([(&b"f"[..], &b"\xffv"[..])]);

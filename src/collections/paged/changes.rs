@@ -1,13 +1,14 @@
-//! Changes to a sequence of cells, by position: what a node of a tree has yet to hand to its children.
+//! Positional changes to a sequence of cells. A tree node buffers such changes until it passes them down to its children. The cells
+//! that the changes insert are their *own* cells, and the sequence that they apply to is the one *below*.
 //!
 //! ```text
-//!   below     a b c d e f g          a mark: so many cells stay, so many go, so many of its own come in their place
+//!   below     a b c d e f g          a mark: (cells kept, cells removed, own cells inserted)
 //!   marks     (2, 1, 2) (3, 0, 1)
 //!   cells     x y z
 //!   result    a b x y d e f z g
 //! ```
 //!
-//! A mark is three big-endian numbers of four bytes. What lies behind the last one stays.
+//! A mark is three big-endian numbers of four bytes. The cells after the last mark are kept.
 
 use std::ops::Range;
 
@@ -16,7 +17,7 @@ use bytes::Bytes;
 use crate::collections::cells::{Cells, CellsBuilder, narrow, partition, read};
 
 const MARK_BYTES: usize = 12;
-/// Past every place.
+/// Greater than every index.
 const END: usize = 1 << 48;
 
 #[derive(Debug, Clone, Default)]
@@ -25,22 +26,22 @@ pub(super) struct Changes {
     pub(super) cells: Cells,
 }
 
-/// The cells `own` take the place of those at `removed`.
+/// The cells at `own` replace those at `removed`.
 pub(super) struct ChangeMark {
     pub(super) removed: Range<usize>,
     pub(super) own: Range<usize>,
 }
 
-/// Neighbours in the result that come from one source.
+/// Consecutive cells of the result that come from the same source.
 #[derive(Debug, Clone)]
 pub(super) struct Stretch {
     pub(super) is_own: bool,
-    /// Among the own cells, or among those below.
+    /// Indexes among the own cells, or among the cells below.
     pub(super) places: Range<usize>,
 }
 
 impl Changes {
-    /// Changes that make a sequence of `cells` out of nothing.
+    /// Changes that turn an empty sequence into `cells`.
     pub(super) fn of<'a>(cells: impl IntoIterator<Item = &'a [u8]>) -> Self {
         let mut changes = ChangesBuilder::default();
         cells.into_iter().for_each(|cell| changes.push(cell));
@@ -60,7 +61,7 @@ impl Changes {
         self.marks().map(|mark| mark.removed.len()).sum()
     }
 
-    /// How many cells the result has, where there are `below` before.
+    /// How many cells the result has, if there are `below` cells before the changes.
     pub(super) fn len_after(&self, below: usize) -> usize {
         (below + self.cells.len()).saturating_sub(self.removed())
     }
@@ -74,7 +75,7 @@ impl Changes {
         ResultReader { marks: self.marks(), at: 0, ahead, own: None, below: 0 }
     }
 
-    /// Where `probe` belongs in a sorted result, if it belongs at `place` below.
+    /// The index at which `probe` belongs in a sorted result, given that it belongs at `place` among the cells below.
     pub(super) fn rank(&self, place: usize, probe: &[u8]) -> usize {
         let (mut removed, mut own) = (0, 0);
         for mark in self.marks().take_while(|mark| mark.removed.start <= place) {
@@ -87,7 +88,7 @@ impl Changes {
         place - removed + own
     }
 
-    /// These changes and then `later`, whose places are those of the result of these.
+    /// Composes these changes with `later`, whose indexes refer to the result of these.
     pub(super) fn then(&self, later: &Self) -> Self {
         let (mut both, mut earlier, mut from) = (ChangesBuilder::default(), self.reader(), 0);
         for mark in later.marks().chain([ChangeMark { removed: END..END, own: 0..0 }]) {
@@ -106,20 +107,20 @@ impl Changes {
     }
 }
 
-/// Goes through a result once, from its start.
+/// Reads the result of changes once, from its start.
 pub(super) struct ResultReader<M> {
     marks: M,
-    /// The place in the result at which `ahead` begins.
+    /// The index in the result at which `ahead` begins.
     at: usize,
     ahead: Stretch,
-    /// The own cells behind `ahead`.
+    /// The own cells that follow `ahead`.
     own: Option<Range<usize>>,
-    /// Where the next cells that stay begin.
+    /// The index below at which the next kept cells begin.
     below: usize,
 }
 
 impl<M: Iterator<Item = ChangeMark>> ResultReader<M> {
-    /// The first stretch of these places of the result that it has not passed.
+    /// The first stretch within these indexes of the result that the reader has not passed yet.
     pub(super) fn next_in(&mut self, places: Range<usize>) -> Option<Stretch> {
         while self.at.max(places.start) < places.end {
             let Range { start, end } = self.ahead.places;
@@ -145,12 +146,12 @@ impl<M: Iterator<Item = ChangeMark>> ResultReader<M> {
     }
 }
 
-/// Makes [`Changes`] from the start to the end. A place that it has passed counts as the one that it is at.
+/// Builds [`Changes`] from start to end. An index that the builder has already passed is treated as its current position.
 #[derive(Default)]
 pub(super) struct ChangesBuilder {
-    /// How many stay, go and come.
+    /// For each mark: how many cells are kept, removed and inserted.
     marks: Vec<[usize; 3]>,
-    /// How many have stayed since the last mark.
+    /// How many cells were kept since the last mark.
     kept: usize,
     below: usize,
     cells: CellsBuilder,
@@ -183,7 +184,7 @@ impl ChangesBuilder {
         (places.start..places.end.min(cells.len())).for_each(|place| self.push(cells.get(place)));
     }
 
-    /// Takes over changes to cells that begin at `offset`.
+    /// Appends changes whose indexes are relative to `offset`.
     pub(super) fn append(&mut self, offset: usize, changes: &Changes) {
         for mark in changes.marks() {
             self.remove(offset + mark.removed.start..offset + mark.removed.end);

@@ -1,7 +1,7 @@
-//! Handing changes down a tree, and keeping its nodes within their bounds.
+//! Flushes changes down a tree, and keeps its nodes within their size limits.
 //!
-//! A node keeps the changes for its children until they are too many. Then those for the children with the most move one level down.
-//! So one written page carries many changes, however they are scattered.
+//! A node buffers the changes for its children until there are too many. Then the changes for the children with the most move one level
+//! down. So one written page carries many changes, however scattered they are.
 
 use std::collections::BTreeMap;
 
@@ -12,10 +12,10 @@ use super::names::Life;
 use super::node::{PagePointer, PageSource, TreeChild, TreeNode, WantedPage};
 use crate::collections::cells::{CELL_OVERHEAD_BYTES, partition};
 
-/// How large nodes get. Trees that were written with other bounds are read all the same.
+/// The size limits of nodes. Trees that were written with other limits can still be read.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct NodeBounds {
-    /// Unless it has one cell.
+    /// A leaf with a single cell may be larger.
     pub(super) leaf_bytes_max: usize,
     pub(super) changes_bytes_max: usize,
     pub(super) children_max: usize,
@@ -30,7 +30,7 @@ pub(super) struct DraftNode {
     changes: Changes,
 }
 
-/// A child, and the changes that wait for it.
+/// A child, and the changes that are buffered for it.
 struct ChildSlot {
     floor: Bytes,
     pointer: PagePointer,
@@ -46,14 +46,15 @@ pub(super) struct Flush<'a> {
     pub(super) stamp: u64,
     pub(super) next_page: u64,
     pub(super) written: BTreeMap<u64, Bytes>,
-    /// Pages that hold nothing any more. New nodes take them first.
+    /// Pages that have become empty. New nodes reuse them first.
     pub(super) free: Vec<u64>,
-    /// Pages above others that were all removed unread.
+    /// The roots of subtrees that were removed entirely, without being read.
     pub(super) cut_off: Vec<PagePointer>,
 }
 
 impl Flush<'_> {
-    /// Writes a tree of `changes` to what lies below `top`, with its root in the page `root`. Returns the stored form of its new top.
+    /// Applies `changes` to the tree below `top`, and writes it with its root in the page `root`. Returns the stored form of its new
+    /// top.
     pub(super) fn tree(&mut self, root: u64, top: Option<&TreeNode>, changes: &Changes) -> Vec<u8> {
         let old = top.map(|top| self.read(top.pointer(0), top.height.saturating_sub(1))).unwrap_or_default();
         let mut level = self.settle(DraftNode { changes: old.changes.then(changes), ..old });
@@ -89,7 +90,7 @@ impl Flush<'_> {
         DraftNode { floor: Bytes::new(), height, children: node.all_children(), changes: node.changes }
     }
 
-    /// Takes a child out of its page, with the changes that wait for it.
+    /// Loads a child from its page, and adds the changes that are buffered for it.
     fn take(&mut self, ChildSlot { floor, pointer, changes }: ChildSlot, height: u8) -> DraftNode {
         let is_gone = changes.removed() >= pointer.len;
         let node = if is_gone {
@@ -125,7 +126,7 @@ impl Flush<'_> {
         (floor, pointer)
     }
 
-    /// Writes what a node comes to.
+    /// Writes the nodes that result from rebalancing a node.
     fn put(&mut self, node: DraftNode, slots: &mut Vec<ChildSlot>) {
         for node in self.settle(node) {
             let (floor, pointer) = self.write(node, None);
@@ -133,7 +134,7 @@ impl Flush<'_> {
         }
     }
 
-    /// Nodes of the same height that are within the bounds, and hold the same cells. None of them is empty.
+    /// Rebalances a node. Returns nodes of the same height that are within the limits and hold the same cells. None of them is empty.
     fn settle(&mut self, node: DraftNode) -> Vec<DraftNode> {
         let Some(below) = node.height.checked_sub(1) else { return self.split_leaf(node) };
         let (floor, mut flushed, mut slots) = (node.floor.clone(), Vec::new(), Vec::<ChildSlot>::new());
@@ -199,7 +200,7 @@ impl Flush<'_> {
         children.into_iter().zip(parts).map(slot).collect()
     }
 
-    /// Tells of each child whether its changes move down now.
+    /// Decides for each child whether its changes move down now.
     fn due(&self, slots: Vec<ChildSlot>) -> Vec<(ChildSlot, bool)> {
         let with_due = |slot: ChildSlot| {
             let is_due = frees_much(&slot.changes, slot.pointer);
@@ -216,7 +217,7 @@ impl Flush<'_> {
         slots
     }
 
-    /// Whether one of two neighbours is nearly empty, and they would not be split again soon.
+    /// Whether two neighbours should be merged: one is nearly empty, and they would not be split again soon.
     fn fit_together(&self, left: &ChildSlot, right: &ChildSlot) -> bool {
         let is_leaf = left.pointer.children == 0;
         let [left, right] = [left, right].map(|ChildSlot { pointer, changes, .. }| match is_leaf {
@@ -274,7 +275,7 @@ impl Flush<'_> {
     }
 }
 
-/// Whether changes remove so much of a child that its room is to be given back now.
+/// Whether the changes remove so much of a child that its space should be freed now.
 pub(super) fn frees_much(changes: &Changes, child: PagePointer) -> bool {
     4 * changes.removed() >= child.len
 }
@@ -294,7 +295,7 @@ fn joined(mut left: DraftNode, mut right: DraftNode) -> DraftNode {
     DraftNode { changes: changes.finish(), ..left }
 }
 
-/// The shortest start of `right` that is above `left`.
+/// The shortest prefix of `right` that is greater than `left`.
 fn floor_between(left: &[u8], right: &[u8]) -> Bytes {
     let common = left.iter().zip(right).take_while(|(left, right)| left == right).count();
     Bytes::copy_from_slice(right.get(..=common).unwrap_or(right))

@@ -1,7 +1,9 @@
-//! Large collections: trees of *pages*, each page a row of its own under an internal key.
+//! Large collections, stored as trees of *pages*. Each page is a row of its own under an internal key. The row of the collection's key
+//! is the *head*, which points to the trees.
 //!
 //! ```text
-//!   the key's row: the head        format: 2 │ life, 8 bytes │ next page, 8 │ carried, 4 │ cells: the top node of each tree, a stream's header
+//!   the key's row: the head        format: 2 │ generation, 8 bytes │ next page, 8 │ carried, 4 │ cells
+//!                                     │ (the cells are the top node of each tree, and a stream's header)
 //!                                     │ changes move down when there are enough of them
 //!   a page: the root               changes │ children
 //!                                   ┌─┴─────────┐
@@ -9,11 +11,13 @@
 //!   pages: leaves                  cells        cells
 //! ```
 //!
-//! A change rewrites the head, which holds the last few. When it is full, the head and the pages that change are written by one
-//! transaction. Every node counts the cells below it, so a rank is found on one way down. A list has one tree in its own order, and a
-//! hash or a set one by name. A sorted set has one by score and one by name. A stream has one by the bytes of its cells.
+//! A change rewrites only the head, which buffers the most recent changes. When the head is full it is *flushed*: one transaction
+//! writes the head and the pages that change. Every node counts the cells below it, so a rank is found in one descent. A list has one
+//! tree in list order, and a hash or a set has one by name. A sorted set has one by score and one by name. A stream has one that is
+//! sorted by the bytes of its cells.
 //!
-//! Pages are overwritten where they lie. A pointer names the *stamp* of its page, so a reader notices any other version of it.
+//! Pages are overwritten in place. A pointer includes the *page version*, so a reader detects any other version of the page. All pages
+//! of a collection belong to one *generation*, whose number is part of their keys (`names.rs`).
 
 mod changes;
 mod flush;
@@ -45,45 +49,45 @@ use crate::types::{Key, Value, ValueType};
 
 const FORMAT: u8 = Value::PAGED_FORMAT;
 const HEADER_BYTES: usize = 21;
-/// The pages in which the roots of a life's trees lie, for as long as it has them.
+/// The pages that hold the roots of a generation's trees, for as long as it has those trees.
 pub const ROOT_PAGES: [u64; 2] = [0, 1];
 
 const BOUNDS: NodeBounds = NodeBounds { leaf_bytes_max: 8 * 1024, changes_bytes_max: 8 * 1024, children_max: 16 };
-/// Every write carries the head's changes again. Once that has cost as much as a flush of one tree does, they are flushed.
+/// Every write of the head repeats its buffered changes. Once that has cost as much as flushing one tree, the changes are flushed.
 const CARRIED_BYTES_MAX: usize = 16 * 1024;
 const HEAD_CHANGES_BYTES_MAX: usize = 8 * 1024;
-/// Removals in a row are one change, and their room is given back only by a flush.
+/// The most removed cells that a head buffers. Consecutive removals count as one change, and only a flush frees their space.
 const HEAD_REMOVED_MAX: usize = 256;
 
 #[derive(Debug, Clone)]
 pub struct Paged {
-    /// As it was opened.
+    /// The head, as it was when the collection was opened.
     head: Bytes,
     next_page: u64,
     /// The bytes of changes that writes of the head have carried since the last flush.
     carried: usize,
     tree: Tree,
-    /// Of a sorted set: its members with their scores.
+    /// For a sorted set: its members by name, with their scores.
     by_name: Option<Tree>,
-    /// Of a stream: its first cell.
+    /// For a stream: its first cell.
     header: Option<Bytes>,
 }
 
-/// What to write beside a head, in the same transaction.
+/// The rows to write together with a head, in the same transaction.
 #[derive(Debug)]
 pub struct PageWrites {
     pub life: Life,
-    /// None deletes.
+    /// `None` deletes the row.
     pub rows: Vec<(Key, Option<Bytes>)>,
 }
 
-/// The life of a value that is the head of a paged collection.
+/// The generation of a value that is the head of a paged collection.
 pub fn life_of(value: &Value) -> Option<Life> {
     let mut rest = value.as_bytes().get(1..).filter(|_| value.is_paged())?;
     rest.try_get_u64().ok().map(Life)
 }
 
-/// For what a head tells by itself.
+/// A source without pages, for reading only what the head contains.
 pub(super) struct NoPages;
 
 impl PageSource for NoPages {
@@ -116,12 +120,12 @@ impl Paged {
         usize::from(self.header.is_some()) + self.tree.len()
     }
 
-    /// About what its elements take, each counted once.
+    /// The approximate size of the elements, each counted once.
     pub(super) fn weight(&self) -> usize {
         weight_of(&self.tree)
     }
 
-    /// About what all its pages take.
+    /// The approximate size of all pages.
     pub(super) fn stored_bytes(&self) -> usize {
         self.trees().map(weight_of).fold(0, usize::saturating_add)
     }
@@ -160,7 +164,8 @@ impl Paged {
         let _ = header.filter(|_| is_reverse && flow.is_continue()).map(visit);
     }
 
-    /// Hands `visit` elements by the CRC-32C of their names, from `start` on, until it breaks off and that checksum is done. Returns the next.
+    /// Passes elements to `visit` in the order of the CRC-32C of their names, from `start` on. If `visit` breaks, the elements with the
+    /// same checksum are still visited. Returns the next checksum.
     pub fn scan(&self, start: u32, mut visit: impl FnMut(Element<'_>) -> ControlFlow<()>) -> Option<u32> {
         let Some(by_name) = &self.by_name else {
             return self.tree.scan(start, |cell| visit(element_of(ValueType::Hash, cell)));
@@ -175,12 +180,13 @@ impl Paged {
         self.tree.value_of(name)
     }
 
-    /// A hash or a set with these values, and without the names that have none.
+    /// A copy of a hash or a set with these values. A name without a value is removed.
     pub(super) fn with_named<'a>(&self, named: impl IntoIterator<Item = (&'a [u8], Option<&'a [u8]>)>) -> Self {
         self.with_tree(self.tree.with_named(named))
     }
 
-    /// A list without the elements at `removed`, which come in order, and with `elements` where the last of them were.
+    /// A copy of a list without the elements in the ranges `removed`, which are in order. `elements` are inserted where the last range
+    /// was.
     pub(super) fn spliced<'a>(
         &self,
         removed: impl IntoIterator<Item = Range<usize>>,
@@ -192,7 +198,7 @@ impl Paged {
         self.with_tree(self.tree.changed(&changes.finish()))
     }
 
-    /// Whether its changes are to be flushed, where they may grow to `patience` times the usual.
+    /// Whether the head's changes have to be flushed, if they may grow to `patience` times the usual limit.
     pub(super) fn is_head_full(&self, patience: usize) -> bool {
         let is_full = |Tree { top, .. }: &Tree| {
             top.changes.bytes() > patience * HEAD_CHANGES_BYTES_MAX
@@ -202,7 +208,8 @@ impl Paged {
         self.carried > patience * patience * CARRIED_BYTES_MAX * self.trees().count() || self.trees().any(is_full)
     }
 
-    /// The head with its changes, above the pages as they are. Only one change of a write `is_carried`.
+    /// Encodes the head with its buffered changes, and leaves the pages as they are. `is_carried` is true for only one change of each
+    /// write, so that the write is counted once.
     pub(super) fn to_head(&self, is_carried: bool) -> Bytes {
         let top = |Tree { top, .. }: &Tree| {
             let mut bytes = Vec::new();
@@ -213,7 +220,7 @@ impl Paged {
         head_of(self.tree.life, self.next_page, self.carried + more, self.trees().map(top), self.header.as_deref())
     }
 
-    /// A head without changes, and the pages that took them.
+    /// Flushes the buffered changes. Returns the head without changes, and the pages that now hold them.
     pub(super) fn flushed(&self, kind: ValueType, stamp: u64) -> (Bytes, PageWrites) {
         self.flushed_within(BOUNDS, kind, stamp)
     }
@@ -223,7 +230,7 @@ impl Paged {
         finish(flush, self.trees().map(|tree| (Some(&tree.top), &tree.top.changes)), self.header.as_deref())
     }
 
-    /// The head and the pages of a new life that holds these elements.
+    /// The head and the pages of a new generation that holds these elements.
     pub(super) fn create<'a>(
         kind: ValueType,
         elements: &(impl Iterator<Item = Element<'a>> + Clone),

@@ -4,7 +4,7 @@
 //!   CRC-32C of the name, 4 bytes │ its length, 4 bytes │ name │ value
 //! ```
 //!
-//! They are sorted by these bytes. So a checksum is a cursor that stays good, whatever comes and goes.
+//! The cells are sorted by these bytes. So a checksum is a scan cursor that stays valid, whatever is added or removed.
 
 use std::ops::ControlFlow;
 
@@ -22,7 +22,7 @@ pub(super) fn name_and_value(cell: &[u8]) -> (&[u8], &[u8]) {
 }
 
 impl Tree {
-    /// Where the cell that begins with `start` is or belongs, and the rest of it.
+    /// The index at which the cell that begins with `start` is or would be inserted, and the rest of that cell if it exists.
     fn seek(&self, start: &[u8]) -> (usize, Option<&[u8]>) {
         let place = self.rank(start);
         (place, self.get(place).strip_prefix(start))
@@ -32,7 +32,7 @@ impl Tree {
         self.seek(&named_cell(name, &[])).1
     }
 
-    /// With these values, or without the names that have none. Of a name that comes twice the last counts.
+    /// A copy with these values. A name without a value is removed. If a name appears twice, the last one counts.
     pub(super) fn with_named<'a, V: AsRef<[u8]>>(
         &self,
         named: impl IntoIterator<Item = (&'a [u8], Option<V>)>,
@@ -56,8 +56,8 @@ impl Tree {
         self.changed(&changes.finish())
     }
 
-    /// Hands `visit` the cells whose checksums are `start` or more, until it breaks off, and then those that share the last checksum.
-    /// Returns the checksum to go on with, if any is left.
+    /// Passes the cells whose checksums are at least `start` to `visit`. If `visit` breaks, the cells that share the last checksum are
+    /// still visited. Returns the checksum to continue with, if any cells are left.
     pub(super) fn scan(&self, start: u32, mut visit: impl FnMut(&[u8]) -> ControlFlow<()>) -> Option<u32> {
         let (mut is_full, mut last, mut next) = (false, None, None);
         self.walk(self.rank(&start.to_be_bytes())..self.len(), false, &mut |cell| {

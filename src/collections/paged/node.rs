@@ -1,9 +1,9 @@
-//! The stored form of a node of a tree, and where nodes come from.
+//! The stored form of a tree node, and the source from which nodes are loaded.
 //!
 //! ```text
-//!   page     stamp, 8 bytes │ node
+//!   page     page version, 8 bytes │ node
 //!   node     height, 1 byte │ cells: marks, own cells, then one for each child
-//!   child    page, 8 │ stamp, 8 │ bytes, 8 │ length, 4 │ children, 1 │ floor
+//!   child    page, 8 │ page version, 8 │ bytes, 8 │ length, 4 │ children, 1 │ floor
 //! ```
 //!
 //! Numbers are big-endian. A leaf has the height 0 and no children, so its own cells are all that it holds.
@@ -25,16 +25,17 @@ const STAMP_BYTES: usize = 8;
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub(super) struct PagePointer {
     pub(super) page: u64,
-    /// Drawn anew whenever the page is written. It tells the version that belongs here from every other.
+    /// The page version, drawn at random whenever the page is written. It distinguishes the expected version from every other.
     pub(super) stamp: u64,
-    /// Of the page and all below it.
+    /// The size of the page and of all pages below it.
     pub(super) bytes: u64,
-    /// How many cells it stands for.
+    /// How many cells the subtree holds.
     pub(super) len: usize,
     pub(super) children: u8,
 }
 
-/// A child, and its *floor*: in a sorted tree the cells from there on belong to it or to a later child. That of the first is not looked at.
+/// A child, and its *floor* (the separator key): in a sorted tree, the cells from the floor on belong to this child or a later one. The
+/// first child's floor is ignored.
 pub(super) type TreeChild = (Bytes, PagePointer);
 
 #[derive(Debug, Clone, Default)]
@@ -42,7 +43,7 @@ pub struct TreeNode {
     pub(super) height: u8,
     pub(super) changes: Changes,
     parts: Cells,
-    /// The children that were asked for. Copies of the node share them.
+    /// The children that have been loaded. Copies of the node share them.
     pub(super) loaded: Rc<[OnceCell<Option<Self>>]>,
 }
 
@@ -106,7 +107,7 @@ impl WantedPage {
         self.life.page_key(self.pointer.page)
     }
 
-    /// None where the bytes are another version of the page, or no page.
+    /// `None` if the bytes are another version of the page, or not a page.
     pub fn open(&self, page: &Bytes) -> Option<TreeNode> {
         let node = page.starts_with(&self.pointer.stamp.to_be_bytes()).then(|| page.slice(STAMP_BYTES..))?;
         TreeNode::open(&node).filter(|node| node.height == self.height)
@@ -115,8 +116,8 @@ impl WantedPage {
 
 /// Where a paged collection finds its pages.
 pub trait PageSource {
-    /// None where the page cannot be had. The collection then gives wrong answers, so the source has to remember that.
-    /// A page that `is_kept` stays in memory as long as its collection.
+    /// `None` if the page is not available. The collection then gives wrong results, so the source has to record the miss. If
+    /// `is_kept`, the page stays in memory as long as its collection.
     fn page(&self, wanted: WantedPage, is_kept: bool) -> Option<TreeNode>;
 }
 
@@ -126,11 +127,11 @@ pub struct ChildPage {
     pub page: u64,
     pub stamp: [u8; STAMP_BYTES],
     pub height: u8,
-    /// Of it and all below it.
+    /// The size of the page and of all pages below it.
     pub bytes: u64,
 }
 
-/// The children of a page that is not above `height_max`. Garbage has none.
+/// The children of a page, if its height is at most `height_max`. An invalid page has none.
 pub fn children_of(page: &Bytes, height_max: u8) -> Vec<ChildPage> {
     let node = (page.len() > STAMP_BYTES).then(|| TreeNode::open(&page.slice(STAMP_BYTES..))).flatten();
     let node = node.filter(|node| node.height <= height_max).unwrap_or_default();

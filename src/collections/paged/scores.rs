@@ -1,6 +1,8 @@
-//! A paged sorted set: a tree of cells that are a score and a member, and a tree of the members by name, whose values are their scores.
+//! A paged sorted set. It has two trees: one whose cells are a score and a member, and one of the members by name, with their scores as
+//! values.
 //!
-//! A score is an IEEE 754 double with its sign bit set if it is positive, and all bits turned if not. So cells sort by their bytes.
+//! A score is stored as an IEEE 754 double, with its sign bit set if it is positive, and all bits inverted if not. So cells sort by
+//! their bytes.
 
 use std::ops::Range;
 
@@ -35,14 +37,14 @@ impl Paged {
         self.tree.rank(&scored_cell(score, member))
     }
 
-    /// How many members have this score at most.
+    /// How many members have at most this score.
     pub(in crate::collections) fn rank_behind(&self, score: f64) -> usize {
         self.tree.rank(&u64::from_be_bytes(sortable(score)).saturating_add(1).to_be_bytes())
     }
 
-    /// With these scores, and without the members that have none. No member is among them twice with a score.
+    /// A copy with these scores. A member without a score is removed. No member may appear twice with a score.
     pub(in crate::collections) fn with_scores(&self, scores: &[(&[u8], Option<f64>)]) -> Self {
-        // A cell, and whether it comes or goes.
+        // Each entry is a cell, and whether it is inserted or removed.
         let mut cells = Vec::with_capacity(2 * scores.len());
         for &(member, new) in scores {
             let old = self.score_of(member);
@@ -66,7 +68,7 @@ impl Paged {
     }
 
     pub(in crate::collections) fn without_ranks(&self, ranks: Range<usize>) -> Self {
-        // By their places, so that the source counts them as kept.
+        // Read by index, not by a walk, so that the page source counts the pages as kept in memory.
         let members = ranks.clone().map(|rank| self.tree.get(rank)).take_while(|cell| !cell.is_empty());
         let named = members.map(|cell| (score_and_member(cell).1, None::<&[u8]>));
         let by_name = self.by_name.as_ref().map(|by_name| by_name.with_named(named));

@@ -1,4 +1,4 @@
-//! A paged stream: one tree of cells that sort by their bytes. Its first cell, the header, lies in the head and not in the tree.
+//! A paged stream: one tree of cells that sort by their bytes. The first cell, the header, is stored in the head and not in the tree.
 
 use bytes::Bytes;
 
@@ -7,12 +7,12 @@ use super::changes::ChangesBuilder;
 use crate::collections::cells::Splice;
 
 impl Paged {
-    /// How many cells are less than `probe`, which is above the header.
+    /// How many cells are less than `probe`, which must sort after the header.
     pub(in crate::collections) fn rank_of_cell(&self, probe: &[u8]) -> usize {
         1 + self.tree.rank(probe)
     }
 
-    /// With another header, and these changes of the cells behind it, which come in order.
+    /// A copy with a new header, and with these changes to the cells after it. The changes have to be in order.
     pub(in crate::collections) fn with_cells<'a>(
         &self,
         header: Bytes,

@@ -1,4 +1,4 @@
-//! Paged collections beside flat ones that get the same changes, in trees whose nodes are tiny.
+//! Compares paged collections with flat ones that get the same changes, using trees with tiny nodes.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -47,7 +47,7 @@ impl PageShelf {
         self.store(head, writes)
     }
 
-    /// Whether every page hangs on a root or on a note, and on one alone.
+    /// Whether every page is reachable from exactly one root or note on a detached page.
     fn is_tidy(&self) -> bool {
         let rows = self.rows.borrow();
         let notes = rows.keys().filter_map(Life::of_anchor).filter_map(|(_, page)| page);

@@ -1,4 +1,4 @@
-//! Reading a sequence of cells that lies in pages: by place, by bisection where it is sorted, or run by run.
+//! Reads a sequence of cells that is stored in pages: by index, by binary search if it is sorted, or by walking a range.
 
 use std::fmt;
 use std::ops::{ControlFlow, Range};
@@ -13,7 +13,7 @@ use crate::collections::cells::partition;
 pub(in crate::collections) struct Tree {
     pub(super) life: Life,
     pub(super) source: Rc<dyn PageSource>,
-    /// The part that lies in the head. Its only child is the root.
+    /// The node that is stored in the head. Its only child is the root.
     pub(super) top: TreeNode,
     len: usize,
 }
@@ -26,7 +26,7 @@ impl fmt::Debug for Tree {
 
 type CellVisitor<'a> = &'a mut dyn FnMut(&[u8]) -> ControlFlow<()>;
 
-/// The child that a walk was in last, and so on down: all that it keeps in memory.
+/// The child that a walk visited last, at each level down the tree. A walk keeps nothing else in memory.
 #[derive(Default)]
 struct WalkedPath(Option<Box<(usize, Option<TreeNode>, Self)>>);
 
@@ -54,7 +54,7 @@ impl Tree {
         node.loaded.get(child)?.get_or_init(|| self.load(node, child, true)).as_ref()
     }
 
-    /// Empty past the end.
+    /// The cell at the index `place`, or an empty one past the end.
     pub(in crate::collections) fn get(&self, place: usize) -> &[u8] {
         if place < self.len { self.find(&self.top, place).unwrap_or_default() } else { &[] }
     }
@@ -79,7 +79,7 @@ impl Tree {
         node.changes.rank(before + self.child(node, child).map_or(0, |child| self.rank_in(child, probe)), probe)
     }
 
-    /// Hands the cells at `places` to `visit` until that breaks off. Memory does not grow with their number.
+    /// Passes the cells at `places` to `visit`, until `visit` breaks. Memory use does not grow with their number.
     pub(in crate::collections) fn walk(&self, places: Range<usize>, is_reverse: bool, visit: CellVisitor<'_>) {
         let places = places.start..places.end.min(self.len);
         let _ = self.walk_in(&self.top, &mut WalkedPath::default(), places, is_reverse, visit);
@@ -93,7 +93,7 @@ impl Tree {
         is_reverse: bool,
         visit: CellVisitor<'_>,
     ) -> ControlFlow<()> {
-        // Own cells, or those of a child.
+        // Each run is either the node's own cells, or cells of one child.
         let (mut reader, mut runs) = (node.changes.reader(), Vec::new());
         while let Some(Stretch { is_own, places }) = reader.next_in(places.clone()) {
             if is_own {
@@ -115,7 +115,7 @@ impl Tree {
             let load = || node.loaded.get(child).and_then(|kept| kept.get().cloned());
             let load = || load().unwrap_or_else(|| self.load(node, child, false));
             let (_, loaded, below) = &mut **path.0.get_or_insert_with(|| Box::new((child, load(), WalkedPath(None))));
-            // Past a missing page too, so that the source learns of the others that are missing.
+            // Continue past a missing page, so that the source learns of the other missing pages too.
             if let Some(loaded) = loaded {
                 self.walk_in(loaded, below, places, is_reverse, visit)?;
             }
@@ -124,7 +124,7 @@ impl Tree {
     }
 }
 
-/// The children that hold these places, and the places in each.
+/// The children that hold these indexes, and the indexes within each child.
 fn among_children(node: &TreeNode, places: Range<usize>) -> impl Iterator<Item = (usize, Range<usize>)> {
     let mut end = 0;
     (0..node.children()).filter_map(move |child| {

@@ -1,20 +1,20 @@
-//! Lengths, integers and strings of Redis' files.
+//! Reads the lengths, integers and strings of the RDB format.
 
 use std::borrow::Cow;
 
-/// Why an object is no value here.
+/// Why an object cannot be read as a value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Unreadable {
-    /// Of the dump around the object.
+    /// The checksum of the dump that contains the object is wrong.
     WrongChecksum,
     Malformed,
-    /// Such as a module's.
+    /// An unsupported type, such as a module's.
     OtherType,
     /// A hash whose fields have times to live.
     ExpiringFields,
-    /// Of a group or a consumer of a stream.
+    /// The name of a stream's group or consumer is too long.
     LongName,
-    /// Reading stopped at so many bytes.
+    /// Reading stopped at this many bytes.
     TooLarge {
         bytes: usize,
     },
@@ -43,7 +43,7 @@ impl<'a> RdbInput<'a> {
         Ok(bytes.iter().rfold(sign, |number, byte| number << 8 | i64::from(*byte)))
     }
 
-    /// A number of two bytes, whose higher one has been read.
+    /// A two-byte number whose high byte has already been read.
     pub(super) fn below(&mut self, high: u8) -> Result<u16, Unreadable> {
         self.array().map(|[low]| u16::from_be_bytes([high, low]))
     }
@@ -58,12 +58,12 @@ impl<'a> RdbInput<'a> {
         }
     }
 
-    /// Bytes behind their length.
+    /// A length-prefixed string.
     pub(super) fn plain(&mut self) -> Result<&'a [u8], Unreadable> {
         self.length().and_then(|length| self.take(length))
     }
 
-    /// Plain, a number, or compressed from at most `bytes_max`.
+    /// A string that is plain, encoded as an integer, or compressed. A compressed one may expand to at most `bytes_max`.
     pub(super) fn string(&mut self, bytes_max: usize) -> Result<Cow<'a, [u8]>, Unreadable> {
         let [form @ 0xc0..=0xc3, rest @ ..] = self.0 else { return self.plain().map(Cow::Borrowed) };
         self.0 = rest;
@@ -78,7 +78,7 @@ impl<'a> RdbInput<'a> {
         decompress(packed, bytes).map(Cow::Owned).ok_or(Unreadable::Malformed)
     }
 
-    /// A score of Redis before 4.
+    /// A score as text, as Redis wrote it before version 4.
     pub(super) fn score_text(&mut self) -> Result<&'a [u8], Unreadable> {
         match self.array()? {
             [253] => Err(Unreadable::Malformed),
@@ -89,7 +89,7 @@ impl<'a> RdbInput<'a> {
     }
 }
 
-/// Undoes LZF, with which Redis compresses longer strings: bytes as they are, and copies of what came before.
+/// Decompresses LZF, which Redis uses for longer strings. It consists of literal bytes and back-references.
 pub(super) fn decompress(mut packed: &[u8], length: usize) -> Option<Vec<u8>> {
     let mut bytes = Vec::with_capacity(length);
     while let Some((&control, rest)) = packed.split_first() {
@@ -104,7 +104,7 @@ pub(super) fn decompress(mut packed: &[u8], length: usize) -> Option<Vec<u8>> {
             let back = ((control & 0x1f) << 8 | usize::from(*low)) + 1;
             let from = bytes.len().checked_sub(back)?;
             for place in from..from + (control >> 5) + usize::from(*more) + 2 {
-                // It may reach into what it adds itself.
+                // A back-reference may overlap the bytes that it produces.
                 bytes.push(*bytes.get(place)?);
             }
             packed = rest;

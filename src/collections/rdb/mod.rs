@@ -1,7 +1,7 @@
-//! Values as Redis' files keep them, for `DUMP` and `RESTORE`: a byte for the type, and the object.
+//! Values in Redis' RDB format, for `DUMP` and `RESTORE`: one byte for the type, followed by the object.
 //!
-//! It writes the plain forms, which Redis 4 and later read, and streams as Redis 7.2 does. It reads those, and the packed forms of Redis 2.6 to 8
-//! and Valkey 9.
+//! This module writes the plain encodings, which Redis 4 and later read, and writes streams as Redis 7.2 does. It reads those, and also
+//! the packed encodings of Redis 2.6 to 8 and Valkey 9.
 
 pub mod file;
 mod input;
@@ -80,12 +80,12 @@ pub fn is_stream(object: &[u8]) -> bool {
     matches!(object, [STREAM | STREAM_COUNTED | STREAM_ACTIVE, ..])
 }
 
-/// The value in an object. Time and memory go by `bytes_max`, whatever the object claims.
+/// Decodes the value in an object. `bytes_max` bounds time and memory, whatever lengths the object claims.
 pub fn read(object: &[u8], bytes_max: usize) -> Result<(ValueType, Bytes), Unreadable> {
     read_within(object, bytes_max, usize::MAX)
 }
 
-/// [`read`] for up to so many fields or members: sorting them takes more memory than short ones have.
+/// Like [`read`], with a limit on the number of fields or members. Sorting short ones takes more memory than their bytes do.
 pub(crate) fn read_within(object: &[u8], bytes_max: usize, names_max: usize) -> Result<(ValueType, Bytes), Unreadable> {
     let mut input = RdbInput(object);
     let [form] = input.array()?;
@@ -113,7 +113,7 @@ fn unpack(form: u8, input: &mut RdbInput<'_>, mut items: Unpacked) -> Result<Unp
     let count = match form {
         HASH => input.length()?.saturating_mul(2),
         LIST | SET | ZSET | ZSET_TEXT | LIST_ZIPLISTS | LIST_LISTPACKS => input.length()?,
-        // Behind the earliest of its times.
+        // The listpack follows the earliest expiry time of the fields.
         HASH_LISTPACK_EXPIRING => input.take(size_of::<i64>()).map(|_| 1)?,
         _ => 1,
     };
@@ -137,7 +137,7 @@ fn unpack(form: u8, input: &mut RdbInput<'_>, mut items: Unpacked) -> Result<Unp
     Ok(items)
 }
 
-/// None where the items make no collection, or name a field or member twice.
+/// `None` if the items do not form a valid collection, or name a field or member twice.
 fn assemble(kind: ValueType, form: u8, items: &Unpacked) -> Option<Bytes> {
     let pairs = items.iter().step_by(2).zip(items.iter().skip(1).step_by(2));
     let score = |bytes: &[u8]| match form {

@@ -1,4 +1,4 @@
-//! Writing the numbers, strings and listpacks of Redis' files.
+//! Writes the numbers, strings and listpacks of the RDB format.
 
 use crate::collections::cells::narrow;
 
@@ -45,7 +45,7 @@ impl ListpackWriter {
         }
     }
 
-    /// Its length follows it, for reading backward: seven bits in each byte, the highest first.
+    /// Writes an item, followed by its length for reading backward: seven bits in each byte, the highest first.
     fn item(&mut self, form: &[u8], bytes: &[u8]) {
         let length = form.len() + bytes.len();
         let width = [0, 128, 16_383, 2_097_151, 268_435_455].partition_point(|from| *from <= length);

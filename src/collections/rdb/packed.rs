@@ -12,10 +12,10 @@ const END: u8 = 0xff;
 /// The strings of an object, in their order.
 pub(super) struct Unpacked {
     bytes: Vec<u8>,
-    /// Where each begins, and where the last one ends.
+    /// The offset at which each string begins, and at which the last one ends.
     bounds: Vec<u32>,
     kind: ValueType,
-    /// The least that they take as a collection.
+    /// The minimum size of the strings as a stored collection.
     stored_bytes: usize,
     bytes_max: usize,
     items_max: usize,
@@ -31,7 +31,7 @@ impl Unpacked {
         Self { bytes: Vec::new(), bounds: vec![0], kind, stored_bytes: 0, bytes_max, items_max }
     }
 
-    /// The longest string with further items in it. A score as text takes up to three times the room that it takes here.
+    /// The size limit of a string that packs further items. A score as text takes up to three times the space that it takes here.
     pub(super) fn packed_bytes_max(&self) -> usize {
         self.bytes_max.saturating_sub(self.bytes.len() / 3).saturating_mul(3).saturating_add(16)
     }
@@ -81,15 +81,16 @@ impl Unpacked {
                 [0xf4] => self.push_integer(input.integer(8)?),
                 _ => Err(Unreadable::Malformed),
             }?;
-            // The entry's length follows, for reading backward. It takes another byte from each of these on.
+            // The entry's length follows, for reading backward. It takes one more byte from each of these thresholds on.
             let length = before - input.0.len();
-            // Older servers begin one too early with each further byte, and their first is a zero then.
+            // Older servers switch to each further byte at a length that is one too low. The first byte is then a zero.
             let padding = usize::from(input.0.first() == Some(&0));
             input.take(padding + [0, 1 << 7, 1 << 14, 1 << 21, 1 << 28].partition_point(|from| *from <= length))?;
         }
     }
 
-    /// Of a hash in which a field has once had a time to live: field, value and time. A time of 0 is none.
+    /// Reads the listpack of a hash in which a field has ever had a time to live: triples of field, value and time. A time of 0 means
+    /// none.
     pub(super) fn listpack_with_times(&mut self, packed: &[u8]) -> Result<(), Unreadable> {
         let mut all = Self::within(ValueType::List, self.bytes_max.saturating_mul(2), usize::MAX);
         all.listpack(packed)?;
@@ -106,7 +107,7 @@ impl Unpacked {
     pub(super) fn ziplist(&mut self, packed: &[u8]) -> Result<(), Unreadable> {
         let mut input = entries_of(packed, 6)?;
         loop {
-            // The length of the entry before.
+            // The length of the previous entry.
             match input.array()? {
                 [END] => return input.end(),
                 [0xfe] => _ = input.take(4)?,
@@ -138,7 +139,7 @@ impl Unpacked {
     }
 }
 
-/// What follows the length of the whole, and `more` bytes of header.
+/// The entries, which follow the total length and `more` further bytes of header.
 fn entries_of(packed: &[u8], more: usize) -> Result<RdbInput<'_>, Unreadable> {
     let mut input = RdbInput(packed);
     if u32::from_le_bytes(input.array()?) as usize != packed.len() {

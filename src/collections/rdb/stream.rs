@@ -1,4 +1,4 @@
-//! A stream in Redis' files: its entries in listpacks, then its header and its groups.
+//! A stream in the RDB format: its entries in listpacks, then its header and its groups.
 //!
 //! ```text
 //!   listpack   entries │ deleted entries │ n │ n fields │ 0 │ the entries
@@ -19,7 +19,7 @@ use crate::collections::stream::{
 };
 use crate::types::ValueType;
 
-/// Of Redis 5 and 6.
+/// The stream type of Redis 5 and 6.
 pub(super) const STREAM: u8 = 15;
 /// Redis 7.0 adds the counts of entries.
 pub(super) const STREAM_COUNTED: u8 = 19;
@@ -30,7 +30,7 @@ pub(super) const STREAM_ACTIVE: u8 = 21;
 const IS_DELETED: i64 = 1;
 const HAS_SAME_FIELDS: i64 = 2;
 
-/// As Redis fills its listpacks by default.
+/// The default limits of Redis' listpacks.
 const LISTPACK_ENTRIES_MAX: usize = 100;
 const LISTPACK_BYTES_SOFT_MAX: usize = 4_096;
 
@@ -130,7 +130,7 @@ struct StreamReader<'r, 'i> {
 }
 
 impl StreamReader<'_, '_> {
-    /// After a setter, whose result is `is_new`.
+    /// Checks the edit after a setter that returned `is_new`. Fails if the stream is too large, or if an item appeared twice.
     fn note(&self, is_new: bool) -> Result<(), Unreadable> {
         match self.edit.bytes() {
             bytes if bytes > self.bytes_max => Err(Unreadable::TooLarge { bytes }),
@@ -155,7 +155,7 @@ impl StreamReader<'_, '_> {
     }
 
     fn entries(&mut self) -> Result<(), Unreadable> {
-        // Deleted entries count, or unpacking them would have no bound.
+        // Deleted entries count too. Otherwise there would be no limit on unpacking them.
         let mut bytes_left = self.bytes_max.saturating_mul(2);
         for _ in 0..self.input.length()? {
             let first = self.input.string(16).ok().and_then(|id| (*id).try_into().ok()).ok_or(Unreadable::Malformed)?;

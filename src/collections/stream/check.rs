@@ -1,4 +1,4 @@
-//! Whether bytes from outside are a stream.
+//! Validates a stream that comes from outside.
 
 use super::id::StreamId;
 use super::read::Stream;
@@ -7,7 +7,7 @@ use crate::collections::Collection as _;
 use crate::collections::cells::{Malformed, require};
 
 impl Stream {
-    /// Of a flat one.
+    /// Validates a flat stream.
     pub(in crate::collections) fn check(&self) -> Result<(), Malformed> {
         require(matches!(self.record(0), Some(StreamRecord::Header(_))), "it has no header")?;
         let (header, mut last_key) = (self.header(), Vec::new());

@@ -1,4 +1,4 @@
-//! Changing a stream. An edit gathers what a command does, and makes one change of the cells out of it.
+//! Changes a stream. An edit collects what a command does, and applies it to the cells as one change.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -12,27 +12,27 @@ use crate::collections::Collection as _;
 use crate::collections::cells::{CELL_OVERHEAD_BYTES, Splice};
 use crate::collections::form::Form;
 
-/// Places are those of the stream before the edit. No cell is both set and in a range that is removed.
+/// Indexes refer to the stream before the edit. No cell is both set and in a range that is removed.
 pub struct StreamEdit<'a> {
     before: &'a Stream,
-    /// Its length is counted at the end.
+    /// The new header. Its length field is computed when the edit ends.
     pub header: StreamHeader,
-    /// Values by key. None removes.
+    /// The new values, by cell key. `None` removes the cell.
     cells: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
-    /// Their pages need not be read.
+    /// The ranges of cells to remove. Their pages need not be read.
     removed: Vec<Range<usize>>,
     bytes: usize,
 }
 
 impl Stream {
-    /// An edit of the default makes a new stream.
+    /// Begins an edit. Editing the default stream creates a new stream.
     pub fn edit(&self) -> StreamEdit<'_> {
         StreamEdit { before: self, header: self.header(), cells: BTreeMap::new(), removed: Vec::new(), bytes: 0 }
     }
 }
 
 impl StreamEdit<'_> {
-    /// Of the cells that it has set.
+    /// The size of the cells that the edit has set.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
@@ -47,7 +47,7 @@ impl StreamEdit<'_> {
         self.set(record.key(), Some(record.value()))
     }
 
-    /// `words` are fields, each with its value behind it. Like the other setters, it is false if the edit had set that already.
+    /// `words` are alternating fields and values. Like the other setters, returns false if the edit had already set that item.
     pub fn set_entry<'w>(&mut self, id: StreamId, words: impl Iterator<Item = &'w [u8]>) -> bool {
         let mut value = Vec::new();
         write_words(words, &mut value);
@@ -55,7 +55,7 @@ impl StreamEdit<'_> {
         self.set(CellKey::of(Section::Entries).id(id), Some(value))
     }
 
-    /// False if there is no such entry. It stays pending where it was.
+    /// Returns false if there is no such entry. A deleted entry stays pending in the groups in which it was.
     pub fn delete_entry(&mut self, id: StreamId) -> bool {
         let is_deleted = self.before.find_entry(id).is_some() && self.set(CellKey::of(Section::Entries).id(id), None);
         if is_deleted {
@@ -64,7 +64,7 @@ impl StreamEdit<'_> {
         is_deleted
     }
 
-    /// Removes the oldest so many entries.
+    /// Removes the oldest `count` entries.
     pub fn trim(&mut self, count: usize) {
         let entries = self.before.entries();
         let count = count.min(entries.len());
@@ -76,7 +76,7 @@ impl StreamEdit<'_> {
         self.put(&StreamRecord::Group(group))
     }
 
-    /// With its consumers and pending entries.
+    /// Removes a group with its consumers and pending entries.
     pub fn remove_group(&mut self, name: &[u8]) {
         let sections = [Section::Groups, Section::Consumers, Section::Pending, Section::Owned];
         self.removed.extend(sections.map(|section| self.before.below(CellKey::of(section).name(name))));
@@ -86,7 +86,7 @@ impl StreamEdit<'_> {
         self.put(&StreamRecord::Consumer(group.to_vec(), consumer))
     }
 
-    /// With its pending entries.
+    /// Removes a consumer with its pending entries.
     pub fn remove_consumer(&mut self, group: &[u8], name: &[u8]) {
         let owned = self.before.pending(group, Some(name));
         for place in owned.clone() {
@@ -98,7 +98,7 @@ impl StreamEdit<'_> {
         self.set(CellKey::of(Section::Consumers).name(group).name(name), None);
     }
 
-    /// As it is after the edit so far.
+    /// The pending entry, with the edit's changes so far.
     pub fn pending_entry(&self, group: &[u8], id: StreamId) -> Option<PendingEntry> {
         let CellKey(key) = CellKey::of(Section::Pending).name(group).id(id);
         let Some(value) = self.cells.get(&key) else { return self.before.pending_entry(group, id) };
@@ -108,7 +108,7 @@ impl StreamEdit<'_> {
         }
     }
 
-    /// Takes the entry from the consumer that had it. False if one had.
+    /// Sets a pending entry, and takes it from the consumer that had it. Returns false if it was already pending.
     pub fn set_pending(&mut self, group: &[u8], pending: PendingEntry) -> bool {
         let was_pending = self.remove_pending(group, pending.id);
         self.put(&StreamRecord::Owned(group.to_vec(), pending.consumer.clone(), pending.id));

@@ -10,7 +10,7 @@ pub struct StreamId {
 }
 
 impl StreamId {
-    /// No entry has it.
+    /// No entry has this id.
     pub const ZERO: Self = Self { millis: 0, sequence: 0 };
     pub const MAX: Self = Self { millis: u64::MAX, sequence: u64::MAX };
 

@@ -8,7 +8,7 @@ use super::read::Stream;
 use super::records::{ConsumerGroup, PendingEntry, StreamConsumer};
 use crate::collections::json_bytes::{JsonBytes, JsonText};
 
-/// By so much may a stream be larger than twice its JSON, which names a group once for all its pending entries.
+/// A stream may be larger than twice its JSON by this much. The JSON names a group only once for all its pending entries.
 const EXPANSION_BYTES_MAX: usize = 8 * 1024 * 1024;
 
 /// `B` stands for bytes, and `E` for the entries.
@@ -30,7 +30,7 @@ struct JsonStream<B, E> {
 #[serde(deny_unknown_fields)]
 struct JsonEntry<B> {
     id: JsonId,
-    /// Pairs, as a field may come twice.
+    /// A list of pairs, because a field may appear twice.
     fields: Vec<[B; 2]>,
 }
 
@@ -78,7 +78,7 @@ impl<'de> Deserialize<'de> for JsonId {
     }
 }
 
-/// They are written one by one.
+/// Serializes a stream's entries one by one.
 struct JsonEntries<'a>(&'a Stream);
 
 impl Serialize for JsonEntries<'_> {

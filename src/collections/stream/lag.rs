@@ -1,12 +1,12 @@
-//! How far a group has read, counted in entries that were ever added. Deletions in the middle of a stream leave that unknown.
-//! The rules are those of Redis 7.2, whose `XINFO` shows the results.
+//! How far a group has read, counted in entries that were ever added. After deletions in the middle of a stream, that is unknown. The
+//! rules are those of Redis 7.2, whose `XINFO` shows the results.
 
 use super::id::StreamId;
 use super::read::Stream;
 use super::records::ConsumerGroup;
 
 impl Stream {
-    /// How many entries were added after the last one that the group was given.
+    /// How many entries were added after the last one that was delivered to the group.
     pub fn lag(&self, group: &ConsumerGroup) -> Option<i64> {
         let (header, first) = (self.header(), self.first_entry_id());
         if header.length == 0 || group.last_delivered_id.max(header.max_deleted_id) < first {
@@ -17,7 +17,7 @@ impl Stream {
         read.map(|read| header.entries_added.saturating_sub(read))
     }
 
-    /// Notes in `group` that it is given its next entry.
+    /// Records in `group` that its next entry is being delivered.
     pub fn advance(&self, group: &mut ConsumerGroup, id: StreamId) {
         let before = group.last_delivered_id;
         let has_no_gap = |_: &i64| before >= self.first_entry_id() && !self.has_deletion_from(before);
@@ -25,7 +25,7 @@ impl Stream {
         (group.entries_read, group.last_delivered_id) = (counted.or_else(|| self.added_up_to(id)), id);
     }
 
-    /// How many entries had been added when the stream reached `id`, where its ends tell.
+    /// How many entries had been added when the stream reached `id`, if that can be derived from the stream's first and last ids.
     pub(in crate::collections) fn added_up_to(&self, id: StreamId) -> Option<i64> {
         let header = self.header();
         if header.entries_added == 0 || id == header.last_id || (header.length == 0 && id < header.last_id) {

@@ -1,8 +1,8 @@
 //! A stream: entries in the order of their ids, and its consumer groups.
 //!
-//! All of it is one sorted sequence of cells (`records.rs`), flat or in one tree of pages. So `XADD`, `XREADGROUP` and `XACK` each change
-//! one key, and an entry that is acknowledged before the next flush never reaches a page as pending. The first cell is the header.
-//! A stream with pages keeps that in its head.
+//! The whole stream is one sorted sequence of cells (`records.rs`), either flat or in one tree of pages. So `XADD`, `XREADGROUP` and
+//! `XACK` each change one key, and an entry that is acknowledged before the next flush is never written to a page as pending. The first
+//! cell is the stream's header. A paged stream keeps the header in its head row.
 
 mod check;
 mod edit;

@@ -1,5 +1,5 @@
-//! A large stream as a row of small ones. Each is a sound stream by itself: it has the header, and the group and the consumer of each of
-//! its pending entries. So merging any of them, in any order, yields a sound stream.
+//! Splits a large stream into chunks. Each chunk is a valid stream by itself: it has the header, and the group and the consumer of each
+//! of its pending entries. So merging any of the chunks, in any order, yields a valid stream.
 
 use std::ops::ControlFlow;
 
@@ -9,8 +9,8 @@ use super::records::{CellKey, Section, StreamRecord};
 use crate::collections::Collection as _;
 
 impl Stream {
-    /// The cells from the place `start` on, until they take more than `bytes`; and the place behind them. If one is unreadable,
-    /// the result has no cells, which no check lets through.
+    /// A chunk with the cells from the index `start` on, until they take more than `bytes`. Also returns the index after the chunk. If
+    /// a cell is unreadable, the chunk has no cells, and so fails every check.
     pub(in crate::collections) fn portion(&self, start: usize, bytes: usize) -> (Self, usize) {
         let (none, end) = (Self::default(), self.rank(&CellKey::of(Section::Owned)));
         let (mut portion, mut behind, mut is_sound) = (none.edit(), start, true);
@@ -25,7 +25,7 @@ impl Stream {
         (portion, if behind < end && behind > start { behind } else { self.len() })
     }
 
-    /// Copies one of its records with those that it depends on.
+    /// Copies one record, together with the records that it depends on.
     fn copy(&self, record: StreamRecord<'_>, to: &mut StreamEdit<'_>) {
         let (group, consumer) = match &record {
             StreamRecord::Consumer(group, _) => (self.group(group), None),
@@ -39,7 +39,8 @@ impl Stream {
         set(record, to);
     }
 
-    /// With all that `more` has, in the place of its own entries, groups and consumers of the same ids and names.
+    /// A copy with everything in `more`, which replaces entries, groups and consumers of the same ids and names. `None` if nothing
+    /// changes.
     pub(in crate::collections) fn merged(&self, more: &Self) -> Option<Self> {
         let (mut both, theirs) = (self.edit(), more.header());
         both.header.last_id = both.header.last_id.max(theirs.last_id);

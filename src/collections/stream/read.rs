@@ -1,6 +1,6 @@
-//! Finding the entries, groups, consumers and pending entries of a stream. Each is found by its *place* among all cells.
+//! Finds the entries, groups, consumers and pending entries of a stream. Each is addressed by its index among all cells.
 //!
-//! Where a page is missing, a place yields the default of its type.
+//! If a page is missing, an index yields the default value of its type.
 
 use std::ops::{ControlFlow, Range, RangeInclusive};
 
@@ -43,7 +43,7 @@ impl Stream {
         }
     }
 
-    /// Where the key is or belongs, and its value.
+    /// The index at which the key is or would be inserted, and its value.
     pub(super) fn seek(&self, key: &CellKey) -> (usize, Option<&[u8]>) {
         let place = self.rank(key);
         (place, self.name(place).strip_prefix(key.0.as_slice()))
@@ -54,7 +54,7 @@ impl Stream {
         value.map(|_| place)
     }
 
-    /// The places of the keys that begin with `prefix`.
+    /// The indexes of the keys that begin with `prefix`.
     pub(super) fn below(&self, prefix: CellKey) -> Range<usize> {
         self.between(&prefix.clone(), prefix)
     }
@@ -71,7 +71,7 @@ impl Stream {
 
 /// Entries.
 impl Stream {
-    /// It reads no page.
+    /// Reads no page.
     pub fn header(&self) -> StreamHeader {
         match self.record(0) {
             Some(StreamRecord::Header(header)) => header,
@@ -79,7 +79,7 @@ impl Stream {
         }
     }
 
-    /// The places of all entries.
+    /// The indexes of all entries.
     pub fn entries(&self) -> Range<usize> {
         self.len().min(1)..self.header().length.saturating_add(1).min(self.len())
     }
@@ -108,12 +108,12 @@ impl Stream {
         self.find(&CellKey::of(Section::Entries).id(id))
     }
 
-    /// Its page stays in memory as long as the stream.
+    /// The entry's page stays in memory as long as the stream.
     pub fn entry(&self, place: usize) -> StreamEntry<'_> {
         StreamEntry::read(self.name(place))
     }
 
-    /// Hands the entries at `places` to `visit` until that breaks off. It keeps no pages.
+    /// Passes the entries at `places` to `visit`, until `visit` breaks. Keeps no pages in memory.
     pub fn walk_entries(
         &self,
         places: Range<usize>,
@@ -123,12 +123,12 @@ impl Stream {
         self.walk(places, is_reverse, |cell| visit(StreamEntry::read(cell.name)));
     }
 
-    /// Zero without entries.
+    /// Zero if there are no entries.
     pub fn first_entry_id(&self) -> StreamId {
         self.entries().next().map_or(StreamId::ZERO, |place| self.entry(place).id)
     }
 
-    /// Zero without entries.
+    /// Zero if there are no entries.
     pub fn last_entry_id(&self) -> StreamId {
         self.entries().next_back().map_or(StreamId::ZERO, |place| self.entry(place).id)
     }
@@ -136,7 +136,7 @@ impl Stream {
 
 /// Groups.
 impl Stream {
-    /// Their places, by name.
+    /// The indexes of the groups, sorted by name.
     pub fn groups(&self) -> Range<usize> {
         self.below(CellKey::of(Section::Groups))
     }
@@ -149,7 +149,7 @@ impl Stream {
         self.find(&CellKey::of(Section::Groups).name(name)).map(|place| self.group_at(place))
     }
 
-    /// Their places, by name.
+    /// The indexes of a group's consumers, sorted by name.
     pub fn consumers(&self, group: &[u8]) -> Range<usize> {
         self.below(CellKey::of(Section::Consumers).name(group))
     }
@@ -162,7 +162,7 @@ impl Stream {
         self.find(&CellKey::of(Section::Consumers).name(group).name(name)).map(|place| self.consumer_at(place))
     }
 
-    /// The places of the pending entries of a group, or of one of its consumers, by id.
+    /// The indexes of the pending entries of a group, or of one of its consumers, sorted by id.
     pub fn pending(&self, group: &[u8], consumer: Option<&[u8]>) -> Range<usize> {
         self.pending_in(group, consumer, &(StreamId::ZERO..=StreamId::MAX))
     }

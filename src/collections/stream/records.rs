@@ -10,15 +10,15 @@
 //!   5 │ group │ consumer │ id   nothing: it finds the pending entries of one consumer
 //! ```
 //!
-//! An id has 16 bytes and a number 8, big-endian; -1 stands for none. Times are dates in Unix milliseconds. A name in a key ends with two
-//! zeros, and a zero in it is followed by 0xff. So no key begins with another, and names keep their order.
+//! An id has 16 bytes and a number 8, both big-endian. -1 stands for none. Times are dates in Unix milliseconds. A name in a key ends
+//! with two zero bytes, and a zero byte within it is followed by 0xff. So no key is a prefix of another, and names keep their order.
 
 use super::id::StreamId;
 
 /// The longest name of a group or a consumer. The cells of each pending entry repeat both.
 pub const STREAM_NAME_BYTES_MAX: usize = 1_024;
 
-/// The most fields of an entry. Its JSON has to fit into one portion of a restore, however short they are.
+/// The most fields of an entry. The entry's JSON has to fit into one chunk of a restore, however short the fields are.
 pub const STREAM_FIELDS_MAX: usize = 65_536;
 
 /// The first byte of a cell.
@@ -35,7 +35,7 @@ pub(super) enum Section {
 const SECTIONS: [Section; 6] =
     [Section::Header, Section::Entries, Section::Groups, Section::Consumers, Section::Pending, Section::Owned];
 
-/// A key, or the beginning of many.
+/// The key of a cell, or a prefix of such keys.
 #[derive(Debug, Clone)]
 pub(super) struct CellKey(pub(super) Vec<u8>);
 
@@ -60,7 +60,7 @@ impl CellKey {
         self
     }
 
-    /// The least bytes above all keys that begin with it.
+    /// The smallest byte string that is greater than all keys with this prefix.
     pub(super) fn end(mut self) -> Self {
         while self.0.pop_if(|last| *last == u8::MAX).is_some() {}
         self.0.last_mut().into_iter().for_each(|last| *last += 1);
@@ -70,9 +70,9 @@ impl CellKey {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct StreamHeader {
-    /// The next entry gets a higher one.
+    /// The next entry gets a higher id.
     pub last_id: StreamId,
-    /// Trimming does not count.
+    /// The highest id that was deleted. Trimming does not count as deleting.
     pub max_deleted_id: StreamId,
     pub entries_added: i64,
     pub length: usize,
@@ -81,12 +81,12 @@ pub struct StreamHeader {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct StreamEntry<'a> {
     pub id: StreamId,
-    /// As they are stored.
+    /// The fields and values, in their stored form.
     words: &'a [u8],
 }
 
 impl<'a> StreamEntry<'a> {
-    /// Each field, and its value behind it.
+    /// The fields and values, alternating.
     pub fn words(&self) -> impl Iterator<Item = &'a [u8]> + Clone + use<'a> {
         let mut rest = CellInput(self.words);
         std::iter::from_fn(move || rest.word())
@@ -99,7 +99,7 @@ impl<'a> StreamEntry<'a> {
         }
     }
 
-    /// Whether it has whole pairs, not too many, and nothing else.
+    /// Whether the entry consists of complete pairs, not too many, and nothing else.
     pub(super) fn is_whole(&self) -> bool {
         let (count, mut stored) = (self.words().count(), Vec::with_capacity(self.words.len()));
         write_words(self.words(), &mut stored);
@@ -130,9 +130,9 @@ pub struct ConsumerGroup {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct StreamConsumer {
     pub name: Vec<u8>,
-    /// When it last asked for entries.
+    /// When the consumer last asked for entries.
     pub seen_at: i64,
-    /// When it last got any.
+    /// When the consumer last got any entries.
     pub active_at: Option<i64>,
 }
 
@@ -145,7 +145,7 @@ pub struct PendingEntry {
     pub deliveries: i64,
 }
 
-/// One cell. The last three begin with the name of their group.
+/// One decoded cell. The last three variants begin with the name of their group.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum StreamRecord<'a> {
     Header(StreamHeader),

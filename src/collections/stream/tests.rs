@@ -1,4 +1,4 @@
-//! A stream on its ways out and in again.
+//! Tests that a stream survives being exported and imported again.
 
 use bytes::Bytes;
 use proptest::prelude::*;
@@ -80,7 +80,7 @@ proptest! {
     }
 }
 
-/// Each entry of a dump takes a few bytes, however long the fields are that it repeats.
+/// Each entry of a dump takes only a few bytes, however long the fields that it repeats are.
 #[test]
 fn a_dump_is_refused_once_it_has_unpacked_to_the_bound() {
     let (none, field) = (Stream::default(), [b'f'; 30]);

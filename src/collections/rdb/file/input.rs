@@ -1,4 +1,4 @@
-//! Lengths and strings from a reader, with a bound on what is held of them.
+//! Reads RDB lengths and strings from a reader, with a limit on how much is held in memory.
 
 use std::io::{self, Read};
 
@@ -8,7 +8,7 @@ use crate::types::VALUE_BYTES_LIMIT;
 /// The longest string that is read. A node of a list or a stream is a little longer than its one element.
 const STRING_BYTES_MAX: u64 = VALUE_BYTES_LIMIT as u64 + 1024 * 1024;
 
-/// Why the bytes cannot be followed any further.
+/// Why the input cannot be parsed any further.
 #[derive(Debug, thiserror::Error)]
 pub enum DecodeError {
     #[error("it ends too early")]
@@ -39,10 +39,10 @@ pub(super) struct FileInput<R> {
     reader: R,
     /// How many bytes were read.
     pub(super) offset: u64,
-    /// A copy of what is read. It is given up where it would grow past `kept_bytes_max`.
+    /// A copy of the bytes that are read. It is dropped if it would grow past `kept_bytes_max`.
     pub(super) kept: Option<Vec<u8>>,
     pub(super) kept_bytes_max: usize,
-    /// The length of the longest string that was passed over for its length.
+    /// The length of the longest string that was skipped for being too long.
     pub(super) passed_over: u64,
 }
 
@@ -74,7 +74,7 @@ impl<R: Read> FileInput<R> {
         Ok(bytes)
     }
 
-    /// `length` is bounded.
+    /// The caller has to bound `length`.
     pub(super) fn bytes(&mut self, length: usize) -> Result<Vec<u8>, DecodeError> {
         let mut bytes = vec![0; length];
         self.reader.read_exact(&mut bytes)?;
@@ -105,7 +105,7 @@ impl<R: Read> FileInput<R> {
         (0..count).try_for_each(|_| self.number().map(drop))
     }
 
-    /// Empty if it is passed over.
+    /// Reads a string. The result is empty if the string is skipped for being too long.
     pub(super) fn string(&mut self) -> Result<Vec<u8>, DecodeError> {
         let digits = |number: i32| number.to_string().into_bytes();
         let (stored, unpacked) = match self.array()? {
@@ -130,7 +130,7 @@ impl<R: Read> FileInput<R> {
         }
     }
 
-    /// What a module has saved: values that each tell their form.
+    /// Skips what a module has saved: values that each begin with their type.
     pub(super) fn skip_module_values(&mut self) -> Result<(), DecodeError> {
         loop {
             match self.number()? {

@@ -1,10 +1,11 @@
-//! Whole RDB files, and dumps of any size, read in bounded memory: of Redis 2.6 to 8 and Valkey 9.
+//! Reads whole RDB files, and dumps of any size, in bounded memory. Supports Redis 2.6 to 8 and Valkey 9.
 //!
 //! ```text
 //!   "REDIS0011" or "VALKEY080" │ entries: an opcode and its operands, or a type, a key and an object │ 0xff │ CRC-64
 //! ```
 //!
-//! [`read`](super::read) makes a value of a dump. This only hands on the parts, and so also follows what no node can store.
+//! [`read`](super::read) converts a dump to a value. This module only passes on an object's parts, so it can also parse objects that no
+//! node can store.
 
 mod input;
 mod object;
@@ -21,14 +22,14 @@ use self::input::FileInput;
 use self::object::ObjectReader;
 pub use self::parts::{Omission, PartId, ValuePart};
 
-/// Of files and of dumps.
+/// The checksum of files and of dumps.
 pub static CHECKSUM: Crc<u64, Table<16>> = Crc::<u64, Table<16>>::new(&CRC_64_REDIS);
-/// The first version whose files end with one.
+/// The first version whose files end with a checksum.
 pub const CHECKSUM_VERSION_MIN: u16 = 5;
-/// That of Redis 7.2, which has every type that a kept object has.
+/// The version of Redis 7.2, which has every type that an object kept as a dump can have.
 const KEPT_VERSION_MAX: u16 = 11;
 
-/// In Valkey's files the number means something else, which only a cluster writes.
+/// In Valkey's files this opcode means something else, which only a cluster writes.
 const KEY_METADATA: u8 = 243;
 const SLOT_INFO: u8 = 244;
 const FUNCTIONS: u8 = 245;
@@ -52,15 +53,15 @@ pub struct ObjectForm {
 /// What is known of an object once it is read.
 #[derive(Debug, Default)]
 pub struct DecodedObject {
-    /// The weightiest.
+    /// The most serious omission.
     pub omission: Option<Omission>,
-    /// What `RESTORE` takes, unless that would be too long.
+    /// The object as a dump for `RESTORE`, unless that would be too long.
     pub dump: Option<Vec<u8>>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
 pub enum FileEntry {
-    /// Its object has to be read next. `expires_at` is in Unix milliseconds.
+    /// A key, whose object has to be read next. `expires_at` is in Unix milliseconds.
     Key {
         database: u64,
         key: Vec<u8>,
@@ -69,7 +70,7 @@ pub enum FileEntry {
     },
     /// A library of functions.
     Functions,
-    /// What a module keeps beside keys, such as the definitions of indexes.
+    /// Data that a module keeps apart from keys, such as the definitions of indexes.
     ModuleData,
     End,
 }
@@ -82,7 +83,7 @@ pub struct RdbReader<R> {
 }
 
 impl<R: Read> RdbReader<R> {
-    /// For an object that `reader` begins with.
+    /// A reader for input that begins with an object, and has no file header.
     pub fn new(reader: R) -> Self {
         Self { input: FileInput::new(reader), version: 0, database: 0, has_key_metadata: false }
     }
@@ -136,7 +137,7 @@ impl<R: Read> RdbReader<R> {
         }
     }
 
-    /// Hands the parts of the next object to `sink`, and keeps it as a dump if it has at most `dump_bytes_max`.
+    /// Passes the parts of the next object to `sink`. Also keeps the object as a dump, if it has at most `dump_bytes_max` bytes.
     pub fn read_object(
         &mut self,
         ObjectForm { form, version }: ObjectForm,
@@ -158,7 +159,7 @@ impl<R: Read> RdbReader<R> {
     }
 }
 
-/// [`RdbReader::read_object`] for what `DUMP` has answered.
+/// [`RdbReader::read_object`] for the output of `DUMP`.
 pub fn read_dump(
     dump: &[u8],
     dump_bytes_max: usize,

@@ -1,4 +1,4 @@
-//! One value, read into its parts.
+//! Decodes one RDB object into its parts.
 
 use std::io::Read;
 use std::ops::ControlFlow;
@@ -14,9 +14,9 @@ use crate::collections::rdb::{
 use crate::types::ValueType;
 
 const MODULE: u8 = 7;
-/// Of Redis 8.8.
+/// A type of Redis 8.8.
 const ARRAY: u8 = 28;
-/// Valkey numbers its formats from here on. From type 22 on, its types are not those of Redis.
+/// Valkey's format versions start at this number. From type 22 on, its types differ from those of Redis.
 pub(super) const VALKEY_VERSION_MIN: u16 = 80;
 
 type Unpack = fn(&mut Unpacked, &[u8]) -> Result<(), Unreadable>;
@@ -91,7 +91,7 @@ impl<R: Read> ObjectReader<'_, R> {
         self.emit(ValuePart::Scored(member, score))
     }
 
-    /// The items of the next string. None if that is passed over.
+    /// Unpacks the items of the next string. There are no items if the string is skipped for being too long.
     pub(super) fn unpack(&mut self, unpack: Unpack) -> Result<Unpacked, DecodeError> {
         let (mut items, string) = (Unpacked::within(ValueType::List, usize::MAX, usize::MAX), self.input.string()?);
         if !string.is_empty() || self.input.passed_over == 0 {
@@ -104,7 +104,7 @@ impl<R: Read> ObjectReader<'_, R> {
         self.unpack(unpack)?.iter().try_for_each(|item| self.emit(part(item.to_vec())))
     }
 
-    /// Packed items of which `N` make one part.
+    /// Reads packed items, of which every `N` make one part.
     fn tuples<const N: usize>(
         &mut self,
         unpack: Unpack,
@@ -116,7 +116,7 @@ impl<R: Read> ObjectReader<'_, R> {
         tuples.iter().try_for_each(|tuple| self.emit(part(*tuple)?))
     }
 
-    /// A hash with a time for each field. It keeps that form when none of them expires any more.
+    /// Reads a hash with an expiry time for each field. A hash keeps that encoding even when none of its fields expires any more.
     fn expiring(&mut self, form: u8) -> Result<(), DecodeError> {
         let mut expires = false;
         if form != HASH_EXPIRING_OF_VALKEY {

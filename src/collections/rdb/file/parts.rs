@@ -1,4 +1,4 @@
-//! A value of any type and size as a sequence of parts, whichever way Redis had encoded it.
+//! A value of any type and size as a sequence of parts, independent of how Redis had encoded it.
 
 use std::fmt;
 
@@ -21,16 +21,16 @@ impl fmt::Display for PartId {
 
 #[derive(Debug, Clone, PartialEq)]
 pub enum ValuePart {
-    /// All of a string.
+    /// A whole string value.
     Text(Vec<u8>),
-    /// Of a list.
+    /// An element of a list.
     Item(Vec<u8>),
     Member(Vec<u8>),
     Field(Vec<u8>, Vec<u8>),
     Scored(Vec<u8>, f64),
-    /// Of a stream, with its fields and values in turn.
+    /// An entry of a stream, with its fields and values alternating.
     Entry(PartId, Vec<Vec<u8>>),
-    /// It follows the entries. The counters came with Redis 7: how many entries were ever added, and the highest id that was deleted.
+    /// Follows the entries. The counters exist since Redis 7: how many entries were ever added, and the highest id that was deleted.
     StreamEnd {
         last_id: PartId,
         counters: Option<(u64, PartId)>,
@@ -63,13 +63,13 @@ impl ValuePart {
         first.into_iter().chain(rest).map(Vec::as_slice)
     }
 
-    /// What a node compares with its largest value: the longest string, or all of an entry's together.
+    /// The size that a node checks against its limit on values: the longest string, or for a stream entry, all its strings together.
     pub fn element_bytes(&self) -> usize {
         let lengths = self.strings().map(<[u8]>::len);
         if matches!(self, Self::Entry(..)) { lengths.sum() } else { lengths.max().unwrap_or(0) }
     }
 
-    /// About the memory that it takes.
+    /// The approximate size in memory.
     pub fn weight(&self) -> usize {
         size_of::<Self>() + self.strings().map(|string| size_of::<Vec<u8>>() + string.len()).sum::<usize>()
     }
@@ -79,7 +79,7 @@ impl ValuePart {
     }
 }
 
-/// What a value has that its parts cannot tell. Later ones weigh more.
+/// Something in a value that its parts cannot represent. Later variants are more serious.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Omission {
     /// What a stream remembers of idempotent producers (`XADD … IDMP`).
@@ -91,8 +91,8 @@ pub enum Omission {
     /// More pending entries in one group than this.
     ManyPending(usize),
     ExpiringFields,
-    /// An element of so many bytes, which no node can be set to take.
+    /// An element of this many bytes, which no node can be configured to accept.
     HugeElement(u64),
-    /// All of it, as it is of the type with this name.
+    /// The whole value, because its type, which has this name, is not supported.
     Type(String),
 }

@@ -1,4 +1,4 @@
-//! A stream, read into its parts: nodes of entries, counters, and consumer groups.
+//! Decodes an RDB stream into its parts: nodes of entries, counters, and consumer groups.
 
 use std::io::Read;
 
@@ -8,7 +8,7 @@ use super::parts::{Omission, PartId, ValuePart};
 use crate::collections::rdb::packed::Unpacked;
 use crate::collections::rdb::stream::{STREAM, STREAM_ACTIVE, STREAM_COUNTED};
 
-/// The types of Redis 8. Each has all that the one before has, and what it is named after.
+/// The stream types of Redis 8. Each has everything that the previous one has, plus what it is named after.
 const STREAM_PRODUCERS: u8 = 26;
 const STREAM_UNOWNED: u8 = 27;
 
@@ -16,14 +16,14 @@ const STREAM_UNOWNED: u8 = 27;
 const DELETED: i64 = 1;
 const SAME_FIELDS: i64 = 2;
 
-/// A group's pending entries come before their owners, so they are held until those are read: 40 bytes each.
+/// A group's pending entries come before their owners, so they are held in memory, at 40 bytes each, until the owners are read.
 const PENDING_MAX: usize = 4 * 1024 * 1024;
 
 pub(super) fn is_stream(form: u8) -> bool {
     [STREAM, STREAM_COUNTED, STREAM_ACTIVE, STREAM_PRODUCERS, STREAM_UNOWNED].contains(&form)
 }
 
-/// The type of the copy that is kept of an object. What came after Redis 7.2 is left out of a stream's.
+/// The type of the dump that is kept of an object. A stream's dump leaves out what was added after Redis 7.2.
 pub(super) fn kept_form(form: u8) -> u8 {
     if is_stream(form) { form.min(STREAM_ACTIVE) } else { form }
 }
@@ -32,7 +32,7 @@ struct Delivered {
     id: PartId,
     at: i64,
     count: u64,
-    /// Its place among the consumers.
+    /// The owner's index among the consumers.
     owner: Option<u32>,
 }
 
@@ -66,7 +66,7 @@ fn raw_id(bytes: [u8; 16]) -> PartId {
     PartId((both >> 64) as u64, both as u64)
 }
 
-/// A node begins with two counts, the fields that its entries may share, and a zero. Ids are told as differences to `base`.
+/// A node begins with two counts, the fields that its entries may share, and a zero. Ids are stored as differences from `base`.
 fn entries<'a, R: Read>(
     reader: &mut ObjectReader<'_, R>,
     base: PartId,
