@@ -1,14 +1,14 @@
-//! Who may do what on the socket: the rules of `[access]`, and the one decision that they make. Pure.
+//! Access control for clients: the rules of `[access]`, and the function that checks a request against them. Pure.
 //!
 //! ```text
-//!   uid, gid as the kernel tells them ─┐
-//!   the token that was shown ──────────┴─► Who ─┐
+//!   uid, gid reported by the kernel ───┐
+//!   the token that was presented ──────┴─► Who ─┐
 //!   rules, in any order ────────────────────────┼─► check ─► allowed, or why not
-//!   what is asked ──────────────────────► Want ─┘
+//!   the right that is needed ───────────► Want ─┘
 //! ```
 //!
-//! Where there is no rule, everything is allowed. Where there is any, what no rule allows is denied. Rules only ever add:
-//! none takes away what another gives, so their order means nothing.
+//! With no rules, everything is allowed. With any rule, whatever no rule allows is denied. Rules only grant rights and never revoke them,
+//! so their order does not matter.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -23,7 +23,7 @@ pub const RULES_MAX: usize = 1024;
 /// The most uids, gids, orgs or namespaces of one rule.
 pub const RULE_ITEMS_MAX: usize = 256;
 
-/// Names: one, those that begin alike, or all.
+/// A pattern that matches one name, all names with a prefix, or all names.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Pattern {
     /// `*`
@@ -50,13 +50,13 @@ impl Pattern {
     fn parse(text: &str, name: impl Fn(&str) -> Option<String>) -> Option<Self> {
         match text.strip_suffix('*') {
             Some("") => Some(Self::Any),
-            // What a name may begin with is a name.
+            // A prefix must itself be a valid name.
             Some(prefix) => Namespace::parse(prefix).ok().map(|prefix| Self::Prefix(prefix.into())),
             None => name(text).map(Self::Exact),
         }
     }
 
-    /// Whether `name` is meant.
+    /// Whether the pattern matches `name`.
     #[must_use]
     pub fn matches(&self, name: &str) -> bool {
         match self {
@@ -82,7 +82,7 @@ impl fmt::Display for Pattern {
 pub struct ShardPattern(Pattern, Pattern);
 
 impl ShardPattern {
-    /// None where it is no such pattern.
+    /// `None` if `text` is not a valid pattern.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let (org, namespace) = text.split_once('/')?;
@@ -109,26 +109,26 @@ pub enum Grant {
     Write,
 }
 
-/// One rule: whom it is for, and what they may do where. All its conditions have to hold; of several uids, one.
+/// One access rule: which callers it applies to, and what they may do on which shards. All its conditions must hold.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Rule {
-    /// Any of these uids; whatever uid where empty.
+    /// Matches any of these uids, or every uid if empty.
     pub uids: Vec<u32>,
-    /// Any of these primary gids; whatever gid where empty.
+    /// Matches any of these primary gids, or every gid if empty.
     pub gids: Vec<u32>,
-    /// A caller with a token of this file.
+    /// Matches a caller that presents one of the tokens in this file.
     pub token_file: Option<PathBuf>,
-    /// The orgs of its shards.
+    /// The orgs whose shards the rule covers.
     pub orgs: Vec<Pattern>,
     pub namespaces: Vec<Pattern>,
     /// What may be done there.
     pub allow: Option<Grant>,
-    /// May change the cluster; and copy and checkpoint its shards, all where it names no orgs.
+    /// Allows changing the cluster, and copying and checkpointing the rule's shards (all shards if the rule names no orgs).
     pub admin: bool,
 }
 
 impl Rule {
-    /// True where it has no condition: it is for any process that can open the socket.
+    /// True if the rule has no condition, and so applies to any process that can open the socket.
     #[must_use]
     pub fn is_for_anyone(&self) -> bool {
         self.uids.is_empty() && self.gids.is_empty() && self.token_file.is_none()
@@ -171,23 +171,23 @@ pub struct Peer {
 
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Who {
-    /// None over TCP, and where the system did not say.
+    /// `None` over TCP, or if the OS did not report the peer's credentials.
     pub peer: Option<Peer>,
-    /// What it showed as a token; it need not be one.
+    /// The token that the caller presented, which may be invalid.
     pub token: Option<TokenDigest>,
 }
 
-/// The tokens that there are now, by their files.
+/// The currently valid tokens, by token file.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Tokens(BTreeMap<PathBuf, Vec<TokenDigest>>);
 
 impl Tokens {
-    /// Those of a file; none where it cannot be read.
+    /// The tokens of one file. Empty if the file cannot be read.
     fn of(&self, file: &Path) -> &[TokenDigest] {
         self.0.get(file).map_or(&[], Vec::as_slice)
     }
 
-    /// Whether any file has it.
+    /// Whether any token file contains `token`.
     #[must_use]
     pub fn know(&self, token: &TokenDigest) -> bool {
         self.0.values().fold(false, |found, known| found | token.is_among(known))
@@ -200,10 +200,10 @@ impl FromIterator<(PathBuf, Vec<TokenDigest>)> for Tokens {
     }
 }
 
-/// What is asked.
+/// The right that a request needs.
 #[derive(Debug, Clone, Copy)]
 pub enum Want<'a> {
-    /// A list of which only what may be read is shown.
+    /// To request a list that is filtered down to what the caller may read.
     Anything,
     /// To read, list or watch a shard.
     Read(&'a ShardId),
@@ -211,7 +211,7 @@ pub enum Want<'a> {
     Write(&'a ShardId),
     /// To change the cluster.
     Govern,
-    /// A list of which only what may be copied is shown.
+    /// To request a list that is filtered down to what the caller may copy.
     KeepSome,
     /// To copy or checkpoint a shard.
     Keep(&'a ShardId),
@@ -232,15 +232,15 @@ impl fmt::Display for Want<'_> {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Denial {
-    /// Nothing is known of who asks, and a token might change that.
+    /// The caller is unauthenticated, and a token might grant access.
     TokenNeeded,
-    /// It would take a token, and what was shown is none.
+    /// A token is required, and the one presented is invalid.
     TokenUnknown,
-    /// Who asks is known, and may not.
+    /// The caller is known, but lacks the right.
     Forbidden,
 }
 
-/// Whether these rules make it safe to serve clients at `address`. Rules by uid and gid never hold over TCP.
+/// Whether these rules make it safe to serve clients at `address`. Rules by uid and gid never match over TCP.
 pub(crate) fn may_listen(rules: &[Rule], address: SocketAddr) -> bool {
     let is_by_token = |rule: &Rule| rule.token_file.is_some() && rule.uids.is_empty() && rule.gids.is_empty();
     address.ip().to_canonical().is_loopback()
@@ -330,7 +330,7 @@ mod tests {
             (app_user(), Want::Keep(&app), Err(Forbidden)),
             (app_user(), Want::KeepSome, Err(Forbidden)),
             (app_user(), Want::Anything, Ok(())),
-            // A token that is none is as good as none, where none is needed.
+            // An invalid token is ignored if no token is required.
             (who(1000, 1000, Some(b"?")), Want::Write(&app), Ok(())),
             (who(1000, 1000, Some(b"?")), Want::Write(&acme), Err(TokenUnknown)),
             (who(1000, 1000, Some(NEW)), Want::Write(&acme), Ok(())),
@@ -350,7 +350,7 @@ mod tests {
             (who(5, 5, Some(BETA)), Want::Write(&open), Err(Forbidden)),
             (who(5, 5, Some(BETA)), Want::Read(&closed), Err(Forbidden)),
             (who(5, 5, Some(BETA)), Want::Read(&acme), Err(Forbidden)),
-            // Who administrates need not be able to read; its copies are of the orgs that it names, or of all.
+            // An admin needs no right to read. It may copy the orgs that its rule names, or all orgs if the rule names none.
             (who(5, 7, Some(NEW)), Want::Keep(&closed), Ok(())),
             (who(9, 9, None), Want::Keep(&kept), Ok(())),
             (who(9, 9, None), Want::Keep(&acme), Err(Forbidden)),

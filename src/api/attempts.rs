@@ -1,15 +1,16 @@
-//! Work on keys of a shard that takes effect at one moment, or not at all.
+//! Optimistic concurrency control: runs commands on keys of one shard so that they take effect atomically, or not at all.
 //!
 //! ```text
 //!   rows ──► Scratch ──► commands ──► Transaction: still the same rows? ──► done
 //!    ▲                                      │ no
-//!    └────────── those of now ◄─────────────┘
+//!    └────────── current rows ◄─────────────┘
 //! ```
 //!
-//! The first attempt is made with this node's copy of the rows. If that is old, the refusal brings what is there now, at one moment,
-//! and the work is done again on that. So a change needs no [`Change`] of its own, which every node would have to know.
+//! The first attempt uses this node's copy of the rows. If that copy is stale, the transaction is refused and returns a consistent snapshot
+//! of the current rows, and the commands run again on those. So a new command needs no [`Change`] of its own, which every node would have
+//! to know.
 //!
-//! A write that is not answered in time is not tried again: it may have been made. Rights and limits are for the caller to check.
+//! A write that times out is not retried, because it may have been applied. The caller must check rights and limits.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -33,60 +34,60 @@ use crate::store::transaction::{TRANSACTION_KEYS_MAX, Transaction};
 use crate::store::update::{Change, Condition, Outcome, Row, Update, Verdict, Writes};
 use crate::types::{Ballot, Key, ShardId};
 
-/// How often a change is worked out because others wrote meanwhile.
+/// The most attempts of one change while concurrent writes conflict with it.
 const ATTEMPTS_MAX: usize = 1_000;
-/// How often a write that keeps losing comes back, so that it can go to a home. After that it backs off and tries again.
+/// How often a write that keeps losing rounds is returned to the caller, which may forward it to a home. Later it backs off and retries.
 const RETURNS_MAX: usize = 4;
 
-/// The keys that had other versions than the scratch took them to have, and which.
+/// The keys whose versions differed from those in the transaction buffer, with their actual versions.
 type OvertakenKeys = Vec<(Key, RowVersion)>;
 
-/// What one attempt came to.
+/// The result of one attempt.
 #[derive(Debug)]
 pub(super) enum Settled {
-    /// All of it has taken effect. The values that it has written have this `version`.
+    /// The transaction took effect. The values that it wrote have this `version`.
     Done { version: Ballot, overtaken: OvertakenKeys },
-    /// Nothing has, as a row that made a difference has changed: do it again.
+    /// Nothing took effect, because a row that the commands depend on has changed. The caller should run them again.
     Refused { overtaken: OvertakenKeys },
-    /// Nothing has, as its round has lost to those of other nodes before it could tell.
+    /// Nothing took effect, because the round lost to those of other nodes before it could check the conditions.
     Outbid,
 }
 
 type RowsByKey = BTreeMap<Key, Option<Row>>;
 
-/// See the [module](self).
+/// The state that is kept between the attempts of one batch of commands. See the [module](self).
 pub(super) struct Attempts<'a> {
     service: &'a Arc<Service>,
-    /// Those of the first command, by which the work is weighed.
+    /// The keys of the first command, from which the size of the work is estimated.
     keys: &'a [Key],
     copy: LocalCopy,
     pages: Arc<PageSupply>,
-    /// What a quorum has told. All other rows come from this node's copy.
+    /// The rows that a quorum has returned. All other rows come from this node's copy.
     rows: RowsByKey,
-    /// The keys whose rows are those of one moment, in order.
+    /// The keys whose rows form one consistent snapshot, sorted.
     proved: Vec<Key>,
     made: usize,
     returns: usize,
     pub(super) deadline: Deadline,
     pass: Pass,
-    /// Of a command that has asked for more time. What it makes stays in memory until it is agreed on.
+    /// The permit of a command that has asked for more time. Such a command's writes stay in memory until they are chosen.
     wide_place: Option<FairPlace>,
-    /// For memory, or for what its node has missed.
+    /// Whether the work has waited for memory, or for this node to catch up.
     has_waited: bool,
     pub(super) overtime: Option<Overtime>,
 }
 
-/// Lets a write wait for its majority beyond the usual time, so that its outcome is known after an outage.
+/// Lets a write wait for a majority beyond the usual timeout, so that its outcome is known after an outage.
 pub(super) struct Overtime {
     pub(super) deadline: Deadline,
-    /// A write holds it while it does.
+    /// A write holds a strong reference while it waits beyond the usual timeout.
     pub(super) users: Weak<()>,
     pub(super) is_used: bool,
 }
 
 impl Service {
-    /// Begins work whose first command names `keys`, each once, and adds about `growth` bytes. Its caller may have `found`
-    /// how many they hold.
+    /// Starts work whose first command names `keys`, without duplicates, and adds about `growth` bytes. `found` is how many bytes the keys
+    /// hold, if the caller knows.
     pub(super) async fn attempts<'a>(
         self: &'a Arc<Self>,
         shard: &ShardId,
@@ -112,8 +113,8 @@ impl Service {
         })
     }
 
-    /// Waits until work on `keys` that leaves about `bytes` may begin, before any value is read or made for it. The time that it
-    /// waits for its weight is not taken from its deadline.
+    /// Waits for admission of work on `keys` that stores about `bytes`, before any value is read or built for it. The deadline starts after
+    /// this wait.
     async fn begin_work(
         &self,
         shard: &ShardId,
@@ -129,13 +130,14 @@ impl Service {
 }
 
 impl Attempts<'_> {
-    /// What to work on.
+    /// A new transaction buffer for the next attempt.
     pub(super) fn scratch(&self) -> Scratch {
         let (store, rows) = (self.service.store(), self.rows.iter().map(|(key, row)| (key, row.as_ref())));
         Scratch::new(rows, store.time(), store.lead(), self.service.config().value_bytes_max)
     }
 
-    /// Has the scratch cover `keys`. What is not at hand is taken for absent. If it is not, the refusal says so in the time of a read.
+    /// Loads `keys` into the transaction buffer. A row that is not readily available is assumed to be absent. If that is wrong, the
+    /// transaction is refused and returns the row, which takes no longer than a read.
     pub(super) async fn load(&self, keys: &[Key], scratch: &mut Scratch) -> Result<(), Stop> {
         let mut slice = Slice::default();
         for key in keys {
@@ -150,7 +152,7 @@ impl Attempts<'_> {
         Ok(())
     }
 
-    /// Whether it has the usual time, and holds little.
+    /// Whether the work has the usual timeout, holds little memory, and has not had to wait.
     pub(super) fn is_light(&self) -> bool {
         !self.pass.is_heavy() && self.wide_place.is_none() && !self.has_waited
     }
@@ -168,8 +170,8 @@ impl Attempts<'_> {
         &self.copy
     }
 
-    /// Gets what the first command, which is `what`, has stopped for, so that it can run again. Any other stop is the error to tell its
-    /// client.
+    /// Obtains what the first command stopped for, so that it can run again. Any other stop becomes the error for its client, in which
+    /// `what` names the command.
     pub(super) async fn provide(&mut self, what: &str, stop: Stop) -> Result<(), ApiError> {
         match stop {
             Stop::NeedsTime => {
@@ -208,7 +210,7 @@ impl Attempts<'_> {
         if self.wide_place.is_some() {
             return Ok(());
         }
-        // Who has a place may wait for its weight, or for memory.
+        // Release these first: a command that holds the permit may be waiting for admission or for memory.
         self.pass.leave();
         self.pages.memory.shrink_to(0);
         let patience = service.config().timeout_max;
@@ -219,9 +221,9 @@ impl Attempts<'_> {
         Ok(())
     }
 
-    /// The wait is not taken from its time.
+    /// This wait does not count against the command's timeout.
     async fn wait_for_memory(&mut self) -> Result<(), ApiError> {
-        // Who has memory may wait for its weight.
+        // Release this first: a command that holds memory may be waiting for admission.
         self.pass.leave();
         self.forget_rows();
         let (service, shard) = (self.service, &self.copy.shard);
@@ -246,9 +248,9 @@ impl Attempts<'_> {
         self.deadline.within = self.deadline.within.max(self.service.time_to_transact(keys, bytes));
     }
 
-    /// Fetches what a majority has of the shard, so that the next attempt can list its keys.
+    /// Catches up with a majority on the shard, so that the next attempt can list its keys.
     async fn catch_up(&mut self) -> Result<(), ApiError> {
-        // All that a node has missed can take far longer than a command may. It gets the time that `KEYS` alone would.
+        // Catching up on all that a node has missed can take far longer than a command's timeout. It gets as long as a lone `KEYS` would.
         if self.service.replicator.is_behind() {
             let began = self.service.monotonic();
             self.service.find_current(&self.copy.shard).await?;
@@ -266,7 +268,7 @@ impl Attempts<'_> {
         Ok(())
     }
 
-    /// Takes in rows of one moment. Older ones of the first command's keys stay, as this node's copy may be older still.
+    /// Adopts a consistent snapshot of rows. Earlier rows of the first command's keys are kept, as this node's copy may be older still.
     fn learn(&mut self, mut rows: RowsByKey) {
         self.proved = rows.keys().cloned().collect();
         for (key, row) in self.keys.iter().filter_map(|key| self.rows.remove_entry(key)) {
@@ -275,7 +277,7 @@ impl Attempts<'_> {
         (self.rows, self.copy.listable) = (rows, Listable::NotYet);
     }
 
-    /// Puts what was done on the last scratch into effect.
+    /// Tries to commit the changes in the transaction buffer.
     pub(super) async fn settle(&mut self, scratch: &Scratch) -> Result<Settled, ApiError> {
         let mut transaction = scratch.transaction();
         let is_proved = |(key, _): &(Key, Condition)| self.proved.binary_search(key).is_ok();
@@ -286,7 +288,7 @@ impl Attempts<'_> {
         if keys.len() > TRANSACTION_KEYS_MAX {
             return Err(too_many_keys());
         }
-        // They need no conditions: whoever else writes a page writes its head too.
+        // Pages need no conditions: any other transaction that writes a page also writes its head.
         let pages = scratch.page_changes();
         let rows = keys.len() + pages.len();
         transaction.then.extend(pages);
@@ -338,8 +340,8 @@ impl Attempts<'_> {
         ended
     }
 
-    /// The version of a transaction on these `keys` if it took effect, and what they held. If it did, that is of the keys that it wrote
-    /// blindly.
+    /// Proposes a transaction on `keys`. If it took effect, returns its version and the previous rows of the keys that it wrote without
+    /// reading them. Otherwise returns no version, and the current rows of all `keys`.
     async fn propose(
         &mut self,
         mut transaction: Transaction,
@@ -380,18 +382,18 @@ impl Attempts<'_> {
     }
 }
 
-/// Whether the write that a scratch came to has met another row. Deleting a key without a value writes nothing, and is done all the same.
+/// Whether a single-key write found another row than it expected. Deleting an absent key writes nothing, but still succeeds.
 pub(super) fn is_refused(Outcome { verdict, before, .. }: &Outcome) -> bool {
     *verdict != Verdict::Written && (*verdict != Verdict::Unchanged || before.is_some())
 }
 
-/// That of the values that were written; zero if there are none.
+/// The version of the values that were written, or zero if there are none.
 fn version_of<'a>(outcomes: impl IntoIterator<Item = &'a Outcome>) -> Ballot {
     let written = outcomes.into_iter().filter(|outcome| outcome.verdict == Verdict::Written);
     written.filter_map(|outcome| outcome.after.as_ref()).map(|row| row.upd).next().unwrap_or_default()
 }
 
-/// Takes the transaction as an update of one key, where there is no other: that costs no more than any write.
+/// Converts a transaction on a single key into an update, which costs no more than any other write.
 fn single(transaction: &mut Transaction, keys: &[Key]) -> Option<(Key, Update)> {
     let ([key], [] | [_], [] | [_]) = (keys, &*transaction.when, &*transaction.then) else { return None };
     let condition = transaction.when.pop().map_or(Condition::Always, |(_, condition)| condition);
@@ -399,7 +401,7 @@ fn single(transaction: &mut Transaction, keys: &[Key]) -> Option<(Key, Update)> 
     Some((key.clone(), Update { condition, change }))
 }
 
-/// Why a change is given up after so many attempts. That the first was refused says only that this node did not know the row.
+/// The error for a change that is given up after `attempts`. One refusal does not imply contention: this node may just have lacked the row.
 fn given_up(attempts: usize, deadline: &Deadline) -> ApiError {
     if attempts < 2 {
         return Stop::Waited.error("the command", deadline.within);

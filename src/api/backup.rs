@@ -1,4 +1,4 @@
-//! What a backup is made of: the shards there are, and a copy of each.
+//! The service's support for backups: listing the shards, and making a copy of each.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,13 +12,13 @@ use crate::cluster::status::{NodeStatus, Role};
 use crate::store::ShardCopy;
 use crate::types::{Flaw, Org, ShardId};
 
-/// How long a copy waits for its turn before it is refused as busy.
+/// How long a copy waits for a permit before it is refused as busy.
 const COPY_TURN_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How long it waits while the shard may hold a part of a transaction here. Rows of a large shard take seconds to compare.
+/// How long a copy waits while this node may hold only part of a transaction in the shard. Comparing a large shard takes seconds.
 const MENDED_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A copy, and its place among those that may be there at once.
+/// A copy of a shard, and the permit that limits how many copies exist at once.
 pub struct Copied {
     pub copy: ShardCopy,
     pub(super) flaw: Option<Flaw>,
@@ -26,11 +26,11 @@ pub struct Copied {
 }
 
 impl Service {
-    /// The shards to back up, sorted: those of `org`, or of all orgs. With [`Consistency::Quorum`] all to which any node
-    /// acknowledged a write before the call; with [`Consistency::Local`] those stored here.
+    /// The shards to back up, sorted: those of `org`, or of all orgs. With [`Consistency::Quorum`], every shard to which any node
+    /// acknowledged a write before the call. With [`Consistency::Local`], those stored here.
     pub async fn shards_to_copy(&self, org: Option<Org>, consistency: Consistency) -> Result<Vec<ShardId>, ApiError> {
         let mut shards = if consistency == Consistency::Quorum { self.replicator.shards().await? } else { Vec::new() };
-        // They look empty here, and a backup must not pass over them in silence.
+        // These shards look empty here, and a backup must not skip them silently.
         shards.extend(self.store().lacking());
         shards.retain(|shard| !shard.is_system() && org.as_ref().is_none_or(|org| shard.org == *org));
         shards.extend(self.filled_shards(org).await?);
@@ -44,8 +44,8 @@ impl Service {
         if consistency == Consistency::Quorum { Ok(self.replicator.catch_up(shard).await?) } else { Ok(()) }
     }
 
-    /// A copy of a shard with every write that was acknowledged before the call: by any node with
-    /// [`Consistency::Quorum`], by this one with [`Consistency::Local`]. None where it is stored nowhere.
+    /// A copy of a shard with every write that was acknowledged before the call: by any node with [`Consistency::Quorum`], by this one with
+    /// [`Consistency::Local`]. `None` if the shard is stored nowhere.
     pub async fn copy(&self, shard: &ShardId, consistency: Consistency) -> Result<Option<Copied>, ApiError> {
         let _token = self.begin_unless_draining()?;
         let turn = self.copy_turn().await?;
@@ -56,7 +56,7 @@ impl Service {
         Ok(Some(Copied { copy, flaw: None, _turn: turn }))
     }
 
-    /// Whatever this node has of a shard, and what is wrong with that. It waits for other replicas only where a majority is in reach.
+    /// Whatever this node has of a shard, with a note of its flaws. Waits for other replicas only if a majority is reachable.
     pub(super) async fn salvage(&self, shard: &ShardId) -> Result<Option<Copied>, ApiError> {
         let _token = self.begin_unless_draining()?;
         let turn = self.copy_turn().await?;

@@ -1,7 +1,7 @@
 //! Batches: many operations on one shard, each with its own result.
 //!
-//! A batch of a few kilobytes can name a gigabyte of values. So what it reads is counted as it is read, and other tasks get the
-//! thread after each slice of that work.
+//! A batch of a few kilobytes can name a gigabyte of values. So values are counted as they are read, and the task yields after each time
+//! slice.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -23,7 +23,7 @@ const CONCURRENCY_MAX: usize = 64;
 /// The most bytes that the reads of one batch may answer together.
 pub(super) const BATCH_REPLY_BYTES_MAX: usize = 64 * 1024 * 1024;
 
-/// Whether the outcomes of writes have the values that they replaced, or only their versions.
+/// Whether the outcomes of writes include the values that they replaced, or only their versions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Replaced {
     Values,
@@ -87,7 +87,7 @@ struct BatchRun<'a> {
     batch: Batch,
     replaced: Replaced,
     reads: Mutex<BatchReads<'a>>,
-    /// One paged collection at a time: its size is known only afterwards.
+    /// Only one paged collection is assembled at a time, because its size is known only afterwards.
     assembling: tokio::sync::Mutex<()>,
 }
 
@@ -100,7 +100,7 @@ impl BatchRun<'_> {
                 let write = Write { at: at(key), update, consistency: writes, timeout };
                 let mut outcome = self.service.write(write).await?;
                 if self.replaced == Replaced::Versions {
-                    // Where a condition failed, `after` is the old value too.
+                    // If a condition failed, `after` is the old value too.
                     outcome.before.iter_mut().chain(&mut outcome.after).for_each(|row| row.value = Value::default());
                 }
                 Ok(outcome)
@@ -109,7 +109,7 @@ impl BatchRun<'_> {
                 self.reads.lock().check()?;
                 let get = Get { at: at(key), consistency: reads, timeout };
                 let mut row = self.service.get(get.clone()).await?;
-                // Before the next operation on its key, so that a later head is as good as this one.
+                // Assembled before the next operation on its key, so that a later head is as valid a result as this one.
                 if let Some(head) = row.take_if(|row| row.value.is_paged()) {
                     let _turn = self.assembling.lock().await;
                     self.reads.lock().check()?;
@@ -122,7 +122,7 @@ impl BatchRun<'_> {
     }
 }
 
-/// The values that a batch has read. Once one is refused, no further one is read.
+/// Accounts for the values that a batch has read. After one is refused, no more are read.
 struct BatchReads<'a> {
     bytes: usize,
     share: &'a mut Share,
@@ -142,7 +142,7 @@ impl BatchReads<'_> {
     }
 }
 
-/// Refuses more bytes of values than one answer holds.
+/// Fails if `bytes` of values exceed what one reply may hold.
 pub(super) fn check_read(bytes: usize) -> Result<(), ApiError> {
     if bytes <= BATCH_REPLY_BYTES_MAX {
         return Ok(());

@@ -1,4 +1,4 @@
-//! Waiting for a cancellation that seldom comes, in a task that is woken all the time.
+//! A cheap way to wait for a rare cancellation in a task that is woken very often.
 //!
 //! A `CancellationToken` takes two locks whenever it is polled, and all connections share one. So it is polled only after it has
 //! woken its task.
@@ -37,7 +37,7 @@ impl Cancellation {
         Self { wait: Box::pin(token.cancelled_owned()), relay }
     }
 
-    /// What `work` comes to; none where the token is cancelled first.
+    /// The output of `work`, or `None` if the token is cancelled first.
     pub(super) async fn or<T>(self, work: Pin<&mut impl Future<Output = T>>) -> Option<T> {
         match select(self, work).await {
             Either::Left(_) => None,

@@ -1,4 +1,4 @@
-//! Which orgs and shards there are, and their figures.
+//! Lists the orgs and shards that exist, and their statistics.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,12 +12,12 @@ use crate::store::{ShardFigures, Store};
 use crate::types::{Org, SYSTEM_ORG, ShardId};
 
 impl Service {
-    /// The orgs that have a key with a value here, sorted, without what the cluster keeps of itself.
+    /// The orgs that have a live key on this node, sorted. The cluster's system shards do not count.
     pub async fn orgs(&self) -> Result<Vec<Org>, ApiError> {
         self.orgs_where(|_| true).await
     }
 
-    /// Those with such a key in a shard that `shows` lets through.
+    /// The orgs that have a live key in a shard that `shows` accepts.
     pub(super) async fn orgs_where(
         &self,
         shows: impl Fn(&ShardId) -> bool + Send + 'static,
@@ -35,12 +35,12 @@ impl Service {
         self.blocking(None, filled).await
     }
 
-    /// The shards of `org` that have a key with a value here, sorted.
+    /// The shards of `org` that have a live key on this node, sorted.
     pub async fn shards_of(&self, org: Org) -> Result<Vec<ShardId>, ApiError> {
         self.filled_shards(Some(org)).await
     }
 
-    /// The shards of one org, or of all, that have a key with a value here.
+    /// The shards of one org, or of all, that have a live key on this node.
     pub(super) async fn filled_shards(&self, org: Option<Org>) -> Result<Vec<ShardId>, ApiError> {
         let (store, only) = (Arc::clone(self.store()), org.clone());
         let filled = move |wanted: &Wanted| {
@@ -51,7 +51,7 @@ impl Service {
         self.blocking(org.as_ref(), filled).await
     }
 
-    /// The shards of `org` stored anywhere, sorted. If this node is behind or does not hold every shard, it takes a majority to tell.
+    /// The shards of `org` stored on any node, sorted. Asks a majority if this node is behind or does not hold every shard.
     pub(super) async fn every_shard_of(&self, org: Org) -> Result<Vec<ShardId>, ApiError> {
         let ask = |_| async { Ok(self.replicator.shards().await?) };
         let others = match self.replicator.holds_every_shard() {
@@ -65,7 +65,7 @@ impl Service {
         Ok(shards)
     }
 
-    /// Figures of every shard of `org`, or of all orgs, that `shows` lets through.
+    /// Statistics of each shard that `shows` accepts, of `org` or of all orgs.
     pub async fn shard_statuses(
         &self,
         org: Option<Org>,
@@ -93,7 +93,7 @@ impl Service {
     }
 }
 
-/// All shards but what the cluster keeps of itself, sorted. Blocking.
+/// All shards except the cluster's system shards, sorted. Blocking.
 fn shards_of_clients(store: &Store) -> Result<Vec<ShardId>, StoreError> {
     Ok(store.all_shards()?.into_iter().filter(|shard| shard.org.as_str() != SYSTEM_ORG).collect())
 }

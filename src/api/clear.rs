@@ -1,12 +1,12 @@
 //! Deleting all keys of a shard.
 //!
 //! ```text
-//!   bring this node's copy up to date ─► a portion of its keys, in order ─► delete each ─► the next portion ─► the end
+//!   bring this node's copy up to date ─► a chunk of its keys, in order ─► delete each ─► the next chunk ─► the end
 //! ```
 //!
-//! Each deletion is a write like any other: asked of the rules and limits, agreed on by itself, remembered as a tombstone. So
-//! a client that breaks off, or is broken off, has deleted some keys, and goes on by asking again. Keys are walked in order, so that it
-//! ends however fast others write; what they write meanwhile may stay or go.
+//! Each deletion is an ordinary write: it is checked against the rules and limits, replicated on its own, and leaves a tombstone. So an
+//! interrupted request has deleted some keys, and the client continues by repeating it. Keys are visited in order, so the operation ends
+//! however fast other clients write. Keys that they write meanwhile may or may not be deleted.
 
 use std::time::Duration;
 
@@ -17,18 +17,18 @@ use crate::store::PageQuery;
 use crate::store::update::{Update, Verdict};
 use crate::types::{Key, ShardId};
 
-/// Keys that are listed and deleted before the next are.
+/// How many keys are listed and deleted in one chunk.
 const PORTION_KEYS: usize = 1_024;
-/// The size of such a portion, in bytes of keys.
+/// The most bytes of keys in one chunk.
 const PORTION_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// How long nothing may be deleted because the node is busy, or the org at its limit, before the caller is told.
+/// How long deletion may stall, because the node is busy or the org is at its limit, before the caller gets the error.
 const STALL_MAX: Duration = Duration::from_secs(10);
-/// The pause before what was refused for that is tried again.
+/// The pause before deletions that were refused for those reasons are retried.
 const PAUSE: Duration = Duration::from_millis(100);
 
 impl Guest {
-    /// Deletes all keys that the shard has by now; returns how many there were. With [`Consistency::Quorum`] those to which any
-    /// node acknowledged a write, with [`Consistency::Local`] those of this node's copy, by writes of its own.
+    /// Deletes all keys that the shard has now, and returns their number. With [`Consistency::Quorum`], these are the keys to which any
+    /// node acknowledged a write. With [`Consistency::Local`], they are the keys of this node's copy, and are deleted by local writes.
     pub(super) async fn clear(&self, shard: &ShardId, writes: Consistency) -> Result<u64, ApiError> {
         let mut deleted = 0;
         match self.clear_counting(shard, writes, &mut deleted).await {
@@ -83,7 +83,7 @@ impl Guest {
                     Ok(outcome) => *deleted += u64::from(outcome.verdict == Verdict::Written),
                     Err(why) => {
                         left.push(key);
-                        // What does not pass is what the caller is told.
+                        // A permanent error takes precedence over a transient one.
                         failed = failed.filter(|failed| !is_passing(failed)).or(Some(why));
                     }
                 }
@@ -104,7 +104,7 @@ fn is_passing(why: &ApiError) -> bool {
     matches!(why, ApiError::Busy(_) | ApiError::RateLimited(_))
 }
 
-/// Waits while things are refused that may be granted soon.
+/// Paces the retries after transient refusals.
 struct Retries<'a> {
     guest: &'a Guest,
     since: Duration,
@@ -115,7 +115,7 @@ impl<'a> Retries<'a> {
         Self { guest, since: guest.monotonic() }
     }
 
-    /// Lets some time pass; or gives `why` back, where that is no use or was done for long enough.
+    /// Pauses before a retry. Returns `why` instead if retrying is pointless or has gone on for too long.
     async fn wait(&self, why: ApiError) -> Result<(), ApiError> {
         let waited = self.guest.monotonic().saturating_sub(self.since);
         if !is_passing(&why) || self.guest.is_draining() || waited >= STALL_MAX {

@@ -1,4 +1,4 @@
-//! What a client may ask, whichever dialect it speaks: parsed, typed, and within every bound.
+//! The requests of clients, independent of the dialect (HTTP or RESP): parsed, typed, and checked against the limits.
 //!
 //! A dialect turns bytes into one of these; [`Service`](super::service::Service) carries it out; the dialect turns
 //! the answer into bytes again. Nothing here knows of HTTP or RESP.
@@ -118,7 +118,7 @@ impl BatchOp {
     }
 }
 
-/// The org that a request names. An empty name is most often a variable that was not set: it must not lead to the org that all share.
+/// Parses the org that a request names. An empty name is usually an unset variable, so it must not select the org that all clients share.
 pub(super) fn named_org(name: &str) -> Result<Org, ApiError> {
     if name.is_empty() {
         return Err(ApiError::Invalid("the org is empty: name one, or `_` for the shared org".to_owned()));

@@ -1,10 +1,9 @@
-//! Which dialect a connection speaks, by the first bytes that its client sends. Pure.
+//! Detects a connection's *dialect*, HTTP or RESP (the Redis protocol), from the first bytes that its client sends. Pure.
 //!
-//! A `*` begins a command of RESP. Anything else is told by its first line: an HTTP request names its version at the end, and
-//! what does not is an inline command of Redis, such as `PING`. Neither can be answered before that line has ended, so nobody
-//! waits for longer than without looking at it.
+//! A `*` begins a RESP command. Otherwise the first line decides: an HTTP request line ends with its version, and any other line is an
+//! inline Redis command, such as `PING`. Neither can be answered before that line has ended, so detection adds no latency.
 
-/// The longest first line that is looked at to its end, in bytes.
+/// The longest first line that is examined in full, in bytes.
 const LINE_BYTES_MAX: usize = 8 * 1024;
 /// The methods of HTTP.
 const METHODS: [&[u8]; 9] = [b"GET", b"HEAD", b"PUT", b"POST", b"DELETE", b"PATCH", b"OPTIONS", b"CONNECT", b"TRACE"];
@@ -15,7 +14,7 @@ pub(super) enum Dialect {
     Resp,
 }
 
-/// Tells the dialect, if `first` is enough to: all that has come so far, without the line ends before the first line.
+/// Detects the dialect, or returns `None` if more input is needed. `first` is all input so far, without leading blank lines.
 pub(super) fn tell(first: &[u8]) -> Option<Dialect> {
     if first.first() == Some(&b'*') {
         return Some(Dialect::Resp);
@@ -33,7 +32,7 @@ pub(super) fn tell(first: &[u8]) -> Option<Dialect> {
     }
 }
 
-/// The likely dialect of a first line whose end will not be seen: HTTP where it begins with a method and a path.
+/// Guesses the dialect from an incomplete first line: HTTP if it begins with a method and a path.
 pub(super) fn guess(first: &[u8]) -> Dialect {
     let mut words = first.split(u8::is_ascii_whitespace);
     let has_method = words.next().is_some_and(|word| METHODS.contains(&word));

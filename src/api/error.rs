@@ -1,4 +1,4 @@
-//! The one table from what went wrong to what each dialect says about it.
+//! The errors of the client API, and the single table that maps each error to its form in each dialect.
 //!
 //! A row names the HTTP status, the stable problem type, whether something may have been written, the RESP error
 //! word, the exit code of the command-line client, and the label of the error's metric. Both dialects and the metrics
@@ -21,7 +21,7 @@ pub const PROBLEM_TYPE_PREFIX: &str = "urn:outrigger:problem:";
 /// How many seconds a client is told to wait before it tries again.
 pub const RETRY_AFTER_SECONDS: u32 = 1;
 
-/// The longest detail of a problem, in bytes: many repeat something that the client sent.
+/// The longest detail of a problem, in bytes. Many details echo something that the client sent.
 const DETAIL_BYTES_MAX: usize = 8 * 1024;
 
 /// Every row's label: the values that the `error` label of the errors' metric can have.
@@ -76,16 +76,16 @@ impl Written {
 /// Why a request was not carried out.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ApiError {
-    /// The row is not what the request wanted it to be.
+    /// The row does not satisfy the request's condition.
     #[error("the condition does not hold{}", current.map_or_else(|| ": the key has no value".to_owned(), |upd| format!(": the current version is {upd}")))]
     ConditionFailed {
-        /// The version there; none where the key has no value.
+        /// The current version, or `None` if the key has no value.
         current: Option<Ballot>,
     },
-    /// A change of the cluster that cannot be, as things are.
+    /// A change of the cluster that is impossible in its current state.
     #[error("{0}")]
     ChangeRefused(String),
-    /// The replicas would not have it.
+    /// The replicas rejected the request.
     #[error("{0}")]
     Rejected(String),
     /// No majority answers, which was known before anything was stored.
@@ -127,28 +127,28 @@ pub enum ApiError {
     /// This node cannot serve quorum operations now.
     #[error("{0}")]
     Unhealthy(String),
-    /// The caller is not known, and did not show a token.
+    /// The caller is unauthenticated, and presented no token.
     #[error("{0}")]
     TokenNeeded(String),
-    /// What was shown as a token is none.
+    /// The presented token is invalid.
     #[error("{0}")]
     TokenUnknown(String),
-    /// The caller is known, and may not.
+    /// The caller is known, but lacks the right.
     #[error("{0}")]
     Forbidden(String),
-    /// The org has stored all that it may.
+    /// The org has reached its storage quota.
     #[error("{0}")]
     QuotaExceeded(String),
-    /// The org asks for more per second than it may.
+    /// The org exceeds its rate limit.
     #[error("{0}")]
     RateLimited(String),
-    /// Another has the lock.
+    /// Another client holds the lock.
     #[error("{}", told("the lock", .0, " is held"))]
     LockHeld(Box<Holder>),
-    /// The token is not the lock's latest: it has expired since, or another has the lock.
+    /// The token is not the lock's latest: the lock has expired since, or another client holds it.
     #[error("{}", told("this token is not the latest of the lock", .0, ", which is held"))]
     LockLost(Box<Holder>),
-    /// A request of many writes that ended before its end.
+    /// A request of many writes that stopped partway.
     #[error("{why}; {deleted} keys were deleted before that: ask again to go on")]
     Unfinished {
         /// How many keys are gone.
@@ -172,7 +172,7 @@ pub struct Holder {
     pub lock: String,
     /// What its holder calls itself.
     pub name: Option<String>,
-    /// When another may have it.
+    /// When the lock expires.
     pub expires: Option<Expiry>,
 }
 
@@ -188,7 +188,7 @@ pub(super) fn date(Expiry(nanos): Expiry) -> Option<String> {
     Some(humantime::format_rfc3339_nanos(time).to_string())
 }
 
-/// The first `bytes_max` bytes of `text`, and `...` where it has more. The rest is never written out.
+/// The first `bytes_max` bytes of `text`, followed by `...` if it is longer. The rest is never formatted.
 pub(super) fn shortened(text: &dyn fmt::Display, bytes_max: usize) -> String {
     struct TextStart(String, usize);
 
@@ -226,7 +226,7 @@ pub struct Row {
     pub written: Written,
     /// The first word of the RESP error.
     pub resp: &'static str,
-    /// True where the answer says when to try again.
+    /// Whether the response says when to retry.
     pub retry_after: bool,
     /// What a command-line client exits with: 2 bad usage, 69 no quorum or no node, 1 otherwise.
     pub exit: u8,
@@ -279,8 +279,8 @@ impl ApiError {
         }
     }
 
-    /// Translates what the store says. `on_failure` is what holds where the store broke or ran out of time:
-    /// [`Written::No`] for reads, [`Written::Unknown`] for writes.
+    /// Translates a store error. `on_failure` applies if the store failed or timed out: [`Written::No`] for reads, [`Written::Unknown`] for
+    /// writes.
     #[must_use]
     pub fn from_store(error: StoreError, on_failure: Written) -> Self {
         match error {
@@ -301,13 +301,14 @@ impl ApiError {
         }
     }
 
-    /// [`ApiError::from_store`] for an update or a transaction. With a journal, a shard's file is used only before it is proposed.
+    /// [`ApiError::from_store`] for an update or a transaction. With a journal, the shard's file is used only before the proposal, so an
+    /// unavailable file means that nothing was written.
     pub(super) fn from_proposal(error: StoreError, on_failure: Written, is_journalled: bool) -> Self {
         let is_unproposed = is_journalled && error.is_of_unavailable_file();
         Self::from_store(error, if is_unproposed { Written::No } else { on_failure })
     }
 
-    /// Tells a read's client that there is no quorum, where the read needed one and could not get it in time.
+    /// Turns a timeout into a "no quorum" error, for a read that needed a quorum and did not get one in time.
     #[must_use]
     pub fn timeout_as_no_quorum(self) -> Self {
         match self {
@@ -389,7 +390,7 @@ pub struct Problem {
     /// The holder of the lock.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub holder: Option<String>,
-    /// When another may have it, in Unix nanoseconds.
+    /// When the lock expires, in Unix nanoseconds.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub expires: Option<Expiry>,
 }

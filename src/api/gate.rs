@@ -1,5 +1,5 @@
-//! Holds what access is decided by - rules, tokens as their files have them now, what each org has used up - and says what it
-//! refused, now and then.
+//! The authorizer. It holds the access rules, the current tokens and each org's usage, checks requests against them, and logs refusals at a
+//! limited rate.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -18,12 +18,12 @@ use crate::blocking;
 use crate::token::{self, TokenDigest};
 use crate::types::{Org, ShardId};
 
-/// How often the files of tokens are looked at for other tokens.
+/// How often the token files are checked for changes.
 pub const TOKENS_REREAD_EVERY: Duration = Duration::from_secs(2);
-/// One refusal in this time is logged; how many there were meanwhile is told with the next.
+/// At most one refusal is logged per interval, with the number of refusals that were not logged.
 const LOG_EVERY: Duration = Duration::from_secs(10);
 
-/// Decides for one socket who may do what. Shared by all of its connections.
+/// Enforces the access rules and org limits of one socket. Shared by all of its connections.
 pub struct Gate {
     policy: RwLock<Policy>,
     buckets: Mutex<Buckets>,
@@ -34,14 +34,14 @@ pub struct Gate {
     ports: Mutex<Vec<SocketAddr>>,
 }
 
-/// What is gone by now. It changes as a whole, so that no rule is ever without its tokens.
+/// The rules, limits and tokens in force. Replaced as a whole, so that no rule is ever without its tokens.
 struct Policy {
     rules: Vec<Rule>,
     limits: Vec<OrgLimit>,
     tokens: Tokens,
 }
 
-/// What keeps refusals from filling the log.
+/// Rate-limits the logging of refusals.
 #[derive(Default)]
 struct Log {
     last: Option<Duration>,
@@ -55,12 +55,12 @@ impl Gate {
         Arc::new(Self::of(Vec::new(), Vec::new(), Tokens::default()))
     }
 
-    /// As `rules` and `limits` say. Reads the files of tokens: each has to be there now, with tokens in it.
+    /// Creates an authorizer for `rules` and `limits`. Reads the token files, each of which must exist and contain tokens.
     pub fn new(rules: Vec<Rule>, limits: Vec<OrgLimit>) -> Result<Arc<Self>, token::Error> {
         Self::with_quorum_reads(rules, limits, Vec::new())
     }
 
-    /// [`Gate::new`], where the keys of some shards are always read through a quorum.
+    /// Like [`Gate::new`], but the keys of some shards are always read through a quorum.
     pub(crate) fn with_quorum_reads(
         rules: Vec<Rule>,
         limits: Vec<OrgLimit>,
@@ -70,13 +70,13 @@ impl Gate {
         Ok(Arc::new(Self { quorum_reads, ..Self::of(rules, limits, tokens) }))
     }
 
-    /// How a key of the shard is read for a client that `asked` for this.
+    /// The consistency with which a key of the shard is read, given what the client `asked` for.
     pub(super) fn reads(&self, shard: &ShardId, asked: Consistency) -> Consistency {
         if self.quorum_reads.iter().any(|pattern| pattern.matches(shard)) { Consistency::Quorum } else { asked }
     }
 
-    /// Goes by these from now on; false where they are the same. Reads the files of tokens as [`Gate::new`] does; where one cannot be
-    /// read all stays as it was. Blocking.
+    /// Replaces the rules and limits. Returns false if they are unchanged. Reads the token files as [`Gate::new`] does, and changes nothing
+    /// if one cannot be read. Blocking.
     pub fn renew(&self, rules: Vec<Rule>, limits: Vec<OrgLimit>) -> Result<bool, token::Error> {
         let is_same = |policy: &Policy| policy.rules == rules && policy.limits == limits;
         if is_same(&self.policy.read()) {
@@ -98,7 +98,7 @@ impl Gate {
         }
     }
 
-    /// Takes a TCP port under its guard, if the rules are fit for that.
+    /// Registers a TCP port, or fails if the rules do not make it safe to listen there.
     pub(super) fn guard(&self, port: SocketAddr) -> Result<(), PortError> {
         if !access::may_listen(&self.policy.read().rules, port) {
             return Err(PortError::Unguarded(port));
@@ -107,7 +107,8 @@ impl Gate {
         Ok(())
     }
 
-    /// Refuses rules that would open a port to other machines. A port stays until the node stops, whatever its configuration says by then.
+    /// Refuses rules that would leave an open port unprotected from other machines. A port stays open until the node stops, even if the
+    /// configuration changes.
     pub(crate) fn check_ports(&self, rules: &[Rule]) -> Result<(), PortError> {
         let unguarded = self.ports.lock().iter().copied().find(|port| !access::may_listen(rules, *port));
         unguarded.map_or(Ok(()), |port| Err(PortError::Unguarded(port)))
@@ -119,13 +120,13 @@ impl Gate {
         self.policy.read().rules.len()
     }
 
-    /// True where nothing is ever refused.
+    /// True if there are no rules or limits, so that nothing is ever refused.
     pub(super) fn is_open(&self) -> bool {
         let policy = self.policy.read();
         policy.rules.is_empty() && policy.limits.is_empty()
     }
 
-    /// True where some rule takes tokens.
+    /// True if any rule has a token file.
     pub(super) fn takes_tokens(&self) -> bool {
         self.policy.read().rules.iter().any(|rule| rule.token_file.is_some())
     }
@@ -134,13 +135,13 @@ impl Gate {
         self.policy.read().tokens.know(token)
     }
 
-    /// Whether a list shows to `who` what it takes `want` to see.
+    /// Whether `who` has the right `want`. Logs nothing, so it is suited to filtering lists.
     pub(super) fn shows(&self, who: &Who, want: Want<'_>) -> bool {
         let policy = self.policy.read();
         access::check(&policy.rules, &policy.tokens, who, want).is_ok()
     }
 
-    /// Refuses what no rule allows. Asks for the time only then.
+    /// Refuses what no rule allows. Calls `now` only for a refusal.
     pub(super) fn check(&self, who: &Who, want: Want<'_>, now: impl FnOnce() -> Duration) -> Result<(), ApiError> {
         let policy = self.policy.read();
         let Err(denial) = access::check(&policy.rules, &policy.tokens, who, want) else { return Ok(()) };
@@ -158,8 +159,7 @@ impl Gate {
         })
     }
 
-    /// Takes note of operations on `org`, and refuses all where there were too many of late. Asks for the time only where there
-    /// is a limit.
+    /// Charges operations to the rate limit of `org`, or refuses all of them if it is exceeded. Calls `now` only if the org has a limit.
     pub(super) fn spend(&self, org: &Org, operations: usize, now: impl FnOnce() -> Duration) -> Result<(), ApiError> {
         let max = limit_of(&self.policy.read().limits, org).and_then(|limit| limit.requests_per_second_max);
         let Some(max) = max else { return Ok(()) };
@@ -181,7 +181,7 @@ impl Gate {
         Err(ApiError::RateLimited(format!("org {org} may ask for {max} operations per second on this node; try again")))
     }
 
-    /// Takes note of operations that cannot be refused any more. Later ones wait for the debt.
+    /// Charges operations that can no longer be refused. Later operations wait until the debt is paid off.
     pub(super) fn note_spent(&self, org: &Org, operations: usize, now: impl FnOnce() -> Duration) {
         let max = limit_of(&self.policy.read().limits, org).and_then(|limit| limit.requests_per_second_max);
         if let Some(max) = max {
@@ -198,12 +198,12 @@ impl Gate {
         limit_of(&self.policy.read().limits, org).and_then(|limit| limit.bytes_max)
     }
 
-    /// What `org` has stored; none where the caller should look.
+    /// The bytes that `org` has stored, or `None` if the caller should measure them.
     pub(super) fn stored(&self, org: &Org, now: Duration) -> Option<u64> {
         self.usage.lock().of(org, now)
     }
 
-    /// The caller looked, and began to at `now`.
+    /// Records the result of a measurement that started at `now`.
     pub(super) fn found(&self, org: &Org, bytes: u64, now: Duration) {
         self.usage.lock().found(org, bytes, now);
     }
@@ -212,7 +212,7 @@ impl Gate {
         self.usage.lock().add(org, more);
     }
 
-    /// Lets a write of `more` bytes in, or refuses it.
+    /// Admits a write of `more` bytes, or refuses it if it would exceed the quota.
     pub(super) fn let_in(&self, org: &Org, more: u64, stored: u64, max: u64, now: Duration) -> Result<(), ApiError> {
         if stored.saturating_add(more) <= max {
             self.note_stored(org, more);
@@ -235,8 +235,7 @@ impl Gate {
         say(std::mem::take(&mut log.untold));
     }
 
-    /// Reads the files of tokens again every [`TOKENS_REREAD_EVERY`], until `stop`. The tokens of a file that cannot be read
-    /// any more are good no more.
+    /// Rereads the token files every [`TOKENS_REREAD_EVERY`], until `stop`. If a file becomes unreadable, its tokens become invalid.
     pub(super) async fn follow_files(self: Arc<Self>, stop: CancellationToken) {
         let mut failed: Vec<PathBuf> = Vec::new();
         while stop.run_until_cancelled(tokio::time::sleep(TOKENS_REREAD_EVERY)).await.is_some() {
@@ -259,7 +258,7 @@ impl Gate {
             }
             let tokens = tokens.into_iter().collect::<Tokens>();
             let mut policy = self.policy.write();
-            // Rules that came meanwhile brought their tokens along.
+            // If the rules were replaced meanwhile, their tokens were loaded with them.
             if tokens != policy.tokens && files == files_of(&policy.rules) {
                 tracing::info!("the tokens of [access] have changed");
                 policy.tokens = tokens;

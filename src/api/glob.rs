@@ -2,7 +2,7 @@
 
 use crate::api::admission::budget::{Budget, ITEM_STEPS, Stop};
 
-/// A pattern that was read once: a class costs the same however long it was written.
+/// A compiled pattern. Matching a character class costs the same however long its source text is.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Glob {
     elements: Vec<GlobElement>,
@@ -14,7 +14,7 @@ enum GlobElement {
     Star,
     Any,
     Byte(u8),
-    /// Its place among the classes.
+    /// An index into the pattern's character classes.
     Class(u32),
 }
 
@@ -45,12 +45,11 @@ impl Glob {
         }
     }
 
-    /// True where it matches all of `text`. Only the last `*` is ever gone back to, so that takes the square of the text's length at
-    /// worst.
+    /// Whether the pattern matches all of `text`. It backtracks only to the last `*`, so the worst case is quadratic in the text's length.
     pub(super) fn matches(&self, text: &[u8], budget: &Budget) -> Result<bool, Stop> {
         budget.pay(ITEM_STEPS + text.len())?;
         let (mut p, mut t) = (0, 0);
-        // Where to go on after a mismatch: behind the last star, one byte of text further.
+        // Where to resume after a mismatch: after the last star, one byte further in the text.
         let mut back = None;
         loop {
             match (self.elements.get(p), text.get(t), back) {
@@ -77,7 +76,7 @@ impl Glob {
 }
 
 impl ByteSet {
-    /// Reads what follows a `[`, and returns what is behind it. One that is never closed ends with the pattern, as in Redis.
+    /// Parses the class after a `[`, and returns it with the rest of the pattern. An unclosed class ends with the pattern, as in Redis.
     fn read(pattern: &[u8]) -> (Self, &[u8]) {
         let negated = pattern.strip_prefix(b"^");
         let (mut class, mut pattern) = (Self::default(), negated.unwrap_or(pattern));
@@ -129,7 +128,7 @@ mod tests {
         Glob::new(pattern).matches(text, &Budget::of_steps(usize::MAX)).unwrap()
     }
 
-    /// A class was read anew for each byte of each key.
+    /// Guards against parsing a class again for each byte of each key.
     #[test]
     fn a_long_class_costs_no_more_than_a_short_one_and_going_back_is_paid_for() {
         assert_eq!(Glob::new(format!("***[{}]", "z".repeat(4_000)).as_bytes()), Glob::new(b"*[z]"));

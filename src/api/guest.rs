@@ -1,7 +1,7 @@
-//! The service as one caller may use it: the one place where a command meets the rules.
+//! The service as seen by one caller. This is the only place where commands are checked against access rules and limits.
 //!
-//! Whatever a dialect asks of the service it asks through a [`Guest`], which first asks the [`Gate`]: is this caller allowed to,
-//! has the org asked too much, has it stored too much. What it hands on without asking says nothing of any tenant.
+//! A dialect makes every request through a [`Guest`], which first has the [`Gate`] check the caller's rights, the org's rate limit and its
+//! storage quota. Only requests that reveal nothing about any tenant are passed on unchecked.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,24 +36,24 @@ use crate::token::TokenDigest;
 use crate::traces::Tracer;
 use crate::types::{Key, Org, ShardId, ValueType};
 
-/// Writes that are under way can take a small quota far beyond a quarter more.
+/// The minimum by which moves may exceed a quota. Writes in flight can overshoot a small quota by far more than a quarter.
 const MOVES_MARGIN_BYTES_MIN: u64 = 16 * 1024 * 1024;
 
-/// How long a connection that no rule lets in may take to show a token.
+/// How long a connection that no rule admits may take to present a token.
 pub(super) const STRANGER_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The service, and its caller.
+/// A caller's handle to the service, with the caller's identity.
 #[derive(Clone)]
 pub(super) struct Guest {
     service: Arc<Service>,
     gate: Arc<Gate>,
     who: Who,
     presence: Presence,
-    /// The operations of its command are counted against the org's rate already.
+    /// The operations of the current command are already charged to the org's rate limit.
     is_prepaid: bool,
 }
 
-/// What says nothing of any tenant.
+/// Methods that reveal nothing about any tenant, and so check no rights.
 impl Guest {
     pub(super) fn new(service: Arc<Service>, gate: Arc<Gate>, peer: Option<Peer>, presence: Presence) -> Self {
         Self { service, gate, who: Who { peer, token: None }, presence, is_prepaid: false }
@@ -64,12 +64,12 @@ impl Guest {
         &self.presence
     }
 
-    /// The same process, with this as its token, or with none.
+    /// The same caller with another token, or with none.
     pub(super) fn showing(&self, token: Option<TokenDigest>) -> Self {
         Self { who: Who { token, ..self.who }, ..self.clone() }
     }
 
-    /// True where nothing is known of the caller that any rule cares for.
+    /// True if the caller is unauthenticated: no rule matches anything that is known about it.
     pub(super) fn is_stranger(&self) -> bool {
         !self.may(Want::Anything)
     }
@@ -99,7 +99,7 @@ impl Guest {
         self.service.store().time()
     }
 
-    /// How far that time is ahead of the dates that clients send and are told.
+    /// The clock offset: how far that time is ahead of the dates that clients send and receive.
     pub(super) fn lead(&self) -> Lead {
         self.service.store().lead()
     }
@@ -116,7 +116,7 @@ impl Guest {
         self.service.deadline(within)
     }
 
-    /// Does work that takes long, where it holds nobody up.
+    /// Runs a long computation on another thread, where it blocks no other client.
     pub(super) async fn compute<T: Send + 'static>(
         &self,
         org: &Org,
@@ -126,7 +126,7 @@ impl Guest {
         self.service.compute(org, deadline, work).await
     }
 
-    /// The same caller, for undoing its command after it has left. That counts as no further operation.
+    /// The same caller, for undoing its command after it has disconnected. Undoing is not charged as an operation.
     pub(super) fn for_undoing(&self) -> Self {
         Self { presence: Presence::InMemory, is_prepaid: true, ..self.clone() }
     }
@@ -143,7 +143,7 @@ impl Guest {
         self.service.timeout(wanted)
     }
 
-    /// Its users ask the gate first.
+    /// The pub/sub hub. Code that uses it must check the caller's rights first.
     pub(super) fn messages(&self) -> &Arc<Hub> {
         &self.service.messages
     }
@@ -152,27 +152,27 @@ impl Guest {
         &self.service.lock_queues
     }
 
-    /// For what asks the gate itself: `transact.rs` and the executor. Dialects go through the methods here and there.
+    /// The unchecked service, for code that does its own checks: `transact.rs` and the executor. Dialects must use the checked methods.
     pub(super) fn service(&self) -> &Arc<Service> {
         &self.service
     }
 
-    /// A share of nothing of the room for input.
+    /// An empty reservation in the memory pool for input.
     pub(super) fn share(&self) -> Share {
         self.service.pools.input.share()
     }
 
-    /// A share of nothing of the room for answers.
+    /// An empty reservation in the memory pool for replies.
     pub(super) fn answer_share(&self, org: &Org) -> Share {
         self.service.pools.answers.share_for(org)
     }
 
-    /// Waits for the org's turn to parse a large body.
+    /// Waits for the org's permit to parse a large body.
     pub(super) async fn parser_place(&self, org: &Org) -> FairPlace {
         self.service.parsers.take(Some(org)).await
     }
 
-    /// Nodes and figures, as the admin port shows them to all; and the shards that this caller may see.
+    /// The nodes and statistics that the admin port shows to everybody, and the shards that this caller may see.
     pub(super) fn cluster(&self) -> ClusterStatus {
         let mut cluster = self.service.observe().cluster();
         cluster.notes.extend(self.service.quotas.lines(|shard| self.may(Want::Govern) || self.can_read(shard)));
@@ -188,14 +188,14 @@ impl Guest {
     }
 }
 
-/// What clients are told while [`Service::is_filling`].
+/// The error message for clients while [`Service::is_filling`].
 pub(super) const FILLING: &str =
     "this cluster is new, and serves once it has filled itself from its backups; `outrigger status` says more";
 
 /// Rights and rates.
 impl Guest {
-    /// Refuses what this caller may not do. Every command asks by itself; this is for a dialect that wants to know before it takes more
-    /// trouble, such as reading a body.
+    /// Refuses what this caller may not do. Every command checks for itself. A dialect calls this to fail early, before it does expensive
+    /// work such as reading a body.
     pub(super) fn check(&self, want: Want<'_>) -> Result<(), ApiError> {
         self.check_right(want)?;
         if self.service.is_filling() && !matches!(want, Want::Anything | Want::Govern) {
@@ -204,13 +204,13 @@ impl Guest {
         Ok(())
     }
 
-    /// [`Guest::check`] for messages. They go on while the cluster fills itself, as in a Redis that loads: ioredis ends its process
-    /// if it cannot subscribe again.
+    /// [`Guest::check`] for pub/sub, which keeps working while the cluster is restored from backups, as in a Redis that is loading. The
+    /// reason is that ioredis exits if it cannot resubscribe.
     pub(super) fn check_right(&self, want: Want<'_>) -> Result<(), ApiError> {
         self.gate.check(&self.who, want, || self.monotonic())
     }
 
-    /// Takes note of one operation on `org`.
+    /// Charges one operation to the rate limit of `org`.
     pub(super) fn charge_request(&self, org: &Org) -> Result<(), ApiError> {
         self.charge_requests(org, 1)
     }
@@ -219,9 +219,9 @@ impl Guest {
         if self.is_prepaid { Ok(()) } else { self.gate.spend(org, operations, || self.monotonic()) }
     }
 
-    /// Takes note of all operations of one command, or refuses all. This guest is that command's own, and is not counted any more.
+    /// Charges all operations of one command, or refuses all. This handle must belong to that command alone: it is not charged again.
     pub(super) fn prepay(&mut self, shard: &ShardId, operations: usize) -> Result<(), ApiError> {
-        // A caller without any right there spends nothing of the org's.
+        // A caller without rights on the shard must not use up the org's rate limit.
         if self.can_read(shard) {
             self.charge_requests(&shard.org, operations)?;
             self.is_prepaid = true;
@@ -234,7 +234,7 @@ impl Guest {
         self.charge_request(org)
     }
 
-    /// Whether this caller may, without counting a refusal.
+    /// Whether this caller has the right, without counting a refusal.
     pub(super) fn may(&self, want: Want<'_>) -> bool {
         self.gate.shows(&self.who, want)
     }
@@ -244,8 +244,8 @@ impl Guest {
         self.may(Want::Read(shard))
     }
 
-    /// This caller as it shows `token`, and wants to use `shard` if one is named. One that nobody knows is no token, which is refused
-    /// unless the caller may do as it likes without: clients have to send something.
+    /// This caller authenticated with `token`, to use `shard` if one is given. An unknown token counts as no token, and is refused unless
+    /// the caller needs none: some clients always have to send a password.
     pub(super) fn log_in(&self, shard: Option<&ShardId>, token: TokenDigest) -> Result<Self, ApiError> {
         let is_known = self.gate.knows(&token);
         let guest = self.showing(is_known.then_some(token));
@@ -255,7 +255,7 @@ impl Guest {
         };
         match shard {
             _ if may => Ok(guest),
-            // Says what is wrong, and takes note of it.
+            // The check yields the exact error, and logs it.
             Some(shard) => Err(self.showing(Some(token)).check(Want::Read(shard)).err().unwrap_or_else(unknown_token)),
             None => Err(unknown_token()),
         }
@@ -268,7 +268,7 @@ fn unknown_token() -> ApiError {
 
 /// Keys.
 impl Guest {
-    /// The settings may ask for more than the caller does.
+    /// The consistency of reads of `shard`. The settings may require more than the caller asked for.
     pub(super) fn reads_of(&self, shard: &ShardId, asked: Consistency) -> Consistency {
         self.gate.reads(shard, asked)
     }
@@ -287,13 +287,13 @@ impl Guest {
         self.service.get(get).await
     }
 
-    /// Reads a key, and reserves the room that the value takes until it is sent. Where there is none, it waits without the value.
+    /// Reads a key, and reserves memory for the value until it is sent. If none is free, drops the value, waits, and reads again.
     pub(super) async fn get_to_send(&self, mut get: Get) -> Result<(Option<Row>, Share), ApiError> {
         self.admit_get(&mut get)?;
         self.read_with_room(&get, || self.service.get(get.clone())).await
     }
 
-    /// [`Guest::get_to_send`], by any way to `read`.
+    /// [`Guest::get_to_send`] with a custom `read` function.
     pub(super) async fn read_with_room<F: Future<Output = Result<Option<Row>, ApiError>>>(
         &self,
         get: &Get,
@@ -315,14 +315,13 @@ impl Guest {
         self.write_weighed(write, None).await
     }
 
-    /// For a caller that has asked for the key's [bytes](Self::value_bytes).
+    /// A write for a caller that has already looked up the key's [size](Self::value_bytes).
     pub(super) async fn write_weighed(&self, write: Write, found: Option<usize>) -> Result<Outcome, ApiError> {
         self.admit_write(&write.at.shard, &write.at.key, &write.update.change).await?;
         self.service.write_weighed(write, found).await
     }
 
-    /// The shard, to be read, if that can be done without waiting for its file or a quorum. Each read of it is to be
-    /// [noted](Self::charge_request).
+    /// The shard, if it can be read without waiting for its file or a quorum. Each read of it must be [charged](Self::charge_request).
     pub(super) fn open_shard(&self, shard: &ShardId) -> Result<Option<Arc<Shard>>, ApiError> {
         self.check(Want::Read(shard))?;
         let is_local =
@@ -330,12 +329,12 @@ impl Guest {
         Ok(self.service.open_shard(shard).filter(|_| is_local))
     }
 
-    /// The bytes of a key's value, where that takes no waiting. Nothing is looked up for a caller without any right there.
+    /// The size of a key's value, if that takes no waiting. Nothing is looked up for a caller without rights on the shard.
     pub(super) fn value_bytes(&self, at: &Address) -> Option<usize> {
         if self.can_read(&at.shard) { self.service.store().value_bytes(&at.shard, &at.key) } else { Some(0) }
     }
 
-    /// Whether heavy commands of `org` wait for their turn.
+    /// Whether large commands of `org` are waiting for admission.
     pub(super) fn is_crowded(&self, org: &Org) -> bool {
         self.service.load.is_crowded(org)
     }
@@ -344,7 +343,7 @@ impl Guest {
         self.admit_one_write(shard, key, change, &mut false).await
     }
 
-    /// A request waits for credit once, however many writes it has.
+    /// A request waits for the shard's throttle only once, however many writes it has.
     async fn admit_one_write(
         &self,
         shard: &ShardId,
@@ -364,7 +363,7 @@ impl Guest {
         }
     }
 
-    /// The service, once the gate has let through so many operations on `shard` that add `more` bytes together, if any.
+    /// Checks rights, rate and quota for `operations` on `shard` that together add `more` bytes, if any. Then returns the service.
     pub(super) async fn let_through(
         &self,
         want: Want<'_>,
@@ -392,7 +391,7 @@ impl Guest {
         Ok(Some(max.saturating_sub(self.stored_bytes(shard).await?).min(of_shard.unwrap_or(u64::MAX))))
     }
 
-    /// Counts what a command has turned out to use on another node.
+    /// Charges what a command turned out to use when it ran on another node.
     pub(super) fn note_use(&self, shard: &ShardId, operations: usize, growth: Option<u64>) {
         if operations > 0 {
             self.gate.note_spent(&shard.org, operations, || self.monotonic());
@@ -407,12 +406,12 @@ impl Guest {
         matches!(self.service.quotas.bound_of(shard), Some(ShardBound::Evicts(_)))
     }
 
-    /// Refuses `more` bytes where the shard or its org has stored all that it may. A move to a new key may go a quarter beyond that, so
-    /// that workers can take jobs from a queue that is full.
+    /// Refuses `more` bytes if the shard or its org has reached its quota. A move to a new key may exceed the quota by a quarter, so that
+    /// workers can take jobs from a full queue.
     pub(super) async fn reserve_bytes(&self, shard: &ShardId, more: u64, is_move: bool) -> Result<(), ApiError> {
         let allowed = |max: u64| if is_move { max.saturating_add((max / 4).max(MOVES_MARGIN_BYTES_MIN)) } else { max };
         let lasting = match self.service.quotas.bound_of(shard) {
-            // As much is evicted. So its writes do not take up the org's quota until that is next measured.
+            // A cache evicts as much as it adds. So its writes do not count against the org's quota until the next measurement.
             Some(ShardBound::Evicts(_)) => {
                 self.service.keep_cache(shard);
                 0
@@ -440,8 +439,8 @@ impl Guest {
         Ok(stored)
     }
 
-    /// Each operation is asked for by itself: those refused have that as their result, the others are carried out.
-    /// The outcomes of writes have versions and no values. `share` grows by the values that are read.
+    /// Runs a batch. Each operation is checked separately: a refused one has the error as its result, and the others are executed. The
+    /// outcomes of writes have versions but no values. `share` grows by the values that are read.
     pub(super) async fn batch(&self, mut batch: Batch, share: &mut Share) -> Vec<Result<Outcome, ApiError>> {
         batch.reads = self.gate.reads(&batch.shard, batch.reads);
         if self.gate.is_open() && !self.service.quotas.has_any() && !self.service.is_filling() {
@@ -476,7 +475,7 @@ impl Guest {
     }
 }
 
-/// What `clear.rs` deletes.
+/// Support for `clear.rs`.
 impl Guest {
     pub(super) async fn catch_up(&self, shard: &ShardId, writes: Consistency) -> Result<(), ApiError> {
         self.check(Want::Write(shard))?;
@@ -540,7 +539,7 @@ impl Guest {
         self.service.count(shard).await
     }
 
-    /// What it tells later is to be [asked for](Self::check) again: a token may be taken back meanwhile.
+    /// Starts a watch. Rights must be [checked](Self::check) again before each delivery, as a token may be revoked meanwhile.
     pub(super) async fn watch(
         &self,
         shard: &ShardId,
@@ -551,7 +550,7 @@ impl Guest {
         self.service.watch(shard, prefix, since).await
     }
 
-    /// A watch that rings `bell` when it has news. Its rights are to be checked again, too.
+    /// A watch that notifies `bell` when it has changes. Its rights must also be checked again before each delivery.
     pub(super) fn subscribe(
         &self,
         shard: &ShardId,
@@ -561,7 +560,7 @@ impl Guest {
         self.follow(shard, |feed| feed.watch(shard, prefixes, None, Arc::clone(bell)))
     }
 
-    /// Rings `bell` whenever the key may have changed.
+    /// Notifies `bell` whenever the key may have changed.
     pub(super) fn alarm(&self, at: &Address, bell: &Arc<Notify>) -> Result<KeyAlarm, ApiError> {
         self.follow(&at.shard, |feed| feed.alarm(&at.shard, &at.key, Arc::clone(bell)))
     }
@@ -598,7 +597,7 @@ impl Guest {
         self.service.checkpoint(shard).await
     }
 
-    /// Of one shard, or of all.
+    /// Starts a scrub of one shard, or of all.
     pub(super) async fn scrub(&self, shard: Option<&ShardId>) -> Result<(), ApiError> {
         match shard {
             Some(shard) => {

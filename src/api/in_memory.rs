@@ -14,7 +14,7 @@ use super::presence::Presence;
 use super::resp::{self, Shared};
 use super::service::Service;
 
-/// What the connections of one node share. No rule of access holds for them.
+/// The state that one node's in-memory connections share. No access rules apply to them.
 #[derive(Clone)]
 pub struct RespInMemory {
     service: Arc<Service>,

@@ -1,5 +1,4 @@
-//! What one org may use of a node: bytes on its disk and requests per second, by `[limits]`. Pure: time comes in as an
-//! argument.
+//! The limits of `[limits]` on what one org may use of a node: bytes on disk and requests per second. Pure: time is passed in.
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -11,39 +10,39 @@ use crate::types::{Key, Org, ShardId};
 
 /// The most limits.
 pub const LIMITS_MAX: usize = 1024;
-/// How many seconds' worth of operations one request may have. Its org waits for about so long afterwards.
+/// How many seconds' worth of operations one request may contain. Its org then waits about that long.
 pub(super) const DEBT_SECONDS_MAX: u32 = 10;
-/// How many orgs are kept account of at once.
+/// How many orgs are tracked at once.
 const ORGS_MAX: usize = 4096;
-/// How old the figure of what an org has stored may be. What was let in since is added to it.
+/// The maximum age of a measurement of an org's stored bytes. Writes admitted since then are added to it.
 const STORED_AGE_MAX: Duration = Duration::from_secs(1);
 /// What an integer takes at most, in bytes.
 pub(super) const INTEGER_BYTES_MAX: usize = 20;
 
-/// The limits of each org that `org` means. Of several that mean it the first counts.
+/// The limits of each org that the pattern `org` matches. If several entries match an org, the first applies.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OrgLimit {
     pub org: Pattern,
-    /// What its shards may take up on this node's disk together, in bytes, about.
+    /// The approximate bytes that the org's shards may use together on this node's disk.
     pub bytes_max: Option<u64>,
-    /// How many operations it may ask for per second, after a second's worth at once.
+    /// The org's operations per second, with a burst of one second's worth.
     pub requests_per_second_max: Option<u32>,
 }
 
-/// The limit that counts for `org`.
+/// The limit that applies to `org`.
 #[must_use]
 pub fn limit_of<'a>(limits: &'a [OrgLimit], org: &Org) -> Option<&'a OrgLimit> {
     limits.iter().find(|limit| limit.org.matches(org.as_str()))
 }
 
-/// The bound of each shard that `shard` means. Of several that mean it the first counts.
+/// The size limit of each shard that the pattern `shard` matches. If several entries match a shard, the first applies.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ShardLimit {
     pub shard: ShardPattern,
-    /// What it may take up on this node's disk, in bytes, about.
+    /// The approximate bytes that the shard may use on this node's disk.
     pub bytes_max: u64,
-    /// It is a cache: keys go to make room, where writes would be refused otherwise.
+    /// The shard is a cache: at its limit, keys are evicted instead of writes being refused.
     pub evict: bool,
 }
 
@@ -51,7 +50,7 @@ pub(super) fn shard_limit_of<'a>(limits: &'a [ShardLimit], shard: &ShardId) -> O
     limits.iter().find(|limit| limit.shard.matches(shard))
 }
 
-/// What a change adds to what is stored, in bytes; none where it adds nothing, so that it is always let in.
+/// The bytes that a change adds to storage. `None` if it adds nothing, in which case no quota refuses it.
 #[must_use]
 pub fn growth(key: &Key, change: &Change) -> Option<u64> {
     let value = match change {
@@ -68,7 +67,7 @@ pub struct Buckets(HashMap<Org, Bucket>);
 
 #[derive(Debug)]
 struct Bucket {
-    /// Requests that may be let in, at `at`; below zero after one of more than a second's worth.
+    /// The tokens available at time `at`. Negative after a request of more than a second's worth.
     level: f64,
     at: Duration,
     per_second: u32,
@@ -83,24 +82,24 @@ impl Bucket {
 }
 
 impl Buckets {
-    /// Takes one request's worth out of the org's bucket; false where there is none.
+    /// Takes one token from the org's bucket. Returns false if there is none.
     pub fn take(&mut self, org: &Org, per_second: u32, now: Duration) -> bool {
         self.take_many(org, 1, per_second, now)
     }
 
-    /// Takes so many, all or none. More than the bucket holds are taken out of a full one, and owed.
+    /// Takes `count` tokens, all or none. More than the bucket's capacity can be taken from a full bucket, which then goes into debt.
     pub(super) fn take_many(&mut self, org: &Org, count: u32, per_second: u32, now: Duration) -> bool {
         self.debit(org, count, per_second, now, false)
     }
 
-    /// Takes so many that were used already, however few there are.
+    /// Takes `count` tokens for operations that have already run, going into debt if necessary.
     pub(super) fn owe(&mut self, org: &Org, count: u32, per_second: u32, now: Duration) {
         self.debit(org, count.min(per_second.saturating_mul(DEBT_SECONDS_MAX)), per_second, now, true);
     }
 
     fn debit(&mut self, org: &Org, count: u32, per_second: u32, now: Duration, is_used: bool) -> bool {
         if !self.0.contains_key(org) && self.0.len() >= ORGS_MAX {
-            // A full bucket says what no bucket says.
+            // A full bucket is equivalent to no bucket.
             self.0.retain(|_, bucket| bucket.level_at(now) < f64::from(bucket.per_second));
             if self.0.len() >= ORGS_MAX {
                 return false;
@@ -116,7 +115,7 @@ impl Buckets {
     }
 }
 
-/// What orgs have stored, as of a moment ago, and what was let in since.
+/// Each org's stored bytes: a recent measurement, plus the writes admitted since.
 #[derive(Debug, Default)]
 pub struct Usage(UsageBy<Org>);
 
@@ -138,17 +137,17 @@ struct StoredBytes {
 }
 
 impl Usage {
-    /// What `org` has stored; none where the caller should measure it, while others go by the old figure.
+    /// The bytes that `org` has stored. `None` if this caller should measure them again, while other callers use the old figure.
     pub fn of(&mut self, org: &Org, now: Duration) -> Option<u64> {
         self.0.of(org, now)
     }
 
-    /// Takes in a measurement that began at `now`.
+    /// Records a measurement that started at `now`.
     pub fn found(&mut self, org: &Org, bytes: u64, now: Duration) {
         self.0.found(org, bytes, now);
     }
 
-    /// A write of so many bytes was let in.
+    /// Records an admitted write of `bytes`.
     pub fn add(&mut self, org: &Org, bytes: u64) {
         self.0.add(org, bytes);
     }
@@ -202,7 +201,7 @@ mod tests {
         assert_eq!(let_in(&mut buckets, &a, at(59_000)), 0, "a clock that went back gives nothing");
     }
 
-    /// A transaction of more keys than a second's worth was told to try again for ever, and emptied the bucket each time.
+    /// A transaction of more keys than a second's worth must not be told to retry forever, emptying the bucket each time.
     #[test]
     fn many_at_once_are_taken_whole_and_count_against_the_next_seconds() {
         let (mut buckets, a, at) = (Buckets::default(), org("a"), Duration::from_millis);

@@ -1,10 +1,10 @@
-//! Lists of keys, in pages or whole: of one shard, or of every shard of an org merged in key order.
+//! Lists keys, page by page or in full: of one shard, or of all shards of an org merged in key order.
 //!
-//! A list of an org has the shards that other nodes alone store, too: a majority is asked for their names where there may be such.
+//! An org's list includes shards that only other nodes store. If there may be such shards, a majority is asked for their names.
 //!
-//! A page is one snapshot of each shard it looks into. So is a whole list: of one shard it is handed on as it is taken,
-//! however large it is. That of an org needs the rows of all shards before it knows the first key, so it is gathered in
-//! memory, one shard after the other, and bounded.
+//! A page reads one snapshot of each shard, and so does a full list. The full list of one shard is streamed as it is read, however large it
+//! is. The full list of an org needs the rows of all shards before it knows its first key. So it is collected in memory, shard by shard,
+//! and its size is limited.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -26,17 +26,17 @@ use crate::types::{Key, Namespace, ShardId, ValueType};
 
 /// The most keys on one page.
 pub const PAGE_KEYS_MAX: usize = 10_000;
-/// How many keys a page has where nobody says.
+/// The default number of keys on a page.
 pub const PAGE_KEYS_DEFAULT: usize = 1_000;
 /// A page ends once its keys and values reach this many bytes. Fewer under a small limit of memory.
 pub const PAGE_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// The most bytes of keys and values that a whole list of an org may have.
 pub const ORG_LIST_BYTES_MAX: usize = 64 * 1024 * 1024;
-/// How long a snapshot waits for its place.
+/// How long a snapshot waits for a permit.
 const SNAPSHOT_TURN_TIMEOUT: Duration = Duration::from_secs(5);
 /// How many rows of an org's shard are merged at once.
 const MERGE_ROWS: usize = 1_024;
-/// No further row joins them at so many bytes of keys and values.
+/// A chunk of rows ends once its keys and values reach this many bytes.
 const MERGE_BYTES_SOFT_MAX: usize = 256 * 1024;
 
 /// A page, possibly of many shards.
@@ -44,18 +44,18 @@ const MERGE_BYTES_SOFT_MAX: usize = 256 * 1024;
 pub struct Listing {
     /// The rows in key order, with the namespace each is from.
     pub items: Vec<(Namespace, Item)>,
-    /// The key to go on after; none at the end.
+    /// The key after which the next page starts, or `None` at the end.
     pub next: Option<Key>,
 }
 
 impl Listing {
-    /// Of its keys and values.
+    /// The total size of the page's keys and values.
     pub(super) fn bytes(&self) -> usize {
         self.items.iter().map(|(_, item)| weight(item)).sum()
     }
 }
 
-/// The rows of a snapshot, which are read at their client's pace. Their shard stays open for as long.
+/// The rows of a snapshot, read at the client's pace. Their shard stays open meanwhile.
 pub(super) struct HeldRows {
     rows: Rows,
     shard: Arc<Shard>,
@@ -74,7 +74,7 @@ impl std::fmt::Debug for HeldRows {
     }
 }
 
-/// A whole list, taken portion by portion.
+/// A full list, consumed chunk by chunk.
 #[derive(Debug)]
 pub(super) enum Whole {
     /// The shard is not stored here.
@@ -83,7 +83,7 @@ pub(super) enum Whole {
     Org {
         /// All in memory.
         items: std::vec::IntoIter<Item>,
-        /// They are given up here, in the service's time.
+        /// The time, on the service's monotonic clock, at which the list is abandoned.
         until: Duration,
         clock: Arc<dyn Clock>,
         _turn: OwnedSemaphorePermit,
@@ -114,8 +114,8 @@ impl Whole {
 }
 
 impl Service {
-    /// Begins [`Shard::rows_as_of`], if anything is stored in the shard. Orgs share the places for that, or the slow readers of one
-    /// would leave no shard that can be closed, and so none that others can open.
+    /// Starts [`Shard::rows_as_of`], if anything is stored in the shard. Orgs share the permits for snapshots. Otherwise one org's slow
+    /// readers could keep all open shards from being closed, and no other shard could be opened.
     pub(super) async fn hold(
         &self,
         shard: &ShardId,
@@ -135,8 +135,7 @@ impl Service {
         Ok(Some(HeldRows { rows, shard, _place }))
     }
 
-    /// Begins a whole list: of an org, of the shards that `shows` lets through. `rows_max` is how many rows its client wants:
-    /// it may take fewer, not more.
+    /// Starts a full list. An org's list covers the shards that `shows` accepts. `rows_max` is the most rows that the client will take.
     pub(super) async fn whole(
         &self,
         scope: Scope,
@@ -162,7 +161,7 @@ impl Service {
         }
     }
 
-    /// The first `rows_max` rows of an org's shards, of each as one snapshot has them.
+    /// The first `rows_max` rows of an org's shards, from one snapshot of each shard.
     async fn gather(&self, shards: Vec<ShardId>, query: ListQuery, rows_max: usize) -> Result<Listing, ApiError> {
         let bytes_max = ORG_LIST_BYTES_MAX.min(self.memory().transaction);
         let mut merge = Merge::new(rows_max, bytes_max);
@@ -181,8 +180,7 @@ impl Service {
         Ok(merge.finish())
     }
 
-    /// Every key of one shard that `is_wanted`, at most `bytes_max` bytes of them, as one snapshot has them. It may take
-    /// the longest time that a request may ask for.
+    /// Every key of one shard that `is_wanted`, from one snapshot, up to `bytes_max` bytes. It may run for the maximum request timeout.
     pub(super) async fn keys_where(
         &self,
         shard: &ShardId,
@@ -229,7 +227,7 @@ impl Service {
         self.blocking(Some(&shard.org), move |_| found.scan_keys(only, cursor, limit)).await
     }
 
-    /// Some key of a shard, any of them with about the same chance.
+    /// A random key of a shard, chosen about uniformly.
     pub(super) async fn any_key(&self, shard: &ShardId) -> Result<Option<Key>, ApiError> {
         let Some(found) = self.find_current(shard).await? else { return Ok(None) };
         self.blocking(Some(&shard.org), move |_| found.any_key(rand::random())).await
@@ -241,7 +239,7 @@ impl Service {
         self.list_of(list, &|_| true).await
     }
 
-    /// One page; of an org, of the shards that `shows` lets through.
+    /// One page. An org's page covers the shards that `shows` accepts.
     pub(super) async fn list_of(
         &self,
         list: List,
@@ -291,7 +289,7 @@ fn check_spans_namespaces(prefix: &str) -> Result<(), ApiError> {
     Err(ApiError::Invalid(why))
 }
 
-/// Rows of an org's list that are merged, or handed on, at once.
+/// A chunk of an org's list: rows that are merged or returned together.
 #[derive(Default)]
 struct Portion {
     items: Vec<Item>,
@@ -309,7 +307,7 @@ impl Portion {
     }
 }
 
-/// The first keys of many pages. Holds no more than one page's worth and the page being added.
+/// Merges pages of many shards, keeping the lowest keys. Holds no more than one page's worth and the page being added.
 struct Merge {
     limit: usize,
     bytes_max: usize,
@@ -334,7 +332,7 @@ impl Merge {
         }
         self.drop_beyond_horizon();
         while self.rows.len() > self.limit || self.bytes > self.bytes_max {
-            // The last key goes; all of its rows, so that the next page can begin between two keys.
+            // Drop the last key with all of its rows, so that the next page can begin between two keys.
             let mut keys = self.rows.keys().rev().map(|(key, _)| key);
             let Some(last) = keys.next().cloned() else { break };
             let Some(before) = keys.find(|key| **key != last).cloned() else { break };
@@ -360,7 +358,7 @@ impl Merge {
         Ok(())
     }
 
-    /// True where rows had to go though fewer than `limit` are here.
+    /// True if rows had to be dropped for their size, although fewer than `limit` remain.
     fn is_out_of_room(&self) -> bool {
         self.horizon.is_some() && self.rows.len() < self.limit
     }

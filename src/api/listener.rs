@@ -1,4 +1,5 @@
-//! Owns the socket file and its connections: who gets in, which dialect each speaks, and how they end.
+//! The listener for clients, on the Unix socket and the TCP port. It accepts and limits connections, detects the dialect of each (HTTP or
+//! RESP), and shuts them down gracefully.
 
 use std::io;
 use std::net::{Shutdown, SocketAddr};
@@ -35,26 +36,25 @@ use super::{ApiError, http};
 use crate::telemetry;
 use crate::transport::port_identity::PortIdentity;
 
-/// How many connections are served at once, where nothing else is configured.
+/// The default limit on concurrent connections.
 pub const CONNECTIONS_MAX: usize = 2_048;
-/// The socket file's mode, where nothing else is configured: its owner and group.
+/// The default mode of the socket file: access for its owner and group.
 pub const SOCKET_MODE: u32 = 0o660;
-/// Those whom no rule knows by uid or gid, and who have to show a token first, have no more than one place in so many.
+/// Clients that no rule matches by uid or gid, and that must present a token first, get at most one in this many connection slots.
 const STRANGERS_ONE_IN: usize = 2;
-/// A client is dropped that reads nothing for this long while something waits for it: nor sends anything, or whatever it does.
+/// The timeouts after which a client that does not read its pending replies is dropped: one if it is silent too, one regardless.
 const PATIENCE: Patience = Patience { silence: Duration::from_secs(30), unread: Duration::from_secs(600) };
-/// How many connections over the bound are told so at once, where nothing else is configured; further ones are closed without a
-/// word.
+/// The default for how many connections over the limit are being sent an error at once. Further ones are closed silently.
 pub const REFUSALS_MAX: usize = 64;
-/// How often it is looked whether the socket's file is still there.
+/// How often to check that the socket file still exists.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a client may take for the rest of its first line.
 const FIRST_LINE_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long a refused client may take to show its dialect, and to take note of the refusal.
+/// How long a refused client may take to reveal its dialect, and to read the error.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(1);
-/// The most bytes read and thrown away so that a refusal is not lost with them.
+/// The most input that is read and discarded, so that closing with unread input does not make the client miss the error.
 const REFUSAL_DISCARD_BYTES_MAX: usize = 1024 * 1024;
-/// How long to wait before accepting again where the process has run out of file descriptors.
+/// How long to wait before accepting again if the process has run out of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// Where and for whom to listen.
@@ -64,9 +64,9 @@ pub struct Config {
     pub path: PathBuf,
     /// The socket file's permissions, such as `0o660`.
     pub mode: u32,
-    /// How many connections are served at once; beyond it clients are told `BUSY`.
+    /// How many connections are served at once. Further clients get `BUSY`.
     pub connections_max: usize,
-    /// How many are told so at once; further ones are closed without a word.
+    /// How many clients are being sent `BUSY` at once. Further connections are closed silently.
     pub refusals_max: usize,
     /// How many bytes of replies may wait in memory for one client.
     pub replies_bytes_max: usize,
@@ -104,8 +104,8 @@ pub struct Server {
 
 /// Listens on the socket and serves every connection, until [`Server::shutdown`].
 ///
-/// The file of a process that is gone is replaced; that of one that answers is an error. A file that is removed or replaced
-/// later is noticed within a second, and listened on anew once its place is free; see [`Server::obstacle`].
+/// A stale socket file is replaced, but one on which another process answers is an error. If the file is later removed or replaced, the
+/// server notices within a second, and listens again once the path is free. See [`Server::obstacle`].
 pub async fn serve(config: Config, service: Arc<Service>) -> Result<Server, Error> {
     let (place, listener) = SocketFile::take(config.path.clone(), config.mode).await?;
     let (stop, abort, connections) = (CancellationToken::new(), CancellationToken::new(), TaskTracker::new());
@@ -149,7 +149,7 @@ impl Server {
         Ok(bound)
     }
 
-    /// For the TCP ports that are opened from now on.
+    /// Sets the certificate for the TCP ports that are opened from now on.
     pub(crate) fn set_tls(&mut self, files: Option<PortIdentity>) {
         self.tls = files;
     }
@@ -160,14 +160,14 @@ impl Server {
         &self.path
     }
 
-    /// Why nobody new gets in at the moment, if that is so: the socket's file was removed or replaced.
+    /// Why new clients cannot connect at the moment, if they cannot: the socket file was removed or replaced.
     #[must_use]
     pub fn obstacle(&self) -> watch::Receiver<Option<String>> {
         self.obstacle.clone()
     }
 
-    /// Stops listening, and ends the connections of Redis clients while their commands still succeed: they know a closed connection,
-    /// and no error of a node that stops. Workers first get no more jobs, and `lame_duck` for those that they hold.
+    /// Stops listening, and closes the connections of Redis clients while their commands still succeed: these clients handle a closed
+    /// connection, but not the errors of a stopping node. First, queue workers get no more jobs, and have `lame_duck` to finish theirs.
     pub(crate) async fn dismiss_redis_clients(&self, lame_duck: Duration, deadline: Duration) {
         let Door { shared, stop, not_http, .. } = &self.door;
         if shared.withhold_jobs() {
@@ -179,9 +179,9 @@ impl Server {
         let _ = tokio::time::timeout(deadline, not_http.wait()).await;
     }
 
-    /// Removes the socket file, lets every connection finish the requests that clients have sent, and closes those that
-    /// are not done by the deadline. Nothing that was sent is left without an answer: what a client sends later fails
-    /// at once, as a broken pipe. Returns how many had to be closed.
+    /// Removes the socket file, lets every connection finish the requests already sent, and closes those that are not done by the deadline.
+    /// Every request that was sent gets an answer, and later sends fail at once with a broken pipe. Returns how many connections had to be
+    /// closed.
     pub async fn shutdown(self, deadline: Duration) -> usize {
         let Door { stop, stop_http, abort, connections, shared, .. } = self.door;
         stop.cancel();
@@ -199,7 +199,7 @@ impl Server {
     }
 }
 
-/// What every connection is given.
+/// The state of an accept loop, which is passed to every connection.
 #[derive(Clone)]
 struct Door {
     service: Arc<Service>,
@@ -210,7 +210,7 @@ struct Door {
     places: Arc<Semaphore>,
     strangers: Arc<Semaphore>,
     refusals: Arc<Semaphore>,
-    /// Ends the listeners, and the input of all connections but those of HTTP.
+    /// Stops the listeners, and ends the input of all connections except those of HTTP.
     stop: CancellationToken,
     stop_http: CancellationToken,
     /// The connections that `stop` ends.
@@ -218,7 +218,7 @@ struct Door {
     abort: CancellationToken,
     connections: TaskTracker,
     tls: Option<Arc<PortTls>>,
-    /// The TCP port that its connections come from.
+    /// The TCP address on which this loop accepts connections.
     bound: Option<SocketAddr>,
 }
 
@@ -242,8 +242,8 @@ impl Door {
                     continue;
                 }
                 () = self.stop.cancelled() => {
-                    // The socket's file goes first, so that nobody new gets in; who was let in by the system may have
-                    // sent something already, and is served.
+                    // Remove the socket file first, so that no new client connects. Connections in the kernel's backlog may already have
+                    // sent requests, so they are served.
                     place.leave();
                     self.retire(listener);
                     return;
@@ -258,7 +258,7 @@ impl Door {
         while let Some(accepted) = self.stop.run_until_cancelled(listener.accept()).await {
             self.admit_or_pause(accepted.map(|(stream, _)| SocketStream::Right(stream))).await;
         }
-        // Clients that the system has let in may have sent something.
+        // Connections in the kernel's backlog may already have sent requests.
         let Ok(listener) = listener.into_std() else { return };
         for stream in listener.incoming().map_while(Result::ok).take(self.places_max) {
             if let Ok(stream) = stream.set_nonblocking(true).and_then(|()| TcpStream::from_std(stream)) {
@@ -271,14 +271,14 @@ impl Door {
         match accepted {
             Ok(stream) => self.admit(stream),
             Err(error) => {
-                // Out of file descriptors, mostly: the connections that there are will end.
+                // Usually the process is out of file descriptors. Some are freed as existing connections end.
                 tracing::warn!(%error, "cannot accept a connection");
                 tokio::time::sleep(ACCEPT_PAUSE).await;
             }
         }
     }
 
-    /// Closes a listener, once those are admitted whom the system has let in already.
+    /// Closes a listener after accepting the connections in its backlog.
     fn retire(&self, listener: UnixListener) {
         let door = self.clone();
         self.connections.spawn(async move {
@@ -289,12 +289,12 @@ impl Door {
     }
 
     async fn admit_waiting(&self, listener: UnixListener) -> io::Result<()> {
-        // The system is asked itself: the runtime also says "none" where it has not looked yet, or this task has done much.
+        // Ask the kernel directly: tokio also reports "none" if it has not polled yet, or if this task has used up its budget.
         let listener = listener.into_std()?;
         // Linux refuses further connections from here on, and keeps those that wait.
         let _ = SockRef::from(&listener).shutdown(Shutdown::Read);
         loop {
-            // So that one too many is told so, and not closed without a word.
+            // Wait until a refusal can be sent, so that a connection over the limit gets an error and is not closed silently.
             drop(tokio::time::timeout(REFUSAL_TIMEOUT, self.refusals.acquire()).await);
             let stream = match listener.accept() {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(()),
@@ -331,7 +331,7 @@ impl Door {
         }
     }
 
-    /// Why there is no place for a connection.
+    /// The error for a connection that gets no slot.
     fn too_many(&self, guest: &Guest) -> ApiError {
         let (max, whose) = if guest.is_stranger() && self.strangers.available_permits() == 0 {
             (self.places_max.div_ceil(STRANGERS_ONE_IN), " of clients that need a token")
@@ -348,14 +348,14 @@ impl Door {
         ApiError::Busy(format!("too many connections on this socket: it takes {max}{whose} at once; close some{or}"))
     }
 
-    /// A place for a connection, of those that its kind of caller may have.
+    /// Takes a connection slot, within the limit for this kind of caller.
     fn place(&self, guest: &Guest) -> Option<Vec<OwnedSemaphorePermit>> {
         let stranger = guest.is_stranger().then_some(&self.strangers);
         let places = std::iter::once(&self.places).chain(stranger);
         places.map(|places| Arc::clone(places).try_acquire_owned().ok()).collect()
     }
 
-    /// Shakes hands if the client speaks TLS, and reads until its dialect is clear.
+    /// Does the TLS handshake if the client speaks TLS, and reads until the dialect is known.
     async fn open(&self, stream: GracefulStream, first: &mut BytesMut) -> io::Result<(ClientStream, Dialect)> {
         let mut stream = ClientStream::accept(stream, self.tls.as_deref()).await?;
         let dialect = listen(&mut stream, first).await?;
@@ -396,7 +396,7 @@ impl Door {
         } else {
             http::serve(&mut guarded, guest, self.shared, backlog).await == http::HttpEnd::Unread
         };
-        // What waits for the client goes out first.
+        // Pending replies are sent first.
         if guarded.shutdown().await.is_ok() && has_unread {
             let _ = tokio::time::timeout(REFUSAL_TIMEOUT, part(&mut guarded)).await;
         }
@@ -405,13 +405,13 @@ impl Door {
 
 /// Reads until it is clear which dialect the client speaks.
 async fn listen(stream: &mut (impl AsyncRead + Unpin), first: &mut BytesMut) -> io::Result<Dialect> {
-    // Who has said nothing yet is waited for.
+    // There is no timeout until the client has sent its first byte.
     if stream.read_buf(first).await? == 0 {
         return Err(io::ErrorKind::UnexpectedEof.into());
     }
     let rest = async {
         loop {
-            // Blank lines are nothing in either dialect.
+            // Both dialects ignore leading blank lines.
             let blank = first.iter().take_while(|byte| matches!(byte, b'\r' | b'\n')).count();
             first.advance(blank);
             if let Some(dialect) = dialect::tell(first) {
@@ -425,7 +425,7 @@ async fn listen(stream: &mut (impl AsyncRead + Unpin), first: &mut BytesMut) -> 
     tokio::time::timeout(FIRST_LINE_TIMEOUT, rest).await?
 }
 
-/// Looks whether the socket's file is still ours. Where it is not, says so, and listens anew if that is possible.
+/// Checks that the socket file is still ours. If it is not, reports that, and listens again if possible.
 async fn look_after(place: &mut SocketFile, blocked: &watch::Sender<Option<String>>) -> Option<UnixListener> {
     let path = place.path().display().to_string();
     if place.is_ours() {
@@ -483,8 +483,8 @@ async fn refuse(mut stream: ClientStream, dialect: Dialect, why: ApiError) -> io
     part(&mut stream).await
 }
 
-/// Ends our side and reads on for a little: closing with bytes unread would tell the client of a broken connection
-/// before it has read our last words.
+/// Shuts down the sending side and keeps reading briefly. Closing with unread input would reset the connection before the client has read
+/// the last reply.
 async fn part(stream: &mut (impl AsyncReadExt + AsyncWriteExt + Unpin)) -> io::Result<()> {
     stream.shutdown().await?;
     let (mut discarded, mut piece) = (0, [0_u8; 4 * 1024]);

@@ -1,7 +1,7 @@
-//! What a script reads beyond the keys that it was given: this node's copy of its shard.
+//! Lets a script read keys that it did not declare, from this node's copy of the shard.
 //!
-//! A row from here is a guess, which the script's transaction checks like any other. A list cannot be checked so, as agreement is per
-//! key: it is made of a copy that has caught up with a majority since the attempt's rows were read.
+//! A row read here may be stale, so the script's transaction checks it like any other. A list of keys cannot be checked that way, because
+//! consensus is per key. So lists come from a copy that has caught up with a majority since the attempt's rows were read.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use crate::store::transaction::TRANSACTION_KEYS_MAX;
 use crate::store::{ListQuery, Shard, Walked};
 use crate::types::{Key, ShardId, ValueType};
 
-/// For a caller who may read the shard.
+/// This node's copy of a shard, for a caller that may read the shard.
 #[derive(Clone)]
 pub(super) struct LocalCopy {
     pub(super) shard: ShardId,
@@ -26,12 +26,12 @@ pub(super) struct LocalCopy {
 #[derive(Clone)]
 pub(super) enum Listable {
     NotYet,
-    /// None where the shard is stored nowhere.
+    /// Holds `None` if the shard is stored nowhere.
     CaughtUp(Option<Arc<Shard>>),
 }
 
 impl LocalCopy {
-    /// Brings the row of `key` into the scratch. What cannot be read is taken for absent.
+    /// Loads the row of `key` into the transaction buffer. A row that cannot be read is assumed to be absent.
     pub(super) fn load(&self, key: &Key, guest: &Guest, scratch: &mut Scratch, budget: &Budget) -> Result<(), Stop> {
         if scratch.adopted() >= TRANSACTION_KEYS_MAX {
             return Err(too_many_keys().into());
@@ -40,7 +40,7 @@ impl LocalCopy {
             return Err(Stop::NeedsTime);
         }
         budget.pay(READ_STEPS)?;
-        // Not on a task that serves.
+        // A read that blocks must not run on an async worker thread.
         if guest.service().store().has_to_wait(&self.shard, || vec![key.clone()]) && !budget.has_time() {
             return Err(Stop::Spent);
         }
@@ -49,7 +49,7 @@ impl LocalCopy {
         Ok(())
     }
 
-    /// Hands `each` the keys that begin with `prefix`, as the writes on the scratch leave them.
+    /// Calls `each` for the keys that begin with `prefix`, taking the writes in the transaction buffer into account.
     pub(super) fn each_key(
         &self,
         prefix: String,
@@ -71,7 +71,7 @@ impl LocalCopy {
         scratch.written_keys().filter(|key| key.as_str().starts_with(&query.prefix)).cloned().try_for_each(each)
     }
 
-    /// Some keys from a cursor on. Those that the scratch has added come on the last page.
+    /// Some keys from a cursor on. Keys added in the transaction buffer come on the last page.
     pub(super) fn page(
         &self,
         only: Option<ValueType>,

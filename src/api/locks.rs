@@ -1,11 +1,11 @@
-//! Locks: a key `lock/<name>` that its holder writes while it is absent, and that expires.
+//! Distributed locks. A lock is a key `lock/<name>` with an expiry, and is acquired by writing the key while it is absent.
 //!
 //! ```text
 //!   absent ─► taken: its version is the token ─► renewed with the token: a new token ─► released, or expired
 //! ```
 //!
-//! The feed tells a waiter when the key is deleted, and it tries again. On one node one waiter for a lock tries at a
-//! time, in the order in which they came; between nodes chance decides. A client that has left does not get the lock.
+//! The change feed notifies a waiter when the key is deleted, and the waiter retries. On one node, the waiters for a lock try one at a time
+//! in FIFO order. Between nodes the order is random. A client that has disconnected does not get the lock.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,13 +37,13 @@ const PAUSE: Duration = Duration::from_millis(10);
 pub(super) struct TakenLock {
     /// Its key's version. Tokens of one lock only rise.
     pub(super) token: Ballot,
-    /// The date from which another may have it.
+    /// The date at which the lock expires.
     pub(super) expires: Expiry,
-    /// How long after it sent its request the holder may take itself for the holder, by its own clock.
+    /// How long after sending its request the client may assume that it holds the lock, by its own clock.
     pub(super) valid: Duration,
 }
 
-/// The time for which a lock is asked for.
+/// The period for which a lock is requested.
 #[derive(Debug, Clone, Copy)]
 struct Lease {
     /// By the monotonic clock.
@@ -53,7 +53,7 @@ struct Lease {
 }
 
 impl Guest {
-    /// Takes a lock, as soon as it is free, or names its holder.
+    /// Acquires a lock as soon as it is free, or fails with an error that names its holder.
     pub(super) async fn take_lock(
         &self,
         at: &Address,
@@ -64,7 +64,7 @@ impl Guest {
         let began = self.monotonic();
         let left = || (began + wait).saturating_sub(self.monotonic());
         let place = self.lock_queues().join(at);
-        // A caller that may not wait takes no turn either: it learns the lock's holder.
+        // If the wait in the queue times out, the caller goes on regardless, and learns who holds the lock.
         let _turn = self.presence().unless_left(tokio::time::timeout(left(), place.queue.lock())).await?;
         // A lock whose token reaches no client could be neither renewed nor released.
         let has_given_up = || self.presence().has_left();
@@ -73,7 +73,7 @@ impl Guest {
                 return Err(client_left());
             }
             let bell = Arc::new(Notify::new());
-            // Before it is tried: a release right after that must be heard of.
+            // Start watching before the attempt, so that a release right after it is not missed.
             let watch = if left().is_zero() {
                 None
             } else {
@@ -98,7 +98,7 @@ impl Guest {
     /// Waits until the lock may be free: it was released, or should have expired.
     async fn freed(&self, watch: &Watch, key: &Key, held: &mut Option<Row>) -> Result<(), ApiError> {
         while let Some(row) = held {
-            // What does not expire was put there by hand.
+            // A lock key without an expiry was written by hand.
             let expires = row.value.expires().map_or(WAIT_MAX, |expires| expires.after(self.time()).max(PAUSE));
             if tokio::time::timeout(expires, watch.changed()).await.is_err() {
                 return Ok(());
@@ -106,10 +106,10 @@ impl Guest {
             let taken = match watch.take(PORTION_EVENTS_MAX, PORTION_BYTES_SOFT_MAX) {
                 Ok(taken) => taken,
                 Err(stopping @ Cut::Stopping) => return Err(stopping.into()),
-                // Something was missed: look at the lock itself.
+                // Changes were missed, so read the lock itself.
                 Err(Cut::Overrun | Cut::Lost) => return Ok(()),
             };
-            // Others may begin with this key.
+            // The watch is by prefix, and other keys may begin with this one.
             for event in taken.events.into_iter().filter(|event| event.key == *key) {
                 match event.op {
                     _ if event.upd <= row.upd => {}
@@ -121,7 +121,7 @@ impl Guest {
         Ok(())
     }
 
-    /// Has a lock expire later, for a caller that shows its latest token.
+    /// Extends a lock, for a caller that presents its latest token.
     pub(super) async fn renew_lock(&self, at: &Address, token: Ballot, ttl: Duration) -> Result<TakenLock, ApiError> {
         let lease = self.lease(at, ttl)?;
         let renewed = self.write_lock(at, Condition::UpdIs(token), Change::Expire(Some(lease.expires))).await?;
@@ -130,13 +130,13 @@ impl Guest {
             .map_err(|now| ApiError::LockLost(self.holder(at, now.as_ref())))
     }
 
-    /// Lets others have a lock, for a caller that shows its latest token.
+    /// Releases a lock, for a caller that presents its latest token.
     pub(super) async fn release_lock(&self, at: &Address, token: Ballot) -> Result<(), ApiError> {
         let released = self.write_lock(at, Condition::UpdIs(token), Change::Del).await?;
         released.map(drop).map_err(|now| ApiError::LockLost(self.holder(at, now.as_ref())))
     }
 
-    /// The version that was written, or what is there instead.
+    /// Returns the version that was written, or the current row if the condition failed.
     async fn write_lock(
         &self,
         at: &Address,
@@ -154,7 +154,7 @@ impl Guest {
             Ok(Outcome { verdict: Verdict::ConditionFailed, before, .. }) => Ok(Err(before)),
             Ok(Outcome { after, .. }) => Ok(Ok(after.map(|row| row.upd).unwrap_or_default())),
             Err(unknown @ ApiError::Timeout(Written::Unknown)) => {
-                // Nobody else has it expire at the same nanosecond.
+                // The expiry identifies our write: no other client's lock expires at the same nanosecond.
                 let get = Get { at: at.clone(), consistency: Consistency::Quorum, timeout: None };
                 let found = self.get(get).await.ok().flatten();
                 let ours = found.filter(|row| expires.is_some() && row.value.expires() == expires);
@@ -173,11 +173,11 @@ impl Guest {
         Ok(Lease { since: self.monotonic(), ttl, expires: Expiry(self.time().saturating_add(nanos(ttl))) })
     }
 
-    /// For a request that came at `asked`, by the monotonic clock.
+    /// Describes the acquired lock, for a request that arrived at `asked` by the monotonic clock.
     fn taken(&self, token: Ballot, Lease { since, ttl, expires }: Lease, asked: Duration) -> TakenLock {
-        // A node may join whose clock is ahead, and the lock expires by that.
+        // A node whose clock is ahead may join, and the lock would then expire by that clock.
         let margin = self.config().max_skew.min(ttl / 2);
-        // A machine that stood still finds out only during the round how late it is.
+        // A machine that was paused finds out only during the round how much time has passed.
         let left = expires.after(self.time().max(token.nanos()));
         let skipped = Duration::from_secs((since + ttl).saturating_sub(self.monotonic() + left).as_secs());
         TakenLock {
@@ -196,7 +196,7 @@ impl Guest {
     }
 }
 
-/// Whether a row is a lock, which is never restored: that would take it from its holder, and give it to one that has no token for it.
+/// Whether a row is a lock. Locks are never restored: that would take a lock from its holder, and give it to one without a valid token.
 #[must_use]
 pub fn is_lock(key: &str, expires: Option<Expiry>) -> bool {
     expires.is_some() && key.starts_with(PREFIX)

@@ -1,11 +1,11 @@
-//! What the socket counts, with every handle looked up once.
+//! The metrics of the client API. Each handle is looked up only once.
 
 use metrics::{Counter, Gauge, Histogram, counter, gauge, histogram};
 
 use super::error::LABELS;
 use crate::telemetry;
 
-/// What a request does, as far as its time is concerned.
+/// The kind of a request, by which its latency is recorded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Class {
     Read,

@@ -1,4 +1,5 @@
-//! The other nodes, as far as commands go to them: which one is a shard's home, and the calls between an origin and a home.
+//! The API's view of the other nodes, for forwarding commands: which node is a shard's *home* (where its contended commands run), and the
+//! calls to that node from the *origin* (the node whose client sent them).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +14,7 @@ use crate::replication::quorum::Greeter;
 use crate::transport::{Call, CallError, Transport};
 use crate::types::{Ballot, Key, NodeId, ShardId};
 
-/// What each request begins with: a text in MessagePack, which tells it from the calls of others.
+/// The prefix of each request: a MessagePack string that distinguishes it from other kinds of call.
 const REQUEST: &[u8] = b"\xaacommands 1";
 
 type CallHandler = Box<dyn Fn(Call) + Send + Sync>;
@@ -35,7 +36,7 @@ impl Peers {
         Arc::new(Self { transport, greeter, handler: RwLock::new(None) })
     }
 
-    /// Takes its own calls out, and hands all others on, until the transport ends.
+    /// Handles the calls that forward commands, and passes all others on, until the transport ends.
     pub(crate) async fn serve(self: Arc<Self>, mut calls: mpsc::Receiver<Call>, others: mpsc::Sender<Call>) {
         while let Some(mut call) = calls.recv().await {
             if call.request.starts_with(REQUEST) {
@@ -67,7 +68,7 @@ impl Peers {
         self.transport.call(node, bytes.into()).await
     }
 
-    /// The best of the shard's replicas by rendezvous hash, among those that are in reach and fit. None if that is this node.
+    /// The shard's best replica by rendezvous hash, among those that are reachable and `is_fit`. `None` if that is this node.
     pub(super) fn home(&self, shard: &ShardId, is_fit: impl Fn(&NodeId) -> bool) -> Option<Home> {
         let (membership, links, me) = (self.greeter.membership(), self.transport.links(), self.greeter.node());
         let link = |node: &NodeId| links.iter().find(|link| link.node == *node);
@@ -82,7 +83,7 @@ impl Peers {
         self.transport.links().iter().find(|link| link.node == *node).map(|link| link.round_trip)
     }
 
-    /// Whether this node votes on the shard, as far as it knows. Only such a node is a home, so shipments never wait in a circle.
+    /// Whether this node votes on the shard, as far as it knows. Only a replica can be a home, so forwarded batches never wait in a cycle.
     pub(super) fn is_replica(&self, shard: &ShardId) -> bool {
         self.greeter.slot().is_some_and(|slot| self.greeter.membership().is_replica(shard, slot.replica()))
     }
@@ -93,7 +94,7 @@ impl Peers {
         members.map(|member| member.node.clone()).filter(|node| *node != me).collect()
     }
 
-    /// The longest round trip to any peer, while one is connected that ships no commands.
+    /// The longest round trip to any peer, if an older peer that does not forward commands is connected.
     pub(super) fn round_trip_beside_older(&self) -> Option<Duration> {
         if self.greeter.older_than(VERSION_WITH_SHIPMENTS).is_empty() {
             return None;

@@ -1,8 +1,8 @@
-//! The socket's place in the file system: taken at the start, looked after while the node runs, given up at the end.
+//! The Unix socket's file: created at startup, monitored while the node runs, and removed at shutdown.
 //!
-//! A listening socket lives on when its file is removed or replaced, but nobody gets in any more. So it is looked whether
-//! the file that is there is still ours, and where it is not, it is listened on anew: as soon as the place is free, and
-//! never in the place of another process that answers.
+//! A listening socket survives when its file is removed or replaced, but no client can connect any more. So the node checks that the file
+//! at the path is still its own. If it is not, the node listens again as soon as the path is free. It never replaces the socket of another
+//! process that answers.
 
 use std::fs::{self, Permissions};
 use std::io;
@@ -12,12 +12,12 @@ use std::time::Duration;
 
 use tokio::net::{UnixListener, UnixSocket, UnixStream};
 
-/// How long a process that listens may take to show that it does.
+/// How long another process that listens on the path may take to answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Connections that may wait to be accepted: as many as the kernel allows (`net.core.somaxconn`).
 const BACKLOG_MAX: u32 = i32::MAX.unsigned_abs();
 
-/// What names a file however its path is used later: device and inode.
+/// The identity of a file, independent of its path: device and inode.
 type FileId = (u64, u64);
 
 /// A socket's path, and which file there is ours.
@@ -26,12 +26,12 @@ pub(super) struct SocketFile {
     path: PathBuf,
     mode: u32,
     ours: Option<FileId>,
-    /// A file that was found to be a gone process's when it was last looked.
+    /// The file that the last check found to be stale, that is, left by a dead process.
     stale: Option<FileId>,
 }
 
 impl SocketFile {
-    /// Listens at `path`. The file of a process that is gone is replaced; that of one that answers is an error.
+    /// Listens at `path`. A stale socket file is replaced, but one on which another process answers is an error.
     pub(super) async fn take(path: PathBuf, mode: u32) -> Result<(Self, UnixListener), Error> {
         let mut place = Self { path, mode, ours: None, stale: None };
         if place.find().await?.is_some() {
@@ -50,8 +50,8 @@ impl SocketFile {
         self.ours.is_some() && identity(&self.path).ok() == self.ours
     }
 
-    /// Listens anew where the place is free; none yet where it may become so. A file left by a process that is gone is removed
-    /// when it was found to be that twice, so that none is taken from a process that is just about to listen.
+    /// Listens again if the path is free. Returns `None` if it may become free later. A stale file is removed only after two checks found
+    /// it stale, so that a process that is just about to listen keeps its file.
     pub(super) async fn retake(&mut self) -> Result<Option<UnixListener>, Error> {
         let found = self.find().await?;
         if found.is_some() && found != self.stale {
@@ -72,7 +72,7 @@ impl SocketFile {
         }
     }
 
-    /// The socket file of a process that is gone; none where nothing is in the way. An error where something else is.
+    /// The stale socket file at the path, or `None` if the path is free. Anything else at the path is an error.
     async fn find(&self) -> Result<Option<FileId>, Error> {
         let path = &self.path;
         let found = match fs::symlink_metadata(path) {
@@ -90,7 +90,7 @@ impl SocketFile {
         }
     }
 
-    /// Removes the socket file of a process that is gone.
+    /// Removes a stale socket file.
     fn clear(&self) -> Result<(), Error> {
         tracing::info!(path = %self.path.display(), "replacing the socket file of a process that is gone");
         match fs::remove_file(&self.path) {
@@ -101,7 +101,7 @@ impl SocketFile {
         }
     }
 
-    /// The file has its mode before the socket listens: until then the umask would say who gets in.
+    /// Sets the file's mode before the socket listens. Otherwise the umask would briefly decide who can connect.
     fn listen(&mut self) -> Result<UnixListener, Error> {
         let socket = UnixSocket::new_stream().and_then(|socket| socket.bind(&self.path).map(|()| socket));
         let socket = socket.map_err(|error| self.failed("listen on", error))?;

@@ -1,4 +1,4 @@
-//! The TCP port beside the socket.
+//! The TCP port for clients, which is optional and in addition to the Unix socket.
 
 use std::io;
 use std::net::SocketAddr;
@@ -7,9 +7,9 @@ use std::time::Duration;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{TcpListener, TcpSocket};
 
-/// How many connections the system lets in before they are accepted: the pools of a pod's workers open at once.
+/// The listen backlog. It is large because all workers of a pod open their connection pools at once.
 const BACKLOG: u32 = 4096;
-/// After so long a silence the system asks whether a client's machine is still there. As in Redis.
+/// The idle time after which TCP keepalive probes start. The same as in Redis.
 const KEEPALIVE: Duration = Duration::from_secs(300);
 
 /// Why the TCP port for clients is not open.

@@ -1,10 +1,10 @@
-//! Whether a connection's client is still there to read an answer.
+//! Detects whether a connection's client is still there to read a reply.
 //!
-//! The end of its input does not tell: a client may shut down its sending side and read on. A write of no bytes does. It sends
-//! nothing, and fails with `EPIPE` once the other side receives no more, however much of its input is still unread.
+//! End of input does not show that, because a client may shut down its sending side and keep reading. A write of zero bytes does: it sends
+//! nothing, and fails with `EPIPE` once the client no longer receives, however much of its input is still unread.
 //!
-//! TCP cannot tell the two apart without sending. There the end of the input counts as leaving, as it does in Redis.
-//! So it does everywhere for a blocked client, which [hangs up](Presence::has_hung_up) to stop waiting.
+//! TCP cannot distinguish the two cases without sending data. So over TCP, end of input counts as disconnecting, as it does in Redis. For a
+//! blocked client it does on any socket, because such a client [hangs up](Presence::has_hung_up) to stop waiting.
 
 use std::io::ErrorKind;
 use std::net::SocketAddr;
@@ -17,16 +17,16 @@ use socket2::SockRef;
 use super::error::ApiError;
 use super::socket::Socket;
 
-/// How often a client that sends no more is looked at. The runtime has no event for its leaving.
+/// How often to check on a client whose input has ended. The runtime has no event for its disconnecting.
 const LOOK_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a read goes on after a TCP client has ended its input, as `nc` does before it reads the answer.
 const TCP_GRACE: Duration = Duration::from_secs(1);
 
-/// The client of one connection. Costs nothing until it is asked, and does not keep the connection open.
+/// A handle to one connection's client. It costs nothing until it is queried, and does not keep the connection open.
 #[derive(Debug, Clone)]
 pub(super) enum Presence {
     Socket(Weak<Socket>),
-    /// A client in this process, which stays.
+    /// A client in this process, which never disconnects.
     InMemory,
 }
 
@@ -87,7 +87,7 @@ impl Presence {
         }
     }
 
-    /// Waits for `work`, and drops it when the client leaves. Not for writes: one that was sent whole is carried out.
+    /// Waits for `work`, and drops it if the client disconnects. Not for writes: a write that was received in full is always executed.
     pub(super) async fn unless_left<T>(&self, work: impl Future<Output = T>) -> Result<T, ApiError> {
         tokio::select! {
             biased;
@@ -97,12 +97,12 @@ impl Presence {
     }
 }
 
-/// How a request ends whose client has left. Only the metrics see it.
+/// The error for a request whose client has disconnected. Only the metrics see it.
 pub(super) fn client_left() -> ApiError {
     ApiError::SlowClient("the client left before its answer".to_owned())
 }
 
-/// How the wait of a blocked client ends that has hung up.
+/// The error that ends the wait of a blocked client that has hung up.
 pub(super) fn client_hung_up() -> ApiError {
     ApiError::SlowClient("the client has shut down its sending side, so it waits no more; nothing was taken".to_owned())
 }
@@ -125,7 +125,7 @@ mod tests {
             ours.writable().await.unwrap();
             let writer = Arc::new(Socket::split(SocketStream::Left(ours)).1);
             let presence = Presence::of(&writer);
-            // Neither unread input nor a full socket is taken for it, or hides it.
+            // Neither unread input nor a full socket is mistaken for a disconnect, or hides one.
             theirs.write_all(b"unread").await.unwrap();
             while writer.try_write(&[0; 4096]).is_ok() {}
             if is_half_closed_first {

@@ -1,7 +1,7 @@
-//! Some keys of a shard as they were at one moment, and what commands have made of them since. Pure.
+//! The transaction buffer: a snapshot of some keys of a shard, plus the changes that commands have made to them. Pure.
 //!
-//! Commands run on a [`Scratch`] one after the other, each on what those before it left. It notes which rows made a difference, so
-//! that its [`Transaction`] takes effect where these are still the same, and not otherwise. The last command can be undone.
+//! Commands run on a [`Scratch`] one after the other, and each sees the writes of those before it. The buffer records which rows were read,
+//! so that its [`Transaction`] takes effect only if those are unchanged. The last command can be undone.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
@@ -26,7 +26,7 @@ pub(super) fn unchanged_since(version: RowVersion) -> Condition {
     version.map_or(Condition::Absent, Condition::UpdIs)
 }
 
-/// Refuses work on keys that hold so many bytes, before or after its commands.
+/// Fails if the keys of a transaction hold too many bytes, before or after its commands.
 pub(super) fn check_held(bytes: usize) -> Result<(), ApiError> {
     if bytes > FOUND_BYTES_MAX {
         return Err(ApiError::TooLarge(format!(
@@ -40,19 +40,19 @@ fn bytes_of(row: Option<&Row>) -> usize {
     row.map_or(0, |row| row.value.as_bytes().len())
 }
 
-/// One key.
+/// The state of one key in the buffer.
 #[derive(Debug, Clone, Default)]
 struct Cell {
     before: RowVersion,
-    /// Of the collection that was there, if that had pages.
+    /// The generation of the key's original collection, if that was paged.
     life: Option<Life>,
     now: Option<Row>,
-    /// What was there before has made a difference.
+    /// The transaction depends on the key's original row.
     is_read: bool,
     is_written: bool,
-    /// Only its bytes were written.
+    /// Only the value's bytes were written, not its expiry.
     keeps_expiry: bool,
-    /// Somebody was told of the row that is there now, and will be told of its version.
+    /// The current row has been reported to a client, which will also be given its version. So it must be stored as it is.
     is_sealed: bool,
     causes: Causes,
     /// The numbers of the last commands that used it and that wrote it.
@@ -83,37 +83,37 @@ impl Cell {
     }
 }
 
-/// What one command has done, as far as its org's limits care.
+/// What one command has done, as far as it counts against its org's limits.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct CommandEffect {
-    /// How many it has read or written.
+    /// How many keys it has read or written.
     pub(super) keys: usize,
     pub(super) writes: bool,
-    /// The bytes of the rows that it leaves. None if it only removes, or moves to keys that are there.
+    /// The bytes of the rows that it stores. `None` if it only removes data, or moves data to existing keys.
     pub(super) growth: Option<u64>,
-    /// It has grown only by a key to which it moved something, or by [overhead](Scratch::add_overhead).
+    /// The only growth is a new key to which it moved data, or [overhead](Scratch::add_overhead).
     pub(super) only_moves: bool,
 }
 
-/// What it takes to undo a command.
+/// The state needed to undo the last command.
 #[derive(Debug, Clone, Default)]
 struct UndoLog {
     /// Commands count from 1. Nothing is logged before the first.
     command: u32,
-    /// As they were before it.
+    /// The cells that the command has used, as they were before it.
     cells: Vec<(Key, Cell)>,
     pages: WrittenPages,
-    /// It has written a sealed key.
+    /// The command has written a sealed key.
     breaks_seal: bool,
-    /// What it is doing now would pass a quota by itself.
+    /// The command's current writes only remove or move data, so a quota would allow them on their own.
     is_freeing: bool,
-    /// It has stored a value otherwise.
+    /// The command has stored a value while it was not freeing.
     has_added: bool,
-    /// What it has added all the same, to be able to free more.
+    /// The bytes that the command has added in order to free more.
     overhead: usize,
 }
 
-/// See the [module](self).
+/// A transaction buffer. See the [module](self).
 #[derive(Debug, Clone)]
 pub(super) struct Scratch {
     /// In Unix nanoseconds. None of the rows has expired by then.
@@ -121,12 +121,12 @@ pub(super) struct Scratch {
     lead: Lead,
     value_bytes_max: usize,
     cells: BTreeMap<Key, Cell>,
-    /// Of their values of now.
+    /// The total size of the cells' current values.
     held_bytes: usize,
-    /// Of the last command, to be published once the rest has taken effect.
+    /// The last command's pub/sub messages, to be published once the transaction has taken effect.
     messages: Vec<Publication>,
     message_bytes: usize,
-    /// How many rows the last command has taken in that it had not named.
+    /// How many undeclared rows the last command has loaded.
     adopted: usize,
     /// How many random numbers were drawn.
     draws: u64,
@@ -135,7 +135,7 @@ pub(super) struct Scratch {
 }
 
 impl Scratch {
-    /// Of these rows, at about `time`, in Unix nanoseconds. What is not among them has no value.
+    /// Creates a buffer with these rows, at about `time` in Unix nanoseconds. A key that is not among them has no value.
     pub(super) fn new<'a>(
         rows: impl IntoIterator<Item = (&'a Key, impl Into<Option<&'a Row>>)>,
         mut time: i64,
@@ -145,7 +145,7 @@ impl Scratch {
         let (mut cells, mut held_bytes) = (BTreeMap::new(), 0);
         for (key, row) in rows {
             let row = row.into();
-            // The replicas may have judged these rows by another clock.
+            // The replicas may have judged the expiry of these rows by another clock.
             time = row.and_then(|row| row.value.expires()).map_or(time, |expires| time.min(expires.0 - 1));
             held_bytes += bytes_of(row);
             cells.insert(key.clone(), Cell::of(row.cloned()));
@@ -181,13 +181,13 @@ impl Scratch {
         self.cells.contains_key(key)
     }
 
-    /// Takes in a key that it does not cover, and that the command has not named.
+    /// Adds a key that is not in the buffer yet, and that the command did not declare.
     pub(super) fn adopt(&mut self, key: &Key, row: Option<Row>) {
         self.adopted += 1;
         self.cover(key, row);
     }
 
-    /// Takes in a key that it does not cover.
+    /// Adds a key that is not in the buffer yet.
     pub(super) fn cover(&mut self, key: &Key, row: Option<Row>) {
         self.held_bytes += bytes_of(row.as_ref());
         self.cells.insert(key.clone(), Cell::of(row));
@@ -205,7 +205,7 @@ impl Scratch {
         self.cells.get(key).is_some_and(|cell| cell.is_written)
     }
 
-    /// Those that its transaction depends on or writes, in order. Pages are not among them.
+    /// The keys that the transaction depends on or writes, sorted. Pages are not included.
     pub(super) fn keys(&self) -> impl Iterator<Item = &Key> {
         self.cells.iter().filter(|(_, cell)| cell.is_used()).map(|(key, _)| key)
     }
@@ -217,23 +217,23 @@ impl Scratch {
         keys.sum::<usize>() + self.pages.rows()
     }
 
-    /// Of all its values and pages.
+    /// The total size of the buffer's values and pages.
     pub(super) fn bytes(&self) -> usize {
         self.held_bytes + self.pages.bytes()
     }
 
-    /// The version that the key was taken to have.
+    /// The version that the key had when it was loaded into the buffer.
     pub(super) fn version_before(&self, key: &Key) -> RowVersion {
         self.cells.get(key)?.before
     }
 
-    /// Whether the key has this version still: no command here has written it either.
+    /// Whether the key still has this version, which also means that no command in this buffer has written it.
     pub(super) fn has_version(&mut self, key: &Key, version: RowVersion) -> bool {
         let cell = self.cell(key, true);
         !cell.is_written && cell.before == version
     }
 
-    /// The type of the value that there is now, without making the transaction depend on it.
+    /// The type of the key's current value, without making the transaction depend on it.
     pub(super) fn peek_kind(&self, key: &Key) -> Option<ValueType> {
         self.cells.get(key)?.now.as_ref().map(|row| row.value.value_type())
     }
@@ -246,7 +246,7 @@ impl Scratch {
             .map(|(key, _)| key)
     }
 
-    /// The cell of a key; what was there before makes a difference from now on if `is_read`.
+    /// The cell of a key. If `is_read`, the transaction depends on the key's original row from now on.
     fn cell(&mut self, key: &Key, is_read: bool) -> &mut Cell {
         let cell = self.cells.entry(key.clone()).or_default();
         if cell.used_by != self.undo.command {
@@ -257,17 +257,17 @@ impl Scratch {
         cell
     }
 
-    /// The value that there is now.
+    /// The key's current value.
     pub(super) fn get(&mut self, key: &Key) -> Option<Value> {
         self.cell(key, true).now.as_ref().map(|row| row.value.clone())
     }
 
-    /// The bytes of a value, to reckon what a command will cost: that makes no difference to its result.
+    /// The bytes of a value, only for estimating a command's cost. The transaction does not come to depend on them.
     pub(super) fn peek(&self, key: &Key) -> &[u8] {
         self.cells.get(key).and_then(|cell| cell.now.as_ref()).map_or(&[], |row| row.value.as_bytes())
     }
 
-    /// Puts a value, or deletes the key, whatever is there.
+    /// Puts a value, or deletes the key, regardless of its current value.
     pub(super) fn put(&mut self, key: &Key, value: Option<Value>) {
         let (time, upd) = (self.time, Ballot(self.time));
         self.undo.has_added |= value.is_some() && !self.undo.is_freeing;
@@ -280,12 +280,12 @@ impl Scratch {
         self.undo.breaks_seal |= is_sealed;
     }
 
-    /// Carries out an update. Where it is [blind](Update::blind) and only its being done is `asked`, nothing has to be known.
+    /// Applies an update. If it is [blind](Update::blind) and the caller does not need its outcome, the key does not count as read.
     pub(super) fn update(&mut self, key: &Key, update: &Update, is_asked: bool) -> Outcome {
         let (time, max) = (self.time, self.value_bytes_max);
         let is_blind = !is_asked && update.blind().is_some();
         let before = self.cell(key, !is_blind).now.clone();
-        // Only what is in the outbox goes by the version of a deletion.
+        // Only writes in the outbox depend on the version of a deletion.
         let outcome = update.evaluate(before, Ballot::ZERO, Ballot(time), max);
         if is_blind || outcome.verdict == Verdict::Written {
             self.put(key, outcome.after.as_ref().map(|row| row.value.clone()));
@@ -298,7 +298,7 @@ impl Scratch {
         outcome
     }
 
-    /// Puts a value that expires when the one before would have.
+    /// Puts a value, keeping the expiry of the previous one.
     pub(super) fn replace(&mut self, key: &Key, value: Value) {
         let upd = Ballot(self.time);
         self.undo.has_added |= !self.undo.is_freeing;
@@ -318,7 +318,7 @@ impl Scratch {
         cell.causes = cell.causes.and(event);
     }
 
-    /// Another number with each call. It follows from the time, so it is good for picking members and for no secret.
+    /// A pseudo-random number. It is derived from the time, so it is fine for picking members but not for secrets.
     pub(super) fn random(&mut self) -> u64 {
         self.draws += 1;
         BuildHasherDefault::<DefaultHasher>::default().hash_one((self.time, self.draws))
@@ -343,7 +343,7 @@ impl Scratch {
         std::mem::take(&mut self.messages)
     }
 
-    /// What puts all of it into effect if the rows that made a difference are unchanged.
+    /// The transaction that applies all buffered writes if the rows that were read are unchanged.
     pub(super) fn transaction(&self) -> Transaction {
         let mut transaction = Transaction::default();
         for (key, cell) in &self.cells {
@@ -354,7 +354,7 @@ impl Scratch {
     }
 }
 
-/// One command of several.
+/// Tracking and undoing a single command within a batch.
 impl Scratch {
     pub(super) fn begin_command(&mut self) {
         self.undo.command += 1;
@@ -365,7 +365,7 @@ impl Scratch {
         (self.adopted, self.message_bytes) = (0, 0);
     }
 
-    /// Takes back all since [`Scratch::begin_command`], and begins anew. The rows that were taken in stay.
+    /// Undoes everything since [`Scratch::begin_command`], and begins a new command. Rows that were loaded stay in the buffer.
     pub(super) fn undo_command(&mut self) {
         for (key, before) in self.undo.cells.drain(..) {
             self.held_bytes += bytes_of(before.now.as_ref());
@@ -375,17 +375,17 @@ impl Scratch {
         self.begin_command();
     }
 
-    /// Says whether the writes from now on only remove or move what is there.
+    /// Sets whether the following writes only remove or move existing data.
     pub(super) fn set_freeing(&mut self, is_freeing: bool) {
         self.undo.is_freeing = is_freeing;
     }
 
-    /// A command that frees has added so many bytes for that. They count as a move to a new key does.
+    /// Records bytes that a command has added in order to free data. They count like a move to a new key.
     pub(super) fn add_overhead(&mut self, bytes: usize) {
         self.undo.overhead += bytes;
     }
 
-    /// The key's row is to be stored as it is now.
+    /// Seals the key: its row must be stored as it is now.
     pub(super) fn seal(&mut self, key: &Key) {
         self.cell(key, false).is_sealed = true;
     }
@@ -422,26 +422,26 @@ impl Scratch {
         &self.pages
     }
 
-    /// Takes over what a command has written.
+    /// Adds the pages that a command has written.
     pub(super) fn write_pages(&mut self, all: Vec<PageWrites>) -> Result<(), ApiError> {
         all.into_iter().try_for_each(|writes| self.pages.add(writes))
     }
 
-    /// The keys that had one of these lives.
+    /// The keys whose original collection has one of the wanted generations.
     pub(super) fn heads(&self, is_wanted: impl Fn(Life) -> bool) -> Vec<Key> {
         let heads = self.cells.iter().filter(|(_, cell)| cell.life.is_some_and(&is_wanted));
         heads.map(|(key, _)| key.clone()).collect()
     }
 
-    /// What belongs to its [transaction](Self::transaction) beside the keys: the pages of the collections that are left, and an anchor
-    /// for each that has come to its key.
+    /// The changes that belong in the [transaction](Self::transaction) besides those of the keys: the written pages of the remaining
+    /// collections, and an anchor (a row that names the collection's key) for each collection that is new at its key.
     pub(super) fn page_changes(&self) -> Vec<(Key, Change)> {
         let (mut changes, mut lives) = (Vec::new(), BTreeSet::new());
         for (key, cell) in self.cells.iter().filter(|(_, cell)| cell.is_written) {
-            // Rows from before and after a `RENAME` show one life twice. The conditions refuse that.
+            // A mix of rows from before and after a `RENAME` can show one generation twice. The conditions refuse such a transaction.
             let life = cell.now.as_ref().and_then(|row| life_of(&row.value));
             let Some(life) = life.filter(|life| lives.insert(*life)) else { continue };
-            // What a key held that was not read is only a guess.
+            // If the key was not read, its original row is only a guess.
             if !cell.is_read || cell.life != Some(life) {
                 changes.push((life.anchor_key(), Change::Put(key.as_str().as_bytes().to_vec().into())));
             }
@@ -502,7 +502,7 @@ mod tests {
         assert_eq!((scratch.transaction(), scratch.bytes()), (before, bytes));
     }
 
-    /// Moves to ever new keys went past every quota.
+    /// Guards against repeated moves to new keys bypassing every quota.
     #[test]
     fn a_move_grows_only_by_a_key_that_is_new() {
         let mut scratch = scratch(&[]);
@@ -531,7 +531,7 @@ mod tests {
         assert_eq!(scratch.transaction().then, [(key("a"), Change::Del)]);
     }
 
-    /// The replicas said that it is there, by the time of their ballot; this node's clock is ahead of it.
+    /// The replicas report the value as live, by the time of their ballot, while this node's clock is ahead of its expiry.
     #[test]
     fn what_is_said_to_be_there_is_there() {
         let late = Value::from("1").expiring(Some(Expiry(NOW - 5_000_000_000)));
@@ -540,7 +540,8 @@ mod tests {
         assert_eq!(scratch.update(&key("a"), &Update::read(), true).after.unwrap().value, late);
     }
 
-    /// A copy that has missed a `RENAME` may show one life under both keys. Without its anchor, the renamed collection would be swept.
+    /// A copy that has missed a `RENAME` may show one generation under both keys. Without its anchor, the renamed collection would be
+    /// swept.
     #[test]
     fn a_head_that_comes_to_a_key_written_blindly_gets_its_anchor() {
         let head = Value::from([&[Value::PAGED_FORMAT][..], &9_u64.to_be_bytes()].concat()).of_kind(ValueType::List);

@@ -1,4 +1,4 @@
-//! Carries out the commands of both dialects: writes go to the replicator, local reads to the store.
+//! Executes the commands of both dialects (HTTP and RESP): writes go to the replicator, local reads to the store.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
@@ -42,13 +42,13 @@ pub(super) const COPIES_MAX: usize = 2;
 /// How many large bodies are parsed at once. One org gets half of them.
 const PARSERS_MAX: usize = 4;
 
-/// How many whole lists of orgs are in memory at once; further ones wait, and are refused as busy then.
+/// How many full lists of orgs may be in memory at once. Further ones wait, and are refused as busy if that takes too long.
 const ORG_LISTS_MAX: usize = 4;
-/// How much longer than the client's timeout a proposal is waited for: the replicator's own timer should win, as it
+/// How much longer than the client's timeout to wait for a proposal. The replicator's own timer should fire first, because the replicator
 /// knows whether anything was written.
 pub(super) const REPLICATOR_SLACK: Duration = Duration::from_millis(500);
 
-/// For so long after the cluster has refused pages it is not asked again.
+/// After the cluster has refused paged collections, it is not asked again for this long.
 const PAGES_REFUSED_FOR: Duration = Duration::from_secs(2);
 
 /// The bounds that requests are held to.
@@ -64,7 +64,7 @@ pub struct ServiceConfig {
     pub timeout_default: Duration,
     /// The longest timeout a request may name.
     pub timeout_max: Duration,
-    /// How far the nodes' clocks may be apart: a lock's holder gives it up so much earlier.
+    /// How far apart the nodes' clocks may be. A lock's holder gives it up this much earlier.
     pub max_skew: Duration,
 }
 
@@ -84,9 +84,9 @@ pub struct Service {
     pub(super) clock: Arc<dyn Clock>,
     pub(super) store_jobs: Places,
     pub(super) computations: Places,
-    /// For those that may take longer than a script could wait.
+    /// Permits for computations that may take longer than a script could wait.
     pub(super) long_computations: Places,
-    /// For commands that turn out to change many rows, from then until they have ended. Taken before weight.
+    /// Permits that commands hold from when they turn out to change many rows until they end. Acquired before admission by size.
     pub(super) wide_commands: Places,
     org_lists: Arc<Semaphore>,
     pub(super) copies: Arc<Semaphore>,
@@ -95,13 +95,13 @@ pub struct Service {
     pub(crate) quotas: ShardQuotas,
     /// None without a cluster.
     pub(super) peers: OnceLock<Arc<Peers>>,
-    /// Why collections may not get pages, and when the cluster said so.
+    /// Why collections may not be paged, and when the cluster said so.
     pages_refused: parking_lot::Mutex<Option<(ApiError, Duration)>>,
     has_page: AtomicBool,
     pub(super) tracer: OnceLock<Arc<Tracer>>,
     draining: AtomicBool,
     is_filling: AtomicBool,
-    /// Cancelled once Redis clients are served. Without one they are from the start.
+    /// Cancelled once Redis clients may be served. If it is unset, they are served from the start.
     warm_up: OnceLock<CancellationToken>,
     in_flight: TaskTracker,
     pub(super) metrics: Metrics,
@@ -160,7 +160,7 @@ impl Service {
         })
     }
 
-    /// Whether the TCP port serves the key browser, and takes that page's requests.
+    /// Sets whether the TCP port serves the key browser, and accepts that page's requests.
     pub(crate) fn set_page(&self, has_page: bool) {
         self.has_page.store(has_page, Ordering::Relaxed);
     }
@@ -169,12 +169,12 @@ impl Service {
         self.has_page.load(Ordering::Relaxed)
     }
 
-    /// Lets commands go to other nodes, and come from them. To be called before clients are served.
+    /// Enables forwarding commands to and from other nodes. Call it before clients are served.
     pub(crate) fn set_peers(&self, peers: Arc<Peers>) {
         let _ = self.peers.set(peers);
     }
 
-    /// Has requests traced from now on. The first tracer stays.
+    /// Enables tracing of requests. Only the first call has an effect.
     pub(crate) fn set_tracer(&self, tracer: Arc<Tracer>) {
         let _ = self.tracer.set(tracer);
     }
@@ -186,7 +186,7 @@ impl Service {
         self.in_flight.close();
     }
 
-    /// While a new cluster fills itself from its backups, guests get at no shard.
+    /// While a new cluster restores itself from its backups, callers cannot access any shard.
     pub(crate) fn set_filling(&self, is_filling: bool) {
         self.is_filling.store(is_filling, Ordering::Relaxed);
     }
@@ -195,7 +195,7 @@ impl Service {
         self.is_filling.load(Ordering::Relaxed)
     }
 
-    /// Has Redis clients wait until the guard is dropped. They ask no probe, and do not try again after an error.
+    /// Makes Redis clients wait until the guard is dropped. They check no readiness probe, and do not retry after an error.
     pub(crate) fn begin_warm_up(&self) -> DropGuard {
         self.warm_up.get_or_init(CancellationToken::new).clone().drop_guard()
     }
@@ -223,13 +223,13 @@ impl Service {
         &self.config
     }
 
-    /// What the bounds on this node's memory derive from, in bytes; none where nothing limits it.
+    /// The memory limit from which this node's memory budgets are derived, in bytes. `None` if there is no limit.
     #[must_use]
     pub fn memory_max(&self) -> Option<u64> {
         self.memory().limit
     }
 
-    /// Has the metrics tell how much of each pool is taken.
+    /// Updates the gauges that show how much of each pool is in use.
     pub(crate) fn show_pools(&self) {
         self.pools.show();
     }
@@ -276,13 +276,13 @@ impl Service {
 
     /// Counts a request as under way, unless the node drains.
     pub(super) fn begin_unless_draining(&self) -> Result<TaskTrackerToken, ApiError> {
-        // Counted before the flag is looked at, so that a drain either sees this request or refuses it.
+        // Counted before the flag is checked, so that a drain either sees this request or refuses it.
         let token = self.begin();
         self.check_not_draining()?;
         Ok(token)
     }
 
-    /// Refuses what would only be cut off: the node is about to stop.
+    /// Fails if the node is about to stop, as new work would only be cut off.
     pub(super) fn check_not_draining(&self) -> Result<(), ApiError> {
         if self.is_draining() {
             return Err(ApiError::Busy("this node is shutting down; its peers serve on".to_owned()));
@@ -290,12 +290,12 @@ impl Service {
         Ok(())
     }
 
-    /// The timeout to use where a client asked for `wanted`.
+    /// The timeout to use if the client asked for `wanted`.
     pub(super) fn timeout(&self, wanted: Option<Duration>) -> Duration {
         wanted.unwrap_or(self.config.timeout_default).min(self.config.timeout_max)
     }
 
-    /// Sees to it that the cluster is at `level`, before `what` is proposed. The first request that needs a level raises it.
+    /// Ensures that the cluster is at protocol `level` before `what` is proposed. The first request that needs a level raises it.
     pub async fn require_protocol(&self, level: ProtocolLevel, what: &str) -> Result<(), ApiError> {
         if self.replicator.protocol_level() >= level {
             return Ok(());
@@ -309,7 +309,7 @@ impl Service {
         }
     }
 
-    /// Refuses a change to a collection that some member could not read, or that would be handed on later without this check.
+    /// Refuses to write a collection if some member could not read it, or by a local write, which is proposed later without this check.
     pub(super) async fn allow_type(&self, change: &Change, consistency: Consistency) -> Result<(), ApiError> {
         let (level, what) = match change.value().map(Value::value_type) {
             None | Some(ValueType::String) => return Ok(()),
@@ -322,7 +322,7 @@ impl Service {
         self.require_protocol(level, what).await
     }
 
-    /// Asks the cluster whether collections may get pages. One that may not stays one value, as far as that goes.
+    /// Asks the cluster whether collections may be paged. If not, a collection stays a single value for as long as it fits in one.
     pub(super) async fn ask_for_pages(&self) -> Result<(), ApiError> {
         match self.require_protocol(ProtocolLevel::PAGED_VALUES, "a collection of more than value_size_max").await {
             Err(why @ ApiError::Rejected(_)) => *self.pages_refused.lock() = Some((why, self.monotonic())),
@@ -341,13 +341,13 @@ impl Service {
         if self.replicator.has_copy(shard) { self.store.cached(shard) } else { None }
     }
 
-    /// The row of a key in a shard that is not [open](Self::open_shard), where memory has it. So it is with new shards, and with more
-    /// than may be open at once.
+    /// The row of a key in a shard that is not [open](Self::open_shard), if it is in memory. That happens with new shards, and when more
+    /// shards are in use than may be open at once.
     pub(super) fn row_in_memory(&self, shard: &ShardId, key: &Key) -> Option<Row> {
         self.store.resident(shard).filter(|_| self.replicator.has_copy(shard))?.read_from_memory(key)
     }
 
-    /// A guess at the key's row, from the open file or from memory. It may block where files are slow, unless the key was just weighed.
+    /// A guess at the key's row, from the open file or from memory. May block if files are slow, unless the key's size was just looked up.
     pub(super) fn row_at_hand(&self, shard: &ShardId, key: &Key) -> Option<Row> {
         match self.open_shard(shard) {
             Some(open) => open.read(key).ok().flatten(),
@@ -355,7 +355,7 @@ impl Service {
         }
     }
 
-    /// [`Service::row_at_hand`] for a task that serves.
+    /// [`Service::row_at_hand`] for an async task, which must not block.
     pub(super) async fn row_at_hand_elsewhere(&self, shard: &ShardId, key: &Key) -> Option<Row> {
         match self.open_shard(shard) {
             Some(open) => open.read_elsewhere(key).await.ok().flatten(),
@@ -366,7 +366,7 @@ impl Service {
     /// Reads one key. A local read of a shard that is not stored here finds nothing and creates nothing.
     pub async fn get(&self, get: Get) -> Result<Option<Row>, ApiError> {
         if get.consistency == Consistency::Quorum {
-            // Not counted: these go on until the replicator takes no more, and would keep a drain from ever ending.
+            // Not counted as in flight: quorum reads continue until the replicator stops, and would keep a drain from ever ending.
             return self.read_quorum(get.at, get.timeout).await;
         }
         if self.replicator.is_behind()
@@ -388,7 +388,7 @@ impl Service {
     }
 
     async fn read_local(&self, at: &Address, within: Duration) -> Result<Option<Row>, StoreError> {
-        // A local write of this node is what it shows of the key, whatever else of the shard is here.
+        // If this node has a local write of the key, it returns that, even without a copy of the rest of the shard.
         let has_own = || self.store.resident(&at.shard).is_some_and(|shard| shard.has_own(&at.key));
         if !self.replicator.has_copy(&at.shard) && !has_own() {
             let fetched = tokio::time::timeout(within, self.fetch_copy(&at.shard)).await;
@@ -403,23 +403,23 @@ impl Service {
         self.read_with(&pass, at, pass.timeout).await
     }
 
-    /// A quorum read that ends as crowded out if it keeps losing to other nodes.
+    /// A quorum read that fails with a contention error if it keeps losing rounds to other nodes.
     pub(super) async fn read_or_return(&self, at: Address, timeout: Option<Duration>) -> Result<Option<Row>, ApiError> {
         let pass = self.load.enter(demand(&at, &Update::read(), Consistency::Quorum, timeout)).await?;
         Ok(self.update(at, Update::read(), AckBy::QuorumOrReturn, pass.timeout, Written::No).await?.after)
     }
 
-    /// A quorum read that is part of a command which was let in.
+    /// A quorum read on behalf of a command that is already admitted.
     pub(super) async fn read_with(&self, _: &Pass, at: Address, timeout: Duration) -> Result<Option<Row>, ApiError> {
         Ok(self.update(at, Update::read(), AckBy::Quorum, timeout, Written::No).await?.after)
     }
 
-    /// Carries out one update. That its condition does not hold is an outcome, not an error.
+    /// Executes one update. A failed condition is an outcome, not an error.
     pub async fn write(&self, write: Write) -> Result<Outcome, ApiError> {
         self.write_weighed(write, None).await
     }
 
-    /// [`Service::write`] for a caller that may have `found` how many bytes the key holds.
+    /// [`Service::write`] for a caller that may already know how many bytes the key holds (`found`).
     pub(super) async fn write_weighed(&self, write: Write, found: Option<usize>) -> Result<Outcome, ApiError> {
         let Write { at, update, consistency, timeout } = write;
         if consistency == Consistency::Local && update.blind().is_none() {
@@ -436,7 +436,7 @@ impl Service {
         self.update(at, update, by, pass.timeout, Written::Unknown).await
     }
 
-    /// A quorum write that is part of a command which was let in.
+    /// A quorum write on behalf of a command that is already admitted.
     pub(super) async fn write_with(
         &self,
         pass: &mut Pass,
@@ -454,7 +454,7 @@ impl Service {
         self.update(at, update, by, timeout, Written::Unknown).await
     }
 
-    /// A quorum write of a row of the node's own, for a request that is under way. It goes on while the node drains.
+    /// A quorum write of one of the node's internal rows, for a request in flight. It is allowed while the node drains.
     pub(super) async fn write_own(&self, at: Address, update: Update) -> Result<Outcome, ApiError> {
         self.update(at, update, AckBy::Quorum, self.timeout(None), Written::Unknown).await
     }
@@ -478,13 +478,13 @@ impl Service {
         }
     }
 
-    /// The shard if anything is stored in it. Never creates it; where this node has no copy of it yet, that is waited for.
+    /// The shard, if anything is stored in it. Never creates it. If this node has no copy of it yet, waits for one.
     pub(super) async fn find(&self, shard: &ShardId) -> Result<Option<Arc<Shard>>, ApiError> {
         self.fetch_copy(shard).await.map_err(|error| ApiError::from_store(error, Written::No))?;
         self.find_here(shard).await
     }
 
-    /// [`Service::find`] for a look at many keys: waits, as long as a request may, while the copy holds a part of a transaction.
+    /// [`Service::find`] for reading many keys: waits, up to a request's timeout, while the copy holds only part of a transaction.
     pub(super) async fn find_untorn(&self, shard: &ShardId) -> Result<Option<Arc<Shard>>, ApiError> {
         let found = self.find_current(shard).await?;
         self.store.mended(shard, self.timeout(None)).await?;
@@ -496,7 +496,7 @@ impl Service {
         self.store.find(shard).await.map_err(|error| ApiError::from_store(error, Written::No))
     }
 
-    /// Why a list came to nothing in time.
+    /// The error for a list that timed out.
     pub(super) fn late(&self, scope: &Scope, within: Duration) -> ApiError {
         match scope {
             Scope::Shard(shard) if !self.replicator.has_copy(shard) => Rejection::no_copy_within(shard, within).into(),
@@ -509,7 +509,8 @@ impl Service {
         if self.replicator.has_copy(shard) { Ok(()) } else { Ok(self.replicator.fetch_copy(shard).await?) }
     }
 
-    /// Holds a write back while its shard's [throttle](crate::store::Throttle) has no credit. It goes on in the end, and is never refused.
+    /// Delays a write while its shard's [throttle](crate::store::Throttle) has no credit. The wait is bounded, and the write is never
+    /// refused.
     pub(super) async fn wait_for_credit(&self, shard: &ShardId) {
         let throttles = self.store.throttles();
         if throttles.is_exhausted(shard) {
@@ -518,7 +519,7 @@ impl Service {
         }
     }
 
-    /// Waits for the turn to have a whole list of an org in memory.
+    /// Waits for a permit to hold an org's full list in memory.
     pub(super) async fn org_list_turn(&self) -> Result<OwnedSemaphorePermit, ApiError> {
         match tokio::time::timeout(self.config.timeout_default, Arc::clone(&self.org_lists).acquire_owned()).await {
             Ok(Ok(turn)) => Ok(turn),
@@ -526,12 +527,12 @@ impl Service {
         }
     }
 
-    /// How many bytes the shards of `shard`'s org take up on this node's disk, about. It opens `shard`, if that is there: of
-    /// a shard that is open, room that deletions left does not count.
+    /// The approximate bytes that the shards of `shard`'s org use on this node's disk. Opens `shard` if it exists, because space freed by
+    /// deletions is left out only for open shards.
     pub(super) async fn stored_bytes(&self, shard: &ShardId) -> Result<u64, ApiError> {
         let (store, org) = (Arc::clone(&self.store), shard.org.clone());
         let _held_open = self.find_here(shard).await?;
-        // As the node's own work: writes wait for it, and should not wait for their org's lists.
+        // Runs as the node's own work: writes wait for this, and should not queue behind their org's lists.
         self.blocking(None, move |_| store.stored_bytes(&org)).await
     }
 
@@ -541,7 +542,7 @@ impl Service {
         Ok(self.blocking(Some(&shard.org), move |_| found.stats()).await?.keys)
     }
 
-    /// Has a shard of this node scrubbed.
+    /// Requests a scrub of one of this node's shards.
     pub async fn scrub(&self, shard: &ShardId) -> Result<(), ApiError> {
         if self.find_here(shard).await?.is_none() {
             return Err(ApiError::NotFound(format!("there is no shard {shard} on this node")));
@@ -564,7 +565,7 @@ fn demand<'a>(at: &'a Address, update: &Update, consistency: Consistency, timeou
     Demand { shard: &at.shard, keys: std::slice::from_ref(&at.key), bytes, writes, consistency, timeout }
 }
 
-/// What a local write is told that is more than a write.
+/// The error for a local write that has a condition or depends on the current value.
 pub(super) fn not_blind() -> ApiError {
     let why = "a condition, and a change of the value that is there, need a quorum: leave consistency=local out, or write \
                a whole value without a condition";

@@ -15,11 +15,11 @@ use tokio_util::either::Either;
 pub(super) type SocketStream = Either<UnixStream, TcpStream>;
 pub(super) type ReadHalf = Either<unix::OwnedReadHalf, tcp::OwnedReadHalf>;
 
-/// All of a connection but its reading. It can be shared.
+/// A shareable handle to a connection, for everything except reading.
 #[derive(Debug)]
 pub(super) struct Socket {
     writer: Either<unix::OwnedWriteHalf, tcp::OwnedWriteHalf>,
-    /// This side has ended the input, not the client.
+    /// True if the node, not the client, has shut down the input.
     is_deaf: AtomicBool,
     pub(super) is_tls: AtomicBool,
 }
@@ -53,7 +53,7 @@ impl Socket {
         matches!(self.writer, Either::Right(_))
     }
 
-    /// The client's and this side's; none on a Unix socket, and where the connection has ended.
+    /// The client's address and the node's. `None` on a Unix socket, or if the connection has ended.
     pub(super) fn addresses(&self) -> Option<[SocketAddr; 2]> {
         let Either::Right(writer) = &self.writer else { return None };
         Some([writer.peer_addr().ok()?, writer.local_addr().ok()?])
@@ -63,14 +63,14 @@ impl Socket {
         self.is_deaf.load(Ordering::Relaxed)
     }
 
-    /// Has the input end behind what has arrived.
+    /// Shuts down the input. Data that has already arrived can still be read.
     pub(super) fn end_input(&self) {
         self.is_deaf.store(true, Ordering::Relaxed);
-        // Fails only where the client has gone.
+        // Fails only if the client has gone.
         let _ = SockRef::from(self).shutdown(Shutdown::Read);
     }
 
-    /// Waits until the input has an end, however much of it is unread.
+    /// Waits until the input is shut down, however much of it is unread.
     pub(super) async fn input_ended(&self) -> io::Result<Ready> {
         // The socket is not registered for urgent data, so nothing else ends this wait.
         #[cfg(target_os = "linux")]

@@ -1,5 +1,5 @@
-//! A connection's bytes: what was read to tell the dialect comes first, replies wait for a client that still sends, and one
-//! that stops reading is dropped.
+//! Wrappers around a connection's byte stream. They replay the bytes that were read to detect the dialect, buffer replies for a client that
+//! is still sending, drop a client that stops reading, and close gracefully.
 
 use std::collections::VecDeque;
 use std::future::Future;
@@ -22,19 +22,18 @@ use super::cancel::Cancellation;
 use super::presence::Presence;
 use super::socket::{ReadHalf, Socket, SocketStream};
 
-/// Replies that wait are put together up to this many bytes, so that memory is given back piece by piece.
+/// Buffered replies are coalesced into chunks of up to this size, so that memory is freed chunk by chunk.
 const PIECE_BYTES_MAX: usize = 64 * 1024;
-/// The most bytes that are read and thrown away so that a client which sends on gets to read.
+/// The most input that is read and discarded so that a client that keeps sending gets to read its replies.
 const DISCARD_BYTES_MAX: usize = 1024 * 1024 * 1024;
-/// How many of them at once.
+/// How many bytes are discarded per read.
 const DISCARD_PIECE_BYTES: usize = 8 * 1024;
 
-/// A client's connection that ends without a request between two stools.
+/// A client's connection that can be stopped without leaving the fate of a request unknown.
 ///
-/// A connection closed while a request is on its way leaves its client to wonder what became of it. So once it is to
-/// stop, the receiving side is shut down first: from then on the client's writes fail, so that it knows of each request
-/// whether it was sent; what had been sent is still read, up to an end like that of a client which sends no more.
-/// Over TCP the client's writes do not fail. It finds the connection closed instead.
+/// If a connection is closed while a request is in transit, the client cannot know what became of it. So to stop, the receiving side is
+/// shut down first. From then on the client's writes fail, so it knows for each request whether it was sent. What was already sent is still
+/// read, followed by a normal end of input. Over TCP the client's writes do not fail: it finds the connection closed instead.
 pub(super) struct GracefulStream {
     reader: ReadHalf,
     socket: Arc<Socket>,
@@ -47,7 +46,7 @@ impl GracefulStream {
         Self { reader, socket: Arc::new(socket), stop: Cancellation::of(stop) }
     }
 
-    /// Has another token stop it, unless it has stopped already.
+    /// Replaces the token that stops the stream, unless the stream has stopped already.
     pub(super) fn stop_with(&mut self, stop: CancellationToken) {
         self.stop = Cancellation::of(stop);
     }
@@ -60,7 +59,7 @@ impl GracefulStream {
         self.socket.is_tls.store(true, std::sync::atomic::Ordering::Relaxed);
     }
 
-    /// The client has said within TLS that it sends no more. From now on the socket tells the same.
+    /// Call when the client has ended its input at the TLS layer. From then on the socket reports end of input too.
     pub(super) fn note_end_of_input(&self) {
         // Fails only if the client has gone.
         let _ = SockRef::from(&self.socket).shutdown(Shutdown::Read);
@@ -129,13 +128,13 @@ impl AsyncWrite for GracefulStream {
 
 /// Tells whether the other side has sent something that is not read yet.
 pub(super) trait Incoming {
-    /// Wakes the task once it has, where it has not.
+    /// Whether unread input is available. If not, the task is woken when some arrives.
     fn poll_is_sending(&mut self, context: &mut Context<'_>) -> bool;
 }
 
 impl Incoming for GracefulStream {
     fn poll_is_sending(&mut self, context: &mut Context<'_>) -> bool {
-        // What the runtime knows may be older than what is there: where nothing is, it is told, and asked once more.
+        // The runtime's readiness may be stale. If there is no data, clear the readiness and poll once more.
         for _ in 0..2 {
             if self.socket.poll_read_ready(context).is_pending() {
                 return false;
@@ -154,31 +153,31 @@ impl Incoming for GracefulStream {
     }
 }
 
-/// How long a client may leave its replies where they are.
+/// The timeouts for a client that does not read its replies.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Patience {
-    /// While nothing else happens on the connection either.
+    /// Applies while nothing else happens on the connection either.
     pub(super) silence: Duration,
-    /// Whatever else happens.
+    /// Applies regardless of other activity.
     pub(super) unread: Duration,
 }
 
-/// A stream that takes replies into memory for a client that still sends, see [`Backlog`]; and that fails once a client has
-/// read nothing for too long.
+/// A stream that buffers replies in memory for a client that is still sending (see [`Backlog`]), and that fails once the client has read
+/// nothing for too long.
 ///
-/// As long as the client sends nothing, only a little waits here, and writing waits for the client instead: so a long answer
-/// goes out at its reader's pace.
+/// While the client sends nothing, only a little is buffered, and writes wait for the client instead. So a long reply goes out at the
+/// reader's pace.
 pub(super) struct Guarded<S> {
     inner: S,
-    /// Read already, to be read again first.
+    /// Bytes that were read to detect the dialect. They are returned again first.
     first: Bytes,
     backlog: Arc<Backlog>,
-    /// What is written and not sent.
+    /// Bytes that are written but not yet sent.
     queue: VecDeque<BytesMut>,
     patience: Patience,
     silence: Option<Pin<Box<Sleep>>>,
     unread: Option<Pin<Box<Sleep>>>,
-    /// Bytes read and thrown away on leaving; none are read any more once there are too many, or no more come.
+    /// The bytes read and discarded during shutdown. Reading stops at the limit, or at the end of the input.
     discarded: usize,
     is_broken: bool,
 }
@@ -190,7 +189,7 @@ impl<S: AsyncRead + AsyncWrite + Incoming + Unpin> Guarded<S> {
         Self { inner, first, backlog, queue, patience, silence, unread, discarded: 0, is_broken: false }
     }
 
-    /// Sends of the queue what can be sent. An error is the connection's end. The task is woken when more can be sent.
+    /// Sends as much of the queue as possible. An error ends the connection. The task is woken when more can be sent.
     fn send(&mut self, context: &mut Context<'_>) -> io::Result<()> {
         if self.is_broken {
             return Err(io::ErrorKind::BrokenPipe.into());
@@ -215,7 +214,7 @@ impl<S: AsyncRead + AsyncWrite + Incoming + Unpin> Guarded<S> {
         Ok(())
     }
 
-    /// Fails where the client is not waited for any longer, and sees to it that the task is woken then.
+    /// Fails if a timeout for the client has expired. Otherwise arranges for the task to be woken when one does.
     fn wait(&mut self, context: &mut Context<'_>) -> io::Result<()> {
         let is_sending = self.inner.poll_is_sending(context);
         self.backlog.set_sending(is_sending);
@@ -246,7 +245,8 @@ impl<S: AsyncRead + AsyncWrite + Incoming + Unpin> Guarded<S> {
         self.backlog.is_over() || self.backlog.queued() < ALLOWANCE_BYTES || has_room()
     }
 
-    /// Queues all of it. hyper reads no request until its answer is taken, and only at a request is a stuck client told why.
+    /// Queues all of `bufs`, even beyond the limits. hyper reads no request until its response is accepted, and a stuck client can only be
+    /// sent its error in reply to a request.
     fn put(&mut self, bufs: &[IoSlice<'_>]) -> usize {
         let mut put = 0;
         for buf in bufs.iter().filter(|buf| !buf.is_empty()) {
@@ -329,8 +329,8 @@ impl<S: AsyncRead + AsyncWrite + Incoming + Unpin> AsyncWrite for Guarded<S> {
         if self.queue.is_empty() { Pin::new(&mut self.inner).poll_flush(context) } else { Poll::Ready(Ok(())) }
     }
 
-    /// Sends all of the queue first. The client may be in the middle of sending, and read nothing until it is through: so
-    /// what it sends meanwhile is read and thrown away.
+    /// Sends the whole queue first. The client may be in the middle of a send, and read nothing until that completes. So its input is read
+    /// and discarded meanwhile.
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         loop {
             self.send(context)?;
@@ -391,7 +391,7 @@ mod tests {
             }
             theirs
         });
-        // Up to its allowance it waits here, then the writer waits.
+        // Data is buffered up to the allowance. Then the writer waits.
         let piece = vec![b'x'; ALLOWANCE_BYTES / 2];
         for _ in 0..4 {
             guarded.write_all(&piece).await.unwrap();
@@ -402,7 +402,7 @@ mod tests {
         assert_eq!((backlog.queued(), guarded.queue.capacity()), (0, 0));
     }
 
-    /// Where a bound was met within an answer of HTTP, its client was cut off without a word.
+    /// If a limit is reached in the middle of an HTTP response, the client must not be cut off without an error.
     #[tokio::test]
     async fn a_reply_that_passes_the_bound_is_queued_whole() {
         let (ours, _theirs) = tokio::io::duplex(8);

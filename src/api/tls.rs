@@ -21,7 +21,7 @@ use crate::{blocking, telemetry};
 const HANDSHAKE: u8 = 0x16;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 const REREAD_EVERY: Duration = Duration::from_secs(2);
-/// Of the encrypted bytes that wait for one client: about one record.
+/// The limit on encrypted bytes buffered for one client: about one TLS record.
 const BUFFER_BYTES: usize = 16 * 1024;
 
 pub(super) struct PortTls {
@@ -29,7 +29,7 @@ pub(super) struct PortTls {
 }
 
 impl PortTls {
-    /// Reads the files. While the future runs, new connections get what those hold by then.
+    /// Loads the certificate files. While the returned future runs, new connections use the files' latest contents.
     pub(super) fn load(files: PortIdentity) -> Result<(Arc<Self>, impl Future<Output = ()>), Error> {
         let pem = files.read()?;
         let this = Arc::new(Self { acceptor: RwLock::new(acceptor(&pem)?) });
@@ -68,24 +68,24 @@ fn acceptor(pem: &PortPem) -> Result<TlsAcceptor, Error> {
     Ok(Arc::new(config).into())
 }
 
-/// Whether a `client` may do without TLS on a port that has it and is `bound` so. On a port for other machines, this machine's own may:
-/// nothing of theirs crosses a network, and the certificate is seldom for their address.
+/// Whether `client` may connect without TLS to a TLS port that listens on `bound`. If the port is open to other machines, clients on this
+/// machine may: their data crosses no network, and the certificate is seldom valid for their address.
 pub(super) fn may_be_plain(client: SocketAddr, bound: SocketAddr) -> bool {
     client.ip().to_canonical().is_loopback() && !bound.ip().to_canonical().is_loopback()
 }
 
-/// A client's connection. Bytes count as written once the system has them, so nothing waits here for a flush.
+/// A client's connection, with or without TLS. Bytes count as written once the kernel has them, so nothing waits here for a flush.
 pub(super) enum ClientStream {
     Plain(GracefulStream),
     Tls {
         stream: Box<TlsStream<GracefulStream>>,
-        /// So many bytes are encrypted and not reported as written yet. The caller offers them again.
+        /// This many bytes are encrypted but not yet reported as written. The caller will offer them again.
         taken: usize,
     },
 }
 
 impl ClientStream {
-    /// Waits for a TCP client's first byte, and shakes hands if it begins with that.
+    /// Waits for a TCP client's first byte, and does the TLS handshake if that byte begins one.
     pub(super) async fn accept(mut stream: GracefulStream, tls: Option<&PortTls>) -> io::Result<Self> {
         if stream.peek_tcp().await? != Some(HANDSHAKE) {
             return Ok(Self::Plain(stream));
@@ -123,10 +123,10 @@ impl AsyncRead for ClientStream {
             Self::Tls { stream, .. } => {
                 let room = buf.remaining();
                 match ready!(Pin::new(&mut *stream).poll_read(context, buf)) {
-                    // Most clients close without a close_notify, and a node that stops ends the input itself. Both dialects tell a
-                    // request that is cut short.
+                    // Most clients close without a close_notify, and a stopping node ends the input itself. Both dialects detect a
+                    // truncated request on their own.
                     Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {}
-                    // Others send one, and keep the connection open. They too must be given no job.
+                    // Other clients send a close_notify and keep the connection open. They must not be handed a job from a queue either.
                     Ok(()) if room > 0 && buf.remaining() == room => stream.get_ref().0.note_end_of_input(),
                     read => read?,
                 }

@@ -20,12 +20,12 @@ use crate::store::transaction::{
 };
 use crate::types::{Key, ShardId};
 
-/// A large transaction gets a second more for so many keys, and for so many bytes.
+/// A large transaction gets one more second for this many keys, and for this many bytes.
 pub(super) const KEYS_PER_SECOND: usize = 512;
 const BYTES_PER_SECOND: usize = 4 * 1024 * 1024;
 
 impl Service {
-    /// The time for a transaction of this size whose client names none.
+    /// The default timeout of a transaction of this size.
     pub(super) fn time_to_transact(&self, keys: usize, bytes: usize) -> Duration {
         let seconds = keys / KEYS_PER_SECOND + bytes / BYTES_PER_SECOND;
         self.timeout(Some(self.timeout(None) + Duration::from_secs(seconds as u64)))
@@ -39,7 +39,7 @@ impl Service {
         (TRANSACTION_KEYS_MAX, self.memory().transaction)
     }
 
-    /// Has a transaction over keys of `shard` agreed on. That what must hold does not is an outcome, not an error.
+    /// Proposes a transaction over keys of `shard`. A failed condition is an outcome, not an error.
     pub async fn transact(
         &self,
         shard: &ShardId,
@@ -65,7 +65,7 @@ impl Service {
         match memory.hold(MemoryUse::Rows, pass.bytes() / BUNDLED_TIMES).and(held) {
             Ok(()) => {}
             Err(Stop::NeedsMemory) => {
-                // Who has memory may wait for its weight.
+                // Release this first: a command that holds memory may be waiting for admission.
                 pass.leave();
                 Box::pin(memory.wait(&shard.org, &patience)).await?;
                 pass = self
@@ -79,7 +79,7 @@ impl Service {
         self.transact_with(&mut pass, shard, transaction, timeout, on_loss).await
     }
 
-    /// A transaction as part of a command that was let in with what these keys hold.
+    /// A transaction on behalf of a command that is already admitted for the size of these keys.
     pub(super) async fn transact_with(
         &self,
         pass: &mut Pass,
@@ -118,13 +118,13 @@ impl Service {
 }
 
 impl Guest {
-    /// The service, once the gate has let the transaction through. Each key counts as an operation, as it would alone.
+    /// Checks rights, rate and quota for the transaction, then returns the service. Each key counts as one operation.
     pub(super) async fn admit_transaction(
         &self,
         shard: &ShardId,
         transaction: &Transaction,
     ) -> Result<&Service, ApiError> {
-        // Before it costs the org anything.
+        // Validate first, so that an invalid transaction is not charged to the org.
         check(transaction)?;
         let want = if transaction.is_read() { Want::Read(shard) } else { Want::Write(shard) };
         let named = transaction.keys().into_iter().filter(|key| !key.is_internal()).count();
@@ -141,7 +141,7 @@ fn demand<'a>(shard: &'a ShardId, keys: &'a [Key], transaction: &Transaction, ti
     Demand { shard, keys, bytes, writes, consistency: Consistency::Quorum, timeout }
 }
 
-/// Refuses what no node would take.
+/// Refuses a transaction that no node would accept.
 pub(super) fn check(transaction: &Transaction) -> Result<(), ApiError> {
     let Transaction { when, then, otherwise } = transaction;
     let parts = when.len().max(then.len()).max(otherwise.len());
@@ -162,7 +162,7 @@ impl From<InvalidTransaction> for ApiError {
     }
 }
 
-/// What it adds to what is stored, in bytes, whichever branch is taken; none where it adds nothing, so that it is always let in.
+/// The bytes that the transaction may add to storage, whichever branch is taken. `None` if it adds nothing, so no quota refuses it.
 fn growth_by(transaction: &Transaction) -> Option<u64> {
     let branches = [&transaction.then, &transaction.otherwise];
     let by_branch = branches.map(|branch| {

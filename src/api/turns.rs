@@ -1,4 +1,4 @@
-//! The requests of this node that wait for a lock. Each lock has a queue of its own, for as long as it is in use.
+//! FIFO queues for this node's requests that wait for a lock (`locks.rs`). Each lock has its own queue while it is in use.
 
 use std::sync::Arc;
 
@@ -7,13 +7,13 @@ use tokio::sync::Mutex;
 use super::command::Address;
 use crate::types::KeyMap;
 
-/// The queues, and how many places each has.
+/// The queues by key, each with the number of requests in it.
 #[derive(Debug, Default)]
 pub(super) struct Queues(parking_lot::Mutex<KeyMap<Address, (KeyMutex, usize)>>);
 
 type KeyMutex = Arc<Mutex<()>>;
 
-/// A place in the queue for one key. Dropping it leaves the queue.
+/// A request's membership in the queue for one key. Dropping it leaves the queue.
 pub(super) struct QueuePlace<'a> {
     queues: &'a Queues,
     at: Address,

@@ -1,12 +1,12 @@
-//! Watches: the rows of a prefix as they are, then every change of them, at the watcher's own pace.
+//! Watches: the current rows under a prefix, then every change to them, delivered at the watcher's own pace.
 //!
 //! ```text
 //!   since an id that can go on:                             changes ─► …
 //!   otherwise:   Snapshot ─► rows … ─► SnapshotEnd(id) ─► changes after it ─► …
 //! ```
 //!
-//! The snapshot is one moment's state, and what follows it begins at that moment. Between two portions a watcher has a place
-//! in the feed and nothing else; one that is overrun, and every one when the node stops, is told so with an error, its last.
+//! The snapshot is the state at one moment, and the changes that follow start at that moment. Between two chunks, a watcher holds only its
+//! position in the change feed. If the feed overruns a watcher, or the node stops, the watch ends with an error.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,25 +22,24 @@ use crate::store::update::Op;
 use crate::store::{Item, ListQuery};
 use crate::types::{Ballot, Key, ShardId, Value};
 
-/// The most changes of one portion.
+/// The most changes in one chunk.
 pub const PORTION_EVENTS_MAX: usize = 64;
-/// No further change joins a portion of so many bytes of keys and values.
+/// A chunk ends once its keys and values reach this many bytes.
 pub const PORTION_BYTES_SOFT_MAX: usize = 64 * 1024;
-/// How long nothing is told at most: then it is told that nothing happened, so that a client knows that its node is there, and
-/// one that comes back later can go on from there.
+/// The longest silence before a heartbeat is sent. It shows the client that its node is alive, and gives it a recent id to resume from.
 pub const HEARTBEAT: Duration = Duration::from_secs(5);
 
-/// What a watcher is told.
+/// An event that is sent to a watcher.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Told {
-    /// What it knew is void: from here to [`Told::SnapshotEnd`] come all rows that there are, in key order.
+    /// The watcher must discard its state. All current rows follow in key order, up to [`Told::SnapshotEnd`].
     Snapshot,
     /// A key has this value.
     Put {
         key: Key,
         value: Value,
         upd: Ballot,
-        /// Where to go on after it; none within a snapshot, of which half is nothing to go on from.
+        /// The id to resume from after this event. `None` within a snapshot, because a partial snapshot cannot be resumed.
         id: Option<EventId>,
     },
     /// A key has no value any more.
@@ -50,12 +49,12 @@ pub enum Told {
         upd: Ballot,
         /// Its value had expired.
         has_expired: bool,
-        /// Where to go on after it.
+        /// The id to resume from after this event.
         id: EventId,
     },
     /// The snapshot is complete; what follows has happened since.
     SnapshotEnd(EventId),
-    /// Nothing happened since the last that was told.
+    /// A heartbeat: nothing has happened since the last event.
     Idle(EventId),
 }
 
@@ -68,7 +67,7 @@ pub struct Watching {
 
 #[derive(Debug)]
 enum WatchStage {
-    /// Rows are still to come: the first are here, and the others where there are any.
+    /// The snapshot is being sent: the first rows are loaded, and any others are still to be read.
     Snapshot {
         first: Option<Vec<Item>>,
         rest: Option<HeldRows>,
@@ -79,10 +78,10 @@ enum WatchStage {
 }
 
 impl Service {
-    /// Begins to watch the keys of `shard` under `prefix`: after `since`, where all that happened since can still be told,
-    /// with a snapshot otherwise. A shard that is not stored here has no rows yet, and is not made by this.
+    /// Starts watching the keys of `shard` under `prefix`. Resumes after `since` if the feed still has all later changes, and starts with a
+    /// snapshot otherwise. A shard that is not stored here has no rows yet, and is not created by this.
     ///
-    /// [`ApiError::Busy`] where there are too many watchers, or the node stops.
+    /// Fails with [`ApiError::Busy`] if there are too many watchers, or the node is stopping.
     pub async fn watch(&self, shard: &ShardId, prefix: &str, since: Option<EventId>) -> Result<Watching, ApiError> {
         let _token = self.begin_unless_draining()?;
         let bell = Arc::new(Notify::new());
@@ -91,7 +90,7 @@ impl Service {
         if watch.is_resumed() {
             return Ok(Watching { watch, stage: WatchStage::Live });
         }
-        // Where there is no shard, this is the moment: whatever comes into being is told from here on.
+        // If the shard does not exist, the empty snapshot is of this moment, and everything created later is reported as a change.
         let began = Arc::new(Mutex::new(watch.begin_now()));
         let (marked, moment) = (Arc::clone(&watch), Arc::clone(&began));
         let mut rest = self.hold(shard, ListQuery::prefix(prefix), move || *moment.lock() = marked.begin_now()).await?;
@@ -102,13 +101,13 @@ impl Service {
 }
 
 impl Watching {
-    /// True where it goes on after the id that it was asked for.
+    /// True if the watch resumes after the requested id, without a snapshot.
     #[must_use]
     pub fn is_resumed(&self) -> bool {
         self.watch.is_resumed()
     }
 
-    /// Waits for what is to be told next, at least one thing. None after an error, which is the last.
+    /// Waits for the next events, at least one. An error ends the watch, and `None` follows it.
     pub async fn next(&mut self) -> Option<Result<Vec<Told>, ApiError>> {
         let told = match &mut self.stage {
             WatchStage::Over => return None,
@@ -152,7 +151,7 @@ impl Watching {
             if is_idle && !taken.more {
                 return Ok(vec![Told::Idle(self.watch.event_id(taken.upto))]);
             }
-            // Looked at a lot that does not concern it: others first.
+            // Many changes were scanned that do not match this watch, so let other tasks run.
             tokio::task::yield_now().await;
         }
     }

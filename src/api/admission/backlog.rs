@@ -1,9 +1,9 @@
-//! Replies that wait in memory: for clients that send first and read later.
+//! Limits on replies that are buffered in memory for clients that send first and read later.
 //!
-//! A blocking client writes its whole pipeline before it reads. If the node stopped reading because nobody reads its
-//! replies, both would wait for each other. So replies wait here, up to a bound for each connection and one for all
-//! together. Where one is met, no further request is begun. A client that then still takes nothing while it goes on
-//! sending can do nothing else any more: it is told why, in its own dialect, and the connection ends.
+//! A blocking client writes its whole pipeline before it reads. If the node stopped reading because its replies are not being read, both
+//! sides would deadlock. So replies are buffered, up to one limit per connection and one for the node. Once a limit is reached, the
+//! connection starts no further request. A client that then keeps sending and still reads nothing is stuck: it gets an error in its own
+//! dialect, and the connection is closed.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -15,27 +15,27 @@ use super::pool::Pool;
 use crate::api::error::ApiError;
 use crate::telemetry;
 
-/// How many bytes of replies may wait for one connection's client, where nothing else is configured.
+/// The default limit on the bytes of replies buffered for one connection.
 pub const REPLIES_BYTES_MAX: usize = 128 * 1024 * 1024;
-/// How many bytes of replies may wait for all clients together, where nothing else is configured.
+/// The default limit on the bytes of replies buffered for all connections together.
 pub const REPLIES_TOTAL_BYTES_MAX: usize = 256 * 1024 * 1024;
-/// What may wait in a client's stream, whether or not it sends meanwhile.
+/// The bytes that a connection's stream may always buffer, whether or not the client is sending.
 pub(in crate::api) const ALLOWANCE_BYTES: usize = 256 * 1024;
-/// A client that takes nothing for this long where a bound is met, and goes on sending, is stuck in its send.
+/// A client is stuck if, with a limit reached, it keeps sending but reads nothing for this long.
 const STUCK_AFTER: Duration = Duration::from_secs(2);
-/// How often it is looked whether there is room again.
+/// How often a waiting connection checks whether it is below the limits again.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 
-/// Which bound was met.
+/// Which limit was reached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::api) enum Bound {
-    /// That of one connection.
+    /// The limit per connection.
     Connection,
-    /// That of all together.
+    /// The limit for all connections together.
     All,
 }
 
-/// All replies of a node that wait.
+/// Accounts for all buffered replies of a node.
 pub(in crate::api) struct WaitingReplies {
     pool: Arc<Pool>,
     connection_max: usize,
@@ -50,7 +50,7 @@ impl WaitingReplies {
         Arc::new(Self { pool, connection_max, gauge, met })
     }
 
-    /// With a pool that is part of no other.
+    /// Creates an instance whose pool has no parent.
     #[cfg(test)]
     pub(in crate::api) fn alone(connection_max: usize, total_max: usize) -> Arc<Self> {
         let spec =
@@ -58,7 +58,7 @@ impl WaitingReplies {
         Self::new(connection_max, Pool::new(spec, None))
     }
 
-    /// Those of one more connection.
+    /// Creates the backlog of a new connection.
     pub(in crate::api) fn backlog(self: &Arc<Self>) -> Arc<Backlog> {
         Arc::new(Backlog {
             replies: Arc::clone(self),
@@ -81,14 +81,14 @@ impl WaitingReplies {
     }
 }
 
-/// The replies of one connection that wait: figures that its stream and its dialect share.
+/// Counters of one connection's buffered replies, shared by its stream and its dialect.
 pub(in crate::api) struct Backlog {
     replies: Arc<WaitingReplies>,
     /// Bytes in the stream's queue.
     queued: AtomicUsize,
     /// Bytes that the dialect has not handed to the stream yet.
     held: AtomicUsize,
-    /// Bytes of the queue that the client has taken, from the beginning.
+    /// The total bytes of the queue that have been sent to the client.
     taken: AtomicU64,
     is_sending: AtomicBool,
     is_over: AtomicBool,
@@ -99,25 +99,25 @@ impl Backlog {
         self.queued.load(Ordering::Relaxed)
     }
 
-    /// The stream has queued so many bytes more.
+    /// Records that the stream has queued `bytes` more.
     pub(in crate::api) fn queue(&self, bytes: usize) {
         self.queued.fetch_add(bytes, Ordering::Relaxed);
         self.replies.add(bytes);
     }
 
-    /// The client has taken so many bytes of the queue.
+    /// Records that `bytes` of the queue have been sent to the client.
     pub(in crate::api) fn take(&self, bytes: usize) {
         self.queued.fetch_sub(bytes, Ordering::Relaxed);
         self.taken.fetch_add(bytes as u64, Ordering::Relaxed);
         self.replies.remove(bytes);
     }
 
-    /// How many bytes of the queue the client has taken, from the beginning.
+    /// The total bytes of the queue that have been sent to the client.
     pub(in crate::api) fn taken(&self) -> u64 {
         self.taken.load(Ordering::Relaxed)
     }
 
-    /// The dialect holds so many bytes of replies now.
+    /// Sets how many bytes of replies the dialect currently holds.
     pub(in crate::api) fn hold(&self, bytes: usize) {
         let before = self.held.swap(bytes, Ordering::Relaxed);
         if bytes > before {
@@ -136,7 +136,7 @@ impl Backlog {
         self.is_sending.store(is_sending, Ordering::Relaxed);
     }
 
-    /// Which bound is met, if any. Then no further request is to be begun.
+    /// The limit that is reached, if any. While one is, the connection must start no further request.
     pub(in crate::api) fn met(&self) -> Option<Bound> {
         let own = self.queued() + self.held.load(Ordering::Relaxed);
         if own >= self.replies.connection_max {
@@ -145,12 +145,12 @@ impl Backlog {
         (own >= self.replies.pool.allowance() && self.replies.pool.is_exhausted()).then_some(Bound::All)
     }
 
-    /// True once the client gets its last words: they are queued whatever waits already.
+    /// True once the client has been given up on. Its final replies are then queued regardless of the limits.
     pub(in crate::api) fn is_over(&self) -> bool {
         self.is_over.load(Ordering::Relaxed)
     }
 
-    /// Waits until no bound is met. An error says that this client is stuck, and is to be its connection's last answer.
+    /// Waits until no limit is reached. An error means that the client is stuck, and must be the connection's last reply.
     pub(in crate::api) async fn room(self: Arc<Self>) -> Result<(), ApiError> {
         let (mut taken, mut still) = (self.taken(), Duration::ZERO);
         while let Some(bound) = self.met() {
@@ -165,7 +165,7 @@ impl Backlog {
         Ok(())
     }
 
-    /// Takes note that the client was given up for one of the bounds.
+    /// Records that the client was given up on because of `bound`, and returns the error for it.
     fn end(&self, bound: Bound) -> ApiError {
         self.is_over.store(true, Ordering::Relaxed);
         self.count(bound);
@@ -188,7 +188,7 @@ impl Backlog {
         ApiError::Busy(why)
     }
 
-    /// Counts a connection that ends for one of the bounds.
+    /// Counts, in the metrics, a connection that is closed because of `bound`.
     pub(in crate::api) fn count(&self, bound: Bound) {
         let [connection, all] = &self.replies.met;
         match bound {
@@ -222,7 +222,7 @@ mod tests {
         assert_eq!((a.met(), b.met()), (Some(Bound::Connection), None));
         b.queue(2 * ALLOWANCE_BYTES);
         assert_eq!(b.met(), Some(Bound::All));
-        // Whatever waits for others, there is room for a little.
+        // Each connection keeps its allowance, however much is buffered for others.
         b.take(ALLOWANCE_BYTES + 1);
         a.hold(2 * ALLOWANCE_BYTES);
         assert_eq!((b.met(), waiting(&replies)), (None, 6 * ALLOWANCE_BYTES - 1));

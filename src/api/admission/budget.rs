@@ -1,7 +1,7 @@
-//! Counts work, so that it can make way for others or be stopped.
+//! Accounting of CPU work, so that long work can yield to other tasks or be stopped.
 //!
-//! Work is counted in *steps*, before it is done. A step is about a nanosecond: a look at one byte. A task that serves counts in a
-//! [`Slice`], and lets other tasks run after each. Work that cannot pause pays from a [`Budget`], and ends when that is spent.
+//! Work is counted in *steps*, before it is done. A step is about a nanosecond, the cost of examining one byte. An async task counts its
+//! steps in a [`Slice`], and yields after each full slice. Work that cannot yield draws on a [`Budget`], and stops when that is spent.
 
 use std::cell::Cell;
 use std::sync::{Arc, Weak};
@@ -12,25 +12,25 @@ use crate::clock::Clock;
 use crate::collections::paged::WantedPage;
 use crate::types::Key;
 
-/// What a task does before it lets others run.
+/// The steps that a task runs before it yields.
 pub(in crate::api) const SLICE_STEPS: usize = 1 << 20;
 /// Less work than this is not worth another thread.
 pub(in crate::api) const SMALL_STEPS_MAX: usize = SLICE_STEPS / 8;
-/// What it takes to deal with one command, or one key of many.
+/// The cost of handling one command, or one key of many.
 pub(in crate::api) const ITEM_STEPS: usize = 256;
-/// What it takes to look a key up in a file.
+/// The cost of looking up a key in a file.
 pub(in crate::api) const READ_STEPS: usize = 32 * ITEM_STEPS;
-/// What it takes to go through a table of the node, or to begin a job of several keys.
+/// The cost of scanning one of the node's tables, or of starting a job on several keys.
 pub(in crate::api) const LARGE_ITEM_STEPS: usize = SLICE_STEPS / 32;
-/// How much is done between two looks at the clock.
+/// The most steps between two reads of the clock.
 const UNCHECKED_STEPS_MAX: usize = 1 << 16;
 
-/// What it takes to copy so many bytes.
+/// The cost of copying this many bytes.
 pub(in crate::api) fn copy_steps(bytes: usize) -> usize {
     bytes / 8
 }
 
-/// What a task has done since it last let others run.
+/// The steps that a task has run since it last yielded.
 #[derive(Debug, Default)]
 pub(in crate::api) struct Slice(usize);
 
@@ -43,12 +43,12 @@ impl Slice {
         self.0
     }
 
-    /// True where nothing more is to be begun. At least a whole slice lies between a [pause](Self::pause) and this.
+    /// True if the task should start no more work. After a [pause](Self::pause), that takes at least one full slice.
     pub(in crate::api) fn is_overdrawn(&self) -> bool {
         self.0 >= 2 * SLICE_STEPS
     }
 
-    /// Counts `steps`, and lets other tasks run if that ends the slice.
+    /// Counts `steps`, and yields if that completes the slice.
     pub(in crate::api) async fn pause(&mut self, steps: usize) {
         self.spend(steps);
         if self.0 >= SLICE_STEPS {
@@ -58,7 +58,7 @@ impl Slice {
     }
 }
 
-/// Tells a job whether its result is still waited for.
+/// Tells a job whether anything is still waiting for its result.
 #[derive(Debug, Clone)]
 pub(in crate::api) struct Wanted(Weak<()>);
 
@@ -72,12 +72,12 @@ impl Wanted {
     }
 }
 
-/// When a request has to be over.
+/// The time by which a request must finish.
 #[derive(Debug, Clone)]
 pub(in crate::api) struct Deadline {
     clock: Arc<dyn Clock>,
     started: Duration,
-    /// All the time that it has.
+    /// The request's total timeout.
     pub(in crate::api) within: Duration,
 }
 
@@ -90,33 +90,33 @@ impl Deadline {
         self.within.saturating_sub(self.clock.monotonic().saturating_sub(self.started))
     }
 
-    /// Moves its end back by a time that does not count.
+    /// Extends the deadline by time that does not count against the request.
     pub(in crate::api) fn postpone(&mut self, by: Duration) {
         self.started += by;
     }
 
-    /// How long to wait for the replicas. With the last moments alone, a healthy cluster would leave the outcome unknown.
+    /// How long to wait for the replicas. It has a minimum: with too little time, even a healthy cluster would leave the outcome unknown.
     pub(in crate::api) fn for_replicas(&self) -> Duration {
         self.left().max(self.within / 2)
     }
 }
 
-/// Why work came to nothing.
+/// Why work stopped without a result.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in crate::api) enum Stop {
     /// Its budget is spent.
     Spent,
-    /// Its time is over, and it has waited for the larger part of that.
+    /// The deadline has passed, and most of the time was spent waiting.
     Waited,
-    /// It lists keys, and is to run again once this node's copy has caught up.
+    /// The command lists keys, and must run again once this node's copy has caught up.
     NeedsList,
-    /// It uses many keys that it was not given, and is to run again with the time of a large transaction.
+    /// The command uses many undeclared keys, and must run again with the timeout of a large transaction.
     NeedsTime,
-    /// It has not found these pages, and is to run again once they were looked for.
+    /// The command did not find these pages, and must run again after an attempt to fetch them.
     NeedsPages(Box<MissingPages>),
-    /// It makes a collection too large for one value, and is to run again once the cluster has said whether that may get pages.
+    /// The command makes a collection too large for one value, and must run again once the cluster has decided whether it may be paged.
     NeedsLevel,
-    /// Other commands hold the memory that it needs, and it is to run again once it has waited for that.
+    /// Other commands hold the memory that this one needs. It must wait for that memory and run again.
     NeedsMemory,
     Failed(ApiError),
 }
@@ -124,7 +124,7 @@ pub(in crate::api) enum Stop {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in crate::api) struct MissingPages {
     pub(in crate::api) pages: Vec<WantedPage>,
-    /// The keys of their heads.
+    /// The keys of the collections that the pages belong to.
     pub(in crate::api) heads: Vec<Key>,
 }
 
@@ -135,7 +135,7 @@ impl From<ApiError> for Stop {
 }
 
 impl Stop {
-    /// What to tell the client of `what`, such as "the script", that had so much time.
+    /// The error for the client. `what` names the work, such as "the script", and `within` is the time that it had.
     pub(in crate::api) fn error(self, what: &str, within: Duration) -> ApiError {
         let within = humantime::format_duration(within);
         match self {
@@ -156,10 +156,10 @@ impl Stop {
     }
 }
 
-/// What one piece of work may take.
+/// A limit, in steps or in time, on one unit of work.
 #[derive(Debug, Clone)]
 pub(in crate::api) struct Budget {
-    /// Steps until it ends, or until `time` is looked at.
+    /// The steps left until the budget is spent, or until `time` is checked.
     steps: Cell<usize>,
     time: Option<(Deadline, Wanted)>,
 }
@@ -169,12 +169,12 @@ impl Budget {
         Self { steps: Cell::new(steps), time: None }
     }
 
-    /// Lasts until the deadline, while the result is wanted.
+    /// A budget that lasts until the deadline, as long as the result is wanted.
     pub(in crate::api) fn until(deadline: Deadline, wanted: &Wanted) -> Self {
         Self { steps: Cell::new(0), time: Some((deadline, wanted.clone())) }
     }
 
-    /// Pays for what is about to be done.
+    /// Deducts the cost of work that is about to be done.
     pub(in crate::api) fn pay(&self, steps: usize) -> Result<(), Stop> {
         match self.steps.get().checked_sub(steps) {
             Some(left) => self.steps.set(left),
@@ -184,12 +184,12 @@ impl Budget {
         Ok(())
     }
 
-    /// Whether work of unknown cost may go on. It may not on a budget of steps.
+    /// Whether work of unknown cost may proceed. Never true for a budget of steps.
     pub(in crate::api) fn has_time(&self) -> bool {
         self.time.as_ref().is_some_and(|(deadline, wanted)| wanted.still() && !deadline.left().is_zero())
     }
 
-    /// Of a budget of steps.
+    /// The steps left. Only meaningful for a budget of steps.
     pub(in crate::api) fn steps_left(&self) -> usize {
         self.steps.get()
     }

@@ -1,7 +1,7 @@
-//! The commands that all pipelines of a node have under way. Pure.
+//! Limits on the pipelined commands in flight, per org and per node. Pure.
 //!
-//! Tasks and the driver serve in the order in which they are asked, so every client waits behind all of these. Once they are many, a
-//! connection begins no more than its small part of them, and the rest stays in its socket.
+//! Tasks and the driver serve requests in FIFO order, so every client waits behind all commands in flight. Once a limit is reached, a
+//! connection starts only a small share of commands, and the rest stay unread in its socket.
 
 use std::cmp::Ordering;
 use std::sync::Arc;
@@ -9,14 +9,14 @@ use std::sync::Arc;
 use super::pool::{Pool, PoolSpec};
 use crate::types::Org;
 
-/// So many commands of a connection are not counted, and never wait.
+/// This many commands per connection are not counted, and never wait.
 const FREE_COMMANDS: usize = 2;
 const ORG_COMMANDS_MAX: usize = 2_048;
 const NODE_COMMANDS_MAX: usize = 4 * ORG_COMMANDS_MAX;
-/// At a bound, a pipeline is sure of this part of an equal share. Otherwise the first ones would keep all places.
+/// At a limit, a pipeline is still guaranteed an equal share divided by this. Otherwise the first pipelines would keep all slots.
 const SURE_PART: usize = 4;
 
-/// Of the node, or of one org.
+/// The in-flight counters of the node, or of one org.
 #[derive(Debug)]
 pub(in crate::api) struct Crowd {
     pub(super) commands: Arc<Pool>,
@@ -43,7 +43,7 @@ impl Crowd {
     }
 }
 
-/// The commands that one connection has under way.
+/// One connection's commands in flight, as counted against the limits of its org and the node.
 pub(in crate::api) struct CrowdShare {
     crowd: Arc<Crowd>,
     org: Option<(Org, Crowd)>,
@@ -59,7 +59,7 @@ impl CrowdShare {
         self.len
     }
 
-    /// All of them count for the `org` of the last.
+    /// Adds a command. All of the connection's commands count against the `org` of the latest one.
     pub(in crate::api) fn add(&mut self, org: &Org) {
         let len = self.len + 1;
         if len >= FREE_COMMANDS && self.org.as_ref().is_none_or(|(known, _)| known != org) {
@@ -85,7 +85,7 @@ impl CrowdShare {
         change(&of_org.pipelines, before.is_some().into(), now.is_some().into());
     }
 
-    /// Whether the connection has to wait for one of them.
+    /// Whether the connection must wait for one of its commands to finish.
     pub(in crate::api) fn is_full(&self) -> bool {
         let Some((counted, (_, of_org))) = self.len.checked_sub(FREE_COMMANDS).zip(self.org.as_ref()) else {
             return false;

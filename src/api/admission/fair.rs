@@ -1,11 +1,11 @@
-//! Places for work, shared among orgs so that none can take them all.
+//! A fair semaphore: permits are shared among orgs so that no org can take them all.
 //!
-//! An org gets a place while it holds fewer than are free. So one org alone takes half of them at most, a second one half of the
-//! rest, and an org that holds none waits only where none is free. A place that is given back goes to the org that holds the
-//! fewest, and among such to each in turn. The jobs of one org begin in the order in which they came.
+//! An org gets a permit while it holds fewer than are free. So one org alone takes at most half of them, a second one half of the rest, and
+//! an org that holds none waits only if none is free. A released permit goes to the org that holds the fewest, with ties broken
+//! round-robin. The jobs of one org start in FIFO order.
 //!
-//! A job may take many places, one for each of its bytes. It gets them all as soon as it would get one, so a large job is not passed
-//! over for ever, and the bound is exceeded by less than one job.
+//! A job may take many permits, one per byte. It gets them all as soon as it would get one. So a large job does not starve, and the limit
+//! is exceeded by less than one job.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,31 +16,31 @@ use tokio::sync::oneshot;
 use super::pool::Pool;
 use crate::types::Org;
 
-/// See the [module](self).
+/// A set of permits that orgs share fairly. See the [module](self).
 #[derive(Debug)]
 pub(in crate::api) struct Places(Arc<Mutex<Occupancy>>);
 
 #[derive(Debug)]
 struct Occupancy {
     pool: Arc<Pool>,
-    /// An org that holds so many gets no more, however many are free.
+    /// An org that holds this many permits gets no more, however many are free.
     org_max: usize,
-    /// Counts up, to tell what came first.
+    /// A logical clock that orders arrivals and grants.
     ticks: u64,
-    /// Of the orgs that hold a place or wait for one. The node's own work counts as that of one more org.
+    /// The queue of each org that holds a permit or waits for one. The node's own work counts as one more org.
     lines: BTreeMap<Option<Org>, OrgLine>,
 }
 
 #[derive(Debug, Default)]
 struct OrgLine {
     held: usize,
-    /// The tick at which the org came, or last got a place.
+    /// The tick at which the org arrived, or last got a permit.
     served: u64,
-    /// By ticket, with how many places each wants. No more than there are requests under way.
+    /// The waiters by ticket, with how many permits each wants. Bounded by the number of requests in flight.
     waiting: BTreeMap<u64, (usize, oneshot::Sender<()>)>,
 }
 
-/// A place, or the claim to one. Dropping it gives it up.
+/// A permit, or a position in the queue for one. Dropping it releases either.
 pub(in crate::api) struct FairPlace {
     state: Arc<Mutex<Occupancy>>,
     org: Option<Org>,
@@ -54,13 +54,13 @@ impl Places {
         Self(Arc::new(Mutex::new(Occupancy { pool, org_max, ticks: 0, lines: BTreeMap::new() })))
     }
 
-    /// So many, without a gauge.
+    /// Creates `count` permits, without a gauge.
     #[cfg(test)]
     pub(super) fn of(count: usize) -> Self {
         Self::new(Pool::new(super::pool::PoolSpec::new("places", count), None))
     }
 
-    /// Waits for a place for work of `org`, or of the node itself.
+    /// Waits for a permit for work of `org`, or of the node itself.
     pub(in crate::api) async fn take(&self, org: Option<&Org>) -> FairPlace {
         self.take_many(org, 1).await
     }
@@ -69,12 +69,12 @@ impl Places {
         self.0.lock().lines.get(&Some(org.clone())).is_some_and(|line| !line.waiting.is_empty())
     }
 
-    /// Waits for `count` places, at least one, that are given up together.
+    /// Waits for `count` permits, at least one, which are released together.
     pub(in crate::api) async fn take_many(&self, org: Option<&Org>, count: usize) -> FairPlace {
         let (grant, granted) = oneshot::channel();
         let ticket = self.0.lock().join(org.cloned(), count, grant);
         let place = FairPlace { state: Arc::clone(&self.0), org: org.cloned(), ticket, count };
-        // The sender stays in its line until it has sent, or `place` is dropped.
+        // The sender stays in the queue until it has sent, or `place` is dropped.
         let _ = granted.await;
         place
     }
@@ -105,7 +105,7 @@ impl Occupancy {
 }
 
 impl FairPlace {
-    /// Gives it up, and changes how many places one org may hold from now on.
+    /// Releases the permit, and changes how many permits one org may hold from now on.
     pub(in crate::api) fn leave(self, org_max: impl FnOnce(usize) -> usize) {
         let mut state = self.state.lock();
         state.org_max = org_max(state.org_max);
@@ -133,7 +133,7 @@ mod tests {
 
     use super::*;
 
-    /// Sixteen `KEYS` of one org stopped the lists of all others.
+    /// Guards against sixteen `KEYS` of one org blocking the lists of all other orgs.
     #[test]
     fn an_org_takes_half_of_what_the_others_leave() {
         let places = Places::of(16);

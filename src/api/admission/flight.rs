@@ -1,6 +1,6 @@
-//! How much one connection has under way, and whether it may begin more. Pure.
+//! The in-flight limit of one connection: its commands and bytes in flight, and whether it may start more. Pure.
 //!
-//! A command that is begun will make its reply whether or not the client reads. So it counts by the row that it names, too.
+//! A command that has started produces its reply whether or not the client reads. So its cost includes the size of the row that it names.
 
 use std::sync::Arc;
 
@@ -9,19 +9,19 @@ use super::load::{GUESSED_BYTES, ORG_BYTES_MAX};
 use crate::api::metrics::Class;
 use crate::types::Org;
 
-/// The most commands of one connection that wait for something at once.
+/// The most commands that one connection may have in flight.
 const COMMANDS_MAX: usize = 256;
-/// While commands of its org wait for their turn, a connection begins no more than this. The rest stays in its socket.
+/// While commands of its org are queued for admission, a connection keeps at most this many bytes in flight. The rest stays in its socket.
 const CROWDED_BYTES_MAX: usize = 512 * 1024;
-/// A reply of unknown size counts as so much at most, so that several are under way however large values may be.
+/// The largest estimate for a reply of unknown size, so that several commands can be in flight however large values may be.
 const GUESSED_REPLY_BYTES_MAX: usize = 512 * 1024;
 
-/// What one command counts for.
+/// The estimated cost of one command, in bytes.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::api) struct Weight {
-    /// The memory that it holds from the beginning.
+    /// The memory that the command's input holds from the start.
     input_bytes: usize,
-    /// That, or the row that it finds or leaves.
+    /// The size of the input, or of the row that the command reads or writes, whichever is larger.
     pub(in crate::api) bytes: usize,
 }
 
@@ -32,7 +32,7 @@ impl From<usize> for Weight {
 }
 
 impl Weight {
-    /// Of a command whose row has `found` bytes, if that is known. `reply_bytes_max` is given where the reply may be the value.
+    /// The cost of a command whose row has `found` bytes, if known. `reply_bytes_max` is given if the reply may contain the value.
     pub(in crate::api) fn of_row(input_bytes: usize, found: Option<usize>, reply_bytes_max: Option<usize>) -> Self {
         let guessed = reply_bytes_max.map_or(GUESSED_BYTES, |max| max.min(GUESSED_REPLY_BYTES_MAX));
         Self::from(input_bytes).at_least(found.unwrap_or(guessed))
@@ -43,7 +43,7 @@ impl Weight {
     }
 }
 
-/// The commands under way, together.
+/// The totals of one connection's commands in flight.
 pub(in crate::api) struct Flight {
     commands: CrowdShare,
     pub(in crate::api) writes: usize,

@@ -1,13 +1,14 @@
-//! The bytes that are under way in agreement: one bound for the node, which orgs share as they share [places](super::fair).
+//! Limits the bytes that are being replicated at once. Orgs share the node's limit as [fair permits](super::fair), one per byte.
 //!
-//! The driver, the journal and the links to peers serve in the order in which they are asked. So heavy commands wait here, where
-//! they hold up nothing. A command weighs what it sends or what its keys hold on this node, whichever is more. A light one passes.
+//! The driver, the journal and the links to peers serve requests in FIFO order. So *heavy* (large) commands wait here, where they block
+//! nothing else. A command's size is estimated as the bytes that it sends or that its keys hold on this node, whichever is more. A *light*
+//! (small) command never waits.
 //!
-//! An org's bound shrinks while heavy commands are slow, and grows back while they are quick. On a slow link or disk the full bound
-//! would make rounds send their values again, and so get slower still.
+//! An org's limit shrinks while heavy commands are slow, and grows back while they are fast. On a slow link or disk, the full limit would
+//! make rounds resend their values, and so get slower still.
 //!
-//! A batch of commands takes the latches of its keys first, then its place among the commands that change many rows, then its memory
-//! (`attempts.rs`). One that waits here holds no other place here.
+//! A batch of commands first takes the latches of its keys, then a permit for commands that change many rows, then its memory
+//! (`attempts.rs`). A command that waits here holds no other permit of this module.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,22 +27,22 @@ use crate::store::transaction::{KEY_COST_BYTES, SMALL_KEYS_MAX};
 use crate::store::update::Writes;
 use crate::types::{Key, Org, ShardId};
 
-/// No command of an org begins while so many of its bytes are under way. All orgs together have twice as many. Fewer under a
-/// small limit of memory.
+/// No heavy command of an org starts while this many of its bytes are in flight. The limit for all orgs together is twice that. Both are
+/// lower under a small memory limit.
 pub(in crate::api) const ORG_BYTES_MAX: usize = MemoryBounds::UNLIMITED.org_load;
-/// What that bound shrinks to.
+/// The minimum to which an org's limit shrinks.
 const ORG_BYTES_MIN: usize = 512 * 1024;
-/// A command is slow that takes this part of the default timeout: 400 ms of 2 s, after which a round asks again.
+/// A command is slow if it takes the default timeout divided by this: 400 ms of 2 s, after which a round resends its requests.
 const SLOW_PART: u32 = 5;
-/// Up to here a command's bytes cost less than its round.
+/// Up to this size, a command's bytes cost less than its round.
 const LIGHT_BYTES_MAX: usize = 4 * 1024;
-/// What a row is taken to weigh whose size cannot be told.
+/// The estimate for a row whose size is unknown.
 pub(in crate::api) const GUESSED_BYTES: usize = 64 * 1024;
-/// What several keys hold counts so many times: it travels with the promises, with the bundle, and often with what is made of it.
+/// In a multi-key command, stored bytes count this many times: they are sent in the promises, in the bundle, and often in the new values.
 pub(in crate::api) const BUNDLED_TIMES: usize = 3;
-/// How many threads weigh rows in slow files. One org gets half of them, which leaves each shard a connection for the driver.
+/// How many threads look up row sizes in slow files. One org gets half of them, which leaves each shard a connection for the driver.
 const WEIGHERS_MAX: usize = 6;
-/// How long a heavy write waits for shard files that fall behind, and how often it looks at them.
+/// How long a heavy write waits while writes to the shard files fall behind, and how often it checks them.
 const BRAKE_MAX: Duration = Duration::from_secs(1);
 const BRAKE_STEP: Duration = Duration::from_millis(10);
 
@@ -53,7 +54,7 @@ pub(in crate::api) struct Load {
     timeout_default: Duration,
     timeout_max: Duration,
     quorum: Places,
-    /// Local writes have a bound of their own: they must not wait for commands that wait for a quorum.
+    /// Local writes have their own limit: they must not wait behind commands that wait for a quorum.
     local: Places,
     weighers: Places,
 }
@@ -63,23 +64,23 @@ pub(in crate::api) struct Load {
 pub(in crate::api) struct Demand<'a> {
     pub(in crate::api) shard: &'a ShardId,
     pub(in crate::api) keys: &'a [Key],
-    /// What it sends, or is known to leave.
+    /// The bytes that the command sends, or is known to store.
     pub(in crate::api) bytes: usize,
     pub(in crate::api) writes: Writes,
     pub(in crate::api) consistency: Consistency,
-    /// The one that its client named.
+    /// The timeout that the client gave, if any.
     pub(in crate::api) timeout: Option<Duration>,
 }
 
-/// Lets a command be under way, and counts its bytes until it is dropped.
+/// A command's admission permit. The command's bytes count as in flight until it is dropped.
 pub(in crate::api) struct Pass {
-    /// Of a heavy command.
+    /// Only a heavy command holds fair permits.
     place: Option<FairPlace>,
-    /// When its agreement counts as slow. None while it computes, which says nothing of links and disks.
+    /// The time after which replication counts as slow. `None` while the command computes, which says nothing about links and disks.
     quick: Option<Deadline>,
     bytes: usize,
     org_bytes_max: usize,
-    /// The time that the command has from here on.
+    /// The time that the command has left after admission.
     pub(in crate::api) timeout: Duration,
 }
 
@@ -92,7 +93,7 @@ impl Pass {
         self.bytes
     }
 
-    /// Gives its place back, for a command that is about to wait anew.
+    /// Releases the permits, for a command that is about to wait again.
     pub(in crate::api) fn leave(&mut self) {
         self.place = None;
     }
@@ -133,12 +134,12 @@ impl Load {
         Self { store, replicator, clock, timeout_default, timeout_max, quorum, local, weighers }
     }
 
-    /// Waits until the command may begin. A timeout that its client named includes the wait; the default begins after it.
+    /// Waits until the command may start. A timeout given by the client includes this wait. The default timeout starts after it.
     pub(in crate::api) async fn enter(&self, demand: Demand<'_>) -> Result<Pass, ApiError> {
         self.enter_weighed(demand, None).await
     }
 
-    /// [`Load::enter`] for a caller that may have `found` how many bytes the keys hold.
+    /// [`Load::enter`] for a caller that may already know how many bytes the keys hold (`found`).
     pub(in crate::api) async fn enter_weighed(
         &self,
         demand: Demand<'_>,
@@ -154,7 +155,7 @@ impl Load {
         }
     }
 
-    /// Has a command wait anew that turns out to send far more than it was let in with.
+    /// Makes a command wait for admission again if it turns out to send far more than it was admitted with.
     pub(in crate::api) async fn grow(&self, pass: &mut Pass, demand: Demand<'_>) -> Result<(), ApiError> {
         if is_heavy(demand.bytes) && demand.bytes / 2 > pass.bytes {
             pass.place = None;
@@ -172,12 +173,12 @@ impl Load {
         Deadline::after(&self.clock, self.timeout_default / SLOW_PART)
     }
 
-    /// Whether commands of `org` wait.
+    /// Whether any command of `org` is waiting for admission.
     pub(in crate::api) fn is_crowded(&self, org: &Org) -> bool {
         self.quorum.is_waited_for(org) || self.local.is_waited_for(org)
     }
 
-    /// The command's weight, where that takes no waiting for a file, and few looks at one.
+    /// The command's size estimate, if that takes only a few lookups and no waiting for a file.
     pub(in crate::api) fn weigh_at_once(&self, demand: Demand<'_>) -> Option<usize> {
         if demand.keys.len() > SMALL_KEYS_MAX {
             return None;
@@ -200,7 +201,7 @@ impl Load {
     async fn weigh(&self, demand: Demand<'_>) -> Result<usize, ApiError> {
         let open =
             async || self.store.get(demand.shard).await.map_err(|error| ApiError::from_store(error, Written::No));
-        // Opened without a place, as a locked file takes seconds; and not held meanwhile, as few files may be open.
+        // Open the file before taking a permit, as a locked file takes seconds. Do not hold it while waiting, as few files may be open.
         open().await?;
         if let Some(bytes) = self.weigh_at_once(demand) {
             return Ok(bytes);
@@ -220,7 +221,7 @@ impl Load {
     async fn wait(&self, demand: Demand<'_>, weight: Option<usize>, timeout: Duration) -> Result<Pass, ApiError> {
         let _span = crate::traces::span("wait for room");
         let named = demand.timeout.map(|_| Deadline::after(&self.clock, timeout));
-        // With the last moments alone, a healthy cluster would leave the outcome unknown.
+        // Keep a quarter of the client's timeout for the round: with less, even a healthy cluster would leave the outcome unknown.
         let patience = Deadline::after(&self.clock, if named.is_some() { timeout / 4 * 3 } else { self.timeout_max });
         let bytes = match weight {
             Some(bytes) => bytes,
@@ -245,7 +246,7 @@ impl Load {
             Consistency::Quorum => &self.quorum,
             Consistency::Local => &self.local,
         };
-        // The heaviest command leaves room for another org.
+        // Capped, so that even the largest command leaves capacity for another org.
         let taken = places.take_many(Some(&demand.shard.org), bytes.min(self.org_bytes_max()));
         let place = tokio::time::timeout(patience.left(), taken)
             .await

@@ -1,16 +1,16 @@
-//! Admission control: how much may be under way at once, and who waits or is refused beyond that.
+//! Admission control: how much work may be in flight at once, and which requests wait or are refused beyond that.
 //!
-//! Each bound is a [`pool::Pool`], and [`pools`] has them all. They differ in what happens at the bound:
+//! Each limit is a [`pool::Pool`], and [`pools`] has them all. They differ in what happens to a request at the limit:
 //!
-//! | at the bound | file | for |
+//! | at the limit | file | for |
 //! | --- | --- | --- |
 //! | refused | `pool.rs` | input, answers, subscriptions |
-//! | waits, and orgs take turns | `fair.rs` | threads (`work.rs`), bytes in agreement (`load.rs`) |
-//! | gives back, waits and runs again | `work_memory.rs` | the memory of large commands |
-//! | its connection begins nothing more | `backlog.rs`, `crowd.rs`, `flight.rs` | replies, commands of pipelines |
+//! | waits in a queue that is fair among orgs | `fair.rs` | threads (`work.rs`), bytes in replication (`load.rs`) |
+//! | releases its memory, waits and runs again | `work_memory.rs` | the memory of large commands |
+//! | its connection starts no more requests | `backlog.rs`, `crowd.rs`, `flight.rs` | replies, commands of pipelines |
 //!
-//! `budget.rs` counts processor time. A command takes what it needs in this order, and gives a later one up before it waits for an
-//! earlier one: the latches of its keys, a place among the wide commands, memory, bytes in agreement, a thread.
+//! `budget.rs` counts CPU time. To avoid deadlock, a command acquires resources in this order, and releases a later one before it waits for
+//! an earlier one: the latches of its keys, a permit for commands that change many rows, memory, bytes in replication, a thread.
 
 pub(super) mod backlog;
 pub(super) mod budget;

@@ -1,8 +1,8 @@
-//! A bound that all connections of a node share, in bytes or in places. A pool may be part of a larger one, and has a part for each org.
+//! A limit, in bytes or in slots, that all connections of a node share. A pool may have a parent pool, and has a child pool per org.
 //!
-//! Every connection has bounds of its own, but a thousand of them multiply. So whatever is buffered beyond a small allowance is a
-//! [`Share`] of a pool. Within the allowance a share touches nothing that others use. A request for which there is no room left is read
-//! to its end, thrown away, and answered as busy.
+//! Every connection has its own limits, but with a thousand connections those add up. So whatever a connection buffers beyond a small
+//! allowance is reserved as a [`Share`] of a pool. Within the allowance, a share touches no shared state. A request that does not fit into
+//! the pool is read to its end, discarded, and answered as busy.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -16,46 +16,46 @@ use super::budget::Deadline;
 use crate::api::error::ApiError;
 use crate::types::Org;
 
-/// How many bytes of input all connections of a node may buffer together, beyond their allowances. Less under a limit of memory.
+/// How many bytes of input all connections of a node may buffer together, beyond their allowances. Lower under a memory limit.
 pub const INPUT_BYTES_MAX: usize = 256 * 1024 * 1024;
-/// What each connection may buffer without asking, in bytes.
+/// The bytes that each connection may buffer without a reservation.
 pub(in crate::api) const ALLOWANCE_BYTES: usize = 32 * 1024;
-/// What each command may hold without asking while it is worked out, in bytes.
+/// The bytes that each command may hold without a reservation while it executes.
 pub(in crate::api) const WORK_ALLOWANCE_BYTES: usize = 256 * 1024;
-/// Room is taken in steps of this, so that it is seldom asked for.
+/// Reservations grow in steps of this size, so that the pool is rarely touched.
 const STEP_BYTES: usize = 16 * 1024;
 
-/// How often an answer that waits for room looks for it.
+/// How often a reply that waits for memory checks the pool again.
 pub(in crate::api) const LOOK_EVERY: Duration = Duration::from_millis(10);
 
-/// What a pool is for, and how much it gives.
+/// The purpose and the limits of a pool.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::api) struct PoolSpec {
-    /// What takes it up, for refusals.
+    /// What the pool holds, for error messages.
     pub(in crate::api) what: &'static str,
     pub(in crate::api) max: usize,
     pub(in crate::api) org_max: usize,
-    /// What each share holds without taking anything.
+    /// How much each share may hold without reserving from the pool.
     pub(in crate::api) allowance: usize,
 }
 
 impl PoolSpec {
-    /// One org may take all, and there is no allowance.
+    /// A spec with no limit per org and no allowance.
     pub(in crate::api) fn new(what: &'static str, max: usize) -> Self {
         Self { what, max, org_max: max, allowance: 0 }
     }
 }
 
-/// A bound, and how much of it is taken.
+/// A limit, and how much of it is in use.
 #[derive(Debug)]
 pub(in crate::api) struct Pool {
     spec: PoolSpec,
     taken: AtomicUsize,
-    /// What is taken here is taken there too.
+    /// Whatever is reserved in this pool is also reserved in its parent.
     parent: Option<Arc<Self>>,
-    /// Whose part of its parent it is.
+    /// The org, if this is an org's child pool.
     org: Option<Org>,
-    /// The parts that orgs have some of.
+    /// The child pools that are in use, by org.
     parts: Mutex<HashMap<Org, Weak<Self>>>,
 }
 
@@ -76,22 +76,22 @@ impl Pool {
         self.taken.load(Ordering::Relaxed)
     }
 
-    /// Whether this one, or one that it is part of, has nothing left.
+    /// Whether this pool or one of its ancestors is full.
     pub(in crate::api) fn is_exhausted(&self) -> bool {
         self.taken() >= self.spec.max || self.parent.as_deref().is_some_and(Self::is_exhausted)
     }
 
-    /// By how much this one, or one that it is part of, is over its bound.
+    /// By how much this pool or one of its ancestors exceeds its limit.
     pub(in crate::api) fn excess(&self) -> usize {
         self.taken().saturating_sub(self.spec.max).max(self.parent.as_deref().map_or(0, Self::excess))
     }
 
-    /// A share of nothing, to be resized.
+    /// An empty share, to be resized.
     pub(in crate::api) fn share(self: &Arc<Self>) -> Share {
         Share { pool: Arc::clone(self), taken: 0, org: None }
     }
 
-    /// An empty share that counts in the part of `org`.
+    /// An empty share that counts against the child pool of `org`.
     pub(in crate::api) fn share_for(self: &Arc<Self>, org: &Org) -> Share {
         Share { pool: Arc::clone(self), taken: 0, org: Some(org.clone()) }
     }
@@ -112,7 +112,7 @@ impl Pool {
         })
     }
 
-    /// Takes so much, or nothing.
+    /// Reserves all of `amount`, or fails and reserves nothing.
     pub(in crate::api) fn take(&self, amount: usize) -> Result<(), ApiError> {
         let take = |taken: usize| taken.checked_add(amount).filter(|taken| *taken <= self.spec.max);
         self.taken.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).map_err(|_| self.refusal())?;
@@ -120,7 +120,7 @@ impl Pool {
         above.inspect_err(|_| _ = self.taken.fetch_sub(amount, Ordering::Relaxed))
     }
 
-    /// Counts what exists already, whatever the bound.
+    /// Counts something that already exists, even beyond the limit.
     pub(in crate::api) fn add(&self, amount: usize) {
         if let Some(parent) = &self.parent {
             parent.add(amount);
@@ -144,12 +144,12 @@ impl Pool {
     }
 }
 
-/// What one connection or request has taken. Dropping it gives it back.
+/// The reservation of one connection or request. Dropping it releases the reservation.
 #[derive(Debug)]
 pub(in crate::api) struct Share {
     pool: Arc<Pool>,
     taken: usize,
-    /// Whose it is, until it takes something. From then on `pool` is that org's part.
+    /// The org that the share is for, until its first reservation. From then on `pool` is that org's child pool.
     org: Option<Org>,
 }
 
@@ -158,7 +158,7 @@ impl Share {
         self.taken
     }
 
-    /// Makes this the share of `bytes`. An error leaves it as it was.
+    /// Resizes the reservation to cover `bytes`. On error it is unchanged.
     pub(in crate::api) fn resize(&mut self, bytes: usize) -> Result<(), ApiError> {
         let wanted = bytes.saturating_sub(self.pool.spec.allowance).next_multiple_of(STEP_BYTES);
         if wanted < self.taken {
@@ -173,7 +173,7 @@ impl Share {
         Ok(())
     }
 
-    /// Resizes the share, and waits for room until the deadline.
+    /// Resizes the share, waiting until the deadline for capacity.
     pub(in crate::api) async fn resize_by(&mut self, bytes: usize, deadline: &Deadline) -> Result<(), ApiError> {
         loop {
             match self.resize(bytes) {

@@ -14,7 +14,7 @@ use crate::telemetry;
 
 #[derive(Debug)]
 pub(in crate::api) struct Pools {
-    /// All pools of memory are part of it. None without a limit of memory.
+    /// The parent of all memory pools. `None` without a memory limit.
     clients: Option<Arc<Pool>>,
     pub(in crate::api) input: Arc<Pool>,
     pub(in crate::api) answers: Arc<Pool>,
@@ -27,7 +27,7 @@ pub(in crate::api) struct Pools {
     named: NamedPools,
 }
 
-/// By the labels of their gauges.
+/// The pools, each with the label of its gauge.
 #[derive(Debug, Default)]
 struct NamedPools(Mutex<Vec<(&'static str, Arc<Pool>)>>);
 
@@ -68,7 +68,7 @@ impl Pools {
         Self { clients, input, answers, subscriptions, peer_subscriptions, mailboxes, tracking, work, crowd, named }
     }
 
-    /// The pool for the replies that wait on a socket, whose bound is a setting.
+    /// Creates the pool for a socket's buffered replies, whose limit is configurable.
     pub(in crate::api) fn replies(&self, max: usize) -> Arc<Pool> {
         let spec = PoolSpec {
             allowance: self.answers.allowance(),
@@ -77,12 +77,12 @@ impl Pools {
         self.named.add("replies_bytes", Pool::new(spec, self.clients.clone()))
     }
 
-    /// A further pool, for which orgs take turns.
+    /// Creates an additional pool, of permits that orgs share fairly.
     pub(in crate::api) fn places(&self, name: &'static str, count: usize) -> Places {
         self.named.places(name, count)
     }
 
-    /// Sets the gauges. They are sampled, so that requests do nothing for them.
+    /// Updates the gauges. They are sampled, so they cost requests nothing.
     pub(in crate::api) fn show(&self) {
         for (name, pool) in self.named.0.lock().iter().filter(|(_, pool)| pool.max() < usize::MAX) {
             gauge!(telemetry::POOL_USED, "pool" => *name).set(pool.taken() as f64);

@@ -1,6 +1,6 @@
-//! Work that takes long, done beside the threads that serve. Orgs share the places for it: see [`fair`](super::fair).
+//! Runs long jobs off the async worker threads. Orgs share the permits for that: see [`fair`](super::fair).
 //!
-//! Dropping the future of a job ends the job: one that waits for a place is never begun, and one that runs learns of it from
+//! Dropping a job's future cancels the job. A job that still waits for a permit never starts, and a running job finds out through
 //! [`Wanted`].
 
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use crate::store::error::Error as StoreError;
 use crate::types::Org;
 
 impl Service {
-    /// Runs a job that reads the store, for `org` or for the node itself, where it may block.
+    /// Runs a job that reads the store, for `org` or for the node itself, on a thread that may block.
     pub(in crate::api) async fn blocking<T: Send + 'static>(
         &self,
         org: Option<&Org>,
@@ -29,7 +29,7 @@ impl Service {
         Deadline::after(&self.clock, within)
     }
 
-    /// Runs a job that only computes. Returns by the deadline, even where the job is slow to notice it.
+    /// Runs a CPU-bound job. Returns by the deadline, even if the job is slow to notice it.
     pub(in crate::api) async fn compute<T: Send + 'static>(
         &self,
         org: &Org,
@@ -56,7 +56,7 @@ async fn run<T: Send + 'static>(
     let waiting = Arc::new(());
     let wanted = Wanted::as_long_as(&waiting);
     let ended = crate::blocking::spawn(move || {
-        // Held by the job itself, which takes a moment to notice that it is not wanted.
+        // The job itself holds the permit, because it takes a moment to notice that it was cancelled.
         let _place = place;
         job(&wanted)
     });

@@ -1,8 +1,8 @@
-//! The memory of scripts, transactions and other large commands, counted before it is taken.
+//! The memory budget of scripts, transactions and other large commands. Memory is reserved before it is allocated.
 //!
-//! A command says what it is about to hold. Where the pool lacks that, it stops with [`Stop::NeedsMemory`], gives back all that it has,
-//! waits for more, and runs again. So no two commands wait for each other. Those that need much wait in one queue, which no other
-//! large one passes.
+//! A command declares what it is about to hold. If the pool lacks that much, the command stops with [`Stop::NeedsMemory`], releases all its
+//! memory, waits for a larger reservation, and runs again. So commands cannot deadlock. Commands that need much memory wait in one queue,
+//! and no other large command overtakes them.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -17,21 +17,21 @@ use crate::api::error::ApiError;
 use crate::memory::MemoryBounds;
 use crate::types::Org;
 
-/// How many copies agreement makes of a transaction's rows: for the peers, the journal and the file.
+/// How many copies replication makes of a transaction's rows: for the peers, the journal and the file.
 pub(in crate::api) const AGREEMENT_COPIES: usize = 4;
-/// A command that needs no more than this part of the pool does not queue.
+/// A command that needs no more than the pool's size divided by this does not queue.
 const SMALL_PART: usize = 40;
-/// For so long the first in the queue waits while no work is under way. Then it is other clients' input, replies or subscriptions that
-/// take up the memory, and they may stay.
+/// How long the first command in the queue waits while no other command holds work memory. In that case the memory is used by other
+/// clients' input, replies or subscriptions, which may never be released.
 const IDLE_WAIT_MAX: Duration = Duration::from_secs(2);
 
-/// What a command holds. The most of each counts, until the command has ended.
+/// What a command uses memory for. The peak of each use counts until the command ends.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::api) enum MemoryUse {
     Rows,
     Elements,
     Pages,
-    /// A collection in one piece, and what is made of it.
+    /// A whole collection as one value, and what is derived from it.
     Copies,
     Script,
     Reply,
@@ -40,12 +40,12 @@ pub(in crate::api) enum MemoryUse {
 
 const USES: usize = MemoryUse::Agreement as usize + 1;
 
-/// Of one node.
+/// The pool of work memory of one node.
 #[derive(Debug)]
 pub(in crate::api) struct WorkPool {
     pool: Arc<Pool>,
     bounds: MemoryBounds,
-    /// One place, for the command that is next.
+    /// A single permit, held by the command at the head of the queue.
     queue: Places,
     queued: AtomicUsize,
 }
@@ -55,7 +55,7 @@ impl WorkPool {
         Arc::new(Self { pool, bounds: *bounds, queue, queued: AtomicUsize::new(0) })
     }
 
-    /// For one request, or one batch of commands.
+    /// An empty reservation for one request, or one batch of commands.
     pub(in crate::api) fn memory(self: &Arc<Self>) -> WorkMemory {
         WorkMemory(self.bounds.limit.map(|_| {
             let held = HeldWork {
@@ -74,7 +74,7 @@ impl WorkPool {
     }
 }
 
-/// What one request has of the pool, until its last clone is dropped. Without a limit of memory nothing is counted.
+/// One request's reservation in the pool, held until its last clone is dropped. Without a memory limit nothing is counted.
 #[derive(Debug, Clone)]
 pub(in crate::api) struct WorkMemory(Option<Arc<(Arc<WorkPool>, Mutex<HeldWork>)>>);
 
@@ -83,7 +83,8 @@ struct HeldWork {
     share: Share,
     uses: [usize; USES],
     reserved: usize,
-    /// What it was refused. It gets nothing until it has waited, so that a command cannot go on past a refusal.
+    /// The size of the reservation that was refused. All further ones fail until the command has waited, so that it cannot ignore a
+    /// refusal.
     lacks: Option<usize>,
     has_large_script: bool,
 }
@@ -95,7 +96,7 @@ impl HeldWork {
 }
 
 impl WorkMemory {
-    /// Counts so many bytes for this use.
+    /// Reserves `bytes` for this use.
     pub(in crate::api) fn hold(&self, what: MemoryUse, bytes: usize) -> Result<(), Stop> {
         let Some((work, held)) = self.0.as_deref() else { return Ok(()) };
         let max = work.bounds.held;
@@ -117,14 +118,14 @@ impl WorkMemory {
         held.lacks.map_or(Ok(()), |_| Err(Stop::NeedsMemory))
     }
 
-    /// The bytes that a script's state may grow by, and whether that is all that any script gets.
+    /// The bytes by which a script's Lua state may grow, and whether that is the maximum for any script.
     pub(in crate::api) fn for_script(&self) -> (usize, bool) {
         let Some((work, held)) = self.0.as_deref() else { return (MemoryBounds::UNLIMITED.script, true) };
         let bytes = if held.lock().has_large_script { work.bounds.script } else { work.bounds.script_first };
         (bytes, bytes == work.bounds.script)
     }
 
-    /// The script needs more than it was tried with.
+    /// Records that the script needs more memory than it was given in this attempt.
     pub(in crate::api) fn ask_for_large_script(&self) {
         if let Some((work, held)) = self.0.as_deref() {
             let held = &mut *held.lock();
@@ -132,12 +133,12 @@ impl WorkMemory {
         }
     }
 
-    /// Keeps no more than so many bytes. What it was used for is gone.
+    /// Shrinks the reservation to at most `bytes`, and resets the recorded uses.
     pub(in crate::api) fn shrink_to(&self, bytes: usize) {
         if let Some((_, held)) = self.0.as_deref() {
             let held = &mut *held.lock();
             held.uses = [0; USES];
-            // Giving back cannot fail.
+            // Shrinking cannot fail.
             let _ = held.reserve(bytes.min(held.reserved));
         }
     }
@@ -148,7 +149,7 @@ impl WorkMemory {
         self.wait_for(lacks.unwrap_or(0).saturating_mul(2), org, deadline).await
     }
 
-    /// Gives back what it has, and waits for so many bytes.
+    /// Releases the current reservation, and waits for one of `bytes`.
     pub(in crate::api) async fn wait_for(&self, bytes: usize, org: &Org, deadline: &Deadline) -> Result<(), ApiError> {
         let Some((work, held)) = self.0.as_deref() else { return Ok(()) };
         self.shrink_to(0);

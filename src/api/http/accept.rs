@@ -1,4 +1,4 @@
-//! `Accept` (RFC 9110, section 12.5.1): which of the media types that there are the client likes best.
+//! Content negotiation by `Accept` (RFC 9110, section 12.5.1): which of the available media types the client prefers.
 
 use std::cmp::Reverse;
 
@@ -17,12 +17,12 @@ impl Range {
         let mut parts = text.split(';').map(|part| part.trim().to_ascii_lowercase());
         let kind = parts.next().unwrap_or_default();
         let weight = parts.find_map(|part| part.strip_prefix("q=").map(|weight| weight.parse().ok()));
-        // What is no weight counts as none given.
+        // An invalid weight is treated as absent.
         let weight = weight.flatten().filter(|weight| (0.0..=1.0).contains(weight)).unwrap_or(1.0);
         Self { kind, weight }
     }
 
-    /// How closely it names `kind`; none where it is of others.
+    /// How specifically the range matches `kind`, or `None` if it does not match.
     fn closeness(&self, kind: &str) -> Option<u8> {
         match self.kind.strip_suffix('*') {
             None => (self.kind == kind).then_some(2),
@@ -32,22 +32,21 @@ impl Range {
     }
 }
 
-/// The one of `offers`, each with its media type in lower case, that the client gives the most weight; of several the one that
-/// it names most closely, then the one that it names first, then the first offer. None where it accepts none of them, or
-/// says nothing.
+/// The offer to which the client gives the highest weight. Each of `offers` has its media type in lower case. Ties go to the most specific
+/// match, then to the range listed first, then to the first offer. `None` if the client accepts none of them, or sent no `Accept`.
 pub(super) fn preferred<T: Copy>(headers: &HeaderMap, offers: &[(&str, T)]) -> Option<T> {
     let accepted = headers.get_all(ACCEPT).iter().filter_map(|value| value.to_str().ok());
     let ranges: Vec<_> = accepted.flat_map(|value| value.split(',')).map(Range::parse).collect();
     let rated = offers.iter().filter_map(|(kind, offer)| {
         let found = ranges.iter().zip(0..).filter_map(|(range, at)| Some((range.closeness(kind)?, Reverse(at), range)));
-        // The closest range alone says what weight a type has.
+        // Only the most specific range determines a type's weight.
         let (closeness, at, range) = found.max_by_key(|(closeness, at, _)| (*closeness, *at))?;
         (range.weight > 0.0).then_some(((range.weight, closeness, at), *offer))
     });
     rated.reduce(|best, next| if next.0 > best.0 { next } else { best }).map(|(_, offer)| offer)
 }
 
-/// Says of an answer that its media type was chosen so.
+/// Marks a response as depending on `Accept`.
 pub(super) fn varying(mut response: Response) -> Response {
     response.headers_mut().insert(VARY, HeaderValue::from_static("accept"));
     response

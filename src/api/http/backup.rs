@@ -1,11 +1,12 @@
 //! `GET /v1/backup`: the shards to copy, and a copy of one.
 //!
-//! `GET /v1/backup?org=&consistency=` answers `{"cluster","node","version","shards":[{"org","namespace"}]}`, of every org
-//! where none is named. `GET /v1/backup/{org}/{ns}?consistency=` answers with a whole SQLite database, or 404.
-//! `consistency` is `quorum` by default: the copy has every write that any node acknowledged before the request. `local`
-//! takes this node's copy, where that is sound and whole. With `salvage=true` beside it the answer is whatever the node has, and the
-//! header `Outrigger-Flaw` says what is wrong with that. A copy with pages is given only to a caller that says `format=3`,
-//! and one with streams `format=4`.
+//! `GET /v1/backup?org=&consistency=` returns `{"cluster","node","version","shards":[{"org","namespace"}]}`, for all orgs if none is given.
+//! `GET /v1/backup/{org}/{ns}?consistency=` returns a complete SQLite database, or 404.
+//!
+//! `consistency` is `quorum` by default: the copy has every write that any node acknowledged before the request. `local` takes this node's
+//! copy, if that is undamaged and complete. With `salvage=true` in addition, the response is whatever the node has, and the header
+//! `Outrigger-Flaw` says what is wrong with it. A copy with pages is given only to a caller that sends `format=3`, and a copy with streams
+//! requires `format=4`.
 
 use std::io;
 
@@ -48,7 +49,7 @@ struct CopyOptions {
     consistency: Option<String>,
 }
 
-/// What there is to copy.
+/// Lists the shards to copy.
 pub(super) async fn list(guest: Guest, request: Request) -> Result<Response, ApiError> {
     let options: BackupListOptions = request::query(request.uri())?;
     let consistency = request::consistency(options.consistency.as_deref(), Consistency::Quorum)?;
@@ -72,7 +73,7 @@ pub(super) async fn copy(guest: Guest, request: Request) -> Result<Response, Api
         }
     };
     let copied = copied.ok_or_else(|| ApiError::NotFound(format!("there is no shard {shard}")))?;
-    // Earlier programs would leave the pages out of a repository, and say nothing.
+    // Older versions of the program would silently leave the pages out of a repository.
     if let Some(format) = copied.copy.format().filter(|format| *format > options.format) {
         return Err(ApiError::Invalid(format!(
             "shard {shard} has large collections or streams, so its file is of format {format}: back it up with an outrigger as new as this \
@@ -80,7 +81,7 @@ pub(super) async fn copy(guest: Guest, request: Request) -> Result<Response, Api
         )));
     }
     let (bytes, flaw) = (copied.copy.bytes(), copied.flaw);
-    // After an error the body ends before its announced length, which no client takes for its end.
+    // After an error the body ends before its announced length, so no client mistakes it for complete.
     let pieces = futures_util::stream::try_unfold((copied, 0), |(copied, at)| piece(copied, at));
     let mut response = Body::from_stream(pieces).into_response();
     let headers = response.headers_mut();
@@ -92,7 +93,7 @@ pub(super) async fn copy(guest: Guest, request: Request) -> Result<Response, Api
     Ok(response)
 }
 
-/// The piece of a copy from `at` on, and where to go on; none at its end.
+/// The chunk of a copy at offset `at`, and the next offset. `None` at the end.
 async fn piece(copied: Copied, at: u64) -> io::Result<Option<(Bytes, (Copied, u64))>> {
     let read = blocking::spawn(move || {
         let bytes = PIECE_BYTES.min(copied.copy.bytes().saturating_sub(at));

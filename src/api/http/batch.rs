@@ -15,8 +15,8 @@
 //! A `put` has a `text`, which is stored as UTF-8, or a `value`: base64 in JSON and binary in MessagePack.
 //! A version is a string in JSON, where a number is read too, and an integer
 //! in MessagePack. At most [`OPS_MAX`] operations and [`BODY_BYTES_MAX`] bytes.
-//! Operations on the same key take effect in their order, others at the same time. `?consistency=` is that of all of
-//! them - left out, gets are local and writes want a quorum -, `?timeout=` that of each operation.
+//! Operations on the same key take effect in their order, and others run concurrently. `?consistency=` applies to all operations. By
+//! default, gets are local and writes need a quorum. `?timeout=` applies to each operation.
 //!
 //! The answer is in the same format unless `Accept` names the other one: 200 and one result per operation, in order:
 //!
@@ -30,9 +30,9 @@
 //! ]}
 //! ```
 //!
-//! `status` is what the same request would have been answered alone; a failed result has the members of a problem, and
-//! the current version as `upd` where its condition failed on one. A request with an operation that cannot be read, or
-//! whose key or value is out of bounds, is refused as a whole before anything is done.
+//! `status` is what the operation would have got as a request of its own. A failed result has the members of an RFC 9457 problem, and the
+//! current version as `upd` if its condition failed on an existing value. If any operation is malformed, or has a key or value that is too
+//! large, the whole request is refused before anything is done.
 
 use axum::extract::Request;
 use axum::response::Response;
@@ -84,7 +84,7 @@ struct BatchPutBody {
     ttl: Option<String>,
     #[serde(default)]
     keep_ttl: bool,
-    /// These come last, and have a default: MessagePack may have the fields by their order.
+    /// These fields come last and have defaults, because MessagePack may encode fields by position.
     #[serde(default)]
     text: Option<String>,
     #[serde(rename = "type", default)]
@@ -119,7 +119,7 @@ pub(super) struct ResultBody {
     upd: Option<Ballot>,
     #[serde(skip_serializing_if = "Option::is_none")]
     expires: Option<Expiry>,
-    /// Of a collection that was read, or of a problem.
+    /// The type of the collection that was read, or of the problem.
     #[serde(rename = "type", skip_serializing_if = "Option::is_none")]
     kind: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -143,7 +143,7 @@ pub(super) async fn handle(guest: Guest, request: Request) -> Result<Response, A
     let shard = request::shard(request.uri(), "/v1/batch/")?;
     let format = Format::of_body(request.headers())?;
     let answer_format = format.of_answer(request.headers());
-    // Who may not even read there has no operation to be judged by itself.
+    // A caller that may not even read the shard is refused outright, not operation by operation.
     guest.check(Want::Read(&shard))?;
     let body = request::body(&guest, request.into_body(), BODY_BYTES_MAX, "the batch").await?;
     let (ops, _input) = body.parse(&guest, &shard.org, move |body, guest| parse(format, body, guest)).await?;

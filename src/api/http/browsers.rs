@@ -1,6 +1,6 @@
-//! Keeps web pages away from the TCP port, but for the node's own. Pure.
+//! Protects the TCP port from web pages other than the node's own key browser. Pure.
 //!
-//! Any page can have a browser send requests to loopback. By pointing its own name at 127.0.0.1 it can read the answers too.
+//! Any page can make a browser send requests to loopback. By pointing its own name at 127.0.0.1 (DNS rebinding), it can read responses too.
 
 use std::net::IpAddr;
 
@@ -11,7 +11,7 @@ use crate::api::ApiError;
 
 const SITE: &str = "sec-fetch-site";
 
-/// Refuses what a page may have sent, unless the node `has_page` and that one did. For requests without a known token.
+/// Refuses a request that a web page may have sent, unless the node `has_page` and that page sent it. For requests without a known token.
 pub(super) fn check(headers: &HeaderMap, has_page: bool, is_tls: bool) -> Result<(), ApiError> {
     let is_of_page = headers.contains_key(ORIGIN) || headers.get(SITE).is_some_and(|site| site != "none");
     if is_of_page && !(has_page && is_same_origin(headers, is_tls)) {
@@ -20,7 +20,7 @@ pub(super) fn check(headers: &HeaderMap, has_page: bool, is_tls: bool) -> Result
     check_host(headers)
 }
 
-/// Refuses a name that somebody else may have pointed here: a page of that name would count as the node's own.
+/// Refuses a host name that somebody else may have pointed at this node: a page from that name would count as the node's own.
 pub(super) fn check_host(headers: &HeaderMap) -> Result<(), ApiError> {
     if headers.get(HOST).is_some_and(|host| !is_beyond_dns(host.as_bytes())) {
         let why =
@@ -30,7 +30,7 @@ pub(super) fn check_host(headers: &HeaderMap) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// By `Host`, not by the port that the node listens on: a forwarded port has another number.
+/// Compares with `Host`, not with the port that the node listens on, because a forwarded port has another number.
 fn is_same_origin(headers: &HeaderMap, is_tls: bool) -> bool {
     let Some(host) = headers.get(HOST) else { return false };
     let scheme = if is_tls { "https://" } else { "http://" };

@@ -1,6 +1,6 @@
 //! Conditional requests (RFC 9110, section 13): what `If-Match` and `If-None-Match` ask of a key's version.
 //!
-//! The date conditions count for nothing, as section 13.2.2 says of what has no date of modification.
+//! Conditions on dates are ignored, as section 13.2.2 specifies for resources without a modification date.
 
 use axum::http::header::{IF_MATCH, IF_NONE_MATCH};
 use axum::http::{HeaderMap, HeaderName};
@@ -16,7 +16,7 @@ pub(super) struct Conditions {
     if_none_match: Option<TaggedVersions>,
 }
 
-/// The versions that a header names. Tags that no version is written as match nothing, so they are left out.
+/// The versions that a header names. Tags that are not valid versions match nothing, so they are left out.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum TaggedVersions {
     /// `*`
@@ -27,7 +27,7 @@ enum TaggedVersions {
 /// What becomes of a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ReadVerdict {
-    /// It is answered.
+    /// The value is returned.
     Whole,
     /// The client has this version.
     NotModified,
@@ -37,14 +37,14 @@ pub(super) enum ReadVerdict {
 
 impl Conditions {
     pub(super) fn of(headers: &HeaderMap) -> Result<Self, ApiError> {
-        // Weak tags are equal to none in If-Match, and to the strong ones in If-None-Match (section 8.8.3.2).
+        // Weak tags never match in If-Match, and match like strong tags in If-None-Match (section 8.8.3.2).
         Ok(Self {
             if_match: versions(headers, &IF_MATCH, false)?,
             if_none_match: versions(headers, &IF_NONE_MATCH, true)?,
         })
     }
 
-    /// Of a read that found `upd`. One that finds nothing has no conditions (section 13.2.1).
+    /// Evaluates the conditions for a read that found version `upd`. They do not apply to a read that finds nothing (section 13.2.1).
     pub(super) fn of_read(&self, upd: Ballot) -> ReadVerdict {
         if self.if_match.as_ref().is_some_and(|wanted| !wanted.have(upd)) {
             ReadVerdict::Failed
@@ -55,7 +55,7 @@ impl Conditions {
         }
     }
 
-    /// Of a write, as the one condition that its round decides on.
+    /// Combines the conditions of a write into the single condition that its round evaluates.
     pub(super) fn of_write(self) -> Condition {
         use TaggedVersions::{Any, Listed};
         let among = |upds, except, or_absent| Condition::UpdAmong { upds, except, or_absent };
@@ -73,7 +73,7 @@ impl Conditions {
                 upds.retain(|upd| !others.contains(upd));
                 among(upds, false, false)
             }
-            // There, and not there: never.
+            // The key would have to be both present and absent, which never holds.
             (Some(_), Some(Any)) => among(Vec::new(), false, false),
         }
     }
@@ -88,7 +88,7 @@ impl TaggedVersions {
     }
 }
 
-/// What a header names, on however many lines; `weak` tags count, or not.
+/// Parses the versions in all lines of a header. `weak` says whether weak tags count.
 fn versions(headers: &HeaderMap, name: &HeaderName, weak: bool) -> Result<Option<TaggedVersions>, ApiError> {
     let bad =
         || ApiError::Invalid(format!("{name}: want * or versions in quotes, as ETag gives them, with commas between"));
@@ -115,7 +115,7 @@ fn versions(headers: &HeaderMap, name: &HeaderName, weak: bool) -> Result<Option
     }
 }
 
-/// The version that is written like this, if there is one.
+/// Parses an entity tag as a version, if it is one.
 fn version(tag: &[u8]) -> Option<Ballot> {
     let tag = std::str::from_utf8(tag).ok()?;
     tag.parse().ok().filter(|upd: &i64| upd.to_string() == tag).map(Ballot)
@@ -126,13 +126,13 @@ enum TagElement<'a> {
     Tag { is_weak: bool, text: &'a [u8] },
 }
 
-/// Takes the next element off a list: none at its end, and none within where it is malformed. Empty elements are passed over.
+/// Takes the next element off a list, skipping empty ones. Returns `None` at the end, and `Some(None)` for a malformed element.
 fn next_element<'a>(rest: &mut &'a [u8]) -> Option<Option<TagElement<'a>>> {
     let is_between = |byte: &u8| matches!(byte, b' ' | b'\t' | b',');
     let start = rest.iter().position(|byte| !is_between(byte))?;
     let Some((element, after)) = element(rest.get(start..)?) else { return Some(None) };
     *rest = after;
-    // Only a comma ends an element, before the line does.
+    // An element must be followed by a comma or the end of the line.
     let is_ended = after.trim_ascii_start().first().is_none_or(|byte| *byte == b',');
     Some(is_ended.then_some(element))
 }

@@ -1,7 +1,7 @@
-//! Answers with a list of entries in them: pages, and the results of batches and transactions.
+//! Encodes responses that contain a list of entries: pages of keys, and the results of batches and transactions.
 //!
-//! A long one is encoded piece by piece, at the pace of its client. So no step keeps a thread for long, a client that has left costs
-//! nothing more, and memory holds the values alone, not their text too. It has a `Content-Length` all the same.
+//! A long response is encoded chunk by chunk, at the client's pace. So no step holds a thread for long, a disconnected client causes no
+//! more work, and memory holds only the values, not their encoding too. The response still has a `Content-Length`.
 
 use std::io;
 
@@ -16,20 +16,20 @@ use super::format::{Blob, Format};
 use crate::api::admission::pool::Share;
 use crate::api::error::{ApiError, Written};
 
-/// No further entry joins a piece of so many bytes.
+/// A chunk ends once it reaches this many bytes.
 const PIECE_BYTES_SOFT_MAX: usize = 256 * 1024;
 /// How MessagePack begins a list of up to 15 entries, of up to 65,535, and of more.
 const FIXARRAY: u8 = 0x90;
 const ARRAY_16: u8 = 0xdc;
 const ARRAY_32: u8 = 0xdd;
 
-/// One of the list.
+/// An entry of the list.
 pub(super) trait ListEntry: Serialize + Send + 'static {
     /// Its value, whose encoded length is known without encoding it.
     fn value(&mut self) -> Option<&mut Blob>;
 }
 
-/// Stands for the entries in the frame of an answer. In JSON no `[` comes before it; in MessagePack nothing comes after it.
+/// Marks where the entries go in a response's envelope. In JSON no `[` may come before it. In MessagePack nothing may come after it.
 #[derive(Debug, Default, Serialize)]
 pub(super) struct Placeholder([(); 0]);
 
@@ -42,7 +42,7 @@ pub(super) fn answer(format: Format, frame: &impl Serialize, entries: Vec<impl L
     }))
 }
 
-/// What is left of an answer.
+/// The chunks of a response that are still to be sent.
 struct Pieces<T> {
     format: Format,
     head: Vec<u8>,
@@ -91,7 +91,7 @@ impl<T: ListEntry> Pieces<T> {
         Ok(piece)
     }
 
-    /// How many bytes the pieces after the first have.
+    /// The total size of the chunks after the first.
     fn bytes_left(&mut self) -> io::Result<usize> {
         let is_json = self.format == Format::Json;
         let commas = if is_json { self.entries.len().saturating_sub(1) } else { 0 };

@@ -1,4 +1,4 @@
-//! Bodies in JSON or, where the client says so, in MessagePack.
+//! Request and response bodies in JSON or, if the client asks for it, in MessagePack.
 
 use std::{fmt, io};
 
@@ -15,7 +15,7 @@ use super::request::ECHO_BYTES_MAX;
 use crate::api::error::{ApiError, shortened};
 use crate::{messagepack, text};
 
-/// Bytes as the format at hand writes them: base64 where it is text.
+/// Bytes that are serialized as base64 in a text format, and as binary otherwise.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Blob(pub(super) Bytes);
 
@@ -49,7 +49,7 @@ pub(super) fn content(text: Option<String>, value: Option<Blob>) -> Result<(&'st
     }
 }
 
-/// The same error, with its place in the body.
+/// Adds the location within the body to an error.
 pub(super) fn at(place: &str, error: ApiError) -> ApiError {
     match error {
         ApiError::Invalid(why) => ApiError::Invalid(format!("{place}: {why}")),
@@ -64,7 +64,7 @@ pub(super) enum Format {
     MsgPack,
 }
 
-/// What they are called.
+/// The media types of the formats.
 const FORMATS: &[(&str, Format)] = &[
     ("application/json", Format::Json),
     ("application/msgpack", Format::MsgPack),
@@ -73,7 +73,7 @@ const FORMATS: &[(&str, Format)] = &[
 ];
 
 impl Format {
-    /// The format of the body: JSON unless the client says otherwise. What `curl -d` says by itself counts as nothing.
+    /// The format of the body: JSON unless the client says otherwise. The default content type of `curl -d` is ignored.
     pub(super) fn of_body(headers: &HeaderMap) -> Result<Self, ApiError> {
         let Some(value) = headers.get(CONTENT_TYPE) else { return Ok(Self::Json) };
         let text = value.to_str().unwrap_or_default();
@@ -84,13 +84,13 @@ impl Format {
         })
     }
 
-    /// The format of the answer: what the client likes best, the body's where that is all the same.
+    /// The format of the response: the one that the client prefers, or the request body's if it has no preference.
     pub(super) fn of_answer(self, headers: &HeaderMap) -> Self {
         let (own, others): (Vec<_>, Vec<_>) = FORMATS.iter().partition(|(_, format)| *format == self);
         accept::preferred(headers, &[own, others].concat()).unwrap_or(self)
     }
 
-    /// Reads a body; `what` names it in errors, which tell the place of what is wrong, as in `ops[2].put.key`.
+    /// Parses a body. `what` names it in errors, which give the location of the fault, as in `ops[2].put.key`.
     pub(super) fn read<T: DeserializeOwned>(self, body: &[u8], what: &str) -> Result<T, ApiError> {
         let bad = |why: &dyn fmt::Display| ApiError::Invalid(format!("{what} cannot be read: {why}"));
         match self {
@@ -125,7 +125,7 @@ impl Format {
     }
 }
 
-/// An error and its place. Either may repeat megabytes of the body.
+/// Formats an error with its location. Both are shortened, as either may echo megabytes of the body.
 fn placed(error: &serde_path_to_error::Error<impl fmt::Display>) -> String {
     let why = shortened(error.inner(), ECHO_BYTES_MAX);
     if error.path().iter().all(|part| matches!(part, serde_path_to_error::Segment::Unknown)) {

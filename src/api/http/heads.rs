@@ -1,10 +1,10 @@
-//! Heads that are no HTTP, or too large: hyper answers them by itself, with a bare status. This puts a problem in its
-//! place, so that every error on the socket is one.
+//! Handles request heads that are malformed or too large. hyper answers these itself, with a bare status. This module replaces that
+//! response with an RFC 9457 problem, so that all errors on the socket have the same form.
 //!
-//! hyper has no hook for it. But what it writes while no request is under way can only be its own words, so it is
-//! enough to know which requests are: [`Traffic`] counts them, and [`Tap`] looks at what is written.
+//! hyper has no hook for this. But whatever it writes while no request is in flight must be its own response. So [`Traffic`] counts the
+//! requests in flight, and [`Tap`] inspects what is written.
 //!
-//! Nor does hyper tell what it buffers. So [`Tap`] also keeps that small, and counts a long head as input.
+//! hyper does not report how much it buffers either. So [`Tap`] also keeps that buffer small, and counts a long head as buffered input.
 
 use std::convert::Infallible;
 use std::io::{self, IoSlice};
@@ -62,11 +62,11 @@ pub(super) fn counted<F: Future<Output = Result<Response<Body>, Infallible>>>(
 ) -> impl Future<Output = Result<Response<impl HttpBody<Data = Bytes, Error = axum::Error>>, Infallible>> {
     traffic.begun.fetch_add(1, Ordering::Relaxed);
     let underway = Underway(traffic);
-    // Boxed, or every idle connection would keep room for it.
+    // Boxed, or every idle connection would hold memory for this future.
     Box::pin(async move {
         let mut answer = answer.await?;
         if answer.status() == StatusCode::NOT_MODIFIED {
-            // That of its empty body, which would be taken for that of the value.
+            // This is the length of the empty body, which the client would mistake for the length of the value.
             answer.headers_mut().remove(CONTENT_LENGTH);
         }
         // Changes nothing, but lives as long as the body.
@@ -82,16 +82,16 @@ pub(super) fn counted<F: Future<Output = Result<Response<Body>, Infallible>>>(
 pub(super) struct Tap<'a, S> {
     inner: &'a mut S,
     traffic: Arc<Traffic>,
-    /// How many requests there had been when everything was answered and written.
+    /// The request count at the last moment when every response had been written.
     quiet_at: Option<u64>,
     refusal: Option<ApiError>,
-    /// True once the line's end of the request that is being read has come.
+    /// True once the request line of the current request has been read to its end.
     has_line: bool,
-    /// Of the refusal, what is not written yet.
+    /// The part of the error response that is not written yet.
     unwritten: Bytes,
-    /// What was read of the head that is on its way.
+    /// The bytes read so far of the current request head.
     head_bytes: usize,
-    /// The longest head so far, and the room for it: its buffer stays.
+    /// The longest head so far, and the memory reserved for it. hyper never shrinks its buffer.
     longest_head_bytes: usize,
     share: Share,
 }
@@ -116,7 +116,7 @@ impl<'a, S: AsyncWrite + Unpin> Tap<'a, S> {
         self.refusal.as_ref()
     }
 
-    /// Takes note of an answer of hyper's own; `written` begins with its status line.
+    /// Detects a response that hyper generated itself, and prepares its replacement. `written` begins with the status line.
     fn is_replaced(&mut self, written: &[u8]) -> bool {
         if self.refusal.is_some() {
             return true;
@@ -125,7 +125,7 @@ impl<'a, S: AsyncWrite + Unpin> Tap<'a, S> {
             return false;
         }
         let own = String::from_utf8_lossy(written);
-        // Behind the version, which is that of the request before.
+        // The status follows the HTTP version, which is that of the previous request.
         let refusal = match own.split(' ').nth(1) {
             Some("400") => ApiError::Invalid("the head of the request cannot be read as HTTP/1.1".to_owned()),
             Some("431") if self.has_line => {
@@ -144,7 +144,7 @@ impl<'a, S: AsyncWrite + Unpin> Tap<'a, S> {
         true
     }
 
-    /// Takes room for what has come of a head, before more of it is read. An error ends the connection, with a refusal.
+    /// Reserves memory for the head read so far, before more is read. On error, the connection ends with an error response.
     fn count_head(&mut self) -> io::Result<()> {
         if self.quiet_at != Some(self.traffic.begun()) || self.head_bytes <= self.longest_head_bytes {
             return Ok(());
@@ -175,7 +175,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for Tap<'_, S> {
         ready!(Pin::new(&mut (&mut *self.inner).take(READ_BYTES_MAX)).poll_read(context, buf))?;
         self.head_bytes = self.head_bytes.saturating_add(buf.filled().len() - before);
         if !self.has_line {
-            // Empty lines before a request are none of it.
+            // Empty lines before a request are not part of it.
             let read = buf.filled().get(before..).unwrap_or_default().trim_ascii_start();
             self.has_line = read.contains(&b'\n');
         }

@@ -1,7 +1,7 @@
 //! `/v1/kv`: one key, and lists of keys.
 //!
-//! A path is taken apart before it is percent-decoded, and everything behind the namespace is the key: slashes, empty
-//! segments and dots in it mean nothing here.
+//! A path is split before it is percent-decoded, and everything after the namespace is the key. Slashes, empty segments and dots in the key
+//! have no special meaning.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -82,7 +82,7 @@ async fn one_key(
     }
 }
 
-/// Answers a method that `what` does not have: with those that it has, where just that was asked.
+/// Responds to a method that `what` does not support: 204 for `OPTIONS`, otherwise 405. Both list the allowed methods.
 pub(super) fn other_method(method: &Method, what: &str, allowed: &'static str) -> Response {
     let mut response = if *method == Method::OPTIONS {
         StatusCode::NO_CONTENT.into_response()
@@ -115,7 +115,7 @@ async fn get(guest: &Guest, shared: &Arc<Shared>, at: Address, head: &Parts) -> 
     let mut response = match conditions.of_read(row.upd) {
         ReadVerdict::Failed => return Err(ApiError::ConditionFailed { current: Some(row.upd) }),
         ReadVerdict::NotModified => StatusCode::NOT_MODIFIED.into_response(),
-        // A `HEAD`. Only the pages could tell its `Content-Length`, and a stream has none.
+        // A `HEAD` request. The `Content-Length` is unknown without reading the pages, so use a streamed body, which has none.
         ReadVerdict::Whole if row.value.is_paged() => {
             let nothing = Body::from_stream(futures_util::stream::empty::<Result<Bytes, Infallible>>());
             ([(CONTENT_TYPE, "application/json"), (TYPE, row.value.value_type().name())], nothing).into_response()
@@ -145,7 +145,7 @@ async fn put(guest: &Guest, shared: &Arc<Shared>, at: Address, head: &Parts, bod
     let condition = Conditions::of(&head.headers)?.of_write();
     check_blind(consistency, &condition)?;
     let expires = lifetime.expires(guest)?;
-    // Before the body takes up room.
+    // Check before the body takes up memory.
     guest.check(Want::Write(&at.shard))?;
     let max = guest.config().value_bytes_max;
     let body_max = if kind.is_string() { max } else { ASSEMBLED_BYTES_MAX.max(JSON_TIMES_MAX * max) };
@@ -189,7 +189,7 @@ fn check_blind(consistency: Consistency, condition: &Condition) -> Result<(), Ap
     if consistency == Consistency::Local && *condition != Condition::Always { Err(not_blind()) } else { Ok(()) }
 }
 
-/// The answer to a write: 204, with the version where there is a value now.
+/// The response to a write: 204, with the version if the key now has a value.
 pub(super) fn written(outcome: &Outcome) -> Result<Response, ApiError> {
     check(outcome)?;
     let mut response = StatusCode::NO_CONTENT.into_response();
@@ -199,7 +199,7 @@ pub(super) fn written(outcome: &Outcome) -> Result<Response, ApiError> {
     Ok(response)
 }
 
-/// Turns outcomes that wrote nothing of what was wanted into errors.
+/// Turns the outcome of a write that was not applied into an error.
 pub(super) fn check(outcome: &Outcome) -> Result<(), ApiError> {
     match &outcome.verdict {
         Verdict::Written | Verdict::Unchanged => Ok(()),
@@ -226,7 +226,7 @@ struct ListOptions {
     limit: Option<usize>,
     #[serde(default)]
     keys_only: bool,
-    /// Without values too, but with what only they tell: type and expiry.
+    /// Also leaves the values out, but includes their type and expiry.
     #[serde(default)]
     describe: bool,
     consistency: Option<String>,
@@ -288,7 +288,7 @@ pub(super) struct ItemBody {
     kind: ValueType,
     #[serde(skip_serializing_if = "Option::is_none")]
     value: Option<Blob>,
-    /// In the place of the value of a paged collection: how many elements it has.
+    /// The number of elements of a paged collection, given instead of its value.
     #[serde(skip_serializing_if = "Option::is_none")]
     length: Option<usize>,
     upd: Ballot,
@@ -314,7 +314,7 @@ impl ListEntry for ItemBody {
 }
 
 impl ItemBody {
-    /// Of an item that a [`JsonView`] has shown.
+    /// Builds the body of an item that has passed through a [`JsonView`].
     pub(super) fn new(item: Item, lead: Lead) -> Self {
         let expires = item.value.as_ref().and_then(Value::expires).map(|expires| lead.shown(expires));
         let kind = item.value.as_ref().map(Value::value_type).unwrap_or_default();
@@ -335,8 +335,8 @@ pub(super) fn json(body: &impl Serialize) -> Response {
     }
 }
 
-/// Every row as a line of JSON, all of them as they were when it began: in one shard altogether, in an org shard by
-/// shard. A failure after the first rows is a problem as the last line: one that came too slowly to read them, say.
+/// Streams every row as a line of JSON, from one snapshot of each shard. After the first rows, a failure (such as a client that reads too
+/// slowly) is reported as a problem in the last line.
 async fn stream(guest: &Guest, list: List, rows_max: Option<usize>) -> Result<Response, ApiError> {
     let rows_max = rows_max.unwrap_or(usize::MAX);
     let query = ListQuery { prefix: list.prefix, after: list.after, keys_only: list.keys_only };

@@ -22,7 +22,7 @@ use crate::api::guest::Guest;
 use crate::api::locks::{HOLDER_BYTES_MAX, PREFIX, TakenLock, WAIT_MAX};
 use crate::types::{Ballot, Expiry, Key, ShardId, Value};
 
-/// How long a lock lasts where nobody says so.
+/// The default lifetime of a lock.
 const TTL_DEFAULT: Duration = Duration::from_secs(15);
 const TTL_MIN: Duration = Duration::from_millis(100);
 const TTL_MAX: Duration = Duration::from_secs(24 * 60 * 60);
@@ -82,7 +82,7 @@ pub(super) async fn handle(guest: Guest, request: Request) -> Result<Response, A
     }
 }
 
-/// Everything behind the namespace is the lock's name, as it is with keys.
+/// Everything after the namespace is the lock's name, as with keys.
 fn address(guest: &Guest, path: &str) -> Result<Address, ApiError> {
     let mut parts = path.strip_prefix("/v1/locks/").unwrap_or_default().splitn(3, '/');
     let mut part = || parts.next().filter(|part| !part.is_empty());

@@ -61,10 +61,10 @@ const HEADERS_MAX: usize = 100;
 const TARGET_BYTES_MAX: usize = 65_534;
 /// All requests and answers, for programs that write clients.
 const OPENAPI: &str = include_str!("openapi.json");
-/// How a request shows its token.
+/// The prefix of a token in the `Authorization` header.
 const BEARER: &[u8] = b"Bearer ";
 
-/// One for all connections: it takes tens of kilobytes.
+/// One router for all connections, because it takes tens of kilobytes.
 static ROUTER: LazyLock<TowerToHyperService<Router>> = LazyLock::new(|| TowerToHyperService::new(router()));
 
 /// Why a connection ended.
@@ -72,8 +72,8 @@ static ROUTER: LazyLock<TowerToHyperService<Router>> = LazyLock::new(|| TowerToH
 pub(super) enum HttpEnd {
     /// Both sides are done, or the client is gone.
     Done,
-    /// The client was told that its request cannot be read, or that it sends too much and reads nothing; there may be more
-    /// of it to read.
+    /// The client was sent an error because its request is malformed, or because it sends too much and reads nothing. There may still be
+    /// unread input.
     Unread,
 }
 
@@ -85,7 +85,7 @@ where
     let traffic = Arc::new(Traffic::default());
     let mut tap = Tap::new(stream, Arc::clone(&traffic), guest.share());
     let service = service_fn(|mut request: Request<Incoming>| {
-        // For what goes to the executor.
+        // For requests that go to the executor.
         request.extensions_mut().insert(Arc::clone(&shared));
         counted(Arc::clone(&traffic), measure(guest.clone(), Arc::clone(&backlog), request))
     });
@@ -103,7 +103,7 @@ where
     };
     guest.metrics().http.requests.increment(1);
     guest.metrics().http.count_error(refusal.row().label);
-    // hyper has not, where the refusal is none of its own.
+    // hyper has not flushed if the error response is not its own.
     let _ = tap.flush().await;
     HttpEnd::Unread
 }
@@ -141,7 +141,7 @@ fn router() -> Router {
         .with_state(())
 }
 
-/// Who asks, with the token that the request shows.
+/// Extracts the caller, with the token that the request presents.
 impl FromRequestParts<()> for Guest {
     type Rejection = ApiError;
 
@@ -151,7 +151,7 @@ impl FromRequestParts<()> for Guest {
     }
 }
 
-/// The token of `Authorization: Bearer TOKEN` (RFC 6750); none where another scheme is used.
+/// The token of `Authorization: Bearer TOKEN` (RFC 6750), or `None` for another scheme.
 fn bearer(header: &HeaderValue) -> Option<TokenDigest> {
     let (scheme, token) = header.as_bytes().split_at_checked(BEARER.len())?;
     scheme.eq_ignore_ascii_case(BEARER).then(|| TokenDigest::of(token.trim_ascii()))
@@ -168,7 +168,7 @@ async fn no_route(request: Request) -> Response {
     }
 }
 
-/// Where each method has a handler of its own the router adds `Allow`.
+/// On routes with a separate handler for each method, the router adds `Allow`.
 async fn no_method(request: Request) -> Response {
     match request.method() {
         &Method::OPTIONS => StatusCode::NO_CONTENT.into_response(),
@@ -178,8 +178,8 @@ async fn no_method(request: Request) -> Response {
     }
 }
 
-/// Begins no request while too many replies wait for its client. One that is stuck is told, and sent away.
-/// A read ends when its client leaves.
+/// Routes a request, but only once the client's buffered replies are below the limits. A stuck client gets an error and is disconnected. A
+/// read is cancelled if its client disconnects.
 async fn route(guest: &Guest, backlog: Arc<Backlog>, mut request: Request<Incoming>) -> Result<Response, Infallible> {
     if let Err(why) = backlog.room().await {
         return Ok(([(CONNECTION, "close")], why).into_response());
@@ -203,8 +203,8 @@ async fn route(guest: &Guest, backlog: Arc<Backlog>, mut request: Request<Incomi
     guest.presence().unless_left(ROUTER.call(request)).await.unwrap_or_else(|left| Ok(left.into_response()))
 }
 
-/// Counts and times every request, and says goodbye where the node drains: a client that is told goes elsewhere before
-/// the connection is closed under it.
+/// Counts and times every request. While the node drains, asks the client to close the connection, so that the client goes elsewhere before
+/// the node closes it.
 async fn measure(guest: Guest, backlog: Arc<Backlog>, request: Request<Incoming>) -> Result<Response, Infallible> {
     let metrics = &guest.metrics().http;
     let class = class_of(request.method(), request.uri().path());
@@ -235,7 +235,7 @@ fn class_of(method: &Method, path: &str) -> Class {
     }
 }
 
-/// The label of the error that a response is.
+/// The metric label of an error response.
 #[derive(Debug, Clone, Copy)]
 struct Label(&'static str);
 
@@ -266,8 +266,8 @@ impl IntoResponse for ApiError {
     }
 }
 
-/// An error as bytes on the wire, for a connection that no HTTP server answers on; `date` is the line of the header, which
-/// errors from 500 on may go without.
+/// An error as a raw HTTP response, for a connection without an HTTP server. `date` is the `Date` header line, which is optional from
+/// status 500 on.
 pub(super) fn raw_answer(error: &ApiError, date: Option<&str>) -> Bytes {
     let row = error.row();
     let body = serde_json::to_string(&error.problem()).unwrap_or_default();

@@ -1,4 +1,4 @@
-//! What is stored, the cluster, and its health.
+//! The routes that list orgs and shards, administer shards and the cluster, and report health.
 
 use std::collections::BTreeSet;
 
@@ -19,7 +19,7 @@ use crate::types::NodeId;
 const PINS: &str = "/v1/cluster/pins/";
 const SHARDS: &str = "/v1/shards/";
 
-/// Refuses parameters where there are none.
+/// The query of a route without parameters. Any parameter is refused.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct NoOptions {}
@@ -36,7 +36,7 @@ pub(super) async fn orgs(guest: Guest, request: Request) -> Result<Response, Api
     Ok(json(&json!({ "orgs": guest.orgs().await? })))
 }
 
-/// `GET /v1/shards?org=`: `{"shards":[ShardStatus]}`, of every org where none is named.
+/// `GET /v1/shards?org=`: `{"shards":[ShardStatus]}`, for all orgs if none is given.
 pub(super) async fn shards(guest: Guest, request: Request) -> Result<Response, ApiError> {
     let options: ShardsOptions = request::query(request.uri())?;
     let org = options.org.map(|org| named_org(&org)).transpose()?;
@@ -62,27 +62,27 @@ struct RecoverOptions {
     force: bool,
 }
 
-/// `PUT /v1/cluster/voters/{node}`: 202 once it is begun that this node votes, or where it does already.
+/// `PUT /v1/cluster/voters/{node}`: makes the node a voter. 202 once the change has started, or if it is a voter already.
 pub(super) async fn add(guest: Guest, request: Request) -> Result<Response, ApiError> {
     let NoOptions {} = request::query(request.uri())?;
     change(&guest, VoterChange::Add(voter_in(request.uri())?)).await
 }
 
-/// `DELETE /v1/cluster/voters/{node}`: 202 once it is begun that it doesn't vote, or where it is struck off already.
+/// `DELETE /v1/cluster/voters/{node}`: removes the voter. 202 once the change has started, or if it is removed already.
 pub(super) async fn remove(guest: Guest, request: Request) -> Result<Response, ApiError> {
     let NoOptions {} = request::query(request.uri())?;
     change(&guest, VoterChange::Remove(voter_in(request.uri())?)).await
 }
 
-/// `POST /v1/cluster/voters/{node}/replace?with=`: 202 once it is begun that the disk that this node came back with, or another
-/// node, votes in its place.
+/// `POST /v1/cluster/voters/{node}/replace?with=`: replaces the voter by the same node on its new disk, or by another node. 202 once the
+/// change has started.
 pub(super) async fn replace(guest: Guest, request: Request) -> Result<Response, ApiError> {
     let options: ReplaceOptions = request::query(request.uri())?;
     let with = options.with.map(|with| NodeId::parse(&with)).transpose()?;
     change(&guest, VoterChange::Replace { node: voter_in(request.uri())?, with }).await
 }
 
-/// `POST /v1/cluster/recover?force=true`: 200 once the cluster does without what is lost.
+/// `POST /v1/cluster/recover?force=true`: 200 once the cluster continues without the lost voters.
 pub(super) async fn recover(guest: Guest, request: Request) -> Result<Response, ApiError> {
     let RecoverOptions { force } = request::query(request.uri())?;
     if !force {
@@ -99,7 +99,7 @@ struct FactorOptions {
     value: String,
 }
 
-/// `PUT /v1/cluster/replication-factor?value=`: 202 once it is begun that so many voters replicate each shard, or `all` of them.
+/// `PUT /v1/cluster/replication-factor?value=`: sets how many voters replicate each shard, or `all`. 202 once the change has started.
 pub(super) async fn factor(guest: Guest, request: Request) -> Result<Response, ApiError> {
     let FactorOptions { value } = request::query(request.uri())?;
     let wanted = VoterChange::factor(&value).map_err(|why| ApiError::Invalid(why.to_string()))?;
@@ -112,20 +112,20 @@ struct PinOptions {
     to: String,
 }
 
-/// `PUT /v1/cluster/pins/{org}/{ns}?to=`: 202 once it is begun that these voters replicate this shard before all others.
+/// `PUT /v1/cluster/pins/{org}/{ns}?to=`: makes these voters the shard's preferred replicas. 202 once the change has started.
 pub(super) async fn pin(guest: Guest, request: Request) -> Result<Response, ApiError> {
     let PinOptions { to } = request::query(request.uri())?;
     let to = nodes_in(&to)?;
     change(&guest, VoterChange::Move { shard: request::shard(request.uri(), PINS)?, to }).await
 }
 
-/// `DELETE /v1/cluster/pins/{org}/{ns}`: 202 once it is begun that those replicate it that follow from its name.
+/// `DELETE /v1/cluster/pins/{org}/{ns}`: returns the shard to the replicas that follow from its name. 202 once the change has started.
 pub(super) async fn unpin(guest: Guest, request: Request) -> Result<Response, ApiError> {
     let NoOptions {} = request::query(request.uri())?;
     change(&guest, VoterChange::Move { shard: request::shard(request.uri(), PINS)?, to: Vec::new() }).await
 }
 
-/// The nodes of `a,b,c`.
+/// Parses a list of nodes such as `a,b,c`.
 fn nodes_in(list: &str) -> Result<Vec<NodeId>, ApiError> {
     let mut nodes = BTreeSet::new();
     for name in list.split(',').filter(|_| !list.is_empty()) {
@@ -168,7 +168,7 @@ struct ClearOptions {
     consistency: Option<String>,
 }
 
-/// `DELETE /v1/shards/{org}/{ns}?consistency=`: 200 `{"deleted"}` once all keys are deleted that the shard had when it was asked.
+/// `DELETE /v1/shards/{org}/{ns}?consistency=`: 200 `{"deleted"}` once all keys that the shard had at the request are deleted.
 pub(super) async fn clear(guest: Guest, request: Request) -> Result<Response, ApiError> {
     let options: ClearOptions = request::query(request.uri())?;
     let writes = request::consistency(options.consistency.as_deref(), Consistency::Quorum)?;
@@ -184,21 +184,21 @@ pub(super) async fn checkpoint(guest: Guest, request: Request) -> Result<Respons
     Ok(StatusCode::NO_CONTENT.into_response())
 }
 
-/// `POST /v1/shards/{org}/{ns}/scrub`: 202 once it is noted that this shard is to be read through and compared.
+/// `POST /v1/shards/{org}/{ns}/scrub`: 202 once the shard is queued to be read in full and compared with its replicas.
 pub(super) async fn scrub_one(guest: Guest, request: Request) -> Result<Response, ApiError> {
     let NoOptions {} = request::query(request.uri())?;
     guest.scrub(Some(&request::shard(request.uri(), SHARDS)?)).await?;
     Ok((StatusCode::ACCEPTED, json(&guest.cluster().scrub)).into_response())
 }
 
-/// `POST /v1/scrub`: 202 once it is noted that all shards of this node are.
+/// `POST /v1/scrub`: 202 once all shards of this node are queued for a scrub.
 pub(super) async fn scrub(guest: Guest, request: Request) -> Result<Response, ApiError> {
     let NoOptions {} = request::query(request.uri())?;
     guest.scrub(None).await?;
     Ok((StatusCode::ACCEPTED, json(&guest.cluster().scrub)).into_response())
 }
 
-/// `GET /v1/scrub`: how that stands.
+/// `GET /v1/scrub`: the progress of scrubbing.
 pub(super) async fn scrubbing(guest: Guest, request: Request) -> Result<Response, ApiError> {
     let NoOptions {} = request::query(request.uri())?;
     Ok(json(&guest.cluster().scrub))

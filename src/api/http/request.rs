@@ -18,11 +18,11 @@ use crate::api::guest::Guest;
 use crate::store::update::Change;
 use crate::types::{Expiry, Namespace, Org, ShardId, Value, ValueType};
 
-/// How long a client may take to send each further piece of a body.
+/// How long a client may take to send each chunk of a body.
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long it may take for all of it: it has room in memory from the beginning, which others then lack.
+/// How long a client may take for the whole body. Its memory is reserved from the start, and is unavailable to others meanwhile.
 const BODY_WITHIN: Duration = Duration::from_secs(60);
-/// A body of more bytes is parsed beside the threads that serve. Up to here it takes less than a millisecond.
+/// A larger body is parsed off the async worker threads. Up to this size, parsing takes less than a millisecond.
 const PARSE_HERE_BYTES_MAX: usize = 256 * 1024;
 /// How much of a text in a body an error repeats, in bytes.
 pub(super) const ECHO_BYTES_MAX: usize = 256;
@@ -37,14 +37,14 @@ pub(super) fn query<T: DeserializeOwned>(uri: &Uri) -> Result<T, ApiError> {
         .map_err(|why| ApiError::Invalid(format!("the query of the request cannot be read: {}", why.body_text())))
 }
 
-/// A part of a path as the text that it stands for.
+/// Percent-decodes a part of a path.
 pub(super) fn decoded(part: &str) -> Result<Cow<'_, str>, ApiError> {
     percent_encoding::percent_decode_str(part)
         .decode_utf8()
         .map_err(|_| ApiError::Invalid("the path is not UTF-8 once it is percent-decoded".to_owned()))
 }
 
-/// The shard that a path names as `{org}/{ns}` behind `route`.
+/// The shard that a path names as `{org}/{ns}` after `route`.
 pub(super) fn shard(uri: &Uri, route: &str) -> Result<ShardId, ApiError> {
     let mut parts = uri.path().strip_prefix(route).unwrap_or_default().split('/');
     let mut part = || decoded(parts.next().unwrap_or_default());
@@ -60,7 +60,7 @@ pub(super) struct Options {
     timeout: Option<String>,
 }
 
-/// The parameters of a write that leaves a value.
+/// The parameters of a write that stores a value.
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct PutOptions {
@@ -74,7 +74,7 @@ pub(super) struct PutOptions {
 }
 
 impl PutOptions {
-    /// What any write may have, and how long the value lives.
+    /// Splits the parameters into those common to all writes, and the value's lifetime.
     pub(super) fn parts(self) -> (Options, Lifetime) {
         let Self { consistency, timeout, ttl, keep_ttl, .. } = self;
         (Options { consistency, timeout }, Lifetime { ttl, keep_ttl })
@@ -86,12 +86,12 @@ impl PutOptions {
 pub(super) struct Lifetime {
     /// A time such as `30s`.
     pub(super) ttl: Option<String>,
-    /// As long as the value before would have.
+    /// Keep the expiry of the previous value.
     pub(super) keep_ttl: bool,
 }
 
 impl Lifetime {
-    /// Checks it before there is a value.
+    /// Validates the lifetime and computes the expiry. It can be called before the value is read.
     pub(super) fn expires(&self, guest: &Guest) -> Result<Option<Expiry>, ApiError> {
         let Some(text) = &self.ttl else { return Ok(None) };
         if self.keep_ttl {
@@ -109,7 +109,7 @@ impl Lifetime {
         Ok(Some(Expiry(guest.time().saturating_add(nanos))))
     }
 
-    /// Has the key get `value`, which expires then.
+    /// The change that stores `value` with this expiry.
     pub(super) fn put(&self, value: Value, expires: Option<Expiry>) -> Change {
         if self.keep_ttl { Change::PutKeepingExpiry(value) } else { Change::Put(value.expiring(expires)) }
     }
@@ -121,7 +121,7 @@ impl Options {
         consistency(self.consistency.as_deref(), Consistency::Local)
     }
 
-    /// Who has to have a write when it is answered.
+    /// Which nodes must have a write before it is acknowledged.
     pub(super) fn write_consistency(&self) -> Result<Consistency, ApiError> {
         consistency(self.consistency.as_deref(), Consistency::Quorum)
     }
@@ -152,14 +152,14 @@ pub(super) fn timeout(text: Option<&str>, guest: &Guest) -> Result<Option<Durati
     Ok(Some(timeout))
 }
 
-/// A whole body, and the room that it takes up for as long as its request lasts.
+/// A complete body, and its memory reservation, which is held until the request ends.
 pub(super) struct Received {
     pub(super) bytes: Bytes,
     share: Share,
 }
 
 impl Received {
-    /// What `parse` makes of the body, which takes its place in memory and in the room for input.
+    /// Parses the body. The result replaces the body in memory, and takes over its reservation.
     pub(super) async fn parse<T: Send + 'static>(
         self,
         guest: &Guest,
@@ -217,6 +217,6 @@ async fn pieces(share: &mut Share, body: &mut Body, max: usize, what: &str) -> R
         }
         all.extend_from_slice(&data);
     }
-    // A piece may be a small part of a large read buffer; the value must not hold on to all of that.
+    // A chunk may be a small slice of a large read buffer, and the value must not keep that buffer alive.
     Ok(if all.is_empty() { Bytes::copy_from_slice(&first) } else { all.freeze() })
 }

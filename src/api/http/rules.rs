@@ -1,4 +1,4 @@
-//! What RFC 9110, 9112 and 3986 ask of every request, whatever it is for, and hyper leaves to others.
+//! The checks that RFC 9110, 9112 and 3986 require for every request, and that hyper leaves to the application.
 
 use axum::extract::Request;
 use axum::http::header::{ACCEPT_ENCODING, CONTENT_ENCODING, CONTENT_RANGE, HOST, TRANSFER_ENCODING};
@@ -9,7 +9,7 @@ use axum::response::{IntoResponse, Response};
 
 use crate::api::error::ApiError;
 
-/// Carries out what keeps to the rules, and refuses the rest.
+/// Middleware that passes valid requests on, and refuses the rest.
 pub(super) async fn keep(request: Request, next: Next) -> Response {
     match check(&request) {
         Ok(()) => next.run(request).await,
@@ -30,7 +30,7 @@ fn check(request: &Request) -> Result<(), ApiError> {
             )));
         }
     }
-    // hyper takes off `chunked`, which comes last, and nothing else.
+    // hyper decodes `chunked`, which comes last, and no other transfer coding.
     if headers.get_all(TRANSFER_ENCODING).iter().any(|coding| !is_each(coding, "chunked")) {
         return Err(ApiError::NotSupported("Transfer-Encoding: want chunked and no other".to_owned()));
     }
@@ -44,7 +44,7 @@ fn is_each(list: &HeaderValue, word: &str) -> bool {
     list.as_bytes().split(|byte| *byte == b',').all(|one| one.trim_ascii().eq_ignore_ascii_case(word.as_bytes()))
 }
 
-/// One `Host` that could be one (RFC 9112, section 3.2); what it says does not matter here, and it may be empty.
+/// Requires a single, well-formed `Host` (RFC 9112, section 3.2). Its value does not matter here, and may be empty.
 fn check_host(headers: &HeaderMap, version: Version) -> Result<(), ApiError> {
     let mut hosts = headers.get_all(HOST).iter();
     match (hosts.next(), hosts.next()) {
@@ -70,7 +70,7 @@ fn is_host(host: &[u8]) -> bool {
     })
 }
 
-/// A `%` that begins no escape would be taken as it stands, for another key than was meant.
+/// Refuses a `%` that begins no escape. It would be taken literally, and so name another key than the client meant.
 fn check_target(target: &Uri) -> Result<(), ApiError> {
     let is_escape = |after: &str| after.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2;
     let target = target.path_and_query().map_or("", |target| target.as_str());

@@ -6,7 +6,7 @@ use axum::http::{HeaderValue, StatusCode};
 use crate::api::guest::Guest;
 use crate::traces::TraceSpan;
 
-/// A span names one of these, and nothing of the path behind it, where keys stand.
+/// A span is named after one of these routes. The rest of the path is left out, because it contains keys.
 const ROUTES: [&str; 11] = [
     "/v1/kv",
     "/v1/batch",
@@ -36,7 +36,7 @@ pub(super) fn begin<B>(guest: &Guest, request: &Request<B>) -> Option<TraceSpan>
     Some(span)
 }
 
-/// A status below 500 is the client's matter, and no failure of a server's span.
+/// Ends the span. A status below 500 does not mark a server span as failed.
 pub(super) fn end(mut span: TraceSpan, status: StatusCode, error: Option<&'static str>) {
     span.set_number("http.response.status_code", status.as_u16().into());
     if let Some(label) = error.filter(|_| status.is_server_error()) {

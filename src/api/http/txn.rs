@@ -6,8 +6,8 @@
 //!  "else":[{"get":{"key":"alice"}}]}
 //! ```
 //!
-//! What stands in `if` must hold, all of it, for `then` to be done; otherwise `else` is. An `upd` is a version, `absent` or `present`.
-//! Formats, values and versions are those of a batch. A branch writes a key once at most, and its gets see what was there before.
+//! If all conditions in `if` hold, `then` is executed, and otherwise `else`. An `upd` is a version, `absent` or `present`. Formats, values
+//! and versions are as in a batch. A branch writes each key at most once, and its gets see the state before the transaction.
 //!
 //! The answer is 200 either way, with one result for each operation of the branch that was taken, as a batch has them:
 //!
@@ -15,8 +15,8 @@
 //! {"succeeded":false,"results":[{"status":200,"value":"MTAw","upd":"1700000000000000009"}]}
 //! ```
 //!
-//! Where values were written `upd` is their version. A request with anything in it that cannot be is refused before anything is done,
-//! and told its place, as in `then[2].put.key`.
+//! If values were written, `upd` is their version. A request with any invalid part is refused before anything is done, and the error gives
+//! the location, as in `then[2].put.key`.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -47,7 +47,7 @@ use crate::store::transaction::{
 use crate::store::update::{Change, Condition, Outcome, Verdict};
 use crate::types::{Ballot, Key, Value, ValueType};
 
-/// The largest body, in bytes: base64 takes a third more than the values, and their frame has room.
+/// The largest body, in bytes. It allows for base64, which adds a third to the values, and for the structure around them.
 const BODY_BYTES_MAX: usize = TRANSACTION_BYTES_MAX / 2 * 3;
 
 #[derive(Debug, Deserialize)]
@@ -130,7 +130,7 @@ struct PutBody {
     ttl: Option<String>,
     #[serde(default)]
     keep_ttl: bool,
-    /// These come last, and have a default: MessagePack may have the fields by their order.
+    /// These fields come last and have defaults, because MessagePack may encode fields by position.
     #[serde(default)]
     text: Option<String>,
     #[serde(rename = "type", default)]
@@ -165,7 +165,7 @@ pub(super) async fn handle(
     let shard = request::shard(request.uri(), "/v1/txn/")?;
     let format = Format::of_body(request.headers())?;
     let answer_format = format.of_answer(request.headers());
-    // Whether it writes is known once it is read.
+    // Whether the transaction writes is known only after its body is parsed.
     guest.check(Want::Read(&shard))?;
     let body = request::body(&guest, request.into_body(), BODY_BYTES_MAX, "the transaction").await?;
     let parse = move |body: &[u8], guest: &Guest| TxnParser { guest, keys: BTreeSet::new() }.transaction(format, body);
@@ -183,14 +183,14 @@ pub(super) async fn handle(
     JsonView::new(&guest, &shard.org).show_reads(&mut results, &is_get).await;
     let mut results = result_bodies(results, &is_get, guest.lead());
     let counted = share.resize(results.iter_mut().filter_map(ResultBody::value).map(|value| value.0.len()).sum());
-    // One that wrote is answered also where there is no room: what it read may be gone by now.
+    // A transaction that wrote is answered even if the memory pool is full, because the values that it read may be gone by now.
     if !is_get.contains(&false) {
         counted?;
     }
     Ok(entries::answer(answer_format, &frame, results, share))
 }
 
-/// Replaces the heads that `gets` have found by all of their collections. Each fails by itself, as the transaction stands.
+/// Replaces the heads that `gets` found by their full collections. Each get fails separately, as the transaction has committed.
 async fn assemble(
     guest: &Guest,
     mut assembler: VersionAssembler<'_>,
@@ -241,10 +241,10 @@ fn told(
     )
 }
 
-/// Turns what was read into what can be done.
+/// Converts a parsed request body into a transaction.
 struct TxnParser<'a> {
     guest: &'a Guest,
-    /// All so far.
+    /// All keys seen so far.
     keys: BTreeSet<Key>,
 }
 
@@ -316,7 +316,7 @@ mod tests {
     use crate::clock::Lead;
     use crate::store::update::Row;
 
-    /// What was written stays written, so the answer cannot be refused as a whole.
+    /// The writes have committed, so the response cannot be refused as a whole.
     #[test]
     fn no_more_is_read_than_an_answer_holds() {
         let row = |bytes| Some(Row { value: Value::from(vec![0; bytes]), upd: Ballot(7) });

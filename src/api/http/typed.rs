@@ -1,4 +1,4 @@
-//! Collections over HTTP: their value is JSON, both ways, and their type stands beside it.
+//! Collections over HTTP. In requests and responses, a collection's value is JSON, and its type is given separately.
 
 use std::sync::Arc;
 
@@ -20,14 +20,14 @@ use crate::types::{Org, Value, ValueType};
 
 pub(super) const TYPE: HeaderName = HeaderName::from_static("outrigger-type");
 
-/// The way out for a collection that is too large for one request.
+/// The advice in the error for a collection that is too large for one request.
 pub(super) const IN_PORTIONS: &str = "send it in portions to /v1/uploads";
 
-/// JSON is so many times as long as its collection at most: a control character takes six bytes.
+/// A collection's JSON is at most this many times its size: an escaped control character takes six bytes.
 pub(super) const JSON_TIMES_MAX: usize = 6;
-/// The most strings in the JSON of a collection beyond that. Each takes about 70 bytes while it is parsed.
+/// The most strings in the JSON of a collection that is larger than one value may be. Each takes about 70 bytes while it is parsed.
 const STRINGS_MAX: usize = 4 * 1024 * 1024;
-/// What it takes to turn one byte into JSON.
+/// The cost of converting one byte to JSON.
 const BYTE_STEPS: usize = 16;
 
 /// The type that a `PUT` names, in its query or in the header that a `GET` answers with.
@@ -40,7 +40,7 @@ pub(super) fn kind_of_put(in_query: Option<ValueType>, headers: &HeaderMap) -> R
     })
 }
 
-/// The value that a client means by these bytes.
+/// Parses the bytes that a client sent as a value of type `kind`.
 pub(super) fn parse(kind: ValueType, sent: Bytes, bytes_max: usize) -> Result<Value, ApiError> {
     if kind.is_string() {
         return Ok(Value::parse(sent, bytes_max)?);
@@ -48,7 +48,7 @@ pub(super) fn parse(kind: ValueType, sent: Bytes, bytes_max: usize) -> Result<Va
     Ok(Value::parse(flat(kind, &sent)?, bytes_max)?.of_kind(kind))
 }
 
-/// The collection that a client means by this JSON. `bytes_max` bounds each of its elements, and not their sum.
+/// Parses JSON as a collection. `bytes_max` limits each element, not their sum.
 pub(super) fn parse_large(kind: ValueType, json: &[u8], bytes_max: usize) -> Result<Value, ApiError> {
     let quotes = || memchr::memchr_iter(b'"', json).count() - memchr::memmem::find_iter(json, b"\\\"").count();
     if json.len() > JSON_TIMES_MAX * bytes_max && quotes() / 2 > STRINGS_MAX {
@@ -71,14 +71,14 @@ fn flat(kind: ValueType, json: &[u8]) -> Result<Bytes, ApiError> {
     })
 }
 
-/// Turns the collections of one answer into JSON, which counts in the room for answers until it is sent.
+/// Converts the collections of one response to JSON, which counts against the memory pool for replies until it is sent.
 pub(super) struct JsonView<'a> {
     guest: &'a Guest,
     org: &'a Org,
     slice: Slice,
     bytes: usize,
     share: Option<Arc<Mutex<Share>>>,
-    /// Once a value is refused, no further one is made.
+    /// After one value is refused, no more are converted.
     refusal: Option<ApiError>,
 }
 
@@ -96,7 +96,7 @@ impl<'a> JsonView<'a> {
         Ok(())
     }
 
-    /// For lists and watches, which leave a paged collection out: each change of it would send all of it.
+    /// For lists and watches, which omit the value of a paged collection. Otherwise each change would send the whole collection.
     pub(super) async fn show_unless_paged(&mut self, value: &mut Value) -> Result<(), ApiError> {
         if value.is_paged() { Ok(()) } else { self.show(value).await }
     }
@@ -108,7 +108,7 @@ impl<'a> JsonView<'a> {
         }
     }
 
-    /// Shows what the gets of a batch or a transaction have found. Each fails by itself, as the writes beside it stand.
+    /// Converts the results of the gets in a batch or a transaction. Each get fails separately, as the writes have already taken effect.
     pub(super) async fn show_reads(mut self, results: &mut [Result<Outcome, ApiError>], is_get: &[bool]) {
         for (result, is_get) in results.iter_mut().zip(is_get) {
             if *is_get

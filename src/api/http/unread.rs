@@ -1,8 +1,8 @@
-//! Bodies that a handler did not read to their end, as it had seen enough to refuse the request.
+//! Drains request bodies that a handler did not read to the end, because it refused the request early.
 //!
-//! A connection that is closed with bytes unread looks broken to a client that still sends them: it would see a broken
-//! pipe in place of the reason. So every body comes back here when its handler drops it, and what is left of it is
-//! read and thrown away before the answer goes out. Where its end is not reached the connection ends, and the answer says so.
+//! If a connection is closed with unread input, a client that is still sending sees a broken pipe instead of the error. So a body that its
+//! handler drops is returned to this middleware, which reads and discards the rest before the response is sent. If the end of the body is
+//! not reached, the connection is closed, and the response announces that.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -21,9 +21,9 @@ use tokio::sync::oneshot;
 
 /// How much is read and thrown away.
 const DISCARD_BYTES_MAX: usize = 64 * 1024 * 1024;
-/// How long the client may take to send each further piece.
+/// How long the client may take to send each chunk.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long for all of it.
+/// How long the client may take for the whole rest of the body.
 const DISCARD_WITHIN: Duration = Duration::from_secs(60);
 
 /// Reads what the handler left of a request's body.
@@ -46,7 +46,7 @@ pub(super) async fn discard(request: Request, next: Next) -> Response {
     response
 }
 
-/// True where the body's end was reached.
+/// Reads and discards the body. Returns true if its end was reached.
 async fn read_on(mut body: Body) -> bool {
     let mut discarded = 0;
     while discarded <= DISCARD_BYTES_MAX {
@@ -58,12 +58,12 @@ async fn read_on(mut body: Body) -> bool {
     false
 }
 
-/// A body that goes home when it is dropped, unless it has ended.
+/// A body that is sent back to the middleware when it is dropped, unless it was read to the end.
 struct Lent {
     body: Option<Body>,
-    /// Is sent none where the rest cannot be read.
+    /// Receives `None` if the rest of the body cannot be read.
     home: Option<oneshot::Sender<Option<Body>>>,
-    /// The client waits to be told to go on, which the first look at the body does. It sends nothing that nobody asks for.
+    /// The client is waiting for `100 Continue`, which the first poll of the body triggers. Until then it sends no body.
     is_waiting: bool,
 }
 
@@ -98,7 +98,7 @@ impl HttpBody for Lent {
 impl Drop for Lent {
     fn drop(&mut self) {
         if let Some(home) = self.home.take() {
-            // Nobody waits for it where the request itself was given up.
+            // There is no receiver if the request itself was cancelled.
             let _ = home.send(self.body.take().filter(|_| !self.is_waiting));
         }
     }

@@ -1,8 +1,8 @@
-//! `/v1/uploads/{org}/{ns}/{id}`: a collection of any size, in portions. The client draws the id, 32 hexadecimal digits, by chance.
+//! `/v1/uploads/{org}/{ns}/{id}`: uploads a collection of any size in chunks. The client picks the id, 32 hexadecimal digits, at random.
 //!
 //! | request | what it does |
 //! | --- | --- |
-//! | `POST ?type=&offset=` | adds the collection in the body behind `offset` elements; answers `{"length":N}`, the next offset |
+//! | `POST ?type=&offset=` | adds the collection in the body after `offset` elements; answers `{"length":N}`, the next offset |
 //! | `PUT ?key=&length=` | moves all of it to `key`, with the conditions and lifetimes of any `PUT` |
 //! | `DELETE` | discards it |
 
@@ -23,7 +23,7 @@ use crate::api::pages::{Destination, Upload};
 use crate::types::{Key, ValueType};
 
 const ID_DIGITS: usize = 32;
-/// What a portion may take beside one field and its value of the largest size.
+/// The bytes that a chunk may have in addition to one field and one value of the maximum size.
 const PORTION_BYTES_SOFT_MAX: usize = 1024 * 1024;
 
 #[derive(Debug, Deserialize)]
@@ -67,7 +67,7 @@ pub(super) async fn add(guest: Guest, request: Request) -> Result<Response, ApiE
     if kind.is_string() {
         return Err(ApiError::Invalid("type=string: want hash, list, set, zset or stream".to_owned()));
     }
-    // Before the body takes up room.
+    // Check before the body takes up memory.
     guest.check(Want::Write(&upload.shard))?;
     let element_max = guest.config().value_bytes_max;
     let max = PORTION_BYTES_SOFT_MAX + 2 * element_max;

@@ -6,7 +6,7 @@
 //!   id:                        empty: an `EventSource` forgets the id that it had
 //!   data: {}
 //!
-//!   event: put                 without an id: half a snapshot is nothing to go on from
+//!   event: put                 without an id: a partial snapshot cannot be resumed
 //!   data: {"key":"a","value":"MQ==","upd":"1795460000123457536"}
 //!
 //!   event: snapshot-end        complete; from here on every event has an id
@@ -62,13 +62,13 @@ struct WatchOptions {
     #[serde(default)]
     prefix: String,
     since: Option<String>,
-    /// As of every read: `local` is what there is.
+    /// Accepted as for any read, but only `local` is supported.
     consistency: Option<String>,
     /// How long it may take to begin.
     timeout: Option<String>,
 }
 
-/// Streams until either side ends it. `Last-Event-ID`, which a client sends that comes back, counts for more than `since`.
+/// Streams events until either side closes. `Last-Event-ID`, which a reconnecting client sends, takes precedence over `since`.
 pub(super) async fn handle(guest: Guest, request: Request) -> Result<Response, ApiError> {
     let rest = request.uri().path().strip_prefix("/v1/watch/").unwrap_or_default();
     if rest.split('/').count() != 2 {
@@ -100,7 +100,7 @@ pub(super) async fn handle(guest: Guest, request: Request) -> Result<Response, A
     Ok((headers, Body::from_stream(pieces)).into_response())
 }
 
-/// The changes with their collections as JSON, if the client may still see them: a token may have been taken back meanwhile.
+/// The changes with their collections as JSON, if the client may still see them: its token may have been revoked meanwhile.
 async fn shown(told: Result<Vec<Told>, ApiError>, guest: &Guest, shard: &ShardId) -> Result<Vec<Told>, ApiError> {
     let (mut told, mut view) = (told?, JsonView::new(guest, &shard.org));
     guest.check(Want::Read(shard))?;
@@ -130,7 +130,7 @@ fn last_event_id(headers: &HeaderMap) -> Result<Option<EventId>, ApiError> {
 /// A part of the stream.
 enum Piece {
     Text(Bytes),
-    /// Of a large value, which all watchers share until their clients read on.
+    /// Part of a large value. All watchers share these bytes until their clients have read them.
     Value(Bytes),
 }
 
@@ -158,7 +158,7 @@ fn written(told: Vec<Told>, lead: Lead) -> Vec<Piece> {
                     item.value().filter(|value| value.0.len() > PIECE_BYTES).map(|value| std::mem::take(&mut value.0));
                 event(&mut out, "put", id, &item);
                 if let Some(large) = large {
-                    // Its place is the last empty string: only numbers follow.
+                    // The value goes into the last empty string, as only numbers follow it.
                     let place = memchr::memmem::rfind(&out, b"\"\"").unwrap_or_default() + 1;
                     pieces.push(Piece::Text(out.split_to(place).freeze()));
                     pieces.extend(large.chunks(PIECE_BYTES).map(|piece| Piece::Value(large.slice_ref(piece))));
@@ -198,7 +198,7 @@ mod tests {
     use super::*;
     use crate::types::{Ballot, Key, Value};
 
-    /// Each of 500 watchers encoded a megabyte at once, read or not, and nobody else was served meanwhile.
+    /// Guards against 500 watchers each encoding a megabyte at once, read or not, while no other client is served.
     #[tokio::test]
     async fn a_large_value_is_the_same_event_in_small_pieces() {
         let (key, upd) = (Key::parse("\"value\":\"").unwrap(), Ballot(7));

@@ -1,7 +1,7 @@
-//! Keeps a message from overtaking the writes before it.
+//! Keeps a published message from overtaking the writes that came before it.
 //!
-//! A node remembers the versions that it has committed last. Ahead of a message it sends a peer those of the message's org that it has
-//! not sent yet. The peer delivers once its own copy shows them, or after a bounded wait.
+//! A node remembers the versions that it committed most recently. Before it sends a message to a peer, it sends the versions of the
+//! message's org that it has not sent yet. The peer delivers the message once its own copy has those versions, or after a bounded wait.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -17,9 +17,9 @@ use crate::types::{Ballot, Key, KeyMap, Org, ShardId};
 
 /// How many commits are remembered. Older ones were announced before the newer ones, and on the same link.
 const REMEMBERED_MAX: usize = 4_096;
-/// Of the newest ones that go ahead of one message.
+/// The size limit of the list of newest commits that precedes one message.
 const LISTED_BYTES_MAX: usize = 128 * 1024;
-/// A peer that lacks a write of this age is not waiting for it. A version dates from the start of its round, which may take a minute.
+/// A peer does not wait for a missing write that is older than this. A version dates from the start of its round, which may take a minute.
 const AGE_MAX: Duration = Duration::from_secs(70);
 /// The longest that a message waits, from its arrival on.
 pub(super) const WAIT_MAX: Duration = Duration::from_secs(1);
@@ -36,7 +36,7 @@ impl KeyVersion {
         size_of::<Self>() + self.1.as_str().len()
     }
 
-    /// A file that fails counts as showing it: reads will not be answered from there.
+    /// Whether local reads see this version. A failing file counts as yes, because reads will not be answered from it.
     async fn is_shown_by(&self, store: &Store) -> bool {
         let Self(shard, key, version) = self;
         let mut known = if store.has_to_wait(shard, || vec![key.clone()]) { Ok(None) } else { store.known(shard, key) };
@@ -47,7 +47,7 @@ impl KeyVersion {
     }
 }
 
-/// The last commits of this node. Those that other nodes proposed count too, as they may have done so for this one's clients.
+/// This node's most recent commits. They include those proposed by other nodes, which may have acted for this node's clients.
 #[derive(Debug, Default)]
 pub(super) struct RecentCommits {
     ring: Mutex<CommitRing>,
@@ -57,9 +57,9 @@ pub(super) struct RecentCommits {
 #[derive(Debug, Default)]
 struct CommitRing {
     versions: VecDeque<KeyVersion>,
-    /// Of all so far.
+    /// The number of commits so far.
     count: u64,
-    /// Each org's last commit that others have pushed out, and how many came before it.
+    /// For each org, its latest commit that newer ones have pushed out of the history, and how many commits came before it.
     pushed_out: KeyMap<Org, (u64, KeyVersion)>,
 }
 
@@ -107,7 +107,8 @@ impl RecentCommits {
         versions.iter().rev().take(new).chain(older).filter(is_due).take_while(fits).cloned().collect()
     }
 
-    /// Has a peer's commits go ahead of the messages that this node forwards. Those that its copy [shows](Self::shown) are among its own.
+    /// Records a peer's commits, so that they precede the messages that this node forwards. Those that this node's copy [has](Self::shown)
+    /// are recorded already, as its own commits.
     pub(super) fn adopt(&self, versions: &[KeyVersion], replicator: &dyn Replicator) {
         replicator.wait_for_subscribers();
         for version in versions.iter().rev().filter(|KeyVersion(shard, ..)| !replicator.holds(shard)) {

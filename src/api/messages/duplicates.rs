@@ -1,4 +1,4 @@
-//! Picks each message once, and in its order, though it comes by several paths. Pure.
+//! Deduplicates messages that arrive by several paths, so that each is delivered once and in order. Pure.
 //!
 //! Each path keeps the order of an org's messages. So a message is new if its number is the highest so far.
 
@@ -8,21 +8,21 @@ use serde::{Deserialize, Serialize};
 
 use crate::types::{KeyMap, NodeId, Org};
 
-/// How long a path counts as working after its last message: as long as the next one may wait for commits on its two legs.
+/// How long a path counts as working after its last message: as long as the next message may wait for commits on its two hops.
 const WORKS_FOR: Duration = super::causality::WAIT_MAX.saturating_mul(2);
-/// No copy of a message comes so much later than another.
+/// No copy of a message arrives this much later than another.
 const REMEMBERED_FOR: Duration = Duration::from_secs(600);
-/// Pairs of publishing node and org. Beyond it, the half that has been silent longest is forgotten.
+/// The most pairs of publishing node and org that are tracked. Beyond it, the half that has been silent longest is dropped.
 const SOURCES_MAX: usize = 32_768;
 
-/// Tells the copies of one message.
+/// Identifies a message across its copies.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 pub(super) struct MessageId {
-    /// A random number of the publisher's process.
+    /// A random id of the publishing node's process.
     pub(super) origin: u64,
     /// Rises with each message of that process.
     pub(super) number: u64,
-    /// The number of the call on which a voter has got it, or 0 if it comes directly. Messages are lost between two calls.
+    /// The number of the call on which a voter received the message, or 0 if it comes directly. Messages may be lost between two calls.
     pub(super) call: u32,
 }
 
@@ -55,8 +55,8 @@ impl DuplicateFilter {
         let MessageSource { delivered, at, paths } = self.sources.entry((id.origin, org.clone())).or_default();
         let before = paths.iter().position(|path| path.peer == *peer).map(|place| paths.swap_remove(place));
         let is_in_step = |path: &MessagePath| path.last <= *delivered;
-        // A path that has just begun lacks the messages before, which may still be on their way on another. The direct one waits
-        // for none: it begins when either end gets a vote, and then the voters stop forwarding.
+        // A new path lacks the earlier messages, which may still be in transit on another path. The direct path never waits for them: it
+        // starts when either end becomes a voter, and the voters then stop forwarding.
         let leaves_gap = id.call != 0
             && !before.is_some_and(|path| path.call == id.call && is_in_step(&path))
             && paths.iter().any(|other| is_in_step(other) && now < other.at + WORKS_FOR);
@@ -125,7 +125,7 @@ mod tests {
         assert!(filter.is_new(WORKS_FOR, &a, MessageId { call: 2, ..id(9) }, &org));
     }
 
-    /// An observer that had got a vote dropped direct messages, and waited for copies that nobody forwarded any more.
+    /// An observer that becomes a voter must not drop direct messages to wait for copies that are no longer forwarded.
     #[test]
     fn the_direct_path_takes_over_at_once() {
         let ([voter, publisher], org) =

@@ -1,4 +1,5 @@
-//! The messages of one peer that wait for commits. Each org's wait apart, so that they hold up neither another org nor subscriptions.
+//! Holds one peer's messages until the commits before them are visible here (`causality.rs`). Each org has its own queue, so that its
+//! messages delay neither other orgs nor changes of subscriptions.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -21,7 +22,7 @@ pub(super) struct CommitWait {
 #[derive(Debug)]
 pub(super) enum RelayStep {
     TakeIn(RelayItem),
-    /// [`HeldMessages::release`] is due once it is over.
+    /// The caller must call [`HeldMessages::release`] when this wait is over.
     Wait(CommitWait),
     /// A wait was cut short, as too much was held.
     Early,
@@ -29,7 +30,7 @@ pub(super) enum RelayStep {
 
 #[derive(Debug, Default)]
 struct HeldQueue {
-    /// The wait that it stands behind.
+    /// The wait that this item is queued behind.
     wait: u64,
     items: VecDeque<(RelayItem, Duration)>,
     bytes: usize,
@@ -65,7 +66,7 @@ impl HeldMessages {
         }
     }
 
-    /// The wait is over. Its org's messages go on, up to the next commits.
+    /// Ends a wait, and releases its org's messages up to the next commits.
     pub(super) fn release(&mut self, wait: &CommitWait, steps: &mut Vec<RelayStep>) {
         let Some(mut queue) = self.by_org.remove(&wait.org) else { return };
         while queue.wait == wait.id {
@@ -121,7 +122,7 @@ mod tests {
         (letters, waits)
     }
 
-    /// One org's missing commit held up all that its peer sent, so that subscriptions came late and messages were dropped.
+    /// One org's missing commit must not block all that the peer sends, which would delay subscriptions and drop messages.
     #[test]
     fn only_the_orgs_own_messages_wait_and_only_up_to_the_bound() {
         let (mut held, steps) = (HeldMessages::new(10_000), &mut Vec::new());

@@ -1,4 +1,4 @@
-//! Where the publishers, subscribers and peers of one node meet.
+//! The pub/sub hub of one node. It routes messages between local publishers, local subscribers and peers.
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -23,30 +23,30 @@ use crate::memory::MemoryBounds;
 use crate::store::Store;
 use crate::types::{NodeId, ShardId};
 
-/// How many patterns of a namespace may be the same up to their first wildcard: each is tried on each such message.
+/// How many patterns of a namespace may share the prefix before their first wildcard. Each is tried on every message with that prefix.
 const PATTERNS_ALIKE_MAX: usize = 4096;
-/// How many topics are looked at under the lock at once.
+/// How many topics are scanned each time the lock is taken.
 const PAGE_TOPICS: usize = 512;
-/// What it takes to change the table.
+/// The cost of one change to the subscription table.
 const CHANGE_STEPS: usize = 8 * ITEM_STEPS;
 
 #[derive(Debug)]
 pub(crate) struct Hub {
     routes: RwLock<Routes>,
-    /// Of the last message. Held while the next goes into the outlets, so that all have the same order.
+    /// The id of the last message. Locked while the next message goes into the send queues, so that all queues have the same order.
     last: Mutex<MessageId>,
     duplicates: Mutex<DuplicateFilter>,
-    /// Of the messages in all mailboxes.
+    /// Accounts for the messages in all mailboxes.
     bytes: Arc<Pool>,
-    /// Of the messages that wait for one peer.
+    /// The limit on the bytes of messages queued for one peer.
     outlet_bytes_max: usize,
     pub(super) commits: Arc<RecentCommits>,
 }
 
 pub(in crate::api) struct Published {
-    /// On all nodes.
+    /// The number of subscribers on all nodes.
     pub(in crate::api) subscribers: usize,
-    /// The way to a peer is crowded: the publisher should [flush](Hub::flush) before it goes on.
+    /// The send queue to a peer is congested, so the publisher should [flush](Hub::flush) before it continues.
     pub(in crate::api) is_crowded: bool,
 }
 
@@ -81,7 +81,7 @@ impl Hub {
         Ok(Published { subscribers, is_crowded })
     }
 
-    /// For messages whose [reach](Self::reach) was found before.
+    /// Publishes messages whose [subscriber count](Self::reach) was determined earlier.
     pub(in crate::api) async fn publish_all(&self, messages: Vec<Publication>) {
         let mut slice = Slice::default();
         for message in messages {
@@ -110,7 +110,7 @@ impl Hub {
         }
     }
 
-    /// For a mailbox that is not subscribed to the topic yet.
+    /// Subscribes a mailbox, which must not be subscribed to the topic yet.
     pub(in crate::api) fn subscribe(
         &self,
         topic: &Topic,
@@ -135,19 +135,19 @@ impl Hub {
         self.routes.write().change_local(topic, |local| local.retain(|other| !Arc::ptr_eq(other, mailbox)));
     }
 
-    /// Waits until the peers have taken in what this node has for them so far.
+    /// Waits until the peers have processed everything that this node has queued for them so far.
     pub(in crate::api) async fn flush(&self) {
         let outlets: Vec<_> = self.routes.read().outlets.values().cloned().collect();
         join_all(outlets.iter().map(|outlet| outlet.flush())).await;
     }
 
-    /// Of exactly this channel or pattern, on all nodes.
+    /// The number of subscribers of exactly this channel or pattern, on all nodes.
     pub(in crate::api) fn subscribers(&self, topic: &Topic) -> usize {
         let routes = self.routes.read();
         routes.table.get(topic).map_or(0, |audience| routes.count(audience))
     }
 
-    /// Those that have subscribers on some node. The lock is taken for a page at a time.
+    /// The topics that have subscribers on any node. The lock is taken for one page of topics at a time.
     pub(in crate::api) fn topics(&self, scope: &ShardId, by: By) -> impl Iterator<Item = Topic> {
         let first = Topic::new(scope.clone(), by, Bytes::new());
         let mut next = Some(Bound::Included(first.clone()));
@@ -162,7 +162,7 @@ impl Hub {
 
 /// For the relay.
 impl Hub {
-    /// Takes the place of the outlet that the peer had.
+    /// Opens a send queue for the peer, replacing any earlier one.
     pub(super) fn open(&self, peer: &NodeId, commits: Option<(Arc<RecentCommits>, Arc<Store>)>) -> Arc<Outlet> {
         let outlet = Arc::new(Outlet::new(self.outlet_bytes_max, commits));
         self.routes.write().open(peer, Arc::clone(&outlet));
@@ -174,7 +174,7 @@ impl Hub {
         outlet.close();
     }
 
-    /// Tells a new outlet of a page of this node's subscriptions. Returns where to go on.
+    /// Announces one page of this node's subscriptions on a new send queue. Returns where the next page starts.
     pub(super) fn introduce(&self, peer: &NodeId, outlet: &Arc<Outlet>, from: Bound<&Topic>) -> Option<Bound<Topic>> {
         self.visit(from, |routes, entry| routes.introduce(peer, outlet, entry))
     }
@@ -206,7 +206,7 @@ impl Hub {
         self.routes.read().forwards_for(peer)
     }
 
-    /// Takes in what has come `now` from `peer`, on the `call` of this number.
+    /// Processes an item that arrived from `peer` at `now`, on the call numbered `call`.
     pub(super) fn take_in(&self, now: Duration, peer: &NodeId, call: u32, item: RelayItem, slice: &mut Slice) {
         match item {
             RelayItem::Message(message) => {
@@ -223,7 +223,7 @@ impl Hub {
             RelayItem::Confirmed(mark) => {
                 self.routes.read().outlets.get(peer).into_iter().for_each(|outlet| outlet.confirm(mark));
             }
-            // The relay sees to these.
+            // The relay handles these.
             RelayItem::Mark(_) | RelayItem::Commits(_) => {}
         }
     }
@@ -231,7 +231,7 @@ impl Hub {
     fn receive(&self, now: Duration, peer: &NodeId, call: u32, message: Publication, id: MessageId, slice: &mut Slice) {
         let routes = self.routes.read();
         let Ok(found) = routes.matching(&message.channel, slice) else { return };
-        // Never a second time, as two nodes may each take the other for an observer.
+        // A message is never forwarded twice, as two nodes may each consider the other an observer.
         if id.call == 0 && routes.forwards_for(peer) {
             for (other, outlet) in routes.observers().filter(|(other, _)| *other != peer) {
                 if let Some(deliveries) = routes.deliveries_at(other, &found) {
@@ -240,7 +240,8 @@ impl Hub {
                 }
             }
         }
-        // Only for messages with a subscriber here: all paths bring those. Held, or the next one could pass it on another path.
+        // Only messages with a local subscriber are deduplicated, as only those come by all paths. The lock is held during delivery, or the
+        // next message could overtake this one on another path.
         if found.iter().any(|(_, audience)| !audience.local.is_empty()) {
             let mut duplicates = self.duplicates.lock();
             if duplicates.is_new(now, peer, id, &message.channel.scope.org) {
@@ -249,7 +250,7 @@ impl Hub {
         }
     }
 
-    /// Tells the peer that all before its mark is taken in: here, and by the observers that it was forwarded to.
+    /// Confirms to the peer that everything before its mark is processed: here, and by the observers that it was forwarded to.
     pub(super) async fn confirm(&self, peer: &NodeId, mark: u64) {
         let others: Vec<_> = {
             let routes = self.routes.read();
@@ -292,7 +293,7 @@ impl Hub {
 mod tests {
     use super::*;
 
-    /// Every node kept the subscriptions of all others, without a bound.
+    /// A node must not store the subscriptions of all other nodes without a limit.
     #[tokio::test]
     async fn subscriptions_of_peers_are_bounded_and_no_message_is_lost_for_it() {
         let memory = MemoryBounds { peer_subscriptions: 3_000, ..MemoryBounds::UNLIMITED };

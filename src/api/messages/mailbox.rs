@@ -13,11 +13,11 @@ use crate::api::admission::pool::Pool;
 use crate::api::error::ApiError;
 use crate::telemetry;
 
-/// This part of the pool may wait for one subscriber: without a limit of memory 32 MiB, as in Redis.
+/// One subscriber's messages may take the pool's size divided by this. Without a memory limit that is 32 MiB, as in Redis.
 const SUBSCRIBER_PART: usize = 8;
 /// A subscriber with less waiting is never cut off.
 const ALLOWANCE_BYTES: usize = 64 * 1024;
-/// A subscriber lets messages gather for a moment, but no more than these.
+/// A subscriber waits briefly to batch its messages, but only until this many bytes are queued.
 const GATHERED_BYTES_MAX: usize = ALLOWANCE_BYTES / 2;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -38,7 +38,7 @@ pub(super) struct Posted {
     pub(super) message: Publication,
     total: Arc<Pool>,
     bytes: usize,
-    /// What may wait before it in a mailbox.
+    /// The most bytes that may be queued ahead of this message in a mailbox.
     ahead_bytes_max: usize,
 }
 
@@ -52,7 +52,7 @@ impl Posted {
     }
 }
 
-/// What may wait for one subscriber. It halves as the total grows beyond its bound, so that those furthest behind are cut off first.
+/// The limit for one subscriber. It halves repeatedly as the total exceeds its limit, so that the slowest subscribers are cut off first.
 fn bytes_max(usual: usize, excess: usize) -> usize {
     (usual >> excess.div_ceil(usual).min(16)).max(ALLOWANCE_BYTES)
 }
@@ -79,14 +79,14 @@ impl Delivery {
 #[derive(Debug, Default)]
 pub(in crate::api) struct Mailbox {
     waiting: Mutex<Deliveries>,
-    /// Rings when the first message waits, and while many bytes do.
+    /// Notified when the first message is queued, and while many bytes are queued.
     pub(in crate::api) bell: Arc<Notify>,
 }
 
 #[derive(Debug, Default)]
 struct Deliveries {
     queue: WeighedQueue<Delivery>,
-    /// The bound that it was cut off for.
+    /// The limit that the subscriber exceeded, if it was cut off.
     cut_at: Option<usize>,
 }
 
@@ -111,7 +111,7 @@ impl Mailbox {
         self.waiting.lock().queue.len()
     }
 
-    /// The next messages, up to about so many bytes, and whether more wait.
+    /// The next messages, up to about `bytes_soft_max`, and whether more are queued.
     pub(in crate::api) fn take(&self, bytes_soft_max: usize) -> Result<(Vec<Delivery>, bool), ApiError> {
         let mut waiting = self.waiting.lock();
         if let Some(max) = waiting.cut_at {
@@ -133,7 +133,7 @@ mod tests {
     use crate::api::messages::By;
     use crate::types::ShardId;
 
-    /// On a busy node the moment is long, and large messages would pass the subscriber's bound in it.
+    /// On a busy node the batching delay is long, and large messages would exceed the subscriber's limit during it.
     #[test]
     fn the_bell_ends_the_gathering_once_many_bytes_wait() {
         let (mailbox, total) = (Mailbox::default(), Pool::new(PoolSpec::new("messages", 256 << 20), None));
@@ -146,7 +146,7 @@ mod tests {
         assert_eq!(rings, [true, false, true, true]);
     }
 
-    /// One org's subscribers that read nothing had another's cut off for a burst of 160 KB.
+    /// One org's subscribers that read nothing must not get another org's subscribers cut off for a burst of 160 KB.
     #[test]
     fn the_bound_for_one_subscriber_falls_step_by_step() {
         let kib = [0, 256, 257, 300, 600, 1 << 20]

@@ -1,15 +1,15 @@
-//! Published messages: at most once, in each publisher's order, to the subscribers on all nodes. Nothing is stored or agreed on.
+//! Pub/sub. Messages reach the subscribers on all nodes at most once, in each publisher's order. Nothing is stored or replicated.
 //!
 //! ```text
 //!   publish ──► table ──┬─► mailbox of each subscriber here ──► its connection
-//!                       └─► outlet of each peer with subscribers ──► relay ──► that peer's table ──► its mailboxes
+//!                       └─► send queue of each peer with subscribers ──► relay ──► that peer's table ──► its mailboxes
 //! ```
 //!
-//! Nodes tell each other how many subscribers they have of each channel and pattern, so a message goes only where it is wanted. A
-//! client hears that it is subscribed once the peers know: it may then ask for a reply that another node publishes.
+//! Nodes announce to each other how many subscribers they have for each channel and pattern, so a message goes only where it is wanted. A
+//! subscription is confirmed to its client once the peers know of it, so the client can then request a reply that another node publishes.
 //!
-//! Observers are not connected with each other. Every voter forwards between them, and tells each how many subscribers the others have.
-//! So a message comes by several paths, and the loss of a voter loses none.
+//! Observers are not connected to each other. Every voter forwards messages between them, and announces to each how many subscribers the
+//! others have. So a message arrives by several paths, and losing a voter loses no message.
 
 mod causality;
 mod duplicates;

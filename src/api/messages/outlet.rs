@@ -1,4 +1,6 @@
-//! What waits to go to one peer, in order.
+//! The send queue of pub/sub traffic for one peer: messages and changes of subscriptions, in order.
+//!
+//! A *mark* is a numbered item that the peer confirms once it has processed everything before it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -17,34 +19,35 @@ use crate::store::Store;
 use crate::telemetry;
 use crate::types::{KeyMap, Org};
 
-/// From here on a publisher lets the peer catch up before it goes on.
+/// With this many bytes queued, a publisher lets the peer catch up before it continues.
 const CROWDED_BYTES: usize = 1024 * 1024;
-/// So it does once the peer has been given so many deliveries to make: all other messages wait behind those.
+/// A publisher also pauses once the peer has this many deliveries to make, because all other messages wait behind those.
 const CROWDED_DELIVERIES: usize = 8 * 1024;
-/// No change of subscriptions may be dropped. So at so many times the bound for messages the stream ends, and the peer hears of all anew.
+/// Changes of subscriptions must not be dropped. So at this multiple of the limit for messages, the stream is closed, and all subscriptions
+/// are announced again on the next one.
 const CLOSED_TIMES: usize = 4;
 const BATCH_BYTES_SOFT_MAX: usize = 128 * 1024;
-/// Of so many orgs it is remembered which commits the peer was told of.
+/// For this many orgs, the queue remembers which commits it has sent to the peer.
 const ORGS_MAX: usize = 4_096;
 /// A peer that takes longer to confirm a mark is not waited for again until it has confirmed one.
 const CONFIRM_WITHIN: Duration = Duration::from_millis(500);
 
-/// What nodes tell each other. A list of them in MessagePack is one answer of the call.
+/// An item of pub/sub traffic between nodes. Each answer of the call is a MessagePack list of these.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum RelayItem {
-    /// From an older node, or for one.
+    /// A message from or for an older node.
     Message(Publication),
-    /// So many connections of the sender are subscribed now.
+    /// The number of the sender's connections that are now subscribed to the topic.
     Subscribers(Topic, u32),
-    /// To be confirmed, once all before it is taken in.
+    /// The receiver confirms this once it has processed everything before it.
     Mark(u64),
     Confirmed(u64),
-    /// Of one org. To be shown by the receiver's copy before it delivers the org's messages that follow.
+    /// Commits of one org. The receiver's copy must have them before it delivers the org's following messages.
     Commits(Vec<KeyVersion>),
     Numbered(Publication, MessageId),
-    /// The sender, a voter, forwards the receiver's messages to so many subscribers now.
+    /// The number of subscribers to which the sender, a voter, now forwards the receiver's messages.
     OtherObservers(Topic, u32),
-    /// Whether there are topics beyond those, for which the sender has no room.
+    /// Whether there are further topics, which the sender lacks the memory to track.
     Overflow(bool),
 }
 
@@ -72,27 +75,27 @@ impl RelayItem {
 
 #[derive(Debug, Default)]
 pub(super) struct Outlet {
-    /// From here on messages are dropped.
+    /// With this many bytes queued, further messages are dropped.
     bytes_max: usize,
     waiting: Mutex<Items>,
     pub(super) bell: Notify,
     confirmed: watch::Sender<u64>,
     is_lagging: AtomicBool,
-    /// Where the commits come from that go ahead of messages, and their time. None if the peer knows nothing of them.
+    /// The source of the commits that precede messages, and of the time. `None` if the peer does not support them.
     commits: Option<(Arc<RecentCommits>, Arc<Store>)>,
 }
 
 #[derive(Debug, Default)]
 struct Items {
     queue: WeighedQueue<RelayItem>,
-    /// Of the messages since the last confirmation.
+    /// The deliveries that the peer must make for the messages since the last confirmation.
     deliveries: usize,
     marks: u64,
-    /// So many other outlets share its bound.
+    /// The number of other send queues that share this one's limit.
     sharing: usize,
-    /// Something has been put in since the last mark.
+    /// Something has been queued since the last mark.
     is_unmarked: bool,
-    /// How many commits there were when each org's were last listed.
+    /// For each org, the commit count when its commits were last sent.
     listed: KeyMap<Org, u64>,
     is_closed: bool,
 }
@@ -111,7 +114,7 @@ impl Outlet {
         self.waiting.lock().sharing = others;
     }
 
-    /// Publishers pause well before it.
+    /// This queue's share of the limit. Publishers pause well before it is reached.
     fn share(&self, waiting: &Items) -> usize {
         (self.bytes_max / (1 + waiting.sharing)).max(self.bytes_max.min(4 * CROWDED_BYTES))
     }
@@ -124,10 +127,10 @@ impl Outlet {
         self.put_into(&mut self.waiting.lock(), item);
     }
 
-    /// For a message with so many subscribers at the peer. True where its publisher should [flush](Self::flush).
+    /// Queues a message that has `deliveries` subscribers at the peer. Returns true if its publisher should [flush](Self::flush).
     pub(super) fn put_message(&self, message: Publication, id: MessageId, deliveries: usize) -> bool {
         let waiting = &mut *self.waiting.lock();
-        // Under the same lock, or another publisher's message would get ahead of them.
+        // Under the same lock, or another publisher's message could overtake the commits.
         self.put_commits(waiting, &message.channel.scope.org);
         self.put_into(
             waiting,
@@ -174,7 +177,7 @@ impl Outlet {
         self.confirm(u64::MAX);
     }
 
-    /// Waits until the peer has taken in all that was put here so far, unless it lags.
+    /// Waits until the peer has processed everything queued so far, unless the peer is lagging.
     pub(super) async fn flush(&self) {
         let mark = {
             let waiting = &mut *self.waiting.lock();

@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-/// A queue that has run empty keeps room for so many.
+/// A queue that has become empty keeps capacity for this many items.
 const KEPT_MAX: usize = 256;
 
 #[derive(Debug)]
@@ -31,7 +31,7 @@ impl<T> WeighedQueue<T> {
         self.items.push_back((item, bytes));
     }
 
-    /// The oldest, up to about so many bytes.
+    /// Removes the oldest items, up to about `bytes_soft_max`.
     pub(super) fn take(&mut self, bytes_soft_max: usize) -> Vec<T> {
         let left = self.bytes.saturating_sub(bytes_soft_max);
         let mut taken = Vec::with_capacity(self.len().min(KEPT_MAX));

@@ -1,7 +1,8 @@
-//! Messages and subscriptions between nodes.
+//! Carries pub/sub messages and subscriptions between nodes.
 //!
-//! Each node makes one call to each peer, which lasts as long as their connection. Its answers are what that peer's outlet for the
-//! caller holds. A call has a stream of its own that yields to votes. A node that knows no messages refuses it, and is sent none.
+//! Each node makes one call to each peer, which lasts as long as their connection. The peer answers with the contents of its send queue for
+//! the caller. A call has its own stream, with lower priority than votes. A node without pub/sub support refuses the call, and is sent no
+//! messages.
 
 use std::collections::BTreeSet;
 use std::ops::Bound;
@@ -25,14 +26,14 @@ use crate::{messagepack, telemetry};
 
 /// The request, with the version of its answers: a text in MessagePack.
 const REQUEST: &[u8] = b"\xaamessages 3";
-/// Of nodes that know no [`RelayItem::Commits`] nor what follows them, and for those.
+/// The request from and to older nodes, which know neither [`RelayItem::Commits`] nor the variants after it.
 const OLDER_REQUEST: &[u8] = b"\xaamessages 1";
-/// Before a peer that refused is called again. It may have been upgraded by then.
+/// The pause before a peer that refused is called again. It may have been upgraded by then.
 const REFUSED_PAUSE: Duration = Duration::from_secs(1);
-/// The least time between two looks for new peers.
+/// The minimum time between two checks for new peers.
 const LOOK_PAUSE: Duration = Duration::from_millis(5);
 
-/// Answers the calls for messages, and hands all others on, until the transport ends. Commits are remembered from the call on.
+/// Answers pub/sub calls and passes all others on, until the transport ends. Commits are remembered from the call on.
 pub(crate) fn serve_peers(
     service: Arc<Service>,
     calls: mpsc::Receiver<Call>,
@@ -76,7 +77,7 @@ async fn stream(hub: &Hub, peer: &NodeId, outlet: &Arc<Outlet>, answers: &mpsc::
             tokio::task::yield_now().await;
         } else {
             outlet.bell.notified().await;
-            // A task that is woken runs next. Other publishers go first, so that their messages leave in the same packet.
+            // A woken task runs next. Yield to let other publishers go first, so that their messages leave in the same packet.
             tokio::task::yield_now().await;
         }
     }
@@ -131,7 +132,7 @@ async fn listen(service: &Service, peer: &NodeId, mut answers: mpsc::Receiver<Re
     let (mut held, mut waits) = (HeldMessages::new(service.memory().peer_messages / 4), FuturesUnordered::new());
     let (mut slice, mut steps, mut end, mut is_open) = (Slice::default(), Vec::new(), StreamEnd::default(), true);
     let (hub, call) = (&service.messages, rand::random_range(1..=u32::MAX));
-    // One mark is being confirmed at most. The latest stands for all that have come meanwhile.
+    // At most one mark is being confirmed at a time. Confirming the latest covers all that arrived meanwhile.
     let (mut confirming, mut mark) = (FuturesUnordered::new(), None);
     loop {
         if confirming.is_empty() {
@@ -183,7 +184,7 @@ mod tests {
     use crate::memory::MemoryBounds;
     use crate::types::ShardId;
 
-    /// On a node with one worker each message left in a packet of its own, which halved their rate.
+    /// On a node with one worker, sending each message in its own packet would halve the message rate.
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
     async fn messages_of_publishers_that_are_ready_leave_together() {
         const PUBLISHERS: usize = 16;

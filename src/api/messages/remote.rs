@@ -1,7 +1,7 @@
-//! The bound on what a node keeps of its peers' subscriptions.
+//! Limits the memory that a node uses for its peers' subscriptions.
 //!
-//! A topic that finds no room is remembered by its hash alone. While a peer has such a topic, it is sent every message, and picks
-//! those that it wants. So none is lost, but its subscribers are not counted here.
+//! A topic that does not fit is remembered only by its hash. While a peer has such a topic, it is sent every message, and filters them
+//! itself. So no message is lost, but that topic's subscribers are not counted here.
 
 use std::collections::{BTreeMap, HashSet};
 use std::hash::{BuildHasher, RandomState};
@@ -21,7 +21,7 @@ pub(super) enum CountOf {
 #[derive(Debug)]
 pub(super) struct RemoteTopics {
     pool: Arc<Pool>,
-    /// Of the peers that have any. Their own bounds on subscriptions bound these.
+    /// The hashes of the topics that did not fit, by peer. Bounded by the peers' own limits on subscriptions.
     unlisted: BTreeMap<NodeId, HashSet<u64>>,
     hasher: RandomState,
 }
@@ -39,12 +39,12 @@ impl RemoteTopics {
         self.unlisted.keys()
     }
 
-    /// The peer has so many subscribers of the topic now. A topic counts once, however many peers have it.
+    /// Sets the peer's number of subscribers of the topic. A topic's memory counts once, however many peers have it.
     pub(super) fn set<C>(&mut self, table: &mut TopicTable<C>, peer: &NodeId, of: CountOf, topic: &Topic, count: u32) {
         let is_counted = |table: &TopicTable<C>| table.get(topic).is_some_and(Audience::has_remote);
         let (was_counted, hash) =
             (is_counted(table), self.hasher.hash_one((of, &topic.scope, topic.by as u8, &topic.name)));
-        // By this pool alone: a topic would stay unlisted long after a burst of requests has ended.
+        // Ignore the parent pool, or a topic would stay unlisted long after a burst of requests has ended.
         if count > 0 && !was_counted && self.pool.taken() + topic.weight() > self.pool.max() {
             self.unlisted.entry(peer.clone()).or_default().insert(hash);
             return;

@@ -1,4 +1,4 @@
-//! Where a message goes, and which peers are told of a subscription.
+//! Pub/sub routing: which peers get a message, and to which peers a subscription is announced.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -11,12 +11,12 @@ use crate::api::admission::budget::{Budget, SLICE_STEPS, Slice};
 use crate::api::error::ApiError;
 use crate::types::NodeId;
 
-/// What the patterns may take over one message.
+/// The most steps that pattern matching may take for one message.
 const MATCH_STEPS_MAX: usize = 8 * SLICE_STEPS;
 
 pub(super) type Subscribed<'a> = [TopicEntry<'a, Arc<Mailbox>>];
 
-/// Under one lock, so that a peer hears of the changes of a topic in their order.
+/// The routing state. It is under one lock, so that a peer receives the changes of a topic in order.
 #[derive(Debug)]
 pub(super) struct Routes {
     pub(super) table: TopicTable<Arc<Mailbox>>,
@@ -24,9 +24,9 @@ pub(super) struct Routes {
     remote: RemoteTopics,
     voters: Vec<NodeId>,
     is_voter: bool,
-    /// The voters that have no room for all of their observers' topics, and so want every message.
+    /// The voters that cannot track all of their observers' topics, and so want every message.
     overflowing: BTreeSet<NodeId>,
-    /// This node is one of those, as the observers were told last.
+    /// Whether this node is such a voter, as last announced to the observers.
     is_overflowing: bool,
 }
 
@@ -36,7 +36,7 @@ impl Routes {
         Self { table: TopicTable::new(), outlets, remote, voters, is_voter: false, overflowing, is_overflowing: false }
     }
 
-    /// False if these are the voters already. Otherwise every topic is to be [counted anew](Self::tell_observers).
+    /// Sets the voters. Returns false if they are unchanged. Otherwise every topic must be [announced again](Self::tell_observers).
     pub(super) fn set_voters(&mut self, me: &NodeId, voters: Vec<NodeId>) -> bool {
         let is_news = self.voters != voters;
         (self.is_voter, self.voters) = (voters.contains(me), voters);
@@ -45,7 +45,7 @@ impl Routes {
         is_news
     }
 
-    /// The observers' outlets share the bound of one.
+    /// The send queues of all observers together get the limit of one queue.
     fn share_bounds(&self) {
         let others = self.observers().count().saturating_sub(1);
         for (peer, outlet) in &self.outlets {
@@ -58,7 +58,7 @@ impl Routes {
         self.is_voter && !self.voters.contains(peer)
     }
 
-    /// The outlets of the observers that can tell the copies of a message.
+    /// The send queues of the observers that can deduplicate messages.
     pub(super) fn observers(&self) -> impl Iterator<Item = (&NodeId, &Arc<Outlet>)> {
         self.outlets.iter().filter(|(peer, outlet)| outlet.is_current() && !self.voters.contains(peer))
     }
@@ -103,13 +103,13 @@ impl Routes {
         audience.remote.values().map(|count| *count as usize).sum::<usize>() - self.on_voters(audience)
     }
 
-    /// How many subscribers of a message the peer has, if it is to get it.
+    /// How many subscribers of a message the peer has, or `None` if the peer is not to get the message.
     pub(super) fn deliveries_at(&self, peer: &NodeId, found: &Subscribed<'_>) -> Option<usize> {
         let there = found.iter().map(|(_, audience)| audience.at(peer)).sum();
         (there > 0 || self.remote.wants_all(peer)).then_some(there)
     }
 
-    /// The same for a message of this node's own, which the peer may have to forward.
+    /// The same for a message published on this node, which the peer may have to forward.
     pub(super) fn deliveries_through(&self, peer: &NodeId, found: &Subscribed<'_>) -> Option<usize> {
         let forwarded: usize = found
             .iter()
@@ -129,7 +129,7 @@ impl Routes {
         }
     }
 
-    /// Tells these peers to how many subscribers this node forwards their messages.
+    /// Announces to these peers how many subscribers this node forwards their messages to.
     pub(super) fn tell_observers<'a>(&self, topic: &Topic, told: impl Iterator<Item = (&'a NodeId, &'a Arc<Outlet>)>) {
         let audience = self.table.get(topic);
         let all = audience.map_or(0, |audience| self.on_observers(audience));
@@ -139,7 +139,7 @@ impl Routes {
         }
     }
 
-    /// Tells a new outlet of one topic.
+    /// Announces one topic on a new send queue.
     pub(super) fn introduce(
         &self,
         peer: &NodeId,
@@ -154,7 +154,7 @@ impl Routes {
         }
     }
 
-    /// Takes the place of the outlet that the peer had.
+    /// Sets the peer's send queue, replacing any earlier one.
     pub(super) fn open(&mut self, peer: &NodeId, outlet: Arc<Outlet>) {
         if self.is_overflowing && outlet.is_current() {
             outlet.put(RelayItem::Overflow(true));
@@ -178,7 +178,7 @@ impl Routes {
         self.overflowing.extend(is_so.then(|| voter.clone()));
     }
 
-    /// Forgets what the peer has said beside its topics.
+    /// Drops what the peer has announced, other than its topics.
     pub(super) fn forget(&mut self, peer: &NodeId) {
         self.remote.forget_unlisted(peer);
         self.overflowing.remove(peer);

@@ -1,4 +1,4 @@
-//! Which connections of this node, and how many of each peer, are subscribed to what. Pure.
+//! The subscription table: for each topic, the local connections that subscribe to it, and each peer's subscriber count. Pure.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -15,7 +15,7 @@ use crate::types::{NodeId, ShardId};
 pub(in crate::api) enum By {
     Channel,
     Pattern,
-    /// Of `SSUBSCRIBE`: a set of names apart, which no pattern matches.
+    /// A channel of `SSUBSCRIBE`. These have a separate set of names, which no pattern matches.
     ShardChannel,
 }
 
@@ -24,7 +24,7 @@ pub(in crate::api) enum By {
 pub(in crate::api) struct Topic {
     pub(in crate::api) scope: ShardId,
     pub(in crate::api) by: By,
-    /// A pattern up to its first wildcard. Patterns are sorted by it, so a message meets only those that begin as its channel does.
+    /// A pattern's prefix before its first wildcard. Patterns are sorted by it, so a message is tried only on those whose prefix fits.
     stem: Bytes,
     pub(in crate::api) name: Bytes,
 }
@@ -35,9 +35,9 @@ impl Topic {
         Self { scope, by, stem, name }
     }
 
-    /// About the memory that a subscription to it takes.
+    /// The approximate memory that a subscription to the topic takes.
     pub(in crate::api) fn weight(&self) -> usize {
-        // A class of three bytes is read into 40.
+        // A character class of three bytes compiles to 40 bytes.
         1024 + self.name.len() * if self.by == By::Pattern { 24 } else { 1 }
     }
 
@@ -51,7 +51,7 @@ impl Topic {
 pub(super) struct Audience<C> {
     pub(super) local: Vec<C>,
     pub(super) remote: BTreeMap<NodeId, u32>,
-    /// By voter: how many the other observers have.
+    /// For each voter, the number of subscribers on other observers that it forwards to.
     pub(super) forwarded: BTreeMap<NodeId, u32>,
     glob: Option<Box<Glob>>,
 }
@@ -88,7 +88,7 @@ impl<C> TopicTable<C> {
         self.topics.range((first, Bound::Unbounded))
     }
 
-    /// Returns how many local subscribers the topic has then. One without any subscriber is forgotten.
+    /// Changes a topic's subscribers, and returns the new number of local ones. A topic without any subscriber is removed.
     pub(super) fn change(&mut self, topic: &Topic, change: impl FnOnce(&mut Audience<C>)) -> usize {
         let glob = || (topic.by == By::Pattern).then(|| Box::new(Glob::new(&topic.name)));
         let empty =
@@ -119,7 +119,7 @@ impl<C> TopicTable<C> {
         if channel.by != By::Channel || self.patterns == 0 {
             return Ok(found);
         }
-        // Tries the beginnings of the name from the longest on. The stem before one tells which is worth trying next.
+        // Tries the prefixes of the name, longest first. The stem that sorts before a prefix shows which prefix is worth trying next.
         let mut probe =
             Topic { scope: channel.scope.clone(), by: By::Pattern, stem: channel.name.clone(), name: Bytes::new() };
         loop {

@@ -1,4 +1,4 @@
-//! All of a paged collection as one flat value, for HTTP, which has no reads of single elements.
+//! Assembles a whole paged collection into one flat value. HTTP needs this, because it has no reads of single elements.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -37,7 +37,7 @@ impl ApiError {
 }
 
 impl Service {
-    /// What `get` answers, which has found `row`. Where writers have replaced its pages, that is a later row.
+    /// The response to `get`, which has found `row`. If writers have replaced its pages meanwhile, a later row is returned.
     pub(in crate::api) async fn assemble(self: &Arc<Self>, mut get: Get, row: Row) -> Result<Option<Row>, ApiError> {
         let deadline = self.deadline(get.timeout.unwrap_or(self.config().timeout_max));
         let (mut pages, mut found) = (self.pages_for_all(&get.at.shard), Some(row));
@@ -84,7 +84,7 @@ fn keep_pages_of(head: &Value, pages: &mut Arc<PageSupply>) {
     }
 }
 
-/// Assembles the very versions that a transaction has read: later ones would not be of its moment.
+/// Assembles exactly the versions that a transaction has read. Later versions would not belong to its snapshot.
 pub(in crate::api) struct VersionAssembler<'a> {
     service: &'a Arc<Service>,
     shard: &'a ShardId,
@@ -92,14 +92,14 @@ pub(in crate::api) struct VersionAssembler<'a> {
 }
 
 impl Guest {
-    /// Ends a read that the gate has let through: see [`Service::assemble`].
+    /// Completes a read that is already authorized: see [`Service::assemble`].
     pub(in crate::api) async fn assemble(&self, get: Get, row: Row) -> Result<Option<Row>, ApiError> {
         self.service().assemble(get, row).await
     }
 
-    /// For a transaction that is about to be made. From now on, pages that are replaced under its reads are kept.
+    /// Creates the assembler for a transaction that is about to run. From now on, replaced pages of the keys that it reads are retained.
     ///
-    /// Refuses one that would take a collection from its key, and might not be able to answer with it afterwards.
+    /// Refuses a transaction that would read and overwrite a collection, and might be unable to return that collection afterwards.
     pub(in crate::api) async fn assembler<'a>(
         &'a self,
         shard: &'a ShardId,
@@ -116,13 +116,13 @@ impl Guest {
         let taken =
             if self.may(Want::Write(shard)) { branches.map(|branch| taken_by(branch)) } else { Default::default() };
         let copy = if service.replicator.has_copy(shard) && taken.iter().any(|keys| !keys.is_empty()) {
-            // What keeps the file from being opened is for the transaction to tell.
+            // If the file cannot be opened, the transaction itself reports the error.
             tokio::time::timeout(COPY_WAIT_MAX, service.find(shard)).await.ok().and_then(Result::ok).flatten()
         } else {
             service.open_shard(shard)
         };
         let Some(copy) = copy else { return Ok(assembler) };
-        // Further ones are kept from the transaction's end on.
+        // The pages of further keys are retained only from the end of the transaction.
         let first = branches.into_iter().flatten().take(SMALL_KEYS_MAX).filter(|(_, change)| *change == Change::Read);
         assembler.keep_all(&copy, first.map(|(key, _)| key).collect()).await;
         let mut taken_bytes = 0;
@@ -157,7 +157,7 @@ fn taken_by(branch: &[(Key, Change)]) -> Vec<&Key> {
 }
 
 impl VersionAssembler<'_> {
-    /// [Keeps](Self::keep) what these keys have in `copy`. Returns about how many bytes their pages have.
+    /// [Retains](Self::keep) the pages that these keys have in `copy`. Returns the approximate size of those pages.
     async fn keep_all(&mut self, copy: &Arc<Shard>, keys: Vec<&Key>) -> usize {
         let (mut bytes, mut slice) = (0, Slice::default());
         for key in keys {
@@ -191,7 +191,7 @@ impl VersionAssembler<'_> {
                 Err(stop) => return Err(stop.error("the read", deadline.within)),
             }
         };
-        // A page of another version is a loss only under a head that is still the latest.
+        // A page of another version means data loss only if this head is still the latest.
         let now = self.service.get(Get { at, consistency: Consistency::Quorum, timeout: None }).await?;
         if now.is_some_and(|now| now.upd == row.upd) {
             return Err(failure);

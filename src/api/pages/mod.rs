@@ -1,4 +1,4 @@
-//! The pages of large collections, as commands read and write them.
+//! How commands read and write large collections. Such a collection is a tree of *pages*, and its key's row is the tree's *head*.
 //!
 //! ```text
 //!   command ─► PageReader ─► written by earlier commands ─► this node's copy ─► replaced since ─► fetched
@@ -6,7 +6,8 @@
 //!      └─ again ─ PageSupply::refill: asks a quorum
 //! ```
 //!
-//! A command cannot wait. Where a page is missing it runs to its end on wrong data, and its result is thrown away.
+//! A running command cannot wait. If a page is missing, the command runs to its end on wrong data, its result is discarded, and it runs
+//! again once the page is fetched.
 
 mod assemble;
 mod reader;

@@ -15,21 +15,21 @@ use crate::collections::paged::{PageSource, PageWrites, TreeNode, WantedPage};
 use crate::store::Shard;
 use crate::store::transaction::FOUND_BYTES_MAX;
 
-/// What it takes to find a page, which most often is in memory.
+/// The cost of finding a page, which is usually in memory.
 const PAGE_STEPS: usize = 16 * ITEM_STEPS;
-/// A command that reads more gets the time of a large transaction.
+/// A command that reads more pages gets the timeout of a large transaction.
 const PAGES_IN_USUAL_TIME: usize = 512;
-/// No reply of either dialect has more.
+/// The largest reply in either dialect.
 const ANSWERED_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 pub(in crate::api) struct PageReader {
     supply: Arc<PageSupply>,
     copy: Option<Arc<Shard>>,
-    /// By the commands before this one.
+    /// The pages written by the commands before this one.
     earlier: RefCell<WrittenPages>,
-    /// They count once the command has ended: until then it may answer from what they replace.
+    /// This command's writes. They apply only once it has ended, because until then it may reply from the pages that they replace.
     writes: RefCell<Vec<PageWrites>>,
-    /// A copy of the command's.
+    /// A copy of the command's budget.
     budget: Budget,
     read: Cell<usize>,
     kept_bytes: Cell<usize>,
@@ -58,7 +58,7 @@ impl PageReader {
         self.writes.borrow_mut().push(writes);
     }
 
-    /// Whether all that was made of its pages so far is right. A command that is told otherwise may as well end.
+    /// Fails if anything computed from the pages so far may be wrong. The command can then stop early.
     pub(in crate::api) fn check(&self) -> Result<(), Stop> {
         let pages = self.missing.borrow().clone();
         if !pages.is_empty() {
@@ -67,11 +67,11 @@ impl PageReader {
         self.stop.borrow().clone().map_or(Ok(()), Err)
     }
 
-    /// Ends the command: has `budget` pay, and returns what it has written.
+    /// Ends the command: charges its work to `budget`, and returns what it has written.
     pub(in crate::api) fn finish(&self, budget: &Budget) -> Result<Vec<PageWrites>, Stop> {
         self.check()?;
         budget.pay(self.read.get() * PAGE_STEPS)?;
-        // Or adding to them would copy them.
+        // Drop this reference, or adding to the shared pages would copy them.
         self.earlier.take();
         Ok(self.writes.take())
     }
@@ -89,7 +89,7 @@ impl PageReader {
             if copy.has_to_wait(&key) && !self.budget.has_time() {
                 return Err(Stop::Spent);
             }
-            // What cannot be read here is asked of a quorum.
+            // A page that cannot be read here is requested from a quorum.
             if let Some(found) = copy.read(&key).ok().flatten().and_then(|row| open(&row.value.into_bytes())) {
                 return Ok(Some(found));
             }

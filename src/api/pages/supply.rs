@@ -1,4 +1,4 @@
-//! Where one request finds pages, over all its attempts, and what it does where one is missing.
+//! The source of pages for one request, across all its attempts. It also fetches missing pages between attempts.
 
 use std::collections::{BTreeMap, HashSet};
 use std::fmt;
@@ -21,7 +21,7 @@ use crate::store::update::Row;
 use crate::store::{ReplacedRows, Shard};
 use crate::types::{Key, ShardId, Value, ValueType};
 
-/// From so many missing pages on, the copy is behind as a whole, and catches up.
+/// With this many missing pages, the whole copy is considered stale, and catches up.
 pub(super) const MISSING_MAX: usize = 64;
 /// How long a request waits for a first copy of the shard, before it asks for single pages.
 pub(super) const COPY_WAIT_MAX: Duration = Duration::from_millis(100);
@@ -30,19 +30,19 @@ pub(super) const COPY_WAIT_MAX: Duration = Duration::from_millis(100);
 pub(in crate::api) struct PageSupply {
     service: Arc<Service>,
     shard: ShardId,
-    /// Of all that the request holds, pages or not.
+    /// The reservation for all memory that the request holds, not only pages.
     pub(in crate::api) memory: WorkMemory,
     /// Keeps the file open.
     held: Option<Arc<Shard>>,
-    /// What writers have replaced since the last miss: a long read goes on with the collection as it was.
+    /// The pages that writers have replaced since the last miss, so that a long read can continue on the collection as it was.
     replaced: Option<Arc<ReplacedRows>>,
     fetched: BTreeMap<Key, Bytes>,
-    /// A quorum had other versions of these. No head that is read after that may point to them.
+    /// Pages for which a quorum had other versions. No head that is read afterwards may point to them.
     gone: HashSet<WantedPage>,
     refills: usize,
     /// The request may take as long as a large transaction.
     pub(in crate::api) has_time_for_many: bool,
-    /// Another node has come first in an attempt.
+    /// An attempt has lost to a write of another node.
     pub(in crate::api) is_contended: bool,
 }
 
@@ -72,7 +72,7 @@ impl PageSupply {
         self.service.memory()
     }
 
-    /// Whether collections may get pages; none where the cluster has to be asked.
+    /// Whether collections may be paged, or `None` if the cluster has to be asked.
     fn permission(&self) -> Option<Result<(), ApiError>> {
         let is_raised = self.service.replicator.protocol_level() >= ProtocolLevel::PAGED_VALUES;
         if is_raised { Some(Ok(())) } else { self.service.recent_refusal_of_pages().map(Err) }
@@ -114,7 +114,7 @@ impl PageSupply {
         replaced.into_iter().flatten().chain(self.fetched.get(key).cloned())
     }
 
-    /// Keeps the pages of this life that are replaced from now on, unless too many requests have that done.
+    /// Retains the pages of this generation that are replaced from now on, unless too many requests already retain pages.
     pub(in crate::api) fn keep_replaced(&mut self, life: Life) {
         if self.replaced.is_none() {
             self.replaced = self.service.store().shard(&self.shard).keep_replaced();
@@ -131,12 +131,13 @@ impl PageSupply {
         self.replaced.is_some()
     }
 
-    /// Whether a quorum was asked, so that only a quorum can tell the heads that fit.
+    /// Whether pages were fetched from a quorum. If so, only a quorum read returns heads that match them.
     fn has_fetched(&self) -> bool {
         self.refills > 1
     }
 
-    /// Prepares the next attempt of a read, `what`, that has missed pages or memory, and says how to read its heads. Any other stop is its end.
+    /// Prepares the next attempt of a read, named `what`, that lacked pages or memory. Returns how to read its heads. Any other stop is an
+    /// error.
     pub(in crate::api) async fn before_retry(
         self: &mut Arc<Self>,
         stop: Stop,
@@ -155,11 +156,11 @@ impl PageSupply {
         Ok(())
     }
 
-    /// Prepares the next attempt, for which the heads have to be read anew. Most often a writer has come between a head and its
-    /// pages, so the first time that is all.
+    /// Prepares the next attempt, for which the heads must be read again. Usually a write came between reading a head and reading its
+    /// pages, so the first retry needs nothing more.
     pub(in crate::api) async fn refill(&mut self, missing: MissingPages, deadline: &Deadline) -> Result<(), ApiError> {
         self.refill_for_same_heads(missing, deadline).await?;
-        // Those are of earlier heads, and would take the room of what the next attempt needs.
+        // These pages belong to earlier heads, and would use up memory that the next attempt needs.
         self.replaced.iter().for_each(|replaced| replaced.clear());
         Ok(())
     }
@@ -196,7 +197,7 @@ impl PageSupply {
     ) -> Result<(), ApiError> {
         if pages.len() >= MISSING_MAX {
             let caught_up = self.service.catch_up(&self.shard, Consistency::Quorum);
-            // What has not come by then is asked for page by page.
+            // Whatever has not arrived by then is requested page by page.
             tokio::time::timeout(deadline.left() / 2, caught_up).await.unwrap_or(Ok(()))?;
         }
         let rows = try_join_all(pages.iter().map(|page| self.read(page.key(), deadline))).await?;
@@ -206,7 +207,7 @@ impl PageSupply {
                 None => drop(self.gone.insert(page)),
             }
         }
-        // That brings them into this node's copy, from which a script takes the keys that it was not given.
+        // Reading the heads brings them into this node's copy, from which a script reads its undeclared keys.
         try_join_all(heads.into_iter().map(|head| self.read(head, deadline))).await.map(drop)
     }
 

@@ -1,11 +1,11 @@
-//! Writing a collection that no single write can carry.
+//! Uploads, in chunks, of a collection that is too large for a single write.
 //!
 //! ```text
-//!   portion, portion, … ──► an internal key that expires ── one transaction ──► its key
+//!   chunk, chunk, … ──► an internal key that expires ── one transaction ──► its key
 //! ```
 //!
-//! No client sees any of it before the last step, which moves the head alone. What is abandoned expires, and is swept like any
-//! collection that was deleted. Each step names the length that it expects, so none is lost or counted twice.
+//! No client sees any of the collection before the last step, which moves only the head. An abandoned upload expires, and its pages are
+//! swept like those of any deleted collection. Each step names the length that it expects, so no chunk is lost or applied twice.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -32,27 +32,27 @@ use crate::store::transaction::Transaction;
 use crate::store::update::{Change, Condition, Outcome, Row, Update, Verdict};
 use crate::types::{Expiry, Key, ShardId, Value, ValueType};
 
-/// How long an upload lasts after its latest portion.
+/// How long an upload lasts after its latest chunk.
 const UPLOAD_IDLE_MAX: Duration = Duration::from_secs(10 * 60);
 const WHAT: &str = "a collection of more than value_size_max";
 
-/// One collection on its way.
+/// An upload in progress.
 #[derive(Debug, Clone)]
 pub(crate) struct Upload {
     pub(crate) shard: ShardId,
-    /// Its sender draws it by chance.
+    /// Chosen at random by the client.
     pub(crate) id: u128,
-    /// Of each step.
+    /// The timeout of each step.
     pub(crate) timeout: Option<Duration>,
 }
 
-/// Where an upload ends.
+/// The key to which a finished upload is moved, and how.
 #[derive(Debug, Clone)]
 pub(crate) struct Destination {
     pub(crate) key: Key,
     pub(crate) condition: Condition,
     pub(crate) expires: Option<Expiry>,
-    /// It expires when the value before would have.
+    /// Keep the expiry of the key's previous value.
     pub(crate) keeps_expiry: bool,
 }
 
@@ -74,7 +74,7 @@ fn no_upload() -> ApiError {
 }
 
 impl Service {
-    /// Adds a checked, flat collection behind the `offset` elements that the upload has. Returns how many it has then.
+    /// Appends a validated, flat collection after the `offset` elements that the upload has. Returns the new length.
     pub(crate) async fn add_portion(
         self: &Arc<Self>,
         upload: &Upload,
@@ -91,7 +91,7 @@ impl Service {
             match self.compute(&upload.shard.org, &deadline, work).await {
                 Ok((None, length)) => return Ok(length),
                 Ok((Some(transaction), length)) => {
-                    // The transaction counts for itself, and would wait for this.
+                    // The transaction reserves its own memory, and would wait for this reservation.
                     pages.memory.shrink_to(0);
                     if Box::pin(self.transact(&upload.shard, transaction, upload.timeout)).await?.succeeded {
                         return Ok(length);
@@ -105,7 +105,7 @@ impl Service {
         Err(Stop::Waited.error("the portion", deadline.within))
     }
 
-    /// Moves an upload of `length` elements to its key. Where the condition does not hold, the upload stays.
+    /// Moves an upload of `length` elements to its key. If the condition fails, the upload is kept.
     pub(crate) async fn finish_upload(
         &self,
         upload: &Upload,
@@ -141,9 +141,9 @@ impl Service {
         }
     }
 
-    /// Gives the room of an upload back before it expires.
+    /// Deletes an upload, to free its space before it expires.
     pub(crate) async fn discard_upload(&self, upload: &Upload) -> Result<(), ApiError> {
-        // Below that level there is none, and older members could not read its key.
+        // Below this protocol level no upload can exist, and older members could not read its key.
         if self.replicator.protocol_level() < ProtocolLevel::PAGED_VALUES {
             return Ok(());
         }
@@ -161,7 +161,7 @@ impl Service {
         Scratch::new(&rows, self.store().time(), self.store().lead(), self.config().value_bytes_max)
     }
 
-    /// All steps for a checked, flat collection. Where one fails, the key is as it was.
+    /// Runs all steps of an upload for a validated, flat collection. If a step fails, the key is unchanged.
     async fn upload_whole(
         self: &Arc<Self>,
         upload: &Upload,
@@ -182,7 +182,7 @@ impl Service {
     }
 }
 
-/// Whatever became of a portion, the key is untouched.
+/// Marks the error as "nothing written": whatever happened to a chunk, the destination key is untouched.
 fn unwritten(error: ApiError) -> ApiError {
     match error {
         ApiError::Timeout(_) => ApiError::Timeout(Written::No),
@@ -191,10 +191,10 @@ fn unwritten(error: ApiError) -> ApiError {
     }
 }
 
-/// Whether the upload has `portion` already, as its last. Refuses one that is neither that nor the next.
+/// Whether `portion` repeats the upload's last chunk. Fails if it is neither the last chunk nor the next one.
 fn is_repeated(staged: Form, offset: usize, kind: ValueType, portion: &Form) -> Result<bool, ApiError> {
     let (length, more) = (staged.len(kind), portion.len(kind));
-    // Names may have been there before.
+    // Except in a list, some of the chunk's elements may have existed already.
     let fits = |added| if kind == ValueType::List { added == more } else { added <= more };
     match length.checked_sub(offset) {
         Some(0) => Ok(false),
@@ -206,7 +206,7 @@ fn is_repeated(staged: Form, offset: usize, kind: ValueType, portion: &Form) -> 
     }
 }
 
-/// The transaction that adds `portion` to what `key` has, unless it is there; and the length after it.
+/// The transaction that appends `portion` to the upload at `key`, unless it is a repeat, and the resulting length.
 fn extend(
     mut scratch: Scratch,
     key: &Key,
@@ -286,7 +286,7 @@ impl Guest {
             why => why,
         })?;
         let ended = service.upload_whole(upload, whole, to).await;
-        // Without a quorum this would only take its time again. What stays expires.
+        // Without a quorum, discarding would only time out again. A leftover upload expires.
         let is_left = match &ended {
             Ok(outcome) => outcome.verdict != Verdict::Written,
             Err(why) => !matches!(why, ApiError::NoQuorum(_) | ApiError::Timeout(_)),

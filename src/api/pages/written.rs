@@ -1,4 +1,4 @@
-//! The pages that commands have written on a scratch. Pure.
+//! The pages that commands have written in a transaction buffer. Pure.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use crate::store::transaction::{TRANSACTION_BYTES_MAX, TRANSACTION_KEYS_MAX};
 use crate::store::update::Change;
 use crate::types::Key;
 
-/// None deletes.
+/// Pages by key. `None` deletes the page.
 type PageRows = BTreeMap<Key, Option<Bytes>>;
 
 /// Cheap to copy.

@@ -1,7 +1,7 @@
-//! Keeps a cache within its bound, for as long as it is written.
+//! Keeps a cache shard within its size limit while it is being written.
 //!
-//! Each node that holds it measures its own file, and grants its own writers credit. The shard's home evicts, by ordinary deletions.
-//! Their tombstones are forgotten within seconds, or they would outgrow the keys.
+//! Each node that holds the shard measures its own file, and grants its own writers credit in bytes. The shard's home node evicts keys by
+//! ordinary deletions. Their tombstones are garbage-collected within seconds, or they would outgrow the live keys.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,18 +16,18 @@ use crate::clock::nanos;
 use crate::store::{Footprint, Throttle};
 use crate::types::{Ballot, ShardId};
 
-/// The longest time between two measurements, and between two looks for caches that other nodes write.
+/// The longest time between two measurements, and between two checks for caches that other nodes write.
 const MEASURE_EVERY: Duration = Duration::from_millis(200);
-/// A cache that has not changed for so long is left alone, so that its file can be closed.
+/// A cache that has not changed for this long is left alone, so that its file can be closed.
 const IDLE_AFTER: Duration = Duration::from_secs(10);
-/// After an eviction that has deleted nothing. Writers are not held back meanwhile.
+/// The pause after an eviction that has deleted nothing. Writers are not throttled meanwhile.
 const BACK_OFF: Duration = Duration::from_secs(2);
-/// How long a cache's deletions are remembered. A round that takes longer may be refused, and begins again.
+/// How long a cache's tombstones are kept. A round that takes longer may be refused, and starts again.
 const TOMBSTONE_GRACE: Duration = Duration::from_secs(2);
-/// A collection that has not come about for so long is waited for no more.
+/// How long to wait for a garbage collection of tombstones before giving up on it.
 const COLLECTION_PATIENCE: Duration = Duration::from_secs(15);
 
-/// Sees to the caches that other nodes write, for as long as it runs.
+/// Runs until dropped, and maintains the caches that other nodes write.
 pub(crate) async fn watch_caches(service: Arc<Service>) {
     loop {
         let has_any = service.quotas.has_any();
@@ -41,7 +41,7 @@ pub(crate) async fn watch_caches(service: Arc<Service>) {
 }
 
 impl Service {
-    /// Has a task keep the cache within its bound, unless one does.
+    /// Starts a task that keeps the cache within its limit, unless one is running.
     pub(in crate::api) fn keep_cache(self: &Arc<Self>, shard: &ShardId) {
         let mut caches = self.quotas.caches.lock();
         if !caches.contains(shard) {
@@ -79,9 +79,9 @@ impl CacheTask {
             let (found, now) = (self.measure().await?, service.monotonic());
             collection_due.take_if(|_| found.oldest_tombstone != last.oldest_tombstone);
             let is_old = |oldest: Ballot| oldest.nanos() < service.store().time() - nanos(TOMBSTONE_GRACE);
-            // Not for a few, as each collection reads all rows.
+            // Not worth it for a few tombstones, as each garbage collection reads all rows.
             if found.tombstone_bytes > bound / 16 {
-                // Also if they never come of age, as versions are ahead of the clock.
+                // Start the timeout even if the tombstones never become old enough, which happens if versions are ahead of the clock.
                 collection_due.get_or_insert(now);
                 if found.oldest_tombstone.is_some_and(is_old) {
                     service.replicator.collect_early(shard, TOMBSTONE_GRACE);
@@ -116,7 +116,7 @@ impl CacheTask {
         self.service.peers.get().is_none_or(|peers| peers.home(&self.shard, |_| true).is_none())
     }
 
-    /// Whether it is a replica, and none is away. Only then are its deletions forgotten at once.
+    /// Whether this node is a replica and reaches all others. Only then can tombstones be garbage-collected promptly.
     fn meets_all_replicas(&self) -> bool {
         self.service.peers.get().is_none_or(|peers| {
             peers.is_replica(&self.shard)

@@ -1,4 +1,4 @@
-//! One eviction: the deletion of a cache's victims, each unless it was written meanwhile.
+//! One eviction pass over a cache: deletes the chosen keys (the *victims*), except those that were written meanwhile.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -15,14 +15,14 @@ use crate::store::update::{Change, Condition};
 use crate::telemetry;
 use crate::types::{Key, ShardId};
 
-/// Of the values that are deleted together. Votes may carry them.
+/// The size limit of the values that are deleted together, because votes may carry those values.
 const GROUP_BYTES_SOFT_MAX: u64 = 256 * 1024;
 const GROUPS_AT_ONCE_MAX: usize = 4;
-/// The pause while all that is too much is pages which wait for their sweep.
+/// The pause while the only excess is pages that are waiting to be swept.
 const SWEEP_WAIT: Duration = Duration::from_millis(200);
 
 impl Service {
-    /// Evicts until the keys take up about so many bytes. False if no room can be made.
+    /// Evicts until the keys take up about `bytes_max`. Returns false if no space can be freed.
     pub(super) async fn evict(self: Arc<Self>, shard: ShardId, bytes_max: u64) -> bool {
         let evicted = self.try_to_evict(&shard, bytes_max).await;
         evicted.inspect_err(|error| tracing::debug!(%shard, %error, "keys are evicted later")).unwrap_or(false)
@@ -42,7 +42,7 @@ impl Service {
     }
 
     async fn delete_unchanged(&self, shard: &ShardId, mut group: Vec<Victim>) -> Result<(), ApiError> {
-        // A refusal tells which have changed. The others go in the next try, or in the next eviction.
+        // A refusal shows which keys have changed. The others are deleted in the next try, or in the next eviction.
         for _ in 0..2 {
             let each = |change: Change| {
                 group.iter().map(|victim| (victim.key.clone(), change.clone())).collect::<Vec<(Key, _)>>()
@@ -50,7 +50,7 @@ impl Service {
             let when = group.iter().map(|victim| (victim.key.clone(), Condition::UpdIs(victim.version))).collect();
             let transaction = Transaction { when, then: each(Change::Del), otherwise: each(Change::Read) };
             let transacted = match self.transact(shard, transaction, None).await {
-                // Clients use these keys just now.
+                // Clients are using these keys right now.
                 Err(ApiError::Busy(_)) => break,
                 transacted => transacted?,
             };

@@ -1,6 +1,6 @@
-//! Bounds on what one shard stores, by `[limits] shards`, and how much of each limit is used.
+//! The size limits of single shards, from `[limits] shards`, and reports of how much of each limit is used.
 //!
-//! A shard at its bound refuses writes, as an org does. A *cache* makes room instead: see [`cache`].
+//! A shard at its limit refuses writes, as an org does. A *cache* evicts keys instead: see [`cache`].
 
 mod cache;
 mod evict;
@@ -18,7 +18,7 @@ use super::service::Service;
 use crate::types::ShardId;
 
 impl Service {
-    /// Refuses `more` bytes where the shard has stored all that it may.
+    /// Refuses `more` bytes if the shard has reached its limit.
     pub(super) async fn check_shard_bound(&self, shard: &ShardId, more: u64, max: u64) -> Result<(), ApiError> {
         let stored = self.shard_bytes(shard).await?;
         if stored.saturating_add(more) <= max {
@@ -30,7 +30,7 @@ impl Service {
         )))
     }
 
-    /// As of a moment ago, with what was let in since.
+    /// The shard's size: a recent measurement, plus the writes admitted since.
     pub(super) async fn shard_bytes(&self, shard: &ShardId) -> Result<u64, ApiError> {
         let now = self.monotonic();
         if let Some(stored) = self.quotas.usage.lock().of(shard, now) {
@@ -44,7 +44,7 @@ impl Service {
         Ok(stored)
     }
 
-    /// The shard if it is stored here, once its file has what was committed, or after so long.
+    /// The shard, if it is stored here. First waits, up to `within`, until its file has all committed writes.
     async fn filed(&self, shard: &ShardId, within: Duration) -> Result<Option<Arc<crate::store::Shard>>, ApiError> {
         let found = self.store().find(shard).await.map_err(|error| ApiError::from_store(error, Written::No))?;
         if let Some(open) = &found {

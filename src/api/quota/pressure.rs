@@ -1,7 +1,7 @@
 //! When a cache evicts, how much, and how much its writers may add meanwhile. Pure.
 //!
 //! ```text
-//!   share of the bound   0 ───────── 0.75 ───── 0.9 ───── 1 ───── 1.25
+//!   share of the limit   0 ───────── 0.75 ───── 0.9 ───── 1 ───── 1.25
 //!                            evict down to here  │                  writers wait: tombstones count here
 //!                                     evict from here
 //! ```
@@ -10,9 +10,9 @@ use std::time::Duration;
 
 use crate::store::Footprint;
 
-/// So many nodes may spend the same free space at once.
+/// The number of nodes that are assumed to be using up the same free space at once.
 const WRITING_NODES: u64 = 3;
-/// A node that is not the cache's home evicts too if the cache has not shrunk for so long.
+/// A node that is not the cache's home also evicts if the cache has not shrunk for this long.
 const HOME_PATIENCE: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Default)]
@@ -26,12 +26,13 @@ pub(super) struct Pressure {
 pub(super) struct Relief {
     /// The bytes that this node's writers may add before the next measurement.
     pub(super) credit: u64,
-    /// This node is to evict until the keys take up so many bytes.
+    /// If set, this node must evict until the keys take up this many bytes.
     pub(super) evict_to: Option<u64>,
 }
 
 impl Pressure {
-    /// Takes in a measurement. Tombstones that are not being collected hold no writer back: that would not end.
+    /// Decides on credit and eviction from a measurement. Tombstones that are not being collected throttle no writer, as that would never
+    /// end.
     pub(super) fn relief(
         &mut self,
         bound: u64,

@@ -1,5 +1,5 @@
-//! How much of each limit on bytes is used: a metric, and a line of `status`. A limit that means several orgs or shards tells of the
-//! fullest.
+//! Reports how much of each storage limit is used, as a metric and as a line of `status`. For a limit that matches several orgs or shards,
+//! the fullest one is reported.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,11 +11,11 @@ use crate::api::limits::{OrgLimit, ShardLimit, limit_of, shard_limit_of};
 use crate::api::service::Service;
 use crate::types::{Org, ShardId};
 
-/// Between two measurements: so many times as long as one took, and this at least.
+/// The pause between two measurements is this many times as long as the last one took, with the minimum below.
 const REST_FACTOR: u32 = 20;
 const REST_MIN: Duration = Duration::from_secs(1);
 
-/// Measures again and again, for as long as it runs.
+/// Measures usage periodically, until dropped.
 pub(crate) async fn report_use(service: Arc<Service>, gate: Arc<Gate>) {
     let mut rest = REST_MIN;
     loop {

@@ -1,4 +1,4 @@
-//! The bounds of shards that hold now, and what was last measured against them.
+//! The shard size limits in force, and the latest measurements against them.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,10 +13,10 @@ use crate::types::ShardId;
 #[derive(Default)]
 pub(crate) struct ShardQuotas {
     pub(super) limits: RwLock<Vec<ShardLimit>>,
-    /// Whether there are any, for the way of each write.
+    /// Whether there are any limits. A cheap check for the write path.
     has_any: AtomicBool,
     pub(super) usage: Mutex<UsageBy<ShardId>>,
-    /// Those that a task keeps within their bound.
+    /// The caches that currently have a task to keep them within their limit.
     pub(super) caches: Mutex<BTreeSet<ShardId>>,
     pub(super) uses: Mutex<Vec<LimitUse>>,
 }
@@ -28,7 +28,7 @@ pub(in crate::api) enum ShardBound {
 }
 
 impl ShardQuotas {
-    /// Goes by these from now on. False where they are the same.
+    /// Replaces the limits. Returns false if they are unchanged.
     pub(crate) fn set_limits(&self, limits: Vec<ShardLimit>) -> bool {
         let mut current = self.limits.write();
         self.has_any.store(!limits.is_empty(), Ordering::Relaxed);
@@ -60,11 +60,11 @@ impl ShardQuotas {
 pub(super) struct LimitUse {
     /// `org`, `shard` or `cache`.
     pub(super) kind: &'static str,
-    /// As the configuration has it.
+    /// The limit's pattern, as written in the configuration.
     pub(super) pattern: String,
     pub(super) bytes: u64,
     pub(super) bytes_max: u64,
-    /// The shard itself, or the org's largest. With its bytes.
+    /// The shard itself, or the org's largest shard, with its size in bytes.
     pub(super) largest: (ShardId, u64),
 }
 

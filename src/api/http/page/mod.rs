@@ -1,6 +1,6 @@
-//! The key browser: one static page on the TCP port, where `socket.browser` is set.
+//! The key browser: one static web page, served on the TCP port if `socket.browser` is set.
 //!
-//! It holds no data. Its script is a client of the HTTP interface like any other, so the gate decides what it shows.
+//! The page holds no data. Its script is an ordinary client of the HTTP API, so the access rules decide what it shows.
 
 use std::sync::LazyLock;
 
@@ -32,7 +32,7 @@ static PAGE: LazyLock<String> = LazyLock::new(|| {
 
 /// Only this very script and style run, no text ever becomes markup, and no other page may frame this one.
 static POLICY: LazyLock<String> = LazyLock::new(|| {
-    // Browsers hash the text with its line ends as HTML has them, whatever a checkout made of them.
+    // Browsers normalize line ends before they hash the text, so do the same, whichever line ends the checkout has.
     let hash = |text: &str| STANDARD.encode(digest(&SHA256, text.replace("\r\n", "\n").as_bytes()));
     format!(
         "default-src 'none'; script-src 'sha256-{}'; style-src 'sha256-{}'; connect-src 'self'; img-src data:; \
