@@ -1,4 +1,4 @@
-//! How the driver behaves, and what helps it.
+//! Settings of the driver and its helper tasks.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ pub struct QuorumConfig {
     pub max_skew: Duration,
     /// How far ahead of the clock the durable ceiling is set.
     pub ceiling_lead: Duration,
-    /// How long a proposal that names no time may take.
+    /// The timeout of a proposal that does not set its own.
     pub propose_timeout: Duration,
     /// The largest value, in bytes.
     pub value_bytes_max: usize,
@@ -21,9 +21,9 @@ pub struct QuorumConfig {
     pub outbox: OutboxBounds,
     /// How long deletions are remembered at least.
     pub tombstone_grace: Duration,
-    /// How long after its last use a copy of a shard is kept that this node does not replicate.
+    /// How long an unused copy of a shard is kept if this node is not one of its replicas.
     pub unused_drop_after: Duration,
-    /// How it is looked for what was changed in the files.
+    /// Settings of the scrub, which detects outside changes to the shard files.
     pub scrub: ScrubConfig,
     /// Seeds the back-off's randomness.
     pub seed: u64,
@@ -32,7 +32,7 @@ pub struct QuorumConfig {
 /// How this node scrubs.
 #[derive(Debug, Clone, Copy)]
 pub struct ScrubConfig {
-    /// How often each shard is read through; never by itself where it is zero.
+    /// How often each shard is scrubbed. Zero means only on request.
     pub every: Duration,
     /// How many bytes are read in a second.
     pub rate_bytes: u64,

@@ -1,15 +1,16 @@
-//! Which shards this node holds, and which its peers do.
+//! Tracks which shards this node and its peers hold.
 //!
 //! A node *holds* the shards that it replicates and those that its application uses, its *copies*. A node that commits a record
-//! tells all nodes that hold its shard; one that compares rows compares those of shards that both hold.
+//! announces it to all nodes that hold its shard. Two nodes compare only the shards that both hold. A node *follows* a shard if
+//! it has asked its peers to announce the shard's commits to it.
 //!
 //! ```text
 //!   first use ─► Follow to every peer ─► all that a majority of its replicas has ─► local reads
 //!                (they tell us from now on)
 //! ```
 //!
-//! A copy that nobody has used for long is given up, and so is one of a shard that this node replicates no more, once a
-//! majority of its replicas has heard of that.
+//! A copy is dropped if it has not been used for a long time. The copy of a shard that this node no longer replicates is
+//! dropped once a majority of the shard's replicas knows of that change.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -21,15 +22,16 @@ use crate::types::{KeyMap, NodeId, ShardId};
 
 /// Shards that an application may use at a time.
 pub(super) const USED_MAX: usize = 1 << 18;
-/// Shards that a peer may follow one by one; one that follows more is told of everything.
+/// Maximum number of shards that a peer follows individually. A peer that follows more gets the commits of all shards.
 const FOLLOWED_MAX: usize = 65_536;
 
 /// One shard that the application uses.
 #[derive(Debug, Default)]
 pub(super) struct UsedCopy {
-    /// All that was acknowledged before some moment since it is followed is here.
+    /// The copy is complete: it has every write that was acknowledged before some moment at which the shard was already
+    /// followed.
     pub(super) is_whole: bool,
-    /// Since when copies were last looked over.
+    /// The shard was used since the last check for unused copies.
     pub(super) is_used: AtomicBool,
 }
 
@@ -40,26 +42,27 @@ struct Followed {
     is_everything: bool,
 }
 
-/// The shards that this node's application uses, and those that peers have asked to be told of.
+/// The shards that this node's application uses, and those that each peer follows.
 #[derive(Debug, Default)]
 pub(super) struct Copies {
     pub(super) used: RwLock<KeyMap<ShardId, UsedCopy>>,
     followed: RwLock<BTreeMap<NodeId, Followed>>,
-    /// What this node is to replicate by the configuration that is next.
+    /// The upcoming configuration, which says what this node is about to replicate.
     pub(super) expected: RwLock<Option<Membership>>,
     /// This node replicates every shard.
     replicates_all: AtomicBool,
-    /// It has compared what it replicates with so many that nothing is missing in it, of whichever shard.
+    /// This node is caught up: it has compared rows with enough peers that none of the shards it replicates lacks
+    /// anything.
     pub(super) is_level: AtomicBool,
-    /// It has come to replicate what it did not, and not been level since: most of it may be missing still. A restart changes
-    /// nothing in that: what is written down is since when it is level.
+    /// This node has become a replica of more shards and has not caught up since, so most of their rows may still be missing.
+    /// This survives a restart, because the node header records the epoch since which the node is caught up.
     awaits_level: AtomicBool,
     /// Held while a copy is being given up.
     pub(super) giving_up: tokio::sync::Mutex<()>,
 }
 
 impl Copies {
-    /// True where local reads of the shard may go on; counts as a use of it.
+    /// Whether the copy is complete, so that local reads may use it. Counts as a use of the shard.
     pub(super) fn is_whole(&self, shard: &ShardId) -> bool {
         if let Some(copy) = self.used.read().get(shard) {
             if !copy.is_used.load(Ordering::Relaxed) {
@@ -77,25 +80,27 @@ impl Copies {
         is_whole
     }
 
-    /// Whether this node has a copy of the shard, or is fetching one. That is no use of it.
+    /// Whether this node has a copy of the shard, or is fetching one. Does not count as a use.
     pub(super) fn holds(&self, shard: &ShardId) -> bool {
         self.replicates_all.load(Ordering::Relaxed) || self.is_used(shard)
     }
 
-    /// True where this node replicates every shard, and has for long enough to have what is in them.
+    /// Whether this node replicates every shard and has caught up on all of them.
     pub(super) fn holds_every_shard(&self) -> bool {
         self.replicates_all.load(Ordering::Relaxed) && !self.awaits_level()
     }
 
-    /// Looks whether this node replicates every shard: after a change of voters, or where it turns out that its disk has no vote.
+    /// Recomputes whether this node replicates every shard. Needed after a change of voters, or if its disk turns out to have no
+    /// vote.
     pub(super) fn set_replicates_all(&self, holding: &Holding<'_>) {
         let membership = &holding.membership;
-        // A node that gets its vote by a change that is under way has yet to compare.
+        // A node that gets its vote from the change in progress has not compared its rows yet.
         let is_voter = holding.me.is_some_and(|me| membership.will_vote(me) && membership.old_voters().contains(&me));
         self.replicates_all.store(membership.is_everywhere() && is_voter, Ordering::Relaxed);
     }
 
-    /// Whether all that this node replicates has been compared with enough others since it came to replicate it.
+    /// Records whether this node has compared all shards that it replicates with enough peers since it became their
+    /// replica.
     pub(super) fn set_level(&self, is_level: bool) {
         self.is_level.store(is_level, Ordering::Relaxed);
         if is_level {
@@ -103,28 +108,28 @@ impl Copies {
         }
     }
 
-    /// This node has come to replicate what it did not: it is there once this is level.
+    /// Records that this node has become a replica of more shards. Their rows are complete only once it has caught up.
     pub(super) fn has_gained(&self) {
         self.awaits_level.store(true, Ordering::Relaxed);
     }
 
-    /// True from [`Copies::has_gained`] until this node is level.
+    /// True from [`Copies::has_gained`] until this node has caught up.
     pub(super) fn awaits_level(&self) -> bool {
         self.awaits_level.load(Ordering::Relaxed)
     }
 
-    /// Waits for a copy that is being given up. A caller that has been told before what this node is to hold from now on finds all
-    /// of that there, or none of it, and not half-way.
+    /// Waits until no copy is being dropped. If the caller has first recorded which shards this node is to hold, each of their
+    /// copies is then either intact or gone, never half removed.
     pub(super) async fn none_given_up(&self) {
         drop(self.giving_up.lock().await);
     }
 
-    /// Counts as a use of the shard. False where it is news that it is used, and a copy has to be fetched.
+    /// Counts as a use of the shard. Returns false if this is the first use, so that a copy has to be fetched.
     pub(super) fn note_use(&self, shard: &ShardId) -> bool {
         self.is_whole(shard) || self.is_used(shard) || !self.use_from_now_on(shard)
     }
 
-    /// False where there is no room for one more.
+    /// Marks the shard as used. Returns false if the limit on used shards is reached.
     pub(super) fn use_from_now_on(&self, shard: &ShardId) -> bool {
         let mut used = self.used.write();
         let has_room = used.len() < USED_MAX || used.contains_key(shard);
@@ -144,7 +149,7 @@ impl Copies {
         }
     }
 
-    /// A peer wants to be told of these from now on, and, where it begins `anew`, of nothing else.
+    /// Records that a peer follows these shards. With `anew`, they replace the shards that it followed before.
     pub(super) fn follow(&self, node: &NodeId, shards: Vec<ShardId>, anew: bool) {
         let mut followed = self.followed.write();
         let of_node = followed.entry(node.clone()).or_default();
@@ -161,27 +166,29 @@ impl Copies {
         self.followed.read().get(node).is_some_and(|known| known.is_everything || !known.shards.is_empty())
     }
 
-    /// True where the peer has asked to be told of the shard.
+    /// Whether the peer follows the shard.
     pub(super) fn is_followed_by(&self, node: &NodeId, shard: &ShardId) -> bool {
         let followed = self.followed.read();
         followed.get(node).is_some_and(|known| known.is_everything || known.shards.contains(shard))
     }
 
-    /// What this node is to replicate by this configuration, which is about to be decided on, is fetched now.
+    /// Records a configuration that is about to be decided, because the shards that it assigns to this node are being
+    /// fetched.
     pub(super) fn expect(&self, next: Membership) {
         *self.expected.write() = Some(next);
     }
 
-    /// Forgets what nodes follow that are no members any more, and what was expected of the change that has begun, or another.
+    /// Drops the followed shards of nodes that are no longer members. On a new epoch it also drops the expected configuration:
+    /// that change, or another one, has begun.
     pub(super) fn on_membership(&self, before: &Membership, now: &Membership, is_connected: impl Fn(&NodeId) -> bool) {
-        // One that is connected is about to be a member.
+        // A connected non-member is about to become a member.
         self.followed.write().retain(|node, _| !now.members_named(node).is_empty() || is_connected(node));
         if now.epoch() != before.epoch() {
             *self.expected.write() = None;
         }
     }
 
-    /// Stops using what has not been used since the last call, and is not watched.
+    /// Unmarks the shards that have not been used since the last call and are not watched.
     pub(super) fn let_unused_go(&self, is_watched: impl Fn(&ShardId) -> bool) {
         self.used.write().retain(|shard, copy| copy.is_used.swap(false, Ordering::Relaxed) || is_watched(shard));
     }
@@ -195,12 +202,12 @@ pub(super) struct Holding<'a> {
 }
 
 impl Holding<'_> {
-    /// True where this node is to have all rows of the shard.
+    /// Whether this node should have all rows of the shard.
     pub(super) fn is_mine(&self, shard: &ShardId) -> bool {
         shard.is_system() || self.replicates(self.me, shard) || self.copies.is_used(shard)
     }
 
-    /// True where that peer is.
+    /// Whether the peer should have all rows of the shard.
     pub(super) fn is_of(&self, peer: &NodeId, shard: &ShardId) -> bool {
         let mut slots = self.membership.members_named(peer).iter().map(|member| member.replica());
         shard.is_system()
@@ -208,7 +215,7 @@ impl Holding<'_> {
             || self.copies.is_followed_by(peer, shard)
     }
 
-    /// True where both hold every shard.
+    /// Whether this node and the peer both hold every shard.
     pub(super) fn is_even(&self, peer: &NodeId) -> bool {
         let membership = &self.membership;
         let votes = |slot: usize| membership.old_voters().contains(&slot) && membership.will_vote(slot);

@@ -1,4 +1,5 @@
-//! The task that does all the waiting for [`Core`], and decides how much goes into one batch.
+//! The driver's event loop. It waits for inputs, peer events, the journal and timers, passes them to [`Core`], and
+//! decides how much goes into one batch.
 
 use std::time::Duration;
 
@@ -12,19 +13,19 @@ use super::status::QuorumStatus;
 use crate::replication::journal::WriterEvent;
 use crate::transport::Event;
 
-/// Inputs and events taken in before what follows from them goes out.
+/// Maximum number of inputs and events that are handled before the resulting batches are sent.
 const TAKEN_AT_ONCE: usize = 512;
-/// Updates under way at once from which on it pays to wait a moment for more.
+/// With at least this many updates in flight, it pays to wait briefly for more.
 const CROWD: usize = 8;
 /// Fewer inputs are not worth a batch of their own while more wait.
 const BATCH_INPUTS_MIN: usize = 16;
-/// How often in a row tasks that have more to bring may run first.
+/// How many times in a row the driver yields to tasks that may have more inputs.
 const YIELDS_MAX: usize = 4;
-/// How often time passes for rounds in flight.
+/// Timer interval for rounds in flight.
 const TICK: Duration = Duration::from_millis(2);
-/// How often the rest is looked after.
+/// Timer interval for all other periodic work.
 const SLOW_TICK: Duration = Duration::from_millis(100);
-/// After so many with nothing to do, an observer is idle.
+/// After this many slow ticks with nothing to do, an observer is idle.
 const QUIET_TICKS_MIN: usize = 20;
 
 pub(super) struct Driver {
@@ -42,7 +43,7 @@ pub(super) struct Driver {
 }
 
 impl Driver {
-    /// Shows its status at once.
+    /// Creates the driver and publishes its first status.
     pub(super) fn new(
         core: Core,
         inbox: mpsc::Receiver<Input>,
@@ -92,7 +93,8 @@ impl Driver {
                 if self.core.under_way() < CROWD || self.has_half() {
                     break;
                 }
-                // Tasks that have more to bring run first, and share the batches: these cost more than what is in them.
+                // Let other tasks submit their inputs first, so that they share the batches: a batch costs more than
+                // its contents.
                 tokio::task::yield_now().await;
                 if !self.take_what_waits() {
                     break;
@@ -121,12 +123,13 @@ impl Driver {
 
     async fn finish(mut self) {
         self.idle.tick(false);
-        // What still comes is refused, not left without an answer, which would mean "unknown".
+        // Refuse the remaining inputs explicitly. No answer would mean "outcome unknown".
         self.inbox.close();
         while let Ok(input) = self.inbox.try_recv() {
             self.take(input);
         }
-        // Ending the journal's thread waits for the disk; but not for room on a full one, once nobody listens.
+        // Stopping the journal's thread waits for the disk. With the receiver dropped, it does not wait for free space
+        // on a full disk.
         let Self { core, written, .. } = self;
         drop(written);
         let _ = crate::blocking::spawn(move || core.finish()).await;
@@ -151,7 +154,7 @@ impl Driver {
 
     fn show(&mut self) {
         let status = self.core.status();
-        // First, as clients are let in by the status.
+        // Update the lag first, because the status is what admits clients.
         self.lag.update(&status, self.core.has_to_compare());
         self.shown.send_replace(status);
     }
@@ -162,13 +165,14 @@ impl Driver {
         self.taken += 1;
     }
 
-    /// Whether the next batches have half of all that clients wait for. With all of it in one, this node and its peers would take
-    /// turns to be idle.
+    /// Whether the next batches hold half of all pending client updates. If one batch held them all, this node and its peers
+    /// would be idle in alternation instead of working in parallel.
     fn has_half(&self) -> bool {
         self.taken >= BATCH_INPUTS_MIN && 2 * self.taken >= self.core.under_way() + self.inbox.len()
     }
 
-    /// What arrived meanwhile shares the batches that go out next. False where there was nothing.
+    /// Handles what has arrived in the meantime, so that it shares the next batches. Returns false if there was
+    /// nothing.
     fn take_what_waits(&mut self) -> bool {
         let mut any = false;
         while let Ok(event) = self.written.try_recv() {
@@ -176,7 +180,7 @@ impl Driver {
             self.take_written(event);
         }
         for _ in 0..TAKEN_AT_ONCE {
-            // Each has a time of its own: what came before it may have set the clock right.
+            // Read the time for each event: the previous one may have corrected the clock.
             let event = self.events.try_recv().map(|event| {
                 let now = self.core.now();
                 self.core.on_event(now, event);

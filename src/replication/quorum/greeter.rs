@@ -1,5 +1,8 @@
-//! What this node says first to a peer, and what it makes of the peer's first words (rule 12): kept apart from the core
-//! because connections are made on other tasks, and a hello must tell what is durable at that very moment.
+//! The peer handshake (rule 12): builds this node's *hello*, the first message on a connection, and validates the
+//! peer's. It also remembers each peer's disk, to detect one that has lost promises.
+//!
+//! It is separate from the core because connections are made on other tasks, and a hello must report what is durable at
+//! that moment.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,10 +25,11 @@ use crate::replication::wire;
 use crate::transport;
 use crate::types::{Ballot, NodeId, Slot, StorageId};
 
-/// So many observers get series of their own in the metrics. Each pod of a Deployment has a new name, and series stay.
+/// This many observers get their own metric series. Each pod of a Deployment has a new name, and series are never
+/// removed.
 const LABELLED_OBSERVERS_MAX: usize = 8;
 
-/// Says and judges hellos for one node.
+/// Builds this node's hellos and validates those of its peers.
 #[derive(Debug)]
 pub struct Greeter {
     boot: u64,
@@ -44,25 +48,26 @@ struct GreeterState {
     local: Local,
     mine: Figures,
     memory: PeerMemory,
-    /// The memory holds something that is not on disk yet and must be before a vote of that peer counts.
+    /// The peer memory has a change that must reach the disk before that peer's votes count.
     unsaved: bool,
     /// Which nodes are connected, with which disk and version.
     connected: BTreeMap<NodeId, (StorageId, Spoken)>,
-    /// Those of them that are new, as they said.
+    /// The connected nodes whose hello said that they are new.
     new: BTreeSet<NodeId>,
     /// See [`Greeter::metric_label`].
     labelled: BTreeSet<NodeId>,
     /// This disk votes only by a configuration that the cluster has written down.
     needs_configuration: bool,
-    /// What a peer said that this disk has lost.
+    /// A peer's report that this disk has lost state.
     accused: Option<String>,
-    /// Why this disk is not the one that epoch 1 means by this node's name.
+    /// Why this disk is not the one that this node's name stands for in epoch 1.
     displaced: Option<String>,
-    /// Why nobody has given this disk a slot yet, as the last one that was asked told it.
+    /// Why this disk has no slot yet, according to the last peer that was asked for one.
     unregistered: Option<String>,
     /// This node's time, and what the monotonic clock showed then. None before the driver runs.
     reading: Option<(Reading, Duration)>,
-    /// The lead that a peer which goes by the date would take back at once, where that is more than clocks may differ.
+    /// The agreed clock offset, if it exceeds the allowed skew. An older peer that uses the plain date would undo it at
+    /// once.
     lead_to_keep: Option<Lead>,
 }
 
@@ -87,7 +92,8 @@ impl GreeterState {
         self.local.membership = membership;
     }
 
-    /// What a restart has to know. Observers promise nothing, and are too many for the node header.
+    /// The part of the peer memory that must survive a restart: the voters. Observers promise nothing, and are too many
+    /// for the node header.
     fn memory_to_save(&self) -> PeerMemory {
         self.memory.only(|node| self.local.membership.has_vote(node))
     }
@@ -108,7 +114,8 @@ impl GreeterState {
         Err(format!("{OBSERVERS_MAX} observers are connected to {node}, as many as a cluster may have: stop some"))
     }
 
-    /// Speaks nothing below `level` from now on. Earlier builds read that in the hello, and refuse this node in turn.
+    /// Refuses protocol versions below `level` from now on. Older builds see that in the hello, and refuse this node
+    /// too.
     fn require(&mut self, level: ProtocolLevel) {
         self.unsaved |= level > self.memory.required;
         self.memory.required = self.memory.required.max(level);
@@ -132,7 +139,7 @@ impl GreeterState {
         slot.filter(|_| by_file || membership.newest_disk(node).is_some())
     }
 
-    /// True for a first voter that knows neither of a cluster nor of a disk that it had before.
+    /// Whether this is an initial voter that knows of neither an existing cluster nor an earlier disk of its own.
     fn is_new(&self) -> bool {
         let Local { node, membership, .. } = &self.local;
         let is_one_of_several = membership.voters().count() > 1 && membership.voters().any(|voter| voter.node == *node);
@@ -141,8 +148,8 @@ impl GreeterState {
 }
 
 impl Greeter {
-    /// A greeter for the node that `local` describes, on the disk that `header` does; `run` is a random number of this
-    /// process.
+    /// Creates the handshake state for the node `local` on the disk that `header` describes. `run` is a random ID of
+    /// this process.
     #[must_use]
     pub fn new(local: Local, header: &Header, ceiling: Ballot, run: u64, clock: Arc<dyn Clock>) -> Self {
         let mine = Figures { storage_id: header.storage_id(), run, ceiling, position: header.position() };
@@ -191,7 +198,7 @@ impl Greeter {
         state.lead_to_keep = (reading.is_agreed && is_large).then_some(reading.lead);
     }
 
-    /// Goes by this configuration from now on.
+    /// Uses this configuration from now on.
     pub(super) fn set_membership(&self, membership: Membership) {
         let mut state = self.state.lock();
         state.go_by(membership);
@@ -202,7 +209,8 @@ impl Greeter {
         ProtocolLevel(self.protocol_level.load(Ordering::Relaxed))
     }
 
-    /// Raises the level of a lone node; false for any other. A written configuration would tie it to its name and disk.
+    /// Raises the protocol level of a single-node cluster locally, because writing a configuration would tie the node
+    /// to its name and disk. Returns false for any other node.
     pub(super) fn raise_if_lone(&self, level: ProtocolLevel) -> bool {
         let mut state = self.state.lock();
         if state.is_lone() {
@@ -243,7 +251,7 @@ impl Greeter {
         nodes.filter_map(|node| of(node).map(|(disk, spoken)| (node.clone(), disk, spoken))).collect()
     }
 
-    /// The number under which this node proposes; none as long as it is no member.
+    /// The slot under which this node proposes. `None` until it is a member.
     #[must_use]
     pub fn slot(&self) -> Option<Slot> {
         self.state.lock().slot()
@@ -269,17 +277,17 @@ impl Greeter {
         self.state.lock().displaced.clone()
     }
 
-    /// Why it has no slot yet, where a peer was asked for one.
+    /// Why this disk has no slot yet, if a peer was asked for one.
     pub(super) fn unregistered(&self) -> Option<String> {
         self.state.lock().unregistered.clone()
     }
 
-    /// Remembers what became of asking for a slot.
+    /// Records the outcome of a request for a slot.
     pub(super) fn set_unregistered(&self, why: Option<String>) {
         self.state.lock().unregistered = why;
     }
 
-    /// What is durable now.
+    /// This disk's identity, durable ceiling and journal position.
     #[must_use]
     pub fn figures(&self) -> Figures {
         self.state.lock().mine
@@ -291,29 +299,30 @@ impl Greeter {
         self.boot
     }
 
-    /// Whether this disk had all that its node replicates, as of the configuration that this process began with.
+    /// Whether this disk was caught up on all shards that the node replicates, under the configuration that this
+    /// process started with.
     pub(super) fn was_level(&self) -> bool {
         self.was_level
     }
 
-    /// What the disk says of that: since which epoch.
+    /// The epoch since which this node is caught up, as recorded on disk.
     pub(super) fn level_epoch(&self) -> Option<u64> {
         self.level_epoch
     }
 
-    /// Learns that this much is durable.
+    /// Records the ceiling and the journal position that are now durable.
     pub(super) fn set_durable(&self, ceiling: Ballot, position: u64) {
         let mut state = self.state.lock();
         state.mine.ceiling = state.mine.ceiling.max(ceiling);
         state.mine.position = state.mine.position.max(position);
     }
 
-    /// What a peer said that this disk has lost, if any did.
+    /// A peer's report that this disk has lost state, if there was one.
     pub(super) fn accused(&self) -> Option<String> {
         self.state.lock().accused.clone()
     }
 
-    /// What must be written down before votes of newly met peers count; `None` where all of it is.
+    /// The peer memory that must be saved before the votes of newly met peers count. `None` if it is already saved.
     pub(super) fn take_unsaved(&self) -> Option<PeerMemory> {
         let mut state = self.state.lock();
         std::mem::take(&mut state.unsaved).then(|| state.memory_to_save())
@@ -329,7 +338,7 @@ impl Greeter {
         self.state.lock().memory.standing(peer)
     }
 
-    /// The highest ceiling that is known of `peer` on this disk, or on whichever it has where none is given.
+    /// The highest known ceiling of `peer` on the given disk, or on any disk if none is given.
     pub(super) fn ceiling(&self, peer: &NodeId, disk: Option<StorageId>) -> Ballot {
         let remembered = self.state.lock().memory.remembered(peer);
         let of_disk = remembered.filter(|seen| disk.is_none_or(|disk| disk == seen.storage_id));
@@ -341,7 +350,7 @@ impl Greeter {
         self.state.lock().memory.voted(peer, disk, at);
     }
 
-    /// `peer` is connected, and has said this.
+    /// Records that `peer` has connected with this hello.
     pub(super) fn met(&self, peer: &NodeId, hello: &Hello) {
         let (mut state, spoken) = (self.state.lock(), Spoken(hello.boot, hello.versions.max));
         state.connected.insert(peer.clone(), (hello.storage_id, spoken));
@@ -359,7 +368,7 @@ impl Greeter {
         self.connections.subscribe()
     }
 
-    /// What is to be done for the cluster to be founded, by a first voter on a new disk; none where this is not one.
+    /// The next step toward founding the cluster. `None` unless this is an initial voter on a new disk.
     pub(super) fn founding(&self) -> Option<Founding> {
         let state = self.state.lock();
         let Local { node, membership, .. } = &state.local;
@@ -368,7 +377,8 @@ impl Greeter {
         state.is_new().then(|| founding(membership, (node, state.mine.storage_id), new_disk))
     }
 
-    /// The observers, with those that have yet to join. A node that has yet to do so itself may be one of very many.
+    /// The number of observers, including those that have not joined yet. A node that has not joined assumes the
+    /// maximum.
     pub(crate) fn observers_expected(&self) -> usize {
         let state = self.state.lock();
         let Local { node, membership, .. } = &state.local;
@@ -387,7 +397,7 @@ impl Greeter {
         has_one.then(|| peer.as_str().to_owned())
     }
 
-    /// The disk with which `peer` is connected; none where it is not.
+    /// The disk with which `peer` is connected, or `None` if it is not connected.
     pub(super) fn connected(&self, peer: &NodeId) -> Option<StorageId> {
         self.state.lock().connected.get(peer).map(|(disk, _)| *disk)
     }
@@ -449,7 +459,7 @@ impl transport::Greeter for Greeter {
             ));
         }
         if state.connected.get(peer).is_some_and(|(disk, _)| *disk != theirs.storage_id) {
-            // Each of two that run under one name would have itself put in the other's place, without end.
+            // Two nodes that run under one name would keep replacing each other forever.
             return Err(Refusal::Twin { node: peer.clone(), us: state.local.node.clone() }.to_string());
         }
         if let Some(seen) = theirs.remembered
@@ -459,19 +469,20 @@ impl transport::Greeter for Greeter {
             if seen.storage_id == state.mine.storage_id {
                 state.accused.get_or_insert(said);
             } else {
-                // It knew this node by another disk, which has promised things that this one knows nothing of.
+                // The peer knew this node with another disk, whose promises this disk does not know.
                 state.displaced.get_or_insert(said);
             }
         }
         if state.local.membership.newest_disk(peer).is_some_and(|known| known != theirs.storage_id) {
-            // Not the disk that the configuration means: it has no vote to be judged.
+            // This is not the disk that the configuration names, so it has no vote and needs no check.
             return Ok(());
         }
         if theirs.is_new && state.is_new() {
-            // Neither has promised the other anything yet: a disk that is lost before the cluster is founded is no loss.
+            // Neither node has promised anything yet, so a disk that was lost before the cluster is founded does no
+            // harm.
             return Ok(());
         }
-        // A peer whose disk forgot may talk, so that it learns why; its votes do not count.
+        // A peer whose disk has lost state may connect, so that it learns of the problem. Its votes do not count.
         let observed = state.memory.observe(peer, &theirs.figures());
         state.unsaved |= observed.changed_durably && state.local.membership.has_vote(peer);
         Ok(())
@@ -488,7 +499,7 @@ mod tests {
 
     const NAMES: [&str; 2] = ["a", "b"];
 
-    /// What `a`, which goes by this configuration, thinks of `b`, which it remembers on disk 8, once that has come with disk 9.
+    /// The standing that `a` gives `b` under this configuration, if it remembers `b` with disk 8 and `b` connects with disk 9.
     fn standing(membership: impl FnOnce(Membership) -> Membership, is_new: bool) -> Standing {
         let dir = tempfile::tempdir().unwrap();
         let (mut journal, _) = Journal::open(JournalConfig::at(dir.path()), 1).unwrap();
@@ -548,8 +559,8 @@ mod tests {
         }
     }
 
-    /// A crash between the configuration that names a peer's new disk and the note of it left a node that held that disk for
-    /// one that had forgotten, for good.
+    /// A crash after a configuration named a peer's new disk, but before the peer memory was saved, made the node treat that
+    /// disk permanently as one that had lost state.
     #[test]
     fn the_disk_that_the_configuration_names_is_the_one_that_is_expected_from_the_start() {
         let [_, b] = NAMES.map(|name| NodeId::parse(name).unwrap());
@@ -582,8 +593,8 @@ mod tests {
         assert_eq!(greeter.disk_of(&pod(0)), None);
     }
 
-    /// An empty disk that says that it is new has promised nothing to nodes that are new too, and has forgotten what it promised to
-    /// the node that knew the one before it.
+    /// An empty disk that reports itself as new has promised nothing to other new nodes. For a node that knew its predecessor, it
+    /// has lost promises.
     #[test]
     fn a_new_disk_is_judged_by_who_is_not_new() {
         let of_a_alone = |first: Membership| first.with_disks(|node| (node.as_str() == "a").then_some(StorageId(1)));

@@ -1,4 +1,4 @@
-//! What the driver and all that helps it share: the way to each other, and the words for what went wrong.
+//! The state and channels that the driver shares with its helper tasks, and the helpers' error type.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use crate::store::{self, Store, Subscriber};
 use crate::transport::{CallError, Transport};
 use crate::types::{Ballot, ShardId, Slot};
 
-/// With so many observers at once a node compares its rows.
+/// Maximum number of observers with which a node compares rows at once.
 const OBSERVER_COMPARISONS_MAX: usize = 2;
 
 pub(super) type Subscribers = Arc<RwLock<Vec<Arc<dyn Subscriber>>>>;
@@ -39,14 +39,14 @@ pub(super) struct Handles {
     pub(super) membership: watch::Sender<Membership>,
     /// Which shards are used here, and on the peers.
     pub(super) copies: Arc<Copies>,
-    /// With whom this node has compared rows in a joint epoch.
+    /// The voters with which this node has compared rows in a joint epoch.
     pub(super) level_with: Arc<Mutex<LevelWith>>,
-    /// How the change of voters stands that this node drives.
+    /// The status of the change of voters that this node drives.
     pub(super) progress: watch::Sender<Option<ChangeStatus>>,
     /// Held by the comparison that fetches rows.
     pub(super) fetching: Arc<tokio::sync::Mutex<()>>,
     pub(super) observer_comparisons: Arc<Semaphore>,
-    /// The shard of each that fetches some at this moment: peers that ask what is here wait for them.
+    /// The shard of each fetch in progress. Peers' requests for digests wait for these fetches.
     pub(super) fetches: watch::Sender<Vec<ShardId>>,
     /// The shards whose file failed here.
     pub(super) lost: watch::Sender<BTreeSet<ShardId>>,
@@ -87,7 +87,7 @@ impl Handles {
         }
     }
 
-    /// Asks the driver; none where it lets the question go, as it may not do what was asked, or not now.
+    /// Sends a request to the driver. Returns `None` if the driver drops it because it cannot do that, or not now.
     pub(super) async fn ask<T>(
         &self,
         input: impl FnOnce(oneshot::Sender<T>) -> Input,
@@ -97,7 +97,8 @@ impl Handles {
         Ok(answer.await.ok())
     }
 
-    /// Asks the driver to say so once something that was accepted before is settled; `let_go` where it does not take that on.
+    /// Asks the driver to report when previously accepted records are settled. Fails with `let_go` if the driver drops the
+    /// request.
     pub(super) async fn settled(
         &self,
         input: impl FnOnce(oneshot::Sender<()>) -> Input,
@@ -109,7 +110,7 @@ impl Handles {
         }
     }
 
-    /// For a fetch that a reader waits for: it does not wait for comparisons of everything.
+    /// A clone with its own fetch lock, so that a fetch that a reader waits for does not queue behind full comparisons.
     pub(super) fn with_own_turn(&self) -> Self {
         Self { fetching: Arc::default(), ..self.clone() }
     }
@@ -123,7 +124,8 @@ impl Handles {
         Holding { membership: self.membership.borrow().clone(), me: self.me(), copies: &self.copies }
     }
 
-    /// What this node's application uses and it does not replicate: peers must be asked to tell of it.
+    /// The shards that this node's application uses but the node does not replicate. Peers must be asked to announce
+    /// their commits.
     pub(super) fn followed(&self) -> Vec<ShardId> {
         let holding = self.holding();
         let used = self.copies.used.read();
@@ -139,10 +141,11 @@ pub(super) struct LevelWith {
     pub(super) with: BTreeSet<usize>,
 }
 
-/// Rows that a replica tells of a portion in which it holds others.
+/// Maximum number of rows that a replica reports for a scrub chunk that differs.
 pub(super) const PRINTS_MAX: usize = 65_536;
 
-/// How long what was accepted may take to be committed. Where its proposer has gone, it is completed after a second.
+/// Timeout for accepted records to be committed. If their proposer is gone, another node completes the round after a
+/// second.
 const SETTLE_WITHIN: Duration = Duration::from_secs(10);
 
 /// Shards that a peer may have.

@@ -1,5 +1,5 @@
-//! An idle observer does its periodic work seldom, and all of it in one wake-up. Waking costs more than that work, and a fleet pays it
-//! in every pod.
+//! A shared timer with which an idle observer does its periodic work rarely, and all in one wake-up. Waking costs more than the work
+//! itself, and a fleet pays that cost in every pod.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ pub(super) const IDLE_TICK: Duration = Duration::from_secs(2);
 pub(crate) struct IdleTimer(watch::Sender<bool>);
 
 impl IdleTimer {
-    /// At each slow tick, and when the node gets something to do.
+    /// Called at each slow tick, and when the node gets work.
     pub(super) fn tick(&self, is_idle: bool) {
         self.0.send_replace(is_idle);
     }
@@ -22,7 +22,7 @@ impl IdleTimer {
         let mut ticks = self.0.subscribe();
         let is_idle = *ticks.borrow_and_update();
         if is_idle {
-            // The sender is this one's own.
+            // Cannot fail: this timer holds the sender.
             let _ = ticks.changed().await;
         } else {
             tokio::time::sleep(period).await;

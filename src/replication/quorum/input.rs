@@ -1,4 +1,4 @@
-//! What the rest of this node tells the driver.
+//! The messages that clients and helper tasks on this node send to the driver. `core/inputs.rs` handles them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -18,7 +18,7 @@ use crate::store::transaction::{Transacted, Transaction};
 use crate::traces::{self, TraceSpan};
 use crate::types::{Ballot, Key, NodeId, ShardId};
 
-/// What the driver is told by this node itself.
+/// A request or a notification for the driver from this node.
 #[derive(Debug)]
 pub(super) enum Input {
     Propose {
@@ -48,7 +48,7 @@ pub(super) enum Input {
         rows: Vec<(Address, Record)>,
         done: oneshot::Sender<()>,
     },
-    /// A large message has come beside the lane.
+    /// A large message has arrived in chunks, outside the peer's normal send queue.
     Parcel {
         from: NodeId,
         batch: Batch,
@@ -92,12 +92,12 @@ pub(super) enum Input {
         ballot: Ballot,
         done: oneshot::Sender<()>,
     },
-    /// Raises the protocol level if this node has never had a peer, and says whether it did.
+    /// Raises the protocol level if this node has never had a peer, and replies whether it did.
     RaiseIfLone(ProtocolLevel, oneshot::Sender<bool>),
     Connected {
         reply: oneshot::Sender<BTreeSet<usize>>,
     },
-    /// These rows with their lineages, for a peer.
+    /// Adds their lineages to these rows, which are about to be sent to a peer.
     Records {
         shard: ShardId,
         rows: Vec<(Key, store::StoredRow)>,
@@ -119,7 +119,7 @@ pub(super) enum Input {
     Close(oneshot::Sender<()>),
 }
 
-/// How far the fetch for a torn copy is.
+/// The progress of the fetch that repairs an inconsistent copy.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Mending {
     Begins,
@@ -127,30 +127,30 @@ pub(super) enum Mending {
     Failed,
 }
 
-/// What the core is asked for.
+/// Requests to the core during the garbage collection of tombstones (rule 10).
 #[derive(Debug)]
 pub(super) enum Floors {
-    /// All replicas of the shard; none where another had better ask, or one is away.
+    /// Lists the shard's replicas. `None` if one is unreachable, or if another node should run the collection.
     Replicas { shard: ShardId, reply: oneshot::Sender<Option<Replicas>> },
-    /// To refuse everything up to `floor`, and to say so once that is durable and nothing up to there is open. Of a node that
-    /// asks in the name of an epoch, it must be this one.
+    /// Refuses all ballots up to `floor`, and replies once that is durable and no vote up to there is undecided. If an epoch
+    /// is given, it must be the current one.
     Refuse { shard: ShardId, floor: Ballot, epoch: Option<u64>, done: oneshot::Sender<()> },
-    /// To say so if that is so.
+    /// Replies if all ballots up to the floor are already refused and settled.
     Vouch { shard: ShardId, floor: Ballot, epoch: u64, done: oneshot::Sender<()> },
-    /// Which shards refuse something that no floor is known to have taken over.
+    /// Lists the shards with a refusal that is not yet known to be covered by a GC floor.
     Refusals { reply: oneshot::Sender<Vec<ShardId>> },
     /// The shard's file has that floor.
     Raised { shard: ShardId, floor: Ballot },
 }
 
-/// What the core is told of files and disks that are lost.
+/// Requests to the core about lost files and disks.
 #[derive(Debug)]
 pub(super) enum Lost {
-    /// To say so once it is written down which they are.
+    /// Replies once the list of lost files is durable.
     Noted { done: oneshot::Sender<()> },
-    /// These replicas have told all that they have of the shard, in this epoch, and it is on the disk.
+    /// These replicas have sent all their rows of the shard in this epoch, and the rows are on disk.
     Regained { shard: ShardId, epoch: u64, told: BTreeSet<usize>, done: oneshot::Sender<()> },
-    /// What is here of them is all there is: the operator says so.
+    /// The operator has declared the local rows of the lost shards to be all that is left.
     TakenAsIs { done: oneshot::Sender<()> },
     /// The journal is not where the next start would look for it.
     Journal { why: String },
@@ -158,25 +158,25 @@ pub(super) enum Lost {
     Voters { epoch: u64, slots: BTreeSet<usize> },
 }
 
-/// The replicas of a shard but for this one.
+/// The replicas of a shard, other than this node.
 #[derive(Debug)]
 pub(super) struct Replicas {
     pub(super) peers: Vec<NodeId>,
     pub(super) epoch: u64,
 }
 
-/// The voters that make a majority, as the driver sees it now.
+/// The voters that are available for a majority, as the driver sees them now.
 #[derive(Debug)]
 pub(super) struct Voters {
-    /// This node's own slot, where its vote can be had.
+    /// This node's slot, if it can vote.
     pub(super) me: Option<usize>,
-    /// The peers whose votes can be had.
+    /// The peers that can vote now.
     pub(super) peers: Vec<(usize, NodeId)>,
     pub(super) membership: Membership,
 }
 
 impl Voters {
-    /// The voters whose votes cannot be had.
+    /// The voters that cannot vote now.
     pub(super) fn away(&self) -> BTreeSet<usize> {
         let is_there = |slot: usize| self.me == Some(slot) || self.peers.iter().any(|(peer, _)| *peer == slot);
         self.membership.voters().map(|voter| voter.replica()).filter(|slot| !is_there(*slot)).collect()

@@ -1,4 +1,5 @@
-//! Writes down the lead of the cluster's time whenever it changes, beside the driver: see `store/manager/time.rs`.
+//! A helper task that saves the clock offset (cluster time minus date) whenever it changes. See
+//! `store/manager/time.rs`.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,5 +1,5 @@
-//! The driver of agreement: the pure registers, the journal and the peers' connections behind a
-//! [`Replicator`].
+//! The quorum [`Replicator`]: it runs Paxos for each key by connecting the pure registers (`register/`) to the journal and the peers. One
+//! task, the *driver*, feeds them all inputs.
 //!
 //! ```text
 //!   propose ─► inbox ─► ┌──────────── driver task ─────────────┐ ─► journal thread ─► fsync ─┐
@@ -8,8 +8,8 @@
 //!                       └──────────────────────────────────────┘ ─► subscribers (the store), decisions
 //! ```
 //!
-//! `core` does all that changes anything and never waits; `driver` does all the waiting. What helps the driver runs beside it,
-//! in rooms of its own, and each file knows only what is below it:
+//! `core` makes every state change and never waits; `driver` does all the waiting. Background tasks, the *helpers*, run beside the driver.
+//! Each module in this list uses only those below it:
 //!
 //! ```text
 //!   serve          answers what peers ask of any of these
@@ -23,7 +23,7 @@
 //!   handles        what all of them share; beside it `input`, `copies`, `greeter`, `parcels`, `config`, `status`, `lag`, `idle` and `traced`
 //! ```
 //!
-//! Absent on purpose: a leader, and any decision by gossip or by who happens to be alive.
+//! There is deliberately no leader, and no decision depends on gossip or on which nodes happen to be alive.
 
 mod catch_up;
 mod config;
@@ -86,25 +86,25 @@ use crate::store::{Rejection, Store, Subscriber};
 use crate::transport::{Call, Event, Transport};
 use crate::types::{Ballot, NodeId, ShardId, Slot};
 
-/// Proposals and other inputs that wait for the driver.
+/// Capacity of the driver's inbox: proposals and other inputs.
 const INPUTS_MAX: usize = 16_384;
 
-/// What the driver is built on.
+/// The components that the driver is started with.
 pub struct Foundations {
     pub clock: Arc<dyn Clock>,
-    /// The hello's speaker, shared with the transport.
+    /// The handshake handler, shared with the transport.
     pub greeter: Arc<Greeter>,
     /// The shards: rows are looked up in them, and the driver installs itself as their replicator.
     pub manager: Arc<Store>,
-    /// The way to the peers.
+    /// The connections to the peers.
     pub transport: Arc<dyn Transport>,
-    /// Connections' lives and protocol messages.
+    /// Connects, disconnects and protocol messages from the transport.
     pub events: mpsc::Receiver<Event>,
-    /// Peers that catch up.
+    /// Calls from peers, mostly to catch up.
     pub calls: mpsc::Receiver<Call>,
     /// The open journal.
     pub journal: Journal,
-    /// What was in it.
+    /// The state that was recovered from the journal.
     pub recovered: Recovered,
     /// The configuration to begin with.
     pub installed: Installed,
@@ -145,12 +145,12 @@ struct HelperChannels {
 }
 
 impl QuorumReplicator {
-    /// Starts the driver on an open journal: what it knew to be chosen is applied, what it left open is settled as
-    /// soon as a quorum answers. Waits, at most `ceiling_lead`, for the clock to pass what may have been promised
-    /// before (rule 2).
+    /// Starts the driver on an open journal. Records that the journal knows to be chosen are applied. Undecided votes
+    /// are settled as soon as a quorum answers. Waits, at most `ceiling_lead`, for the clock to pass every ballot that
+    /// may have been promised before the restart (rule 2).
     pub async fn start(config: QuorumConfig, on: Foundations) -> Result<Arc<Self>, StartError> {
         let Foundations { clock, greeter, manager, transport, events, calls, journal, recovered, installed } = on;
-        // 1. The time, past all that may have been promised.
+        // 1. The clock, which must pass every ballot that may have been promised.
         let ceiling = recovered.restored.ceiling;
         let (lead, leads) = watch::channel(crate::blocking::timed(|| manager.saved_lead()).await);
         let (system, clock) = (clock.clone(), SteadyClock::new(clock, *leads.borrow()));
@@ -159,7 +159,7 @@ impl QuorumReplicator {
         let ahead = u64::try_from(ceiling.nanos().saturating_sub(clock.now().wall)).unwrap_or(0);
         tokio::time::sleep(Duration::from_nanos(ahead).min(config.ceiling_lead)).await;
 
-        // 2. The files. Those that are lost are known before the first vote.
+        // 2. The files. Lost shard files must be detected before the first vote.
         manager.keep_roster().await?;
         room::keep_margin(manager.clone(), journal.segment_bytes()).await;
         let (writer_events, written) = mpsc::unbounded_channel();
@@ -186,13 +186,13 @@ impl QuorumReplicator {
         }
         restore(&mut core, &handles.manager, outbox).await;
 
-        // 5. The helpers, now that what was chosen is there to be compared. Then the driver.
+        // 5. The helpers, now that the chosen records are applied and can be compared. Then the driver.
         let helpers = this.spawn_helpers(&config, handles, channels, calls, leads);
         core.bar_at_start(damage);
         let driver = Driver::new(core, inbox, events, written, shown, lag, this.idle.clone());
         tokio::spawn(async move {
             driver.run().await;
-            // They end with it.
+            // The helpers end with the driver.
             drop(helpers);
         });
         Ok(this)
@@ -271,33 +271,34 @@ impl QuorumReplicator {
         helpers
     }
 
-    /// Takes no more updates, neither clients' nor such as peers forward, and waits until those under way have ended. It
-    /// goes on voting, and telling peers that it takes none, until [`Replicator::close`]: a peer whose update is not
-    /// answered would not know what became of it.
+    /// Stops taking updates, from clients or forwarded by peers, and waits until those in flight have ended. Until
+    /// [`Replicator::close`] the node still votes, and explicitly refuses forwarded updates: a peer that got no answer
+    /// would not know the outcome of its update.
     pub async fn retire(&self) {
         let (done, retired) = oneshot::channel();
         if self.inputs.send(Input::Retire(done)).await.is_ok() {
-            // An error means that it has ended altogether.
+            // An error means that the driver has already ended.
             let _ = retired.await;
         }
     }
 
-    /// Has an observer struck off the list of members, after [`QuorumReplicator::retire`].
+    /// Removes this node from the member list if it is an observer. Call it after [`QuorumReplicator::retire`].
     pub(crate) async fn unregister(&self) {
         let (done, left) = oneshot::channel();
         if self.leaves.try_send(done).is_ok() {
-            // It is dropped when that is over, done or not.
+            // The sender is dropped when the attempt ends, whether or not it succeeded.
             let _ = left.await;
         }
     }
 
-    /// Forwards nothing to these peers from now on, which leave or may have left, but proposes it here.
+    /// Stops forwarding updates to these peers, which are leaving or may have left. Such updates are proposed locally
+    /// instead.
     pub async fn avoid(&self, nodes: Vec<NodeId>) {
-        // Nobody listens any more only while the node stops.
+        // The send fails only during shutdown.
         let _ = self.inputs.send(Input::Avoid(nodes)).await;
     }
 
-    /// A client that was told of a row reads it here later on.
+    /// Marks the shard as used and prefetches a copy: a client that got a result for a row may read the row here later.
     fn note_use(&self, shard: &ShardId) {
         if !self.copies.note_use(shard) {
             used_shards::prefetch(&self.first_copies, shard);
@@ -322,7 +323,7 @@ impl QuorumReplicator {
         self.hand_in(Input::Transact { shard: shard.clone(), transaction, timeout, on_loss, reply }, decision).await
     }
 
-    /// Hands it to the driver, and waits for its end.
+    /// Sends the input to the driver and waits for the decision.
     async fn hand_in<T>(&self, input: Input, decision: oneshot::Receiver<Decision<T>>) -> Decision<T> {
         let (input, span) = input.traced();
         let decision = match self.inputs.try_send(input) {
@@ -338,25 +339,27 @@ impl QuorumReplicator {
         decision
     }
 
-    /// Has all shards of this node scrubbed, or one of them, as soon as those are that were asked for before.
+    /// Queues a scrub of one shard, or of all shards of this node. It runs after the scrubs that were requested
+    /// earlier.
     pub fn scrub(&self, shard: Option<ShardId>) -> Result<(), Rejection> {
         let order = shard.map_or(scrub::ScrubOrder::Everything, scrub::ScrubOrder::One);
         let busy = |_| Rejection::Busy("too many scrubs wait already, or this node is shutting down".to_owned());
         self.scrubs.try_send(order).map_err(busy)
     }
 
-    /// How scrubbing stands, and to be told of it.
+    /// Subscribes to the scrub status.
     #[must_use]
     pub fn scrub_status(&self) -> watch::Receiver<ScrubStatus> {
         self.scrubbed.clone()
     }
 
-    /// What else the last scrub found, in words.
+    /// A message about findings of the last scrub that its status has no field for.
     pub(crate) fn scrub_note(&self) -> Option<String> {
         self.scrub_changed.note()
     }
 
-    /// On how many shards this node does not vote as their files failed, in words; none where it votes on all.
+    /// A message that says on how many shards this node does not vote because their files failed. `None` if it votes on
+    /// all.
     pub(crate) fn lost_note(&self) -> Option<String> {
         let count = self.lost.borrow().len();
         (count > 0).then(|| {
@@ -364,39 +367,39 @@ impl QuorumReplicator {
         })
     }
 
-    /// How it stands, as of a moment ago.
+    /// The status that the driver published last.
     #[must_use]
     pub fn status(&self) -> QuorumStatus {
         self.status.borrow().clone()
     }
 
-    /// Shows it the roots of all rows here and on the peers, none where one is not known; to be called about once a second.
-    /// Where they differ without need, rows are compared again.
+    /// Passes the root digests of this node and its peers to the driver (`None` if unknown). Call it about once a second.
+    /// If the roots differ for no good reason, rows are compared again.
     pub fn look(&self, mine: Option<Root>, theirs: Vec<(NodeId, Option<Root>)>) {
-        // Where it has no room for it, the next look will do.
+        // If the inbox is full, the next call will do.
         let _ = self.inputs.try_send(Input::Look { mine, theirs });
     }
 
-    /// The configuration that is installed, and to be told of every other.
+    /// Subscribes to the installed configuration.
     #[must_use]
     pub fn membership(&self) -> watch::Receiver<Membership> {
         self.membership.clone()
     }
 
-    /// Begins a change of voters. Returns once it is begun, or all is as wished already; how it goes on is told by
-    /// [`QuorumReplicator::change_status`]. An error says why nothing was changed.
+    /// Starts a change of voters. Returns once it has started, or if there is nothing to change.
+    /// [`QuorumReplicator::change_status`] reports its progress. An error says why nothing was changed.
     pub async fn change(&self, change: VoterChange) -> Result<(), ChangeError> {
         self.order(|reply| changes::VoterOrder::Change(change, reply)).await
     }
 
     /// Stops voting until the next start: the journal's files are gone.
     pub(crate) async fn lose_journal(&self, why: String) {
-        // Nobody listens any more only while the node stops.
+        // The send fails only during shutdown.
         let _ = self.inputs.send(Input::Lost(input::Lost::Journal { why })).await;
     }
 
-    /// Goes on without the disks and files that are lost for good; where these are a majority of the voters, this node decides alone.
-    /// Whatever only they had is lost: [`QuorumReplicator::change_status`] says what that may be.
+    /// Continues without the disks and files that are permanently lost. If they make up a majority of the voters, this node decides
+    /// alone. Data that only they had is lost: [`QuorumReplicator::change_status`] says what may be affected.
     pub async fn recover(&self) -> Result<(), ChangeError> {
         self.order(changes::VoterOrder::Recover).await
     }
@@ -413,13 +416,13 @@ impl QuorumReplicator {
         answer.await.unwrap_or_else(|_| Err(unavailable("this node is shutting down")))
     }
 
-    /// How the change stands that this node drives, or drove last.
+    /// The status of the current or last change of voters that this node drives.
     #[must_use]
     pub fn change_status(&self) -> Option<ChangeStatus> {
         self.progress.borrow().clone()
     }
 
-    /// To be told of every change of how it stands.
+    /// Subscribes to the status.
     #[must_use]
     pub fn watch(&self) -> watch::Receiver<QuorumStatus> {
         self.status.clone()
@@ -499,7 +502,7 @@ impl Replicator for QuorumReplicator {
 
     fn flush_to(&self, peer: &NodeId) {
         if !self.membership.borrow().has_vote(peer) {
-            // If there is no room, they leave with the next batch.
+            // If the inbox is full, the queued messages leave with the next batch.
             let _ = self.inputs.try_send(Input::FlushTo(peer.clone()));
         }
     }
@@ -545,19 +548,19 @@ impl Replicator for QuorumReplicator {
     async fn close(&self) {
         let (done, closed) = oneshot::channel();
         if self.inputs.send(Input::Close(done)).await.is_ok() {
-            // An error means that it had ended already.
+            // An error means that the driver had already ended.
             let _ = closed.await;
         }
     }
 }
 
 fn registers(config: &QuorumConfig, handles: &Handles, restored: Restored) -> (Acceptor, Proposer) {
-    // One that is no member proposes nothing, under whichever number.
+    // A non-member proposes nothing, so its slot number does not matter.
     let slot = handles.greeter.slot().unwrap_or_default();
     let electorate = Electorate::of(&handles.membership.borrow());
     let mut proposing = ProposerConfig::new(slot.replica(), electorate, config.seed);
     proposing.value_bytes_max = config.value_bytes_max;
-    // What is older than the grace period may be refused everywhere (rule 10).
+    // A ballot older than the grace period may be refused by every replica (rule 10).
     proposing.direct_age_max = proposing.direct_age_max.min(config.tombstone_grace / 2);
     let proposer = Proposer::new(proposing, HybridClock::new(slot, config.max_skew, restored.ceiling));
     let accepting =
@@ -565,14 +568,14 @@ fn registers(config: &QuorumConfig, handles: &Handles, restored: Restored) -> (A
     (Acceptor::new(accepting, restored), proposer)
 }
 
-/// Shows again what was accepted on this node alone, where the key's row is not as new.
+/// Makes the outbox's local writes visible again after a restart, unless the key's stored row is at least as new.
 async fn restore(core: &mut Core, manager: &Store, outbox: Vec<(Address, LocalWrite)>) {
     for (address, write) in outbox {
         let stored = match manager.get(&address.shard).await {
             Ok(shard) => shard.stored(&address.key),
             Err(error) => Err(error),
         };
-        // Where the row cannot be read the write is shown: nothing else of this shard will be.
+        // If the row cannot be read, the write is made visible anyway: nothing else of this shard will be readable.
         let version = stored.map_or_else(
             |error| {
                 tracing::warn!(shard = %address.shard, %error, "a local write is kept without a look at its row");

@@ -1,11 +1,12 @@
-//! Messages that are too large for a peer's lane, or would hold up the votes behind them: they travel beside it, piece by piece.
+//! Chunked messages (*parcels*). A message that is too large for a peer's *lane* (its normal send queue), or would delay the votes
+//! behind it, is sent in chunks over separate calls.
 //!
 //! ```text
 //!   Core ─► Courier (one per peer, in order) ─► a call for each Piece ─► Arrivals ─► Input::Parcel ─► the peer's Core
 //! ```
 //!
-//! A parcel is a [`Batch`], encoded and decoded beside the driver. It may be lost like any other. A node of protocol version 1 refuses
-//! the first piece, and gets the parcel in its lane, if it fits.
+//! A parcel is a [`Batch`], encoded and decoded outside the driver's task. It may be lost like any other message. A node of protocol
+//! version 1 refuses the first chunk, and gets the parcel in its lane, if it fits.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -21,27 +22,28 @@ use crate::replication::wire::{self, Answer, Batch};
 use crate::transport::{REQUEST_BYTES_MAX, Transport};
 use crate::types::NodeId;
 
-/// From this weight on a message is a parcel: more than a small transaction writes.
+/// A message of at least this size is sent in chunks. It is more than a small transaction writes.
 pub(super) const PARCEL_BYTES_MIN: usize = 8 << 20;
 /// Many times the largest promise that bounded transactions lead to.
 const PARCEL_BYTES_MAX: usize = 2 << 30;
-/// Parcels that wait for one peer. The oldest makes room: its round is the most likely to be over.
+/// Maximum number of chunked messages queued for one peer. The oldest is evicted first: its round is the most likely to
+/// be over.
 const WAITING_MAX: usize = 8;
 const PIECE_BYTES: usize = REQUEST_BYTES_MAX - 1024;
 const PIECE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A part of a parcel, as the request of a call.
+/// One chunk of a large message, sent as the request of a call.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct ParcelPiece {
-    /// The checksum of the whole, which also names it.
+    /// The checksum of the whole message, which also identifies it.
     parcel: u32,
-    /// Where in it this begins.
+    /// The chunk's offset in the message.
     at: usize,
     is_last: bool,
     bytes: Bytes,
 }
 
-/// Brings parcels to one peer, until it is dropped.
+/// Sends chunked messages to one peer, until it is dropped.
 #[derive(Debug)]
 pub(super) struct Courier {
     waiting: Arc<QueuedParcel>,
@@ -105,17 +107,17 @@ async fn hand_over(piece: &ParcelPiece, to: &NodeId, transport: &dyn Transport) 
     Ok(wire::decode(&answers.recv().await.ok_or("no answer")??)?)
 }
 
-/// A piece that does not go on where the last one ended, or makes its parcel too large.
+/// A chunk that does not start where the last one ended, or that makes its message too large.
 #[derive(Debug, thiserror::Error)]
 #[error("a piece of a large message came out of turn, or the message has more than {PARCEL_BYTES_MAX} bytes")]
 pub(super) struct StrayPiece;
 
-/// What has come of the parcel that each peer is sending.
+/// The partly received message of each peer.
 #[derive(Debug, Default)]
 pub(super) struct Arrivals(Mutex<BTreeMap<NodeId, (u32, Vec<u8>)>>);
 
 impl Arrivals {
-    /// Takes in a piece; with the last one, returns the parcel.
+    /// Adds a chunk. Returns the whole message after the last one.
     pub(super) fn add(&self, from: &NodeId, piece: &ParcelPiece) -> Result<Option<Vec<u8>>, StrayPiece> {
         let begun = self.0.lock().remove(from).filter(|_| piece.at > 0);
         let (parcel, mut bytes) = begun.unwrap_or((piece.parcel, Vec::new()));

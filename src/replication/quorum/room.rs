@@ -1,4 +1,4 @@
-//! Has the store look after the disk's room, beside the driver: see `store/directory/room.rs`.
+//! Helper tasks that make the store measure free disk space and reclaim it. See `store/directory/room.rs`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,16 +9,16 @@ use crate::store::{Room, Store};
 
 const LOOK_EVERY: Duration = Duration::from_millis(200);
 const SHRINK_EVERY: Duration = Duration::from_millis(500);
-/// Beside the tiny segments of a simulation: what a few deletions take in a shard's log.
+/// The minimum margin, for the tiny journal segments of a simulation: what a few deletions need in a shard's log.
 const MARGIN_BYTES_MIN: u64 = 64 * 1024;
 
-/// Leaves a margin of the disk to deletions: 8 MiB beside segments of the usual size.
+/// Reserves a margin of the disk for deletions: 8 MiB with journal segments of the usual size.
 pub(super) async fn keep_margin(manager: Arc<Store>, segment_bytes: u64) {
     // It fails only while the node stops.
     let _ = blocking::spawn(move || manager.keep_margin(MARGIN_BYTES_MIN.max(segment_bytes / 4))).await;
 }
 
-/// Looks how much there is, until the driver ends.
+/// Measures the free space periodically, until the driver ends.
 pub(super) async fn look(manager: Arc<Store>, idle: IdleTimer) {
     loop {
         idle.sleep(LOOK_EVERY).await;
@@ -29,7 +29,7 @@ pub(super) async fn look(manager: Arc<Store>, idle: IdleTimer) {
     }
 }
 
-/// Has files give room back, until the driver ends: all of them once room gets tight, and then those that are written.
+/// Shrinks shard files until the driver ends: all of them once space gets tight, and after that those that are written.
 pub(super) async fn shrink(manager: Arc<Store>, idle: IdleTimer) {
     let mut has_listed = false;
     loop {

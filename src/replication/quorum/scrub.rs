@@ -1,5 +1,6 @@
-//! Scrubbing: reading every shard of this node through, slowly, and comparing it with the other replicas', values included. It
-//! finds what another program or the disk has changed in the files, and mends what a majority of the replicas has otherwise.
+//! Scrubbing: a background task slowly reads every shard of this node and compares it, values included, with the other replicas. It
+//! detects changes that another program or the disk has made to the files, and repairs rows that differ from a majority of the
+//! replicas. A row is *unclear* if the replicas disagree and no value has a majority.
 //!
 //! ```text
 //!   each shard held here, every so often:
@@ -7,17 +8,17 @@
 //!                             └ wrong: rows fetched as ever      └ alike, or told one by one
 //! ```
 //!
-//! A shard's file says when it was last scrubbed through, so that a restart goes on with those that are due. The shard that was
-//! under way begins again.
+//! A shard's file records when its last scrub finished, so after a restart the shards that are due come next. An interrupted shard
+//! starts over.
 //!
-//! **Why mending breaks no promise.** What is compared is committed on each replica: chosen. A version is given once, by the round
-//! that first wrote the value, and stands for that value for ever; a later round may choose it again, never another value. So where
-//! a majority of all replicas has one value of a version, a replica that has another has had its file changed, and has accepted
-//! the first. Up to a GC floor each replica was complete when it took the floor over (rule 10), so the same holds for whether
-//! there is a row at all. Making the row what the majority has gives this acceptor back what it accepted; no ballot, version or
-//! floor sinks, and no vote is taken back. Were as many files changed alike as make a majority, nobody could tell.
+//! **Why a repair breaks no promise.** Only committed, and therefore chosen, rows are compared. A version is assigned once, by the
+//! round that first wrote the value, and stands for that value for ever; a later round may choose it again, never another value. So
+//! if a majority of all replicas has one value of a version, a replica that has another has had its file changed, and had accepted
+//! the majority's value. Up to a GC floor each replica was complete when it took the floor over (rule 10), so the same holds for
+//! whether there is a row at all. Copying the majority's row restores what this acceptor had accepted: no ballot, version or floor
+//! decreases, and no vote is withdrawn. The same change to a majority of the files cannot be detected.
 //!
-//! A damaged file is given up where all other replicas are there, and its rows are fetched anew (rule 13). Otherwise it is reported
+//! A damaged file is discarded if all other replicas are reachable, and its rows are fetched anew (rule 13). Otherwise it is reported
 //! and left: what can be read of it is better than nothing.
 //!
 //! **What it does not do.** A row that was added with a version above the floor, or whose version was raised, looks like a write that
@@ -45,28 +46,29 @@ use crate::telemetry;
 use crate::types::{Ballot, Key, NodeId, ShardId};
 use metrics::{Counter, counter, gauge};
 
-/// Rows in one portion that is compared.
+/// Maximum number of rows in one compared chunk.
 pub(super) const PAGE_ROWS_MAX: usize = 1024;
-/// Bytes of keys and values after which a portion ends.
+/// Bytes of keys and values after which a chunk ends.
 pub(super) const PAGE_BYTES_MAX: u64 = 1 << 20;
-/// Orders that wait.
+/// Maximum number of queued scrub requests.
 pub(super) const ORDERS_MAX: usize = 64;
-/// How long after its start a node begins, at the earliest, unless it is told to.
+/// Delay between the node's start and its first scheduled scrub.
 const FIRST_AFTER: Duration = Duration::from_secs(10 * 60);
-/// How often it is looked for shards that are due, at most and at least.
+/// Bounds on the interval between checks for shards that are due.
 const LOOK_EVERY_MIN: Duration = Duration::from_secs(1);
 const LOOK_EVERY_MAX: Duration = Duration::from_secs(10 * 60);
-/// How often it is looked for them, and tried again what broke off, in the time in which each shard is to be read once.
+/// How many times per scrub period due shards are checked for and failed scrubs are retried.
 const TRIES_PER_TIME: u32 = 8;
-/// The longest that is waited at a time to keep to the rate.
+/// The longest single sleep of the rate limit.
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 
-/// Unclear rows of one shard that are remembered, to see when they are written again. More count until the next scrub.
+/// How many unclear rows of one shard are tracked to see when they are rewritten. The rest stay counted until the next
+/// scrub.
 const UNCLEAR_KEPT_MAX: usize = 1024;
-/// How often they are looked at.
+/// How often the tracked unclear rows are checked.
 const UNCLEAR_LOOK: Duration = Duration::from_secs(2);
 
-/// In how many files the scrub under way, or the last one, found what its status has no figure for.
+/// The number of files in which the current or last scrub found a problem that its status has no field for.
 #[derive(Debug, Default)]
 pub(super) struct Changed(AtomicU64);
 
@@ -88,7 +90,7 @@ pub(super) enum ScrubOrder {
     One(ShardId),
 }
 
-/// Scrubs what is due and what is ordered, until the driver ends.
+/// Scrubs the shards that are due or requested, until the driver ends.
 pub(super) async fn run(
     handles: Handles,
     config: ScrubConfig,
@@ -134,14 +136,14 @@ struct Scrubber {
     rate_bytes: u64,
     shown: watch::Sender<ScrubStatus>,
     changed: Arc<Changed>,
-    /// Asked for one by one: before the others.
+    /// Shards that were requested individually. They go first.
     wanted: VecDeque<ShardId>,
     due: VecDeque<ShardId>,
-    /// When each was last scrubbed through, in Unix seconds.
+    /// When each shard's last scrub finished, in Unix seconds.
     scrubbed: BTreeMap<ShardId, i64>,
-    /// Those that could not be compared are left alone until then, in Unix seconds.
+    /// Shards that could not be compared, and when to retry them, in Unix seconds.
     put_off: BTreeMap<ShardId, i64>,
-    /// What is wrong with those with which something is.
+    /// The open problems of each shard that has any.
     wrong: BTreeMap<ShardId, Wrong>,
     rows: Counter,
     bytes: Counter,
@@ -151,11 +153,11 @@ struct Scrubber {
 struct Wrong {
     is_damaged: bool,
     unclear: u64,
-    /// The first of them, each with its version.
+    /// The first unclear rows, each with its version.
     rows: Vec<(Key, Ballot)>,
 }
 
-/// What a scrub of one shard came to.
+/// The result of scrubbing one shard.
 #[derive(Debug, Default)]
 struct Findings {
     wrong: Wrong,
@@ -196,7 +198,7 @@ impl Scrubber {
         self.begin();
     }
 
-    /// Finds the shards that were not scrubbed for so long.
+    /// Queues the shards whose last scrub is at least that long ago.
     async fn find_due(&mut self, every: Duration) {
         let held = self.held().await;
         self.scrubbed.retain(|shard, _| held.contains(shard));
@@ -259,7 +261,7 @@ impl Scrubber {
         self.wanted.pop_front().or_else(|| self.due.pop_front())
     }
 
-    /// Nothing is left to do for now.
+    /// Updates the status when the queue is empty.
     async fn rest(&self) {
         let held = self.held().await;
         let oldest = held.iter().map(|shard| self.scrubbed.get(shard).copied().unwrap_or(0)).min().unwrap_or(0);
@@ -292,7 +294,8 @@ impl Scrubber {
             }
             Err(error) => {
                 self.show(|status| status.failed += 1);
-                // Its local part is not done over and over for as long as a replica is away.
+                // Postpone the shard, so that the local checks are not repeated for as long as a replica is
+                // unreachable.
                 let after = self.every / TRIES_PER_TIME;
                 self.put_off.insert(shard.clone(), self.now() + i64::try_from(after.as_secs()).unwrap_or(i64::MAX / 2));
                 tracing::warn!(%shard, %error, "scrubbing broke off; it is tried again");
@@ -302,7 +305,7 @@ impl Scrubber {
         self.show(|status| status.done += 1);
     }
 
-    /// A row that was written again is clear: all replicas take the new version.
+    /// Stops counting unclear rows that were rewritten: all replicas take the new version.
     async fn forget_rewritten(&mut self) {
         for (shard, wrong) in self.wrong.iter_mut().filter(|(_, wrong)| !wrong.rows.is_empty()) {
             let Ok(Some(open)) = self.handles.manager.find(shard).await else { continue };
@@ -324,7 +327,7 @@ impl Scrubber {
         self.show(|status| (status.damaged, status.unclear) = (damaged, unclear));
     }
 
-    /// None where the shard is here no more.
+    /// Scrubs one shard. Returns `None` if the shard is no longer on this node.
     async fn scrub(&self, shard: &ShardId) -> Result<Option<Findings>, HelperError> {
         let mut findings = Findings::default();
         let Some(open) = self.handles.manager.find(shard).await? else { return Ok(None) };
@@ -371,7 +374,8 @@ impl Scrubber {
         Ok(Jury { peers, replicas: replicas.len(), votes })
     }
 
-    /// Compares all rows with the other replicas', and mends. False where the shard is here no more.
+    /// Compares all rows with the other replicas and repairs them. Returns false if the shard is no longer on this
+    /// node.
     async fn compare(&self, shard: &ShardId, jury: &Jury, findings: &mut Findings) -> Result<bool, HelperError> {
         let mut after: Option<Key> = None;
         loop {
@@ -456,7 +460,7 @@ impl Scrubber {
         Ok(())
     }
 
-    /// What was found in a portion is said once, with the shard, and never with keys.
+    /// Reports the findings of one chunk. The log names the shard, but never keys.
     fn note(&self, shard: &ShardId, mended: u64, unclear: u64) {
         if mended > 0 {
             counter!(telemetry::SCRUB_FOUND, "kind" => "row").increment(mended);
@@ -477,7 +481,7 @@ impl Scrubber {
         }
     }
 
-    /// The rows themselves, of a replica that told of them.
+    /// Fetches the correct rows from a replica that reported them.
     async fn fetch(
         &self,
         shard: &ShardId,
@@ -512,7 +516,7 @@ impl Scrubber {
         .await
     }
 
-    /// Waits for as long as these bytes may take.
+    /// Sleeps long enough to keep these bytes within the rate limit.
     async fn pause(&self, bytes: u64) {
         let mut left = Duration::from_secs_f64(bytes as f64 / self.rate_bytes as f64);
         while !left.is_zero() {
@@ -523,30 +527,30 @@ impl Scrubber {
     }
 }
 
-/// The other nodes that have the shard.
+/// The replicas with which a shard is compared.
 struct Jury {
-    /// Those that can be asked.
+    /// The other replicas that are reachable.
     peers: Vec<NodeId>,
     replicas: usize,
-    /// This node is one of them.
+    /// This node is one of the replicas.
     votes: bool,
 }
 
 impl Jury {
-    /// Whether all others are there, and are enough to have what this node would forget.
+    /// Whether all other replicas are reachable and form a majority, so that this node can discard its file.
     fn can_do_without_this_node(&self) -> bool {
         self.votes && self.peers.len() + 1 == self.replicas && self.peers.len() >= majority(self.replicas)
     }
 }
 
-/// A row to be set right.
+/// A row to be repaired.
 struct RowRepair {
     key: Key,
     seen: Option<Seen>,
     to: Option<Seen>,
 }
 
-/// What is to become of each key of a portion that a peer told of, or that is here.
+/// Decides what to do with each key of a chunk that is stored here or that a peer reported.
 fn verdicts(
     open: &Shard,
     floor: Ballot,

@@ -1,4 +1,5 @@
-//! Answering peers that compare their rows with this node's: see `catch_up/rows.rs`, which asks.
+//! Serves peers' calls: row comparison and fetches (the client side is `catch_up/rows.rs`), scrubs, garbage collection,
+//! membership requests and chunked messages.
 
 use std::sync::Arc;
 
@@ -29,12 +30,13 @@ use crate::store::digest::{Buckets, Fingerprint};
 use crate::transport::{Call, CallError};
 use crate::types::{Ballot, Key, ShardId};
 
-/// Calls of one kind that are served at once. The others wait, as many for each peer as the transport lets it make.
+/// Calls of one kind that are served at once. Further calls wait; the transport limits their number per peer.
 const CALLS_MAX: usize = 16;
 
-/// Voters and observers have one each, so that a fleet that fetches its copies keeps no voter from catching up.
+/// The permits for serving calls. Voters and observers have a set each, so that a fleet that fetches its copies cannot
+/// keep a voter from catching up.
 struct CallPermits {
-    /// A peer fetches rows while its listing goes on. With one pool for both, listings would wait for each other for good.
+    /// A peer fetches rows while its listing is still running. With one pool for both, the listings would deadlock.
     listings: Semaphore,
     others: Semaphore,
 }
@@ -56,7 +58,7 @@ pub(super) async fn serve(mut calls: mpsc::Receiver<Call>, handles: Handles, reg
                 Ok(()) => Answer::Done,
                 Err(error) => Answer::Failed(error.to_string()),
             };
-            // A peer that has gone needs no last word.
+            // A peer that has gone needs no final answer.
             let _ = say(&call, &last).await;
         });
     }
@@ -133,7 +135,7 @@ async fn answer(
     }
 }
 
-/// Answers the requests that versions after the first have brought.
+/// Answers the requests that were added after protocol version 1.
 async fn answer_later_kinds(
     call: &Call,
     handles: &Handles,
@@ -159,7 +161,7 @@ async fn answer_later_kinds(
     wire::decode::<GivenUp>(&call.request).or(Err(malformed))?.note(handles).await
 }
 
-/// Takes in a piece of a large message, and hands that to the driver once it is whole.
+/// Receives a chunk of a large message, and passes the message to the driver once it is complete.
 async fn piece(call: &Call, handles: &Handles, piece: ParcelPiece) -> Result<(), HelperError> {
     let (arrivals, from) = (handles.arrivals.clone(), call.node.clone());
     let add = move || -> Result<Option<Input>, HelperError> {
@@ -172,18 +174,18 @@ async fn piece(call: &Call, handles: &Handles, piece: ParcelPiece) -> Result<(),
     }
 }
 
-/// Waits until this node's own driver knows the peer and all that was chosen before is visible: what is chosen from
-/// then on is told, so that nothing falls between the comparison and that.
+/// Waits until this node's driver knows the peer and all records chosen so far are visible. Later records are announced
+/// to the peer, so none is missed by both the comparison and the announcements.
 async fn meet(call: &Call, handles: &Handles) -> Result<(), HelperError> {
     tokio::select! {
         met = handles.ask(|met| Input::Meet { peer: call.node.clone(), met }) => met?.ok_or(HelperError::Stopping),
-        // It may never come back, and a call that waits takes a place from others.
+        // The peer may never come back, and a waiting call holds a permit.
         () = call.answers.closed() => Err(HelperError::TurnedAway),
     }
 }
 
-/// Waits for rows that are being fetched: what they replace would be listed and compared in vain. The wait ends in any
-/// case, as nothing that a fetch asks for waits in turn.
+/// Sends the shard's digest after the fetches in progress have ended, because the rows that they replace would be
+/// listed and compared for nothing. This cannot deadlock: none of the requests that a fetch makes waits for a fetch.
 async fn digest(call: &Call, handles: &Handles, shard: &ShardId) -> Result<(), HelperError> {
     fetches_ended(handles, None).await;
     say(call, &Answer::Digest(own_digest(handles, shard).await?)).await
@@ -227,7 +229,7 @@ async fn rows(call: &Call, handles: &Handles, shard: &ShardId, keys: Vec<Key>) -
                 && rows.len() < ROWS_PER_ANSWER_MAX
                 && let Some(key) = keys.next()
             {
-                // Deleted for good meanwhile: the asker will see it in its next comparison.
+                // Garbage-collected in the meantime: the caller will see that in its next comparison.
                 let Some(row) = open.stored(&key)? else { continue };
                 bytes += key.as_str().len() + row.op.value().map_or(0, |value| value.as_bytes().len());
                 rows.push((key, row));
@@ -242,7 +244,8 @@ async fn rows(call: &Call, handles: &Handles, shard: &ShardId, keys: Vec<Key>) -
     Ok(())
 }
 
-/// Tells the rows of these keys, after the one and up to the other, unless they come to this sum.
+/// Sends the fingerprints of the rows in a key range (start exclusive, end inclusive), unless they add up to the
+/// caller's sum.
 async fn prints(
     call: &Call,
     manager: &Store,
@@ -277,7 +280,7 @@ async fn prints(
         let deleted = blocking(move || shard.deleted(after.as_ref(), last.as_ref(), PAIRS_PER_ANSWER_MAX)).await?;
         let live = page.rows.into_iter().map(|row| (row.key, row.upd, Some(row.print)));
         let told: Vec<_> = live.chain(deleted.into_iter().map(|(key, upd)| (key, upd, None))).collect();
-        // Longer than pairs, of which as many fit into a message.
+        // These entries are larger than pairs, so only half as many go into a message.
         for some in told.chunks(PAIRS_PER_ANSWER_MAX / 2) {
             say(call, &Answer::Prints(floor, some.to_vec())).await?;
         }

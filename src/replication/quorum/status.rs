@@ -1,4 +1,5 @@
-//! What the core shows of itself, a few times a second.
+//! The status snapshot that the driver publishes a few times a second, and the health and readiness checks derived from
+//! it.
 
 use std::time::Duration;
 
@@ -17,7 +18,7 @@ pub struct PeerStatus {
     pub live: bool,
     /// Its disk has forgotten promises, so its votes do not count.
     pub forgot: bool,
-    /// This node is level with it: what it had was fetched since it last connected.
+    /// This node has caught up with the peer: it has fetched the peer's rows since the peer last connected.
     pub caught_up: bool,
     /// The last comparison of all rows found the same on both.
     pub in_step: bool,
@@ -27,14 +28,14 @@ pub struct PeerStatus {
     pub clock_skew_us: Option<i64>,
 }
 
-/// What was accepted here and is not yet agreed on.
+/// The local writes that were accepted here but are not chosen yet.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct OutboxStatus {
     /// Keys with such a write.
     pub entries: usize,
     /// What they take up in memory, in bytes.
     pub bytes: usize,
-    /// How long the oldest has waited; none where there is none.
+    /// How long the oldest has waited, if there is one.
     pub oldest_age: Option<Duration>,
     /// How such writes ended.
     pub counts: OutboxCounts,
@@ -44,15 +45,15 @@ pub struct OutboxStatus {
 pub struct QuorumStatus {
     /// The other members, by slot.
     pub peers: Vec<PeerStatus>,
-    /// Voters whose votes can be had now, this node included where it may vote.
+    /// The number of voters that can vote now, including this node if it may vote.
     pub reachable: usize,
     /// Why this node is no member.
     pub not_joined: Option<String>,
-    /// Why its node's vote is not this disk's.
+    /// Why this disk does not have its node's vote.
     pub not_replaced: Option<String>,
-    /// What is missing of a quorum.
+    /// Why there is no quorum.
     pub no_quorum: Option<String>,
-    /// With whom rows are still to be compared.
+    /// Which row comparisons are still outstanding.
     pub not_compared: Option<String>,
     /// Why this node must not vote.
     pub barred: Option<String>,
@@ -60,28 +61,29 @@ pub struct QuorumStatus {
     pub full: Option<String>,
     /// Accepted records not known to be chosen.
     pub pending: usize,
-    /// Keys whose last write before the restart is still open.
+    /// Keys whose last write before the restart is still undecided.
     pub unsettled: usize,
-    /// What was accepted here and is not yet agreed on.
+    /// The local writes that were accepted here but are not chosen yet.
     pub outbox: OutboxStatus,
     /// How proposals ended.
     pub decisions: DecisionCounts,
     /// What is added to this machine's clock because a majority contradicts it, in microseconds.
     pub clock_correction_us: i64,
-    /// How far the numbers that the voters have come to are ahead of this node's clock, where they are: the cluster's clocks
-    /// were ahead once, and versions are not to be read as times until then.
+    /// How far the voters' ballots are ahead of this node's clock, if at all. The cluster's clocks were once ahead, and
+    /// until time catches up, versions must not be read as timestamps.
     pub ahead_of_time: Option<Duration>,
-    /// How much further ahead this node's own numbers are than the other voters follow, where they are: its clock was ahead
-    /// once. Others propose what its clients ask for.
+    /// How far this node's ballots are ahead of what the other voters accept, if at all, because its clock was once ahead.
+    /// Other nodes then propose its clients' writes.
     pub overshoot: Option<Duration>,
-    /// Updates handed to another replica: the home of a contended key, or any where this node's numbers are too far ahead.
+    /// Updates forwarded to another replica: to the home of a contended key, or to any replica if this node's ballots are
+    /// too far ahead.
     pub forwarded: u64,
     /// The durable ceiling.
     pub ceiling: Ballot,
 }
 
 impl QuorumStatus {
-    /// `Ok` where a quorum operation can be served now, otherwise the reason.
+    /// `Ok` if a quorum operation can be served now, otherwise the reason.
     pub fn health(&self) -> Result<(), String> {
         if let Some(why) = &self.barred {
             return Err(format!("this node must not vote: {why}"));
@@ -89,13 +91,13 @@ impl QuorumStatus {
         self.full.as_ref().or(self.not_joined.as_ref()).or(self.no_quorum.as_ref()).cloned().map_or(Ok(()), Err)
     }
 
-    /// `Ok` once this node also has what the others have, and its loss would be no other voter's; otherwise what it waits for.
+    /// `Ok` once this node is caught up and, as a voter, votes with its current disk. Otherwise says what it waits for.
     pub fn ready(&self) -> Result<(), String> {
         self.level()?;
         self.not_replaced.clone().map_or(Ok(()), Err)
     }
 
-    /// What is worth knowing though this node serves.
+    /// Warnings that do not keep this node from serving.
     #[must_use]
     pub fn notes(&self) -> Vec<String> {
         let whole = |time: Duration| humantime::format_duration(Duration::from_secs(time.as_secs()));
@@ -123,7 +125,7 @@ impl QuorumStatus {
         ahead.into_iter().chain(overshoot).chain(corrected).collect()
     }
 
-    /// `Ok` once this node has what the others have; otherwise what it waits for.
+    /// `Ok` once this node is caught up with the others. Otherwise says what it waits for.
     pub(super) fn level(&self) -> Result<(), String> {
         self.health()?;
         if self.unsettled > 0 {

@@ -1,7 +1,7 @@
-//! The spans of updates that are traced: each phase of the rounds on their keys, and each replica's vote in it.
+//! Tracing spans for updates: one for each phase of the rounds on their keys, and one for each replica's vote in that phase.
 //!
-//! It only looks at the questions that leave the proposer and at the answers that come in. Neither the register nor the peers know of it.
-//! While nothing is traced, each look is one test for an empty list.
+//! This module only observes the proposer's requests and the answers to them. Neither the register nor the peers know of it. While
+//! nothing is traced, each hook costs one test for an empty list.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,23 +16,23 @@ use crate::types::{Ballot, Key, NodeId, ShardId};
 
 /// Updates that are traced at once. Every question and answer is compared with each.
 const UPDATES_MAX: usize = 256;
-/// Rounds of which votes are waited for.
+/// Maximum number of rounds with awaited votes.
 const ROUNDS_MAX: usize = 4_096;
 /// How long a vote is waited for, also after its round has done without it.
 const VOTE_WITHIN: Duration = Duration::from_secs(10);
 const OUTCOME: &str = "outrigger.outcome";
 const REPLICA: &str = "outrigger.replica";
 
-/// What comes along with an update whose request is traced.
+/// The tracing state of one update.
 #[derive(Debug)]
 pub(super) struct TracedUpdate {
     parent: SpanParent,
     shard: ShardId,
-    /// Whose rounds it waits for.
+    /// The keys whose rounds the update waits for.
     keys: BTreeSet<Key>,
-    /// What it waits for now.
+    /// The span of the current step.
     step: TraceSpan,
-    /// Where that is a phase of a round.
+    /// The votes so far, if the current step is a phase of a round.
     tally: Option<PhaseTally>,
 }
 
@@ -70,7 +70,7 @@ pub(super) struct RoundMessage<'a> {
     /// None in an answer about several keys.
     key: Option<&'a Key>,
     ballot: Ballot,
-    /// A refusal does not say of what.
+    /// A refusal does not say which phase it refuses.
     phase: Result<RoundPhase, Refusal>,
 }
 
@@ -243,7 +243,8 @@ impl TracedRounds {
         }
     }
 
-    /// What is left for these is to become visible on this node. Further rounds on their keys are not theirs.
+    /// Moves chosen updates to their last step, becoming visible on this node. Later rounds on their keys do not belong
+    /// to them.
     pub(super) fn on_chosen(&mut self, is_chosen: impl Fn(OpId) -> bool) {
         for (_, update) in self.updates.iter_mut().filter(|(id, _)| is_chosen(*id)) {
             update.keys.clear();

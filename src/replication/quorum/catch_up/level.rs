@@ -1,10 +1,10 @@
-//! Bringing this node's copy of a shard level with all that was acknowledged anywhere, for callers that are about to copy
-//! it away, or to read it for the first time.
+//! Catches this node's copy of a shard up with every write that any node has acknowledged. Used before a shard is backed
+//! up or read for the first time.
 //!
 //! A local copy may lag behind what another node has acknowledged. But every acknowledged write was accepted by a
-//! majority, so that every majority has a member which either has it committed or has it, or a later record that builds
-//! on it, accepted. So: each member of a majority, this node among them, settles what it had accepted before, and then
-//! what is newer there is fetched. It costs a comparison of digests with each of them.
+//! majority. So every majority has a member that has committed the write, or has accepted it or a later record that
+//! builds on it. Each member of a majority, including this node, therefore first settles what it had accepted, and then
+//! this node fetches the newer rows. That costs one comparison of digests with each member.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -28,7 +28,7 @@ const AT_ONCE_MAX: usize = 4;
 
 type LevelReply<T> = oneshot::Sender<Result<T, Rejection>>;
 
-/// What is asked for.
+/// A request to catch up.
 #[derive(Debug)]
 pub(in crate::replication::quorum) enum LevelOrder {
     /// All rows of a shard.
@@ -57,7 +57,8 @@ pub(in crate::replication::quorum) async fn ask<T>(
     answer.await.unwrap_or_else(|_| Err(busy("this node is shutting down")))
 }
 
-/// Serves a few requests at once, one for each org. A comparison serves all who have asked for its shard before it begins.
+/// Serves a few requests at once, at most one per org. One comparison serves all requests for its shard that arrived
+/// before it began.
 pub(in crate::replication::quorum) async fn serve(mut wanted: mpsc::Receiver<LevelOrder>, handles: Handles) {
     let (mut waiting, mut busy, mut running) = (VecDeque::new(), BTreeSet::new(), FuturesUnordered::new());
     loop {
@@ -90,7 +91,7 @@ pub(in crate::replication::quorum) async fn serve(mut wanted: mpsc::Receiver<Lev
     }
 }
 
-/// `replies` are those of others who want the same rows.
+/// `replies` belong to other callers that want the same shard.
 async fn carry_out(order: LevelOrder, mut replies: Vec<LevelReply<()>>, handles: &Handles) {
     match order {
         LevelOrder::Rows(shard, first) => {
@@ -109,7 +110,7 @@ async fn carry_out(order: LevelOrder, mut replies: Vec<LevelReply<()>>, handles:
     }
 }
 
-/// Fetches all rows of a shard that any node acknowledged before, and returns from which peers.
+/// Fetches all rows of a shard that any node has acknowledged so far. Returns the peers that they were fetched from.
 pub(super) async fn rows(shard: &ShardId, handles: &Handles) -> Result<Vec<NodeId>, Rejection> {
     settle(handles, shard.clone()).await.map_err(|error| Rejection::NoQuorum(error.to_string()))?;
     let fetch = |peer: NodeId| {
@@ -119,7 +120,7 @@ pub(super) async fn rows(shard: &ShardId, handles: &Handles) -> Result<Vec<NodeI
     of_majority(handles, Some(shard), fetch).await
 }
 
-/// Fetches all rows that a majority has of the shards that this node is to replicate by `next` and does not yet.
+/// Fetches from a majority all rows of the shards that this node newly replicates under `next`.
 pub(in crate::replication::quorum) async fn all(handles: &Handles, next: &Membership) -> Result<(), Rejection> {
     let me = handles.me();
     handles.copies.expect(next.clone());
@@ -149,8 +150,8 @@ async fn shards(handles: &Handles) -> Result<Vec<ShardId>, Rejection> {
     Ok(shards)
 }
 
-/// What `each` gets from as many peers as make a quorum with this node on this shard; without one, from so many of the voters
-/// that they include a majority of the replicas of any shard.
+/// Runs `each` on peers until they and this node form a quorum of the given shard, and returns the results. Without a shard,
+/// it needs enough voters to include a majority of every shard's replicas.
 async fn of_majority<T>(
     handles: &Handles,
     on: Option<&ShardId>,
@@ -190,7 +191,7 @@ async fn of_majority<T>(
     Ok(got)
 }
 
-/// Waits until all of `shard` that this node had accepted before is committed here, and visible.
+/// Waits until every record of `shard` that this node has accepted so far is committed and visible here.
 pub(in crate::replication::quorum) async fn settle(handles: &Handles, shard: ShardId) -> Result<(), HelperError> {
     handles.settled(|done| Input::Settle { shard, done }, HelperError::TurnedAway).await
 }

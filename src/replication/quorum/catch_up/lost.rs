@@ -1,11 +1,11 @@
-//! Getting back what the files of shards held that failed here (rule 13).
+//! Restores a shard from its other replicas after its local file has failed (rule 13).
 //!
 //! ```text
 //!   it is written down that this disk does not vote on the shard ─► a new file ─► all that a quorum without this node has ─► votes again
 //! ```
 //!
-//! What the file held was chosen: a majority had accepted it. So every quorum that does without this node has a replica that did.
-//! That one settles what it had accepted, and then tells its rows.
+//! Every row in the file was chosen, so a majority had accepted it. Every quorum without this node therefore includes a replica that
+//! accepted the row. That replica settles what it had accepted, and then sends its rows.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -16,10 +16,10 @@ use crate::replication::quorum::handles::{Handles, HelperError, blocking};
 use crate::replication::quorum::input::{Lost, Voters};
 use crate::types::ShardId;
 
-/// How long after a failed try the next is made.
+/// Delay before a failed attempt is retried.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// Sees to all of them, one after the other. Ends with the driver.
+/// Restores the lost shards one after the other. Ends with the driver.
 pub(in crate::replication::quorum) async fn regain_lost(handles: Handles) {
     let mut lost = handles.lost.subscribe();
     let mut told_of = BTreeSet::new();
@@ -47,20 +47,20 @@ pub(in crate::replication::quorum) async fn regain_lost(handles: Handles) {
 }
 
 async fn regain(shard: &ShardId, handles: &Handles) -> Result<(), HelperError> {
-    // Before the journal may forget what was in the file.
+    // The loss must be durable before the journal may drop what was in the file.
     handles.ask(|done| Input::Lost(Lost::Noted { done })).await?.ok_or(HelperError::Stopping)?;
     let voters = handles.ask(|reply| Input::Voters { reply }).await?;
     let Voters { me, peers, membership } = voters.ok_or(HelperError::Stopping)?;
     let (quorums, epoch) = (membership.quorums_on(shard), membership.epoch());
     let replicas = quorums.replicas();
     if replicas.iter().all(|slot| me == Some(*slot)) {
-        // The file stays as it is: there is no other.
+        // Keep the file as it is: there is no other replica.
         return Err(HelperError::NobodyElse);
     }
     let (manager, of) = (handles.manager.clone(), shard.clone());
     blocking(move || manager.renew(&of)).await?;
     let (mut told, mut why) = (BTreeSet::new(), None);
-    // All replicas that are there, as their files may lack something, too.
+    // Ask all reachable replicas, because their files may lack rows too.
     for (slot, peer) in peers.into_iter().filter(|(slot, _)| replicas.contains(slot)) {
         match fetch(&peer, shard, handles).await {
             Ok(()) => drop(told.insert(slot)),
@@ -74,10 +74,10 @@ async fn regain(shard: &ShardId, handles: &Handles) -> Result<(), HelperError> {
     handles.ask(regained).await?.ok_or(HelperError::TooFewAsked)
 }
 
-/// Fetches what this peer has, with what it had only accepted before.
+/// Fetches the peer's rows, including records that it had accepted but not yet committed.
 async fn fetch(peer: &crate::types::NodeId, shard: &ShardId, handles: &Handles) -> Result<(), HelperError> {
     let mut with = With::new(peer, handles);
     with.level(shard).await?;
-    // One that was chosen again has the version that it had, and outranks what came in between.
+    // A record that was chosen again keeps its version, but its higher ballot outranks the votes in between.
     with.fetch_raised(shard).await
 }

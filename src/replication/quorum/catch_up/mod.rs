@@ -1,8 +1,13 @@
-//! Having all rows that others have: those missed while a peer was away, whole copies of shards, and what a majority knows.
+//! Catching up: fetching rows that this node lacks, such as those missed while a peer was unreachable, or a first copy of a shard.
 //!
-//! `rows` compares with one peer and fetches; `level` does so with a majority, and `used_shards` for shards that are used here, `lost`
-//! for those whose file failed, `torn` for those that hold a part of a transaction.
-//! `roots` finds out whether two nodes that hold different shards differ in what both hold. `../serve.rs` answers all of them.
+//! - `rows` compares with one peer and fetches the newer rows.
+//! - `level` does that with a majority.
+//! - `used_shards` fetches the shards that the application uses.
+//! - `lost` refetches shards whose file failed.
+//! - `torn` repairs copies that hold only part of a transaction.
+//! - `roots` checks whether two nodes that hold different sets of shards differ in those that both hold.
+//!
+//! `../serve.rs` answers all of them.
 
 pub(super) mod level;
 pub(super) mod lost;

@@ -1,5 +1,6 @@
-//! Whether the rows of two nodes are the same that do not hold the same shards: the root that each gossips says nothing of
-//! that. So each asks the other for the root of the shards that both hold, and compares rows where it differs from its own.
+//! Detects differences between two nodes that hold different sets of shards. Their gossiped *roots* (one digest over all
+//! shards) cannot be compared. So each node asks the other for the root of the shards that both hold, and compares rows if
+//! that differs from its own.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -14,14 +15,14 @@ use crate::types::{NodeId, ShardId};
 
 /// How often a voter is asked.
 const ASK_EVERY: Duration = Duration::from_secs(2);
-/// In each of those rounds a voter asks so many observers, and is asked by about as many.
+/// In each of those rounds a voter asks this many observers, and is asked by about as many.
 const OBSERVERS_PER_ROUND: usize = 4;
-/// But an observer asks some voter at least once in so many rounds.
+/// An observer still asks some voter at least once in this many rounds.
 const ROUNDS_APART_MAX: usize = 5;
-/// How long one may take to answer.
+/// Timeout for a peer's answer.
 const ASK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The root of all shards that this node and that one hold, by what is known here.
+/// The root of the shards that both this node and the peer hold, as far as this node knows.
 pub(in crate::replication::quorum) async fn shared(handles: &Handles, peer: &NodeId) -> Result<Root, HelperError> {
     Ok(of_both(&summaries(handles).await?, handles, peer))
 }
@@ -36,7 +37,7 @@ fn of_both(shards: &BTreeMap<ShardId, Summary>, handles: &Handles, peer: &NodeId
     shards.iter().filter(|(shard, _)| holding.is_mine(shard) && holding.is_of(peer, shard)).collect()
 }
 
-/// Asks all peers with whom the root of everything tells nothing, again and again. Ends with the driver.
+/// Periodically asks the peers whose gossiped root cannot be compared with this node's. Ends with the driver.
 pub(in crate::replication::quorum) async fn ask(handles: Handles) {
     // From a random round on, so that observers which have started together do not ask together.
     for round in usize::from(rand::random::<u8>()).. {
@@ -61,7 +62,7 @@ fn due(handles: &Handles, round: usize) -> Vec<NodeId> {
     let period = holding.membership.observer_count().div_ceil(OBSERVERS_PER_ROUND).max(1);
     let is_voter = holding.me.is_some_and(|me| holding.membership.is_voter(me));
     let period_of_voters = if is_voter { 1 } else { period.min(ROUNDS_APART_MAX * voters.len()) };
-    // Each peer once in its period, at even distances.
+    // Each peer is asked once per period, evenly spaced.
     let spread = |peers: Vec<NodeId>, period: usize| {
         let count = peers.len();
         let is_due = move |(place, _): &(usize, NodeId)| place * period / count == round % period;
@@ -74,7 +75,7 @@ async fn ask_one(handles: &Handles, shards: &BTreeMap<ShardId, Summary>, peer: &
     let mine = of_both(shards, handles, peer);
     match tokio::time::timeout(ASK_TIMEOUT, With::new(peer, handles).root()).await {
         Ok(Ok(theirs)) => {
-            // Nobody listens any more only while the node stops.
+            // The send fails only during shutdown.
             let _ = handles.inputs.send(Input::LookAt { peer: peer.clone(), mine, theirs }).await;
         }
         Ok(Err(error)) => tracing::debug!(%peer, %error, "asking for the root of what both hold"),

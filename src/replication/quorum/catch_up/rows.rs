@@ -1,8 +1,9 @@
-//! Finding the rows that this node has missed and a peer has, and fetching them: what `replication/repair.rs` plans, asked
-//! and installed. What is fetched goes through the journal like any other chosen record.
+//! Compares rows with one peer and fetches those that this node has missed. `replication/repair.rs` plans the comparison;
+//! this file makes the requests and installs the results. Fetched rows go through the journal like any other chosen
+//! record.
 //!
-//! Two nodes compare in both directions, each asking for itself, whenever they connect, and whenever the roots that they
-//! gossip differ without need. `serve.rs` answers.
+//! Two nodes compare whenever they connect, and whenever their gossiped root digests differ for no good reason. Each node
+//! pulls for itself. `serve.rs` answers.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -32,25 +33,25 @@ use crate::types::{Ballot, Key, NodeId, ShardId, StorageId, Value};
 
 /// How long after a failed comparison the next is tried.
 const RETRY: Duration = Duration::from_secs(1);
-/// Between two looks of one comparison: what is on its way meanwhile arrives.
+/// Pause between two passes of one comparison, so that commits in flight can arrive.
 const LOOK_AGAIN: Duration = Duration::from_millis(300);
-/// How long one peer's rows may hold up the comparison with another's, so that both are not asked for the same.
+/// Timeout for the fetch lock, which keeps comparisons with different peers from fetching the same rows.
 const TURN_MAX: Duration = Duration::from_secs(30);
-/// How long a node that is level with a quorum lets one that has just come go first, whose rows are likely the older ones.
+/// How long a caught-up node lets a newly connected peer compare first, since that peer's rows are probably the older
+/// ones.
 const NEWCOMER_FIRST: Duration = Duration::from_millis(300);
-/// How often this node looks whether it may fetch more rows, where many committed ones wait for their files: clients' writes come
-/// first.
+/// Poll interval while fetching is paused because many committed rows wait to be applied. Clients' writes have priority.
 const APPLY_BACKLOG_POLL: Duration = Duration::from_millis(5);
 /// Rows of this node whose versions are kept in memory while a peer's are compared with them; 16 bytes each.
 const VERSIONS_MAX: usize = 2 << 20;
-/// Rows that a node may find deleted by others while it was behind.
+/// Maximum number of local rows that may turn out to have been deleted while this node was behind.
 const FORGOTTEN_MAX: usize = 1 << 20;
-/// Parts of answers that are on their way to the disk.
+/// Maximum number of fetched chunks that are not durable yet.
 const INSTALLS_MAX: usize = 4;
 
-/// Compares everything with the peer of this number, fetches what was missed, says so, and at last whether the peer has
-/// missed anything. A node that `is_level` with a quorum is in no hurry. Tries again where that fails. Ends by being
-/// aborted when the peer is lost.
+/// Compares all shards with the peer in this slot and fetches the missed rows. Reports to the driver when this node has
+/// caught up, and then whether the peer has missed anything. A node that `is_level` with a quorum starts after a delay.
+/// Retries on failure. The task is aborted when the peer disconnects.
 pub(in crate::replication::quorum) async fn catch_up(peer: usize, node: NodeId, handles: Handles, is_level: bool) {
     let task = tokio::task::id();
     if is_level {
@@ -67,7 +68,7 @@ pub(in crate::replication::quorum) async fn catch_up(peer: usize, node: NodeId, 
         let compared = with.compare(async |rows| {
             let took = handles.clock.monotonic().saturating_sub(began);
             metrics::histogram!(telemetry::COMPARISON_SECONDS).record(took.as_secs_f64());
-            // Nobody listens any more only while the node stops.
+            // The send fails only during shutdown.
             let _ = handles.inputs.send(Input::Level { peer, task, rows }).await;
         });
         match compared.await {
@@ -86,13 +87,13 @@ pub(in crate::replication::quorum) async fn catch_up(peer: usize, node: NodeId, 
     }
 }
 
-/// A comparison under way.
+/// A comparison with one peer, and the requests that helpers make of that peer.
 pub(in crate::replication::quorum) struct With<'a> {
     node: &'a NodeId,
     handles: &'a Handles,
     /// Rows fetched.
     rows: u64,
-    /// The latest parts of them, each until it is on the disk.
+    /// The fetched chunks that are not durable yet.
     installing: VecDeque<oneshot::Receiver<()>>,
     bytes: Counter,
     compared: Counter,
@@ -105,8 +106,8 @@ impl<'a> With<'a> {
         Self { node, handles, rows: 0, installing: VecDeque::new(), bytes, compared }
     }
 
-    /// True where both turn out to hold the same. `on_level` is told how many rows were fetched once nothing is missing
-    /// here that was there in the beginning.
+    /// Returns true if both nodes turn out to hold the same rows. Calls `on_level` with the number of fetched rows once
+    /// this node has everything that the peer had at the start.
     async fn compare(&mut self, on_level: impl AsyncFnOnce(u64)) -> Result<bool, HelperError> {
         self.follow(&self.handles.followed(), true).await?;
         let mut comparison = Comparison::default();
@@ -127,8 +128,8 @@ impl<'a> With<'a> {
         Ok(next == Next::Same)
     }
 
-    /// What the peer holds of these keys of the shard, after the one and up to the other, where its live rows do not come to
-    /// this sum.
+    /// The peer's row fingerprints in a key range (start exclusive, end inclusive), unless its live rows add up to the given
+    /// sum.
     pub(in crate::replication::quorum) async fn prints(
         &self,
         shard: &ShardId,
@@ -144,7 +145,7 @@ impl<'a> With<'a> {
                 Answer::Prints(floor, told) => {
                     let rows = heard.rows.get_or_insert_default();
                     rows.extend(told.into_iter().map(|(key, upd, print)| (key, Seen { upd, print })));
-                    // As many deletions as rows, and more are not heard of.
+                    // The bound allows as many tombstones as live rows.
                     if rows.len() > 2 * PRINTS_MAX {
                         return Err(HelperError::TooManyRows);
                     }
@@ -170,15 +171,16 @@ impl<'a> With<'a> {
         Ok(rows)
     }
 
-    /// Fetches all rows of `shard` that are newer there, with what the peer had only accepted before.
+    /// Fetches all rows of `shard` that are newer on the peer, including records that it had accepted but not yet
+    /// committed.
     pub(super) async fn level(&mut self, shard: &ShardId) -> Result<(), HelperError> {
         self.tell(&Request::Settle(shard.clone())).await?;
         let _turn = self.turn().await;
         self.fetch_newer(&mut Comparison::default(), shard).await
     }
 
-    /// Fetches all rows of these shards that the peer had or had voted for, as the voter of this slot, when it installed this
-    /// joint epoch. Returns the highest ballot that it may have promised before.
+    /// Fetches all rows of the selected shards that the peer, as the voter in this slot, had stored or voted for when it
+    /// installed this joint epoch. Returns the highest ballot that it may have promised before that.
     pub(in crate::replication::quorum) async fn scan(
         &mut self,
         epoch: u64,
@@ -187,11 +189,11 @@ impl<'a> With<'a> {
     ) -> Result<Ballot, HelperError> {
         self.inherited(epoch, slot).await?;
         self.fetch_all(&is_meant).await?;
-        // A record that was voted for again is above any vote between, which may yet be open here.
+        // A record that was chosen again outranks every vote in between, and such a vote may still be undecided here.
         for shard in self.shards().await?.into_keys().filter(is_meant) {
             self.fetch_raised(&shard).await?;
         }
-        // The same disk still: one that has come in its place meanwhile has nothing to show.
+        // Check that the peer still has the same disk: a replacement would have had nothing to send.
         self.inherited(epoch, slot).await
     }
 
@@ -223,7 +225,7 @@ impl<'a> With<'a> {
         self.wait_installed(0).await
     }
 
-    /// Fetches all rows of these shards that are newer there.
+    /// Fetches all rows of the selected shards that are newer on the peer.
     pub(in crate::replication::quorum) async fn fetch_all(
         &mut self,
         is_meant: impl Fn(&ShardId) -> bool,
@@ -232,7 +234,7 @@ impl<'a> With<'a> {
         self.look(&mut Comparison::default(), shards).await.map(drop)
     }
 
-    /// With whom the peer has compared its rows in a joint epoch.
+    /// The voters with which the peer has compared its rows in a joint epoch.
     pub(in crate::replication::quorum) async fn level_with(&self) -> Result<LevelWith, HelperError> {
         match self.ask_once(&Request::Scanned).await? {
             Answer::Scanned(epoch, with) => Ok(LevelWith { epoch, with }),
@@ -240,7 +242,8 @@ impl<'a> With<'a> {
         }
     }
 
-    /// Has the peer tell of what is chosen in these shards from now on, and, where this begins `anew`, in no others.
+    /// Asks the peer to announce commits in these shards from now on. With `anew`, they replace the shards followed
+    /// before.
     pub(super) async fn follow(&self, shards: &[ShardId], anew: bool) -> Result<(), HelperError> {
         let (first, rest) = shards.split_at(shards.len().min(SHARDS_PER_ANSWER_MAX));
         self.tell(&Request::Follow { shards: first.to_vec(), anew }).await?;
@@ -250,7 +253,7 @@ impl<'a> With<'a> {
         Ok(())
     }
 
-    /// The shards that both hold, in one number, as the peer sees it.
+    /// The peer's root digest of the shards that both nodes hold.
     pub(super) async fn root(&self) -> Result<Root, HelperError> {
         match self.ask_once(&Request::Root).await? {
             Answer::Root(root) => Ok(Root(root)),
@@ -258,7 +261,7 @@ impl<'a> With<'a> {
         }
     }
 
-    /// Waits until the peer has all that a majority has of what it is to replicate by `next`.
+    /// Waits until the peer has caught up with a majority on the shards that it replicates under `next`.
     pub(in crate::replication::quorum) async fn wait_level(&self, next: &Membership) -> Result<(), HelperError> {
         self.tell(&Request::Level(Value::from(next.encode()))).await
     }
@@ -301,7 +304,7 @@ impl<'a> With<'a> {
         }
     }
 
-    /// What the peer holds below it.
+    /// The digest of the peer's rows below the floor.
     pub(in crate::replication::quorum) async fn old(
         &self,
         collection: &Collection,
@@ -310,7 +313,7 @@ impl<'a> With<'a> {
         self.ask_digest(&Request::Old(collection.clone(), above)).await
     }
 
-    /// Has the peer raise its floor, if its disk is that one.
+    /// Asks the peer to raise its GC floor, provided that it still has this disk.
     pub(in crate::replication::quorum) async fn forget(
         &self,
         collection: &Collection,
@@ -333,7 +336,7 @@ impl<'a> With<'a> {
         for shard in shards {
             let _turn = self.turn().await;
             match self.fetch_newer(comparison, &shard).await {
-                // What is wrong with one file, here or there, keeps no other shard from catching up.
+                // A problem with one file, on either node, must not keep other shards from catching up.
                 Err(error @ (HelperError::Store(_) | HelperError::Peer(_) | HelperError::NotTakenIn)) => {
                     self.installing.clear();
                     looked = looked.and(Err(error));
@@ -357,10 +360,10 @@ impl<'a> With<'a> {
         if buckets.is_empty() && !is_behind {
             return Ok(());
         }
-        // One with a turn of its own may be fetching the same rows.
+        // A fetch with its own lock may be fetching the same rows.
         fetches_ended(self.handles, Some(shard)).await;
         let _fetching = Fetching::begin(&self.handles.fetches, shard);
-        // Not before: a shard that nobody stores is not made by being asked for.
+        // Open the shard only now, so that merely asking for a shard that no node stores does not create it.
         let open = self.handles.manager.get(shard).await?;
         if !buckets.is_empty() {
             self.fetch_missed(&open, shard, buckets.clone()).await?;
@@ -372,10 +375,10 @@ impl<'a> With<'a> {
         Ok(())
     }
 
-    /// Takes over the peer's GC floor, below which it has forgotten deletions; to be called once all rows that are newer
-    /// there have been fetched. What is here up to the floor and not there, which shows in these buckets, was deleted while
-    /// this node was away, and goes. So a new replica gets the floor before it votes, one that a collection did not come to
-    /// makes up for it, and a copy that lay around for long brings nothing back.
+    /// Adopts the peer's GC floor, below which the peer has garbage-collected its tombstones. Call it after all newer rows
+    /// have been fetched. A local row up to the floor that the peer lacks (it lies in one of these buckets) was deleted
+    /// while this node was away, and is removed. This gives a new replica the floor before it votes, updates a replica that
+    /// missed a collection, and keeps a stale copy from resurrecting rows.
     async fn adopt_floor(&mut self, open: Arc<Shard>, floor: Ballot, buckets: Buckets) -> Result<(), HelperError> {
         let (mut forgotten, mut left) = (Vec::new(), buckets);
         while !left.is_empty() {
@@ -397,7 +400,7 @@ impl<'a> With<'a> {
         floors::adopt(self.handles, open, floor, forgotten).await
     }
 
-    /// Waits for other comparisons that fetch rows, which may well be the same.
+    /// Takes the fetch lock, because other comparisons may be fetching the same rows.
     async fn turn(&self) -> Option<OwnedMutexGuard<()>> {
         tokio::time::timeout(TURN_MAX, self.handles.fetching.clone().lock_owned()).await.ok()
     }
@@ -436,7 +439,8 @@ impl<'a> With<'a> {
         Ok(())
     }
 
-    /// Hands rows to the register, a few parts at a time: what is fetched never waits for the disk in heaps.
+    /// Passes rows to the driver. Only a few chunks are in flight at a time, so that fetched rows do not pile up in
+    /// memory.
     async fn install(&mut self, shard: &ShardId, rows: Vec<(Key, Record)>) -> Result<(), HelperError> {
         while self.handles.manager.apply_backlog() > store::GATHERED_FRAMES_MAX {
             tokio::time::sleep(APPLY_BACKLOG_POLL).await;
@@ -450,7 +454,7 @@ impl<'a> With<'a> {
         Ok(())
     }
 
-    /// Waits until no more than so many parts that were handed to the register are not on the disk yet.
+    /// Waits until at most this many chunks that were passed to the driver are not durable yet.
     async fn wait_installed(&mut self, parts_max: usize) -> Result<(), HelperError> {
         while self.installing.len() > parts_max
             && let Some(durable) = self.installing.pop_front()
@@ -467,12 +471,12 @@ impl<'a> With<'a> {
         }
     }
 
-    /// Says what needs no answer but that it was heard.
+    /// Sends a request whose only answer is an acknowledgement.
     pub(in crate::replication::quorum) async fn tell(&self, news: &impl Serialize) -> Result<(), HelperError> {
         self.ask(news).await?.end().await
     }
 
-    /// Asks for what is answered in one part.
+    /// Sends a request whose answer has exactly one part.
     async fn ask_once(&self, request: &Request) -> Result<Answer, HelperError> {
         let mut answers = self.ask(request).await?;
         let answer = answers.next().await?.ok_or(HelperError::Incomplete)?;
@@ -486,7 +490,7 @@ impl<'a> With<'a> {
     }
 }
 
-/// That of no rows where the shard is not here.
+/// This node's digest of the shard, or an empty digest if the shard is not here.
 pub(in crate::replication::quorum) async fn own_digest(
     handles: &Handles,
     shard: &ShardId,
@@ -512,7 +516,7 @@ fn missed(open: &Shard, versions: &Versions, pairs: Vec<(Key, Ballot)>) -> Resul
     Ok(missed)
 }
 
-/// The live keys here, in the buckets that `theirs` is of, that the peer has deleted and forgotten since.
+/// The live local keys, in the buckets that `theirs` covers, that the peer has since deleted and garbage-collected.
 fn deleted_since(open: &Shard, theirs: &Versions, floor: Ballot) -> Result<Vec<Key>, store::Error> {
     let (mut place, mut deleted) = (Place::Start, Vec::new());
     while place != Place::End {
@@ -527,14 +531,14 @@ fn deleted_since(open: &Shard, theirs: &Versions, floor: Ballot) -> Result<Vec<K
     Ok(deleted)
 }
 
-/// Waits until no rows are being fetched, of this shard or of any, or for as long as a turn lasts.
+/// Waits until no rows of this shard (or of any shard) are being fetched, at most for the timeout of the fetch lock.
 pub(in crate::replication::quorum) async fn fetches_ended(handles: &Handles, of: Option<&ShardId>) {
     let mut fetches = handles.fetches.subscribe();
     let have_ended = |shards: &Vec<ShardId>| of.map_or(shards.is_empty(), |of| !shards.contains(of));
     let _ = tokio::time::timeout(TURN_MAX, fetches.wait_for(have_ended)).await;
 }
 
-/// Lasts as long as rows are fetched.
+/// A guard that marks a shard as being fetched.
 struct Fetching(watch::Sender<Vec<ShardId>>, ShardId);
 
 impl Fetching {
@@ -561,7 +565,7 @@ impl PeerAnswers {
         self.next().await?.map_or(Ok(()), |_| Err(HelperError::Incomplete))
     }
 
-    /// The next part; `None` after the last, which must have said that it was.
+    /// The next part of the answer, or `None` after its end marker. A missing end marker is an error.
     async fn next(&mut self) -> Result<Option<Answer>, HelperError> {
         let part = self.parts.recv().await.ok_or(HelperError::Incomplete)??;
         self.bytes.increment(part.len() as u64);
@@ -573,15 +577,16 @@ impl PeerAnswers {
     }
 }
 
-/// What a replica tells of a portion.
+/// A replica's report on one scrub chunk.
 #[derive(Debug, Default)]
 pub(in crate::replication::quorum) struct Heard {
     pub(in crate::replication::quorum) floor: Ballot,
-    /// None where it is the same as here.
+    /// `None` if its rows are the same as this node's.
     pub(in crate::replication::quorum) rows: Option<BTreeMap<Key, Seen>>,
 }
 
-/// The shards in which a comparison came to nothing though something differs: each node sees to its own digests.
+/// Handles shards that still differ although a comparison found nothing to fetch. A digest may be wrong, so each node
+/// verifies its own.
 pub(super) async fn suspect(handles: &Handles, shards: Vec<ShardId>) {
     let now = handles.clock.monotonic();
     let due = handles.suspects.lock().differ(now, shards);
@@ -597,7 +602,7 @@ pub(super) async fn suspect(handles: &Handles, shards: Vec<ShardId>) {
     }
 }
 
-/// Verifies a shard's digest; true where it was wrong.
+/// Verifies a shard's digest against its rows. Returns true if it was wrong.
 pub(in crate::replication::quorum) async fn verify(open: &Arc<Shard>) -> Result<bool, HelperError> {
     let own = open.clone();
     let wrong = blocking(move || own.verify_digest()).await?;

@@ -1,4 +1,5 @@
-//! Mending a copy that may hold a part of a transaction (rule 17), and finding those that a crash left so.
+//! Repairs an inconsistent copy, which may hold only part of a transaction (rule 17), and finds such copies after a
+//! crash.
 
 use std::collections::BTreeSet;
 
@@ -11,16 +12,16 @@ use crate::replication::register::{Bundle, Restored};
 use crate::store::Store;
 use crate::types::ShardId;
 
-/// Fetches all that a majority has of the shard, and tells the driver when that begins and how it ends.
+/// Fetches the shard from a majority, and reports the start and the outcome to the driver.
 pub(in crate::replication::quorum) async fn mend(shard: ShardId, handles: Handles) {
-    // Nobody listens any more only while the node stops.
+    // The send fails only during shutdown.
     let tell = async |step| drop(handles.inputs.send(Input::Mending(shard.clone(), step)).await);
-    // Rows that are being fetched would leave gaps for yet another fetch.
+    // Rows from a fetch in progress would open new gaps, and require yet another fetch.
     fetches_ended(&handles, Some(&shard)).await;
-    // The fetch begins with a question to the driver, which has heard this by the time it answers.
+    // The fetch starts with a request to the driver, so the driver handles this message first.
     tell(Mending::Begins).await;
     if !handles.holding().is_mine(&shard) {
-        // Nobody tells this node of the shard. The copy is about to be given up, or to be replicated here.
+        // This node gets no commits for the shard. The copy is about to be dropped, or to be replicated here.
         return tell(if handles.manager.exists(&shard) { Mending::Failed } else { Mending::Done }).await;
     }
     let peers = match level::rows(&shard, &handles.with_own_turn()).await {
@@ -34,13 +35,15 @@ pub(in crate::replication::quorum) async fn mend(shard: ShardId, handles: Handle
     let Some(peer) = peers.first() else {
         return tracing::warn!(%shard, "this copy counts as it is, as there is no other; after `cluster recover` it may hold a part of a transaction");
     };
-    // Comparisons go by versions. Each row that a missed transaction only read would leave another gap with its next write.
+    // Comparisons use versions, not ballots. Without this step, each row that a missed transaction only read would open
+    // another gap at its next write.
     if let Err(error) = With::new(peer, &handles).fetch_raised(&shard).await {
         tracing::debug!(%shard, %peer, %error, "ballots were not compared");
     }
 }
 
-/// The copies that the journal knows to be torn, and those whose file got a part of a bundle before the journal knew it to be settled.
+/// The copies that are inconsistent at startup: those that the journal marks so, and those whose file got part of a bundle before the
+/// journal recorded the bundle as settled.
 pub(in crate::replication::quorum) async fn torn_at_start(restored: &Restored, manager: &Store) -> BTreeSet<ShardId> {
     let mut torn = restored.torn();
     for (bundle, _) in &restored.bundles {

@@ -1,4 +1,5 @@
-//! Getting a copy of each shard that is used here, keeping it whole, and giving it up once it is of no more use.
+//! Fetches a copy of each shard that this node's application uses, keeps it complete, and drops it once it is no longer
+//! needed.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -16,18 +17,18 @@ use crate::replication::quorum::handles::{Handles, HelperError, blocking};
 use crate::store::{Rejection, Store};
 use crate::types::{NodeId, ShardId};
 
-/// Requests for a first copy that wait.
+/// Maximum number of queued requests for a first copy.
 pub(in crate::replication::quorum) const WANTED_MAX: usize = 4096;
 /// First copies fetched at once.
 const FETCHES_MAX: usize = 8;
 /// How long a reader waits for a first copy.
 const FETCH_WITHIN: Duration = Duration::from_secs(30);
-/// How long one fetch may keep others waiting. The next keeps its rows, but compares all of them again.
+/// How long one fetch may keep others waiting. A retry keeps the rows fetched so far, but compares all of them again.
 const TURN_MAX: Duration = Duration::from_secs(600);
 
-/// How long until what could not be given up is looked at again.
+/// Interval between attempts to drop unneeded copies.
 const LOOK_AGAIN: Duration = Duration::from_secs(5);
-/// How long a peer may take to hear which shards are used here.
+/// Timeout for sending a peer the list of shards that are used here.
 const TELL_WITHIN: Duration = Duration::from_secs(10);
 
 type CopyReply = oneshot::Sender<Result<(), Rejection>>;
@@ -39,19 +40,19 @@ pub(in crate::replication::quorum) struct CopyOrder {
     reply: Option<CopyReply>,
 }
 
-/// Notes what is on the disk when the node starts: that goes on being held, until it turns out to be of no use.
+/// Registers the shards that are on disk at startup. The node keeps holding them until they turn out to be unused.
 pub(in crate::replication::quorum) async fn begin(handles: &Handles) {
     handles.copies.set_replicates_all(&handles.holding());
     if !handles.greeter.was_level() && handles.membership.borrow().voters().count() > 1 {
-        // It may have got its vote a moment before it was restarted; or it is a voter by the file alone: the disk that is meant
-        // may be another one, and much may have been written since.
+        // The node may have got its vote just before the restart. Or only its configuration file makes it a voter: then the
+        // voter's real disk may be another one, and much may have been written since.
         handles.copies.has_gained();
     }
     keep_for_now(handles).await;
 }
 
-/// Goes on holding what is on the disk and this node does not replicate, as if it had just been used: it may have voted on
-/// what nobody else has, where others were made to decide without it.
+/// Marks the shards on disk that this node does not replicate as just used, so that they are kept. If other nodes were
+/// forced to decide without this one, it may have voted on records that no other node has.
 async fn keep_for_now(handles: &Handles) {
     let manager = handles.manager.clone();
     let listed = match blocking(move || stored(&manager)).await {
@@ -66,7 +67,7 @@ async fn keep_for_now(handles: &Handles) {
     };
     for shard in kept {
         let (manager, of, disk) = (handles.manager.clone(), shard.clone(), handles.greeter.figures().storage_id);
-        // Kept though it cannot be told: it is fetched again where it is used.
+        // If that is unknown, keep the copy anyway. It is fetched again when it is used.
         let is_whole = blocking(move || manager.is_whole(&of, disk)).await.unwrap_or_else(|error| {
             tracing::warn!(%shard, %error, "whether this copy is whole could not be told");
             false
@@ -99,9 +100,9 @@ pub(in crate::replication::quorum) async fn fetch(
     answer.unwrap_or_else(|_| Err(busy("this node is shutting down")))
 }
 
-/// Has the first copy of a shard fetched; nobody waits.
+/// Requests the first copy of a shard without waiting for it.
 pub(in crate::replication::quorum) fn prefetch(to: &mpsc::Sender<CopyOrder>, shard: &ShardId) {
-    // Where there is no room for it now, the next use asks again.
+    // If the queue is full, the next use asks again.
     let _ = to.try_send(CopyOrder { shard: shard.clone(), reply: None });
 }
 
@@ -136,7 +137,7 @@ pub(in crate::replication::quorum) async fn serve(mut wanted: mpsc::Receiver<Cop
     }
 }
 
-/// Goes on following what is used whatever is replicated here, and gives up what is of no use. Ends with the driver.
+/// Keeps following the used shards across configuration changes, and drops unneeded copies. Ends with the driver.
 pub(in crate::replication::quorum) async fn follow(
     handles: Handles,
     wanted: mpsc::Sender<CopyOrder>,
@@ -161,17 +162,18 @@ pub(in crate::replication::quorum) async fn follow(
                 if !known.follows_on(&before) {
                     keep_for_now(&handles).await;
                 }
-                // It may replicate other shards than before: every peer is asked to tell of all that is followed.
+                // This node may replicate other shards than before, so send every peer the full list of followed
+                // shards.
                 if known.epoch() != before.epoch() && !handles.copies.holds_every_shard() {
                     tell_all(&handles, &handles.followed()).await;
                 }
             }
             _ = look_over.tick() => handles.copies.let_unused_go(|shard| handles.manager.feed().is_watched(shard)),
             _ = look.tick() => {
-                // To watch a shard is to use it, all the while.
+                // A watched shard counts as used for as long as the watch lasts.
                 let watched = handles.manager.feed().watched().into_iter().filter(|shard| !shard.is_system());
                 watched.filter(|shard| !handles.copies.is_whole(shard)).for_each(|shard| prefetch(&wanted, &shard));
-                // As of the configuration that was looked at above: what it leaves here may have to be kept.
+                // Use the configuration that was handled above: a newer one may leave shards here that have to be kept.
                 give_up(&handles, &known).await;
             }
         }
@@ -179,7 +181,7 @@ pub(in crate::replication::quorum) async fn follow(
 }
 
 async fn first_copy(shard: &ShardId, handles: &Handles) -> Result<(), Rejection> {
-    // Before anybody is asked: a configuration that comes meanwhile has peers asked again.
+    // Mark the shard before asking any peer, so that a configuration change in the meantime asks the peers again.
     if !handles.copies.use_from_now_on(shard) {
         return Err(Rejection::Busy(format!("{USED_MAX} shards are used on this node already; try again later")));
     }
@@ -202,8 +204,8 @@ async fn make_whole(shard: &ShardId, handles: &Handles) -> Result<(), Rejection>
     if !replicates {
         tell_all(handles, std::slice::from_ref(shard)).await;
     }
-    // Held from before the comparison on, so that no other file comes in its place. A whole copy that was left unused is compared,
-    // too: since then nobody had to tell of what was written.
+    // Hold the shard from before the comparison, so that its file cannot be replaced. A complete copy that went unused is compared
+    // too, because peers did not have to announce its commits since then.
     let _held = handles.manager.find(shard).await.map_err(|error| no_copy(error.to_string()))?;
     let is_level = is_alone || (replicates && handles.copies.is_level.load(Ordering::Relaxed));
     if !is_level {
@@ -216,7 +218,7 @@ async fn make_whole(shard: &ShardId, handles: &Handles) -> Result<(), Rejection>
     blocking(move || manager.mark_whole(&of, disk)).await.map_err(|error| no_copy(error.to_string()))
 }
 
-/// A peer that cannot be told now is told when rows are next compared with it.
+/// Asks all connected members to announce commits in these shards. An unreachable peer is asked at the next comparison.
 async fn tell_all(handles: &Handles, shards: &[ShardId]) {
     let members: BTreeSet<NodeId> = handles.membership.borrow().members().iter().map(|m| m.node.clone()).collect();
     let peers: Vec<NodeId> =
@@ -231,8 +233,8 @@ async fn tell_all(handles: &Handles, shards: &[ShardId]) {
     futures_util::future::join_all(told).await;
 }
 
-/// Gives up the copies that this node neither replicates nor uses, where a majority of their replicas goes by this
-/// configuration, or a later one.
+/// Drops the copies that this node neither replicates nor uses, if a majority of their replicas has installed this
+/// configuration or a later one.
 async fn give_up(handles: &Handles, known: &Membership) {
     if handles.copies.holds_every_shard() {
         return;
@@ -258,7 +260,7 @@ async fn give_up(handles: &Handles, known: &Membership) {
     }
 }
 
-/// Those of the shards that are of no use here, by `known`: none where a change has come since that was looked at.
+/// The listed shards that this node does not need under `known`. Empty if the configuration has changed since.
 fn vain(
     handles: &Handles,
     known: &Membership,
@@ -274,8 +276,8 @@ fn vain(
     listed
 }
 
-/// Whether others have the shard by `known`, and know it, so that nobody will ask this node for it; and no change is about to bring
-/// it back here.
+/// Whether the local copy is redundant: under `known` other nodes replicate the shard and know that, so none will ask this node for
+/// it, and no upcoming change assigns it to this node again.
 fn is_spare(
     shard: &ShardId,
     me: usize,
@@ -298,8 +300,8 @@ mod tests {
         ShardId::parse("acme", name).unwrap()
     }
 
-    /// A copy went while the shard's new replicas still went by the old configuration, in which this node had a say; or a moment
-    /// before the shard came back.
+    /// A copy was dropped while the shard's new replicas still used the old configuration, in which this node voted, or just
+    /// before the shard was assigned to this node again.
     #[test]
     fn a_copy_is_spare_once_a_majority_of_the_replicas_knows_that_it_is_theirs() {
         let five = cluster(5, Some(3));

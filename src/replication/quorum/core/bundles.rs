@@ -1,4 +1,5 @@
-//! Routes the messages about several keys of one shard, and the bundles that they settle (rule 14).
+//! Routes the messages of multi-key transactions and commits their *bundles* (rule 14). A bundle is the records of one
+//! transaction, voted on together. It is *settled* once a majority knows that it is chosen.
 
 use std::collections::BTreeSet;
 
@@ -12,13 +13,14 @@ use crate::store::transaction::Transacted;
 use crate::store::update::Op;
 use crate::types::{Ballot, Key, NodeId};
 
-/// From this weight on, a `Learn` only names its bundle.
+/// From this size on, a `Learn` carries only its bundle's ID, without the records.
 const LEARN_BY_NAME_BYTES_MIN: usize = 8 * 1024;
 
 /// From this cost on, a step takes milliseconds.
 const LONG_STEP_BYTES_MIN: usize = 1 << 20;
 
-/// Does a step of a bundle, of this cost in bytes. During a long one, another thread serves the reads, probes and peers' connections.
+/// Runs one step of a bundle, whose cost is given in bytes. During a long step, another thread serves reads, probes and peer
+/// connections.
 pub(super) fn step<T>(cost: usize, work: impl FnOnce() -> T) -> T {
     if cost >= LONG_STEP_BYTES_MIN { crate::blocking::in_place(work) } else { work() }
 }
@@ -27,7 +29,7 @@ impl Core {
     /// Asks every replica of the shard, this node's own included.
     pub(super) fn ask_all(&mut self, now: Now, ballot: Ballot, message: &BundleMessage) {
         self.trace_question(now, &message.shard, || RoundMessage::of_bundle(message));
-        // A question promises nothing: it need not wait for the disk.
+        // A read promises nothing, so it need not wait for the disk.
         if matches!(message.body, BundleBody::Read { .. }) {
             for &to in &self.rounds.proposer().electors(&message.shard).replicas {
                 self.members.send_bundle(now, to, message.clone());
@@ -57,7 +59,8 @@ impl Core {
         })
     }
 
-    /// Goes on as with the whole `Learn` where that round's bundle lies here, and refuses otherwise.
+    /// Handles a `Learn` without records like a full one if this acceptor holds that round's bundle, and refuses it
+    /// otherwise.
     fn on_learn_by_name(&mut self, now: Now, from: usize, name: &Bundle) {
         let (shard, ballot) = (name.shard.clone(), name.ballot);
         if let Some(bundle) = self.rounds.acceptor().lying(&shard, name.id).filter(|lying| lying.ballot == ballot) {
@@ -68,7 +71,8 @@ impl Core {
         self.members.send_bundle(now, from, BundleMessage { shard, body });
     }
 
-    /// A majority knows that the bundle is chosen: tells the peers that hold the shard, and makes it visible here.
+    /// A majority knows that the bundle is chosen: announces it to the peers that hold the shard, and makes it visible
+    /// here.
     pub(super) fn settled_bundle(
         &mut self,
         now: Now,
@@ -102,7 +106,7 @@ impl Core {
         }
     }
 
-    /// Takes in a large message. It was under way for too long to tell the time.
+    /// Handles a chunked message. Its timestamp is ignored, because it was in transit for too long.
     pub(super) fn on_parcel(&mut self, now: Now, from: &NodeId, batch: Batch) {
         let Some(from) = self.members.slot_of(from) else { return };
         let is_same_epoch = batch.epoch == self.members.epoch();
@@ -127,7 +131,7 @@ impl Core {
             BundleBody::Accept(bundle) | BundleBody::Learn(bundle) => bundle.keys().next(),
             BundleBody::Chosen(bundle) => return self.told_of_bundle(now, from, bundle.clone()),
             BundleBody::Settled(id) => {
-                // A node that has it no more has something newer, or gets it when rows are compared.
+                // A node that no longer has the bundle has something newer, or gets the rows in the next comparison.
                 let Some(bundle) = self.rounds.acceptor().lying(shard, *id).cloned() else { return };
                 return self.told_of_bundle(now, from, bundle);
             }
@@ -142,7 +146,7 @@ impl Core {
 
     fn on_bundle_answer(&mut self, now: Now, from: usize, message: BundleMessage) {
         self.trace_answer(from, || RoundMessage::of_bundle(&message));
-        // Where this node's own acceptor outbids its Prepare, it names a ballot, and the claim stands.
+        // If this node's own acceptor outbids the Prepare, the refusal names a ballot, and the claim is kept.
         if matches!(message.body, BundleBody::Refused { ballot, above: Ballot::ZERO, .. } if ballot.slot().replica() == from)
         {
             self.rounds.release_claim(message.ballot());
@@ -156,7 +160,7 @@ impl Core {
         }
     }
 
-    /// A majority has noted it, says another node.
+    /// Handles another node's report that a majority has noted the bundle as chosen.
     fn told_of_bundle(&mut self, now: Now, from: usize, bundle: Bundle) {
         self.members.pass_on_bundle(now, from, &bundle);
         let ended = self.rounds.on_settled_elsewhere(now, &bundle);
@@ -164,7 +168,7 @@ impl Core {
         self.settle_bundle(now, bundle, ended);
     }
 
-    /// Has the acceptor answer, unless a part has a reason to refuse.
+    /// Lets the acceptor answer, unless another part of the core has a reason to refuse.
     pub(super) fn on_bundle(&mut self, now: Now, from: usize, address: Address, message: BundleMessage) {
         let Self { files, rounds, members, .. } = self;
         let (ballot, keys, me) = (message.ballot(), message.keys(), members.active_slot());
@@ -173,7 +177,7 @@ impl Core {
             BundleBody::Read { .. } | BundleBody::Prepare { .. } if files.hold_too_much(shard, &keys) => {
                 Some(Refusal::Full)
             }
-            // It takes no room.
+            // A read needs no disk space.
             BundleBody::Read { .. } => (me.is_none() || rounds.acceptor().has_lost(shard)).then_some(Refusal::Barred),
             BundleBody::Accept(bundle) if !members.may_vote_for(shard, ops(bundle), rounds, files) => {
                 Some(Refusal::Full)
@@ -194,9 +198,9 @@ impl Core {
         let epoch = self.members.epoch();
         let stored = match self.rounds.stored_all(shard, &keys, &mut self.files) {
             Ok(Some(stored)) => stored,
-            // Memory knows its first key, and only the closed file another.
+            // The first key is in memory, but another one needs the closed file.
             Ok(None) => return self.park(now, Task::Bundle { from, epoch, address, message }),
-            // As good as lost, and asked again.
+            // Treat the message as lost. The sender will retry.
             Err(_) => return,
         };
         let patched_keys = self.keys_to_patch(from, &message);
@@ -212,7 +216,7 @@ impl Core {
         }
     }
 
-    /// A bundle that is settled becomes the rows of its keys, and then its client is told.
+    /// Commits a settled bundle as the rows of its keys, and then answers its client.
     pub(super) fn on_settled(&mut self, now: Now, bundle: Bundle, ended: Option<(OpId, Transacted)>) {
         self.rounds.release_claim(bundle.ballot);
         self.settle_beneath(now, &bundle);
@@ -220,28 +224,30 @@ impl Core {
         let fits = self.files.fits(&bundle.shard, ops(&bundle))
             || self.rounds.acceptor().lying(&bundle.shard, bundle.id).is_some();
         match self.rounds.stored_all(&bundle.shard, &keys, &mut self.files) {
-            // Memory knows its first key, and only the closed file another.
+            // The first key is in memory, but another one needs the closed file.
             Ok(None) => return settling(bundle, ended).into_iter().for_each(|task| self.park(now, task)),
-            // A client waits until it can see its own here.
+            // A local client's bundle is always committed, because the client waits until it can read its write here.
             Ok(Some(stored)) if ended.is_some() || (fits && self.rounds.has_room(&self.files)) => {
                 if let Some(group) = self.rounds.seal_bundle(now, bundle, &stored, &self.files) {
-                    // Not after its own `Settled` entry: until that is durable, a restart has the keys settled before they are read.
+                    // The answer does not wait for the bundle's own `Settled` entry. If that is lost, a restart settles the keys
+                    // before they are read.
                     let answer = ended.map(|(id, transacted)| group.beside(Effect::Answer(id, transacted)));
                     self.take(now, group);
                     return answer.into_iter().for_each(|answer| self.take(now, answer));
                 }
             }
-            // What is not taken in now comes when rows are compared.
+            // A bundle that is skipped now arrives with the next comparison of rows.
             _ => self.files.note_missed(),
         }
         if let Some((id, transacted)) = ended {
-            // After all that was just committed.
+            // Answer after all pending commits.
             let sealed = self.rounds.after_all(Effect::Answer(id, transacted));
             self.take(now, sealed);
         }
     }
 
-    /// Settles what a chosen bundle was built on, where word of that is still on its way. So it leaves no gap.
+    /// Settles the bundles that a chosen bundle builds on, if their announcement has not arrived yet. This avoids a
+    /// gap.
     fn settle_beneath(&mut self, now: Now, chosen: &Bundle) {
         for beneath in self.rounds.acceptor().known_beneath_all(chosen) {
             self.on_settled(now, beneath, None);

@@ -1,4 +1,5 @@
-//! The way of a chosen record through the parts, and of every other effect that waits for the journal.
+//! The commit path: how a chosen record becomes durable and visible. Other effects that wait for the journal take the
+//! same path.
 //!
 //! ```text
 //!   learn, install ─► take ─► (fsync) ─► effect ─► publish ─► committed: configuration, helpers, pulls, clients
@@ -25,10 +26,10 @@ impl Core {
         }
     }
 
-    /// Takes in a record that others know to be chosen; false where it is here already.
+    /// Commits a record that other nodes know to be chosen. Returns false if it is already here.
     pub(super) fn install(&mut self, now: Now, address: &Address, record: Record, stored: &Stored) -> bool {
         let settled = self.rounds.acceptor().known_beneath(address, record.ballot).cloned().and_then(|bundle| {
-            // So that this leaves no gap.
+            // Settle the bundle that the record builds on first, to avoid a gap.
             self.on_settled(now, bundle, None);
             self.files.stored(address).ok()?
         });
@@ -93,7 +94,7 @@ impl Core {
         group.commits.iter().for_each(|commit| self.committed(now, commit));
     }
 
-    /// A record has become visible: tells all that waited for it.
+    /// Notifies everything that waited for a record that has become visible.
     fn committed(&mut self, now: Now, commit: &Commit) {
         let Commit { address, record } = commit;
         self.rounds.on_visible(commit);
@@ -108,7 +109,8 @@ impl Core {
         requests.on_visible(now, address, record.ballot, members, files);
     }
 
-    /// The configuration is the value of a register like any other: a node goes by a newer one once that is chosen and on its disk.
+    /// Switches to a newer configuration. The configuration is stored in an ordinary register, and takes effect on a node once it
+    /// is chosen and on that node's disk.
     fn install_configuration(&mut self, now: Now, membership: Membership) {
         let Self { files, rounds, members, requests, .. } = self;
         let former = members.begin_install(now, membership, rounds);

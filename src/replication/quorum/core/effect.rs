@@ -1,4 +1,5 @@
-//! All that may have to wait for the journal. A part returns it sealed; `Core` carries it out once the seal opens.
+//! Effects that may have to wait for the journal. A part of the core returns an effect *sealed*, and `Core` carries it
+//! out once the journal entries that it depends on are durable.
 
 use std::sync::Arc;
 
@@ -18,13 +19,13 @@ pub(super) enum Effect {
     SendBundle { epoch: u64, to: usize, message: BundleMessage, patched: Option<Arc<PatchedMessage>> },
     /// Makes a chosen record visible.
     Commit(Commit),
-    /// Makes several visible at one moment.
+    /// Makes several chosen records visible atomically.
     Together(Group),
     /// Answers the client of a transaction.
     Answer(OpId, Transacted),
-    /// Shows a local write, and answers its client.
+    /// Makes a local write visible, and answers its client.
     Accepted(AcceptedWrite),
-    /// Tells a helper of the driver that all before it is durable and visible.
+    /// Notifies a helper task that all earlier effects are durable and visible.
     Done(oneshot::Sender<()>),
 }
 
@@ -44,7 +45,7 @@ impl Effect {
 pub(super) struct Group {
     pub(super) shard: ShardId,
     pub(super) commits: Vec<Commit>,
-    /// The rounds of the bundle that is whole here with them.
+    /// The ballots of the bundle that these commits complete on this node.
     pub(super) whole: Vec<Ballot>,
     pub(super) may_leave_gap: bool,
 }
@@ -54,7 +55,7 @@ pub(super) struct Group {
 pub(super) struct AcceptedWrite {
     pub(super) address: Address,
     pub(super) write: LocalWrite,
-    /// What the key showed before.
+    /// The key's visible row before this write.
     pub(super) before: Option<Row>,
     pub(super) id: OpId,
 }

@@ -1,5 +1,5 @@
-//! Routes what this node's clients and the driver's helpers ask. A question that cannot be answered now is dropped, which its
-//! asker notices; an asker that has gone needs no answer.
+//! Routes the requests of this node's clients and of the driver's helper tasks. A request that cannot be served now is
+//! dropped, which the caller sees as a closed reply channel. Replies to callers that have gone are ignored.
 
 use tokio::sync::oneshot;
 
@@ -45,7 +45,7 @@ impl Core {
             Input::LookAt { peer, mine, theirs } => members.look_at(now, &peer, Some(mine), Some(theirs), files),
             Input::Epochs { reply } => drop(reply.send(members.epochs())),
             Input::Meet { peer, met } => members.meet(&peer, met, rounds, files),
-            // The asker wants all that was chosen with this node's vote.
+            // The caller needs every record that was chosen with this node's vote, which a lost file cannot supply.
             Input::Settle { shard, .. } if rounds.acceptor().has_lost(&shard) => {}
             Input::Inherited { .. } if files.has_lost_any() => {}
             Input::Settle { shard, done } => rounds.settle_upto(&shard, Ballot(i64::MAX), done),
@@ -64,7 +64,7 @@ impl Core {
                 }
             }
             Input::Voters { reply } => drop(reply.send(members.voters())),
-            // A directory's, which is no one shard's failure. It is not tried again either.
+            // A directory failed to sync. That concerns more than one shard, and it is not retried.
             Input::Synced { result: Err(error), .. } if error.is_of_disk() => self.bar(error.without_path()),
             Input::Synced { before, result } => files.on_synced(now, before, result),
             Input::Connected { reply } => drop(reply.send(members.live().chain(members.me()).collect())),
@@ -79,7 +79,8 @@ impl Core {
         }
     }
 
-    /// Takes in rows that this node had missed. Unless all are taken in at once, `done` is dropped and the helper compares again.
+    /// Installs rows that this node had missed. If some cannot be installed at once, `done` is dropped and the helper compares
+    /// again.
     fn on_fetched(&mut self, now: Now, mut rows: Vec<(Address, Record)>, done: oneshot::Sender<()>) {
         let fetched = rows.len();
         rows.retain(|(address, record)| self.files.fits(&address.shard, [&record.op]));
@@ -93,11 +94,12 @@ impl Core {
         }
     }
 
-    /// This replica's part in forgetting deletions (rule 10): it refuses, settles, and vouches for that.
+    /// This replica's part in garbage-collecting tombstones (rule 10): it refuses old ballots, settles its votes, and
+    /// confirms both.
     fn on_floors(&mut self, now: Now, asked: Floors) {
         let Self { files, rounds, members, requests, .. } = self;
         match asked {
-            // What was chosen up to the floor is not all here.
+            // With its file lost, this node lacks records that were chosen up to the floor.
             Floors::Refuse { shard, epoch: Some(_), .. } | Floors::Vouch { shard, .. }
                 if rounds.acceptor().has_lost(&shard) => {}
             Floors::Replicas { shard, reply } => {
@@ -105,7 +107,7 @@ impl Core {
             }
             Floors::Refuse { shard, floor, epoch, done } => {
                 let is_known = epoch.is_none_or(|epoch| epoch == members.epoch());
-                // A local write that has yet to be handed on would be lost to a deletion that no replica remembers.
+                // A local write that is still in the outbox would lose to a deletion that no replica remembers.
                 let is_handed_on = epoch.is_none() || requests.outbox().oldest().is_none_or(|oldest| oldest > floor);
                 if is_known && is_handed_on && !files.is_journal_dead() {
                     rounds.refuse_upto(now, &shard, floor, done);
@@ -122,7 +124,7 @@ impl Core {
         }
     }
 
-    /// News of files and disks that are lost (rule 13).
+    /// Handles requests about lost files and disks (rule 13).
     fn on_lost(&mut self, asked: Lost) {
         let Self { files, rounds, members, .. } = self;
         match asked {

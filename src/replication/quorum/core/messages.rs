@@ -1,5 +1,5 @@
-//! Routes what the transport brings, and each message about one key: answers to the proposer, questions to the acceptor, chosen
-//! records to the learner, forwarded updates to the requests.
+//! Routes transport events and single-key messages: answers to the proposer, requests to the acceptor, chosen records to the
+//! learner, forwarded updates to the requests.
 
 use super::members::IS_FULL;
 use super::{Core, Effect, Task};
@@ -74,7 +74,7 @@ impl Core {
         }
     }
 
-    /// A batch from a node that is no member as far as is known here: it may bring the configuration that says otherwise.
+    /// Handles a batch from a node that is not a known member. It may carry the configuration that makes the sender one.
     fn on_guest(&mut self, now: Now, node: &NodeId, batch: Batch) {
         self.members.see_epoch(now, node, batch.epoch);
         for Message { address, body } in batch.messages {
@@ -86,12 +86,13 @@ impl Core {
         }
     }
 
-    /// Asks every replica of the shard, this node's own included. That one answers at once where the key's row is at hand.
+    /// Sends a request to every replica of the shard, including this node, which answers at once if the key's row is at
+    /// hand.
     pub(super) fn ask(&mut self, now: Now, ballot: Ballot, question: &Message, stored: Option<&Stored>) {
         let (me, epoch) = (self.members.me(), self.members.epoch());
-        // It promises nothing and its number never becomes a ballot: it need not wait for the disk.
+        // A read promises nothing and its number never becomes a ballot, so it need not wait for the disk.
         let is_read = matches!(question.body, Body::Read { .. });
-        // This node has lost its slot: what was begun under it is not gone on with.
+        // This node has lost its slot, so rounds that began under that slot are abandoned.
         if me.is_none() && !is_read {
             return;
         }
@@ -144,7 +145,7 @@ impl Core {
         }
     }
 
-    /// Goes on with a message that is no answer, now that its key's row is known.
+    /// Handles a message other than an answer, now that its key's row is known.
     pub(super) fn on_message(&mut self, now: Now, from: usize, message: Message, stored: &Stored) {
         match message.body {
             Body::Prepare { .. } | Body::Accept { .. } | Body::Read { .. } => self.vote(now, from, message, stored),
@@ -157,7 +158,7 @@ impl Core {
             Body::Chosen { .. } if !self.wants(&message.address) => {}
             Body::Chosen { record } => {
                 if !self.is_told_of(&message.address.shard) {
-                    // No Commit need have come before.
+                    // A copy may get the record without an earlier Commit, so observe its ballot here.
                     self.rounds.observe(now, record.ballot);
                 }
                 if self.rounds.has_room(&self.files) && self.files.fits(&message.address.shard, [&record.op]) {
@@ -172,7 +173,7 @@ impl Core {
             Body::Decided { id, decision, ballot } => {
                 let (id, address, is_visible) = (OpId(id), message.address, stored.ballot() >= ballot);
                 if !is_visible && !self.is_told_of(&address.shard) {
-                    // The home may not have heard yet that this node is to be told of the shard.
+                    // The home may not know yet that this node follows the shard.
                     self.members.send(now, from, Message { address: address.clone(), body: Body::Pull { ballot } });
                 }
                 match self.requests.decided_at_home(id, decision, &mut self.rounds) {
@@ -185,7 +186,7 @@ impl Core {
         }
     }
 
-    /// Has the acceptor answer, unless a part has a reason to refuse.
+    /// Lets the acceptor answer, unless another part of the core has a reason to refuse.
     fn vote(&mut self, now: Now, from: usize, message: Message, stored: &Stored) {
         let Self { files, rounds, members, .. } = self;
         let Address { shard, key } = &message.address;
@@ -229,9 +230,9 @@ impl Core {
         match self.rounds.on_commit(&address, ballot, stored) {
             Learned::Known => {}
             Learned::Commit(commit) => self.take_commit(now, commit, stored),
-            // What cannot be stored must not be heaped up in memory either.
+            // Records that cannot be stored must not pile up in memory either.
             Learned::Missing if !self.rounds.has_room(&self.files) => self.files.note_missed(),
-            // It may be a deletion, but none that would free anything.
+            // The record may be a deletion, but without a local row it would free nothing.
             Learned::Missing if stored.row.is_none() && self.files.is_exhausted(&address.shard) => {
                 self.files.note_missed();
             }
@@ -239,16 +240,16 @@ impl Core {
         }
     }
 
-    /// Whether to take in what is chosen there. The sender may not have heard yet that the shard is not used here any more.
+    /// Whether to store records chosen for this address. The sender may not know yet that the shard is no longer used here.
     fn wants(&self, address: &Address) -> bool {
-        // An observer that has itself struck off keeps its slot on its disk. So it takes local writes if it starts again without peers.
+        // An observer that deregisters keeps its slot on its own disk, so that it accepts local writes if it restarts without peers.
         if self.requests.is_leaving() && self.members.is_configuration(address) {
             return self.rounds.is_replica(self.members.me(), &address.shard);
         }
         self.is_told_of(&address.shard) || self.handles.copies.is_used(&address.shard)
     }
 
-    /// Whether this node is told of all that is chosen in the shard, used here or not.
+    /// Whether this node gets all commits of the shard, whether or not it is used here.
     fn is_told_of(&self, shard: &ShardId) -> bool {
         shard.is_system() || self.rounds.is_replica(self.members.me(), shard)
     }

@@ -1,4 +1,4 @@
-//! Everything the driver does, without waiting: each input changes the registers, and what follows from it is queued
+//! The driver's state machine, which never waits. Each input changes the registers, and the resulting effects are queued
 //! until [`Core::pump`] hands it to the journal and the peers.
 //!
 //! ```text
@@ -6,7 +6,7 @@
 //! ```
 //!
 //! All state is in four parts with private fields. Each knows only those below it, and gets them as arguments: a function's
-//! signature says which parts it reads and which it changes. What goes upward is a returned value.
+//! signature says which parts it reads and which it changes. Results go upward only as return values.
 //!
 //! ```text
 //!   requests   clients that wait, forwarded updates, local writes
@@ -15,8 +15,9 @@
 //!   files      the journal, the shard files, tasks that wait for a file
 //! ```
 //!
-//! [`Core`] routes between them: `inputs` what this node asks, `messages` and `bundles` what members say, `tasks` what needs
-//! a row, `commits` what is chosen or has waited for the journal. `patches` shortens messages, and `traces` only looks on.
+//! [`Core`] routes between the parts: `inputs` handles this node's requests, `messages` and `bundles` the members' messages,
+//! `tasks` work that needs a stored row, and `commits` chosen records and effects that waited for the journal. `patches`
+//! delta-encodes messages, and `traces` only observes.
 
 mod bundles;
 mod commits;
@@ -104,7 +105,7 @@ impl Core {
         }
     }
 
-    /// Applies what the journal knew to be chosen, and marks what it left open.
+    /// Applies the records that the journal knows to be chosen, and marks the keys with undecided votes.
     pub(super) fn recover(&mut self, chosen: Vec<(Address, Record)>, open: Vec<(Address, Ballot)>) {
         for (address, record) in chosen {
             self.publish(&Commit { address, record });
@@ -143,7 +144,7 @@ impl Core {
         self.requests.under_way()
     }
 
-    /// True while time matters.
+    /// Whether the fast tick is needed.
     pub(super) fn is_busy(&self) -> bool {
         self.rounds.proposer().is_busy() || self.members.holds_back()
     }
@@ -166,7 +167,7 @@ impl Core {
         self.members.flush_paced(now)
     }
 
-    /// True where the node's readiness may have changed since the last call.
+    /// True if the node's readiness may have changed since the last call.
     pub(super) fn take_news(&mut self) -> bool {
         self.members.take_news() | self.files.take_news()
     }
@@ -208,7 +209,7 @@ impl Core {
                 for effect in released {
                     self.effect(now, effect);
                 }
-                // Only now, as what was just committed may be in an old segment.
+                // Sync only now, because the records just committed may be in an old segment.
                 if let Some(before) = synced_before {
                     self.files.sync(before);
                 }
@@ -223,12 +224,12 @@ impl Core {
         }
     }
 
-    /// Lets time pass for rounds in flight.
+    /// Runs the timers of the rounds in flight.
     pub(super) fn on_tick(&mut self, now: Now) {
         self.rounds.on_tick(now);
     }
 
-    /// What is done a few times a second, busy or not.
+    /// Periodic work that runs a few times a second, busy or not.
     pub(super) fn on_slow_tick(&mut self, now: Now, waiting: usize) {
         let Self { files, rounds, members, requests, handles, .. } = self;
         let reachable = members.reachable();
@@ -256,7 +257,8 @@ impl Core {
         self.requests.show_metrics(now);
     }
 
-    /// Does everything that follows from what came in, up to what must wait for the disk or a peer.
+    /// Processes everything that follows from the inputs so far, until only work that waits for the disk or a peer is
+    /// left.
     pub(super) fn pump(&mut self, now: Now) {
         self.requests.drain(now, &self.members, &mut self.rounds, &mut self.files);
         loop {
@@ -277,7 +279,7 @@ impl Core {
         self.trace_answered();
         let Self { files, rounds, members, requests, handles, .. } = self;
         rounds.append(Some(now).filter(|_| !handles.clock.is_in_doubt()), || requests.outbox().entries(), files);
-        // A node that leaves may not come back to what it holds back.
+        // A node that is leaving may get no later chance to send delayed messages.
         match requests.is_leaving() {
             true => members.flush(now),
             false => members.flush_due(now),
@@ -321,14 +323,16 @@ impl Core {
         }
     }
 
-    /// The members know better than the proposer who is missing, and what can be done about it.
+    /// Improves a "no quorum" rejection: the members part knows better than the proposer which voters are missing and
+    /// what to do.
     fn explain(&self, now: Now, id: OpId, why: Rejection) -> Rejection {
         if !matches!(why, Rejection::NoQuorum(_)) {
             return why;
         }
         match (self.members.missing_voters(), self.requests.started(id)) {
             (Some(missing), _) => Rejection::NoQuorum(missing),
-            // Who answered at first may have stopped since. A voter that lacks the shard is not asked, so its silence tells nothing.
+            // A voter that answered at first may have stopped since. A voter without the shard is not asked, so its silence means
+            // nothing.
             (None, Some(started)) if why == unanswered() && self.members.membership().is_everywhere() => {
                 self.members.why_unanswered(started + now.monotonic.saturating_sub(started) / 2)
             }
@@ -344,7 +348,7 @@ impl Core {
         self.members.bar(why, &mut self.rounds, &mut self.files);
     }
 
-    /// The program is wrong: which key shows it is for the log alone.
+    /// Fences this node after a protocol invariant was violated, which is a bug. The key is named only in the log.
     fn broken(&mut self, rule: &BrokenRule) {
         tracing::error!(?rule, "a rule of the protocol is broken");
         self.bar(rule.to_string());

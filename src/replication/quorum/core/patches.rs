@@ -1,4 +1,5 @@
-//! Which messages go as [patches](crate::replication::patch), on which bases, and where this node finds the bases of its peers' patches.
+//! Decides which messages are sent as [patches](crate::replication::patch) (deltas against *base* values that the receiver has) and
+//! against which bases. Also finds the bases of the patches that peers send.
 
 use std::sync::Arc;
 
@@ -12,14 +13,15 @@ use crate::replication::wire::Batch;
 use crate::store::Stored;
 use crate::types::{Key, ShardId, Value};
 
-/// While so much waits for the journal, patches count as lacked. A backlog of whole messages is bounded by the peer's lane. One of patches
-/// may stand for a thousand times as much.
+/// While this many bytes wait for the journal, patches are treated as if their bases were missing. The peer's send queue bounds a backlog
+/// of full messages, but a backlog of patches may expand to a thousand times its size.
 const ENTRIES_BYTES_MAX: usize = 16 << 20;
-/// Each step of a transaction has a patch of its own, which would slow small ones by a tenth.
+/// Smaller bundles are not patched: each step of a transaction needs its own patch, which would slow them by a tenth.
 const BUNDLE_BASES_BYTES_MIN: usize = 4 << 10;
 
 impl Core {
-    /// A collection is most often near to the version before it. A string may be anything.
+    /// Patches an Accept of a collection, which is usually close to its previous version. A string may change
+    /// arbitrarily.
     pub(super) fn patch_question(
         &mut self,
         question: &Message,
@@ -31,13 +33,14 @@ impl Core {
             return None;
         }
         let row = stored.map_or_else(|| self.files.row_at_hand(address), |stored| stored.row.clone());
-        // This node may be behind, and the others have that row no more.
+        // This node may be behind, in which case the others no longer have that row.
         let row = row.filter(|row| record.follows(row.ballot))?;
         let base = PatchBase::new(&address.key, row.upd, &row.op)?;
         self.patcher.patch(|| AnyMessage::OfKey(question.clone()), &[base]).map(Arc::new)
     }
 
-    /// An `Accept` builds on the rows that it replaces. What follows it builds on its records, which lie with the replicas.
+    /// An `Accept` is patched against the rows that it replaces. Later steps are patched against its records, which the
+    /// replicas hold.
     pub(super) fn patch_bundle(&mut self, message: &BundleMessage) -> Option<Arc<PatchedMessage>> {
         let (BundleBody::Accept(bundle) | BundleBody::Learn(bundle) | BundleBody::Chosen(bundle)) = &message.body
         else {
@@ -53,14 +56,14 @@ impl Core {
         self.patch_bundle_on(message, &bases.collect::<Vec<_>>())
     }
 
-    /// For nodes that only hold a copy, and so got no `Accept`. They have all pages, which come in bundles alone. Of other keys they
-    /// may be fetching the row just now.
+    /// Patches for nodes that only hold a copy, and so got no `Accept`. Only pages serve as bases: they arrive only in bundles, so a
+    /// copy has them all. The row of any other key may still be being fetched.
     pub(super) fn patch_for_copies(&mut self, message: &BundleMessage) -> Option<Arc<PatchedMessage>> {
         let BundleBody::Chosen(bundle) = &message.body else { return None };
         (message.weight() <= PATCHED_BYTES_MAX).then(|| self.patch_on_rows(message, bundle, Key::is_internal))?
     }
 
-    /// On the rows of those keys that `may_be_base`, and whose records are likely to be near to them.
+    /// Patches against the rows of keys that `may_be_base`, if the new records are likely to be similar to them.
     fn patch_on_rows(
         &mut self,
         message: &BundleMessage,
@@ -83,7 +86,7 @@ impl Core {
         self.patch_bundle_on(message, &bases)
     }
 
-    /// An answer tells what `keys` hold here, and a replica that asks most often has the same.
+    /// Patches an answer against the local values of `keys`, which the asking replica usually has too.
     pub(super) fn patch_answer(&mut self, answer: &BundleMessage, keys: &[Key]) -> Option<Arc<PatchedMessage>> {
         let (BundleBody::Promised { votes, .. } | BundleBody::Held { votes, .. }) = &answer.body else { return None };
         if answer.weight() > PATCHED_BYTES_MAX {
@@ -117,7 +120,7 @@ impl Core {
         self.rounds.proposer().electors(shard).replicas.iter().any(|replica| self.members.takes_patches(*replica))
     }
 
-    /// Completes a member's batch, and sends again what it has lacked.
+    /// Expands the patches in a member's batch, and resends in full the messages whose bases the member lacked.
     pub(super) fn on_enclosure(&mut self, now: Now, from: usize, enclosure: &Enclosure, batch: &mut Batch) {
         let Self { patcher, rounds, files, members, .. } = self;
         let is_behind = rounds.acceptor().entries_bytes() >= ENTRIES_BYTES_MAX;

@@ -1,5 +1,5 @@
-//! What needs to know a key's row: runs at once where memory or an open file tells it. Where a file has to be opened for that, or a
-//! slow one has to be read, other threads do it, and the task waits.
+//! Runs *tasks*: work that needs a key's stored row. A task runs at once if the row is in memory or in an open file. If the file is
+//! closed or slow, another thread reads it while the task is parked.
 
 use super::bundles::step;
 use super::{Core, Task};
@@ -18,7 +18,7 @@ impl Core {
         self.run_at_once(now, task);
     }
 
-    /// Runs a task even where its file is slow: only one that is not open is waited for.
+    /// Runs a task even if its file is slow. The task waits only if the file is not open.
     pub(super) fn run_at_once(&mut self, now: Now, task: Task) {
         match self.files.stored(task.address()) {
             Ok(Some(stored)) => self.run_with(now, task, &stored),
@@ -69,7 +69,7 @@ impl Core {
         }
     }
 
-    /// Begins the key's next round. This node's acceptor answers from the same row, where that could be read.
+    /// Begins the key's next round. This node's acceptor answers from the same row, if that could be read.
     fn start(&mut self, now: Now, address: &Address, stored: Option<&Stored>) {
         let own = self.requests.outbox().get(address).map(|own| own.upd).unwrap_or_default();
         if let Some((ballot, question)) = self.rounds.start(now, address, stored.unwrap_or(&Stored::default()), own) {
@@ -104,8 +104,8 @@ impl Core {
         }
     }
 
-    /// A question is as good as lost: its sender asks again or runs into a deadline. What was chosen comes with the
-    /// next comparison of rows.
+    /// Drops a task. A request counts as lost: its sender retries or times out. A chosen record arrives with the next
+    /// comparison of rows.
     fn let_go(&mut self, now: Now, task: Task, why: &Rejection) {
         if task.is_chosen() {
             self.files.note_missed();
@@ -121,8 +121,8 @@ impl Core {
         }
     }
 
-    /// A shard's file cannot be used any more (rule 13): this node goes on voting on all others. The shard's name stands in the log
-    /// alone, as every client is told why it is refused.
+    /// Handles a shard file that has become unusable (rule 13). This node keeps voting on all other shards. The shard is named only
+    /// in the log, because any client may be sent the reason for a refusal.
     pub(super) fn on_file_failed(&mut self, shard: &ShardId, error: &store::Error) {
         if self.members.barred().is_some() || (self.rounds.acceptor().has_lost(shard) && !error.is_of_disk()) {
             return;
@@ -140,13 +140,13 @@ impl Core {
             %shard, %error,
             "the file of this shard is lost: this node does not vote on the shard until it has from others what was in it"
         );
-        // It does not have any more all that it had compared for a change of voters.
+        // This node no longer has all the rows that it had compared for a change of voters.
         self.handles.level_with.lock().with.clear();
         self.files.show_lost();
     }
 
-    /// The file that would tell what this task needs has failed. What was chosen is so whatever this disk holds, and its clients are
-    /// told: reads of this shard ask a quorum now.
+    /// Ends a task whose shard file has failed. A chosen record stays chosen whatever this disk holds, so its clients are answered.
+    /// Reads of this shard now ask a quorum.
     fn end_without_file(&mut self, now: Now, task: Task) {
         match task {
             Task::Chosen { record, decisions, .. } => {
@@ -162,7 +162,7 @@ impl Core {
                 let why = "this node's file of the shard failed, and is being replaced; try again soon";
                 match self.members.no_quorum_without_file(&task.address().shard, &self.rounds) {
                     Some(why) => self.let_go(now, task, &why),
-                    // A round builds on what a majority holds, and needs to know nothing of what is here.
+                    // A round builds on what a majority holds, so it does not need the local row.
                     None if matches!(task, Task::Start(_)) => self.start(now, task.address(), None),
                     None => self.let_go(now, task, &Rejection::Busy(why.to_owned())),
                 }

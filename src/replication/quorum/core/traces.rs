@@ -1,4 +1,5 @@
-//! Shows [`TracedRounds`](crate::replication::quorum::traced::TracedRounds) what the parts do. It changes none of them.
+//! Hooks that report the core's activity to [`TracedRounds`](crate::replication::quorum::traced::TracedRounds) . They
+//! change no other state.
 
 use super::Core;
 use crate::clock::Now;

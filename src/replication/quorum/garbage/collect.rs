@@ -1,12 +1,13 @@
-//! Having old deletions forgotten on all replicas of a shard (rule 10): what `replication/collection.rs` plans, asked of each.
+//! Coordinates the garbage collection of old tombstones on all replicas of a shard (rule 10). `replication/collection.rs`
+//! decides what is due. G is the new *GC floor*: the ballot up to which tombstones are dropped.
 //!
 //! ```text
 //!   Refuse(G) to each ─► Old(G) of each, until all have been alike ─► Forget(G) to each
 //! ```
 //!
-//! One node does it for a shard, its home, one shard at a time; that is a hint, and two that do it at once do no harm. All
-//! replicas have to be there from the first step to the last but one. Where it breaks off, refusals remain, or floors on some
-//! replicas: the others adopt those when they next compare rows. `floors.rs` answers.
+//! The shard's home runs the collection, one shard at a time. That is only a hint: two nodes that run it at once do no harm.
+//! All replicas must be reachable for every step but the last. An interrupted collection leaves refusals, or raised floors on
+//! some replicas, which the others adopt when they next compare rows. `floors.rs` answers.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,28 +29,28 @@ use crate::store;
 use crate::telemetry;
 use crate::types::{Ballot, NodeId, ShardId};
 
-/// How often it is looked for something to forget, as a part of the grace, and its bounds.
+/// The number of checks for collectable tombstones per grace period, and bounds on their interval.
 const LOOKS_PER_GRACE: u32 = 8;
 const LOOK_EVERY_MIN: Duration = Duration::from_millis(100);
 const LOOK_EVERY_MAX: Duration = Duration::from_secs(30);
-/// How long a shard is left alone that was not to be collected, in looks.
+/// For how many checks a shard is skipped after an attempt to collect it.
 const PUT_OFF_LOOKS: u32 = 4;
-/// Between two looks at old rows: what is on its way meanwhile arrives.
+/// Pause between two comparisons of old rows, so that commits in flight can arrive.
 const LOOK_AGAIN: Duration = Duration::from_millis(300);
 /// How long one shard may take.
 const COLLECT_WITHIN: Duration = Duration::from_secs(120);
 
-/// What became of a shard.
+/// The outcome of collecting one shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Collected {
     Done,
-    /// A replica is away, or another node sees to it.
+    /// A replica is unreachable, or another node handles the shard.
     Waiting,
-    /// A replica has not all rows yet.
+    /// A replica does not have all rows yet.
     Different,
 }
 
-/// Forgets deletions that are older than `grace`, until the driver ends.
+/// Garbage-collects tombstones that are older than `grace`, until the driver ends.
 pub(in crate::replication::quorum) async fn collect(handles: Handles, grace: Duration) {
     let every = (grace / LOOKS_PER_GRACE).clamp(LOOK_EVERY_MIN, LOOK_EVERY_MAX);
     let mut collector = Collector {
@@ -75,7 +76,8 @@ pub(in crate::replication::quorum) async fn collect(handles: Handles, grace: Dur
     }
 }
 
-/// The shards whose deletions are to be forgotten before the usual grace is over, each with its own. Caches are such.
+/// Requests to collect a shard's tombstones before the usual grace period is over, each with its own period. Caches use
+/// this.
 #[derive(Debug, Default)]
 pub(in crate::replication::quorum) struct EarlyOrders {
     graces: Mutex<BTreeMap<ShardId, Duration>>,
@@ -89,7 +91,7 @@ impl EarlyOrders {
     }
 }
 
-/// Carries the orders out, until the driver ends.
+/// Serves the requests for early collection, until the driver ends.
 pub(in crate::replication::quorum) async fn collect_early(handles: Handles, orders: Arc<EarlyOrders>) {
     loop {
         orders.ordered.notified().await;
@@ -110,7 +112,7 @@ struct Collector {
 }
 
 impl Collector {
-    /// Finds out which deletions this node remembers, and shows it.
+    /// Counts this node's tombstones and updates the metrics.
     async fn count(&mut self) {
         let remembering = self.handles.manager.remembering();
         for shard in self.schedule.keep(&remembering) {

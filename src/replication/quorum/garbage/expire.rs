@@ -1,9 +1,9 @@
-//! Deletes expired values (rule 15), in the background: nobody sees them any more.
+//! Deletes expired values (rule 15), in the background. Reads already hide them.
 //!
-//! The home of a key does it. That is a hint: two nodes that do it at once do no harm, as the second finds nothing.
+//! A key's home deletes it. That is only a hint: two nodes that do it at once do no harm, as the second finds nothing.
 //!
-//! A transaction on some keys has those deleted that have expired, as any round does. For many keys that costs half of what
-//! a round for each would.
+//! Like any round, a transaction deletes those of its keys that have expired. So an empty transaction on a *group* of keys does the
+//! work, at half the cost of one round per key. A *turn* is one time slice of this work on one shard.
 //!
 //! ```text
 //!   shards that are due ──► first turn: few values? ── yes ──► deleted at once
@@ -11,9 +11,9 @@
 //!                                 └──► backlog: one group in each turn, then a rest
 //! ```
 //!
-//! Each of the two has a [`Rota`], so no first turn waits for a backlog. After a group of a backlog this node rests for many times as
-//! long as it took. So deletions leave most of a node's time to its clients, and the more these need, the slower deletions go. It
-//! does not rest where room on the disk is tight.
+//! First turns and backlogs each have a round-robin queue, a [`Rota`], so no first turn waits for a backlog. After each group of a
+//! backlog, the task sleeps many times as long as the deletion took. That leaves most of a node's time to its clients, and slows
+//! deletions under load. It does not sleep if disk space is tight.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::Ordering;
@@ -37,41 +37,42 @@ use crate::types::{Key, ShardId};
 
 /// How often this node looks for expired values.
 pub(super) const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// From so many expired values on, a shard has a backlog.
+/// A shard with at least this many expired values has a backlog.
 const BACKLOG_MIN: usize = 300;
 /// How many first turns run at once.
 const FIRST_TURNS_MAX: usize = 4;
 /// The most groups that a first turn deletes.
 const FIRST_GROUPS_MAX: usize = 3;
-/// A first turn rests as long as it took, and so long at most.
+/// After a deletion, a first turn sleeps as long as the deletion took, but at most this long.
 const FIRST_REST_MAX: Duration = Duration::from_millis(50);
-/// Of how many backlogs the keys are kept from turn to turn. The others are looked at in each turn.
+/// How many backlogs keep their list of keys between turns. The others are scanned again in each turn.
 const KEPT_MAX: usize = 8;
-/// How many values of such a backlog are looked at each time.
+/// How many values one scan of such a backlog returns.
 pub(super) const LOOKED_AT_MAX: usize = 5_000;
-/// How many are deleted at once. Others have to wait a little for each such deletion. So many keys a minute disturb fewer of them
-/// in large groups: with 24 in each, the p99 of reads rose by four fifths, with 100 by a quarter.
+/// Maximum number of keys in one deletion. Each deletion briefly delays other requests, so at the same rate of keys, large groups
+/// disturb fewer of them: with 24 keys per group the p99 of reads rose by 80%, with 100 by 25%.
 const KEYS_MAX: usize = 100;
 /// How many bytes of keys and values are deleted at once. Votes carry them.
 const BYTES_MAX: usize = 256 << 10;
 /// How long one deletion may take. What was not deleted is found again.
 const DELETE_WITHIN: Duration = Duration::from_secs(5);
-/// How many times as long as a deletion took this node rests after it. So a million are gone after about an hour.
+/// After a deletion the task sleeps this many times as long as it took. A million values are then gone in about an
+/// hour.
 const REST: f64 = 64.0;
 const REST_MAX: Duration = Duration::from_secs(5);
-/// The longer ago values expired, the shorter the rests. There are none for what expired so long ago: there is more of it all
-/// the time.
+/// The sleeps shrink with the age of the expired values, and reach zero at this age, which means that the backlog keeps
+/// growing.
 const LATE: Duration = Duration::from_secs(2 * 3600);
 
-/// What a look at a shard found for this node to delete.
+/// The expired keys that a scan of a shard found for this node to delete.
 #[derive(Default)]
 pub(super) struct ExpiredKeys {
     pub(super) groups: VecDeque<Vec<Key>>,
-    /// Of the keys and values of all groups, as they were found.
+    /// Bytes of the keys and values of all groups, at the time of the scan.
     pub(super) bytes: usize,
     /// How long ago the first value expired.
     age: Duration,
-    /// The look ended at its limit.
+    /// The scan stopped at its limit.
     has_more: bool,
 }
 
@@ -123,7 +124,7 @@ pub(in crate::replication::quorum) async fn delete_expired(handles: Handles) {
     }
 }
 
-/// Deletes the expired values of a shard where they are few. Where it only looks, it returns what it found.
+/// Deletes a shard's expired values if there are only a few. If it deletes nothing, it returns what its scan found.
 async fn first_turn(handles: &Handles, shard: &ShardId) -> Result<Option<ExpiredKeys>, HelperError> {
     let found = look(handles, shard, BACKLOG_MIN).await?;
     if found.has_more || !(1..=FIRST_GROUPS_MAX).contains(&found.groups.len()) {
@@ -136,7 +137,8 @@ async fn first_turn(handles: &Handles, shard: &ShardId) -> Result<Option<Expired
     Ok(None)
 }
 
-/// Deletes one group of what was `found` before, or of a new look. A shard that gets no further has no turn until it is due again.
+/// Deletes one group from what was `found` before, or from a new scan. A shard that makes no progress gets no turn until it is due
+/// again.
 async fn backlog_turn(
     handles: &Handles,
     shard: &ShardId,
@@ -169,7 +171,8 @@ pub(super) async fn look(handles: &Handles, shard: &ShardId, limit: usize) -> Re
     Ok(ExpiredKeys { groups: groups(expired).into(), bytes, age, has_more })
 }
 
-/// How long it took; none where it was not agreed on.
+/// Deletes the expired ones among these keys. Returns how long that took, or `None` if the transaction was not
+/// accepted.
 pub(super) async fn delete(
     handles: &Handles,
     shard: &ShardId,
@@ -191,22 +194,22 @@ async fn pause(handles: &Handles, rest: Duration) {
     }
 }
 
-/// How long to rest after a deletion of so many keys, the first of which expired so long ago.
+/// How long to sleep after a deletion, given its duration, its number of keys, and how long ago the first one expired.
 fn rest(took: Duration, keys: usize, age: Duration) -> Duration {
     let share = keys as f64 / KEYS_MAX as f64;
     let patience = 1.0 - age.div_duration_f64(LATE).min(1.0);
     took.mul_f64(REST * share * patience).min(REST_MAX)
 }
 
-/// Changes nothing: it deletes a key if that is absent. It may write, so it begins with promises, which a read would ask for only
-/// once it has seen that values have expired.
+/// A transaction that changes nothing: it deletes a key only if that is absent. As a possible write it starts with a Prepare,
+/// which a read would send only after it had seen that values have expired.
 fn nothing_on(keys: Vec<Key>) -> Transaction {
     let then = keys.first().map(|key| (key.clone(), Change::Del)).into_iter().collect();
     let when = keys.into_iter().map(|key| (key, Condition::Absent)).collect();
     Transaction { when, then, ..Transaction::default() }
 }
 
-/// Those that are deleted together.
+/// Splits expired values into groups that are deleted together.
 fn groups(expired: Vec<Expired>) -> Vec<Vec<Key>> {
     let mut groups: Vec<Vec<Key>> = Vec::new();
     let mut room = 0;

@@ -1,7 +1,7 @@
-//! Keeps up with clients that make values expire faster than [`expire`](super::expire) deletes them between its rests.
+//! Keeps up with clients that make values expire faster than [`expire`](super::expire) deletes them at its limited rate.
 //!
-//! While a shard has a backlog and gets more such values, its replicas delete without a rest. If the backlog grows to twice the size
-//! all the same, every node slows its writers. A backlog that nobody adds to is left to `expire`.
+//! While a shard has a backlog and gets more such values, its replicas delete without pausing. If the backlog still grows to twice
+//! the threshold, every node throttles its writers. A backlog that nobody adds to is left to `expire`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,12 +15,12 @@ use crate::replication::quorum::handles::{Handles, HelperError, blocking};
 use crate::store::ROW_OVERHEAD_BYTES;
 use crate::types::ShardId;
 
-/// A backlog is so many expired values, or so many bytes of them.
+/// The threshold for a backlog, in expired values or in their bytes.
 const BACKLOG_VALUES: u64 = 20_000;
 const BACKLOG_BYTES: u64 = 16 * 1024 * 1024;
-/// A shard that has got no value with a time to live for so long is not added to.
+/// A shard counts as growing if it got a value with a time to live within this time.
 const ADDED_WITHIN: Duration = Duration::from_secs(10);
-/// How many shards are seen to at once, and how many deletions of each are under way.
+/// How many shards are handled at once, and how many deletions are in flight for each.
 const SHARDS_MAX: usize = 4;
 const DELETIONS_MAX: usize = 4;
 
@@ -60,7 +60,7 @@ fn is_added_to(handles: &Handles, shard: &ShardId) -> bool {
 async fn work_off(handles: &Handles, shard: &ShardId) -> Result<(), HelperError> {
     let mut throttle = None;
     while is_added_to(handles, shard) {
-        // Closed files are not opened for this: one that is added to is open.
+        // Closed files are not opened for this: a shard that is being written is open.
         let Some(open) = handles.manager.cached(shard) else { break };
         let copy = Arc::clone(&open);
         let (values, bytes) = blocking(move || copy.expired_in_file(2 * BACKLOG_VALUES)).await?;
@@ -73,7 +73,7 @@ async fn work_off(handles: &Handles, shard: &ShardId) -> Result<(), HelperError>
         let ExpiredKeys { groups, bytes, .. } = look(handles, shard, LOOKED_AT_MAX).await?;
         let keys: usize = groups.iter().map(Vec::len).sum();
         let Some(mean_bytes) = bytes.checked_div(keys) else {
-            // Their homes are other nodes.
+            // Other nodes are the homes of all these keys.
             let Some(throttle) = &throttle else { break };
             follow_deletions(&open, throttle, false, bytes_each).await;
             continue;
@@ -82,7 +82,7 @@ async fn work_off(handles: &Handles, shard: &ShardId) -> Result<(), HelperError>
         let deletion = |keys: Vec<_>| async move {
             let freed = keys.len() as u64 * (mean_bytes as u64 + ROW_OVERHEAD_BYTES);
             delete(handles, shard, keys).await?.ok_or(HelperError::TooFewAsked)?;
-            // Less than all of it, so that the backlog shrinks.
+            // Grant less than was freed, so that the backlog shrinks.
             throttle.iter().for_each(|throttle| throttle.grant(freed * 3 / 4));
             Ok::<_, HelperError>(())
         };

@@ -1,8 +1,8 @@
-//! A replica's part in forgetting deletions (rule 10): see `collect.rs`, which asks all of them. And what a replica does that
-//! finds itself behind a peer's floor.
+//! A replica's part in garbage-collecting tombstones (rule 10). `collect.rs` coordinates the replicas. This file also adopts
+//! a peer's GC floor if that is higher than the local one.
 //!
-//! Nothing here is to be taken back: a refusal that comes to nothing costs nothing, and a floor is raised where all was
-//! there, whatever becomes of the other replicas. Everything may be asked again.
+//! No step ever has to be undone. An unused refusal costs nothing, and a floor is raised only on a replica that had all rows,
+//! whatever happens to the others. Every request may be repeated.
 
 use std::sync::Arc;
 
@@ -30,7 +30,7 @@ async fn refuse_upto(handles: &Handles, shard: &ShardId, floor: Ballot, epoch: O
     handles.settled(asked, HelperError::NotRefused).await
 }
 
-/// The digest of what is here up to the floor, but for deletions up to `above`.
+/// The digest of the local rows up to the floor, without the tombstones up to `above`.
 pub(in crate::replication::quorum) async fn old(
     handles: &Handles,
     collection: &Collection,
@@ -44,7 +44,8 @@ pub(in crate::replication::quorum) async fn old(
     }
 }
 
-/// Raises the floor: the collecting node has found everything that was chosen up to there on this disk, after it refused more.
+/// Raises the floor. The coordinator has verified, after this disk began to refuse older ballots, that it holds everything
+/// chosen up to there.
 pub(in crate::replication::quorum) async fn forget(
     handles: &Handles,
     collection: &Collection,
@@ -61,7 +62,8 @@ pub(in crate::replication::quorum) async fn forget(
     Ok(())
 }
 
-/// Takes over a peer's floor, up to which everything that it has is here, and the live rows of `forgotten` are not there.
+/// Adopts a peer's floor. All of the peer's rows up to it are here. `forgotten` are the live local keys that the peer no
+/// longer has.
 pub(in crate::replication::quorum) async fn adopt(
     handles: &Handles,
     open: Arc<Shard>,
@@ -88,7 +90,7 @@ async fn raise(handles: &Handles, open: Arc<Shard>, floor: Ballot, forgotten: Ve
     raised(handles, shard, floor).await
 }
 
-/// A restart finds refusals in the journal that floors had taken over: these need not be kept any more.
+/// After a restart, drops the journal's refusals that a GC floor already covers.
 pub(super) async fn let_go_of_refusals(handles: &Handles) -> Result<(), HelperError> {
     let refusals = handles.ask(|reply| Input::Floors(Floors::Refusals { reply })).await?;
     for shard in refusals.ok_or(HelperError::Stopping)? {
@@ -103,7 +105,7 @@ async fn raised(handles: &Handles, shard: ShardId, floor: Ballot) -> Result<(), 
     handles.inputs.send(Input::Floors(Floors::Raised { shard, floor })).await.map_err(|_| HelperError::Stopping)
 }
 
-/// All other replicas, where this node is to see to the shard and all can be asked.
+/// All other replicas, if this node is to collect the shard and all of them are reachable.
 pub(super) async fn replicas(handles: &Handles, shard: &ShardId) -> Result<Option<Replicas>, HelperError> {
     let asked = |reply| Input::Floors(Floors::Replicas { shard: shard.clone(), reply });
     handles.ask(asked).await?.ok_or(HelperError::Stopping)

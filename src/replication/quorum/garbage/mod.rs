@@ -1,6 +1,8 @@
-//! Forgetting what nobody sees any more: deletions that are old enough (rule 10), which `collect` has forgotten on all replicas and
-//! `floors` on this one, and values that have expired (rule 15), which `expire` deletes, and `expiry_backlog` where they pile up. `orphans` deletes the pages of
-//! collections that are gone.
+//! Garbage collection of data that no client can see any more.
+//!
+//! - Old tombstones (rule 10): `collect` coordinates their removal on all replicas, and `floors` is each replica's part.
+//! - Expired values (rule 15): `expire` deletes them, and `expiry_backlog` helps if they pile up.
+//! - Pages of collections that are gone: `orphans` deletes them.
 
 pub(super) mod collect;
 pub(super) mod expire;

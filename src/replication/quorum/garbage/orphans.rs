@@ -1,7 +1,10 @@
-//! Deletes the pages of collections that were deleted, replaced or cut, in the background. So those writes cost one row each.
+//! Deletes, in the background, the pages of large collections that were deleted, replaced or trimmed. So each of those writes costs
+//! only one row.
 //!
-//! The home of an anchor does it. A life that has left its key never comes back, so a sweep may stop anywhere and be repeated by any
-//! node. Pages go from the leaves up, and the anchor last: what is left can always be found. It only deletes, which a full disk allows.
+//! A *life* is one generation of a paged collection, and its *anchor* is a row that names the key that owns it. The anchor's home runs
+//! the sweep. A generation that has left its key never comes back, so a sweep may stop anywhere and be repeated by any node. Pages are
+//! deleted from the leaves up and the anchor last, so the rest can always be found. A sweep only deletes, which works on a full disk
+//! too.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,24 +28,26 @@ use crate::telemetry;
 use crate::types::{Ballot, Key, ShardId, Value};
 
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// The next look at any shard waits so many times as long as the last took, unless there is a backlog or little room.
+/// Before it scans the next shard, the task sleeps this many times as long as the last scan took, unless there is a
+/// backlog or little disk space.
 const NODE_REST: u32 = 20;
 const NODE_REST_MAX: Duration = Duration::from_secs(10);
-/// When to look again at what was left to another node, or has failed.
+/// When to recheck work that was left to another node, or that failed.
 const LOOK_AGAIN_AFTER: Duration = Duration::from_secs(10);
-/// How many anchors one look takes up, and how many are swept at once.
+/// How many anchors one scan returns, and how many are swept at once.
 const ANCHORS_MAX: usize = 1_024;
 const AT_ONCE_MAX: usize = 8;
-/// From so many anchors on, the sweep does not rest, and the shard's writers are slowed to its pace.
+/// With at least this many anchors, the sweep does not pause, and the shard's writers are throttled to its pace.
 const BACKLOG_MIN: usize = 256;
-/// After so long other shards have their turn.
+/// The time slice of one shard.
 const TURN_MAX: Duration = Duration::from_secs(10);
-/// No further page joins a deletion of so many bytes: votes carry them.
+/// A deletion takes no further pages once it has this many bytes, because votes carry them.
 const GROUP_BYTES: u64 = 256 * 1024;
-/// What the deletion of a page is taken to free, by a node that only hears of it.
+/// The bytes that a node assumes to be freed when it only hears of a page's deletion.
 const PAGE_BYTES_USUAL: u64 = 4 * 1024;
 const STEP_WITHIN: Duration = Duration::from_secs(5);
-/// How many times as long as some deletions took this node rests after them, unless there are many anchors or little room.
+/// After a deletion the task sleeps this many times as long as it took, unless there are many anchors or little disk
+/// space.
 const REST: u32 = 2;
 const REST_MAX: Duration = Duration::from_millis(100);
 
@@ -106,7 +111,7 @@ async fn turn(handles: &Handles, shard: &ShardId) -> Result<SweepTurn, HelperErr
         let sweep = Sweep { handles, open, throttle, anchor: (key, upd), owner: None };
         sweep.run(value.unwrap_or_default())
     };
-    // One that fails stops no other. Where many do, there is no quorum.
+    // One failed sweep does not stop the others. Many failures mean that there is no quorum.
     let ended = stream::iter(orphans).map(sweep).buffer_unordered(AT_ONCE_MAX);
     let failures = ended.filter_map(|ended| std::future::ready(ended.err())).take(AT_ONCE_MAX);
     let again_after = match tokio::time::timeout(TURN_MAX, failures.collect::<Vec<_>>()).await.as_deref() {
@@ -120,7 +125,7 @@ async fn turn(handles: &Handles, shard: &ShardId) -> Result<SweepTurn, HelperErr
     Ok(SweepTurn { look_took, again_after })
 }
 
-/// The turn of a node that is no replica. Its copy shows the backlog of all homes.
+/// Throttles writers on a node that is not a replica. Its copy shows the backlog of all homes.
 async fn slow_writers(handles: &Handles, shard: &ShardId) -> Result<SweepTurn, HelperError> {
     let (began, mut throttle) = (handles.clock.monotonic(), None);
     let mut turn = SweepTurn { look_took: Duration::ZERO, again_after: Some(LOOK_AGAIN_AFTER) };
@@ -140,18 +145,18 @@ async fn slow_writers(handles: &Handles, shard: &ShardId) -> Result<SweepTurn, H
     Ok(turn)
 }
 
-/// Of one anchor, or one note on pages that were cut off.
+/// The sweep of one anchor, or of one note about pages that were trimmed off.
 ///
-/// Each deletion is a transaction with the anchor, and the first also with its key. So a copy that has a deletion and still shows the
-/// collection is torn (rule 17), and no backup is taken of it.
+/// Each deletion is a transaction that includes the anchor, and the first one also includes the owner's key. So a copy that has a
+/// deletion but still shows the collection counts as inconsistent (rule 17), and is not backed up.
 struct Sweep<'a> {
     handles: &'a Handles,
     open: &'a Arc<Shard>,
-    /// Of a shard with a backlog.
+    /// Set if the shard has a backlog.
     throttle: Option<&'a Throttle>,
-    /// With its version.
+    /// The anchor's key and version.
     anchor: (Key, Ballot),
-    /// Until something was deleted.
+    /// The key that owned the collection. Cleared after the first deletion.
     owner: Option<Key>,
 }
 
@@ -162,7 +167,8 @@ impl Sweep<'_> {
             Some((life, Some(page))) => self.pages(life, page, u8::MAX, Some(value.as_bytes().to_vec())).await?,
             Some((life, None)) => {
                 let Some(owner) = owner_in(&value) else { return Ok(()) };
-                // In this order: the anchor named the owner before that was read, and after. A `RENAME` rewrites it.
+                // The order matters: the anchor must name this owner both before and after the owner is read. A
+                // `RENAME` rewrites the anchor.
                 let is_owned = self.read(owner.clone()).await?.is_some_and(|row| life_of(&row.value) == Some(life));
                 if is_owned || self.read(anchor.clone()).await?.is_none_or(|row| row.upd != version) {
                     return Ok(());
@@ -178,7 +184,8 @@ impl Sweep<'_> {
         self.delete(vec![anchor]).await
     }
 
-    /// Deletes a page and all below it. While its life goes on, only the version with `stamp` says which pages those are.
+    /// Deletes a page and all pages below it. If its generation is still live, only the page version `stamp` says which
+    /// pages those are.
     fn pages(
         &mut self,
         life: Life,
@@ -209,7 +216,8 @@ impl Sweep<'_> {
         })
     }
 
-    /// Deletes the pages of an ended life to which no other leads, as in a tree that has lost one.
+    /// Deletes the remaining pages of an ended generation, which no other page points to, as in a tree that has lost a
+    /// page.
     async fn rest_of(&mut self, life: Life) -> Result<(), SweepError> {
         loop {
             let copy = Arc::clone(self.open);
@@ -244,7 +252,7 @@ impl Sweep<'_> {
         counter!(telemetry::SWEPT_PAGES).increment(deleted as u64);
         let freed = outcomes.iter().take(pages).filter_map(|outcome| outcome.before.as_ref());
         let freed: u64 = freed.map(|row| row.value.as_bytes().len() as u64).sum();
-        // Half of it, so that the backlog shrinks.
+        // Grant half of what was freed, so that the backlog shrinks.
         self.throttle.iter().for_each(|throttle| throttle.grant(freed / 2 + ROW_OVERHEAD_BYTES));
         if self.throttle.is_none() && self.handles.manager.room() == Room::Plenty {
             tokio::time::sleep((self.handles.clock.monotonic().saturating_sub(began) * REST).min(REST_MAX)).await;

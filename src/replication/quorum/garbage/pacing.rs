@@ -1,11 +1,12 @@
-//! Slows this node's writers of a shard to the pace at which other nodes clean it. An observer cleans nothing itself.
+//! Throttles this node's writers of a shard to the pace at which other nodes delete its garbage. An observer deletes
+//! none itself.
 
 use std::time::Duration;
 
 use crate::store::{Shard, Throttle};
 
 const GRANT_EVERY: Duration = Duration::from_millis(20);
-/// After so many grants the backlog is looked at anew.
+/// After this many grants the backlog is measured again.
 const GRANTS: usize = 10;
 
 /// For a moment, grants credit for each deletion that this copy hears of, as if it freed `bytes_each`.
@@ -14,7 +15,7 @@ pub(super) async fn follow_deletions(copy: &Shard, throttle: &Throttle, of_pages
     for _ in 0..GRANTS {
         tokio::time::sleep(GRANT_EVERY).await;
         let before = std::mem::replace(&mut seen, copy.deletions(of_pages));
-        // Less than all of it, so that the backlog shrinks.
+        // Grant less than was freed, so that the backlog shrinks.
         throttle.grant((seen - before) * bytes_each * 3 / 4);
     }
 }

@@ -1,4 +1,5 @@
-//! Whose turn it is: orgs take turns, and so do the shards of each. Pure.
+//! A two-level round-robin queue for background work: it alternates between orgs, and between the shards of each org. A
+//! *turn* is one time slice for one shard. Pure.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -12,7 +13,7 @@ pub(super) struct Rota {
     lines: BTreeMap<Org, OrgQueue>,
     running: Vec<ShardId>,
     running_max: usize,
-    /// Every other turn of an org goes to the shard that came last, so that it need not wait for a crowd that came before it.
+    /// Every second turn of an org goes to its newest shard, so that this need not wait behind a long queue.
     serves_both_ends: bool,
 }
 
@@ -28,7 +29,8 @@ impl Rota {
         Self { running_max: 1, ..Self::default() }
     }
 
-    /// So many turns at a time, half of them for one org, and its shards from both ends of its line.
+    /// Up to this many turns at a time, half of them for one org. An org's shards are taken from both ends of its
+    /// queue.
     pub(super) fn from_both_ends(running_max: usize) -> Self {
         Self { running_max, serves_both_ends: true, ..Self::default() }
     }
@@ -60,7 +62,7 @@ impl Rota {
         Some(shard)
     }
 
-    /// A turn of `org` cost next to nothing, so the shard that came last need not let another go first.
+    /// Records that a turn of `org` cost almost nothing, so that its newest shard need not let another go first.
     pub(super) fn discount(&mut self, org: &Org) {
         if let Some(line) = self.lines.get_mut(org) {
             line.is_last_next = self.serves_both_ends;

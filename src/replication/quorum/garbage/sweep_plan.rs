@@ -1,4 +1,5 @@
-//! When each shard is looked at for pages to sweep. Times are those of the monotonic clock. Pure.
+//! Schedules when each shard is scanned for orphaned pages (see `orphans.rs`). Times are those of the monotonic clock.
+//! Pure.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -6,7 +7,7 @@ use std::time::Duration;
 use super::rota::Rota;
 use crate::types::ShardId;
 
-/// A look reads all anchors of a shard. The next at that shard waits so many times as long as it took.
+/// A scan reads all anchors of a shard. The shard's next scan waits this many times as long as that took.
 const LOOK_REST: u32 = 100;
 const LOOK_REST_MAX: Duration = Duration::from_secs(5 * 60);
 
@@ -23,7 +24,7 @@ struct NextLook {
     is_in_rota: bool,
 }
 
-/// What a shard's turn came to.
+/// The result of one shard's time slice.
 #[derive(Clone, Copy)]
 pub(super) struct SweepTurn {
     pub(super) look_took: Duration,
@@ -42,7 +43,7 @@ impl SweepPlan {
         Self { shards: BTreeMap::new(), rota: Rota::in_order() }
     }
 
-    /// Takes note of the shards that have `changed`, and lines up all whose time has come.
+    /// Records the shards that have `changed`, and queues all that are due.
     pub(super) fn update(&mut self, now: Duration, changed: impl IntoIterator<Item = ShardId>) {
         for shard in changed {
             self.shards.entry(shard).or_default().due = Some(now);

@@ -1,13 +1,14 @@
-//! Changing the voters (docs/protocol.md, *Epochs*), by whichever node is asked to; what one began, any other ends.
+//! Changes the set of voters (docs/protocol.md, *Epochs*) through a *joint epoch*, in which old and new voters decide together.
+//! Any node can start a change, and any voter can finish it.
 //!
 //! ```text
 //!   add, remove, replace ─► new voter level ─► register: joint epoch ─► scan.rs, on every new voter ─► register: new epoch
 //!                           (order here)      └──────────────── any voter goes on from here ─────────────────┘
 //! ```
 //!
-//! Each write of the register is conditional on what it was read as, so that two nodes that drive the same change, or different
-//! ones, do no harm. Besides what it is asked for, a node does three things on its own: it has itself registered where it is
-//! no member, it ends a change that is under way, and it replaces a voter's disk that was lost.
+//! Each write of the register is a compare-and-swap, so that two nodes that drive the same change, or different ones, do no
+//! harm. A node also does three things unasked: it registers if it is not a member, it finishes a change in progress, and it
+//! replaces a voter's disk that was lost.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -31,17 +32,17 @@ use crate::replication::quorum::catch_up::rows::With;
 use crate::replication::quorum::handles::{Handles, HelperError, connected};
 use crate::types::{NodeId, ShardId, StorageId};
 
-/// Orders that wait.
+/// Maximum number of queued requests.
 pub(in crate::replication::quorum) const ORDERS_MAX: usize = 4;
 /// How often a node looks whether there is something to do.
 const LOOK: Duration = Duration::from_millis(250);
-/// How long what a recovery gave up stays in the status at least, where its caller reads it. The log keeps it.
+/// How long the losses of a recovery stay in the status at least, for its caller to read. The log keeps them.
 const RECOVERY_SHOWN: Duration = Duration::from_secs(2);
-/// How much longer each further voter leaves it to those before it.
+/// The extra delay per rank with which a voter leaves the work to the voters before it.
 const PRECEDENCE: Duration = Duration::from_secs(2);
-/// How long a disk must be away, and its node there with another, before that takes its place.
+/// How long a node must be connected with a new disk, and its old disk absent, before the new one replaces it.
 const LOST_FOR: Duration = Duration::from_secs(2);
-/// How long one may take to say with which disk another is connected: the node that asked for a slot waits.
+/// Timeout for asking a voter with which disk a node is connected. The node that asked for a slot waits meanwhile.
 const TWIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// What a node is asked for.
@@ -53,7 +54,7 @@ pub(in crate::replication::quorum) enum VoterOrder {
     Recover(oneshot::Sender<Result<(), ChangeError>>),
 }
 
-/// Serves orders, and does what is due without one. Ends with the driver.
+/// Serves requests, and does the work that is due without one. Ends with the driver.
 pub(in crate::replication::quorum) async fn serve(mut orders: mpsc::Receiver<VoterOrder>, handles: Handles) {
     let mut look = tokio::time::interval(LOOK);
     look.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -104,7 +105,7 @@ pub(in crate::replication::quorum) async fn serve(mut orders: mpsc::Receiver<Vot
     }
 }
 
-/// Since when something has been waiting to be done by any node, and what was said last of the cluster's founding.
+/// The work that is due and since when, and the last logged state of the cluster's founding.
 #[derive(Debug, Default)]
 struct Due(Option<(Chore, Duration)>, Option<Founding>);
 
@@ -161,7 +162,7 @@ impl Due {
         }
         let done = match &task {
             Chore::Finish(_) => finish(handles, &membership).await,
-            // It could not end, and would stand in the way of every other. `status` says what is missing.
+            // This change could not finish, and would block every other. `status` says what is missing.
             Chore::Replace(change) if cannot_end(&membership, change, &connected) => Ok(()),
             Chore::Replace(change) => write(handles, |now| now.begin(change).map_err(refused(change))).await.map(drop),
             Chore::Bind => write(handles, |now| Ok(Some(now.clone()))).await.map(drop),
@@ -190,12 +191,12 @@ fn task(membership: &Membership, connected: &BTreeSet<usize>) -> Option<Chore> {
     (is_unbound && all_there && several && membership.epoch() >= FIRST_EPOCH).then_some(Chore::Bind)
 }
 
-/// Writes down the first configuration, where that is for this node to do and none of the others has heard of one since they
-/// connected. Nobody votes without it, so that it is as good as chosen.
+/// Writes the first configuration, if that is this node's job and no other node has heard of one since it connected. No node
+/// votes without a configuration, so this one can be treated as chosen.
 async fn found(handles: &Handles, membership: &Membership) {
     let (before, me) = (handles.greeter.founding(), handles.greeter.node());
     let voters = match &before {
-        // One that was lost a moment ago included.
+        // This includes a voter that disconnected a moment ago.
         Some(Founding::Found(first)) => first.voter_names().into_iter().filter(|voter| *voter != me).collect(),
         _ => known_voters(handles, membership),
     };
@@ -206,7 +207,7 @@ async fn found(handles: &Handles, membership: &Membership) {
             .inspect_err(|error| tracing::debug!(%peer, %error, "asking for the configuration"))
     });
     let has_heard_all = futures_util::future::join_all(asked).await.iter().all(Result::is_ok);
-    // A node that has come while the others were asked has yet to be.
+    // A node that connected while the others were being asked has not been asked yet.
     let is_as_before = |now: &Founding| before.as_ref() == Some(now);
     let founding = handles.greeter.founding().filter(|now| has_heard_all && is_as_before(now));
     let Some(Founding::Found(first)) = founding else { return };
@@ -216,7 +217,7 @@ async fn found(handles: &Handles, membership: &Membership) {
     }
 }
 
-/// The voters that are connected; one that knows of none asks whom it knows.
+/// The connected voters, or all connected nodes if no voter is connected.
 fn known_voters(handles: &Handles, membership: &Membership) -> Vec<NodeId> {
     let links: BTreeSet<NodeId> = handles.transport.links().into_iter().map(|link| link.node).collect();
     let voters: Vec<_> = membership.voter_names().into_iter().filter(|voter| links.contains(voter)).collect();
@@ -240,9 +241,9 @@ async fn have_registered(handles: &Handles, membership: &Membership) {
     }
 }
 
-/// Refuses a disk a slot while a process of the same name is connected to another voter on another disk: each of the two
-/// would have itself put in the other's place, without end. A voter that does not answer knows of none. Of two that both have
-/// no slot, the lower disk gets one.
+/// Refuses to give a disk a slot while a process with the same name and another disk is connected to another voter. The two
+/// would keep replacing each other forever. A voter that does not answer counts as knowing no such process. If neither has a
+/// slot, the lower disk ID gets one.
 async fn refuse_twin(handles: &Handles, node: &NodeId, disk: StorageId) -> Result<(), ChangeError> {
     let membership = handles.membership.borrow().clone();
     let voters = known_voters(handles, &membership).into_iter().filter(|voter| voter != node);
@@ -270,13 +271,13 @@ pub(in crate::replication::quorum) async fn register(
     registrar::order(registrar, MemberChange::Join(node.clone(), disk)).await
 }
 
-/// True where the change is to be made, false where all is as wished.
+/// Validates a change. Returns true if it has to be made, and false if there is nothing to do.
 async fn check(handles: &Handles, change: &VoterChange) -> Result<bool, ChangeError> {
     let Registered { membership, .. } = read(handles).await?;
     if let Some(next) = membership.begin(change).map_err(refused(change))? {
         return decides(handles, &next).await.map(|()| true);
     }
-    // A voter that came back with another disk gets its vote without an order, if it can.
+    // A voter that came back with another disk gets its vote automatically, if that is possible.
     if let VoterChange::Add(node) = change
         && let Ok(Some(next)) = membership.begin(&VoterChange::Replace { node: node.clone(), with: None })
     {
@@ -285,7 +286,7 @@ async fn check(handles: &Handles, change: &VoterChange) -> Result<bool, ChangeEr
     Ok(false)
 }
 
-/// Whether the voters that are to decide from then on are there: once the joint epoch has begun there is no way back.
+/// Checks that the voters needed to decide under the next configuration are connected. A joint epoch cannot be undone.
 async fn decides(handles: &Handles, next: &Membership) -> Result<(), ChangeError> {
     let connected = connected(handles).await;
     let Some(told) = next.cannot_decide(|slot| connected.contains(&slot)) else { return Ok(()) };
@@ -296,7 +297,7 @@ async fn decides(handles: &Handles, next: &Membership) -> Result<(), ChangeError
     )))
 }
 
-/// Lets the new voter get level, then begins.
+/// Lets the new voter catch up, then starts the joint epoch.
 async fn begin(handles: Handles, change: VoterChange) {
     let say = |step: String, failed: bool| say(&handles, &change.to_string(), step, failed);
     let next = handles.membership.borrow().begin(&change);
@@ -315,8 +316,7 @@ async fn begin(handles: Handles, change: VoterChange) {
     }
 }
 
-/// Has the voters that are to replicate more than they do copy it, so that the joint epoch is short, and looks whether it can be
-/// left again.
+/// Makes the voters that gain shards copy them first, so that the joint epoch is short. Then checks that the epoch could finish.
 async fn prepare(
     handles: &Handles,
     change: &VoterChange,
@@ -334,7 +334,7 @@ async fn prepare(
             Err(error) if change.needs(node) => {
                 return Err(format!("{node} could not copy what a majority has: {error}; nothing was changed"));
             }
-            // It will have to copy the more when it compares.
+            // The node will have more to copy when it compares rows.
             Err(error) => tracing::info!(%node, error, "copying what it is to replicate"),
             Ok(()) => {}
         }
@@ -342,7 +342,7 @@ async fn prepare(
     decides(handles, next).await.map_err(|why| why.to_string())
 }
 
-/// Waits until a node has all that a majority has of what it is to replicate and does not yet.
+/// Waits until a node has caught up with a majority on the shards that it gains.
 async fn level(handles: &Handles, next: &Membership, node: &NodeId) -> Result<(), String> {
     if handles.greeter.node() == *node {
         return catch_up::level::all(handles, next).await.map_err(|why| why.to_string());
@@ -350,7 +350,7 @@ async fn level(handles: &Handles, next: &Membership, node: &NodeId) -> Result<()
     With::new(node, handles).wait_level(next).await.map_err(|error| error.to_string())
 }
 
-/// Ends a joint epoch where its new voters know what the old ones chose.
+/// Ends a joint epoch if its new voters know what the old ones chose.
 async fn finish(handles: &Handles, membership: &Membership) -> Result<(), ChangeError> {
     let level_with = scan::ask_all(handles, membership).await;
     let has_compared = |new, old| scan::has_compared(&level_with, membership.epoch(), new, old);

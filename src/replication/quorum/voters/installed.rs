@@ -1,5 +1,5 @@
-//! The configuration that a node goes by when it starts: what its disk says, or what the configuration file does where the
-//! cluster has never written one down.
+//! The configuration that a node starts with: the one on its disk, or the one from the configuration file if the cluster
+//! has never written one.
 
 use crate::cluster::membership::{InvalidMembership, Membership};
 use crate::replication::journal::{JournalError, Recovered};
@@ -16,13 +16,13 @@ pub(in crate::replication::quorum) fn configuration_address() -> Address {
 #[derive(Debug, Clone)]
 pub struct Installed {
     pub membership: Membership,
-    /// None where nobody has written one down yet.
+    /// `None` if no configuration has been written yet.
     pub(in crate::replication::quorum) row: Option<StoredRow>,
 }
 
 impl Installed {
-    /// Reads it from the shard file, or from what the journal knew to be chosen where that is newer; `first` where there is
-    /// none.
+    /// Reads the configuration from the shard file, or from the journal's chosen records if those are newer. Falls back to
+    /// `first`.
     pub async fn read(manager: &Store, recovered: &Recovered, first: Membership) -> Result<Self, StartError> {
         let Address { shard, key } = configuration_address();
         let stored = match manager.find(&shard).await? {
@@ -52,10 +52,10 @@ pub enum StartError {
     /// The shard of the cluster's configuration cannot be opened.
     #[error(transparent)]
     Store(#[from] store::Error),
-    /// It holds something else.
+    /// The stored configuration cannot be decoded.
     #[error("{shard}: the cluster's configuration: {why}; start the version that wrote it")]
     Configuration {
-        /// Where it stands.
+        /// The shard that holds it.
         shard: ShardId,
         /// What is wrong with it.
         why: InvalidMembership,

@@ -1,7 +1,12 @@
-//! The voters: the configuration that a node starts with (`installed`), its register (`register`), changing it (`changes`), the
-//! comparison of rows that every change waits for (`scan`), and the ways out where too much is lost for that (`recovery`).
-//! The same register holds the protocol level (`protocol_level`) and the observers (`registrar`). In Kubernetes, `reconcile` orders
-//! the changes.
+//! Manages the set of voters. It is part of the cluster configuration, which is stored in one Paxos register.
+//!
+//! - `installed`: the configuration that a node starts with.
+//! - `register`: reads and writes the configuration.
+//! - `changes`: adds, removes and replaces voters.
+//! - `scan`: the comparison of rows that every change waits for.
+//! - `recovery`: continues if too much is lost for a normal change.
+//! - `protocol_level` and `registrar`: the protocol level and the observers, which the same register holds.
+//! - `reconcile`: requests the changes in Kubernetes.
 
 pub(super) mod changes;
 pub(super) mod installed;

@@ -25,7 +25,7 @@ use crate::types::{NodeId, StorageId};
 
 /// Requests that wait for a level: as many as may wait for the driver.
 pub(in crate::replication::quorum) const ORDERS_MAX: usize = 16_384;
-/// How long a voter may take to tell of the hellos it has seen. A client waits meanwhile.
+/// Timeout for a voter to report the hellos that it has seen. A client waits meanwhile.
 const CENSUS_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(in crate::replication::quorum) type RaiseOrder = (ProtocolLevel, oneshot::Sender<Result<(), Rejection>>);
@@ -109,7 +109,7 @@ async fn raise(handles: &Handles, level: ProtocolLevel) -> Result<(), Rejection>
     Ok(())
 }
 
-/// Finds out which version each member spoke last. Refuses at once where a connected one is too old.
+/// Finds out which version each member spoke last. Refuses at once if a connected one is too old.
 async fn take_census(handles: &Handles, level: ProtocolLevel) -> Result<VersionCensus, Rejection> {
     let (membership, me, mut census) = (handles.greeter.membership(), handles.greeter.node(), VersionCensus::default());
     HellosSeen::here(handles).add_to(&mut census, &membership);

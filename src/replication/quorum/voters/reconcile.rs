@@ -1,7 +1,8 @@
-//! Keeps the voters the same as the pods of a `StatefulSet`, by ordinary orders. `cluster/wanted.rs` decides on them.
+//! Keeps the voters equal to the pods of a `StatefulSet` by requesting ordinary changes of voters. `cluster/wanted.rs` decides
+//! which.
 //!
-//! The number of replicas is read anew before each order, and all nodes read the same object. So none acts on a setting that a
-//! rollout has yet to replace, and a node that cannot read it orders nothing.
+//! The number of replicas is read again before each change, and all nodes read the same object. So no node acts on a setting
+//! that a rollout has yet to replace, and a node that cannot read the object requests nothing.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -18,11 +19,11 @@ use crate::types::{NodeId, Slot};
 /// The pause between two rounds: at rest, and while a change is due or the node stops.
 const PAUSE: Duration = Duration::from_secs(3);
 const BUSY_PAUSE: Duration = Duration::from_millis(500);
-/// How much longer each further voter leaves a removal to those before it.
+/// The extra delay per rank with which a voter leaves a removal to the voters before it.
 const PRECEDENCE: Duration = Duration::from_secs(2);
 /// How long a pod whose vote was taken by hand, or by a hook, waits before it asks again: it may be about to go.
 const REMOVED_PAUSE: Duration = Duration::from_secs(20);
-/// After so many failed reads in a row, a voter that is told to stop goes by the replicas that it read last.
+/// After this many failed reads in a row, a stopping voter uses the number of replicas that it read last.
 const FAILED_READS_MAX: usize = 4;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -32,7 +33,7 @@ enum Departure {
     Allowed,
 }
 
-/// One pod's part in it.
+/// The reconciliation loop of one pod.
 pub(crate) struct Reconciler {
     set: String,
     departure: watch::Sender<Departure>,
@@ -42,13 +43,13 @@ pub(crate) struct Reconciler {
 /// What one round leaves to the next.
 #[derive(Default)]
 struct RoundMemory {
-    /// As last read.
+    /// The number of replicas, as last read.
     replicas: usize,
     failed_reads: usize,
     /// The change that is due, and for how long it has been.
     due: Option<(VoterChange, Duration)>,
     has_voted: bool,
-    /// This node has ordered its own vote, which may come at any moment.
+    /// This node has requested its own vote, which may arrive at any moment.
     awaits_vote: bool,
 }
 
@@ -64,10 +65,10 @@ impl Reconciler {
         self.scaling.lock().clone()
     }
 
-    /// Waits until no scale-down needs this node's vote. It orders nothing afterwards.
+    /// Waits until no scale-down needs this node's vote. It requests no changes afterwards.
     pub(crate) async fn depart(&self) {
         self.departure.send_replace(Departure::Asked);
-        // The sender is our own.
+        // Cannot fail: this reconciler holds the sender.
         let _ = self.departure.subscribe().wait_for(|departure| *departure == Departure::Allowed).await;
     }
 
@@ -79,7 +80,7 @@ impl Reconciler {
         let (mut memory, mut departure) = (RoundMemory::default(), self.departure.subscribe());
         let mut installed = replicator.membership();
         loop {
-            // Before the read: a scale-down that has caused the signal is then seen.
+            // Check the signal before the read, so that the read sees the scale-down that caused it.
             let is_stopping = *departure.borrow_and_update() != Departure::NotAsked;
             let read = read_replicas().await;
             let epoch = installed.borrow().epoch();
@@ -97,7 +98,7 @@ impl Reconciler {
         }
     }
 
-    /// Orders what is due. True if this node must not stop yet.
+    /// Requests the change that is due. Returns true if this node must not stop yet.
     async fn round(
         &self,
         replicator: &QuorumReplicator,

@@ -1,5 +1,5 @@
-//! `cluster recover --force`: going on without what is lost for good (docs/protocol.md, *Recovery*). It may lose acknowledged
-//! writes, so nothing here runs without an operator's order.
+//! `cluster recover --force`: continues without disks or files that are permanently lost (docs/protocol.md, *Recovery*). It
+//! may lose acknowledged writes, so nothing here runs without an operator's command. What is done depends on what is lost:
 //!
 //! ```text
 //!   a majority of the voters ─────────► fetch what the other survivors have ─► this node decides alone
@@ -27,9 +27,9 @@ use crate::replication::quorum::input::{Lost, Voters};
 use crate::store::{self, Rejection};
 use crate::types::{NodeId, ShardId};
 
-/// How often a step that is waited for is looked at.
+/// Poll interval while a step is waited for.
 const LOOK: Duration = Duration::from_millis(100);
-/// How many looks the driver gets to notice a failed file, and readers to let go of it.
+/// How many polls the driver gets to notice a failed file, and readers get to release it.
 const LOOKS_MAX: usize = 100;
 
 const IN_REACH: &str = "a majority of the voters is in reach; to replace a disk, see `cluster replace`. A node that was just \
@@ -55,7 +55,7 @@ impl GivenUp {
     }
 }
 
-/// Takes the way out that gives up least, and says what that was.
+/// Runs the kind of recovery that loses least, and reports what may be lost.
 pub(super) async fn recover(handles: &Handles) -> Result<(), ChangeError> {
     let mut recovery = Recovery { handles, losses: Vec::new() };
     let recovered = recovery.run().await;
@@ -70,7 +70,7 @@ pub(super) async fn recover(handles: &Handles) -> Result<(), ChangeError> {
     recovered
 }
 
-/// The three lines of the picture above.
+/// The three kinds of recovery in the diagram at the top of this file.
 enum WayOut {
     Alone,
     Survivors,
@@ -114,7 +114,7 @@ impl Recovery<'_> {
             |voter: &Member| greeter.connected(&voter.node).is_some_and(|disk| !voter.is(&voter.node, disk));
         let may_come = membership.voters().any(|voter| !is_there(voter.replica()) && !has_other_disk(voter));
         let has_lost = !self.handles.lost.borrow().is_empty();
-        // Damage that is not known yet would heal without any loss (rule 13).
+        // Damage that is not yet detected would be repaired without loss (rule 13).
         let would_heal = away.len() < membership.placement().spare();
         match (has_lost, may_come) {
             (true, true) => Err(ChangeError::NotLost(MAY_HAVE_MORE)),
@@ -143,7 +143,7 @@ impl Recovery<'_> {
         self.losses.push(loss);
     }
 
-    /// Has damaged files count as lost: no new voter could copy them.
+    /// Marks damaged files as lost, because no new voter could copy them.
     async fn find_damage(&self) -> Result<(), ChangeError> {
         self.step("checking this node's files".to_owned());
         let manager = self.handles.manager.clone();
@@ -171,7 +171,7 @@ impl Recovery<'_> {
                 self.give_up(format!("Not all that {peer} has could be fetched ({error}): restore its backup"));
             }
         }
-        // As good as chosen: by the operator's decision.
+        // The operator's decision takes the place of a vote.
         decree(handles, &alone, handles.clock.now().wall).await?;
         let mut away = voters.membership.names_of(&voters.away());
         away.retain(|node| *node != handles.greeter.node());
@@ -182,7 +182,7 @@ impl Recovery<'_> {
         self.take_as_is(&self.voters().await?).await
     }
 
-    /// Takes the votes of the voters that are away, though some shards have no majority without them.
+    /// Removes the unreachable voters, even though some shards have no majority without them.
     async fn do_without(&mut self, voters: &Voters) -> Result<(), ChangeError> {
         let (handles, lost) = (self.handles, voters.away());
         let connected = connected(handles).await;
@@ -201,7 +201,8 @@ impl Recovery<'_> {
         Ok(())
     }
 
-    /// A node that has just started, or is cut off from some, must not give up disks that run.
+    /// Refuses if another voter can reach a missing disk. A node that has just started, or is partly cut off, must not
+    /// give up live disks.
     async fn refuse_if_seen(&self, voters: &Voters) -> Result<(), ChangeError> {
         for lost in voters.away().iter().filter_map(|slot| voters.membership.member(*slot)) {
             let greeter = &self.handles.greeter;
@@ -222,7 +223,7 @@ impl Recovery<'_> {
         Ok(())
     }
 
-    /// The shards that have lost a majority of their replicas, as far as the survivors tell of them. The log names each.
+    /// The shards that have lost a majority of their replicas, as far as the survivors know of them. The log names each.
     async fn without_majority(&self, voters: &Voters) -> BTreeSet<ShardId> {
         let (manager, lost) = (self.handles.manager.clone(), voters.away());
         let mut shards = BTreeSet::from_iter(blocking(move || manager.all_shards()).await.unwrap_or_default());
@@ -267,7 +268,7 @@ impl Recovery<'_> {
         }
     }
 
-    /// Has this node vote again on shards whose files failed here, with whatever the new ones and the peers have.
+    /// Resumes voting on the shards whose files failed here, with whatever rows the new files and the peers have.
     async fn take_as_is(&mut self, voters: &Voters) -> Result<(), ChangeError> {
         let lost = self.renew_lost().await?;
         if lost.is_empty() {
@@ -289,7 +290,7 @@ impl Recovery<'_> {
     /// Sets the files aside that have failed, and returns their shards.
     async fn renew_lost(&self) -> Result<BTreeSet<ShardId>, ChangeError> {
         let lost = self.handles.lost.borrow().clone();
-        // Before the journal may forget what was in them.
+        // The loss must be durable before the journal may drop what was in the files.
         self.handles.ask(|done| Input::Lost(Lost::Noted { done })).await.map_err(unavailable)?;
         for shard in &lost {
             for looks_left in (0..LOOKS_MAX).rev() {

@@ -16,17 +16,18 @@ use crate::types::{Ballot, Value};
 
 /// How long one read or write of the register may take.
 pub(super) const REGISTER_TIMEOUT: Duration = Duration::from_secs(5);
-/// How often a write is tried that another one came before.
+/// How often a write is tried if concurrent writes get in first.
 const WRITES_MAX: usize = 8;
 
 /// What is written in the register.
 pub(super) struct Registered {
     pub(super) membership: Membership,
-    /// None where nothing is.
+    /// `None` if the register is empty.
     upd: Option<Ballot>,
 }
 
-/// Goes by this configuration, and tells it, with no vote: in a round of that time, or above what this node knows.
+/// Installs and spreads this configuration without a vote. Its ballot is of the given time, or above the stored one if
+/// that is higher.
 pub(super) async fn decree(handles: &Handles, membership: &Membership, wall: i64) -> Result<(), ChangeError> {
     let slot = membership.slot_of(&handles.greeter.node(), handles.greeter.figures().storage_id);
     let Some(slot) = slot else { return Err(ChangeError::NotLost("this node would have no slot")) };
@@ -43,7 +44,7 @@ pub(super) async fn decree(handles: &Handles, membership: &Membership, wall: i64
     installed.ok_or_else(|| unavailable("the configuration could not be written to this disk"))
 }
 
-/// What is in the register, or what it begins with.
+/// Reads the configuration from the register, or returns the initial one if the register is empty.
 pub(super) async fn read(handles: &Handles) -> Result<Registered, ChangeError> {
     let outcome = propose(handles, Update::read()).await?;
     let first = handles.greeter.membership().raised_to(handles.greeter.protocol_level());
@@ -56,7 +57,8 @@ pub(super) async fn read(handles: &Handles) -> Result<Registered, ChangeError> {
     }
 }
 
-/// Writes what `change` makes of what is in the register, unless it makes nothing; and waits until this node goes by it.
+/// Applies `change` to the configuration by compare-and-swap, and waits until this node has installed the result. Writes
+/// nothing if there is no change.
 pub(super) async fn write(
     handles: &Handles,
     change: impl Fn(&Membership) -> Result<Option<Membership>, ChangeError>,
@@ -94,7 +96,7 @@ async fn propose(handles: &Handles, update: Update) -> Result<update::Outcome, C
     }
 }
 
-/// Says how a change stands, where that is news.
+/// Publishes and logs the status of a change, if it differs from the last one.
 pub(super) fn say(handles: &Handles, change: &str, step: String, failed: bool) {
     let status = Some(ChangeStatus { change: change.to_owned(), step, failed });
     handles.progress.send_if_modified(|known| {

@@ -1,6 +1,6 @@
-//! Keeps the list of observers: gives slots, and strikes off those that leave or have vanished.
+//! Maintains the list of observers: assigns slots, and removes observers that leave or have vanished.
 //!
-//! All that is asked meanwhile goes into one write, so a fleet that starts or ends at once does not contend for the register.
+//! All queued requests go into one write, so a fleet that starts or stops at once does not contend for the register.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -19,12 +19,12 @@ use crate::replication::quorum::handles::{Handles, connected};
 use crate::replication::wire;
 use crate::types::{NodeId, StorageId};
 
-/// Each member may have one waiting.
+/// Capacity of the request queue: one for each member.
 pub(in crate::replication::quorum) const ORDERS_MAX: usize = MEMBERS_MAX;
 const LOOK_EVERY: Duration = Duration::from_secs(10);
 /// How long a voter may take to answer.
 const ASK_TIMEOUT: Duration = Duration::from_secs(1);
-/// The pause after a write, for each member. A write costs as much as the list is long.
+/// The pause after a write, per member. The cost of a write grows with the length of the list.
 const PAUSE_PER_MEMBER: Duration = Duration::from_micros(500);
 
 pub(in crate::replication::quorum) type Registrar = mpsc::Sender<MemberOrder>;
@@ -33,7 +33,7 @@ type MemberOrder = (MemberChange, oneshot::Sender<Result<(), ChangeError>>);
 /// The request of a call. Versions before 9 refuse it.
 #[derive(Debug, Serialize, Deserialize)]
 pub(in crate::replication::quorum) enum MemberRequest {
-    /// Strike me off, on this disk.
+    /// Removes the sender, which has this disk, from the member list.
     Leave(StorageId),
     /// Answered by the slots of the connected members.
     Present,
@@ -79,7 +79,7 @@ fn check(change: &MemberChange, written: &Membership) -> Result<(), ChangeError>
     }
 }
 
-/// Strikes off the observers that no voter has seen for long. Ends with the driver.
+/// Removes the observers that no voter has seen for a long time. Ends with the driver.
 pub(in crate::replication::quorum) async fn strike_vanished(handles: Handles) {
     let mut absences = Absences::default();
     loop {
@@ -119,7 +119,7 @@ async fn present_at(voter: NodeId, handles: &Handles) -> Option<Vec<usize>> {
     Some(wire::decode(&answers.recv().await?.ok()?).unwrap_or_default())
 }
 
-/// Has this node struck off the list once it `ends`, unless it has a vote. If that fails it counts as vanished.
+/// Deregisters this node once it `ends`, unless it has a vote. If that fails, it is later removed as vanished.
 pub(in crate::replication::quorum) async fn leave(mut ends: mpsc::Receiver<oneshot::Sender<()>>, handles: Handles) {
     let Some(_done) = ends.recv().await else { return };
     let membership = handles.greeter.membership();

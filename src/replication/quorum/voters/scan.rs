@@ -1,14 +1,15 @@
-//! What a joint epoch waits for (docs/protocol.md, *Epochs*): each of a majority of the new voters has compared its rows with a
-//! majority of the old ones, after both had installed that epoch and nothing that the old one had voted for before was
-//! open there any more. From then on whatever was chosen under the old epoch is known to a majority of the new voters.
+//! The comparison of rows that a joint epoch waits for (docs/protocol.md, *Epochs*). A majority of the new voters must each
+//! compare rows with a majority of the old voters. A comparison counts only if both sides have installed the joint epoch, and the
+//! old voter has settled all its earlier votes. After that, a majority of the new voters knows everything that was chosen under
+//! the old epoch.
 //!
-//! It also promises nothing any more that those may have promised otherwise: a round of the old epoch that got as far as a
-//! vote or two is not of those that are settled, and that vote must stay below all that the new voters choose. (Without:
-//! an old voter that is away, with such a vote at a ballot of a clock ahead of others, brings it back when those it was
-//! prepared with are gone, and undoes what was acknowledged since.)
+//! A new voter also stops promising ballots up to the ceilings of those old voters. A round of the old epoch that got only a vote
+//! or two is not among the settled ones, and its votes must stay below everything that the new voters choose. Otherwise an absent
+//! old voter could hold such a vote, with a ballot from a clock that was ahead. It could bring the vote back after the voters that
+//! had promised that ballot are gone, and so undo acknowledged writes.
 //!
-//! Every new voter compares on its own as soon as it has installed the joint epoch; the node that drives the change asks each with
-//! whom it is done. The answer is memory: after a restart a voter compares again.
+//! Every new voter compares on its own as soon as it has installed the joint epoch. The node that drives the change asks each one
+//! for its progress. Progress is kept only in memory, so after a restart a voter compares again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -41,7 +42,7 @@ pub(in crate::replication::quorum) async fn follow(handles: Handles) {
         let is_another = |now: &Membership| now.epoch() != membership.epoch() || handles.me() != me;
         tokio::select! {
             () = scanning => {}
-            // What was in a file that failed was compared in vain.
+            // If a file has failed, the rows compared into it are gone, so start over.
             _ = lost.changed() => {}
             changed = changes.wait_for(is_another) => if changed.is_err() {
                 return;
@@ -91,7 +92,7 @@ async fn compare_with(old: &Member, membership: &Membership, me: usize, handles:
     promise_above(handles, ceiling).await
 }
 
-/// Waits until nothing is open here that this node, as the voter of that slot, had voted for before the joint epoch.
+/// Waits until all votes that this node, as the voter in that slot, cast before the joint epoch are decided.
 pub(in crate::replication::quorum) async fn settle_inherited(
     handles: &Handles,
     epoch: u64,
@@ -105,13 +106,13 @@ async fn promise_above(handles: &Handles, ballot: Ballot) -> Result<(), HelperEr
     handles.ask(|done| Input::PromiseAbove { ballot, done }).await?.ok_or(HelperError::Ahead(ballot))
 }
 
-/// What the new voters say of how far they are.
+/// Asks all new voters for their progress.
 pub(super) async fn ask_all(handles: &Handles, membership: &Membership) -> BTreeMap<usize, LevelWith> {
     let new = membership.new_voters().iter().filter_map(|slot| membership.member(*slot));
     futures_util::future::join_all(new.map(|new| how_far(handles, new))).await.into_iter().flatten().collect()
 }
 
-/// With whom a new voter has compared its rows, as far as it says so.
+/// The old voters with which a new voter has compared its rows, if it answers.
 async fn how_far(handles: &Handles, new: &Member) -> Option<(usize, LevelWith)> {
     let slot = new.replica();
     if handles.greeter.slot() == Some(new.slot) {

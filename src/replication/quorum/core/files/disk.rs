@@ -1,5 +1,5 @@
-//! The core's side of the journal: one append in flight, so that what comes meanwhile shares the next sync; and giving
-//! up old segments once the shard files hold what is in them.
+//! Appends to the journal and compacts it. Only one append is in flight, so entries that arrive meanwhile share the
+//! next sync (group commit). *Compaction* removes old segments once the shard files hold their contents.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -14,20 +14,21 @@ use crate::types::ShardId;
 /// How long after a failed compaction the next is tried.
 const COMPACT_RETRY: Duration = Duration::from_secs(10);
 
-/// How often old segments are given up where room is tight.
+/// How often the journal is compacted while disk space is tight.
 const COMPACT_TIGHT_EVERY: Duration = Duration::from_secs(1);
-/// How long deletions wait behind a batch that found no room: the store gives back what it held for them.
+/// How long deletions are still taken behind a batch that found the disk full, while the store releases the space
+/// reserved for them.
 const BLOCKED_AFTER: Duration = Duration::from_millis(1_500);
 
-/// Where giving up old segments stands.
+/// The state of the journal's compaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Compaction {
     Idle,
-    /// The next append begins a new segment and repeats in it what is still needed of the old.
+    /// The next append starts a new segment, and copies into it what is still needed from the old ones.
     Due,
     /// That append is on its way; then the shard files are being synced.
     Running,
-    /// They could not be synced, and are to be tried again; the segment begun with this batch still serves.
+    /// The shard files could not be synced. The retry reuses the segment that began with this batch.
     Failed(u64),
 }
 
@@ -46,14 +47,14 @@ pub(in crate::replication::quorum) struct Appender {
     compact_after: Duration,
     memories_submitted: u64,
     memories_durable: u64,
-    /// When the last one ended, well or not.
+    /// When the last compaction ended, successfully or not.
     compacted_at: Duration,
-    /// Something was appended since the last one began.
+    /// Something was appended since the last compaction began.
     has_grown: bool,
-    /// Why a batch waits for room, and since when.
+    /// Why a batch waits for disk space, and since when.
     full: Option<(String, Duration)>,
     is_blocked: bool,
-    /// Its thread has ended: nothing will be durable any more.
+    /// The journal's thread has ended: nothing will become durable any more.
     dead: bool,
 }
 
@@ -82,12 +83,12 @@ impl Appender {
         self.full.as_ref().map(|(why, _)| why.as_str())
     }
 
-    /// Why nothing can be stored, where that has lasted: not even deletions are taken.
+    /// Why nothing can be stored, if that has lasted so long that even deletions are refused.
     pub(super) fn blocked(&self) -> Option<&str> {
         self.full().filter(|_| self.is_blocked)
     }
 
-    /// Where `room_is_wanted`, old segments go however few they are. Returns what [`Appender::on_durable`] does.
+    /// If `room_is_wanted`, compacts however few old segments there are. Returns the same as [`Appender::on_durable`].
     pub(super) fn on_slow_tick(&mut self, now: Now, room_is_wanted: bool) -> Option<u64> {
         self.is_blocked = self.full.as_ref().is_some_and(|(_, since)| now.monotonic >= *since + BLOCKED_AFTER);
         let is_time = room_is_wanted && now.monotonic >= self.compacted_at + COMPACT_TIGHT_EVERY;
@@ -108,13 +109,13 @@ impl Appender {
         self.compaction == Compaction::Due && !self.in_flight
     }
 
-    /// The compaction under way cannot end with the segment that it began.
+    /// Restarts the compaction in progress, because it cannot finish with the segment that it began.
     pub(super) fn rotate_again(&mut self) {
         self.compaction = Compaction::Due;
     }
 
-    /// Submits what the acceptor wants written, unless a batch is in flight already; `kept` is all else that a new segment
-    /// has to repeat. The ceiling moves on with it where the time is known.
+    /// Submits the acceptor's pending entries, unless a batch is already in flight. `kept` is everything else that a new
+    /// segment has to repeat. If the time is known, the ceiling advances with the batch.
     pub(super) fn append(&mut self, acceptor: &mut Acceptor, kept: Vec<Entry>, now: Option<Now>) {
         let rotate = self.compaction == Compaction::Due;
         if self.in_flight || !(acceptor.has_entries() || rotate) {
@@ -147,8 +148,8 @@ impl Appender {
         }
     }
 
-    /// A batch is durable; where it began a segment, those before are needed only until the shard files are synced: the
-    /// batch before which they are to be, where it is time.
+    /// Handles a durable batch. If the batch began a segment, the older segments are needed only until the shard files
+    /// are synced. If that sync is due, returns the number of the batch before which the journal can then be dropped.
     pub(super) fn on_durable(&mut self, now: Now, rotated_at: Option<u64>, closed_segments: usize) -> Option<u64> {
         self.in_flight = false;
         if rotated_at.is_some() {
@@ -202,8 +203,7 @@ impl Appender {
         (self.full, self.is_blocked) = (None, false);
     }
 
-    /// Has what is remembered of the peers' disks written down. `Some(n)` where votes must wait until `n` memories are
-    /// durable.
+    /// Saves the memory of the peers' disks. Returns `Some(n)` if votes must wait until `n` such saves are durable.
     pub(super) fn remember(&mut self, memory: Option<PeerMemory>) -> Option<u64> {
         if let Some(memory) = memory
             && self.journal.submit(Submission::Remember(memory))
@@ -213,7 +213,7 @@ impl Appender {
         (self.memories_submitted > self.memories_durable).then_some(self.memories_submitted)
     }
 
-    /// One more memory is durable; returns how many are.
+    /// Counts one more durable save of the peer memory, and returns the total.
     pub(super) fn on_remembered(&mut self) -> u64 {
         self.memories_durable += 1;
         self.memories_durable
@@ -225,7 +225,7 @@ impl Appender {
     }
 }
 
-/// Closed journal segments at which the oldest are given up.
+/// The number of closed journal segments that triggers a compaction.
 const COMPACT_AT_SEGMENTS: usize = 3;
 
 #[cfg(test)]
@@ -237,8 +237,8 @@ mod tests {
     use crate::store::update::Op;
     use crate::types::{Ballot, Key, ShardId, Value};
 
-    /// A ceiling, a vote or a refusal that stood in a segment alone went with it: after the next start the node promised again what
-    /// it had promised to others.
+    /// A ceiling, vote or refusal that was only in an old segment was removed with it. After the next start the node promised again
+    /// what it had already promised to others.
     #[tokio::test]
     async fn what_is_needed_of_old_segments_is_in_the_new_one() {
         let dir = tempfile::tempdir().unwrap();

@@ -1,5 +1,5 @@
-//! What goes to the journal, and what its thread answers. Before old segments are given up, all shard files are synced. One that
-//! is stalled or lost cannot take its frames, so these are carried into the new segment.
+//! Submits entries to the journal and handles the replies of its thread. All shard files are synced before old segments are
+//! removed. A stalled or lost file cannot take its frames, so those are carried over into the new segment.
 
 use std::collections::BTreeSet;
 
@@ -40,7 +40,7 @@ impl Files {
         self.manager.stalled().into_iter().chain(self.lost.keys().cloned()).collect()
     }
 
-    /// A batch is durable. Returns the batch to call [`Files::sync`] with, where that is due.
+    /// A batch is durable. Returns the batch to call [`Files::sync`] with, if that is due.
     pub(crate) fn on_durable(&mut self, now: Now, rotated_at: Option<u64>, closed_segments: usize) -> Option<u64> {
         self.disk.on_durable(now, rotated_at, closed_segments)
     }
@@ -51,7 +51,7 @@ impl Files {
         let carried = self.disk.carried.clone();
         tokio::spawn(async move {
             let synced = crate::blocking::spawn(move || manager.sync_all_but(&carried)).await;
-            // Nobody listens any more only while the node stops.
+            // The send fails only during shutdown.
             let _ = inputs.send(Input::Synced { before, result: synced.unwrap_or(Err(store::Error::Closed)) }).await;
         });
     }
@@ -87,7 +87,7 @@ impl Files {
         self.disk.remember(memory)
     }
 
-    /// One more memory of the peers' disks is durable; returns how many are.
+    /// Counts one more durable save of the peer memory, and returns the total.
     pub(crate) fn on_remembered(&mut self) -> u64 {
         self.disk.on_remembered()
     }

@@ -1,5 +1,5 @@
-//! The core's side of the journal and the shard files: what is read from them, what becomes visible in them, and whether they
-//! have room. It knows none of the other parts.
+//! The core's access to the journal and the shard files: it reads rows, makes commits visible, and tracks free space. It
+//! depends on no other part of the core.
 
 mod disk;
 mod journal;
@@ -33,11 +33,11 @@ pub(super) struct Files {
     seq: u64,
     parked: KeyMap<ShardId, Parked>,
     parked_tasks: usize,
-    /// A chosen record was let go for want of room: rows are compared anew once there is some.
+    /// A chosen record was dropped for lack of space. Rows are compared again once there is space.
     missed: bool,
-    /// The last writes before a restart whose fate is open. Local reads of their keys wait.
+    /// Keys whose last write before a restart is still undecided. Local reads of them wait.
     unsettled: KeyMap<Address, Ballot>,
-    /// Shards whose file failed here, and up to where this node may have voted on them.
+    /// Shards whose file failed here, each with the highest ballot on which this node may have voted.
     lost: BTreeMap<ShardId, Ballot>,
     shown_lost: watch::Sender<BTreeSet<ShardId>>,
     lost_shards: Gauge,
@@ -51,7 +51,7 @@ impl Files {
             subscribers: handles.subscribers.clone(),
             inputs: handles.inputs.clone(),
             disk,
-            // Boots in the high bits: the count rises across restarts without being written down.
+            // The boot count is in the high bits, so the sequence rises across restarts without being saved.
             seq: handles.greeter.boot() << 40,
             parked: KeyMap::default(),
             parked_tasks: 0,
@@ -64,28 +64,29 @@ impl Files {
         }
     }
 
-    /// True where the node's readiness may have changed since the last call.
+    /// True if the node's readiness may have changed since the last call.
     pub(crate) fn take_news(&mut self) -> bool {
         std::mem::take(&mut self.has_news)
     }
 
-    /// What is known of the key; `None` where the shard's file has to be opened for it.
+    /// What is known of the key; `None` if the shard's file has to be opened for it.
     pub(crate) fn stored(&self, address: &Address) -> Result<Option<Stored>, store::Error> {
         self.manager.known(&address.shard, &address.key)
     }
 
-    /// The key's row, where it can be had without waiting for a file.
+    /// The key's row, if it can be had without waiting for a file.
     pub(crate) fn row_at_hand(&self, address: &Address) -> Option<StoredRow> {
         let has_to_wait = self.manager.has_to_wait(&address.shard, || vec![address.key.clone()]);
         if has_to_wait { None } else { self.stored(address).ok()??.row }
     }
 
-    /// The bytes of the key's row, where they are known without opening a file.
+    /// The bytes of the key's row, if they are known without opening a file.
     pub(crate) fn weight_of(&self, shard: &ShardId, key: &Key) -> Option<usize> {
         self.manager.value_bytes(shard, key).or_else(|| Some(self.manager.known(shard, key).ok()??.row?.op.weight()))
     }
 
-    /// Whether the keys hold more than those of a transaction and of a bundle in its way may. A proposer without a copy cannot know.
+    /// Whether the keys hold more bytes than a transaction and one conflicting bundle together may. A proposer without a copy cannot
+    /// check that itself.
     pub(crate) fn hold_too_much(&self, shard: &ShardId, keys: &[Key]) -> bool {
         let mut bytes = 0;
         keys.len() > SMALL_KEYS_MAX
@@ -118,7 +119,8 @@ impl Files {
         Frame { shard: shard.clone(), seq: self.seq, key: key.clone(), op: op.clone(), upd, ballot }
     }
 
-    /// Shows a local write to this node's clients. One that `is_newest` frees their reads from what a restart left open of the key.
+    /// Makes a local write visible to this node's clients. If it `is_newest`, reads of the key no longer wait for a vote that a
+    /// restart left undecided.
     pub(crate) fn show_local(&mut self, address: &Address, write: &LocalWrite, is_newest: bool) {
         self.manager.show(&address.shard, &address.key, &write.op, write.upd);
         if is_newest {
@@ -130,12 +132,12 @@ impl Files {
         self.manager.hide(&address.shard, &address.key, upd);
     }
 
-    /// The flag by which the store learns that its copy of the shard is torn.
+    /// The flag that marks the store's copy of the shard as inconsistent.
     pub(crate) fn tear(&self, shard: &ShardId) -> Tear {
         self.manager.tear(shard)
     }
 
-    /// Has local reads of these keys wait: a restart found their last votes open.
+    /// Makes local reads of these keys wait, because their last votes were undecided at the restart.
     pub(crate) fn unsettle(&mut self, open: Vec<(Address, Ballot)>) {
         for (address, ballot) in open {
             self.manager.unsettle(&address.shard, &address.key);
@@ -156,7 +158,7 @@ impl Files {
         self.unsettled.len()
     }
 
-    /// Whether a file that gave this error may be of use again later.
+    /// Whether this error is transient, so that the file may be usable again later.
     pub(crate) fn is_passing(&self, error: &store::Error) -> bool {
         self.manager.is_passing(error)
     }
@@ -170,14 +172,14 @@ impl Files {
         self.lost.insert(shard.clone(), upto);
     }
 
-    /// Tells the helper that fetches lost shards which they are.
+    /// Publishes the set of lost shards to the helper that refetches them.
     pub(crate) fn show_lost(&mut self) {
         self.lost_shards.set(self.lost.len() as f64);
         self.shown_lost.send_replace(self.lost.keys().cloned().collect());
         self.has_news = true;
     }
 
-    /// Up to where this node may have voted on the shard, if its file is lost.
+    /// The highest ballot on which this node may have voted in the shard, if its file is lost.
     pub(crate) fn lost_upto(&self, shard: &ShardId) -> Option<Ballot> {
         self.lost.get(shard).copied()
     }

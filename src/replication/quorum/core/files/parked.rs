@@ -18,7 +18,7 @@ const PARKED_TASKS_MAX: usize = 65_536;
 /// How long a shard file that cannot be used is left alone before the next try.
 const OPEN_RETRY: Duration = Duration::from_millis(200);
 
-/// What needs to know the row that its shard file holds.
+/// Work that needs a key's stored row.
 #[derive(Debug)]
 pub(crate) enum Task {
     /// A message to this node's acceptor or learner, from that replica, as of that epoch.
@@ -59,13 +59,14 @@ impl Task {
         }
     }
 
-    /// So many reads take long even from a quick file. The later steps find the rows in memory.
+    /// Whether the task starts a round on so many keys that reading them is slow even from a fast file. Later steps
+    /// find the rows in memory.
     fn begins_wide_round(&self) -> bool {
         let Self::Bundle { message, .. } = self else { return false };
         matches!(&message.body, BundleBody::Read { keys, .. } | BundleBody::Prepare { keys, .. } if keys.len() > NARROW_KEYS_MAX)
     }
 
-    /// True where it tells of a chosen record, which is told only once.
+    /// Whether the task carries a chosen record, which is announced only once.
     pub(crate) fn is_chosen(&self) -> bool {
         match self {
             Self::Message { message, .. } => matches!(message.body, Body::Commit { .. } | Body::Chosen { .. }),
@@ -79,7 +80,7 @@ impl Task {
 #[derive(Debug, Default)]
 pub(super) struct Parked {
     tasks: Vec<Task>,
-    /// The first so many of them are being read for.
+    /// The read in progress covers this many of the first tasks.
     asked: usize,
 }
 
@@ -122,7 +123,7 @@ impl Files {
         None
     }
 
-    /// Keeps the task until the file is open and was read for it, which is tried after so long.
+    /// Parks the task until the file is open and its rows are read. The read starts after the given delay.
     fn wait_for_file(&mut self, task: Task, after: Duration) {
         let shard = task.address().shard.clone();
         self.parked_tasks += 1;
@@ -130,7 +131,7 @@ impl Files {
         self.read_ahead(shard, after);
     }
 
-    /// Has the file read for all tasks that wait for it, unless it is being read for some: then that comes first.
+    /// Starts a read for all tasks that wait for the file, unless a read is already in progress.
     fn read_ahead(&mut self, shard: ShardId, after: Duration) {
         let Some(parked) = self.parked.get_mut(&shard).filter(|parked| parked.asked == 0) else { return };
         parked.asked = parked.tasks.len();
@@ -139,12 +140,12 @@ impl Files {
         tokio::spawn(async move {
             tokio::time::sleep(after).await;
             let result = manager.read_ahead(&shard, keys).await;
-            // Nobody listens any more only while the node stops.
+            // The send fails only during shutdown.
             let _ = inputs.send(Input::ReadAhead { shard, result }).await;
         });
     }
 
-    /// A read of the shard's file has ended: returns the tasks that it was for, or all of the shard where it failed.
+    /// Ends a read of the shard's file. Returns the tasks that it covered, or all of the shard's tasks if it failed.
     pub(crate) fn unpark(&mut self, shard: &ShardId, was_read: bool) -> Option<Vec<Task>> {
         let Parked { mut tasks, asked } = self.parked.remove(shard)?;
         let later = if was_read { tasks.split_off(asked) } else { Vec::new() };

@@ -1,4 +1,5 @@
-//! What this node's disk has room for. A full one still takes deletions, and the cluster's own shard.
+//! Decides which writes this node's disk has space for. A full disk still takes deletions, and writes to the cluster's
+//! own shard.
 
 use super::Files;
 use crate::clock::Now;
@@ -8,7 +9,7 @@ use crate::store::{NO_ROOM, Room};
 use crate::types::ShardId;
 
 impl Files {
-    /// Has store and journal give room back where it is tight.
+    /// Makes the store and the journal release space if it is tight.
     pub(crate) fn on_slow_tick(&mut self, now: Now) {
         let manager = &self.manager;
         if self.disk.full().is_some() {
@@ -34,7 +35,7 @@ impl Files {
         self.is_full().then(|| self.disk.blocked().unwrap_or(NO_ROOM).to_owned())
     }
 
-    /// True while a batch of the journal waits for room.
+    /// True while a batch of the journal waits for disk space.
     pub(crate) fn is_journal_full(&self) -> bool {
         self.disk.full().is_some()
     }
@@ -58,22 +59,22 @@ impl Files {
         self.manager.is_clogged(shard)
     }
 
-    /// Whether values of this shard would take the room that is left to deletions.
+    /// Whether values of this shard would use up the space that is reserved for deletions.
     pub(crate) fn is_exhausted(&self, shard: &ShardId) -> bool {
         (self.disk.full().is_some() || self.manager.room() == Room::Exhausted) && !shard.is_system()
     }
 
-    /// Whether there is room for these, where others chose them.
+    /// Whether there is space for these operations, which other nodes have chosen.
     pub(crate) fn fits<'a>(&self, shard: &ShardId, ops: impl IntoIterator<Item = &'a Op>) -> bool {
         (!self.is_exhausted(shard) || ops.into_iter().all(|op| *op == Op::Del)) && !self.is_clogged(shard)
     }
 
-    /// A chosen record was let go.
+    /// Records that a chosen record was dropped.
     pub(crate) fn note_missed(&mut self) {
         self.missed = true;
     }
 
-    /// True, once, where chosen records were let go and the files have room for them now.
+    /// Returns true, once, if chosen records were dropped and the files now have space for them.
     pub(crate) fn take_missed(&mut self) -> bool {
         let is_due = self.missed && !self.is_full() && !self.manager.is_any_clogged();
         self.missed &= !is_due;

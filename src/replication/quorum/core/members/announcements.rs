@@ -7,8 +7,8 @@
 //!                                 └─► one replica, the relay ──► other observers: the record
 //! ```
 //!
-//! A packet costs far more than a record in it. So announcements to observers are *paced*: after one batch to each, the next waits
-//! the longer the more observers there are. What is lost here is found by comparing rows.
+//! A packet costs far more than a record in it. So announcements to observers are *paced*: after one batch to each observer comes
+//! a pause that grows with their number. Lost announcements are made up for by comparing rows.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,19 +23,19 @@ use crate::replication::register::{Address, Body, Bundle, BundleBody, BundleMess
 use crate::replication::wire::Batch;
 use crate::types::{Ballot, ShardId};
 
-/// A copy pulls a larger record when it is ready for it.
+/// The largest record that is pushed to a copy. A copy pulls a larger one when it is ready for it.
 const PUSHED_BYTES_MAX: usize = 32 << 10;
-/// So a node sends a thousand batches a second at most, up to a hundred observers.
+/// Limits a node to a thousand batches a second, for up to a hundred observers.
 const PAUSE_PER_OBSERVER: Duration = Duration::from_millis(1);
-/// Half of the time in which a copy expects the bundles that a gap names.
+/// Half of the time for which a copy waits for the bundles that would close a gap.
 const PAUSE_MAX: Duration = Duration::from_millis(100);
-/// A replica that has not answered for so long may be dead, and is no relay.
+/// A replica that has been silent for this long may be dead, and is avoided as a relay.
 const RELAY_SILENCE_MAX: Duration = Duration::from_millis(100);
-/// So long after a replica's start, the other observers have dialled it too.
+/// This long after a replica's start, the other observers have connected to it too.
 const RELAY_AGE_MIN: Duration = Duration::from_secs(15);
 
 impl Members {
-    /// The peers that are told of all that is chosen in the shard.
+    /// The peers to which all commits of the shard are announced.
     pub(crate) fn told_of(&self, shard: &ShardId, rounds: &Rounds) -> Vec<usize> {
         let (electors, copies) = (rounds.proposer().electors(shard), &self.handles.copies);
         let holds = |(slot, peer): &(&usize, &PeerState)| {
@@ -45,7 +45,7 @@ impl Members {
         self.peers.iter().filter(holds).map(|(slot, _)| *slot).collect()
     }
 
-    /// Tells the peers that hold the shard of what this node had chosen.
+    /// Announces a record that this node's proposer got chosen to the peers that hold the shard.
     pub(crate) fn announce(&mut self, now: Now, address: &Address, record: &Record, rounds: &Rounds) {
         let commit = || Message { address: address.clone(), body: Body::Commit { ballot: record.ballot } };
         let for_copies = || match record.op.weight() {
@@ -82,14 +82,15 @@ impl Members {
         self.send_patched_bundle(now, to, message, patched);
     }
 
-    /// Before this node tells the replicas of its settled bundle.
+    /// Hands a settled bundle to a relay. Call it before announcing the bundle to the replicas.
     pub(crate) fn have_bundle_relayed(&mut self, now: Now, bundle: &Bundle) {
         if !is_parcel(bundle) {
             self.have_relayed(now, &bundle.shard, || AnyMessage::OfBundle(chosen(bundle)));
         }
     }
 
-    /// Observers are not connected with each other. So one that writes hands what the others are to hear to a replica.
+    /// Observers are not connected to each other, so an observer that writes hands its announcement to a replica, which
+    /// relays it.
     fn have_relayed(&mut self, now: Now, shard: &ShardId, message: impl FnOnce() -> AnyMessage) {
         if shard.is_system() || !self.is_observer() {
             return;
@@ -101,7 +102,7 @@ impl Members {
         };
         let replicas = self.voting_peers().filter(|(slot, _)| self.membership().is_replica(shard, *slot));
         let Some(best) = replicas.filter_map(|(slot, _)| rank(slot)).max() else { return };
-        // Most often all observers choose the same, so their writes share its batches and keep their order.
+        // Usually all observers choose the same relay, so their writes share its batches and keep their order.
         let relay = self.home_of(shard, |member| rank(member.replica()) == Some(best));
         if let Some(peer) = relay.and_then(|relay| self.peers.get_mut(&relay)) {
             peer.queue_for_relay(message());
@@ -126,14 +127,14 @@ impl Members {
         }
     }
 
-    /// The shard's home relays the commit of an observer that is too old to ask for that.
+    /// As the shard's home, relays the commit of an observer whose protocol version is too old to ask for a relay.
     pub(crate) fn pass_on(&mut self, now: Now, from: usize, address: &Address, ballot: Ballot) {
         for to in self.told_by_home(from, &address.shard, || false) {
             self.announce_to(now, to, Message { address: address.clone(), body: Body::Commit { ballot } });
         }
     }
 
-    /// It does so for a bundle too, and for one that is too large to be handed over a second time.
+    /// The same for a bundle. The home also relays a bundle that is too large for the observer to send a second time.
     pub(crate) fn pass_on_bundle(&mut self, now: Now, from: usize, bundle: &Bundle) {
         for to in self.told_by_home(from, &bundle.shard, || is_parcel(bundle)) {
             self.announce_bundle_to(now, to, chosen(bundle), None);

@@ -1,4 +1,5 @@
-//! Comparisons of rows with each peer, and what came of them: whether this node is level with it, and in step.
+//! Starts row comparisons with each peer and tracks their results: whether this node has *caught up* with the peer
+//! (fetched all that the peer had), and whether the two are *in sync* (their digests are equal).
 
 use std::time::Duration;
 
@@ -17,7 +18,7 @@ use crate::types::NodeId;
 const LOSS_NOTICED_WITHIN: Duration = Duration::from_secs(10);
 
 impl Members {
-    /// Compares rows with a peer's from now on, in place of what was under way with it.
+    /// Starts a comparison with a peer, replacing the one in progress.
     pub(super) fn catch_up(&mut self, index: usize, node: NodeId, files: &Files) {
         let is_level = self.is_serving_and_level(files);
         let Some(peer) = self.peers.get_mut(&index).filter(|peer| peer.is_live() && peer.link != LinkState::Forgot)
@@ -37,7 +38,7 @@ impl Members {
     /// Compares rows with every peer again, as some may have been missed while connected.
     pub(crate) fn compare_anew(&mut self, files: &Files) {
         let there = self.peers.iter_mut().filter(|(_, peer)| peer.is_live() && peer.link != LinkState::Forgot);
-        // All are reset before the first is asked: a node that is level with some lets others go first.
+        // Reset all peers before starting the first comparison: a node that counts as caught up would delay its own.
         let compared = there.map(|(index, peer)| {
             peer.not_compared();
             (*index, peer.node.clone())
@@ -47,7 +48,8 @@ impl Members {
         }
     }
 
-    /// A peer is gone, and with it the commits that were on their way to observers. The other voters have those.
+    /// Repairs after a peer has disconnected: commits that it was sending to observers may be lost. The other voters
+    /// have them.
     pub(crate) fn repair_after_loss_of(&mut self, now: Now, lost: usize) {
         if self.is_observer() {
             self.has_missed |= self.membership().is_voter(lost);
@@ -70,7 +72,8 @@ impl Members {
         }
     }
 
-    /// An observer stays ready meanwhile, as a whole fleet may be told at once. It lets a comparison end before it begins the next.
+    /// Compares an observer with the voters if it has missed commits. It stays ready meanwhile, because a whole fleet may be
+    /// affected at once. Comparisons in progress finish first.
     pub(crate) fn compare_if_missed(&mut self, files: &Files) {
         if !self.has_missed {
             return;
@@ -87,7 +90,7 @@ impl Members {
         self.peers.values_mut().for_each(PeerState::stop_comparing);
     }
 
-    /// What a peer had and this node had missed is here.
+    /// Records that this node has fetched all rows that it had missed from a peer.
     pub(crate) fn on_level(&mut self, peer: usize, task: Id, rows: u64, files: &mut Files) {
         let Some(peer) = self.compared_by(peer, task) else { return };
         if peer.level == Level::No || rows > 0 {
@@ -98,7 +101,7 @@ impl Members {
         self.see_whether_level(files);
     }
 
-    /// Looks whether nothing is missing any more of what this node replicates.
+    /// Checks whether this node has now caught up on all shards that it replicates.
     pub(super) fn see_whether_level(&mut self, files: &mut Files) {
         if self.is_level_since_it_gained() {
             self.handles.copies.set_level(true);
@@ -106,8 +109,8 @@ impl Members {
         self.note_level(files);
     }
 
-    /// Has it written down that this node has all that it replicates, where that is so and not known to be written: a restart
-    /// relies on it.
+    /// Records in the node header that this node is caught up, if it is and the header may not say so yet. A restart relies
+    /// on that.
     fn note_level(&mut self, files: &mut Files) {
         let epoch = self.membership().epoch();
         let votes = self.me.is_some_and(|me| self.membership().is_voter(me));
@@ -116,25 +119,25 @@ impl Members {
         }
     }
 
-    /// True where rows have been compared, since this node came to replicate what it does, with so many voters that they include
-    /// a majority of the replicas of any shard.
+    /// Whether this node, since it last gained shards, has compared rows with enough voters to include a majority of every
+    /// shard's replicas.
     fn is_level_since_it_gained(&self) -> bool {
         let is_level = |peer: &PeerState| peer.level == Level::Yes;
         let has = |slot| self.me == Some(slot) || self.peers.get(&slot).is_some_and(is_level);
         self.membership().placement().is_enough(has)
     }
 
-    /// What is missing until this node is level with a quorum, if anything is.
+    /// Why this node has not caught up with a quorum yet, if it has not.
     pub(crate) fn not_compared(&self) -> Option<String> {
         let (quorums, is_everywhere) = (self.membership().quorums(), self.membership().is_everywhere());
-        // Where not every voter has everything, any change may give all of them something, and none waits for that but its reads.
+        // If shards are not on every voter, any change may give all voters new shards. Only reads wait for those, not readiness.
         let is_level =
             |peer: &PeerState| peer.level == Level::Yes || (peer.level == Level::BeforeGain && !is_everywhere);
         let has = |slot| self.me == Some(slot) || self.peers.get(&slot).is_some_and(is_level);
         (!quorums.is_met(has)).then(|| format!("comparing rows with the other replicas: {}", quorums.tell(has)))
     }
 
-    /// Whether a shard of this node may lack what a voter in reach has, and has not been asked for yet.
+    /// Whether a reachable voter that has not been compared with yet may have rows that this node lacks.
     pub(crate) fn has_to_compare(&self) -> bool {
         let is_level = |peer: &PeerState| peer.level != Level::No;
         let has = |slot| self.me == Some(slot) || self.peers.get(&slot).is_some_and(is_level);
@@ -151,14 +154,15 @@ impl Members {
         self.has_news = true;
     }
 
-    /// The peer, unless what is said is of a comparison over a connection that has since been lost, which says nothing.
+    /// The peer, if this task is its current comparison. A result from a connection that has since been lost means
+    /// nothing.
     fn compared_by(&mut self, peer: usize, task: Id) -> Option<&mut PeerState> {
         let peer = self.peers.get_mut(&peer)?;
         let is_current = peer.comparing.as_ref().is_some_and(|current| current.id() == task);
         is_current.then_some(peer)
     }
 
-    /// Looks at the roots of all rows here, and on those peers that hold the same shards.
+    /// Checks this node's root digest against those of the peers that hold the same shards.
     pub(crate) fn look(&mut self, now: Now, mine: Option<Root>, theirs: &[(NodeId, Option<Root>)], files: &Files) {
         let even: Vec<NodeId> = {
             let holding = self.handles.holding();
@@ -170,14 +174,16 @@ impl Members {
         }
     }
 
-    /// Looks at the roots of what both this node and that peer hold.
+    /// Checks the two root digests of the shards that both this node and the peer hold, and starts a comparison if
+    /// needed.
     pub(crate) fn look_at(&mut self, now: Now, node: &NodeId, mine: Option<Root>, theirs: Option<Root>, files: &Files) {
         let Some(index) = self.slot_of(node) else { return };
         let Some(peer) = self.peers.get_mut(&index) else { return };
         if peer.is_comparing() || peer.level == Level::No {
             return;
         }
-        // Under load the observer looks for what it has missed, and the voters ask each other.
+        // Under load, roots that keep changing are excused: the observer checks for what it has missed, and the voters
+        // ask each other.
         if peer.is_observer {
             peer.doubt.excuse_moving();
         }

@@ -1,7 +1,7 @@
-//! The configuration that this node goes by, and how it spreads (docs/protocol.md, *Epochs*).
+//! Installs the cluster configuration on this node and spreads it to peers (docs/protocol.md, *Epochs*).
 //!
-//! Votes count among those of one epoch only. A batch of an older epoch is answered with the newer configuration; of one of
-//! a later, the votes wait until this node has that too.
+//! Votes count only between nodes of the same epoch. A batch of an older epoch is answered with the newer configuration.
+//! The votes in a batch of a later epoch wait until this node has installed that epoch too.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -16,30 +16,31 @@ use crate::replication::wire::{self, Batch};
 use crate::store::StoredRow;
 use crate::types::{Ballot, NodeId, Slot};
 
-/// Batches of later epochs that wait until this node has installed those. Their senders ask again where one is lost.
+/// Maximum number of buffered batches of later epochs. If one is dropped, its sender retries.
 const EARLY_BATCHES_MAX: usize = 256;
 
-/// Bytes of them.
+/// Maximum bytes of those batches.
 const EARLY_BYTES_MAX: usize = 32 << 20;
 
-/// What a slow tick sends of a configuration to the observers that it does not concern. Telling each of every other that comes or goes
-/// would make a rollout cost the cube of the fleet.
+/// Bytes of configuration that one slow tick sends to observers that the change does not affect. Notifying each observer of every
+/// other that joins or leaves would make the cost of a rollout cubic in the fleet's size.
 const UNCONCERNED_BYTES_MAX: usize = 32 << 10;
 
-/// How long until a node is told the same again.
+/// Minimum interval before a node is sent the same configuration again.
 const TELL_AGAIN: Duration = Duration::from_millis(200);
 
 /// What this node knows of the configuration.
 pub(super) struct Configuration {
     address: Address,
     pub(super) membership: Membership,
-    /// The row it was read from; none where that is the configuration file.
+    /// The row that it was read from. `None` if it comes from the configuration file.
     row: Option<StoredRow>,
-    /// What came too early, and from whom.
+    /// Batches of later epochs, with their senders.
     early: Vec<(NodeId, Batch)>,
-    /// The row that each was told of last, zero where it was asked for its own, and when.
+    /// For each node, the ballot of the configuration row last sent to it (zero if it was asked for its own), and when.
     told: BTreeMap<NodeId, (Ballot, Duration)>,
-    /// The observers that are yet to be told, in turn, and the row at the beginning of their turns.
+    /// The queue of observers that have yet to be sent the configuration, and the row's ballot when the queue was
+    /// filled.
     untold: (VecDeque<NodeId>, Option<Ballot>),
 }
 
@@ -49,8 +50,8 @@ impl Configuration {
         Self { address: configuration_address(), membership, row, early: Vec::new(), told: BTreeMap::new(), untold }
     }
 
-    /// Whether to tell a node now: not the same twice in a row. One that cannot take a configuration in, as its disk is full,
-    /// answers whatever it is told by showing its old epoch.
+    /// Rate-limits sending a node the same thing twice. A node that cannot install a configuration because its disk is full
+    /// answers every message with its old epoch.
     fn is_time(&mut self, now: Duration, node: &NodeId, what: Ballot) -> bool {
         let is_due = self.told.get(node).is_none_or(|(told, when)| *told != what || *when + TELL_AGAIN <= now);
         if is_due {
@@ -59,7 +60,7 @@ impl Configuration {
         is_due
     }
 
-    /// Keeps what came too early, unless that is too much already.
+    /// Buffers a batch of a later epoch, unless the buffer is full.
     fn keep_early(&mut self, node: NodeId, batch: Batch) {
         let weight = |batch: &Batch| batch.messages.iter().map(Message::weight).sum::<usize>();
         let bytes: usize = self.early.iter().map(|(_, early)| weight(early)).sum();
@@ -68,22 +69,22 @@ impl Configuration {
         }
     }
 
-    /// The connection is another: what was said may not have arrived.
+    /// Forgets what the node was sent: it may not have arrived over the old connection.
     pub(super) fn reconnected(&mut self, node: &NodeId) {
         self.told.remove(node);
     }
 }
 
-/// What a node has come to replicate.
+/// What a node has gained with a new configuration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Came {
-    /// Everything that voters do.
+    /// A vote, and with it all that a voter replicates.
     Vote,
-    /// Some shards more, or perhaps some.
+    /// More shards, at least possibly.
     Shards,
 }
 
-/// How things stood before the configuration that is being installed.
+/// The state before the configuration that is being installed.
 pub(crate) struct Former {
     membership: Membership,
     /// This node's disk knew of no cluster.
@@ -96,13 +97,13 @@ impl Members {
         *address == self.configuration.address
     }
 
-    /// The configuration to install, where a committed record holds a newer one.
+    /// The configuration to install, if a committed record holds a newer one.
     pub(crate) fn see_configuration(&mut self, address: &Address, record: &Record) -> Option<Membership> {
         let known = self.configuration.row.as_ref().map(|row| row.ballot);
         if !self.is_configuration(address) || known.is_some_and(|known| known >= record.ballot) {
             return None;
         }
-        // Going on by the old one is safe: a node that has a newer one takes no votes of it.
+        // Keeping the old configuration is safe: a node that has a newer one accepts no votes of the old epoch.
         let membership = Membership::decode(record.op.value()?.as_bytes())
             .inspect_err(|error| tracing::error!(%error, "the cluster's configuration is of no use to this version"))
             .ok()?;
@@ -115,7 +116,7 @@ impl Members {
     pub(crate) fn begin_install(&mut self, now: Now, membership: Membership, rounds: &mut Rounds) -> Former {
         let epoch = membership.epoch();
         if epoch != self.epoch() {
-            // What was asked under the old epoch leaves as such.
+            // Send what was queued under the old epoch while it is still stamped with that epoch.
             self.flush(now);
         }
         let former = std::mem::replace(&mut self.configuration.membership, membership);
@@ -132,8 +133,8 @@ impl Members {
         Former { membership: former, was_new }
     }
 
-    /// The second step: every other member gets a place among the peers, and is met there if it is connected with the right disk.
-    /// Returns the slots of the peers that are members no more.
+    /// The second step: creates the peer state of every other member, and links it if the member is connected with the right
+    /// disk. Returns the slots of the peers that are no longer members.
     pub(crate) fn meet_members(&mut self, now: Now, rounds: &mut Rounds, files: &mut Files) -> Vec<usize> {
         let (membership, me) = (self.configuration.membership.clone(), self.config.node.clone());
         let is_gone =
@@ -143,13 +144,13 @@ impl Members {
         let (observers, mut unmet) = (membership.observer_count(), Vec::new());
         for member in membership.members().iter().filter(|member| member.node != me) {
             let connected = self.connected.get(&member.node).copied();
-            // Its node may have come with another disk than it had, or than was thought.
+            // The node may have connected with another disk than before, or than expected.
             let disk = connected.filter(|disk| membership.slot_of(&member.node, *disk) == Some(member.slot));
             let peer = self.peers.entry(member.replica()).or_insert_with(|| PeerState::new(member.node.clone()));
             peer.set_role(!membership.is_voter(member.replica()), observers, &self.handles.greeter);
             match disk {
                 None if peer.is_live() => peer.down(),
-                // One that had forgotten is another one by now, where it is a member.
+                // If a peer whose disk had lost state is still a member, it counts as a different disk by now.
                 Some(disk) if matches!(peer.link, LinkState::Down | LinkState::Forgot) => {
                     unmet.push((&member.node, disk));
                 }
@@ -160,7 +161,8 @@ impl Members {
         gone.into_iter().map(|(slot, _)| slot).collect()
     }
 
-    /// The last step: rounds, helpers and comparisons go by the new configuration. Returns the batches that waited for it.
+    /// The last step: rounds, helpers and comparisons switch to the new configuration. Returns the batches that waited for
+    /// it.
     pub(crate) fn end_install(
         &mut self,
         now: Now,
@@ -177,14 +179,14 @@ impl Members {
             rounds.let_votes_go(self.me, self.membership(), files);
         }
         self.update_reachable(rounds);
-        // Before any helper hears of the vote, and reads by it.
+        // Do this before any helper learns of the new vote and relies on it for reads.
         let came =
             if is_new_epoch || former.was_new { self.see_what_came(&former.membership, former.was_new) } else { None };
         self.handles.membership.send_replace(self.membership().clone());
         if let Some(came) = came {
             self.compare_what_came(came, files);
         } else if self.me.is_some() && self.me != former_slot {
-            // Only members are told of commits.
+            // Commits are announced only to members, so a node that has just become one may have missed some.
             self.compare_anew(files);
         }
         // A lone node has no peer to compare with.
@@ -192,12 +194,12 @@ impl Members {
         self.configuration.early.extract_if(.., |(_, batch)| batch.epoch <= epoch).collect()
     }
 
-    /// What comes to this node by the configuration that was installed; its local reads wait for it. One that `was_new` did not
-    /// vote before, whatever its configuration file says.
+    /// What this node gains with the installed configuration. Its local reads wait until it has those rows. A node that
+    /// `was_new` did not vote before, whatever its configuration file says.
     fn see_what_came(&mut self, former: &Membership, was_new: bool) -> Option<Came> {
         let me = self.me.filter(|me| self.membership().is_voter(*me))?;
         let is_new = was_new || !former.is_voter(me);
-        // One that missed the beginning of a change cannot tell what it came to.
+        // A node that missed the start of a change cannot know what it gained.
         let gains = is_new || former.may_gain(me) || self.membership().may_gain(me);
         if !gains && self.membership().follows_on(former) {
             return None;
@@ -212,8 +214,8 @@ impl Members {
         Some(if is_new { Came::Vote } else { Came::Shards })
     }
 
-    /// Compares rows with the others where this node is to replicate what it did not. Peers tell of what is chosen from now on,
-    /// and it may not have been among those whose comparison the change waited for.
+    /// Compares rows with the peers after this node has gained shards. Peers announce only future commits, and this node may
+    /// not have been among those whose comparison the change waited for.
     fn compare_what_came(&mut self, came: Came, files: &Files) {
         if came == Came::Vote {
             self.compare_anew(files);
@@ -224,7 +226,7 @@ impl Members {
         }
     }
 
-    /// Under which number this node proposes, if any: its disk may be another than the one that is meant.
+    /// Updates the slot under which this node proposes. It has none if the configuration names another disk.
     pub(super) fn find_own_slot(&mut self, rounds: &mut Rounds) {
         let slot = self.handles.greeter.slot();
         let was_member = std::mem::replace(&mut self.me, slot.map(Slot::replica)).is_some();
@@ -235,7 +237,7 @@ impl Members {
         }
     }
 
-    /// A batch from this replica of another epoch than ours: returns the part that concerns no votes.
+    /// Handles a replica's batch of another epoch. Returns the part of it that does not concern votes.
     pub(crate) fn on_other_epoch(&mut self, now: Now, from: usize, mut batch: Batch) -> Option<Batch> {
         let node = self.peers.get(&from)?.node.clone();
         self.see_epoch(now, &node, batch.epoch);
@@ -245,12 +247,13 @@ impl Members {
             let early = Batch { messages: votes, bundles: Vec::new(), ..batch };
             self.configuration.keep_early(node, early);
         }
-        // A proposer that wants votes on several keys asks again.
+        // Multi-key votes are not buffered. Their proposer retries.
         batch.bundles.retain(|message| !message.is_of_epoch());
         Some(batch)
     }
 
-    /// A node with an older configuration is told ours; one with a newer tells us when it sees our epoch.
+    /// Sends our configuration to a node with an older one. A node with a newer one is shown our epoch, and answers
+    /// with its configuration.
     pub(crate) fn see_epoch(&mut self, now: Now, node: &NodeId, theirs: u64) {
         let ours = self.membership().epoch();
         if theirs < ours {
@@ -260,7 +263,8 @@ impl Members {
         }
     }
 
-    /// Tells every connected node that the change concerns: the configuration's writer may be gone before it has told all.
+    /// Sends the configuration to every connected node that the change affects, because its writer may fail before it has
+    /// done so.
     pub(crate) fn spread_configuration(&mut self, now: Now, Former { membership: former, .. }: &Former) {
         let (next, me) = (self.membership(), &self.config.node);
         let is_changed = |node: &NodeId| next.members_named(node) != former.members_named(node);
@@ -273,7 +277,7 @@ impl Members {
         }
     }
 
-    /// A voter tells the other nodes by and by.
+    /// On a voter, sends the configuration to the remaining nodes, a few per tick.
     pub(super) fn tell_some_observers(&mut self, now: Now) {
         let Some(row) = self.configuration.row.as_ref().filter(|_| self.membership().has_vote(&self.config.node))
         else {
@@ -301,10 +305,10 @@ impl Members {
         self.say(node, &self.stamp(now).batch(vec![message]));
     }
 
-    /// Sends a batch past the queues of the members.
+    /// Sends a batch directly, bypassing the per-member queues.
     fn say(&self, node: &NodeId, batch: &Batch) {
         if let Ok(bytes) = wire::encode(batch) {
-            // A full queue: the next batch that shows another epoch brings it up again.
+            // If the queue is full, the next batch with a different epoch triggers this again.
             let _ = self.handles.transport.send(node, bytes);
         }
     }
@@ -316,8 +320,8 @@ mod tests {
     use crate::store::update::Op;
     use crate::types::Value;
 
-    /// A node whose disk was full, and so could not install what it was told, and its peer told each other which epoch they
-    /// had at the pace of the network.
+    /// A node with a full disk could not install a new configuration. It and its peer then exchanged their epochs as fast
+    /// as the network allowed.
     #[test]
     fn the_same_is_not_told_again_at_once() {
         let mut configuration = Configuration::new(Membership::unknown(), None);

@@ -1,6 +1,6 @@
-//! The date: what the clocks of a majority show (rule 11). It goes on as before where this machine's clock is set, until more of
-//! the others agree with the new reading than with the old. A clock that a majority of the voters contradicts by more than
-//! `max_skew` is corrected by theirs.
+//! The *date*: the wall-clock time that a majority's clocks show (rule 11). If this machine's clock is stepped, the date
+//! continues as before until more peers agree with the new reading than with the old. A clock that differs from a majority of
+//! the voters by more than `max_skew` is corrected by theirs.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,13 +10,13 @@ use crate::clock::{Clock, CorrectedClock, Now, correction, is_correction_obsolet
 use crate::cluster::membership::majority;
 use crate::replication::quorum::QuorumConfig;
 
-/// A wall clock that moved this much against the monotonic one has been set, by whatever.
+/// A wall clock that moved this much against the monotonic clock counts as stepped.
 const JUMP: Duration = Duration::from_secs(1);
 
 /// The date as this node takes it to be.
 pub(super) struct Date {
     clock: Arc<CorrectedClock>,
-    /// The date less the monotonic clock at the last look, in nanoseconds.
+    /// The date minus the monotonic clock at the last reading, in nanoseconds.
     origin: i64,
     /// `origin` when the date was last set.
     set_origin: i64,
@@ -58,7 +58,7 @@ impl Members {
         self.time.date.correction()
     }
 
-    /// Returns the cluster's time, and notices where the system's clock was set. Cheap: called before everything.
+    /// Returns the cluster's time, and detects steps of the system clock. It is cheap, as it runs before every event.
     pub(crate) fn now(&mut self, rounds: &mut Rounds) -> Now {
         let date = &mut self.time.date;
         let read = date.clock.now();
@@ -67,7 +67,7 @@ impl Members {
             date.origin = origin(read);
         } else {
             tracing::warn!(seconds = moved / 1_000_000_000, "this machine's clock was set");
-            // Whether right or wrong is for the others to say, if there are any.
+            // Undo the step for now. The peers, if there are any, decide whether it was right.
             date.clock.correct(moved.saturating_neg());
             date.origin = date.set_origin;
             if self.peers.is_empty() {
@@ -78,8 +78,8 @@ impl Members {
         self.handles.clock.at(read.monotonic)
     }
 
-    /// Believes a majority rather than its own clock, and its own clock again where others agree with it. Others are judged by
-    /// their systems' clocks, not by what they correct them to: else nodes that were wrong together would stay so together.
+    /// Follows a majority rather than this machine's clock, and returns to that clock once others agree with it. Peers are
+    /// judged by their uncorrected system clocks. Otherwise nodes that were wrong together would stay wrong together.
     pub(super) fn correct_date(&mut self, now: Now, rounds: &mut Rounds) {
         let QuorumConfig { max_skew, .. } = self.config;
         let voters = self.voting_peers();
@@ -112,7 +112,7 @@ impl Members {
         }
     }
 
-    /// Goes on by a clock that is ahead by so many nanoseconds, on purpose.
+    /// Deliberately moves the date ahead by this many nanoseconds.
     fn shift_date(&mut self, by: i64, rounds: &mut Rounds) {
         self.time.date.clock.correct(by);
         self.time.date.move_on(by);

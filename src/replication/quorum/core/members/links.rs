@@ -1,4 +1,4 @@
-//! Connections that come and go, and whether the votes count that arrive over them.
+//! Handles peers connecting and disconnecting, and decides whether the votes on each connection count.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use crate::cluster::memory::Standing;
 use crate::replication::wire::Batch;
 use crate::types::{Ballot, NodeId, StorageId};
 
-/// Each time costs two syncs of the node header.
+/// How often the peers' ceilings and journal positions are saved. Each save costs two syncs of the node header.
 const SAVE_FIGURES_EVERY: Duration = Duration::from_secs(5);
 
 impl Members {
@@ -23,9 +23,9 @@ impl Members {
         if self.me.is_some() && self.handles.greeter.slot().is_none() {
             self.displaced(rounds, files);
         }
-        // Of the disk that was there, if another is now.
+        // Record the votes of the peer's previous disk first, in case it has another one now.
         self.note_votes();
-        // The transport has decoded it before it said that the peer is there.
+        // Cannot fail: the transport decoded the hello before it reported the connection.
         let Ok(hello) = Hello::decode(said) else { return };
         self.connected.insert(node.clone(), hello.storage_id);
         self.versions.insert(node.clone(), hello.versions.max);
@@ -39,11 +39,11 @@ impl Members {
         self.see_epoch(now, node, hello.epoch);
         let has_slot = hello.slot.is_some() && hello.slot == self.membership().slot_of(node, hello.storage_id);
         if !has_slot || hello.versions.min < self.membership().protocol_level().0 {
-            // Slots are given and taken, and the protocol level is raised within an epoch.
+            // Slots and the protocol level can change within an epoch, so equal epochs are not enough.
             self.tell_configuration(now, node);
         }
         self.connect(now, node, hello.storage_id, Some(hello.wall), rounds, files);
-        // The hello that it got may have had no reading.
+        // The hello that the peer got may have had no clock reading.
         self.tell_time_to([node]);
         let known: Vec<_> = self.unmet.extract_if(.., |(unmet, _)| unmet == node).collect();
         for (_, met) in known {
@@ -51,8 +51,8 @@ impl Members {
         }
     }
 
-    /// Has the level written to the node header, ahead of all later batches of the journal. Hangs up on older nodes whose hello
-    /// passed before it was raised.
+    /// Writes the protocol level to the node header, ahead of all later journal batches. Disconnects older nodes whose hello
+    /// was accepted before the level was raised.
     pub(crate) fn enforce_protocol_level(&self, files: &mut Files) {
         files.remember(self.handles.greeter.take_unsaved());
         for node in self.handles.greeter.outdated() {
@@ -60,7 +60,7 @@ impl Members {
         }
     }
 
-    /// What is connected, with this disk, may be a member: then it is met in its place.
+    /// Links a connected node to its peer state, if the node is a member with this disk.
     pub(super) fn connect(
         &mut self,
         now: Now,
@@ -78,7 +78,7 @@ impl Members {
         (peer.version, peer.connected_at) = (self.versions.get(node).copied().unwrap_or(0), now.monotonic);
         peer.patches.agree(peer.version >= VERSION_WITH_PATCHES);
         peer.label_metrics(&self.handles.greeter);
-        // It has asked to be told of commits before it was a member here.
+        // The peer followed shards before it was a member here, so it has missed their commits.
         peer.note_missed(wall.is_none() && self.handles.copies.follows_any(node));
         if let Some(wall) = wall {
             peer.hear_date(self.time.date.at(now.monotonic), wall, 0);
@@ -101,7 +101,8 @@ impl Members {
         self.update_reachable(rounds);
     }
 
-    /// A connection has ended. Returns the node's slot where it is a member: [`Members::update_reachable`] is due then.
+    /// Handles a disconnect. Returns the node's slot if it is a member; the caller must then call
+    /// [`Members::update_reachable`].
     pub(crate) fn on_down(&mut self, node: &NodeId) -> Option<usize> {
         let slot = self.slot_of(node);
         self.connected.remove(node);
@@ -118,7 +119,7 @@ impl Members {
         Some(slot)
     }
 
-    /// So many memories of the peers' disks are durable: the votes count that waited for them.
+    /// This many saves of the peer memory are durable. The votes of the peers that waited for them count from now on.
     pub(crate) fn on_remembered(&mut self, durable: u64, rounds: &mut Rounds) {
         for peer in self.peers.values_mut() {
             if matches!(peer.link, LinkState::Meeting(needed) if needed <= durable) {
@@ -144,7 +145,7 @@ impl Members {
         true
     }
 
-    /// Remembers how far the disk of each peer that has voted must be.
+    /// Records each peer's highest vote, which its disk must still know in the future.
     pub(super) fn note_votes(&mut self) {
         for peer in self.peers.values_mut() {
             if let (Some(at), Some(disk)) = (peer.voted.take(), peer.storage_id) {
@@ -153,8 +154,8 @@ impl Members {
         }
     }
 
-    /// Has it written down how far the peers' disks have come, if that is due at `now` or the node ends. After a restart it can then still
-    /// tell that one of them went back (rule 12).
+    /// Saves the ceilings and journal positions of the peers' disks, if that is due at `now` or the node is stopping. After a restart,
+    /// this node can then still detect that one of them was rolled back (rule 12).
     pub(crate) fn save_figures(&mut self, now: Option<Now>, files: &mut Files) {
         if self.peers.is_empty() || now.is_some_and(|now| now.monotonic < self.figures_due) {
             return;
@@ -167,8 +168,8 @@ impl Members {
         self.figures_due = now.map_or(Duration::MAX, |now| now.monotonic + SAVE_FIGURES_EVERY);
     }
 
-    /// This disk is not the one that its node's name stands for: it votes for nothing and proposes nothing until it has got
-    /// a slot of its own.
+    /// Handles the discovery that this disk is not the one that the node's name stands for. The node neither votes nor
+    /// proposes until the disk has its own slot.
     fn displaced(&mut self, rounds: &mut Rounds, files: &mut Files) {
         let Some(why) = self.handles.greeter.displaced() else { return };
         tracing::error!(why, "this node came back on another disk");
@@ -178,7 +179,8 @@ impl Members {
         self.update_reachable(rounds);
     }
 
-    /// Says so once everything chosen before this moment is visible, to a peer that is told what is chosen from now on.
+    /// Replies once all records chosen so far are visible and the peer is connected, so that later ones are announced
+    /// to it.
     pub(crate) fn meet(&mut self, node: &NodeId, met: oneshot::Sender<()>, rounds: &mut Rounds, files: &Files) {
         if files.is_journal_dead() {
             return;

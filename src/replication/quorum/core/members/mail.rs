@@ -1,4 +1,4 @@
-//! Messages on their way to the members, this node included.
+//! Queues and flushes outgoing messages to the members, including this node itself.
 
 use std::sync::Arc;
 
@@ -16,7 +16,7 @@ impl Members {
         self.send_patched(now, to, message, None);
     }
 
-    /// Sends the message as its patch, if it has one and the member takes that.
+    /// Sends the message as its patch, if it has one and the member supports patches.
     pub(crate) fn send_patched(
         &mut self,
         now: Now,
@@ -28,7 +28,7 @@ impl Members {
         match self.peers.get_mut(&to) {
             Some(peer) => peer.queue(message, patched, stamp, &*self.handles.transport),
             None if self.me == Some(to) => self.local.push_back(message),
-            // Struck off the list meanwhile.
+            // The member was removed in the meantime.
             None => {}
         }
     }
@@ -48,7 +48,7 @@ impl Members {
         match self.peers.get_mut(&to) {
             Some(peer) => peer.queue_bundle(message, patched, stamp, &self.handles.transport),
             None if self.me == Some(to) => self.local_bundles.push_back(message),
-            // Struck off the list meanwhile.
+            // The member was removed in the meantime.
             None => {}
         }
     }
@@ -57,14 +57,14 @@ impl Members {
         self.peers.get(&member).is_some_and(|peer| peer.patches.takes_patches())
     }
 
-    /// Tells the member of its patches that could not be restored here.
+    /// Reports to the member which of its patches could not be expanded here.
     pub(crate) fn tell_lacked(&mut self, member: usize, numbers: Vec<u64>) {
         if let Some(peer) = self.peers.get_mut(&member) {
             peer.patches.lack(numbers);
         }
     }
 
-    /// Sends the messages of the patches that the member has lacked.
+    /// Resends in full the messages whose patches the member could not expand.
     pub(crate) fn send_whole(&mut self, now: Now, member: usize, lacked: &[u64]) {
         let Some(peer) = self.peers.get_mut(&member).filter(|_| !lacked.is_empty()) else { return };
         peer.patches_lacked.increment(lacked.len() as u64);
@@ -101,7 +101,7 @@ impl Members {
         self.peers.values_mut().for_each(|peer| peer.flush(stamp, &*self.handles.transport));
     }
 
-    /// Sends each peer its batch, but holds commits, and the questions to a spare peer, back for a moment.
+    /// Sends each peer its batch, but briefly delays commits, and the requests to a lagging replica.
     pub(crate) fn flush_due(&mut self, now: Now) {
         let stamp = self.stamp(now);
         self.peers.values_mut().for_each(|peer| peer.flush_due(now.monotonic, stamp, &*self.handles.transport));
@@ -119,12 +119,12 @@ impl Members {
         self.peers.values().any(PeerState::holds_back)
     }
 
-    /// The numbers of forwarded updates that never left.
+    /// Takes the IDs of forwarded updates that were never sent.
     pub(crate) fn take_unsent(&mut self) -> Vec<u64> {
         self.peers.values_mut().flat_map(PeerState::take_unsent).collect()
     }
 
-    /// Holds nothing back this time, if clients of other nodes may be blocked until they hear of this node's `record`.
+    /// Sends the next batches without delay if blocked clients on other nodes may be waiting for this node's `record`.
     pub(crate) fn hurry_for(&mut self, record: &Record, stored: &Stored) {
         if may_wake(&record.op, record.ballot, stored.row.as_ref()) {
             self.peers.values_mut().for_each(|peer| peer.is_urgent = true);
@@ -132,7 +132,8 @@ impl Members {
     }
 }
 
-/// Clients wait for a list, sorted set or stream that is new, or that their own node has taken from last.
+/// Whether blocked clients may be waiting for this write: a list, sorted set or stream that is new, or that another
+/// node wrote last.
 fn may_wake(op: &Op, ballot: Ballot, before: Option<&StoredRow>) -> bool {
     let kind_of = |op: &Op| op.value().filter(|value| !value.has_expired(ballot.nanos())).map(Value::value_type);
     matches!(kind_of(op), Some(ValueType::List | ValueType::SortedSet | ValueType::Stream))

@@ -1,5 +1,6 @@
-//! The cluster as this node sees it: the configuration, its own place in it, each peer's link, rows and clock, and the messages
-//! that wait for each member. It tells [`Rounds`] whom to ask, and has [`Files`] write down what a restart must know.
+//! The cluster as this node sees it: the configuration, its own slot, each peer's link, catch-up state and clock, and the
+//! messages that wait for each member. It tells [`Rounds`] whom to ask, and saves through [`Files`] what must survive a
+//! restart.
 
 mod announcements;
 mod comparisons;
@@ -53,9 +54,9 @@ pub(super) struct Members {
     /// Messages of this node to itself.
     local: VecDeque<Message>,
     local_bundles: VecDeque<BundleMessage>,
-    /// The epoch as of which the node header says that this node is level.
+    /// The epoch since which this node is caught up, according to the node header.
     level_epoch: Option<u64>,
-    /// What [`Members::save_figures`] wrote last, and when it looks again.
+    /// What [`Members::save_figures`] wrote last, and when it checks again.
     saved_figures: Option<PeerMemory>,
     figures_due: Duration,
     time: Time,
@@ -96,7 +97,7 @@ impl Members {
         }
     }
 
-    /// Finds the time, and whether this node is level and a quorum all by itself.
+    /// Initializes the time, and checks whether this node is caught up and a quorum by itself.
     pub(crate) fn start(&mut self, rounds: &mut Rounds, files: &mut Files) {
         self.keep_time(rounds);
         self.see_whether_level(files);
@@ -119,7 +120,7 @@ impl Members {
         self.me.is_some_and(|me| !self.membership().is_voter(me))
     }
 
-    /// This node's slot, unless it is barred.
+    /// This node's slot, unless it is fenced.
     pub(crate) fn active_slot(&self) -> Option<usize> {
         self.me.filter(|_| self.barred.is_none())
     }
@@ -133,7 +134,7 @@ impl Members {
         self.membership().slot_of(node, *self.connected.get(node)?).map(Slot::replica)
     }
 
-    /// Rule 12: stops voting for good, and says so.
+    /// Fences this node (rule 12): it stops voting permanently, and records why.
     pub(crate) fn bar(&mut self, why: String, rounds: &mut Rounds, files: &mut Files) {
         if self.barred.is_none() {
             files.note_barred(&why);
@@ -164,7 +165,7 @@ impl Members {
         self.peers_live.set(self.live().count() as f64);
     }
 
-    /// True where the node's readiness may have changed since the last call.
+    /// True if the node's readiness may have changed since the last call.
     pub(crate) fn take_news(&mut self) -> bool {
         std::mem::take(&mut self.has_news)
     }

@@ -1,4 +1,5 @@
-//! One other member: whether it can be asked now, and what waits to be sent to it.
+//! The state that this node keeps for each other member: its connection, how far rows are compared, its clock skew, and
+//! the queue of messages for it, which are sent in batches.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,9 +20,9 @@ use crate::types::{Ballot, NodeId, StorageId};
 
 /// Bytes of keys and values after which a batch is closed and another begun.
 const BATCH_BYTES: usize = 1 << 20;
-/// About what the weight of a message leaves out, where every second one has a record.
+/// Roughly the bytes that a message's size estimate leaves out, assuming that every second message has a record.
 const LINEAGE_BYTES: usize = 80;
-/// A queue that was sent keeps room for so many.
+/// After a flush, the queue keeps capacity for this many messages.
 const KEPT_MESSAGES_MAX: usize = 256;
 
 /// Commits that wait for a peer whose queue is full.
@@ -30,14 +31,15 @@ const UNTOLD_COMMITS_MAX: usize = wire::BATCH_MESSAGES_MAX / 2;
 /// Bytes of chosen bundles that wait for such a peer. They leave in one batch, which has to fit into a message.
 const UNTOLD_BUNDLES_BYTES_MAX: usize = 2 * PARCEL_BYTES_MIN;
 
-/// How long what is chosen waits for something else to tell a peer. No client waits for that, and a batch costs more than what
-/// is in it.
+/// How long a commit waits for other messages to share its batch. No client waits for it, and a batch costs more than its
+/// contents.
 const COMMITS_HELD_MAX: Duration = Duration::from_millis(2);
-/// Where so many messages gather for a spare peer in that time, more are likely to follow, and it waits longer.
+/// If this many messages gather for a lagging replica in that time, more are likely to follow, and the batch waits
+/// longer.
 const STREAM_MESSAGES_MIN: usize = 4;
 const STREAM_HELD_MAX: Duration = Duration::from_millis(6);
 
-/// How long it counts what a peer's clock showed. It may have been set since.
+/// How long a reading of a peer's clock stays valid. The clock may have been set since.
 pub(super) const TIME_IS_GOOD_FOR: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
@@ -45,23 +47,23 @@ pub(super) struct PeerState {
     pub(super) node: NodeId,
     pub(super) link: LinkState,
     pub(super) is_observer: bool,
-    /// So many peers share the room of one queue with it, itself included.
+    /// The number of peers, including this one, that share one queue's capacity.
     sharing: usize,
-    /// The newest that it speaks.
+    /// The newest protocol version that the peer speaks.
     pub(super) version: u16,
     /// By the monotonic clock.
     pub(super) connected_at: Duration,
-    /// When this node last relayed a write of its.
+    /// When this node last relayed a write for the peer.
     pub(super) relayed_at: Option<Duration>,
     pub(super) level: Level,
     /// The last comparison found the same rows on both.
     pub(super) in_step: bool,
-    /// The epoch that it was last heard to go by.
+    /// The peer's last known epoch.
     pub(super) epoch: u64,
-    /// What its root and ours say since.
+    /// What the peer's and this node's root digests have shown since that comparison.
     pub(super) doubt: Doubt,
     pub(super) storage_id: Option<StorageId>,
-    /// The highest ballot at which it voted, where that was not noted yet.
+    /// The highest ballot at which the peer voted, if the peer memory does not have it yet.
     pub(super) voted: Option<Ballot>,
     /// When it last answered a round of this node, by the monotonic clock.
     pub(super) answered: Option<Duration>,
@@ -71,9 +73,9 @@ pub(super) struct PeerState {
     pub(super) skew: Option<i64>,
     /// How far its system's clock is ahead, without its own correction.
     pub(super) system_skew: Option<i64>,
-    /// When it last told its time, on this node's monotonic clock.
+    /// When the peer last reported its time, by this node's monotonic clock.
     heard_date_at: Duration,
-    /// It leaves, or is silent in the gossip: nothing is forwarded to it, which it might not come to.
+    /// The peer is leaving or silent in the gossip. Nothing is forwarded to it, because it might never process it.
     pub(super) is_leaving: bool,
     /// Until when its disk counts as full.
     pub(super) full_until: Option<Duration>,
@@ -81,18 +83,18 @@ pub(super) struct PeerState {
     pub(super) is_spare: bool,
     outbox: Vec<Message>,
     bundles: Vec<BundleMessage>,
-    /// How many of those two only tell a copy what is chosen.
+    /// How many of the messages in those two queues are only announcements to a copy.
     pub(super) announcements: usize,
-    /// What it is to relay to other observers, and its bytes.
+    /// The messages that the peer is to relay to other observers, and their bytes.
     for_relay: (Vec<AnyMessage>, usize),
     pub(super) patches: PatchLink,
-    /// From the first large message on, until the connection ends.
+    /// The chunk sender. It lives from the first large message until the connection ends.
     courier: Option<Courier>,
-    /// Forwarded updates, by their numbers, that have not left this node and will not.
+    /// The IDs of forwarded updates that were dropped before they left this node.
     unsent: Vec<u64>,
-    /// Since when what waits has been held back, if it is.
+    /// Since when the queued messages have been delayed, if they are.
     held_since: Option<Duration>,
-    /// Its queue was full: until the next slow tick, only what must not be lost is kept for it.
+    /// The peer's send queue was full. Until the next slow tick, only messages that must not be lost are kept for it.
     is_blocked: bool,
     /// Its next batch is not held back.
     pub(super) is_urgent: bool,
@@ -108,21 +110,22 @@ pub(super) struct PeerState {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Level {
     No,
-    /// It has, but may have come to replicate more shards since.
+    /// Caught up, but this node may have gained shards since.
     BeforeGain,
     Yes,
 }
 
-/// How a peer stands towards us.
+/// The state of the connection to a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum LinkState {
     /// No connection.
     Down,
-    /// Connected; its votes count once our memory of its disk is durable, as of this many memories written.
+    /// Connected. The peer's votes count once our record of its disk is durable, which is after this many saves of the
+    /// peer memory.
     Meeting(u64),
     /// Connected, and its votes count.
     Up,
-    /// Connected, but its disk has forgotten: its votes do not count.
+    /// Connected, but the peer's disk has lost promises, so its votes do not count.
     Forgot,
 }
 
@@ -195,7 +198,8 @@ impl PeerState {
         self.link == LinkState::Up
     }
 
-    /// Learns that its clock shows `nanos` more than ours, `correction` of which its system's clock does not.
+    /// Records that the peer's clock is `nanos` ahead of ours, of which `correction` is the peer's own correction to
+    /// its system clock.
     pub(super) fn set_skew(&mut self, nanos: i64, correction: i64) {
         self.skew = Some(nanos);
         self.system_skew = Some(nanos.saturating_sub(correction));
@@ -239,7 +243,7 @@ impl PeerState {
         }
     }
 
-    /// Forgets what was found out about its rows.
+    /// Resets the results of comparing rows with the peer.
     pub(super) fn not_compared(&mut self) {
         (self.level, self.in_step, self.doubt) = (Level::No, false, Doubt::default());
     }
@@ -269,7 +273,7 @@ impl PeerState {
         }
     }
 
-    /// Puts a message about several keys into the next batch; a large one leaves as a parcel.
+    /// Puts a message about several keys into the next batch; a large one leaves in chunks.
     pub(super) fn queue_bundle(
         &mut self,
         message: BundleMessage,
@@ -302,7 +306,8 @@ impl PeerState {
         }
     }
 
-    /// An empty queue takes any batch, so those of a fleet are small.
+    /// The batch size limit. An empty queue takes a batch of any size, so batches for a fleet of observers are kept
+    /// small.
     fn batch_bytes(&self) -> usize {
         BATCH_BYTES / self.sharing.min(32)
     }
@@ -311,14 +316,15 @@ impl PeerState {
         UNTOLD_COMMITS_MAX / self.sharing
     }
 
-    /// A replica has voted for what it is not told of, and settles it. An observer has to be told to compare rows.
+    /// Records a dropped commit. A replica has voted for the record and settles it by itself, but an observer has to be
+    /// asked to compare rows.
     pub(super) fn note_missed(&mut self, is_chosen: bool) {
         if is_chosen && self.is_observer {
             self.patches.note_missed();
         }
     }
 
-    /// It leaves behind the next batch.
+    /// Queues a message for the peer to relay. It is sent after the next batch.
     pub(super) fn queue_for_relay(&mut self, message: AnyMessage) {
         let (messages, bytes) = &mut self.for_relay;
         if *bytes >= PARCEL_BYTES_MIN || messages.len() >= UNTOLD_COMMITS_MAX {
@@ -337,7 +343,7 @@ impl PeerState {
                 AnyMessage::OfBundle(message) => relayed.bundles.push(message),
             }
         }
-        // Otherwise they leave behind the next batch.
+        // If the send fails, they are sent after the next batch.
         if relayed.encode_for_relay().is_ok_and(|bytes| transport.send(&self.node, bytes).is_ok()) {
             self.for_relay = Default::default();
         }
@@ -350,24 +356,24 @@ impl PeerState {
             && (1..=self.announcements).contains(&(self.outbox.len() + self.bundles.len()))
     }
 
-    /// Drops what asks for a vote, or is one, and could not leave in its epoch.
+    /// Drops the queued votes and vote requests that could not be sent in their epoch.
     pub(super) fn forget_votes(&mut self) {
         self.patches.forget_votes();
         self.bundles.retain(|message| !message.is_of_epoch());
         self.outbox.retain(|message| !message.body.is_of_epoch());
     }
 
-    /// The numbers of forwarded updates that never left.
+    /// Takes the IDs of forwarded updates that were never sent.
     pub(super) fn take_unsent(&mut self) -> Vec<u64> {
         std::mem::take(&mut self.unsent)
     }
 
-    /// Looks whether there is room again for what waits.
+    /// Lets the next flush try the peer's send queue again.
     pub(super) fn unblock(&mut self) {
         self.is_blocked = false;
     }
 
-    /// Sends what waits. Where no client waits for any of it, it waits a moment for company.
+    /// Sends the queued messages. If no client waits for any of them, it first waits briefly for more.
     pub(super) fn flush_due(&mut self, now: Duration, stamp: Stamp, transport: &dyn Transport) {
         if self.is_paced() {
             return;
@@ -420,8 +426,8 @@ impl PeerState {
             Err(reason) => {
                 note_unsent(&batch.messages, &mut self.unsent);
                 let all = batch.messages.len();
-                // Rounds that needed the others begin again by their own deadline. Commits wait for a queue with room;
-                // a peer that hears of one pulls the record if it lacks it.
+                // Rounds that needed the dropped messages retry on their own timeout. Commits are kept until the queue
+                // has space. A peer that gets a commit pulls the record if it lacks it.
                 batch.messages = batch.messages.into_iter().map(without_record).filter(is_told_once).collect();
                 self.note_missed(batch.messages.len() > self.untold_max());
                 batch.messages.truncate(self.untold_max());
@@ -438,7 +444,7 @@ impl PeerState {
     }
 }
 
-/// Takes note of the forwarded updates among messages that are given up before they left.
+/// Records which forwarded updates are among messages that are dropped unsent.
 fn note_unsent(messages: &[Message], unsent: &mut Vec<u64>) {
     unsent.extend(messages.iter().filter_map(|message| match message.body {
         Body::Propose { id, .. } => Some(id),
@@ -446,7 +452,7 @@ fn note_unsent(messages: &[Message], unsent: &mut Vec<u64>) {
     }));
 }
 
-/// Names a chosen record by its ballot. The peer pulls it if it lacks it.
+/// Reduces a chosen record to a commit of its ballot. The peer pulls the record if it lacks it.
 pub(super) fn without_record(message: Message) -> Message {
     match message.body {
         Body::Chosen { record } => Message { address: message.address, body: Body::Commit { ballot: record.ballot } },
@@ -454,7 +460,7 @@ pub(super) fn without_record(message: Message) -> Message {
     }
 }
 
-/// What is chosen is told once, and nobody asks for it.
+/// Whether this is a commit, which is sent only once and which no peer requests again.
 fn is_told_once(message: &Message) -> bool {
     matches!(message.body, Body::Commit { .. })
 }

@@ -1,4 +1,5 @@
-//! Which votes can be had now, which member is a key's home, and in words what keeps this node from serving.
+//! Queries about reachability: which voters can vote now, which member is a key's home, and the messages that explain
+//! why this node cannot serve.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -13,7 +14,7 @@ use crate::replication::register::Address;
 use crate::store::Rejection;
 use crate::types::{Key, NodeId, ShardId, StorageId};
 
-/// Stands for a whole shard where its home is looked for.
+/// The key that stands for a whole shard when the shard's home is computed.
 const ALL_KEYS: &str = "tombstones";
 
 impl Members {
@@ -24,7 +25,7 @@ impl Members {
         rounds.set_reachable(if may_ask { self.reachable() } else { BTreeSet::new() });
     }
 
-    /// The replicas whose votes can be had now.
+    /// The replicas that can vote now.
     pub(crate) fn reachable(&self) -> BTreeSet<usize> {
         let peers = self.peers.iter().filter(|(_, peer)| peer.votes()).map(|(slot, _)| *slot);
         peers.chain(self.active_slot()).collect()
@@ -35,12 +36,12 @@ impl Members {
         self.membership().voters().filter_map(|voter| Some((voter.replica(), self.peers.get(&voter.replica())?)))
     }
 
-    /// Whether this is a peer whose votes can be had now.
+    /// Whether this slot is a peer that can vote now.
     pub(crate) fn peer_votes(&self, slot: usize) -> bool {
         self.peers.get(&slot).is_some_and(PeerState::votes)
     }
 
-    /// Whether the peer answers a Prepare though its disk is ahead of time. The votes of one that does not can only be written over.
+    /// Whether the peer answers a Prepare even if its disk is ahead of time. If it does not, its votes can only be overwritten.
     pub(crate) fn promises_below_floor(&self, slot: usize) -> bool {
         let older = self.handles.greeter.older_than(VERSION_WITH_PROMISES_BELOW_FLOOR);
         self.peers.get(&slot).is_some_and(|peer| !older.contains(&peer.node))
@@ -51,19 +52,19 @@ impl Members {
         self.peers.iter().filter(|(_, peer)| peer.is_live()).map(|(slot, _)| *slot)
     }
 
-    /// The epoch that each peer was last heard to go by.
+    /// The last known epoch of each peer.
     pub(crate) fn epochs(&self) -> BTreeMap<usize, u64> {
         self.peers.iter().map(|(slot, peer)| (*slot, peer.epoch)).collect()
     }
 
-    /// The voters of which a majority can be made now.
+    /// The voters that are available for a majority now.
     pub(crate) fn voters(&self) -> Voters {
         let peers = self.peers.iter().filter(|(slot, peer)| peer.votes() && self.membership().is_voter(**slot));
         let peers = peers.map(|(slot, peer)| (*slot, peer.node.clone())).collect();
         Voters { me: self.active_slot(), peers, membership: self.membership().clone() }
     }
 
-    /// All other replicas of a shard, where this one is its home, and all can be asked.
+    /// All other replicas of a shard, if this node is the shard's home and all of them are reachable.
     pub(crate) fn all_replicas(&self, shard: &ShardId, rounds: &Rounds) -> Option<Replicas> {
         let membership = self.membership();
         let is_home = self.is_home(shard, |_| true);
@@ -77,8 +78,8 @@ impl Members {
         Some(Replicas { peers: peers.into_iter().map(|peer| peer.node.clone()).collect(), epoch: membership.epoch() })
     }
 
-    /// True where this node, of the replicas of a shard, is the one that does once what all of them could; a hint. `is_fit` says
-    /// which others could.
+    /// Whether this node is the shard's home: the one replica that does work which any of them could do. It is only a hint.
+    /// `is_fit` says which peers are eligible.
     pub(super) fn is_home(&self, shard: &ShardId, is_fit: impl Fn(&PeerState) -> bool) -> bool {
         let home = self.home_of(shard, |member| self.peers.get(&member.replica()).is_none_or(&is_fit));
         home.is_some() && home == self.me
@@ -88,9 +89,10 @@ impl Members {
         self.membership().home(shard, &Key::parse(ALL_KEYS).ok()?, is_fit).map(Member::replica)
     }
 
-    /// The key's home proposer, unless that is this node. A node whose own ballots are too far ahead passes itself over.
+    /// The key's home proposer, unless that is this node. A node whose own ballots are too far ahead is not eligible.
     pub(crate) fn other_home(&self, address: &Address, is_ahead: bool) -> Option<usize> {
-        // Where the home cannot be had, or will not for long, all go to the next best: they would collide here.
+        // If the home is unreachable or leaving, all nodes use the next best. Proposing locally would make them
+        // collide.
         let is_fit = |member: &Member| match self.peers.get(&member.replica()) {
             Some(peer) => peer.votes() && !peer.is_leaving,
             None => self.me == Some(member.replica()) && !is_ahead,
@@ -99,7 +101,7 @@ impl Members {
         Some(home).filter(|home| self.me != Some(*home))
     }
 
-    /// Takes note of the peers to which nothing had better be forwarded.
+    /// Records the peers to which nothing should be forwarded.
     pub(crate) fn avoid(&mut self, nodes: &[NodeId]) {
         for peer in self.peers.values_mut() {
             peer.is_leaving = nodes.contains(&peer.node);
@@ -117,7 +119,7 @@ impl Members {
         (!rounds.proposer().electors(shard).quorums.is_met(votes)).then(|| Rejection::NoQuorum(why.to_owned()))
     }
 
-    /// What is missing of a quorum, if anything is.
+    /// Why there is no quorum, if there is none.
     pub(crate) fn missing_voters(&self) -> Option<String> {
         let (quorums, reachable) = (self.membership().quorums(), self.reachable());
         let lacks = !quorums.is_met(|slot| reachable.contains(&slot));
@@ -138,7 +140,8 @@ impl Members {
         })
     }
 
-    /// Why a request got too few answers from connected voters. If enough of them have answered others `since`, it is for the load.
+    /// Explains why a request got too few answers from connected voters. If enough of them have answered other requests `since`,
+    /// the cause is overload.
     pub(crate) fn why_unanswered(&self, since: Duration) -> Rejection {
         let membership = self.membership();
         let has_answered = |peer: &PeerState| peer.answered.is_some_and(|at| at >= since);
@@ -157,7 +160,7 @@ impl Members {
         ))
     }
 
-    /// Why no voter can be asked, for as long as this node has not heard of any configuration or is in none.
+    /// Why no voter can be asked, if this node knows no configuration or is not a member of it.
     pub(crate) fn not_joined(&self) -> Option<String> {
         if self.membership().epoch() == NO_EPOCH {
             return Some(
@@ -174,7 +177,8 @@ impl Members {
         Some(format!("this node is no member yet: it registers as soon as a majority of the voters is in reach{why}"))
     }
 
-    /// [`Members::not_joined`], with what came of asking for a slot: for this node's users alone, as peers pass on what they are told.
+    /// [`Members::not_joined`], plus the outcome of the request for a slot. It is only for this node's users, because peers pass on
+    /// the reasons that they are sent.
     pub(crate) fn not_registered(&self) -> Option<String> {
         let why = self.not_joined()?;
         Some(match self.handles.greeter.unregistered() {
@@ -183,7 +187,7 @@ impl Members {
         })
     }
 
-    /// Why this node is not ready yet, though a member: as long as the vote of its name is another disk's, the cluster is one
+    /// Why this node is not ready although it is a member. While its name's vote belongs to another disk, the cluster is one
     /// voter short, and a rolling restart must not go on to the next node.
     pub(crate) fn not_replaced(&self) -> Option<String> {
         let me = self.me?;

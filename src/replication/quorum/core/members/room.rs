@@ -1,9 +1,9 @@
-//! Which members have room for values.
+//! Tracks which members have free disk space for values.
 //!
-//! A Prepare does not say whether a value or a deletion follows, so a full node promises. If it only refused the value, the write
-//! would end as "unknown". So it keeps telling its peers that it is full, and no node begins a write of values without a quorum that
-//! has room. What is voted on all the same was under way already, or is completed for a reader or a deletion. Full nodes vote for
-//! that, where no other replica can.
+//! A Prepare does not say whether a value or a deletion follows, so a full node still promises. If it only refused the value
+//! afterwards, the write would end as "unknown". So a full node keeps announcing that it is full, and no node starts a write of
+//! values without a quorum that has space. A value that is still voted on was already in flight, or is being completed for a read or
+//! a deletion. Full nodes vote for such a value if no quorum with space exists.
 
 use std::time::Duration;
 
@@ -17,11 +17,11 @@ use crate::types::{Ballot, Key, ShardId};
 
 /// For how long a peer counts as full after it last said so.
 const FULL_FOR: Duration = Duration::from_millis(500);
-/// How it says so: the refusal of a round that does not exist. Nodes of 0.1.0 pass over it.
+/// The "disk full" announcement: a refusal of a round that does not exist. Nodes of 0.1.0 ignore it.
 pub(crate) const IS_FULL: Body = Body::Refused { ballot: Ballot::ZERO, above: Ballot::ZERO, why: Refusal::Full };
 
 impl Members {
-    /// At each slow tick: forgets what peers said of their disks long ago, and tells them where this one is full.
+    /// At each slow tick: expires the peers' old "disk full" announcements, and sends one if this disk is full.
     pub(crate) fn tell_room(&mut self, now: Now, files: &Files) {
         for peer in self.peers.values_mut() {
             peer.full_until.take_if(|until| *until <= now.monotonic);
@@ -39,7 +39,7 @@ impl Members {
         }
     }
 
-    /// That a quorum of the shard is in reach, but none that has room.
+    /// A rejection if a quorum of the shard is reachable, but no quorum with free space is.
     pub(crate) fn full_elsewhere(&self, shard: &ShardId, rounds: &Rounds, files: &Files) -> Option<Rejection> {
         let mut full = self.peers.values().filter(|peer| peer.full_until.is_some()).peekable();
         full.peek()?;
@@ -63,7 +63,7 @@ impl Members {
             .is_met(|slot| here == Some(slot) || self.peers.get(&slot).is_some_and(has_room))
     }
 
-    /// Whether there is room to vote for these.
+    /// Whether this node may vote for these operations, as far as disk space goes.
     pub(crate) fn may_vote_for<'a>(
         &self,
         shard: &ShardId,

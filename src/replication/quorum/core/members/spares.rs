@@ -1,14 +1,16 @@
-//! Peers whose votes come too late to count are *spare*: they are asked in fewer and larger batches, a moment later.
+//! Batching for lagging replicas. A peer whose votes arrive too late to count is *spare*: it gets its requests slightly later, in
+//! fewer and larger batches. The other peers are *prompt*.
 //!
-//! A batch costs packets, wake-ups and a sync, which is more than the votes in it cost. A spare peer still gets every question, so to
-//! the protocol it is a peer on a slower link. Where a prompt peer stalls, the spare one decides those rounds and takes its place.
+//! A batch costs packets, wake-ups and a sync, which is more than its votes cost. A spare peer still gets every request, so to the
+//! protocol it is just a peer on a slower link. If a prompt peer stalls, the spare one decides those rounds and takes its place.
 
 use super::{Members, Rounds};
 use crate::cluster::placement::Electors;
 use crate::replication::register::{Body, Message};
 
 impl Members {
-    /// Looks at the oldest vote of a batch: the peer is spare if that round has ended without it, and the next can.
+    /// Judges a peer by the oldest vote in its batch: it is spare if that round has ended without it, and the next one
+    /// can too.
     pub(crate) fn judge_promptness(&mut self, from: usize, messages: &[Message], rounds: &Rounds) {
         let oldest = messages.iter().find_map(|message| match message.body {
             Body::Accepted { ballot, .. } => Some((&message.address, ballot)),
@@ -23,7 +25,7 @@ impl Members {
         }
     }
 
-    /// Sees to it that a round of these replicas waits for no spare one.
+    /// Makes sure that a round among these replicas does not have to wait for a spare peer.
     pub(crate) fn keep_majority_prompt(&mut self, electors: &Electors) {
         if !electors.quorums.is_met(|slot| self.is_prompt(slot)) {
             let replicas = self.peers.iter_mut().filter(|(slot, _)| electors.replicas.contains(slot));
@@ -31,7 +33,8 @@ impl Members {
         }
     }
 
-    /// After a refusal, as every vote may count then; and now and then, to find the fastest peers anew.
+    /// Makes all peers prompt: after a refusal, when every vote may count, and periodically, to find the fastest peers
+    /// again.
     pub(crate) fn ask_all_promptly(&mut self) {
         self.peers.values_mut().for_each(|peer| peer.is_spare = false);
     }

@@ -1,5 +1,6 @@
-//! Keeping the cluster's time (rule 11): what is heard of the others' goes to `cluster/timekeeping/mod.rs`, and what that makes of it
-//! to the clock of ballots, the store and the peers.
+//! Maintains the cluster's time (rule 11). The peers' clock readings go to `cluster/timekeeping/mod.rs`, and its result goes to the
+//! ballot clock, the store and the peers. The cluster's time is the date plus an offset, the *lead*, that absorbs steps of the
+//! clocks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -33,13 +34,13 @@ pub(in crate::replication::quorum) struct Time {
     horizon: Horizon,
     /// The last reading of each node that is connected, and when it came.
     heard: BTreeMap<NodeId, (Reading, Duration)>,
-    /// The connected nodes that go by the date.
+    /// The connected nodes of older versions, which use the plain date.
     older: BTreeSet<NodeId>,
-    /// What the peers were told last, and when.
+    /// The reading that was last sent to peers, and when.
     told: Option<(Reading, Duration)>,
-    /// When that was last told to all of them.
+    /// When a reading was last sent to all peers, observers included.
     told_all: Duration,
-    /// For the task that writes it down.
+    /// The clock offset, for the task that saves it.
     lead: watch::Sender<Lead>,
     ahead_of_date: Option<Duration>,
     /// See [`Timekeeper::is_too_far_ahead`].
@@ -87,7 +88,7 @@ impl Time {
 }
 
 impl Members {
-    /// How far new versions are ahead of the date, where that is more than clocks may differ.
+    /// How far new versions are ahead of the date, if that exceeds the allowed skew.
     pub(crate) fn ahead_of_date(&self) -> Option<Duration> {
         self.time.ahead_of_date
     }
@@ -100,7 +101,7 @@ impl Members {
     /// Takes the reading that follows a hello or an empty batch.
     pub(crate) fn hear_reading(&mut self, node: &NodeId, said: &[u8], rounds: &mut Rounds) {
         let Some(reading) = messagepack::decode_second::<Reading>(said) else { return };
-        // Read after it came: by an earlier look the sender would seem ahead.
+        // Read the clock after the message has arrived. With an earlier reading, the sender would seem ahead.
         let before = self.time.heard.insert(node.clone(), (reading, self.time.date.now().monotonic));
         if before.is_none_or(|(before, _)| is_news(before, reading)) {
             self.keep_time(rounds);
@@ -112,7 +113,7 @@ impl Members {
         self.keep_time(rounds);
     }
 
-    /// Finds the cluster's time anew, and has everything go by it.
+    /// Recomputes the cluster's time and passes it to everything that uses it.
     pub(super) fn keep_time(&mut self, rounds: &mut Rounds) {
         let date = self.time.date.now();
         let horizon = self.look_at_horizon(date, rounds);
@@ -182,7 +183,8 @@ impl Members {
         }
     }
 
-    /// Learns how far the voters' numbers have come, which is what ballots are judged by where it is ahead of the clock.
+    /// Updates the *horizon*: how far the voters' ballots have come. If it is ahead of the clock, ballots are judged by
+    /// it instead.
     fn look_at_horizon(&mut self, now: Now, rounds: &mut Rounds) -> Ballot {
         let limit = nanos(self.config.max_skew);
         let known = |member: &Member| {
@@ -204,7 +206,8 @@ impl Members {
         horizon
     }
 
-    /// Says how far the cluster's time is from the date. The voters' disks are `disks_ahead` of the date, in nanoseconds.
+    /// Publishes the offset of the cluster's time from the date. The voters' disks are `disks_ahead` of the date, in
+    /// nanoseconds.
     fn show_lead(&mut self, lead: Lead, disks_ahead: i64) {
         if self.time.lead.send_if_modified(|known| std::mem::replace(known, lead) != lead) {
             tracing::warn!(lead_seconds = lead.seconds(), "clocks were set; the cluster's time runs on steadily");
@@ -218,7 +221,7 @@ impl Members {
     }
 }
 
-/// Whether more has happened between two readings of a node than that time has passed.
+/// Whether two readings of a node differ in more than the time that has passed.
 fn is_news(before: Reading, now: Reading) -> bool {
     (before.lead, before.is_agreed) != (now.lead, now.is_agreed)
 }

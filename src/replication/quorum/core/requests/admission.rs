@@ -1,4 +1,5 @@
-//! Whether this node takes a client's update just now, and where the update goes then.
+//! Admission control for clients' updates: whether this node accepts an update now, and whether it proposes or forwards
+//! it.
 
 use std::time::Duration;
 
@@ -32,7 +33,7 @@ impl Requests {
         let within = timeout.unwrap_or(self.propose_timeout);
         let (id, deadline) = self.admit(now, ReplyTo::Here(reply), within, update.is_read());
         let address = Address { shard, key };
-        // A home does not know what was accepted here alone, and might number this below it.
+        // A home does not know this node's local write of the key, and might give this update a lower version.
         let is_free = self.outbox.get(&address).is_none();
         let stays = update.is_read() || on_loss == OnLoss::Return;
         match self.better_home(now, &address, stays, members, rounds).filter(|_| is_free) {
@@ -56,7 +57,7 @@ impl Requests {
         rounds.transact(now, shard, id, transaction, deadline, on_loss);
     }
 
-    /// Names an update, and remembers its client and its deadline.
+    /// Assigns an update its ID, and records its client and deadline.
     pub(super) fn admit(&mut self, now: Now, reply: ReplyTo, within: Duration, is_read: bool) -> (OpId, Duration) {
         let id = self.next_op();
         let deadline = now.monotonic + within;

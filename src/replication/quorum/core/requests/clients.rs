@@ -1,4 +1,4 @@
-//! The client of each update that is under way.
+//! The table of updates in flight, with the client and the deadline of each.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use crate::store::transaction::Transacted;
 use crate::store::update::Update;
 use crate::types::KeyMap;
 
-/// How long after its deadline a client is answered "unknown" whatever holds its decision up.
+/// How long after its deadline a client is answered "unknown", whatever is delaying the decision.
 const GRACE: Duration = Duration::from_millis(100);
 
 /// Updates under way at once, peers' included.
@@ -20,9 +20,9 @@ pub(super) const CLIENTS_MAX: usize = 65_536;
 pub(super) enum ReplyTo {
     /// A client of this node.
     Here(oneshot::Sender<Decision>),
-    /// One that asked for several keys at once.
+    /// A client of this node with a multi-key transaction.
     Several(oneshot::Sender<Decision<Transacted>>),
-    /// Another replica, which has a client for this number of its own.
+    /// Another replica, which forwarded the update under its own number.
     Peer {
         peer: usize,
         number: u64,
@@ -38,7 +38,7 @@ pub(super) struct Asker {
     pub(super) started: Duration,
     pub(super) is_read: bool,
     pub(super) deadline: Duration,
-    /// Where the update was handed to, and the update itself, for as long as nothing is known of it from there.
+    /// The home that the update was forwarded to, and the update itself, until the home answers.
     pub(super) at_home: Option<AtHome>,
 }
 
@@ -88,8 +88,8 @@ impl Askers {
         self.0.is_empty()
     }
 
-    /// Late updates whose record is chosen but not yet visible here, or whose shard file takes too long to open: the
-    /// proposer's own deadlines do not reach them.
+    /// The updates that are past their deadline. The proposer's own deadlines miss those whose record is chosen but not
+    /// yet visible here, and those whose shard file is slow to open.
     pub(super) fn overdue(&self, now: Duration) -> Vec<OpId> {
         self.0.iter().filter(|(_, client)| client.deadline + GRACE <= now).map(|(id, _)| *id).collect()
     }

@@ -1,5 +1,6 @@
-//! Keys that many nodes write at once (the end of rule 4): their updates go to one home proposer, where they queue and
-//! fold instead of colliding. A hint: safety never depends on which node proposes.
+//! Forwarding for contended keys (the end of rule 4). If many nodes write a key at once, its updates go to one *home*
+//! proposer, where they queue and share rounds instead of colliding. This is only a hint: safety never depends on which
+//! node proposes.
 
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
@@ -13,10 +14,10 @@ use crate::store::Rejection;
 use crate::store::update::Update;
 use crate::types::Ballot;
 
-/// How long a key counts as contended after a round for it lost, at first. Each time that it is contended again soon after
-/// that, it counts as such for twice as long: every end of it is a moment at which all collide anew.
+/// How long a key first counts as contended after one of its rounds has lost. The period doubles each time that the key is
+/// contended again soon afterwards, because at the end of each period all nodes collide again.
 const CONTENDED_FOR_MIN: Duration = Duration::from_secs(1);
-/// And at most.
+/// The longest such period.
 const CONTENDED_FOR_MAX: Duration = Duration::from_secs(60);
 /// Forwarded updates remembered of each peer.
 const FORWARDED_MAX: usize = 4096;
@@ -29,14 +30,14 @@ pub(super) struct Contended(HashMap<Address, Mark>);
 
 #[derive(Debug, Clone, Copy)]
 struct Mark {
-    /// How long it counts.
+    /// How long the key counts as contended.
     period: Duration,
-    /// Until when it does.
+    /// When that period ends.
     until: Duration,
 }
 
 impl Mark {
-    /// When there is nothing left to learn from it.
+    /// When the mark no longer affects the next period, and can be dropped.
     fn forgotten(self) -> Duration {
         self.until + self.period
     }
@@ -62,7 +63,7 @@ impl Contended {
     }
 }
 
-/// The updates that peers have forwarded here, the latest of each: one that comes twice must not be made twice.
+/// The latest updates that each peer has forwarded here, so that a duplicate is not applied twice.
 #[derive(Debug, Default)]
 pub(super) struct Forwarded(HashMap<usize, BTreeSet<u64>>);
 
@@ -88,8 +89,8 @@ impl Requests {
         self.contended.mark(now.monotonic, address);
     }
 
-    /// The replica that an update of this key had better go to, where that is another one and in reach: because the key is
-    /// contended, or because this node's own numbers are refused as too far ahead.
+    /// Another reachable replica to forward this key's update to, if the key is contended or if this node's ballots are
+    /// refused as too far ahead.
     pub(super) fn better_home(
         &self,
         now: Now,
@@ -124,7 +125,7 @@ impl Requests {
         Message { address, body: Body::Propose { id: id.0, update, within_ms } }
     }
 
-    /// Proposes a forwarded update here after all: its home has done nothing of it and will not.
+    /// Proposes a forwarded update locally after all, because its home has not started it and never will.
     fn take_back(&mut self, id: OpId, rounds: &mut Rounds) {
         let Some(client) = self.clients.get_mut(id) else { return };
         let deadline = client.deadline;
@@ -140,7 +141,8 @@ impl Requests {
         !unsent.is_empty()
     }
 
-    /// Ends what was forwarded to a home whose connection is lost: no answer will come, and what became of it is unknown.
+    /// Ends the updates that were forwarded to a home that has disconnected. No answer will come, so their outcome is
+    /// unknown.
     pub(crate) fn home_lost(
         &mut self,
         now: Now,
@@ -174,7 +176,8 @@ impl Requests {
         }
         let within = Duration::from_millis(u64::from(within_ms));
         if update.least() > Ballot::ZERO && members.promises_below_floor(from) {
-            // It hears what is chosen as any replica does, and asks again for as long as its vote is open.
+            // No reply is needed: the sender gets the commit like any replica, and asks again while its vote is
+            // undecided.
             return rounds.complete_for(now, from, (address, update.least()), self.next_op(), now.monotonic + within);
         }
         let reply = ReplyTo::Peer { peer: from, number, address: address.clone() };
@@ -182,11 +185,11 @@ impl Requests {
         rounds.propose(address, id, update, deadline);
     }
 
-    /// A home has answered a forwarded update. Returns the decision where it holds for the client; otherwise the update is
-    /// proposed here.
+    /// Handles a home's answer to a forwarded update. Returns the decision if it is final for the client. Otherwise the
+    /// update is proposed locally.
     pub(crate) fn decided_at_home(&mut self, id: OpId, decision: Decision, rounds: &mut Rounds) -> Option<Decision> {
         if matches!(decision, Decision::Reject(Rejection::Busy(_) | Rejection::NoQuorum(_) | Rejection::DiskFull(_))) {
-            // That is how things are there, not here: it may be leaving, or cut off from the others.
+            // This rejection describes the home, not this node: the home may be leaving, or cut off from the others.
             self.take_back(id, rounds);
             return None;
         }
@@ -208,7 +211,7 @@ pub(super) fn answer_peer(
     members: &mut Members,
 ) {
     if ballot > Ballot::ZERO {
-        // Whatever the answer stands on must be visible there before its client is told.
+        // The record that the answer depends on must be visible on that node before its client is answered.
         members.send(now, to, Message { address: address.clone(), body: Body::Commit { ballot } });
     }
     members.send(now, to, Message { address, body: Body::Decided { id, decision, ballot } });

@@ -1,5 +1,5 @@
-//! What this node was asked to do and has not answered yet: its clients' updates, those that peers forwarded, and local writes
-//! that wait for a quorum. It admits them, hands them to [`Rounds`] or to another member, and answers.
+//! The requests in flight on this node: its clients' updates, updates that peers forwarded, and local writes that wait for a
+//! quorum. This part admits them, passes them to [`Rounds`] or to another member, and answers them.
 
 mod admission;
 mod clients;
@@ -57,7 +57,8 @@ impl Requests {
         Self {
             propose_timeout: config.propose_timeout,
             value_bytes_max: config.value_bytes_max,
-            // Boots in the high bits: an answer to a former self must not be taken for one's own.
+            // The boot count is in the high bits, so an answer to a previous process is never taken for an answer to
+            // this one.
             last_op: boot << 40,
             clients: Askers::default(),
             outbox: Outbox::new(config.outbox),
@@ -94,7 +95,8 @@ impl Requests {
         OpId(self.last_op)
     }
 
-    /// Tells an update's client how it ended; `on` is the ballot of the record that the answer stands on, zero where there is none.
+    /// Sends an update's client the decision. `on` is the ballot of the record that the answer depends on, or zero if there is
+    /// none.
     pub(crate) fn decide(
         &mut self,
         now: Now,
@@ -111,7 +113,7 @@ impl Requests {
                 self.metrics.took(client.is_read, now.monotonic.saturating_sub(client.started));
                 self.tell(reply, decision);
             }
-            // Of several keys nothing is decided here but that their time is over.
+            // The only decision that reaches a transaction by this path is a timeout.
             ReplyTo::Several(reply) => {
                 self.metrics.took(client.is_read, now.monotonic.saturating_sub(client.started));
                 self.tell(reply, Decision::Timeout);
@@ -136,7 +138,7 @@ impl Requests {
         self.clients.get(id).map(|client| client.started)
     }
 
-    /// Tells a client of this node how what it asked for ended, or that it was not even begun.
+    /// Sends a local client its decision, which may be a rejection before anything was started.
     pub(crate) fn tell<T>(&mut self, reply: oneshot::Sender<Decision<T>>, decision: Decision<T>) {
         self.metrics.count(&decision);
         // A client that has gone needs no answer.
@@ -187,7 +189,7 @@ impl Requests {
         self.is_leaving
     }
 
-    /// Ends the waits of [`Requests::retire`] once no update is under way, and no local write could be handed on.
+    /// Ends the waits of [`Requests::retire`] once no update is under way, and no local write could be proposed now.
     pub(crate) fn see_whether_retired(&mut self, members: &Members, rounds: &Rounds, files: &Files) {
         if self.clients.is_empty() && (!self.can_drain(members, rounds, files) || files.is_full()) {
             for done in self.retired.drain(..) {
@@ -197,7 +199,7 @@ impl Requests {
         }
     }
 
-    /// True once everything that was asked of it before it was closed has ended.
+    /// True once all requests from before the close have ended.
     pub(crate) fn is_finished(&self) -> bool {
         self.closing.is_some() && self.clients.is_empty()
     }

@@ -1,4 +1,5 @@
-//! Writes that need this node alone (rule 9): accepted, shown, and handed on to the quorum once there is one.
+//! Local writes, which need only this node (rule 9). They are journalled, made visible to local clients, and kept in
+//! the *outbox* until they can be proposed to a quorum.
 
 use std::time::Duration;
 
@@ -21,7 +22,7 @@ use crate::types::Ballot;
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Requests {
-    /// Takes in a write for this node alone: the task that goes on with it, unless it is rejected.
+    /// Admits a local write. Returns the task that continues it, unless it is rejected.
     pub(crate) fn accept(
         &mut self,
         now: Now,
@@ -52,7 +53,7 @@ impl Requests {
         }
     }
 
-    /// Numbers a local write above what its key shows, and has it written down.
+    /// Gives a local write a version above the key's visible one, and journals it.
     pub(crate) fn write_down(
         &mut self,
         now: Now,
@@ -62,7 +63,7 @@ impl Requests {
         known: &Stored,
         rounds: &mut Rounds,
     ) -> Result<Sealed<Effect>, Rejection> {
-        // Others may have come before it while its shard file was being opened.
+        // Check again: other writes may have filled the outbox while the shard file was being opened.
         self.outbox.check_room(address, op.weight())?;
         let (shown, stored) = (known.ballot(), known.row.as_ref());
         let upd = rounds.issue(now, shown).map_err(|ahead| {
@@ -80,11 +81,12 @@ impl Requests {
         Ok(rounds.note_local(now, address, AcceptedWrite { address: address.clone(), write, before, id }))
     }
 
-    /// A local write is on the disk: shows it, and answers its client.
+    /// Makes a durable local write visible, and answers its client.
     pub(crate) fn accepted(&mut self, now: Now, accepted: AcceptedWrite, members: &mut Members, files: &mut Files) {
         let AcceptedWrite { address, write, before, id } = accepted;
         if self.outbox.on_durable(&address, write.upd) {
-            // Whatever a restart left undecided of the key is older: this was numbered since.
+            // Any vote that a restart left undecided on the key is older, because this write got its version
+            // afterwards.
             files.show_local(&address, &write, true);
         }
         let after = write.op.value().map(|value| Row { value: value.clone(), upd: write.upd });
@@ -92,7 +94,7 @@ impl Requests {
         self.decide(now, id, Decision::Accept(outcome), Ballot::ZERO, members, files);
     }
 
-    /// Takes in what a restart found on the disk, and shows it, unless the key's row is as new.
+    /// Restores a local write from the journal and makes it visible, unless the key's row is at least as new.
     pub(crate) fn restore(
         &mut self,
         address: &Address,
@@ -117,15 +119,15 @@ impl Requests {
             let id = self.next_op();
             self.outbox.propose(&address, id);
             if rounds.issue(now, write.upd).is_err() {
-                // A round has to be above it, and there is none yet: this node's clock was ahead when it took the write, and the
-                // disk that knew is given up since.
+                // A round needs a ballot above the write's version, and none can be issued yet: this node's clock was ahead when
+                // it took the write, and the disk state that recorded that has since been discarded.
                 self.drained(now, id, &Decision::Timeout, files);
                 continue;
             }
             if write.op != Op::Del
                 && (files.is_full() || members.full_elsewhere(&address.shard, rounds, files).is_some())
             {
-                // It waits for room, and deletions pass it.
+                // The value waits for disk space. Deletions may overtake it.
                 self.drained(now, id, &Decision::Timeout, files);
                 continue;
             }
@@ -144,12 +146,12 @@ impl Requests {
             return false;
         }
         let has_quorum = |address: &Address| rounds.proposer().find_quorum(&address.shard).is_ok();
-        // Where all shards have the same replicas, one look tells.
+        // If all shards have the same replicas, one check is enough.
         let looks = if members.membership().is_everywhere() { 1 } else { usize::MAX };
         self.outbox.addresses().take(looks).any(has_quorum)
     }
 
-    /// Learns how one of these proposals ended.
+    /// Handles the decision on a proposal from the outbox.
     pub(super) fn drained(&mut self, now: Now, id: OpId, decision: &Decision, files: &mut Files) {
         if let Some(Overtaken { address, upd }) = self.outbox.decided(now.monotonic, id, decision) {
             files.hide_local(&address, upd);

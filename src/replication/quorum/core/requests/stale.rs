@@ -1,4 +1,5 @@
-//! Votes that this node gave and has heard nothing of since: it completes them itself (rule 7).
+//! Completes stale votes (rule 7). If this node voted for a record and has not learned the outcome, it runs a round
+//! itself to decide it.
 
 use std::time::Duration;
 
@@ -10,7 +11,7 @@ use crate::types::Ballot;
 
 /// Records completed in the background at once.
 const SETTLE_AT_ONCE: usize = 256;
-/// How old a record gets before this node asks what became of it.
+/// How old an undecided vote gets before this node completes it.
 const STALE_AFTER: Duration = Duration::from_secs(1);
 /// How long one background completion may take.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -20,7 +21,7 @@ impl Requests {
         if members.active_slot().is_none() {
             return;
         }
-        // What a restart left open is asked about at once: local reads of those keys wait for it.
+        // Votes that a restart left undecided are completed at once, because local reads of those keys wait for them.
         let (before, deadline) = (now.monotonic.saturating_sub(STALE_AFTER), now.monotonic + SETTLE_TIMEOUT);
         for (address, ballot) in rounds.stale(before, SETTLE_AT_ONCE) {
             if rounds.acceptor().has_lost(&address.shard) {

@@ -1,7 +1,8 @@
-//! The store is told while chosen records leave a part of a transaction in a copy (rule 17).
+//! Tracks inconsistent (*torn*) copies (rule 17). A record that is committed before a bundle that it builds on leaves a *gap*: the
+//! copy holds only part of a transaction. The store is told so until the gap closes, either by itself or by a fetch from a majority.
 //!
-//! A record is looked at twice. When it goes to the journal: if it may leave a gap, that is written down with it, for a restart. And
-//! when it becomes visible: mostly what it builds on has done so meanwhile.
+//! A record is checked twice. When it goes to the journal, a possible gap is recorded with it, for a restart. When it becomes
+//! visible, it is checked again: by then, what it builds on is usually visible too.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -20,31 +21,31 @@ use crate::replication::register::{Bundle, Commit, Entry, Gap, Gaps, Lsn, Sealed
 use crate::store::{Stored, Tear};
 use crate::types::{Ballot, NodeId, ShardId};
 
-/// How long the bundles that a gap names may take to come by themselves.
+/// How long to wait for a gap's missing bundles to arrive by themselves before fetching.
 const COMES_WITHIN: Duration = Duration::from_millis(200);
 /// How long after a failed fetch the next one begins, at first and at most.
 const RETRY_MIN: Duration = Duration::from_millis(100);
 const RETRY_MAX: Duration = Duration::from_secs(3);
-/// Shards that are fetched at once, and as many again that a reader waits for.
+/// Maximum number of shards that are fetched at once. As many again may be fetched if a reader waits for them.
 const FETCHES_MAX: usize = 2;
 
-/// Those fetches, and the mended shards whose ballots are still being compared.
+/// Maximum number of tasks: those fetches, plus repaired shards whose ballots are still being compared.
 const TASKS_MAX: usize = 8;
 
-/// The copies of which the journal says that they may be torn: at most one for each shard.
+/// The copies that the journal marks as possibly inconsistent, at most one per shard.
 #[derive(Debug, Default)]
 pub(super) struct TornCopies {
     by_shard: BTreeMap<ShardId, TornCopy>,
     fetches: JoinSet<()>,
-    /// How many of them have not told of their end.
+    /// The number of fetches that have not reported their end.
     fetching: usize,
-    /// Connected nodes whose every fourth write would look like a part of a transaction.
+    /// Connected nodes of an older version. Every fourth write of theirs would look like part of a transaction.
     older: BTreeSet<NodeId>,
 }
 
 #[derive(Debug)]
 struct TornCopy {
-    /// Where the journal says so.
+    /// The journal position of the mark.
     noted: Lsn,
     /// Groups that may leave a gap, and wait for the journal.
     sealed: usize,
@@ -56,7 +57,7 @@ struct TornCopy {
 }
 
 impl TornCopies {
-    /// For a journal that gives up its old segments.
+    /// The marks that a new segment has to repeat when the journal is compacted.
     pub(super) fn entries(&self) -> impl Iterator<Item = Entry> {
         self.by_shard.keys().map(Entry::torn)
     }
@@ -97,12 +98,13 @@ impl Rounds {
         !self.torn.by_shard.is_empty()
     }
 
-    /// The cluster's own shard has no transactions. Beside an older node, copies would be torn all the time.
+    /// Whether gaps are tracked for the shard. The cluster's own shard has no transactions, and with an older node
+    /// connected, copies would look inconsistent all the time.
     fn minds_gaps(&self, shard: &ShardId) -> bool {
         !shard.is_system() && self.torn.older.is_empty()
     }
 
-    /// Has a chosen record take the place of `stored`, once it is on the disk.
+    /// Seals the effect that replaces `stored` with a chosen record once that is durable.
     pub(crate) fn seal_commit(&mut self, commit: Sealed<Commit>, stored: &Stored, files: &Files) -> Sealed<Effect> {
         let mut torn = None;
         let effect = commit.map(|commit| {
@@ -116,7 +118,7 @@ impl Rounds {
         effect.not_before(noted.unwrap_or_default())
     }
 
-    /// Has the records of a settled bundle take the places of `stored`, once they are on the disk.
+    /// Seals the effect that replaces `stored` with the records of a settled bundle once they are durable.
     pub(crate) fn seal_bundle(
         &mut self,
         now: Now,
@@ -132,7 +134,7 @@ impl Rounds {
             && parts.any(|((_, record), stored)| !Gap::left_by(record, stored, &whole).is_empty());
         let commits = match self.acceptor.settle(now, bundle, stored) {
             Some(commits) => commits,
-            // Its records have come one by one, each with a gap that names it.
+            // The bundle's records have arrived one by one, each with a gap that waits for this bundle.
             None if self.torn.by_shard.contains_key(&shard) => self.acceptor.after_all(Vec::new()),
             None => return None,
         };
@@ -141,7 +143,8 @@ impl Rounds {
         Some(group.not_before(noted.unwrap_or_default()))
     }
 
-    /// A group that may leave a gap is about to be sealed: it has to wait for the returned place of the journal.
+    /// Registers a group that may leave a gap before it is sealed. Returns the journal position that the group has to
+    /// wait for.
     fn expect_gap(&mut self, shard: &ShardId, files: &Files) -> Lsn {
         let copy = self.torn_copy(shard, files);
         copy.sealed += 1;
@@ -160,7 +163,7 @@ impl Rounds {
         })
     }
 
-    /// The process before this one left the copy torn.
+    /// Marks a copy that the previous process left inconsistent.
     pub(crate) fn recover_torn(&mut self, now: Now, shard: &ShardId, files: &Files) {
         self.torn_copy(shard, files).open(now, Gap::unknown());
     }
@@ -212,7 +215,7 @@ impl Rounds {
         self.begin_fetches(now, FETCHES_MAX, |_| true, reachable, handles);
     }
 
-    /// Has it written down which copies are mended.
+    /// Records in the journal which copies are consistent again.
     pub(crate) fn note_mended(&mut self) {
         let is_mended =
             |_: &ShardId, copy: &mut TornCopy| !copy.gaps.is_torn() && copy.sealed == 0 && !copy.is_fetching;
@@ -222,7 +225,7 @@ impl Rounds {
         self.metrics.torn_shards.set(self.torn.by_shard.values().filter(|copy| copy.gaps.is_torn()).count() as f64);
     }
 
-    /// Has what a majority holds fetched for copies whose gaps do not close by themselves.
+    /// Starts fetches from a majority for copies whose gaps do not close by themselves.
     pub(crate) fn mend_torn(&mut self, now: Now, reachable: &BTreeSet<usize>, handles: &Handles) {
         self.begin_fetches(now, 2 * FETCHES_MAX, Tear::is_waited_for, reachable, handles);
         self.begin_fetches(now, FETCHES_MAX, |_| true, reachable, handles);

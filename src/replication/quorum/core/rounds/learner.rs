@@ -18,7 +18,7 @@ impl Rounds {
         self.acceptor.on_commit(address, ballot, stored)
     }
 
-    /// Takes in a chosen record without a vote for it; none where it is here already.
+    /// Commits a chosen record that this node did not vote for. Returns `None` if it is already here.
     pub(crate) fn install(
         &mut self,
         now: Now,
@@ -44,7 +44,7 @@ impl Rounds {
         self.settled(address, ballot, files);
     }
 
-    /// What the shard file holds of each key. That is settled, even where the journal of the time before a restart left it open.
+    /// Reads the stored row of each key. A stored row is settled, even if the journal left its vote undecided at a restart.
     pub(crate) fn stored_all(
         &mut self,
         shard: &ShardId,
@@ -61,7 +61,7 @@ impl Rounds {
         Ok(Some(all))
     }
 
-    /// A peer asks for the record chosen at this ballot: the answer, where there is one already.
+    /// Handles a peer's request for the record chosen at this ballot. Returns the answer if the record is already here.
     pub(crate) fn on_pull(
         &mut self,
         from: usize,
@@ -74,7 +74,7 @@ impl Rounds {
                 let body = Body::Chosen { record: self.acceptor.record_of(&address, row.clone()) };
                 return Some(Message { address, body });
             }
-            // Deleted since, and forgotten: that is for the next comparison to tell.
+            // The key has since been deleted and garbage-collected. The next comparison will show that.
             None if stored.ballot() >= ballot => {}
             // Chosen, but not on this disk yet: answered when it is.
             None if self.pulls.len() < PULLS_MAX => {
@@ -96,8 +96,8 @@ impl Rounds {
         answered
     }
 
-    /// Rows for a peer, with the lineages that tell it whether they leave a gap. Of a row that was written over since it was read,
-    /// only the newer one's is known.
+    /// Adds lineages to rows for a peer, so that it can detect gaps. If a row was overwritten after it was read, only the newer
+    /// row's lineage is known.
     pub(crate) fn records(&self, shard: &ShardId, rows: Vec<(Key, StoredRow)>, files: &Files) -> Vec<(Key, Record)> {
         let mut room = ROWS_BYTES_PER_ANSWER;
         let record = |(key, mut row): (Key, StoredRow)| {

@@ -1,5 +1,5 @@
-//! This node's roles in Paxos: proposer, acceptor and learner, and the effects of theirs that wait for the journal. It knows
-//! [`Files`], and nothing of peers or clients: what it has to say is returned.
+//! This node's roles in Paxos (proposer, acceptor and learner), and their effects that wait for the journal. This part uses
+//! [`Files`] but knows nothing of peers or clients: it returns the messages that it wants sent.
 
 mod gaps;
 mod learner;
@@ -32,10 +32,10 @@ pub(super) struct Rounds {
     /// The peers that wait for a record that is chosen but not on this disk yet, and from which ballot on.
     pulls: KeyMap<Address, BTreeMap<usize, Ballot>>,
     torn: TornCopies,
-    /// What was voted for when the joint epoch was installed and is open still.
+    /// The votes that were undecided when the joint epoch was installed, and still are.
     inherited: BTreeMap<Address, Ballot>,
     waiters: Waiters,
-    /// A round has brought a record that this node did not show, and no client of a single key waits for it.
+    /// A round has found a record that was not visible here, and no single-key client waits for it.
     has_read_ahead: bool,
     metrics: RoundMetrics,
 }
@@ -93,17 +93,19 @@ impl Rounds {
         self.has_too_many_votes(files) || self.waits_for_disk(files)
     }
 
-    /// Only rounds make these fewer, so a node that has too many still takes part in those that complete one.
+    /// Whether too many votes are undecided. Only rounds reduce their number, so such a node still takes part in rounds
+    /// that complete one.
     fn has_too_many_votes(&self, files: &Files) -> bool {
         self.acceptor.pending() >= PENDING_FRAMES_MAX || self.acceptor.pending_bytes() >= files.memory().undecided
     }
 
     fn waits_for_disk(&self, files: &Files) -> bool {
-        // Writes of the same few keys add to the journal's entries alone.
+        // Repeated writes of the same few keys grow only the pending journal entries, not the store's backlog.
         self.acceptor.entries_bytes() >= files.memory().journal || files.is_overloaded()
     }
 
-    /// Keeps an effect until the journal has come far enough; returns it where the journal has already.
+    /// Holds an effect until the journal entries that it depends on are durable. Returns it at once if they already
+    /// are.
     #[must_use]
     pub(crate) fn hold(&mut self, sealed: Sealed<Effect>) -> Option<Effect> {
         self.sealed.push(sealed)
@@ -123,7 +125,8 @@ impl Rounds {
         self.has_read_ahead = true;
     }
 
-    /// Keeps the answer to a transaction that wrote nothing until this node shows what it has read. Returns it if it does already.
+    /// Holds the answer to a read-only transaction until the rows that it read are visible here. Returns it at once if they
+    /// already are.
     #[must_use]
     pub(crate) fn hold_for_reads(&mut self, answer: Effect) -> Option<Effect> {
         if !std::mem::take(&mut self.has_read_ahead) {
@@ -142,7 +145,7 @@ impl Rounds {
         }
     }
 
-    /// Hands the journal what waits for it. `outbox` is called where a new segment has to repeat the local writes.
+    /// Submits the pending entries to the journal. `outbox` is called if a new segment has to repeat the local writes.
     pub(crate) fn append(&mut self, now: Option<Now>, outbox: impl FnOnce() -> Vec<Entry>, files: &mut Files) {
         files.append(now, &mut self.acceptor, || self.torn.entries().chain(outbox()).collect());
     }
@@ -153,7 +156,7 @@ impl Rounds {
         self.sealed.release(durable)
     }
 
-    /// Ballots are judged by how far the voters' numbers have come, where that is ahead of the clock.
+    /// Sets how far the voters' ballots have come. If that is ahead of the clock, ballots are judged by it instead.
     pub(crate) fn set_horizon(&mut self, horizon: Ballot) {
         self.acceptor.set_horizon(horizon);
         self.proposer.set_horizon(horizon);
@@ -176,7 +179,7 @@ impl Rounds {
         self.metrics.pending.set(self.acceptor.pending() as f64);
     }
 
-    /// Ends the fetches for torn copies, and hands the journal its last entries.
+    /// Ends the fetches for inconsistent copies, and hands the journal its last entries.
     pub(crate) fn finish(&mut self, files: &mut Files) {
         self.note_mended();
         self.torn = TornCopies::default();

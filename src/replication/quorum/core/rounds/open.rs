@@ -1,5 +1,5 @@
-//! Votes of this node that are open, and the helpers that wait until they are committed here. Nothing is hurried for them: a
-//! record's own proposer commits it, and where that has gone it is completed as any stale one.
+//! Tracks this node's undecided (*open*) votes, and the helper tasks that wait until they are committed here. Waiting speeds
+//! nothing up: a record's proposer commits it, and if the proposer is gone, it is completed like any stale vote.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
@@ -12,14 +12,14 @@ use crate::replication::quorum::core::files::Files;
 use crate::replication::register::Address;
 use crate::types::{Ballot, ShardId};
 
-/// How many may wait at once; further ones are turned away.
+/// Maximum number of waiting helpers. Further ones are refused.
 const WAITERS_MAX: usize = 64;
 
 #[derive(Debug, Default)]
 pub(super) struct Waiters(Vec<OpenVotes>);
 
-/// The records that one helper waits for. What commits a key at the ballot or above settles it: a later record builds
-/// on what was chosen before.
+/// The records that one helper waits for. A commit of the key at that ballot or a higher one settles the record,
+/// because a later record builds on what was chosen before.
 #[derive(Debug)]
 struct OpenVotes {
     records: HashMap<Address, Ballot>,
@@ -45,13 +45,13 @@ impl Waiters {
 }
 
 impl Rounds {
-    /// Says so once everything of `shard` that was accepted here up to that ballot, and before this moment, is visible.
+    /// Replies once all records of `shard` that were accepted here so far, up to that ballot, are visible.
     pub(crate) fn settle_upto(&mut self, shard: &ShardId, upto: Ballot, done: oneshot::Sender<()>) {
         let records = self.acceptor.pending_of(shard).filter(|(_, ballot)| *ballot <= upto).collect();
         self.settle_records(records, done);
     }
 
-    /// Says so once each of these records, or a later one of its key, is visible.
+    /// Replies once each of these records, or a later one of its key, is visible.
     fn settle_records(&mut self, records: HashMap<Address, Ballot>, done: oneshot::Sender<()>) {
         self.waiters.0.retain(|open| !open.done.is_closed());
         if records.is_empty() {
@@ -74,12 +74,12 @@ impl Rounds {
         files.settle(address, ballot);
     }
 
-    /// This node begins to go by an epoch. A joint one waits for the votes that are open now.
+    /// Called when this node installs an epoch. A joint epoch has to wait for the votes that are undecided now.
     pub(crate) fn inherit_votes(&mut self, membership: &Membership) {
         self.inherited = if membership.is_joint() { self.acceptor.all_pending().collect() } else { BTreeMap::new() };
     }
 
-    /// Says so once nothing is open here that was voted for before the joint epoch was installed.
+    /// Replies once all votes that this node cast before it installed the joint epoch are decided.
     pub(crate) fn settle_inherited(&mut self, done: oneshot::Sender<()>) {
         let open = self.inherited.iter().map(|(address, ballot)| (address.clone(), *ballot)).collect();
         self.settle_records(open, done);
@@ -98,7 +98,7 @@ impl Rounds {
         self.waiters.turn_away(is_stuck);
     }
 
-    /// Votes of this node on shards that it replicates no more are worth nothing: the new replicas know what became of them.
+    /// Drops this node's votes on shards that it no longer replicates. The new replicas know their outcome.
     pub(crate) fn let_votes_go(&mut self, me: Option<usize>, membership: &Membership, files: &mut Files) {
         let Some(me) = me else { return };
         let gone = self.acceptor.let_go(|shard| membership.is_replica(shard, me));

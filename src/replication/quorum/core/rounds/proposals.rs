@@ -1,4 +1,5 @@
-//! All that the other parts may have the proposer do. What follows from it comes out of [`Rounds::take_actions`].
+//! The proposer's operations that the other parts of the core may call. The resulting actions come out of
+//! [`Rounds::take_actions`].
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -71,7 +72,7 @@ impl Rounds {
         self.proposer.settle_bundles(now, shard, keys, true, deadline);
     }
 
-    /// Some bundles that this node voted for `before` that moment, and that no round attends to.
+    /// Some bundles that this node voted for `before` that moment, and that no round is completing.
     pub(crate) fn stale_bundles(&self, now: Now, before: Duration) -> Vec<(ShardId, Vec<Key>)> {
         let is_attended = |shard: &ShardId, key: &Key| {
             self.proposer.is_bundling(shard, key)

@@ -1,4 +1,5 @@
-//! The acceptor: the votes that it gives, and what keeps it from voting: claims (rule 14), floors (rule 10), lost files (rule 13).
+//! The acceptor's votes, and the reasons to refuse one: another round's claim on the keys (rule 14), GC floors (rule 10) and lost
+//! files (rule 13).
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -14,11 +15,11 @@ use crate::store::Stored;
 use crate::store::transaction::KEY_COST_BYTES;
 use crate::types::{Ballot, Key, ShardId};
 
-/// Files that fail one after the other, beyond which it is the disk.
+/// If more shard files than this fail, the whole disk counts as failed.
 const LOST_MAX: usize = 256;
 
 impl Rounds {
-    /// Why this node does not vote on the shard just now. `me` is its slot, unless it is barred. `is_new` says that it is asked to accept
+    /// Why this node does not vote on the shard just now. `me` is its slot, unless it is fenced. `is_new` says that it is asked to accept
     /// a new value.
     pub(crate) fn refusal(&self, me: Option<usize>, shard: &ShardId, is_new: bool, files: &Files) -> Option<Refusal> {
         if !self.is_replica(me, shard) || self.acceptor.has_lost(shard) {
@@ -84,7 +85,7 @@ impl Rounds {
         self.claims.refuse(shard, keys, ballot)
     }
 
-    /// Has this node's round back off, and says so, where it would break into another node's claim.
+    /// Makes this node's round back off if it would violate another node's claim. Returns whether it did.
     pub(crate) fn defer_to_claim(&mut self, now: Now, message: &BundleMessage) -> bool {
         let BundleBody::Prepare { ballot, keys } = &message.body else { return false };
         let defers = self.claims.defers(now.monotonic, &message.shard, keys, *ballot);
@@ -107,8 +108,9 @@ impl Rounds {
         self.acceptor.note(now, address, accepted.write.clone(), Effect::Accepted(accepted))
     }
 
-    /// Promises nothing up to this ballot any more, and signals `done` once that is durable. A ballot further ahead than any ceiling
-    /// may be is of a wrong clock, and `done` is dropped: nothing would be promised here for long.
+    /// Stops promising ballots up to this one, and signals `done` once that is durable. A ballot that is further ahead than any
+    /// ceiling may be comes from a wrong clock. Then `done` is dropped, because this node could otherwise promise nothing for a long
+    /// time.
     pub(crate) fn promise_above(
         &mut self,
         now: Now,
@@ -123,7 +125,7 @@ impl Rounds {
 
     /// Refuses all of the shard up to `floor`, and signals `done` once that is durable and nothing up to there is open.
     pub(crate) fn refuse_upto(&mut self, now: Now, shard: &ShardId, floor: Ballot, done: oneshot::Sender<()>) {
-        // A floor from the time to come would keep every proposer out until then.
+        // A floor in the future would lock out every proposer until then.
         if self.acceptor.is_past(floor, now) && self.acceptor.refuse_upto(shard, floor) {
             self.settle_upto(shard, floor, done);
         }
@@ -144,7 +146,7 @@ impl Rounds {
         Ok(())
     }
 
-    /// Tells `files` which shards a restart finds lost.
+    /// Reports to `files` the shards that the journal lists as lost after a restart.
     pub(crate) fn recover_lost(&self, files: &mut Files) {
         let ceiling = self.acceptor.ceiling();
         self.acceptor.lost().iter().for_each(|shard| files.note_lost(shard, ceiling));
