@@ -1,4 +1,4 @@
-//! What the asking half of a node wants done.
+//! The effects that a proposer returns. The proposer does no I/O: the driver carries these out.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +10,7 @@ use crate::replication::Decision;
 use crate::store::transaction::Transacted;
 use crate::types::Ballot;
 
-/// What a proposer wants done.
+/// An effect that a proposer asks its driver to carry out.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Action {
     /// Look up what this node holds for the key and call [`Proposer::start`](super::Proposer::start).
@@ -22,18 +22,18 @@ pub enum Action {
         ballot: Ballot,
         message: Message,
     },
-    /// A record is chosen: commit it here, tell the others if `announce`, and when it is visible, decide.
+    /// A record is chosen. Commit it here, notify the other replicas if `announce`, and answer the clients once it is visible.
     Chosen {
         address: Address,
         record: Record,
-        /// False where another replica knows already.
+        /// False if another replica already knows that it is chosen.
         announce: bool,
         /// The updates that wait for it.
         decisions: Vec<(OpId, Decision)>,
     },
-    /// Tell a client.
+    /// Answer a client.
     Decide(OpId, Decision),
-    /// This key's rounds keep losing to others: what comes for it next had better go to its home.
+    /// This key's rounds keep losing to other nodes. Further updates should be forwarded to the key's home.
     Contended(Address),
     /// Like [`Action::Ask`], about several keys.
     AskAll {
@@ -41,19 +41,19 @@ pub enum Action {
         ballot: Ballot,
         message: BundleMessage,
     },
-    /// A bundle is chosen, and a majority knows: make it visible here, tell the others, and then its client.
+    /// A bundle is chosen, and a majority has noted that. Make it visible here, notify the other replicas, then answer its client.
     Settled {
         bundle: Bundle,
         /// The replicas that have it for certain.
         noted: BTreeSet<usize>,
-        /// Whose transaction it was, and what to say.
+        /// The transaction that it belongs to, and the answer for the client.
         ended: Option<(OpId, Transacted)>,
     },
-    /// Tell the client of a transaction.
+    /// Answer the client of a transaction.
     Transacted(OpId, Decision<Transacted>),
 }
 
-/// Empties a list that is filled over and over, and leaves it the room that its next filling is likely to take.
+/// Empties a list that is refilled often, and leaves it the capacity that it is likely to need next time.
 pub(super) fn take_all<T>(list: &mut Vec<T>) -> Vec<T> {
     const ROOM_MAX: usize = 128;
     if list.capacity() > ROOM_MAX {

@@ -1,4 +1,4 @@
-//! What a round does that loses to another node's or finds no quorum, and what its caller is told. Safety rests on none of it.
+//! Back-off and error messages for rounds that lose to another node's round or find no quorum. Safety depends on none of this.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -11,13 +11,14 @@ use crate::types::ShardId;
 /// What becomes of a write whose round keeps losing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum OnLoss {
-    /// It is tried until its time is over. An update may go to its key's home.
+    /// It is retried until its deadline. An update may be forwarded to its key's home.
     Retry,
-    /// It ends as [`crowded_out`] once it has lost to a rival, unless a try may still take effect. Its caller has a home to go to.
+    /// It ends as [`crowded_out`] once it has lost to a rival, unless a try may still take effect. The caller can then forward it
+    /// to a home.
     Return,
 }
 
-/// How long a majority took to promise lately.
+/// A moving average of how long a majority takes to promise.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct StepTime(Duration);
 
@@ -33,16 +34,16 @@ impl StepTime {
         3 * self.0
     }
 
-    /// The longest back-off of a round over several keys: the time of three transactions. It grows late, for a crowd of nodes. Among
-    /// few, one that has lost often would otherwise leave the keys to the one that won last.
+    /// The longest back-off of a round over several keys: the time of three transactions. It doubles only after many losses, which
+    /// suggest many competing nodes. Among few nodes, faster growth would make a frequent loser leave the keys to the last winner.
     pub(super) fn back_off(self, least: Duration, retries: u32) -> Duration {
         const DOUBLES_AFTER: u32 = 8;
         (3 * self.transaction()).max(least) * (1 << (retries / DOUBLES_AFTER).min(6))
     }
 }
 
-/// How long a step that one replica has refused waits for the others. If it has lost to another round and one of those is dead, only a
-/// new ballot helps. It grows for the sake of long links, so only with the steps that got no answer in time.
+/// How long a step waits for the other replicas after one has refused it. If the step lost to another round and one of the others is
+/// dead, only a new ballot helps. The wait grows to allow for slow links, so only steps that timed out make it grow.
 pub(super) fn wait_after(why: Refusal, step_timeout: Duration, timeouts: u32) -> Duration {
     const PART: u32 = 8;
     if matches!(why, Refusal::Outbid | Refusal::Bundled) {
@@ -52,12 +53,12 @@ pub(super) fn wait_after(why: Refusal, step_timeout: Duration, timeouts: u32) ->
     }
 }
 
-/// Why a request ends whose replicas are in reach, and have not answered it in time.
+/// The rejection of a request whose replicas are reachable but did not answer in time.
 pub(crate) fn unanswered() -> Rejection {
     Rejection::NoQuorum("too few replicas answered in time; nothing was stored".to_owned())
 }
 
-/// Why a request ends that has lost to other rounds until its time was over.
+/// The rejection of a request that kept losing to other rounds until its deadline.
 pub(crate) fn crowded_out() -> Rejection {
     Rejection::Busy("others changed the same keys all the time; nothing was written".to_owned())
 }

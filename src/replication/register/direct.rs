@@ -1,4 +1,4 @@
-//! Direct rounds (rule 5): a round that goes on from this node's own last one begins with its votes, without a prepare.
+//! Direct rounds (rule 5): if this node wrote the key's last chosen record, its next round skips the Prepare and starts with the Accept.
 //!
 //! ```text
 //!   ballots of one key   … ──[ others' ]── b ─ b+1 ─ b+2 ─ … ──[ others' ]── …
@@ -6,7 +6,7 @@
 //!                                          └ chosen, and issued here
 //! ```
 //!
-//! Nothing has to be remembered for it but the row, so it holds for every key that this node was the last to write.
+//! This needs no state but the row, so it works for every key that this node was the last to write.
 
 use std::time::Duration;
 
@@ -18,8 +18,8 @@ use crate::clock::Now;
 use crate::types::{Ballot, RoundKind, Value};
 
 impl Proposer {
-    /// The ballot of a direct round for what waits for the key, of which this node holds `held`; none where the round has to ask
-    /// for promises. It is above `least`. The node's acceptor has the last word.
+    /// The ballot of a direct round for the key's waiting updates, given this node's record `held`. `None` if the round needs a
+    /// Prepare. The ballot is above `least`. The node's acceptor still has to agree.
     pub(super) fn next_direct(&self, now: Now, address: &Address, held: &Record, least: Ballot) -> Option<Ballot> {
         let updates = &self.keys.get(address)?.waiting;
         let only_reads = updates.iter().all(|pending| pending.update.is_read());
@@ -29,12 +29,12 @@ impl Proposer {
         }
         let mut following = std::iter::successors(held.ballot.adjacent(), |ballot| ballot.adjacent());
         let next = following.find(|ballot| ballot.kind() == RoundKind::Single)?;
-        // A round is above every version that it may write.
+        // A round's ballot must be above every version that it may write.
         let kept = updates.iter().filter_map(|pending| pending.update.kept_version()).max();
         let are_all_there = self.config.electorate.on(&address.shard).replicas.is_subset(&self.reachable);
         let age_max = if are_all_there { self.config.direct_age_max } else { self.config.direct_age_max_apart };
         let age = Duration::from_nanos(u64::try_from(now.wall.saturating_sub(next.nanos())).unwrap_or(0));
-        // Numbered a while ago, it would not know that a value has expired since.
+        // The ballot's time is in the past, so the round would miss that a value has expired since.
         let time = self.clock.time(now.wall);
         let written = updates.iter().filter_map(|pending| pending.update.change.expires());
         let mut expiries = written.chain(held.op.value().and_then(Value::expires));
@@ -42,11 +42,11 @@ impl Proposer {
         (is_good && !expiries.any(|expiry| expiry.is_past(time))).then_some(next)
     }
 
-    /// Asks for votes for what the round's updates make of the record that this node holds. False where nothing would be written:
-    /// that record was chosen, and nobody here knows whether something was since.
+    /// Applies the round's updates to this node's record, and asks for votes on the result. Returns false if nothing would be
+    /// written: that record was chosen once, but this node cannot know whether it is still the latest.
     pub(super) fn begin_directly(&mut self, now: Now, address: &Address, round: &mut Round, next: Ballot) -> bool {
         let Some(base) = round.held.as_ref().map(Base::chosen) else { return false };
-        // What is issued for the key from now on is above it.
+        // Ballots that are issued from now on must be above this one.
         let _ = self.clock.merge(next, now.wall);
         let folded = fold(round.updates.clone(), &base, next, self.config.value_bytes_max);
         let Some((upd, op)) = folded.written else { return false };

@@ -5,22 +5,22 @@
 //!                 ─► all that they have is here ─► votes again, above C
 //! ```
 //!
-//! What was lost is what the file held: records known to be chosen, some by this acceptor's vote. Its promises, and its votes that
-//! are open, lie in memory and in the journal.
+//! Only the file's content is lost: records known to be chosen, some with this acceptor's vote. The acceptor's promises and open
+//! votes survive, in memory and in the journal.
 //!
-//! For as long as it lasts, every ballot of the shard counts as [refused](super::refusals), also after a restart.
+//! Until the rows are restored, every ballot of the shard counts as [refused](super::refusals), also after a restart.
 
 use std::collections::BTreeSet;
 
 use super::acceptor::{Acceptor, Entry};
 use crate::types::{Ballot, ShardId};
 
-/// Stands for every ballot where those of a shard are refused.
+/// As the upper bound of a shard's refusal, this means that every ballot is refused.
 pub(in crate::replication) const EVERY: Ballot = Ballot(i64::MAX);
 
 impl Acceptor {
-    /// Votes on nothing in this shard from now on; others may be told once all that was appended is durable. Returns the ballot up to
-    /// which it may have voted before. None where too many shards refuse something already.
+    /// Stops voting in this shard. Other nodes may be notified once all appended entries are durable. Returns the highest ballot at
+    /// which the acceptor may have voted before, or `None` if too many shards already have a refusal.
     pub fn lose(&mut self, shard: &ShardId) -> Option<Ballot> {
         let ceiling = self.ceilings_appended.back().map_or(self.ceiling, |(ceiling, _)| *ceiling);
         self.refuse_upto(shard, EVERY).then_some(ceiling)
@@ -32,13 +32,13 @@ impl Acceptor {
         !self.refused.is_empty() && self.refused.get(shard) == Some(&EVERY)
     }
 
-    /// All of these.
+    /// All shards whose file is lost.
     #[must_use]
     pub fn lost(&self) -> BTreeSet<ShardId> {
         self.refused.iter().filter(|(_, upto)| **upto == EVERY).map(|(shard, _)| shard.clone()).collect()
     }
 
-    /// All that was chosen up to this ballot, up to which nobody votes any more, is here again: votes above it.
+    /// Resumes voting above this ballot. No replica votes up to it any more, and everything chosen up to it has been restored here.
     pub fn regain(&mut self, shard: &ShardId, upto: Ballot) {
         if self.has_lost(shard) {
             self.refused.insert(shard.clone(), upto);
@@ -53,7 +53,7 @@ mod tests {
     use crate::replication::journal::Replay;
     use crate::replication::register::{AcceptorConfig, Restored};
 
-    /// A restart in between must not have it vote, nor one afterwards have it refuse for ever.
+    /// A restart must not make the acceptor vote while the shard is lost, nor refuse for ever after it is restored.
     #[test]
     fn a_lost_shard_stays_so_over_restarts_until_it_is_regained() {
         let shard = ShardId::parse("acme", "a").unwrap();

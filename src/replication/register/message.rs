@@ -1,4 +1,4 @@
-//! What registers say to each other. One message concerns one key; the driver sends them in batches.
+//! The messages between proposers and acceptors. One message concerns one key; the driver sends them in batches.
 
 use std::hash::{Hash, Hasher};
 
@@ -19,7 +19,7 @@ pub struct Address {
     pub key: Key,
 }
 
-/// In line, as for its [`ShardId`].
+/// Inlined, like the hash of its [`ShardId`].
 impl Hash for Address {
     #[inline]
     fn hash<H: Hasher>(&self, state: &mut H) {
@@ -39,19 +39,19 @@ impl Serialize for Address {
 /// Why an acceptor refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Refusal {
-    /// It has promised, accepted or forgotten a higher ballot.
+    /// The acceptor has promised or accepted a higher ballot, or its floor is higher.
     Outbid,
     /// The ballot is further ahead of its clock than `max_skew`.
     ClockAhead,
-    /// It must not vote: its disk failed or forgot.
+    /// The acceptor is fenced: it must not vote, because its disk failed or lost data.
     Barred,
     /// Its disk or one of its queues is full.
     Full,
-    /// A record over several keys lies on the key, which is to be brought to its end first (rule 14).
+    /// The key has a write intent of a bundle, which has to be settled first (rule 14).
     Bundled,
 }
 
-/// What is said about a key.
+/// The body of a message about one key.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Body {
     /// Asks for a promise.
@@ -69,10 +69,10 @@ pub enum Body {
     /// Asks for a vote.
     Accept {
         record: Record,
-        /// Nodes of 0.1.0 would like this one promised along with it, and can do without.
+        /// A further ballot that nodes of 0.1.0 ask to have promised with this vote. An acceptor may ignore it.
         next: Option<Ballot>,
     },
-    /// Gives it: the record is on disk.
+    /// The vote: the record is on the acceptor's disk.
     Accepted {
         ballot: Ballot,
         /// Whether `next` was promised too, which only nodes of 0.1.0 do.
@@ -88,12 +88,12 @@ pub enum Body {
     },
     /// Asks what is held, promising nothing.
     Read {
-        /// Names the question, so that a late answer isn't taken for another's.
+        /// Identifies the request, so that a late answer is not taken for that of another request.
         round: Ballot,
         /// As in Prepare.
         holds: Option<Ballot>,
     },
-    /// Tells what is held, all of it on disk.
+    /// Answers a Read with what the acceptor holds, all of which is on disk.
     Held {
         round: Ballot,
         /// What the acceptor holds.
@@ -108,20 +108,20 @@ pub enum Body {
     },
     /// Hands out a chosen record.
     Chosen { record: Record },
-    /// Asks the key's home to propose this, as too many propose for the key. Delivered at most once, like everything.
+    /// Forwards an update of a contended key to the key's home, which proposes it. Delivered at most once, like every message.
     Propose {
-        /// Names it in the answer.
+        /// Identifies the request in the answer.
         id: u64,
         update: Update,
         /// How long the asker still waits, in milliseconds.
         within_ms: u32,
     },
-    /// What became of it.
+    /// The home's answer to a forwarded update.
     Decided {
         id: u64,
         /// How it ended.
         decision: Decision,
-        /// The record that the answer stands on; zero where there is none.
+        /// The ballot of the record that the answer is based on, or zero if there is none.
         ballot: Ballot,
     },
 }
@@ -133,8 +133,8 @@ impl Body {
         matches!(self, Self::Prepare { .. } | Self::Accept { .. } | Self::Read { .. })
     }
 
-    /// True for what asks for a vote, or is one: good only among nodes that count the same votes. What is chosen is so in
-    /// every epoch, and what a client asks too.
+    /// Whether the message asks for a vote or is one, and so is valid only between nodes in the same epoch. Chosen
+    /// records and clients' requests are valid in every epoch.
     #[must_use]
     pub fn is_of_epoch(&self) -> bool {
         match self {
@@ -159,7 +159,7 @@ pub struct Message {
     /// The register it concerns.
     #[serde(rename = "a")]
     pub address: Address,
-    /// What it says.
+    /// The content of the message.
     #[serde(rename = "m")]
     pub body: Body,
 }

@@ -12,8 +12,8 @@
 //!               commit here, answer the client, tell the others: Commit
 //! ```
 //!
-//! Comments say "rule n" and mean the headings of docs/protocol.md. What is absent: leaders, terms, a log
-//! order across keys, membership change, and any I/O.
+//! "Rule n" in a comment refers to a heading of docs/protocol.md. This module has no leaders, no terms, no log order
+//! across keys, no membership change, and no I/O.
 //!
 //! * [`Record`] is what is voted on; [`Vote`] is what an acceptor holds for a key.
 //! * [`Acceptor`] keeps promises and pending records of all keys of a node; every answer that needs the disk comes out

@@ -1,4 +1,5 @@
-//! The asking half of a node: at most one round per key, updates that wait folded into one (rules 4-6).
+//! The Paxos proposer: the part of a node that runs rounds on behalf of its clients (rules 4-6 of docs/protocol.md). It
+//! runs at most one round per key, and folds the updates that wait for a key into a single round.
 
 use std::collections::BTreeSet;
 use std::collections::hash_map::Entry;
@@ -26,11 +27,11 @@ use crate::types::{Ballot, KeyMap, RoundKind, ShardId, Slot};
 /// How many tries of one round lose before its key counts as contended.
 const CONTENDED_AFTER_TRIES: u32 = 2;
 
-/// How many tries in a row may be refused as too far ahead before the client is told: where clocks are set while nodes run, the
-/// replicas differ for a moment about what the time is. With the back-off this is about half a second.
+/// How many tries in a row may be refused as too far ahead before the client gets an error. If clocks are set while nodes run,
+/// the replicas briefly disagree about the time. With the back-off this is about half a second.
 const AHEAD_AFTER_TRIES: u32 = 10;
 
-/// What clients are told whose update the other replicas refuse for its number.
+/// The error for a client whose update the other replicas refuse because its ballot is too far ahead.
 pub(in crate::replication) const REFUSED_AS_AHEAD: &str = "the other replicas refuse this node's numbers as more than max_skew ahead of their clocks: set \
     the clock that is wrong; `outrigger status` shows how far they are apart";
 
@@ -39,7 +40,7 @@ pub(in crate::replication) const REFUSED_AS_AHEAD: &str = "the other replicas re
 pub struct ProposerCounts {
     /// Rounds that began with a prepare.
     pub prepared: u64,
-    /// Rounds that began with their votes (rule 5).
+    /// Direct rounds, which skipped the Prepare (rule 5).
     pub direct: u64,
     /// Rounds that lost to another.
     pub refused: u64,
@@ -52,7 +53,7 @@ pub struct Proposer {
     pub(super) config: ProposerConfig,
     pub(super) clock: HybridClock,
     pub(super) keys: KeyMap<Address, KeyQueue>,
-    /// Direct rounds go on from what was issued after this (rule 5).
+    /// A direct round may only follow a record whose ballot was issued after this one (rule 5).
     pub(super) direct_after: Ballot,
     pub(super) transactions: Transactions,
     pub(super) reachable: Arc<BTreeSet<usize>>,
@@ -84,7 +85,7 @@ impl Proposer {
         take_all(&mut self.actions)
     }
 
-    /// The question that [`Proposer::start`] has just made for this key, out of its turn.
+    /// Takes the request that [`Proposer::start`] has just queued for this key, ahead of the other actions.
     pub(in crate::replication) fn take_question(&mut self, address: &Address) -> Option<(Ballot, Message)> {
         match self.actions.pop_if(|last| matches!(last, Action::Ask { message, .. } if message.address == *address)) {
             Some(Action::Ask { ballot, message }) => Some((ballot, message)),
@@ -103,9 +104,9 @@ impl Proposer {
         self.counts
     }
 
-    /// Learns of a ballot that another proposer issued, so that what is issued here is of no earlier time (rule 11).
+    /// Learns of another proposer's ballot, so that this node issues no ballot with an earlier time (rule 11).
     pub fn observe(&mut self, now: Now, ballot: Ballot) {
-        // One too far ahead to believe is not followed.
+        // A ballot that is implausibly far ahead is ignored.
         let _ = self.clock.follow(ballot, now.wall);
     }
 
@@ -115,8 +116,8 @@ impl Proposer {
         !self.keys.is_empty() || !self.transactions.is_idle()
     }
 
-    /// Which replicas can be asked now, this node included. With fewer than a majority nothing is begun, and what
-    /// has stored nothing yet ends at once.
+    /// Sets the reachable replicas, this node included. Without a majority no round begins, and updates that have
+    /// stored nothing yet are rejected at once.
     pub fn set_reachable(&mut self, replicas: BTreeSet<usize>) {
         if *self.reachable != replicas {
             self.begin_with_prepares();
@@ -143,11 +144,11 @@ impl Proposer {
         self.begin_with_prepares();
     }
 
-    /// Others decide from now on: a new epoch. What was chosen before is prepared for anew, and rounds in flight begin
-    /// anew, as votes of two epochs don't add up. Whom to ask comes with [`Proposer::set_reachable`].
+    /// Switches to the voters of a new epoch. Each key needs a Prepare again, and rounds in flight start over, because
+    /// votes of two epochs do not add up. The replicas to ask are set by [`Proposer::set_reachable`].
     pub fn set_electorate(&mut self, now: Now, electorate: impl Into<Electorate>) {
         self.config.electorate = electorate.into();
-        // Prepared by the former ones: two changes later nothing would be known of what was chosen since.
+        // Drop requests that were prepared with the former voters. Two changes later, they could miss what was chosen since.
         self.actions.retain(|action| !matches!(action, Action::Ask { .. } | Action::AskAll { .. }));
         self.begin_with_prepares();
         self.recall_transactions(now);
@@ -159,7 +160,7 @@ impl Proposer {
         }
     }
 
-    /// Takes in a client's update; its decision comes as an action, at the latest a tick after `deadline`.
+    /// Submits a client's update. The decision is returned as an action, at the latest one tick after `deadline`.
     pub fn propose(&mut self, address: Address, id: OpId, update: Update, deadline: Duration) {
         self.propose_with(address, id, update, deadline, OnLoss::Retry);
     }
@@ -186,8 +187,8 @@ impl Proposer {
         }
     }
 
-    /// Begins a round for what waits for the key, of which the node's shard file holds `stored`. What it writes is newer than
-    /// `own`, the version of a local write that waits here.
+    /// Begins a round for the key's waiting updates. `stored` is what the node's shard file holds of the key. The round
+    /// writes a version above `own`, which is the version of a local write that waits here.
     pub fn start(&mut self, now: Now, address: &Address, acceptor: &mut Acceptor, stored: &Stored, own: Ballot) {
         let held = acceptor.peek(address, stored);
         let next = held.as_ref().and_then(|held| {
@@ -197,7 +198,7 @@ impl Proposer {
         self.begin_round(now, address, held, next);
     }
 
-    /// Begins a round: a direct one where `next` names its ballot.
+    /// Begins a round. It is a direct round if `next` gives its ballot.
     pub(super) fn begin_round(&mut self, now: Now, address: &Address, held: Option<Record>, next: Option<Ballot>) {
         if self.transactions.is_busy(address) {
             // It begins when that transaction has ended.
@@ -232,7 +233,7 @@ impl Proposer {
         self.put_back(address, round);
     }
 
-    /// Learns that [`Action::Start`] could not be done: what waits for the key has stored nothing, and ends.
+    /// Learns that [`Action::Start`] failed. The key's waiting updates have stored nothing, and are rejected.
     pub fn not_begun(&mut self, address: &Address, why: &Rejection) {
         let Some(queue) = self.keys.get_mut(address).filter(|queue| queue.round.is_none()) else { return };
         let ended = queue.waiting.drain(..).map(|pending| Action::Decide(pending.id, Decision::Reject(why.clone())));
@@ -240,7 +241,7 @@ impl Proposer {
         self.keys.remove(address);
     }
 
-    /// Takes in an answer of the replica numbered `voter`.
+    /// Handles an answer from the replica numbered `voter`.
     pub fn on_message(&mut self, now: Now, voter: usize, message: Message) {
         let Message { address, body } = message;
         if let Body::Accepted { ballot, .. } = body {
@@ -267,7 +268,7 @@ impl Proposer {
             },
 
             Body::Refused { ballot, above, why } if ballot == round.ballot => {
-                // A clock too far ahead to follow only means that this ballot's successor is refused again.
+                // If that ballot is too far ahead to follow, the only consequence is that the next try is refused too.
                 let _ = self.clock.merge(above, now.wall);
                 (voter == self.config.me || round.give_up_settling_for(voter))
                     && self.on_refused(now, &address, &mut round, voter, why)
@@ -281,7 +282,7 @@ impl Proposer {
         }
     }
 
-    /// Learns of a chosen record, which may tell what became of earlier tries.
+    /// Learns of a chosen record, which may show what became of earlier tries.
     pub fn on_chosen(&mut self, address: &Address, record: &Record) {
         if let Some(round) = self.keys.get_mut(address).and_then(|queue| queue.round.as_mut()) {
             round.look_back(record);
@@ -289,7 +290,7 @@ impl Proposer {
         self.transactions.on_chosen(address, record);
     }
 
-    /// Lets time pass: ends what is late, begins anew what got no answer.
+    /// Advances time: ends the updates whose deadline has passed, and retries the steps that got no answer.
     pub fn on_tick(&mut self, now: Now) {
         self.tick_transactions(now);
         let is_due = |(_, queue): &(&Address, &KeyQueue)| queue.is_due(now.monotonic);
@@ -305,7 +306,7 @@ impl Proposer {
             }
             if round.is_waiting_for_promises() {
                 round.tries += 1;
-                // The same question: a replica that answers the first one late has answered this one, too.
+                // Repeat the same ballot, so that a late answer to the first Prepare counts for this one too.
                 self.ask_to_promise(now, &address, &mut round);
             } else {
                 round.recall();
@@ -320,7 +321,7 @@ impl Proposer {
         }
     }
 
-    /// Ends the updates of a recalled round whose callers want them back once it keeps losing. False if that leaves it nobody.
+    /// If a recalled round keeps losing, rejects the updates whose callers asked for that. Returns false if no update is left.
     fn return_losers(&mut self, round: &mut Round) -> bool {
         if !round.has_lost || round.tries == 0 {
             return true;
@@ -340,7 +341,7 @@ impl Proposer {
     fn prepare(&mut self, now: Now, address: &Address, round: &mut Round) {
         self.counts.prepared += 1;
         if let Some(held) = &round.held {
-            // A clock too far ahead to follow is refused by others, too.
+            // If that ballot is too far ahead to follow, the other replicas refuse it too.
             let _ = self.clock.merge(held.ballot, now.wall);
         }
         round.ballot = self.clock.issue_for(RoundKind::Single, now.wall);
@@ -366,7 +367,7 @@ impl Proposer {
         self.actions.push(Action::Ask { ballot: round.ballot, message });
     }
 
-    /// Goes on from what a majority promised on. False where the round is over.
+    /// Continues from the highest record in a majority's promises. Returns false if the round is over.
     fn build_on(&mut self, now: Now, address: &Address, round: &mut Round, base: &Base) -> bool {
         let mut attempt = round.attempt.take().unwrap_or_default();
         match attempt.fate(base) {
@@ -457,7 +458,7 @@ impl Proposer {
         self.ask(now, address, round, |_, _| body);
     }
 
-    /// Rule 6. False where the round is over.
+    /// Answers quorum reads (rule 6). Returns false if the round is over.
     fn answer_reads(&mut self, now: Now, address: &Address, round: &mut Round, base: &Base) -> bool {
         let is_old = round.updates.iter().any(|pending| base.ballot < pending.update.least());
         if !base.proven || is_old || base.has_expired(round.ballot) {
@@ -503,7 +504,7 @@ impl Proposer {
         round.has_lost = refused.values().all(|why| matches!(why, Refusal::Outbid | Refusal::Bundled));
         let is_ahead = refused.values().all(|why| *why == Refusal::ClockAhead);
         if refused.values().any(|why| *why == Refusal::Bundled) {
-            // It ends by itself in a moment, unless its proposer has gone.
+            // The bundle will be settled in a moment, unless its proposer is gone.
             if round.tries > 0 {
                 let deadline = now.monotonic + self.config.step_timeout * 4;
                 self.settle_bundles(now, &address.shard, vec![address.key.clone()], false, deadline);
@@ -587,7 +588,7 @@ impl Proposer {
         });
     }
 
-    /// Whether enough replicas of this shard can be asked now; what is missing, if not.
+    /// Whether enough replicas of this shard are reachable. If not, the error says what is missing.
     pub fn find_quorum(&self, shard: &ShardId) -> Result<(), Rejection> {
         find_quorum(&self.config.electorate, shard, &self.reachable)
     }
@@ -597,7 +598,7 @@ impl Proposer {
         self.config.electorate.on(shard)
     }
 
-    /// Why the time of a round is over that has not lost to others. It may have been `refused` for another reason.
+    /// The rejection for a round that timed out without losing to another round. It may have been `refused` for another reason.
     pub(super) fn why_late(&self, shard: &ShardId, is_refused: bool) -> Rejection {
         self.find_quorum(shard).err().unwrap_or_else(|| match is_refused {
             true => Rejection::NoQuorum(format!(
@@ -618,7 +619,7 @@ impl Proposer {
     }
 }
 
-/// What the record has to reach on which these are answered.
+/// The lowest ballot that a record must have for these updates to be answered from it.
 fn least(outcomes: &[(Pending, Outcome)]) -> Ballot {
     outcomes.iter().map(|(pending, _)| pending.update.least()).max().unwrap_or_default()
 }

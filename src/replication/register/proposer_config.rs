@@ -17,9 +17,9 @@ pub struct ProposerConfig {
     pub step_timeout: Duration,
     /// How old the ballot of a direct round may be (rule 5).
     pub direct_age_max: Duration,
-    /// The limit where a replica is away. It may take local writes, and of these the later wins by its version (rule 9).
+    /// The same limit while a replica is unreachable. That replica may take local writes, among which the higher version wins (rule 9).
     pub direct_age_max_apart: Duration,
-    /// The longest first back-off after losing a round; doubles with every try up to 100 times this.
+    /// The longest first back-off after losing a round. It doubles with every try, up to 64 times this.
     pub back_off: Duration,
     /// Updates folded into one round.
     pub fold_max: usize,

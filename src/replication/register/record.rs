@@ -1,4 +1,4 @@
-//! What is voted on.
+//! Records, which acceptors vote on, with their lineages, and the votes that acceptors report to a proposer.
 
 use std::sync::Arc;
 
@@ -9,11 +9,11 @@ use crate::store::StoredRow;
 use crate::store::update::Op;
 use crate::types::Ballot;
 
-/// How many of the ballots that a record builds on it names.
+/// The most ballots in a lineage.
 pub const LINEAGE_MAX: usize = 16;
 
-/// The ballots that a record builds on, newest first. A record that was first of its key names the ballot of absence
-/// ([`Ballot::ZERO`] or the GC floor), so that its list is known to be whole.
+/// The ballots that a record builds on, newest first. The first record of a key lists the ballot of the key's absence
+/// ([`Ballot::ZERO`] or the GC floor), which shows that the list is complete.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Lineage(#[serde(deserialize_with = "read_lineage")] pub(super) Arc<[Ballot]>);
@@ -22,12 +22,12 @@ fn read_lineage<'de, D: Deserializer<'de>>(reader: D) -> Result<Arc<[Ballot]>, D
     at_most::<_, _, LINEAGE_MAX>(reader).map(Arc::from)
 }
 
-/// What a lineage tells about one ballot.
+/// What a lineage shows about one ballot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Descent {
-    /// The record is that ballot's or builds on it.
+    /// The record has that ballot, or builds on it.
     Descends,
-    /// The record bypassed it: a majority promised more without having accepted it, so it never is chosen.
+    /// The record bypassed that ballot: a majority promised a higher one without having accepted it, so it is never chosen.
     Bypassed,
     /// The list is too short to tell.
     Unknown,
@@ -45,7 +45,7 @@ impl Lineage {
         self.0.len()
     }
 
-    /// What this lineage, of a record at `at`, tells about `ballot`.
+    /// What this lineage, of a record at `at`, shows about `ballot`.
     pub(super) fn descent(&self, at: Ballot, ballot: Ballot) -> Descent {
         if at == ballot || self.0.contains(&ballot) {
             return Descent::Descends;
@@ -63,7 +63,7 @@ pub struct Record {
     /// The version that clients see: the ballot of the round that first wrote it.
     #[serde(rename = "u")]
     pub upd: Ballot,
-    /// What it makes of the key.
+    /// Its effect on the key: a new value or a deletion.
     #[serde(rename = "o")]
     pub op: Op,
     /// What it builds on.
@@ -80,7 +80,7 @@ impl Serialize for Record {
 }
 
 impl Record {
-    /// Whether its round brings the value, and does not complete an earlier one.
+    /// Whether the record's round writes a new value, as opposed to completing an earlier write.
     pub(in crate::replication) fn is_new_value(&self) -> bool {
         self.upd == self.ballot && self.op.value().is_some()
     }
@@ -90,45 +90,45 @@ impl Record {
         self.lineage.0.first() == Some(&ballot)
     }
 
-    /// True where both are the record of one ballot. A committed row outlives its lineage, so one that is empty is not
-    /// known, which contradicts nothing.
+    /// Whether both are the same record of the same ballot. A committed row outlives its lineage, so an empty lineage
+    /// means "unknown" and matches any other.
     pub(super) fn is_same_vote(&self, other: &Self) -> bool {
         let lineages = self.lineage == other.lineage || self.lineage.len() == 0 || other.lineage.len() == 0;
         (self.ballot, self.upd, &self.op) == (other.ballot, other.upd, &other.op) && lineages
     }
 }
 
-/// A mutation that a node accepted on its own (rule 9): nobody's vote.
+/// A write that a node accepted without a quorum (rule 9). It is not a vote.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct LocalWrite {
-    /// Its version, which it keeps whichever round has it chosen.
+    /// Its version, which stays the same whichever round gets it chosen.
     #[serde(rename = "u")]
     pub upd: Ballot,
-    /// What it makes of the key.
+    /// Its effect on the key: a new value or a deletion.
     #[serde(rename = "o")]
     pub op: Op,
 }
 
-/// What one acceptor holds for a key, as it tells a proposer.
+/// What one acceptor holds for a key, as reported to a proposer.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Vote {
-    /// No record, complete up to this GC floor.
+    /// The acceptor has no record, and has everything that was chosen up to this GC floor.
     #[serde(rename = "a")]
     Absent(Ballot),
-    /// A record; its `op` is left out where the asker already holds that version.
+    /// A record. Its `op` is left out if the asker already holds that version.
     #[serde(rename = "r")]
     Record {
         #[serde(rename = "b")]
         ballot: Ballot,
         #[serde(rename = "u")]
         upd: Ballot,
-        /// What it makes of the key.
+        /// Its effect on the key: a new value or a deletion.
         #[serde(rename = "o")]
         op: Option<Op>,
         /// What it builds on.
         #[serde(rename = "l")]
         lineage: Lineage,
-        /// True where this acceptor knows it to be chosen.
+        /// True if this acceptor knows it to be chosen.
         #[serde(rename = "c")]
         chosen: bool,
     },
@@ -146,7 +146,7 @@ impl Vote {
         }
     }
 
-    /// The vote for a committed row, with its lineage where that is still remembered.
+    /// The vote for a committed row, with its lineage if that is still cached.
     pub(super) fn of_row(row: &StoredRow, lineage: Lineage, holds: Option<Ballot>) -> Self {
         Self::Record {
             ballot: row.ballot,
@@ -165,7 +165,7 @@ impl Vote {
         }
     }
 
-    /// True where this vote alone proves its record chosen.
+    /// Whether this vote alone proves that its record is chosen.
     pub(super) fn is_chosen(&self) -> bool {
         matches!(self, Self::Record { chosen: true, .. })
     }

@@ -1,27 +1,27 @@
-//! Ballots that are refused for good, by shard: the acceptor's part in forgetting deletions (rule 10).
+//! Ballots that are refused permanently in a shard: the acceptor's part in garbage-collecting tombstones (rule 10).
 //!
 //! ```text
 //!   refuse ≤ G, durable ─► what is pending ≤ G is settled ─► every replica has all that was chosen ≤ G ─► floor := G, drop
 //! ```
 //!
-//! Once every replica refuses all ballots up to G, nothing more is chosen up to there, so that it can be found out whether a
-//! replica has all of it. A replica that has may say "absent as of G" where it has no record, and then need not remember
-//! deletions up to G: whatever comes late ranks below that.
+//! Once every replica refuses all ballots up to G, nothing more can be chosen up to G. The replicas can then check whether
+//! each has everything that was chosen. A replica that does may answer "absent as of G" for a key without a record, and
+//! needs no tombstones up to G: any write that arrives late ranks below that answer.
 //!
-//! A refusal outlives restarts as an entry of the journal, until the shard's file has G as its floor, which refuses as much.
-//! It binds like a promise to nobody, and costs nothing but rounds that began before G.
+//! A refusal survives restarts as a journal entry, until the shard's file has G as its GC floor, which refuses the same ballots. It works
+//! like a promise that was made to no proposer, and its only cost is that rounds which began before G fail.
 
 use super::acceptor::{Acceptor, Entry};
 use super::message::Address;
 use crate::store::Stored;
 use crate::types::{Ballot, ShardId};
 
-/// Shards with a refusal that no floor has taken over yet.
+/// The most shards that may have a refusal which no GC floor has replaced yet.
 const REFUSALS_MAX: usize = 4096;
 
 impl Acceptor {
-    /// Refuses every ballot of `shard` up to `upto` from now on; to be relied on once all that was appended is durable.
-    /// False where too many shards do already.
+    /// Refuses every ballot of `shard` up to `upto` from now on. This can be relied on once all appended entries are
+    /// durable. Returns false if too many shards already have a refusal.
     pub fn refuse_upto(&mut self, shard: &ShardId, upto: Ballot) -> bool {
         if self.refused.get(shard).is_some_and(|refused| *refused >= upto) {
             return true;
@@ -48,7 +48,7 @@ impl Acceptor {
         is_refused && self.pending_of(shard).all(|(_, ballot)| ballot > upto)
     }
 
-    /// Learns that the shard's file has this floor, which refuses as much.
+    /// Learns that the shard's file has this GC floor, which replaces a refusal that is no higher.
     pub fn on_floor(&mut self, shard: &ShardId, floor: Ballot) {
         if self.refused.get(shard).is_some_and(|refused| *refused <= floor) {
             self.refused.remove(shard);
@@ -147,7 +147,7 @@ mod tests {
         assert_eq!((acceptor.refusing(), acceptor.is_settled(&at.shard, FLOOR)), (Vec::new(), false));
     }
 
-    /// Rule 8: what is chosen is taken in whatever was promised, but not where its deletion has been forgotten.
+    /// Rule 8: a chosen record is stored whatever was promised, unless the key's tombstone has been garbage-collected.
     #[test]
     fn absence_as_of_a_floor_is_a_record_of_that_ballot() {
         let mut acceptor = acceptor(Restored::default());

@@ -1,4 +1,4 @@
-//! One round of one key, as values: votes in, verdicts out. [`Proposer`](super::Proposer) drives it.
+//! The state of one round on one key, and the pure logic that turns votes into decisions. [`Proposer`](super::Proposer) drives it.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -17,14 +17,14 @@ use crate::types::Ballot;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct OpId(pub u64);
 
-/// A client's update on its way.
+/// A client's update that has not been decided yet.
 #[derive(Debug, Clone)]
 pub(super) struct Pending {
     pub(super) id: OpId,
     pub(super) update: Update,
     /// When its client stops waiting.
     pub(super) deadline: Duration,
-    /// There is no client: it settles a vote of this replica, which has to be among those that are heard.
+    /// Set if there is no client: the update settles an open vote of this replica, whose answer the quorum has to include.
     pub(super) settles: Option<usize>,
     pub(super) on_loss: OnLoss,
 }
@@ -34,11 +34,11 @@ pub(super) struct Pending {
 pub(super) struct Base {
     pub(super) ballot: Ballot,
     pub(super) lineage: Lineage,
-    /// The record's version and effect; none where the key was never written.
+    /// The record's version and effect. `None` if the key was never written.
     pub(super) record: Option<(Ballot, Op)>,
     /// Chosen for certain (rule 4).
     pub(super) proven: bool,
-    /// Some replica knows so already.
+    /// Some replica already knows that it is chosen.
     pub(super) flagged: bool,
 }
 
@@ -54,7 +54,7 @@ impl VoteTally {
         self.votes.insert(voter, vote);
     }
 
-    /// What a majority holds, once there is one and `required` is in it. `held` fills in the effect that votes left out.
+    /// The highest vote, once a majority that includes `required` has answered. `held` supplies the value if the votes left it out.
     pub(super) fn base(&self, quorums: &Quorums, required: Option<usize>, held: Option<&Record>) -> Option<Base> {
         if !quorums.is_met(|voter| self.votes.contains_key(&voter))
             || required.is_some_and(|voter| !self.votes.contains_key(&voter))
@@ -104,7 +104,7 @@ impl Base {
         Some(Row { value: op.value()?.clone(), upd: *upd })
     }
 
-    /// What a new record that builds on this one carries.
+    /// The lineage of a new record that builds on this one.
     pub(super) fn descendants(&self) -> Lineage {
         Lineage::on(self.ballot, &self.lineage)
     }
@@ -115,8 +115,8 @@ impl Base {
         Some(Record { ballot, upd, op, lineage: self.descendants() })
     }
 
-    /// How a round of `ballot` goes on whose updates write nothing. Their answers stand only once something is chosen at or above
-    /// both this base and `least`, and every earlier try is out of the world.
+    /// The next step of a round at `ballot` whose updates write nothing. Their answers are valid only once a record is chosen at
+    /// or above both this base and `least`, and no earlier try can take effect any more.
     pub(super) fn without_write(&self, ballot: Ballot, least: Ballot, has_tried: bool) -> WithoutWrite {
         let is_old = self.proven && self.ballot < least;
         if self.proven && !is_old && !has_tried {
@@ -129,7 +129,7 @@ impl Base {
         }
     }
 
-    /// Its absence as a record.
+    /// The key's absence, written as a deletion.
     pub(super) fn deletion(&self, ballot: Ballot) -> Record {
         Record { ballot, upd: ballot, op: Op::Del, lineage: self.descendants() }
     }
@@ -157,15 +157,15 @@ pub(super) enum WithoutWrite {
 #[derive(Debug, Clone)]
 pub(super) struct Folded {
     pub(super) outcomes: Vec<(Pending, Outcome)>,
-    /// What they leave together, and its version; none where nothing is written.
+    /// The version and net effect of the updates. `None` if nothing is written.
     pub(super) written: Option<(Ballot, Op)>,
 }
 
-/// Evaluates `updates` in order on `base`, as the round of `ballot` would write them. Its version belongs to what the
-/// last of them leaves; what that overwrote never was a row, and a condition on it must not hold later.
+/// Evaluates `updates` in order on `base`, as the round of `ballot` would write them. Only the result of the last write gets the round's
+/// version. The intermediate values never become rows, so a later condition on one of them must not hold.
 ///
-/// A value that has expired by the time of `ballot` counts as absent, and its deletion is written if nothing else is: so nobody
-/// sees it again, by whatever clock (rule 15).
+/// A value that has expired by the time of `ballot` counts as absent, and its deletion is written if nothing else is. So no
+/// client sees it again, whatever its node's clock says (rule 15).
 pub(super) fn fold(updates: Vec<Pending>, base: &Base, ballot: Ballot, value_bytes_max: usize) -> Folded {
     let has_expired = base.has_expired(ballot);
     let (mut row, mut version) = (base.row(), base.version());
@@ -187,12 +187,12 @@ pub(super) fn fold(updates: Vec<Pending>, base: &Base, ballot: Ballot, value_byt
             row.upd = ballot.overwritten();
         }
     }
-    // What is to expire before it is written is deleted at once.
+    // A value that has already expired when it is written is deleted at once.
     let row = row.filter(|row| !row.value.has_expired(ballot.nanos()));
     Folded { outcomes, written: Some((version, row.map_or(Op::Del, |row| Op::Put(row.value)))) }
 }
 
-/// What the clients of these updates are told.
+/// The answers for the clients of these updates.
 pub(super) fn decisions(outcomes: Vec<(Pending, Outcome)>) -> Vec<(OpId, Decision)> {
     outcomes.into_iter().map(|(pending, outcome)| (pending.id, Decision::Accept(outcome))).collect()
 }
@@ -206,9 +206,9 @@ pub(super) struct Try {
     pub(super) outcomes: Vec<(Pending, Outcome)>,
 }
 
-/// Every try of the same updates, oldest first. A try that a majority bypassed is kept: where a minority accepted it,
-/// another proposer may still find it and build on it, until something later is chosen. At most one takes effect, as a
-/// later one is built on a base that bypasses those before.
+/// All tries of the same updates, oldest first. A try that a majority bypassed is kept until a later record is chosen:
+/// if a minority accepted it, another proposer may still find it and build on it. At most one try takes effect, because
+/// each is built on a base that bypasses the earlier ones.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Attempt {
     pub(super) tries: Vec<Try>,
@@ -216,32 +216,32 @@ pub(super) struct Attempt {
     pub(super) took_effect: Option<usize>,
 }
 
-/// What a new majority tells of an attempt.
+/// What the promises of a new majority show about an attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum AttemptFate {
     /// The base is this try itself, or builds on it: once the base is chosen, so is the try.
     TookEffect(usize),
-    /// No try is in the base: what is written on it now is the only one to count.
+    /// The base includes no try, so only the write that is now built on it will count.
     Bypassed,
     /// The lineage is too short to tell.
     Unknown,
 }
 
 impl Attempt {
-    /// Rule 4: looks at every ballot that went out, never at the latest alone.
+    /// Checks every ballot that was sent out, not only the latest (rule 4).
     pub(super) fn fate(&self, base: &Base) -> AttemptFate {
         if let Some(index) = self.took_effect {
             return AttemptFate::TookEffect(index);
         }
         let mut fate = AttemptFate::Bypassed;
         for (index, one) in self.tries.iter().enumerate() {
-            // A version that is kept from round to round does not tell which of them wrote it.
+            // A version that is kept across rounds, as that of a local write is, does not show which round wrote it.
             let is_own = one.ballots.contains(&one.upd);
             if is_own && base.record.as_ref().is_some_and(|(upd, _)| *upd == one.upd) {
                 return AttemptFate::TookEffect(index);
             }
             for ballot in one.ballots.iter().filter(|ballot| **ballot <= base.ballot) {
-                // Absent as of a floor: what became of rounds before it has been forgotten.
+                // The key is absent as of a GC floor, so the fate of earlier rounds can no longer be known.
                 let descent = match base.record {
                     Some(_) => base.lineage.descent(base.ballot, *ballot),
                     None => Descent::Unknown,
@@ -256,8 +256,8 @@ impl Attempt {
         fate
     }
 
-    /// Learns from a chosen record what cannot change any more, before others have written so much that no lineage tells: which try
-    /// took effect, and which never will.
+    /// Notes what a chosen record proves: which try took effect, and which never will. This is done at once, before further writes
+    /// push the tries out of the lineage.
     fn look_back(&mut self, chosen: &Base) {
         if let AttemptFate::TookEffect(index) = self.fate(chosen) {
             self.took_effect = Some(index);
@@ -270,7 +270,7 @@ impl Attempt {
         }
     }
 
-    /// What is left of it once this base is known: nothing, where no try can take effect any more.
+    /// The attempt that remains once this base is known. It is empty if no try can take effect any more.
     pub(super) fn still_open_after(mut self, base: &Base) -> Self {
         if base.proven {
             self.look_back(base);
@@ -283,7 +283,7 @@ impl Attempt {
         self.tries.iter().any(|one| !one.ballots.is_empty())
     }
 
-    /// The updates, which each try has with outcomes of its own.
+    /// The updates, with the outcomes of the last try. Every try has the same updates.
     fn clients(&self) -> &[(Pending, Outcome)] {
         self.tries.last().map(|one| one.outcomes.as_slice()).unwrap_or_default()
     }
@@ -311,13 +311,13 @@ impl Attempt {
     }
 }
 
-/// What becomes of the clients once a record is chosen.
+/// The clients that wait for a record, and how to answer them once it is chosen.
 #[derive(Debug)]
 #[cfg_attr(test, derive(Clone))]
 pub(super) enum Carried {
     /// This try of theirs took effect.
     Write(Attempt, usize),
-    /// They wrote nothing, and their answer stands on the record.
+    /// They wrote nothing, and their answers are valid once the record is chosen.
     Answers(Vec<(Pending, Outcome)>),
 }
 
@@ -332,11 +332,11 @@ pub(super) struct Ballotting {
     pub(super) carried: Carried,
 }
 
-/// Where a round stands.
+/// The current step of a round.
 #[derive(Debug)]
 #[cfg_attr(test, derive(Clone))]
 pub(super) enum Phase {
-    /// Lost to another; waits a random while.
+    /// The round lost to another, and waits for a random time.
     BackingOff,
     /// Asks what is held, promising nothing: all updates are reads.
     Reading(VoteTally),
@@ -351,7 +351,7 @@ pub(super) enum Phase {
 #[cfg_attr(test, derive(Clone))]
 pub(super) struct Round {
     pub(super) electors: Arc<Electors>,
-    /// Names it in messages.
+    /// Identifies the round in messages.
     pub(super) ballot: Ballot,
     pub(super) phase: Phase,
     /// Updates not yet evaluated, or to be evaluated again.
@@ -360,21 +360,21 @@ pub(super) struct Round {
     pub(super) attempt: Option<Attempt>,
     /// What this node held when the round began.
     pub(super) held: Option<Record>,
-    /// How often it began anew.
+    /// How often the round has started over.
     pub(super) tries: u32,
-    /// How often that was for want of answers.
+    /// How many of those retries were caused by missing answers.
     pub(super) timeouts: u32,
-    /// The last time that was as it lost to another round, and not for want of answers.
+    /// The last retry was caused by a loss to another round, not by missing answers.
     pub(super) has_lost: bool,
-    /// The replicas that can still answer: in reach when the last question went out, and ever since.
+    /// The replicas that can still answer: those that have been reachable ever since the last request was sent.
     pub(super) asked: Arc<BTreeSet<usize>>,
-    /// When it begins anew unless it got on.
+    /// When the round starts over, unless it has made progress.
     pub(super) step_deadline: Duration,
 }
 
 impl Round {
-    /// Learns which replicas are in reach now. One that was away meanwhile does not answer a question of before, and one that has come since was
-    /// not asked it.
+    /// Learns which replicas are reachable now. A replica that was disconnected meanwhile will not answer an earlier request, and one that
+    /// has connected since was never sent it.
     pub(super) fn lose_all_but(&mut self, reachable: &BTreeSet<usize>) {
         if !self.asked.is_subset(reachable) {
             Arc::make_mut(&mut self.asked).retain(|replica| reachable.contains(replica));
@@ -388,7 +388,7 @@ impl Round {
         self.electors.quorums.is_met(|voter| ballotting.votes.contains(&voter))
     }
 
-    /// Gives up the votes asked for, so that a new ballot can be tried: what was sent out may yet be chosen.
+    /// Abandons the current Accept, so that a new ballot can be tried. The record that was sent may still be chosen.
     pub(super) fn recall(&mut self) {
         let Phase::Accepting(ballotting) = std::mem::replace(&mut self.phase, Phase::BackingOff) else { return };
         match ballotting.carried {
@@ -418,12 +418,12 @@ impl Round {
         }
     }
 
-    /// Whether some have not answered its Prepare, and nobody has refused it.
+    /// Whether the round's Prepare lacks answers, and no replica has refused it.
     pub(super) fn is_waiting_for_promises(&self) -> bool {
         matches!(&self.phase, Phase::Preparing(tally) if tally.refused.is_empty())
     }
 
-    /// Whether a majority has answered, and only other rounds have kept it from agreeing. The rest may never answer.
+    /// Whether a majority has answered, and only other rounds have kept it from agreeing. The other replicas may never answer.
     pub(super) fn is_outvoted(&self) -> bool {
         let refused = match &self.phase {
             Phase::Preparing(tally) | Phase::Reading(tally) => &tally.refused,
@@ -440,7 +440,7 @@ impl Round {
             && self.electors.quorums.is_met(|voter| has_agreed(voter) || refused.contains_key(&voter))
     }
 
-    /// Whether it is to begin anew, has nobody left, or has a client whose deadline has passed.
+    /// Whether the step has timed out, the round has no client left, or a client's deadline has passed.
     pub(super) fn is_due(&self, now: Duration) -> bool {
         let carried = match &self.phase {
             Phase::Accepting(Ballotting { carried: Carried::Write(attempt, _), .. }) => attempt.clients(),
@@ -452,7 +452,7 @@ impl Round {
         self.step_deadline <= now || self.is_idle() || clients.any(|pending| pending.deadline <= now)
     }
 
-    /// Takes out the clients whose deadline has passed: those whose write may be out, and those that wrote nothing.
+    /// Removes the clients whose deadline has passed. Returns those whose write may have been sent, then those that wrote nothing.
     pub(super) fn expire(&mut self, now: Duration) -> (Vec<OpId>, Vec<OpId>) {
         let late = |pending: &Pending| pending.deadline <= now;
         let mut nothing: Vec<OpId> =
@@ -470,7 +470,7 @@ impl Round {
         (unknown, nothing)
     }
 
-    /// True where nobody waits for it any more.
+    /// Whether no client waits for the round any more.
     pub(super) fn is_idle(&self) -> bool {
         let is_accepting = match &self.phase {
             Phase::Accepting(Ballotting { carried: Carried::Write(attempt, _), .. }) => !attempt.is_idle(),
@@ -495,7 +495,7 @@ impl KeyQueue {
         Self { round: None, waiting: VecDeque::with_capacity(1) }
     }
 
-    /// Whether time has something to do here.
+    /// Whether a tick has work to do for this key.
     pub(super) fn is_due(&self, now: Duration) -> bool {
         self.waiting.iter().any(|pending| pending.deadline <= now)
             || self.round.as_ref().is_none_or(|round| round.is_due(now))
@@ -507,8 +507,8 @@ mod tests {
     use super::*;
     use crate::types::Value;
 
-    /// A local write was tried again under another ballot, folded with an increment. Its first record was then found, completed
-    /// by another node: the version was the same, and the increment was taken for done.
+    /// Regression: a local write was retried under another ballot, folded with an increment. The proposer then found its first
+    /// record, which another node had completed. The version was the same, so the increment was wrongly taken as done.
     #[test]
     fn a_version_kept_from_round_to_round_does_not_tell_which_of_them_wrote_it() {
         let one = |upd, ballot| Try { upd: Ballot(upd), ballots: vec![Ballot(ballot)], outcomes: Vec::new() };
@@ -526,8 +526,8 @@ mod tests {
         assert_eq!(attempt(30, 30).fate(&base(30, &[])), AttemptFate::TookEffect(0), "a version of its own does");
     }
 
-    /// Six clients counted up with `WATCH`. A client that lost waited while the others wrote more than a lineage names, and one transaction
-    /// in 250 ended with an error.
+    /// Regression: six clients incremented a counter with `WATCH`. While a loser waited, the others wrote more records than a lineage
+    /// holds, and one transaction in 250 ended with an error.
     #[test]
     fn what_a_chosen_record_tells_of_a_try_outlives_its_lineage() {
         let ballots = |of: &[i64]| of.iter().copied().map(Ballot).collect::<Vec<_>>();

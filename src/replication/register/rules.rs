@@ -1,11 +1,11 @@
-//! The rules that a node checks itself by, in every build: where one is broken the program is wrong, and the node stops
-//! voting rather than spread it.
+//! Protocol invariants that a node checks at run time, in every build. A broken one means a bug, and the node stops
+//! voting so that the damage does not spread.
 
 use super::message::{Address, Body, Message};
 use super::record::Record;
 use crate::types::{Ballot, ShardId};
 
-/// What must never happen, and did. All clients are told the words, but not whose key it was.
+/// A broken invariant. Its message is shown to all clients, so it does not name the key.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BrokenRule {
     /// Two different records under one ballot (rule 3).
@@ -18,23 +18,23 @@ pub enum BrokenRule {
         shard: ShardId,
         ballot: Ballot,
     },
-    /// A ballot was about to leave that a restart would not remember (rule 2).
+    /// A ballot was about to be sent that a restart would not remember (rule 2).
     #[error("ballot {ballot} is above the durable ceiling {ceiling}; this node stops rather than let it out")]
     AboveCeiling {
         ballot: Ballot,
-        /// How far the ceiling is.
+        /// The durable ceiling.
         ceiling: Ballot,
     },
-    /// A vote was about to be told that a crash would take back (rules 1, 3 and 6).
+    /// A vote was about to be reported that a crash would lose (rules 1, 3 and 6).
     #[error("the vote for ballot {ballot} is not on the disk; this node stops rather than tell of it")]
     NotDurable { address: Address, ballot: Ballot },
-    /// A promise that an earlier one, forgotten since, forbids (rule 2).
+    /// A promise at or below the floor, which an earlier, forgotten promise may forbid (rule 2).
     #[error("ballot {ballot} is not above the floor {floor}; this node stops rather than promise it")]
     BelowFloor { address: Address, ballot: Ballot, floor: Ballot },
 }
 
-/// Looks at a message as it leaves a node with this durable ceiling: what it promises, accepts or issues is under that by
-/// then, and what it tells of its votes is not `on_its_way` to the disk any more.
+/// Checks an outgoing message of a node with this durable ceiling. Any ballot that the message promises, accepts or
+/// issues must be under the ceiling, and no vote that it reports may still be `on_its_way` to the disk.
 pub(super) fn check_leaving(
     message: &Message,
     ceiling: Ballot,

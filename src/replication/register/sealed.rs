@@ -1,13 +1,13 @@
-//! "Persist before reply", as types: what may only be said once the journal is on disk comes [`Sealed`], and the key to
-//! it, [`Durable`], is made where an fsync has returned and nowhere else.
+//! "Persist before reply", enforced by types. An answer that may only be sent once the journal is on disk is wrapped in
+//! [`Sealed`]. Opening it takes a [`Durable`], which is created only after an fsync has returned.
 
 use std::collections::BTreeMap;
 
-/// A place in a node's journal, counted in entries since the process started; 0 is before the first.
+/// A log sequence number: a position in a node's journal, counted in entries since the process started. 0 is before the first entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Lsn(pub u64);
 
-/// Proof that every entry up to a place is on stable storage.
+/// Proof that every entry up to a journal position is on stable storage.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Durable(Lsn);
 
@@ -17,14 +17,14 @@ impl Durable {
         Self(lsn)
     }
 
-    /// Up to where.
+    /// The position up to which the journal is durable.
     #[must_use]
     pub fn lsn(self) -> Lsn {
         self.0
     }
 }
 
-/// Something that must not leave before the journal is durable up to a place.
+/// A value that must not leave the node before the journal is durable up to a position.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[must_use]
 pub struct Sealed<T> {
@@ -37,17 +37,17 @@ impl<T> Sealed<T> {
         Self { after, inner }
     }
 
-    /// Opens it, or hands it back where the journal is not that far.
+    /// Opens it, or returns it unopened if the journal is not durable that far.
     pub fn open(self, durable: Durable) -> Result<T, Self> {
         if self.after <= durable.0 { Ok(self.inner) } else { Err(self) }
     }
 
-    /// Keeps it sealed until the journal is durable up to this place as well.
+    /// Keeps it sealed until the journal is durable up to this position as well.
     pub(in crate::replication) fn not_before(self, lsn: Lsn) -> Self {
         Self { after: self.after.max(lsn), ..self }
     }
 
-    /// Something that opens together with this.
+    /// Seals another value until the same position.
     pub(in crate::replication) fn beside<U>(&self, inner: U) -> Sealed<U> {
         Sealed { after: self.after, inner }
     }
@@ -73,7 +73,7 @@ impl<T> Default for SealedQueue<T> {
 }
 
 impl<T> SealedQueue<T> {
-    /// Takes one in; hands back what is inside at once where the journal already is that far.
+    /// Queues a sealed value. Returns its content at once if the journal is already durable that far.
     pub fn push(&mut self, sealed: Sealed<T>) -> Option<T> {
         match sealed.open(self.durable) {
             Ok(inner) => Some(inner),
@@ -91,7 +91,7 @@ impl<T> SealedQueue<T> {
         std::mem::replace(&mut self.waiting, later).into_values().flatten()
     }
 
-    /// True where nothing waits.
+    /// Whether nothing waits.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.waiting.is_empty()

@@ -1,4 +1,4 @@
-//! Rounds that have no client: they find out what became of an open vote (rule 7).
+//! Background rounds without a client, which find out whether an open vote was chosen and complete it if necessary (rule 7).
 
 use std::time::Duration;
 
@@ -12,8 +12,8 @@ use crate::store::update::Update;
 use crate::types::{Ballot, RoundKind};
 
 impl Proposer {
-    /// Finds out what became of a record that this node accepted and never heard of again (rule 7). Nobody is told;
-    /// where it was chosen, or has to be, it comes out as [`Action::Chosen`].
+    /// Finds out what became of a record that this node accepted and never heard of again (rule 7). No client waits for
+    /// the result. If the record was chosen, or has to be completed, it is returned as [`Action::Chosen`].
     pub fn settle(&mut self, address: Address, id: OpId, deadline: Duration) {
         if self.find_quorum(&address.shard).is_err() || self.keys.contains_key(&address) {
             return;
@@ -29,8 +29,8 @@ impl Proposer {
         self.actions.push(Action::Start(address));
     }
 
-    /// The same for the vote that another replica gave at `ballot`, whose disk is ahead of time. The vote is heard, so it is completed if
-    /// it may have been chosen. Otherwise the key's record is chosen once more, above it.
+    /// The same for a vote at `ballot` of another replica, whose disk is ahead of the clock. The quorum includes that replica, so the
+    /// vote is completed if it may have been chosen. Otherwise the key's record is chosen once more, above the vote.
     pub(in crate::replication) fn settle_for(
         &mut self,
         now: Now,
@@ -53,8 +53,8 @@ impl Proposer {
 }
 
 impl Round {
-    /// Another replica has refused. If the round is to settle its vote, that is open no more, or it asks again: clients whose updates have
-    /// joined the round must not wait for it. False if that leaves the round nobody.
+    /// Handles a refusal by another replica. If the round was to settle that replica's vote, it gives that up: either the vote is no longer
+    /// open or the replica will ask again, and clients that joined the round must not wait. Returns false if the round has no client left.
     pub(super) fn give_up_settling_for(&mut self, voter: usize) -> bool {
         let before = self.updates.len();
         self.updates.retain(|pending| pending.settles != Some(voter));

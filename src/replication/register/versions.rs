@@ -1,5 +1,5 @@
-//! Versions beside rounds (rule 9): a write that this node accepts on its own is numbered by the same clock as its rounds, so
-//! that one is never the other's, and what is proposed here afterwards is newer.
+//! Versions for local writes (rule 9), and access to the proposer's clock. Local writes take their versions from the same
+//! clock as rounds, so the two never share a number, and whatever this node proposes afterwards is newer.
 
 use super::proposer::Proposer;
 use std::time::Duration;
@@ -8,25 +8,25 @@ use crate::clock::{Now, TooFarAhead};
 use crate::types::Ballot;
 
 impl Proposer {
-    /// Issues the version of a write that this node accepts on its own, above `shown`, what it shows of the key. Whatever
-    /// is proposed here from now on is numbered above it.
+    /// Issues the version of a local write. It is above `shown`, the version of the key that local reads see. Every
+    /// ballot that this node issues from now on is higher.
     pub fn issue(&mut self, now: Now, shown: Ballot) -> Result<Ballot, TooFarAhead> {
         self.clock.merge(shown, now.wall)?;
         Ok(self.clock.issue(now.wall))
     }
 
-    /// How far numbers have come, as this proposer knows: by their time values expire (rule 15).
+    /// The highest ballot that this proposer knows to have been reached. Values expire by its time (rule 15).
     #[must_use]
     pub fn reached(&self) -> Ballot {
         self.clock.reached()
     }
 
-    /// Learns how far the numbers of the voters have come.
+    /// Sets how far the voters' ballots have advanced.
     pub fn set_horizon(&mut self, horizon: Ballot) {
         self.clock.set_horizon(horizon);
     }
 
-    /// By how much this proposer's numbers are further ahead than the others follow, if they are.
+    /// By how much this proposer's ballots exceed what the other nodes admit, if they do.
     #[must_use]
     pub fn overshoot(&self, now: Now) -> Option<Duration> {
         self.clock.overshoot(now.wall)

@@ -1,4 +1,4 @@
-//! A disk that is ahead of time accepts nothing, but the votes that it gave before still count (rule 7).
+//! An acceptor whose floor is too far ahead of the clock accepts nothing, but the votes that it gave earlier still count (rule 7).
 
 use super::Acceptor;
 use crate::clock::Now;
@@ -7,8 +7,8 @@ use crate::store::Stored;
 use crate::types::Ballot;
 
 impl Acceptor {
-    /// Whether a Prepare that is refused for the floor alone is answered all the same, as an open vote on one of its keys has to be heard.
-    /// The answer is a true promise: the floor refuses every lower ballot, and no vote here is as high.
+    /// Whether to answer a Prepare that only the floor would refuse, because the proposer has to hear an open vote on one of its keys. The
+    /// answer is a valid promise: the floor refuses every lower ballot, and no vote on this node is as high.
     pub(in crate::replication::register) fn promises_below_floor<'a>(
         &self,
         now: Now,

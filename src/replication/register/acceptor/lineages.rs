@@ -1,4 +1,5 @@
-//! What lately committed records were built on, so that a retry can tell its fate (rule 4). A row in its shard does not say.
+//! A cache of the lineages of recently committed records: the ballots that each record was built on. A proposer that retries
+//! needs them to learn whether its earlier try took effect (rule 4). The rows in a shard file do not store them.
 
 use std::time::Duration;
 
@@ -6,16 +7,16 @@ use crate::replication::register::message::Address;
 use crate::replication::register::record::{Lineage, Record};
 use crate::types::{Ballot, KeyMap};
 
-/// How long a generation is young, and then old.
+/// How long a generation stays young, and then how long it stays old.
 const GENERATION: Duration = Duration::from_secs(60);
 
-/// Two generations: once the young one is full, or has had its time, it takes the place of the old one, which is forgotten.
+/// A cache of two generations. When the young one is full or its time is up, it replaces the old one, which is dropped.
 #[derive(Debug)]
 #[cfg_attr(test, derive(Clone))]
 pub(in crate::replication::register) struct Lineages {
     pub(in crate::replication::register) young: KeyMap<Address, (Ballot, Lineage)>,
     old: KeyMap<Address, (Ballot, Lineage)>,
-    /// Of both together.
+    /// The limit for both generations together.
     keys_max: usize,
     /// When the young generation began.
     aged: Duration,
@@ -26,7 +27,7 @@ impl Lineages {
         Self { young: KeyMap::default(), old: KeyMap::default(), keys_max, aged: Duration::ZERO }
     }
 
-    /// What the record of this ballot was built on, where that is known still.
+    /// The lineage of the record with this ballot. Empty if it is no longer cached.
     pub(super) fn of(&self, address: &Address, ballot: Ballot) -> Lineage {
         let mut known = [&self.young, &self.old].into_iter().filter_map(|generation| generation.get(address));
         known.find(|(of, _)| *of == ballot).map(|(_, lineage)| lineage.clone()).unwrap_or_default()
@@ -50,7 +51,7 @@ impl Lineages {
         self.young.insert(address.clone(), (record.ballot, record.lineage.clone()));
     }
 
-    /// Forgets what is older than any client waits, and gives back the room that a burst took.
+    /// Drops lineages that are older than any client waits, and frees the memory that a burst took.
     pub(super) fn expire(&mut self, now: Duration) {
         if now >= self.aged + GENERATION {
             self.aged = now;

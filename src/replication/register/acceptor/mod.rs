@@ -1,4 +1,7 @@
-//! The voting half of a node: promises, pending records, the ceiling and the floor (rules 1-3, 5, 8).
+//! The Paxos acceptor: the part of a node that promises ballots and votes for records (rules 1-3, 5 and 8 of docs/protocol.md).
+//!
+//! Promises are kept in memory only. The *ceiling*, which is on disk, is at or above every ballot that the node has used. Every ballot up
+//! to the *floor* is refused, and a restart sets the floor to the ceiling. A record is *pending* until it is applied to its shard.
 
 mod ahead;
 mod lineages;
@@ -21,20 +24,20 @@ use crate::store::{Stored, StoredRow};
 use crate::types::{Ballot, KeyMap, ShardId};
 use lineages::Lineages;
 
-/// How far the ceiling is set above a ballot that is ahead of the clock: enough for some thousand more that count on from there,
-/// and less than the clock gains between two restarts, so that a crash loop cannot push the cluster's numbers ahead.
+/// How far the ceiling is set above a ballot that is ahead of the clock. This is enough for a few thousand further ballots, and
+/// less than the clock advances between two restarts, so a crash loop cannot push the cluster's ballots into the future.
 const COUNTING_LEAD: Duration = Duration::from_millis(16);
 
-/// How an acceptor behaves.
+/// The settings of an acceptor.
 #[derive(Debug, Clone)]
 pub struct AcceptorConfig {
     /// How far ahead of the clock the durable ceiling is set.
     pub ceiling_lead: Duration,
-    /// Ballots further ahead of the clock, and of what the voters have come to, than this are refused.
+    /// A ballot is refused if it is more than this ahead of both the clock and the voters' horizon.
     pub max_skew: Duration,
-    /// Promises remembered, of keys that nothing was accepted of since, before the older half raises the floor instead.
+    /// How many promises are kept for keys without a pending record. Beyond that, the older half is dropped and the floor is raised.
     pub promises_max: usize,
-    /// Lineages of committed records remembered, so that a retry can tell its fate.
+    /// How many lineages of committed records are cached, so that a retry can learn whether its earlier try took effect.
     pub lineages_max: usize,
 }
 
@@ -54,7 +57,7 @@ impl Default for AcceptorConfig {
 pub enum Entry {
     #[serde(rename = "a")]
     Accepted(Address, Record),
-    /// A record learnt to be chosen, complete.
+    /// A record that is known to be chosen, in full.
     #[serde(rename = "h")]
     Chosen(Address, Record),
     /// The record of this ballot, journalled before, is chosen.
@@ -63,22 +66,22 @@ pub enum Entry {
     /// No ballot above this was promised, granted, issued or accepted.
     #[serde(rename = "l")]
     Ceiling(Ballot),
-    /// A write that this node accepted on its own, until its version or a higher one is chosen.
+    /// A local write (rule 9). It is kept until its version or a higher one is chosen.
     #[serde(rename = "o")]
     Local(Address, LocalWrite),
     /// No ballot up to this is promised or accepted any more for keys of this shard.
     #[serde(rename = "r")]
     Refused(ShardId, Ballot),
-    /// The vote of this ballot counts no more: others decide on its key now.
+    /// The vote with this ballot no longer counts, because other replicas decide on its key now.
     #[serde(rename = "d")]
     Dropped(Address, Ballot),
     /// A vote for several keys at once.
     #[serde(rename = "ba")]
     Bundled(Bundle),
-    /// The bundle of this name is chosen.
+    /// The bundle with this id is chosen.
     #[serde(rename = "bn")]
     Noted(ShardId, Ballot),
-    /// A majority has noted that: its records are those of their keys.
+    /// A majority has noted that the bundle is chosen. Its records are now the current records of their keys.
     #[serde(rename = "bs")]
     Settled(ShardId, Ballot),
 }
@@ -90,7 +93,7 @@ pub struct Commit {
     pub record: Record,
 }
 
-/// What came of learning that a record is chosen.
+/// The result of learning that a record is chosen.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[must_use]
 pub enum Learned {
@@ -109,7 +112,7 @@ pub struct Restored {
     pub ceiling: Ballot,
     /// Records not known to be chosen.
     pub pending: Vec<(Address, Record)>,
-    /// Up to which ballot each of these shards refuses everything.
+    /// For each of these shards, the ballot up to which everything is refused.
     pub refused: HashMap<ShardId, Ballot>,
     /// Bundles that are not settled, and whether each was known to be chosen.
     pub bundles: Vec<(Bundle, bool)>,
@@ -137,37 +140,37 @@ pub(super) struct KeyState {
 pub struct Acceptor {
     config: AcceptorConfig,
     pub(super) floor: Ballot,
-    /// How far the numbers of the voters have come; see `cluster/horizon.rs`.
+    /// How far the voters' ballots have advanced; see `cluster/horizon.rs`.
     horizon: Ballot,
     /// The clock may turn out to be far ahead of the cluster's.
     is_time_in_doubt: bool,
-    /// Durable.
+    /// The highest ceiling that is on disk.
     pub(super) ceiling: Ballot,
-    /// Appended and not durable yet, with their places: both rise.
+    /// Ceilings that are appended but not yet durable, with their journal positions. Both ascend.
     pub(super) ceilings_appended: VecDeque<(Ballot, Lsn)>,
     pub(super) keys: KeyMap<Address, KeyState>,
     /// Ballots up to these are refused for keys of these shards; see `refusals.rs`.
     pub(super) refused: HashMap<ShardId, Ballot>,
-    /// What lies on several keys.
+    /// The unsettled bundles and their write intents.
     pub(super) bundles: Bundles,
     pub(super) lineages: Lineages,
     pending: usize,
     pending_bytes: usize,
-    /// Every vote that may be open still was given then or later.
+    /// No open vote was given before this time.
     oldest_open: Duration,
-    /// Until when there is room for the promises of wide rounds.
+    /// Until when the limit on promises is raised, after a wide round (one over very many keys).
     wide_until: Option<Duration>,
     appended: Lsn,
     durable: Lsn,
     entries: Vec<Entry>,
-    /// Of the values in them.
+    /// The bytes of the values in those entries.
     entries_bytes: usize,
-    /// Something waits for the entries, or for a place after them.
+    /// Something waits for the entries to be durable, or for a later journal position.
     is_waited_for: bool,
 }
 
 impl Acceptor {
-    /// Begins where the journal ended: everything that may have been promised before is refused from now on (rule 2).
+    /// Starts from the state in the journal. Every ballot that may have been promised before the restart is refused (rule 2).
     #[must_use]
     pub fn new(config: AcceptorConfig, restored: Restored) -> Self {
         let lineages = Lineages::new(config.lineages_max);
@@ -211,7 +214,7 @@ impl Acceptor {
         self.ceiling
     }
 
-    /// Learns how far the numbers of the voters have come: ballots near that are taken, whatever the clock says.
+    /// Sets how far the voters' ballots have advanced. Ballots near that horizon are admitted, whatever the clock says.
     pub fn set_horizon(&mut self, horizon: Ballot) {
         self.horizon = horizon;
     }
@@ -238,25 +241,25 @@ impl Acceptor {
         self.entries_bytes
     }
 
-    /// Hands over what is to be journalled, with the place after the last entry.
+    /// Takes the entries that are to be journalled, with the journal position after the last one.
     pub fn take_entries(&mut self) -> (Vec<Entry>, Lsn) {
         (self.is_waited_for, self.entries_bytes) = (false, 0);
         (take_all(&mut self.entries), self.appended)
     }
 
-    /// True where something waits for the journal. That a record is chosen waits for no sync of its own: it goes along with
-    /// what comes next, or after [`Acceptor::hasten`]. A restart that misses it asks the others.
+    /// Whether something waits for the journal. An entry that only says that a record is chosen needs no sync of its own: it is written
+    /// with the next batch, or after [`Acceptor::hasten`]. If a restart loses it, the node asks the other replicas.
     #[must_use]
     pub fn has_entries(&self) -> bool {
         self.is_waited_for
     }
 
-    /// Has everything written that was appended so far.
+    /// Requests a write of all entries that were appended so far.
     pub fn hasten(&mut self) {
         self.is_waited_for |= !self.entries.is_empty();
     }
 
-    /// Learns that the journal is durable up to a place.
+    /// Learns that the journal is durable up to a position.
     pub fn on_durable(&mut self, durable: Durable) {
         self.durable = self.durable.max(durable.lsn());
         while let Some((ceiling, _)) = self.ceilings_appended.pop_front_if(|(_, lsn)| *lsn <= durable.lsn()) {
@@ -290,15 +293,15 @@ impl Acceptor {
         Sealed::new(self.appended, inner)
     }
 
-    /// Has a write noted that this node accepts on its own, and seals `inner` until it is durable, its version under the
-    /// ceiling. It is no vote: nothing that this acceptor says changes by it.
+    /// Journals a local write, and seals `inner` until the write is durable and its version is under the ceiling. A
+    /// local write is not a vote: it changes none of this acceptor's answers.
     pub fn note<T>(&mut self, now: Now, address: &Address, write: LocalWrite, inner: T) -> Sealed<T> {
         let covered = self.cover(write.upd, now);
         let lsn = self.append(Entry::Local(address.clone(), write));
         Sealed::new(lsn.max(covered), inner)
     }
 
-    /// Looks at a message of this node as it leaves: an error says which rule it breaks.
+    /// Checks an outgoing message of this node. The error says which rule it breaks.
     pub fn check_leaving(&self, message: &Message) -> Result<(), BrokenRule> {
         rules::check_leaving(message, self.ceiling, |address, ballot| {
             let pending = self.keys.get(address).and_then(|state| state.pending.as_ref());
@@ -315,7 +318,7 @@ impl Acceptor {
         Ok(())
     }
 
-    /// Gives back what a burst of writes took, a while after.
+    /// Frees the memory that a burst of writes took, some time after the burst.
     pub fn on_slow_tick(&mut self, now: Now) {
         self.lineages.expire(now.monotonic);
         self.wide_until.take_if(|until| *until <= now.monotonic);
@@ -334,7 +337,7 @@ impl Acceptor {
         }
     }
 
-    /// A committed row with its lineage, where that is remembered.
+    /// A committed row as a record, with its lineage if that is still cached.
     pub(in crate::replication) fn record_of(&self, address: &Address, row: StoredRow) -> Record {
         Record { ballot: row.ballot, upd: row.upd, op: row.op, lineage: self.lineages.of(address, row.ballot) }
     }
@@ -344,7 +347,7 @@ impl Acceptor {
         self.lineages.latest(address) > Some(ballot)
     }
 
-    /// Rule 1.
+    /// Handles a Prepare (rule 1).
     pub fn on_prepare(
         &mut self,
         now: Now,
@@ -361,7 +364,7 @@ impl Acceptor {
         }
         let effective = self.effective(address, stored);
         let state = self.keys.get(address);
-        // A proposer may ask again for what it was promised: a lost answer.
+        // A proposer may repeat its Prepare if the answer was lost.
         let again = state.is_some_and(|state| {
             state.promised == ballot && state.pending.as_ref().is_none_or(|pending| pending.record.ballot < ballot)
         }) && stored.ballot() < ballot
@@ -376,16 +379,16 @@ impl Acceptor {
         Ok(Sealed::new(covered.max(on_disk), Body::Promised { ballot, vote }))
     }
 
-    /// Rule 5: whether a round of this node may begin with its votes, at `next`, right after the record at `held`, which is what
-    /// [`Acceptor::peek`] shows. That has to be chosen, and nobody else promised anything since. The ballot is promised, which is
-    /// how the node remembers that it has used it.
+    /// Whether this node may begin a direct round (rule 5) at `next`, right after the record at `held`, which [`Acceptor::peek`]
+    /// returned. That record has to be chosen, and nothing higher may have been promised since. On success the ballot is
+    /// promised, which is how the node remembers that it has used it.
     pub(super) fn may_go_on(&mut self, address: &Address, held: Ballot, next: Ballot, stored: &Stored) -> bool {
         let pending = self.keys.get(address).and_then(|state| state.pending.as_ref());
         let is_chosen = stored.ballot() == held || pending.is_some_and(|pending| pending.chosen);
         is_chosen && self.effective(address, stored) == held && self.promise(address, next).is_ok()
     }
 
-    /// Rule 3.
+    /// Handles an Accept (rule 3).
     pub fn on_accept(
         &mut self,
         now: Now,
@@ -417,7 +420,7 @@ impl Acceptor {
         Ok(Sealed::new(lsn, Body::Accepted { ballot, granted: false }))
     }
 
-    /// Answers a Read: what is held, once all of it is on disk (rule 6).
+    /// Handles a Read. The answer is the acceptor's record of the key, sealed until that record is on disk (rule 6).
     pub fn on_read(&self, address: &Address, round: Ballot, holds: Option<Ballot>, stored: &Stored) -> Sealed<Body> {
         if self.is_covered(address, stored) {
             return self.refuse(round, Refusal::Bundled, Ballot::ZERO);
@@ -446,8 +449,8 @@ impl Acceptor {
         Learned::Commit(commit)
     }
 
-    /// Rule 8: takes in a record known to be chosen, whatever was promised, unless it is of a key whose deletion has been
-    /// forgotten since. It never becomes a vote of its own.
+    /// Stores a record that is known to be chosen, whatever was promised (rule 8). The record is dropped if the key's
+    /// tombstone has been garbage-collected since. This never counts as a vote.
     pub fn install(&mut self, now: Now, address: &Address, record: Record, stored: &Stored) -> Option<Sealed<Commit>> {
         let pending = self.keys.get_mut(address).and_then(|state| state.pending.as_mut());
         let known = pending.as_ref().is_some_and(|p| p.chosen && p.record.ballot >= record.ballot);
@@ -457,7 +460,7 @@ impl Acceptor {
         let voted = pending.map(|pending| (pending.record.ballot, pending.lsn));
         let lsn = self.append(Entry::Chosen(address.clone(), record.clone()));
         if voted.is_none_or(|(ballot, _)| ballot <= record.ballot) {
-            // One that was voted for here is on the disk from then on.
+            // If this acceptor voted for the record, it is on disk as soon as that vote is.
             let on_disk = voted.filter(|(ballot, _)| *ballot == record.ballot).map_or(lsn, |(_, lsn)| lsn);
             let pending = PendingVote { record: record.clone(), lsn: on_disk, chosen: true, since: now.monotonic };
             self.set_pending(address, pending);
@@ -472,8 +475,8 @@ impl Acceptor {
         self.on_stored(address, record.ballot);
     }
 
-    /// Learns that the shard holds a record as new as `ballot`: what is older here is superseded. After a restart that
-    /// is how a record ends whose commit reached the shard file and not the journal.
+    /// Learns that the shard holds a record as new as `ballot`, and drops the older state of the key. After a restart,
+    /// this is what removes a pending record whose commit reached the shard file but not the journal.
     pub fn on_stored(&mut self, address: &Address, ballot: Ballot) {
         self.lift(address, ballot);
         let Some(state) = self.keys.get_mut(address) else { return };
@@ -521,7 +524,7 @@ impl Acceptor {
         if let Some(pending) = self.keys.get(address).and_then(|state| state.pending.as_ref())
             && pending.record.ballot == record.ballot
         {
-            // Learnt from a row, a record may be here before its Accept, and without its lineage.
+            // A record that was learnt from a row may arrive before its Accept, and without its lineage.
             if !pending.record.is_same_vote(record) {
                 return Err(BrokenRule::TwoRecords { address: address.clone(), ballot: record.ballot });
             }
@@ -565,7 +568,7 @@ impl Acceptor {
         lsn
     }
 
-    /// The place after which `ballot` is under the durable ceiling; extends the ceiling where it is not yet.
+    /// The journal position from which `ballot` is under the durable ceiling. Extends the ceiling if necessary.
     pub(super) fn cover(&mut self, ballot: Ballot, now: Now) -> Lsn {
         if ballot <= self.ceiling {
             return Lsn(0);
@@ -581,19 +584,19 @@ impl Acceptor {
         Ballot(now.wall.saturating_add(nanos(self.config.ceiling_lead)))
     }
 
-    /// Whether a ballot is further ahead than any that is taken here.
+    /// Whether a ballot is too far ahead of this node's time to be admitted.
     #[must_use]
     pub fn is_ahead(&self, ballot: Ballot, now: Now) -> bool {
         ballot.nanos().saturating_sub(self.reached(now)) > nanos(self.config.max_skew)
     }
 
-    /// Whether the time of a ballot is over: nobody issues another like it.
+    /// Whether the time of a ballot has passed, so that no node issues such a ballot any more.
     #[must_use]
     pub fn is_past(&self, ballot: Ballot, now: Now) -> bool {
         ballot.nanos() < self.reached(now)
     }
 
-    /// What new ballots are above, be the clocks behind what they once were.
+    /// The time that new ballots exceed, even if the clocks were set back.
     fn reached(&self, now: Now) -> i64 {
         now.wall.max(self.horizon.nanos())
     }

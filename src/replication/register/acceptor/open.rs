@@ -1,4 +1,4 @@
-//! Votes that are not known to be chosen: which there are, since when, and giving them up.
+//! Open votes: records that the acceptor has accepted and does not know to be chosen. Lists them, finds stale ones, and drops them.
 
 use std::time::Duration;
 
@@ -7,9 +7,9 @@ use crate::replication::register::message::Address;
 use crate::types::{Ballot, ShardId};
 
 impl Acceptor {
-    /// Lets votes go that count no more, as others decide on the keys of these shards now, and know what became of them: were one of
-    /// them there still when this node decides again, it might be above what was chosen meanwhile.
-    /// Returns the keys, and what was voted for. What is known to be chosen stays until it is applied.
+    /// Drops the open votes in shards that this node no longer decides on. The new replicas know what became of those votes. If one
+    /// were still here when this node becomes a replica again, it might outrank what was chosen meanwhile. Returns the keys and
+    /// ballots of the dropped votes. Records that are known to be chosen stay until they are applied.
     pub fn let_go(&mut self, decides: impl Fn(&ShardId) -> bool) -> Vec<(Address, Ballot)> {
         let is_vain = |address: &Address, pending: &PendingVote| !pending.chosen && !decides(&address.shard);
         let mut gone = self.let_bundles_go(&decides);
@@ -28,7 +28,7 @@ impl Acceptor {
     /// Some keys whose record has been pending since before `before`, at most `limit`, and its ballot (rule 7).
     pub fn stale(&mut self, before: Duration, limit: usize) -> Vec<(Address, Ballot)> {
         if before < self.oldest_open {
-            // There may be very many keys to look at, and this is asked often.
+            // Skip the scan: there may be very many keys, and this is called often.
             return Vec::new();
         }
         let open = |(address, state): (_, &KeyState)| {
@@ -57,7 +57,7 @@ impl Acceptor {
         self.keys.iter().filter_map(pending).chain(self.covered())
     }
 
-    /// Every pending record and every refusal, for a journal that gives up its old segments.
+    /// Every pending record and every refusal, as entries to write again before the journal deletes its old segments.
     pub fn kept_entries(&self) -> Vec<Entry> {
         let entry = |(address, state): (&Address, &KeyState)| {
             let PendingVote { record, chosen, .. } = state.pending.as_ref()?;

@@ -1,4 +1,4 @@
-//! Promises in memory, and forgetting the older ones where they are too many (rule 2).
+//! The acceptor's promises, which are kept in memory only. If there are too many, the older ones are dropped (rule 2).
 
 use std::time::Duration;
 
@@ -9,8 +9,8 @@ use crate::replication::register::message::Address;
 use crate::replication::register::rules::BrokenRule;
 use crate::types::Ballot;
 
-/// How many times as many promises are kept after a wide round, and for how long. A few such rounds would fill the usual room, and
-/// raise the floor over each other again and again.
+/// The factor by which the limit on promises grows after a wide round, and for how long. A few such rounds would exceed the usual
+/// limit, and would keep raising the floor above each other's ballots.
 const WIDE_TIMES: usize = 4;
 const WIDE_FOR: Duration = Duration::from_secs(60);
 
@@ -21,7 +21,7 @@ impl Acceptor {
         Ok(())
     }
 
-    /// Forgets none between two of the keys: that may raise the floor over `ballot`.
+    /// Promises all keys, and drops no old promise in between: that could raise the floor above `ballot`.
     pub(in crate::replication::register) fn promise_all(
         &mut self,
         now: Now,
@@ -51,7 +51,8 @@ impl Acceptor {
             .wide_until
             .map_or(usual, |_| usual.saturating_mul(WIDE_TIMES).saturating_add(self.bundles.covered_keys()));
         if self.keys.len() - self.pending > room {
-            // Of those alone that can be forgotten: beside very many votes, none might be old enough, and all be looked at each time.
+            // The median of the promises that can be dropped. With very many pending votes, the median of all keys might drop
+            // nothing, and every call would scan all keys again.
             let idle = self.keys.values().filter(|state| state.pending.is_none());
             let mut promised: Vec<Ballot> = idle.map(|state| state.promised).collect();
             let half = promised.len() / 2;
@@ -60,7 +61,7 @@ impl Acceptor {
         }
     }
 
-    /// Forgetting promises raises the floor to them, so that they stay kept.
+    /// Drops promises and raises the floor to cover them, so that they are still honoured.
     pub(in crate::replication::register) fn forget_promises(&mut self, upto: Ballot) {
         self.floor = self.floor.max(upto);
         self.keys.retain(|_, state| state.pending.is_some() || state.promised > upto);

@@ -1,4 +1,4 @@
-//! What one acceptor remembers, and for how long. The model searches whole worlds for what follows from it; here each is small.
+//! Unit tests of what one acceptor remembers, and for how long. The model checker covers the consequences for whole clusters.
 
 use super::*;
 use crate::replication::register::record::Lineage;
@@ -49,13 +49,13 @@ fn is_refused(body: &Body) -> bool {
     matches!(body, Body::Refused { why: Refusal::Outbid, .. })
 }
 
-/// The ballot that a promise tells of.
+/// The ballot of the vote that a promise reports.
 fn told(body: &Body) -> Ballot {
     let Body::Promised { vote, .. } = body else { panic!("{body:?}") };
     vote.ballot()
 }
 
-/// A vote that only the journal knew was lost by a restart, and with it what a majority had chosen.
+/// Regression: a restart lost a vote that was only in the journal, and with it what a majority had chosen.
 #[test]
 fn a_vote_outlives_the_process() {
     let pending = vec![(address("k"), record(0x2000))];
@@ -66,7 +66,7 @@ fn a_vote_outlives_the_process() {
     assert_eq!(told(&acceptor.prepared("k", 0x4000, &ABSENT)), Ballot(0x2000));
 }
 
-/// To forget promises is to refuse everything up to them, for all keys; and a vote is not forgotten with them.
+/// Dropping promises means refusing everything up to them, for all keys. Votes are not dropped with them.
 #[test]
 fn a_promise_that_is_forgotten_is_kept() {
     let mut acceptor = acceptor(AcceptorConfig { promises_max: 2, ..AcceptorConfig::default() });
@@ -81,7 +81,7 @@ fn a_promise_that_is_forgotten_is_kept() {
     assert_eq!(told(&acceptor.prepared("voted", 0x8000, &ABSENT)), Ballot(0x2000));
 }
 
-/// Among very many votes none of the promises counted as old: all of them stayed, and each new one looked at all keys.
+/// Regression: among very many votes, no promise counted as old. All of them stayed, and each new promise scanned all keys.
 #[test]
 fn promises_are_forgotten_beside_many_votes_too() {
     let mut acceptor = acceptor(AcceptorConfig { promises_max: 2, ..AcceptorConfig::default() });
@@ -93,7 +93,7 @@ fn promises_are_forgotten_beside_many_votes_too() {
     assert!(is_refused(&acceptor.prepared("d", 0x3800, &ABSENT)));
 }
 
-/// A promise above what is chosen went with the record that was written into its shard.
+/// Regression: a promise above the chosen record was dropped when that record was written to its shard.
 #[test]
 fn a_promise_outlives_an_older_record() {
     let mut acceptor = acceptor(AcceptorConfig::default());
@@ -126,8 +126,8 @@ fn a_ballot_ahead_of_time_is_refused() {
     assert!(!is_early(acceptor.prepared("k", ahead.0, &ABSENT)), "the voters have come that far");
 }
 
-/// A node that had been away took over no GC floor of a day when all clocks had been ahead, and was not ready before that day had
-/// come (seed 170 of the simulation).
+/// Regression: a node that had been away did not adopt a GC floor from a time when all clocks were ahead, and was not ready until
+/// that time had come.
 #[test]
 fn time_is_over_where_the_voters_are_past_it() {
     let mut acceptor = acceptor(AcceptorConfig::default());
@@ -162,14 +162,14 @@ fn a_vote_is_open_until_it_is_chosen() {
     assert_eq!(stale(&mut acceptor, 5), 0);
     assert!(matches!(acceptor.kept_entries()[..], [Entry::Chosen(..)]));
     assert!(acceptor.take_entries().0.contains(&Entry::Committed(address("k"), Ballot(0x2000))));
-    // A proposer that has not heard that it was accepted asks again, when it is in its shard by now.
+    // A proposer that missed the acknowledgement repeats its Accept, after the record has reached the shard.
     acceptor.on_applied(&Commit { address: address("k"), record: record(0x2000) });
     assert!(matches!(acceptor.accepted("k", 0x2000, &stored(0x2000)), Body::Accepted { .. }));
     acceptor.accepted("l", 0x3000, &ABSENT);
     assert_eq!(stale(&mut acceptor, 5), 1, "a later one is not overlooked");
 }
 
-/// A retry was told "unknown" where its fate was known.
+/// Regression: a retry was answered "unknown" although its fate was known.
 #[test]
 fn the_lineage_of_the_latest_record_is_remembered_and_told() {
     let mut acceptor = acceptor(AcceptorConfig { lineages_max: 2, ..AcceptorConfig::default() });
@@ -184,7 +184,7 @@ fn the_lineage_of_the_latest_record_is_remembered_and_told() {
     assert_eq!(lineage, record(0x4000).lineage);
 }
 
-/// Promises were forgotten between two keys of one Prepare. The next key was below the floor then, and the node stopped voting.
+/// Regression: promises were dropped between two keys of one Prepare. The next key was then below the floor, and the node stopped voting.
 #[test]
 fn a_prepare_of_more_keys_than_promises_are_kept_breaks_no_rule() {
     let mut acceptor = acceptor(AcceptorConfig { promises_max: 2, ..AcceptorConfig::default() });

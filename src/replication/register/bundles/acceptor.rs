@@ -1,4 +1,5 @@
-//! The voting half: what lies on keys of this node, and votes for all of a bundle's keys or for none.
+//! The acceptor's side of rounds over several keys (rule 14). It promises or accepts all keys of a bundle, or none, and
+//! keeps a write intent on each key until the bundle is settled. The parent module explains the terms.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -14,15 +15,15 @@ use crate::replication::register::sealed::{Lsn, Sealed};
 use crate::store::Stored;
 use crate::types::{Ballot, Key, ShardId, Value};
 
-/// What stands in the way of a bundle: of each, the highest of all its keys.
+/// The ballots that can block a bundle. Each field is the maximum over all keys of the bundle.
 #[derive(Debug, Default)]
 struct Barriers {
-    /// Accepted alone or in another bundle.
+    /// Accepted for a single key, or in another bundle.
     accepted: Ballot,
     promised: Ballot,
     /// Refused whichever node asks.
     refused: Ballot,
-    /// Another bundle that is known to be chosen lies on one of them.
+    /// One of the keys has an intent of another bundle that is known to be chosen.
     has_known: bool,
 }
 
@@ -34,7 +35,7 @@ impl Barriers {
 }
 
 impl Acceptor {
-    /// Whether a bundle lies on the key, above all that is known of the key itself: a round of that key alone cannot pass it.
+    /// Whether the key has a write intent that is newer than its own record. If so, single-key rounds are refused.
     pub(in crate::replication::register) fn is_covered(&self, address: &Address, stored: &Stored) -> bool {
         let ballot = self.bundles.ballot_on(address);
         let accepted = || self.voted_alone(address).max(stored.ballot());
@@ -62,7 +63,7 @@ impl Acceptor {
         barriers
     }
 
-    /// Tells what these keys hold, once all of it is on disk. `stored` is what their shard holds of each.
+    /// Reports what these keys hold, once all of it is on disk. `stored` is what their shard holds of each.
     pub fn on_read_all(&self, shard: &ShardId, round: Ballot, keys: &[Key], stored: &[Stored]) -> Sealed<BundleBody> {
         let (mut votes, mut after) = (Vec::with_capacity(keys.len()), Lsn(0));
         for (key, stored) in keys.iter().zip(stored) {
@@ -116,7 +117,7 @@ impl Acceptor {
         Ok(Sealed::new(after, BundleBody::Promised { ballot, votes, bundles }))
     }
 
-    /// Accepts all of it, or nothing.
+    /// Accepts the whole bundle, or none of it.
     pub fn on_accept_all(
         &mut self,
         now: Now,
@@ -136,7 +137,7 @@ impl Acceptor {
         }
         let barriers = self.barriers(&bundle, stored);
         if barriers.has_known {
-            // It is chosen, and its part of a key may be on no more disks than a majority's.
+            // The other bundle is chosen, and only a bare majority may have its record of the key. Its intent must not be replaced.
             return Ok(refuse(ballot, Refusal::Bundled, ballot));
         }
         if ballot <= barriers.accepted.max(barriers.refused) || ballot < barriers.promised {
@@ -146,12 +147,12 @@ impl Acceptor {
         Ok(Sealed::new(lsn, BundleBody::Accepted(ballot)))
     }
 
-    /// Notes down that it is chosen, unless a later round was promised on one of its keys: the proposer that asked for that may have been
-    /// told that this is not known.
+    /// Notes durably that the bundle is chosen. Refuses if a later round was promised on one of its keys, because that round's proposer
+    /// may have been told that the bundle is not known to be chosen.
     pub fn on_learn(&mut self, now: Now, bundle: &Bundle, stored: &[Stored]) -> Result<Sealed<BundleBody>, BrokenRule> {
         let (shard, id, ballot) = (bundle.shard.clone(), bundle.id, bundle.ballot);
         let barriers = self.barriers(bundle, stored);
-        // What was promised before a restart is forgotten: this may have been, up to the floor.
+        // A restart forgets promises, so any ballot up to the floor may have been promised.
         if ballot < barriers.top() || ballot <= barriers.refused {
             return Ok(refuse(ballot, Refusal::Outbid, barriers.top()));
         }
@@ -177,28 +178,28 @@ impl Acceptor {
         Ok(lsn)
     }
 
-    /// The bundle of this name, if it lies here.
+    /// The bundle with this id, if it is unsettled on this node.
     #[must_use]
     pub fn lying(&self, shard: &ShardId, id: Ballot) -> Option<&Bundle> {
         self.bundles.by_id.get(&(shard.clone(), id)).map(|lying| &lying.bundle)
     }
 
-    /// This version of the key's value, if this node's vote on the key alone or in a bundle is for it.
+    /// The value with this version, if this node has voted for it, either for the single key or in a bundle.
     pub(in crate::replication) fn voted_for(&self, address: &Address, upd: Ballot) -> Option<&Value> {
         let alone = self.keys.get(address).and_then(|state| state.pending.as_ref()).map(|pending| &pending.record);
         let bundled = self.bundles.lying_on(address).and_then(|lying| lying.bundle.record(&address.key));
         alone.into_iter().chain(bundled).find(|record| record.upd == upd)?.op.value()
     }
 
-    /// What is known to be chosen and lies on the key up to this ballot. A chosen record of that ballot is a part of it, or
-    /// was built on it: so it is settled.
+    /// The bundle with an intent on the key, if it is known to be chosen and is not above this ballot. A chosen record with
+    /// this ballot is either part of that bundle or was built on it, so the bundle is settled.
     #[must_use]
     pub fn known_beneath(&self, address: &Address, ballot: Ballot) -> Option<&Bundle> {
         let lying = self.bundles.lying_on(address)?;
         (lying.noted.is_some() && lying.bundle.ballot <= ballot).then_some(&lying.bundle)
     }
 
-    /// The bundles that a chosen one was built on, over all its keys.
+    /// The bundles with intents here that a chosen bundle was built on, over all its keys.
     pub(in crate::replication) fn known_beneath_all(&self, chosen: &Bundle) -> Vec<Bundle> {
         let beneath = chosen.keys().filter_map(|key| self.known_beneath(&address(&chosen.shard, key), chosen.ballot));
         let others: BTreeMap<_, _> =
@@ -206,12 +207,12 @@ impl Acceptor {
         others.into_values().cloned().collect()
     }
 
-    /// Learns that a majority has noted the bundle: its records become those of their keys, all to be shown at once. None where
-    /// the shard has them already, or they wait for the journal.
+    /// Learns that a majority has noted the bundle. Its records become the current records of their keys, and must all become
+    /// visible at once. Returns `None` if the shard has them already, or if they already wait for the journal.
     pub fn settle(&mut self, now: Now, bundle: Bundle, stored: &[Stored]) -> Option<Sealed<Vec<Commit>>> {
         let id = bundle.id;
         let lying = self.bundles.remove(&bundle.shard, id).filter(|lying| lying.bundle.ballot >= bundle.ballot);
-        // Voted on again since, it is of that later round here.
+        // If this node has voted on the bundle again in a later round, use that round's copy.
         let (bundle, lsn) = lying.map_or((bundle, None), |lying| (lying.bundle, Some(lying.lsn)));
         let new = bundle.records.iter().zip(stored).filter(|(_, stored)| stored.ballot() < bundle.ballot);
         let new: Vec<_> = new.map(|(part, _)| part.clone()).collect();
@@ -227,7 +228,7 @@ impl Acceptor {
         let mut commits = Vec::with_capacity(new.len());
         for (key, record) in new {
             let address = Address { shard: bundle.shard.clone(), key };
-            // A later vote stays. It is not shown, so the part beneath it has to be.
+            // A later vote stays pending. Reads do not see it, so the bundle's record must still be committed.
             if self.voted_alone(&address) < record.ballot {
                 self.set_pending(
                     &address,
@@ -239,12 +240,12 @@ impl Acceptor {
         Some(Sealed::new(lsn, commits))
     }
 
-    /// Learns that something as new as `ballot` is the key's own by now.
+    /// Learns that the key's own record is as new as `ballot`, which removes an intent that is no newer.
     pub(in crate::replication::register) fn lift(&mut self, address: &Address, ballot: Ballot) {
         self.bundles.lift(address, ballot);
     }
 
-    /// Lets go of all that lies on keys of these shards, and says on which.
+    /// Drops all unsettled bundles of the shards that this node no longer decides on. Returns their keys and ballots.
     pub(in crate::replication::register) fn let_bundles_go(
         &mut self,
         decides: impl Fn(&ShardId) -> bool,
@@ -257,12 +258,12 @@ impl Acceptor {
         .collect()
     }
 
-    /// Some bundles that have lain here since before `before`, by their keys, at most `limit`. Heavy ones get more time.
+    /// The keys of at most `limit` bundles that have been unsettled here since before `before`. Heavy bundles get more time.
     pub fn stale_bundles(&self, before: Duration, limit: usize) -> Vec<(ShardId, Vec<Key>)> {
         self.unattended_bundles(before, limit, |_, _| false)
     }
 
-    /// The same without those whose first key `is_attended` by some round. This is asked often, and listing many keys is dear.
+    /// The same, without bundles whose first key `is_attended` by some round. This is called often, and listing many keys is expensive.
     pub(in crate::replication) fn unattended_bundles(
         &self,
         before: Duration,
@@ -276,17 +277,17 @@ impl Acceptor {
         stale.map(|lying| (lying.bundle.shard.clone(), self.bundles.keys_to_settle(&lying.bundle))).collect()
     }
 
-    /// The ballot of the bundle that lies on the key, if one does.
+    /// The ballot of the bundle that has an intent on the key, if any.
     pub(in crate::replication) fn bundled_at(&self, address: &Address) -> Option<Ballot> {
         self.bundles.lying_on(address).map(|lying| lying.bundle.ballot)
     }
 
-    /// Every key that something lies on, and its ballot.
+    /// Every key that has a write intent, with the intent's ballot.
     pub(in crate::replication::register) fn covered(&self) -> impl Iterator<Item = (&Address, Ballot)> {
         self.bundles.on_key.keys().map(|address| (address, self.bundles.ballot_on(address)))
     }
 
-    /// How many bundles lie here.
+    /// How many bundles are unsettled here.
     pub(in crate::replication::register) fn bundles(&self) -> usize {
         self.bundles.by_id.len()
     }

@@ -1,7 +1,8 @@
-//! Keys that an acceptor keeps other rounds away from, while one round makes a large transaction or completes a heavy bundle on them.
+//! Claims: an acceptor reserves keys for one round that runs a large transaction or completes a heavy bundle, and refuses other
+//! rounds on those keys meanwhile.
 //!
-//! A heavy bundle travels for seconds, and a Prepare for a millisecond. Left alone, each client that waits for one of its keys would
-//! outbid the round that is about to free it. A claim only makes an acceptor refuse, which is always safe.
+//! A heavy bundle takes seconds to send, and a Prepare a millisecond. Without claims, each client that waits for one of the keys
+//! would outbid the round that is about to free it. A claim only makes an acceptor refuse, which is always safe.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -9,7 +10,7 @@ use std::time::Duration;
 use super::heavy::{handling, journey, longest_journey};
 use crate::types::{Ballot, Key, RoundKind, ShardId};
 
-/// Claims at once. Further rounds go without one.
+/// The most claims at a time. Further rounds run without a claim.
 const CLAIMS_MAX: usize = 256;
 /// How long after its next step was due a claim still counts as active.
 const ACTIVE_FOR: Duration = Duration::from_secs(2);
@@ -17,7 +18,7 @@ const ACTIVE_FOR: Duration = Duration::from_secs(2);
 #[derive(Debug)]
 struct Claim {
     shard: ShardId,
-    /// In order.
+    /// Sorted.
     keys: Vec<Key>,
     active_until: Duration,
     until: Duration,
@@ -30,11 +31,11 @@ impl Claim {
     }
 }
 
-/// The claims on one acceptor, by their rounds.
+/// The claims on one acceptor, by the ballots of their rounds.
 #[derive(Debug, Default)]
 pub(in crate::replication) struct Claims {
     held: BTreeMap<Ballot, Claim>,
-    /// The last that ended. Word of that may overtake a long Prepare.
+    /// The claims that were released last. A release may overtake the long Prepare that makes the claim.
     released: VecDeque<Ballot>,
 }
 
@@ -45,7 +46,7 @@ impl Claims {
         self.held.iter().any(|(held, claim)| !outranks(held) && claim.has_any(shard, keys))
     }
 
-    /// Whether this node is to hold back its own claim. Otherwise the lowest slot would break into every large round of the others.
+    /// Whether this node should delay its own claim. Otherwise the lowest slot would interrupt every large round of the other nodes.
     pub(in crate::replication) fn defers(&self, now: Duration, shard: &ShardId, keys: &[Key], own: Ballot) -> bool {
         own.kind() == RoundKind::Claim && self.active_on(now, shard, keys).any(|held| held.slot() != own.slot())
     }
@@ -61,7 +62,7 @@ impl Claims {
         active.map(|(held, _)| *held)
     }
 
-    /// The acceptor went along with a step of the round `ballot`, in which so many bytes travel.
+    /// Takes or renews a claim after the acceptor has agreed to a step of the round `ballot` that carries this many bytes.
     pub(in crate::replication) fn on_step(
         &mut self,
         now: Duration,
@@ -93,7 +94,7 @@ impl Claims {
         }
     }
 
-    /// Ends the claims whose time is over, or whose node is out of reach.
+    /// Ends the claims that have timed out, or whose node is unreachable.
     pub(in crate::replication) fn expire(&mut self, now: Duration, is_in_reach: impl Fn(usize) -> bool) {
         self.held.retain(|ballot, claim| now < claim.until && is_in_reach(ballot.slot().replica()));
     }

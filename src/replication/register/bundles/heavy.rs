@@ -1,4 +1,5 @@
-//! What a bundle may weigh, and how much time a heavy one gets. It holds the values that were only read, too.
+//! The size limit of a bundle, and the extra time that a round gets for a heavy one (1 MiB or more). The size includes
+//! the values that the transaction only read, since the bundle holds them too.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -8,23 +9,23 @@ use crate::store::transaction::{FOUND_BYTES_MAX, SMALL_BYTES_MAX, SMALL_KEYS_MAX
 use crate::store::update::Change;
 use crate::types::Key;
 
-/// The most bytes of a client's bundle: the largest transaction or the largest reply, and 8 MiB of the other. One that was accepted is
-/// completed whatever it weighs.
+/// The size limit of a client's bundle: the largest transaction or the largest reply, plus 8 MiB of the other. A bundle that was
+/// already accepted is completed whatever its size.
 pub(super) const BUNDLE_BYTES_MAX: usize = 72 << 20;
-/// From so many bytes on, the time of a step goes by its size.
+/// From this size on, the timeout of a step grows with its size.
 pub(super) const HEAVY_BYTES: usize = 1 << 20;
-/// What a step is expected to carry in a second, at the least.
+/// The lowest throughput that a step is expected to have.
 const USUAL_BYTES_PER_SECOND: f64 = (16 << 20) as f64;
 /// The slowest link on which a heavy bundle is completed while clients ask for its keys.
 const SLOWEST_BYTES_PER_SECOND: f64 = (1 << 20) as f64;
 
-/// How much longer than usual a step may take that carries so many bytes.
+/// The extra time for a step that carries this many bytes.
 pub(super) fn journey(bytes: usize) -> Duration {
     if bytes < HEAVY_BYTES { Duration::ZERO } else { Duration::from_secs_f64(bytes as f64 / USUAL_BYTES_PER_SECOND) }
 }
 
-/// How much longer a step over so many keys and bytes may take on nodes that are short of processor time. A step that is repeated too early
-/// adds to the very queue that made it late, and rounds on the same keys then never end.
+/// The extra time for a step over this many keys and bytes, for nodes that are short of processor time. A step that is retried too early
+/// adds to the queue that made it late, and rounds on the same keys then never end.
 pub(super) fn handling(keys: usize, bytes: usize) -> Duration {
     const KEYS_PER_SECOND: f64 = 2_048.0;
     if keys <= SMALL_KEYS_MAX {
@@ -34,12 +35,13 @@ pub(super) fn handling(keys: usize, bytes: usize) -> Duration {
     }
 }
 
-/// How long it is until the next step on the slowest link. That step may also bring what a small transaction writes.
+/// The time until the next step on the slowest link. It allows for that step to also carry the writes of a small transaction.
 pub(super) fn longest_journey(bytes: usize) -> Duration {
     Duration::from_secs_f64((bytes + SMALL_BYTES_MAX) as f64 / SLOWEST_BYTES_PER_SECOND)
 }
 
-/// Refuses a transaction before any value travels, by the bytes that its keys are known to have `held`. Few keys are not looked at.
+/// Rejects an oversized transaction before any value is sent, using the known value sizes from `held`. The check is skipped if the
+/// transaction has too few keys to exceed the limit.
 pub(in crate::replication) fn weigh(
     transaction: &Transaction,
     value_bytes_max: usize,

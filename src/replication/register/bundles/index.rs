@@ -1,4 +1,4 @@
-//! The bundles that lie on keys of this node.
+//! The acceptor's index of unsettled bundles, and of the write intent that each leaves on its keys.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -13,14 +13,14 @@ use crate::types::{Ballot, Key, KeyMap, ShardId};
 #[derive(Debug, Clone)]
 pub(super) struct Lying {
     pub(super) bundle: Bundle,
-    /// Where it is in the journal.
+    /// The journal position of the bundle.
     pub(super) lsn: Lsn,
-    /// Where it is there that it is chosen.
+    /// The journal position of the note that the bundle is chosen.
     pub(super) noted: Option<Lsn>,
     pub(super) since: Duration,
-    /// How much longer than a light one it is left to its proposer.
+    /// The extra time that the proposer of a heavy bundle gets before this node settles the bundle itself.
     pub(super) grace: Duration,
-    /// On how many of its keys it still lies.
+    /// How many of its keys still have its intent.
     covers: usize,
 }
 
@@ -31,7 +31,7 @@ impl Lying {
     }
 }
 
-/// All of them. At most one lies on a key.
+/// All unsettled bundles of an acceptor. A key has at most one intent.
 #[derive(Debug, Default)]
 #[cfg_attr(test, derive(Clone))]
 pub(in crate::replication::register) struct Bundles {
@@ -41,7 +41,7 @@ pub(in crate::replication::register) struct Bundles {
 
 #[cfg(all(test, feature = "model"))]
 impl std::hash::Hash for Bundles {
-    /// All that decides what comes next: not since when they lie there.
+    /// Hashes the state that decides future behaviour. The age of the bundles is left out.
     fn hash<H: std::hash::Hasher>(&self, into: &mut H) {
         let of = |lying: &Lying| (lying.bundle.clone(), lying.noted.is_some());
         let lying: std::collections::BTreeMap<_, _> = self.by_id.iter().map(|(id, lying)| (id, of(lying))).collect();
@@ -51,7 +51,7 @@ impl std::hash::Hash for Bundles {
 }
 
 impl Bundles {
-    /// As a restart finds them, each with whether it was known to be chosen.
+    /// Rebuilds the index after a restart. Each bundle comes with whether it was known to be chosen.
     pub(in crate::replication::register) fn restored(bundles: Vec<(Bundle, bool)>) -> Self {
         let mut restored = Self::default();
         for (bundle, is_known) in bundles {
@@ -62,17 +62,17 @@ impl Bundles {
     }
 
     pub(super) fn lying_on(&self, address: &Address) -> Option<&Lying> {
-        // Nearly always there is none at all, which needs no hashing.
+        // The map is nearly always empty, and a lookup in an empty map does no hashing.
         let id = self.on_key.get(address)?;
         self.by_id.get(&(address.shard.clone(), *id))
     }
 
-    /// The round of what lies on the key; zero where nothing does.
+    /// The ballot of the key's intent, or zero if it has none.
     pub(in crate::replication::register) fn ballot_on(&self, address: &Address) -> Ballot {
         self.lying_on(address).map_or(Ballot::ZERO, |lying| lying.bundle.ballot)
     }
 
-    /// Lays it on each of its keys where nothing newer lies.
+    /// Adds the bundle, with an intent on each of its keys that has no newer intent.
     pub(super) fn put(&mut self, mut lying: Lying) {
         let (shard, id, ballot) = (lying.bundle.shard.clone(), lying.bundle.id, lying.bundle.ballot);
         for key in lying.bundle.keys() {
@@ -87,14 +87,14 @@ impl Bundles {
                 self.uncover(&shard, beneath);
             }
         }
-        // A restart may find one that was covered all over.
+        // A restart may find a bundle whose keys all have newer intents.
         if lying.covers > 0 {
             self.by_id.insert((shard, id), lying);
         }
     }
 
-    /// The keys that it takes to settle the bundle: those that it lies on, and one of the others, which shows that it was passed. The
-    /// rest may hold any amount by now.
+    /// The keys needed to settle the bundle: those that still have its intent, and one of the others, which shows that the bundle was
+    /// superseded. The remaining keys are left out, because their values may be of any size by now.
     pub(super) fn keys_to_settle(&self, bundle: &Bundle) -> Vec<Key> {
         let lies = |key: &Key| self.on_key.get(&address(&bundle.shard, key)) == Some(&bundle.id);
         let passed = bundle.keys().find(|key| !lies(key));
@@ -105,7 +105,7 @@ impl Bundles {
         self.on_key.len()
     }
 
-    /// Takes what lies on the key from it, if that is not above `ballot`.
+    /// Removes the key's intent, unless it is above `ballot`.
     pub(super) fn lift(&mut self, address: &Address, ballot: Ballot) {
         if self.lying_on(address).is_some_and(|lying| lying.bundle.ballot <= ballot)
             && let Some(id) = self.on_key.remove(address)
@@ -114,7 +114,7 @@ impl Bundles {
         }
     }
 
-    /// The bundle lies on one key less. With the last it is forgotten.
+    /// Counts one intent fewer for the bundle, and drops the bundle with its last intent.
     fn uncover(&mut self, shard: &ShardId, id: Ballot) {
         let of = (shard.clone(), id);
         let Some(lying) = self.by_id.get_mut(&of) else { return };

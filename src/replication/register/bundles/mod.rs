@@ -1,19 +1,20 @@
-//! Several keys in one record (rule 14): all of it is accepted or nothing, and nothing is built on a part of it before a majority
-//! knows that the whole is chosen.
+//! Transactions over several keys of one shard (rule 14 of docs/protocol.md). The records that a transaction writes form a
+//! *bundle*, which is accepted as a whole or not at all. Nothing is built on any of its records until a majority has noted that
+//! the bundle is chosen. The bundle is then *settled*.
 //!
 //! ```text
 //!  Proposer ── Prepare(keys) ──► Acceptor ×n    promises all of them at one ballot, or none
-//!     │ ◄──── Promised ──────────────┘          what each holds, and the bundles that lie on them
-//!     │ resolve: complete what may be chosen, pass over what cannot be any more
-//!     ├────── Accept(bundle) ──► Acceptor ×n    it lies on its keys, which single rounds cannot pass
-//!     ├────── Learn(bundle) ───► Acceptor ×n    it is chosen: each notes that down
+//!     │ ◄──── Promised ──────────────┘          what each key holds, and the bundles with intents on them
+//!     │ resolve: complete what may be chosen, ignore what can no longer be
+//!     ├────── Accept(bundle) ──► Acceptor ×n    leaves write intents, which block single-key rounds
+//!     ├────── Learn(bundle) ───► Acceptor ×n    it is chosen: each acceptor notes that on disk
 //!     ▼ a majority has noted it: settled
 //!  Settled ──► all replicas: every part becomes its key's row, in one step
 //! ```
 //!
-//! Between the second step and the last a bundle *lies on* its keys: what was accepted of them before stays beneath it. So one that
-//! never got a majority leaves nothing behind, and needs nobody to undo it. A proposer that meets one brings it to its end, be its
-//! own proposer alive or not: there are no locks and no coordinator.
+//! From the Accept until it is settled, a bundle leaves a *write intent* on each of its keys. The acceptor keeps the key's previous
+//! record beneath the intent, so a bundle that never gets a majority needs no undo. A proposer that finds an intent completes or
+//! supersedes that bundle, whether or not the bundle's own proposer is alive. There are no locks and no coordinator.
 
 mod acceptor;
 mod claims;
@@ -39,9 +40,9 @@ use crate::messagepack::at_most;
 use crate::store::transaction::{KEY_COST_BYTES, TRANSACTION_KEYS_MAX};
 use crate::types::{Ballot, Key, ShardId};
 
-/// The most keys that one round prepares: those of a transaction, and of the bundles that it meets there.
+/// The most keys that one round prepares: those of its transaction, plus those of the bundles whose intents it finds.
 pub(super) const BUNDLE_KEYS_MAX: usize = 2 * TRANSACTION_KEYS_MAX;
-/// As many as nodes before protocol level 4 read. A round of more is *wide*.
+/// The most keys in a round that nodes before protocol level 4 can read. A round with more is *wide*.
 pub(crate) const NARROW_KEYS_MAX: usize = 1_024;
 
 fn address(shard: &ShardId, key: &Key) -> Address {
@@ -53,10 +54,10 @@ fn address(shard: &ShardId, key: &Key) -> Address {
 pub struct Bundle {
     #[serde(rename = "s")]
     pub shard: ShardId,
-    /// The round that first proposed it: its name, whichever round it is voted on in.
+    /// The ballot of the round that first proposed the bundle. It stays the same in later rounds.
     #[serde(rename = "i")]
     pub id: Ballot,
-    /// The round: that of each of its records.
+    /// The ballot of the current round. Every record of the bundle has this ballot.
     #[serde(rename = "b")]
     pub ballot: Ballot,
     /// Its records, in the order of their keys.
@@ -98,24 +99,24 @@ impl Bundle {
         self.records.iter().map(|(key, record)| key.as_str().len() + record.op.weight()).sum()
     }
 
-    /// The work of handling it, in bytes.
+    /// The estimated cost of handling the bundle, in bytes.
     pub(in crate::replication) fn cost(&self) -> usize {
         self.weight() + self.records.len() * KEY_COST_BYTES
     }
 }
 
-/// What is said about several keys.
+/// The body of a message about several keys.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum BundleBody {
-    /// Asks what these keys hold, and for nothing else.
+    /// Asks what these keys hold, without asking for a promise.
     Read {
-        /// Names the question; it never becomes a ballot.
+        /// Identifies the request. It is never used as a ballot.
         round: Ballot,
-        /// Which, in order.
+        /// The keys, sorted.
         #[serde(deserialize_with = "at_most::<_, _, BUNDLE_KEYS_MAX>")]
         keys: Vec<Key>,
     },
-    /// Tells that, all of the same moment. Nothing lies on them.
+    /// Answers a read with the state of all keys at one moment. None of them has a write intent.
     Held {
         round: Ballot,
         /// What the acceptor holds of each.
@@ -125,29 +126,30 @@ pub enum BundleBody {
     /// Asks for a promise on all of these keys.
     Prepare {
         ballot: Ballot,
-        /// Which, in order.
+        /// The keys, sorted.
         #[serde(deserialize_with = "at_most::<_, _, BUNDLE_KEYS_MAX>")]
         keys: Vec<Key>,
     },
     /// The promise that a `Prepare` asked for.
     Promised {
         ballot: Ballot,
-        /// What the acceptor holds of each key, beneath whatever lies on it.
+        /// What the acceptor holds of each key, beneath any write intent.
         #[serde(deserialize_with = "at_most::<_, _, BUNDLE_KEYS_MAX>")]
         votes: Vec<Vote>,
-        /// What lies on them, and whether the acceptor knows it to be chosen.
+        /// The bundles with intents on the keys, each with whether the acceptor knows it to be chosen.
         #[serde(deserialize_with = "at_most::<_, _, BUNDLE_KEYS_MAX>")]
         bundles: Vec<(Bundle, bool)>,
     },
-    /// Asks for a vote for all of it.
+    /// Asks for a vote for the whole bundle.
     Accept(Bundle),
-    /// Gives it: the bundle is on disk.
+    /// The vote: the bundle is on the acceptor's disk.
     Accepted(Ballot),
-    /// It is chosen: to be noted down. From protocol level 4 on one of 8 KiB or more travels without its records, which its voters have.
+    /// Asks the acceptor to note durably that the bundle is chosen. From protocol level 4 on, a bundle of 8 KiB or more is sent without
+    /// its records, which its voters already have.
     Learn(Bundle),
-    /// That is done, and nothing above this round was promised on any of its keys before.
+    /// The acceptor has noted that the bundle is chosen, and had promised no higher ballot on any of its keys.
     Noted(Ballot),
-    /// Refuses one of these. From the round's own proposer: it claims its keys no longer.
+    /// Refuses one of the requests above. If the round's own proposer sends it, it releases the round's claim.
     Refused {
         /// The round that was refused.
         ballot: Ballot,
@@ -155,7 +157,7 @@ pub enum BundleBody {
         above: Ballot,
         why: Refusal,
     },
-    /// A majority has noted the bundle of this name: its records are those of their keys now.
+    /// A majority has noted the bundle with this id. Its records are now the current records of their keys.
     Settled(Ballot),
     /// A settled bundle in full, for a node that may not have it.
     Chosen(Bundle),
@@ -166,7 +168,7 @@ pub enum BundleBody {
 pub struct BundleMessage {
     #[serde(rename = "s")]
     pub shard: ShardId,
-    /// What it says.
+    /// The content of the message.
     #[serde(rename = "m")]
     pub body: BundleBody,
 }
@@ -178,7 +180,7 @@ impl BundleMessage {
         !matches!(self.body, BundleBody::Settled(_) | BundleBody::Chosen(_))
     }
 
-    /// Whether it is in itself what it has to be. What is not was never said by a sound replica.
+    /// Whether the message is well-formed. A correct replica never sends one that is not.
     #[must_use]
     pub fn is_sound(&self) -> bool {
         match &self.body {
@@ -190,13 +192,13 @@ impl BundleMessage {
         }
     }
 
-    /// True for what issues, promises or accepts a ballot: a restart must not forget that.
+    /// Whether the message issues, promises or accepts a ballot, which a restart must not forget.
     pub(super) fn is_binding(&self) -> bool {
         !matches!(self.body, BundleBody::Read { .. } | BundleBody::Held { .. } | BundleBody::Refused { .. })
             && self.is_of_epoch()
     }
 
-    /// The keys of which an acceptor has to know its rows to answer it.
+    /// The keys whose rows an acceptor needs in order to answer the message.
     #[must_use]
     pub fn keys(&self) -> Vec<Key> {
         match &self.body {
@@ -206,7 +208,7 @@ impl BundleMessage {
         }
     }
 
-    /// The work of handling it, in bytes.
+    /// The estimated cost of handling the message, in bytes.
     pub(in crate::replication) fn cost(&self) -> usize {
         let keys = match &self.body {
             BundleBody::Read { keys, .. } | BundleBody::Prepare { keys, .. } => keys.len(),
@@ -216,7 +218,7 @@ impl BundleMessage {
         self.weight().max(keys * KEY_COST_BYTES)
     }
 
-    /// The round that it is about.
+    /// The round that the message belongs to.
     #[must_use]
     pub fn ballot(&self) -> Ballot {
         match &self.body {
@@ -232,7 +234,7 @@ impl BundleMessage {
         }
     }
 
-    /// The work of sending and handling it, in bytes. It takes fewer on the wire.
+    /// The estimated cost of sending and handling the message, in bytes. Its size on the wire is smaller.
     #[must_use]
     pub fn weight(&self) -> usize {
         const REST: usize = 64;

@@ -1,4 +1,7 @@
-//! The asking half: rounds over several keys, each for one transaction or to bring a bundle to its end.
+//! The proposer's side of rounds over several keys (rule 14). A round either runs a client's transaction or settles a bundle that was left
+//! unfinished. Its steps are Prepare, Accept and Learn; a read-only transaction tries a plain Read first.
+//!
+//! A *try* is one evaluation of the transaction that was sent out for votes. The parent module explains the other terms.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -22,20 +25,20 @@ use crate::store::transaction::{Transacted, Transaction};
 use crate::store::update::Op;
 use crate::types::{Ballot, Key, RoundKind, ShardId};
 
-/// Transactions that wait for others of this node which have some of their keys.
+/// The most transactions that may wait for other transactions of this node on the same keys.
 const WAITING_MAX: usize = 4_096;
 
-/// How often a transaction that only reads asks before it prepares, which holds up writers.
+/// How many Reads a read-only transaction sends before it falls back to a Prepare, which holds up writers.
 const READS_MAX: u32 = 4;
 
 /// For how many steps on the slowest link a heavy round goes on after its deadline.
 const PROLONGED_STEPS: u32 = 8;
 
-/// The part of a step's time for which a wide round backs off at most: each try costs the driver about as much.
+/// A wide round adds up to one such part of a step's time to its back-off, since each try costs the driver about that much.
 const WIDE_BACK_OFF_PART: u32 = 8;
 
 impl Proposer {
-    /// Takes in a client's transaction over keys of `shard`; its end comes as an action.
+    /// Submits a client's transaction over keys of `shard`. The outcome is returned later, as an action.
     pub fn transact(&mut self, now: Now, shard: ShardId, id: OpId, transaction: Transaction, deadline: Duration) {
         self.transact_with(now, shard, id, transaction, deadline, OnLoss::Retry);
     }
@@ -56,18 +59,18 @@ impl Proposer {
             let why = Rejection::Busy(format!("{WAITING_MAX} transactions wait for others on the same keys"));
             return self.actions.push(Action::Transacted(id, Decision::Reject(why)));
         }
-        // A large one claims its keys, and has lost nothing if its first Prepare is outbid.
+        // A large transaction claims its keys, so an outbid first Prepare does not count as a loss.
         let (purpose, on_loss) = (Purpose::Client(id), if transaction.is_large() { OnLoss::Retry } else { on_loss });
         self.transactions.waiting.push_back(Goal { on_loss, ..Goal::new(shard, transaction, purpose, deadline) });
         self.begin_waiting(now);
     }
 
-    /// Brings to its end whatever lies on these keys, where nothing runs here that does so anyway. Nobody is told.
+    /// Settles the bundles with intents on these keys, unless a round of this node already has one of the keys. No client waits for it.
     pub fn settle_bundles(&mut self, now: Now, shard: &ShardId, keys: Vec<Key>, here: bool, deadline: Duration) {
         self.begin_settling(now, Goal::settling(shard, keys, here.then_some(self.config.me), deadline));
     }
 
-    /// The same for the bundle that lies on this key of another replica.
+    /// The same, for the bundle that has an intent on this key on another replica.
     pub(in crate::replication::register) fn settle_bundle_of(
         &mut self,
         now: Now,
@@ -96,7 +99,7 @@ impl Proposer {
         matches!(phase, Some(BundlePhase::Reading(_) | BundlePhase::Preparing(_)))
     }
 
-    /// Begins what waits and has all of its keys free. What has waited longer goes first where they share one.
+    /// Starts the waiting transactions whose keys are all free. If two share a key, the older goes first.
     fn begin_waiting(&mut self, now: Now) {
         let mut reserved = Reserved::default();
         let mut place = 0;
@@ -187,7 +190,7 @@ impl Proposer {
         (round.load.claim, round.load.outbid_claim) = (None, None);
     }
 
-    /// The round's Prepare was not sent, as another node is at work on its keys: it tries again later.
+    /// The round's Prepare was not sent, because another node has an active claim on its keys. The round backs off.
     pub(in crate::replication) fn defer_bundle(&mut self, now: Now, ballot: Ballot) {
         if let Some(mut round) = self.transactions.running.remove(&ballot) {
             round.load.claim = None;
@@ -196,7 +199,7 @@ impl Proposer {
         }
     }
 
-    /// Takes in an answer of the replica numbered `voter`.
+    /// Handles an answer from the replica numbered `voter`.
     pub fn on_bundle_message(&mut self, now: Now, voter: usize, message: BundleMessage) {
         let ballot = message.ballot();
         if let BundleBody::Refused { above, .. } = &message.body {
@@ -207,7 +210,7 @@ impl Proposer {
         if message.weight() > round.load.bytes && !matches!(round.phase, BundlePhase::BackingOff) {
             round.load.bytes = message.weight();
             if round.load.is_heavy() {
-                // The other replicas have as much to say.
+                // The answers of the other replicas are just as large, so extend the timeout.
                 self.time_step(now, &mut round);
             }
         }
@@ -255,7 +258,7 @@ impl Proposer {
                 }
                 let holds_up_others = round.load.claim.is_some() && must_hear == Some(voter);
                 if must_hear == Some(voter) && voter != self.config.me && is_preparing {
-                    // It has nothing open any more, or asks again.
+                    // Either that replica has no open vote any more, or it will ask again.
                     return self.end(now, &round, None);
                 }
                 if !round.may_succeed() || holds_up_others {
@@ -281,26 +284,26 @@ impl Proposer {
         }
         round.has_lost = matches!(why, Refusal::Outbid | Refusal::Bundled);
         let is_open = round.tries.iter().any(|one| one.took_effect != Some(false));
-        // A first loss may also be to the floor of a replica that has restarted, which lies ahead.
+        // A first loss need not mean a rival: the floor of a restarted replica is ahead of the clock, and also outbids.
         let has_rival = round.retries > 0 || (above.kind() == RoundKind::Bundle && above.nanos() <= now.wall);
         if round.has_lost && has_rival && round.wanted.on_loss == OnLoss::Return && !is_open {
             return self.end(now, &round, Some(Decision::Reject(crowded_out())));
         }
         if !round.has_lost {
-            // No claim helps against that, and another node may do better.
+            // A claim does not help against such a refusal, and another node may do better.
             round.load.bytes = 0;
         }
         self.back_off(now, &mut round);
         self.transactions.running.insert(ballot, round);
     }
 
-    /// Answers a transaction that only reads, without a promise of anybody, as soon as a majority agrees.
+    /// Answers a read-only transaction as soon as a majority agrees on what its keys hold. This needs no promises.
     fn look_at_held(&mut self, now: Now, ballot: Ballot, mut round: BundleRound) {
         let BundlePhase::Reading(held) = &round.phase else { return };
         let bases = snapshot(&round.keys, held, &round.electors.quorums);
         if let Some(bases) = bases {
             if bases.values().any(|base| base.has_expired(ballot)) {
-                // Its deletion is to be written (rule 15).
+                // The deletion of an expired value has to be written (rule 15).
                 return self.prepare_all(now, round);
             }
             let transacted = self.evaluate(&round, &bases, ballot);
@@ -322,7 +325,7 @@ impl Proposer {
         round.wanted.transaction.evaluate(&before, ballot, self.config.value_bytes_max)
     }
 
-    /// Answers from what is chosen already. This node shows no less from then on.
+    /// Answers from records that are already chosen, and commits them here, so that later local reads are no older.
     fn answer_from(&mut self, now: Now, round: &BundleRound, bases: &BTreeMap<Key, Base>, transacted: Transacted) {
         for (key, base) in bases {
             self.chosen(&address(&round.wanted.shard, key), base, Vec::new());
@@ -336,20 +339,20 @@ impl Proposer {
         let (step_time, least) = (self.transactions.step_time, self.config.back_off);
         let (shortest, longest) = match round.wanted.on_loss {
             OnLoss::Return if round.tries.is_empty() => (Duration::ZERO, least),
-            // The winner completes or passes its try, and their keys are about to get a home.
+            // The winner completes or supersedes this round's try, and the keys are about to get a home.
             OnLoss::Return => (step_time.transaction(), step_time.transaction().max(least)),
             OnLoss::Retry => (Duration::ZERO, step_time.back_off(least, round.retries)),
         };
         let longest = longest + journey(round.key_cost()) / WIDE_BACK_OFF_PART;
         if round.keys.len() > NARROW_KEYS_MAX {
-            // The bundle that it met may be settled by then, and many rounds may have met it.
+            // Drop the extra keys: the bundle that this round found may be settled by then, and many rounds may have found it.
             round.keys = round.wanted.keys.to_vec();
         }
         round.retries += 1;
         round.step_deadline = now.monotonic + shortest + longest.mul_f64(self.next_random());
     }
 
-    /// A majority has promised.
+    /// Takes the next step after a majority has promised.
     fn go_on(&mut self, now: Now, ballot: Ballot, mut round: BundleRound) {
         let BundlePhase::Preparing(promises) = &round.phase else { return };
         let quorums = &round.electors.quorums;
@@ -383,20 +386,21 @@ impl Proposer {
         }
     }
 
-    /// Only a round that has sent nothing can begin anew. One that clears the way for another backs off first: two bundles that
-    /// different majorities tell of would have it go back and forth without a pause.
+    /// Whether the round may yield to one that settles this bundle. Only a round that has sent no try can start over. A round
+    /// that is itself clearing a bundle backs off first: if different majorities report two bundles, it would alternate between
+    /// them without a pause.
     fn may_step_aside(&self, round: &BundleRound, bundle: &Bundle) -> bool {
         let is_free = |key: &Key| round.wanted.has(key) || !self.is_bundling(&round.wanted.shard, key);
         round.tries.is_empty() && (round.wanted.clears.is_none() || round.retries > 0) && bundle.keys().all(is_free)
     }
 
-    /// The bundles in the round's way have more keys than one Prepare. It waits while the latest is settled by its own keys.
+    /// The blocking bundles have too many keys for one Prepare. The round waits while the latest is settled, using only that bundle's keys.
     fn step_aside(&mut self, now: Now, round: BundleRound, latest: &Bundle) {
         self.free_keys(now, &round);
         let settling = Goal::settling(&latest.shard, latest.keys().cloned().collect(), None, round.wanted.deadline);
         let clears = Some(latest.ballot);
         if round.wanted.clears.is_some() {
-            // The new round takes its place and its time, so that they do not pile up.
+            // The new round replaces this one and inherits its deadline, so that clearing rounds do not pile up.
             self.begin_settling(now, Goal { clears, deadline: round.wanted.deadline, ..settling });
         } else {
             self.begin_settling(now, Goal { clears, ..settling });
@@ -405,12 +409,13 @@ impl Proposer {
         self.begin_waiting(now);
     }
 
-    /// What the keys hold that the round asked for. Tells all replicas of what took effect, and may lie on its keys there still.
+    /// Returns the base state of the transaction's own keys. Also announces the bundles that took effect, since some replicas
+    /// may still have their intents.
     fn stand_on(&mut self, round: &BundleRound, ground: Ground) -> BTreeMap<Key, Base> {
         let Ground { mut bases, took, .. } = ground;
         let told = took.into_iter().map(|bundle| Action::Settled { bundle, noted: BTreeSet::new(), ended: None });
         self.actions.extend(told);
-        // Nobody asked for the rest. Written again each time, its lineages would soon tell of nobody's tries.
+        // Leave out the other keys. If every round wrote them again, their lineages would soon be too short to show the fate of any try.
         bases.retain(|key, _| round.wanted.has(key));
         bases
     }
@@ -430,7 +435,7 @@ impl Proposer {
         }
         let has_expired = bases.values().any(|base| base.has_expired(ballot));
         let (transacted, mut writes) = match fate {
-            // What it wrote is there already.
+            // An earlier try took effect, so its writes are already there.
             BundleFate::TookEffect(index) => match round.tries.get(index) {
                 Some(one) => (one.transacted.clone(), BTreeMap::new()),
                 None => return,
@@ -442,7 +447,7 @@ impl Proposer {
             }
         };
         let took_effect = matches!(fate, BundleFate::TookEffect(_));
-        // What is answered has to have been so at one moment. A round that only settles has no client.
+        // An answer must reflect the state at one moment. A round that only settles has no client to answer.
         let is_certain =
             is_certain && (is_snapshot || took_effect || matches!(round.wanted.purpose, Purpose::Settle { .. }));
         let is_settled = round.tries.is_empty() || took_effect;
@@ -455,7 +460,7 @@ impl Proposer {
             let (upd, op) = match (written, &base.record) {
                 (Some(op), _) => (ballot, op),
                 (None, Some((upd, op))) => (*upd, op.clone()),
-                // An absence that was relied on: as good as a deletion.
+                // The transaction relied on the key being absent, which is voted on as a deletion.
                 (None, None) => (ballot, Op::Del),
             };
             (key, Record { ballot, upd, op, lineage: base.descendants() })
@@ -495,8 +500,8 @@ impl Proposer {
         }
     }
 
-    /// Another node has settled this bundle. If it is the try of a round that backs off, that ends without another Prepare, which would
-    /// stop the other node's next round. Returns what its client is to be told once the bundle is visible here.
+    /// Learns that another node has settled this bundle. If it is a try of a round that is backing off, that round ends without another
+    /// Prepare, which would outbid the other node's next round. Returns the answer to give the client once the bundle is visible here.
     pub(in crate::replication) fn on_settled_elsewhere(
         &mut self,
         now: Now,
@@ -509,7 +514,7 @@ impl Proposer {
         Some(ended)
     }
 
-    /// The round is over: what waits for its keys begins.
+    /// Ends the round, and starts whatever waits for its keys.
     pub(super) fn end(&mut self, now: Now, round: &BundleRound, decision: Option<Decision<Transacted>>) {
         if let (Some(decision), Purpose::Client(id)) = (decision, round.wanted.purpose) {
             self.actions.push(Action::Transacted(id, decision));
@@ -569,8 +574,8 @@ impl Proposer {
         }
     }
 
-    /// The round's time is over, and its client is told. With a heavy bundle it goes on alone: the next round would have no more
-    /// time than this one had.
+    /// Answers the client of a round whose deadline has passed. A round with a heavy bundle continues without its client,
+    /// because a new round would have no more time than this one had.
     fn end_late(&mut self, now: Now, ballot: Ballot, mut round: BundleRound, decision: Decision<Transacted>) {
         let is_voting = matches!(round.phase, BundlePhase::Accepting(_) | BundlePhase::Learning(_));
         let is_of_use = round.frees_heavy() || (round.load.is_heavy() && is_voting);
@@ -587,7 +592,7 @@ impl Proposer {
         self.transactions.running.insert(ballot, round);
     }
 
-    /// Others decide from now on: all begin anew. See [`Proposer::set_electorate`].
+    /// Restarts all rounds after a change of voters. See [`Proposer::set_electorate`].
     pub(in crate::replication::register) fn recall_transactions(&mut self, now: Now) {
         for round in self.transactions.running.values_mut() {
             round.electors = self.config.electorate.on(&round.wanted.shard);
@@ -596,15 +601,15 @@ impl Proposer {
         }
     }
 
-    /// Others are in reach: see [`Proposer::set_reachable`]. What has asked nobody for a vote ends with the next tick where there
-    /// are too few, even if they are back by then.
+    /// Reacts to a change in the reachable replicas: see [`Proposer::set_reachable`]. If too few are left, a round that has not
+    /// yet asked for votes ends at the next tick, even if they are back by then.
     pub(in crate::replication::register) fn look_at_transactions(&mut self) {
         let (electorate, reachable) = (&self.config.electorate, &self.reachable);
         for round in self.transactions.running.values_mut() {
             if !round.asked.is_subset(reachable) {
                 Arc::make_mut(&mut round.asked).retain(|replica| reachable.contains(replica));
                 if round.load.is_heavy() && !round.may_succeed() {
-                    // It would wait for long.
+                    // Retry now: the timeout of a heavy step is long.
                     (round.phase, round.step_deadline) = (BundlePhase::BackingOff, Duration::ZERO);
                 }
             }
@@ -614,7 +619,7 @@ impl Proposer {
         }
     }
 
-    /// A key is free again: its own updates go on.
+    /// Resumes the single-key updates of a key that a transaction has released.
     fn release(&mut self, now: Now, address: Address) {
         match self.keys.get_mut(&address) {
             Some(KeyQueue { round: Some(round), .. }) if matches!(round.phase, OneKey::BackingOff) => {
@@ -628,7 +633,7 @@ impl Proposer {
     }
 }
 
-/// Tells the acceptors that the round claims its keys no longer, if it did.
+/// The messages that release the round's claims on the acceptors, if it has any.
 fn end_of_claim(round: &BundleRound) -> impl Iterator<Item = Action> {
     round.load.outbid_claim.into_iter().chain(round.load.claim).map(|ballot| {
         let body = BundleBody::Refused { ballot, above: Ballot::ZERO, why: Refusal::Outbid };

@@ -1,4 +1,5 @@
-//! What a majority's promises on several keys tell: what each key holds for certain, and what has to be brought to an end first.
+//! Interprets a majority's answers to a Prepare or Read of several keys (rule 14): what each key holds, and whether an unsettled
+//! bundle has to be completed before the proposer may evaluate its transaction.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,19 +9,19 @@ use crate::replication::register::record::Vote;
 use crate::replication::register::round::{Base, VoteTally};
 use crate::types::{Ballot, Key};
 
-/// What one replica said when it promised.
+/// One replica's answer to a Prepare.
 #[derive(Debug, Clone)]
 #[cfg_attr(test, derive(Hash))]
 pub(super) struct Promise {
-    /// Of each key, in their order.
+    /// One vote for each key, in the order of the keys.
     pub(super) votes: Vec<Vote>,
-    /// What lies on them, and whether it knows that to be chosen.
+    /// The bundles with intents on the keys, each with whether the replica knows it to be chosen.
     pub(super) bundles: Vec<(Bundle, bool)>,
 }
 
-/// What several keys hold at one moment, where a majority tells the same of each and every one of these replicas knew it to be
-/// chosen. When the first of them answered all of it was chosen then, and nothing newer was: that needs one of them, and each
-/// of them answered later.
+/// The state of several keys at one moment, if a majority reports the same record for each key and knows all of them to be
+/// chosen. That moment is when the first of these replicas answered. All the records were chosen by then, and no newer one
+/// was: a newer record needs the vote of one of these replicas, and none had given it when it answered.
 pub(super) fn snapshot(
     keys: &[Key],
     held: &BTreeMap<usize, Vec<Vote>>,
@@ -38,8 +39,8 @@ pub(super) fn snapshot(
     keys.iter().enumerate().map(base).collect()
 }
 
-/// What a replica knew to be chosen: a record, or the absence of one as of a floor. Where another floor is told elsewhere, a record may
-/// have come and been forgotten between the two answers.
+/// What a replica knew to be chosen: a record, or the key's absence as of a GC floor. The floor matters: if two replicas report
+/// different floors, a record may have been written, deleted and garbage-collected between their answers.
 fn chosen(vote: &Vote) -> Option<(Ballot, bool)> {
     match vote {
         Vote::Absent(floor) => Some((*floor, false)),
@@ -47,9 +48,9 @@ fn chosen(vote: &Vote) -> Option<(Ballot, bool)> {
     }
 }
 
-/// Whether all of these replicas knew the same to be chosen when they promised. If not, their answers are of different moments, and there
-/// may have been none at which the keys held all that together: others may have written one key and then the other, in rounds whose
-/// numbers are in another order.
+/// Whether all of these replicas knew the same records to be chosen when they promised. If not, their answers are from different moments,
+/// and the keys may never have held the combined state: other nodes may have written one key and then the other, with ballots in the
+/// opposite order.
 fn is_of_one_moment(keys: &[Key], promises: &BTreeMap<usize, Promise>) -> bool {
     let told = |promise: &Promise| -> Option<Vec<(Ballot, bool)>> {
         let known = latest_on(promise.bundles.iter().filter(|(_, is_known)| *is_known).map(|(bundle, _)| bundle));
@@ -64,7 +65,7 @@ fn is_of_one_moment(keys: &[Key], promises: &BTreeMap<usize, Promise>) -> bool {
     first.is_some() && all.all(|other| other == first)
 }
 
-/// The latest round of these bundles on each of their keys.
+/// For each key of these bundles, the highest ballot of a bundle that has the key.
 fn latest_on<'a>(bundles: impl Iterator<Item = &'a Bundle>) -> BTreeMap<&'a Key, Ballot> {
     let mut latest = BTreeMap::new();
     for bundle in bundles {
@@ -76,42 +77,42 @@ fn latest_on<'a>(bundles: impl Iterator<Item = &'a Bundle>) -> BTreeMap<&'a Key,
     latest
 }
 
-/// What is to be done next.
+/// The proposer's next step.
 #[derive(Debug)]
 pub(super) enum Resolved {
-    /// A bundle with more keys lies there: they have to be asked for as well.
+    /// A bundle that may be chosen has more keys than were prepared. Those keys have to be prepared as well.
     Wider {
         all: BTreeSet<Key>,
         /// The latest such bundle.
         latest: Bundle,
     },
-    /// This lies on top of the ground and may be chosen, and nothing newer is on any of its keys.
+    /// This bundle may be chosen, and none of its keys has anything newer, so it has to be completed. It comes with the base state beneath.
     Complete(Bundle, Ground),
-    /// Nothing stands on the ground.
+    /// No bundle has to be completed. The transaction can be evaluated on this base state.
     Ready(Ground),
 }
 
-/// What the keys hold, for a transaction to stand on.
+/// The base state: what the keys hold, as the input of a transaction.
 #[derive(Debug)]
 pub(super) struct Ground {
     pub(super) bases: BTreeMap<Key, Base>,
-    /// Bundles that are chosen for certain, and that not all may have been told of. No replica accepts anything on top of these
-    /// before it is.
+    /// Bundles that are certainly chosen, but that some replicas may not know to be settled. Such a replica accepts nothing on
+    /// their keys until it is notified.
     pub(super) took: Vec<Bundle>,
-    /// Everything in `bases` is chosen for certain, and nothing lies on the keys that another proposer might take for alive.
+    /// Everything in `bases` is certainly chosen, and the keys have no intent that another proposer might still try to complete.
     pub(super) is_certain: bool,
-    /// It was so at one moment.
+    /// The keys held this state together at one moment.
     pub(super) is_snapshot: bool,
 }
 
-/// All that is told of one bundle.
+/// The replicas' combined reports of one bundle.
 struct Reports<'a> {
-    /// Of the latest round that anybody has it of.
+    /// The bundle as of the latest round that any replica reports.
     bundle: &'a Bundle,
     is_known: bool,
 }
 
-/// Works that out from the promises of a majority on `keys`. None where an effect is missing that nobody sent.
+/// Decides the next step from a majority's promises on `keys`. Returns `None` if no replica sent a value that is needed.
 pub(super) fn resolve(keys: &[Key], promises: &BTreeMap<usize, Promise>, quorums: &Quorums) -> Option<Resolved> {
     let mut bases = BTreeMap::new();
     for (place, key) in keys.iter().enumerate() {
@@ -120,12 +121,13 @@ pub(super) fn resolve(keys: &[Key], promises: &BTreeMap<usize, Promise>, quorums
         bases.insert(key.clone(), tally.base(quorums, None, None)?);
     }
     let told = told(promises);
-    // What lies beneath all that the keys themselves hold was settled, or passed over, long ago.
+    // A bundle that is not above the record of any of its keys was settled or superseded long ago.
     let is_above = |bundle: &Bundle| bundle.keys().any(|key| bases.get(key).is_some_and(|b| b.ballot < bundle.ballot));
     let latest = latest_on(told.iter().map(|told| told.bundle));
     let newest = |key: &Key| latest.get(key).copied().max(bases.get(key).map(|base| base.ballot));
     let is_passed = |bundle: &Bundle| bundle.keys().any(|key| newest(key) > Some(bundle.ballot));
-    // Of one that is passed, no other key can tell anything else. So the latest bundle needs no keys but its own, however many overlap.
+    // Once a bundle is superseded on one key, its other keys cannot change that verdict. So the latest bundle needs only its own keys,
+    // however many bundles overlap.
     let may_be_open = |bundle: &&Bundle| is_above(bundle) && !is_passed(bundle);
     let open_ones = || told.iter().map(|told| told.bundle).filter(may_be_open);
     if let Some(wider) = open_ones().find(|bundle| !bundle.keys().all(|key| bases.contains_key(key))) {
@@ -137,19 +139,20 @@ pub(super) fn resolve(keys: &[Key], promises: &BTreeMap<usize, Promise>, quorums
     for Reports { bundle, is_known } in &told {
         match (is_above(bundle), is_passed(bundle), is_known) {
             (true, false, _) => open = open.or(Some(*bundle)),
-            // Something was built on it, or its records are rows somewhere. So a majority knows of it.
+            // Something was built on the bundle, or its records are rows on some replica. So a majority has noted it.
             (_, _, true) => took.push((*bundle).clone()),
-            // A proposer that passed it had asked a majority that had not accepted it, and will not any more. Or it was built on: then
-            // a replica that knows of it is among those asked, and has its records as rows.
+            // The proposer that superseded the bundle had promises from a majority that had not accepted it, and now never will. Or
+            // the bundle was built on: then one of the replicas asked here knows of it, and has its records as rows.
             (true, true, false) => has_dead = true,
-            // A replica that still has it is told by newer rows. For a deletion that was forgotten there is none: it is written once more.
+            // Newer rows remove the intent from a replica that still has it. A garbage-collected deletion has no row, so it is written
+            // again.
             (false, _, false) if bundle.keys().any(is_absent) => has_dead = true,
             (false, _, false) => overwritten.extend(bundle.keys()),
         }
     }
     let open = open.cloned();
     for key in overwritten {
-        // One replica knows the newer row, and the one that told of the bundle has yet to hear of it.
+        // Announce the newer row: one replica has it, but the replica that reported the bundle does not.
         if let Some(base) = bases.get_mut(key) {
             base.flagged = false;
         }
@@ -174,7 +177,7 @@ pub(super) fn resolve(keys: &[Key], promises: &BTreeMap<usize, Promise>, quorums
     })
 }
 
-/// Every bundle that anybody has told of, the latest round first.
+/// Every bundle that any replica reported, the latest round first.
 fn told(promises: &BTreeMap<usize, Promise>) -> Vec<Reports<'_>> {
     let mut told: BTreeMap<Ballot, Reports<'_>> = BTreeMap::new();
     for (bundle, is_known) in promises.values().flat_map(|promise| &promise.bundles) {

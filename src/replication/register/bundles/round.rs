@@ -1,4 +1,5 @@
-//! Rounds over several keys: what is asked for, how far each is, and what is known of its earlier tries.
+//! The state of a proposer's rounds over several keys: each round's transaction, its current phase, and what is known
+//! of its earlier tries. `proposer.rs` beside this file drives the rounds.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
 use std::sync::Arc;
@@ -23,17 +24,17 @@ pub(in crate::replication::register) struct Transactions {
     /// By their latest ballot.
     pub(super) running: BTreeMap<Ballot, BundleRound>,
     pub(super) waiting: VecDeque<Goal>,
-    /// The keys of those that run.
+    /// The keys of the running rounds.
     pub(super) busy: HashSet<Address>,
     pub(super) step_time: StepTime,
-    /// For small worlds: no round widens beyond so many keys.
+    /// For the model's small worlds: no round widens beyond this many keys.
     #[cfg(test)]
     pub(super) width_max: Option<usize>,
 }
 
 #[cfg(all(test, feature = "model"))]
 impl std::hash::Hash for Transactions {
-    /// All that decides what comes next, patience apart.
+    /// Hashes the state that decides future behaviour. Timeouts are left out.
     fn hash<H: std::hash::Hasher>(&self, into: &mut H) {
         for (ballot, BundleRound { wanted, keys, phase, tries, refused, .. }) in &self.running {
             (ballot, &wanted.transaction, wanted.purpose, wanted.clears, keys, phase, tries, refused).hash(into);
@@ -44,13 +45,13 @@ impl std::hash::Hash for Transactions {
 }
 
 impl Transactions {
-    /// Whether the key is one of a transaction that runs here. Rounds of it alone would only collide with that.
+    /// Whether a running transaction of this node has the key. A single-key round would only collide with it.
     pub(in crate::replication::register) fn is_busy(&self, address: &Address) -> bool {
         self.busy.contains(address)
     }
 
-    /// Notes what a chosen record tells of the tries on its key. A busy node writes more records than a lineage holds while a round
-    /// backs off.
+    /// Notes what a chosen record shows about the tries on its key. This cannot wait: while a round backs off, a busy node writes
+    /// more records than a lineage holds.
     pub(in crate::replication::register) fn on_chosen(&mut self, address: &Address, record: &Record) {
         if self.busy.is_empty() || !self.is_busy(address) {
             return;
@@ -66,7 +67,8 @@ impl Transactions {
         }
     }
 
-    /// How many keys a round may prepare that has met a bundle of so many. Only a cluster at protocol level 4 has large ones.
+    /// How many keys a round may prepare after it has found a bundle with this many keys. Large bundles exist only from
+    /// protocol level 4 on.
     pub(super) fn width_for(&self, wanted: &Goal, met_keys: usize) -> usize {
         #[cfg(test)]
         if let Some(width) = self.width_max {
@@ -86,20 +88,21 @@ impl Transactions {
     }
 }
 
-/// What a round is to achieve.
+/// A pending transaction: the work that a round is to do.
 #[derive(Debug, Clone)]
 pub(super) struct Goal {
     pub(super) shard: ShardId,
     pub(super) transaction: Transaction,
     pub(super) purpose: Purpose,
     pub(super) deadline: Duration,
-    /// Of the transaction, in order.
+    /// The keys of the transaction, sorted.
     pub(super) keys: Arc<[Key]>,
     pub(super) is_large: bool,
     pub(super) on_loss: OnLoss,
-    /// The round of a bundle that it is to clear away. A majority may know nothing of that one, so keys below it are written again.
+    /// The ballot of a bundle that this round is to clear away. The majority that answers may not know that bundle, so keys with a
+    /// lower ballot are written again.
     pub(super) clears: Option<Ballot>,
-    /// While it waits: the place of the key that held it up last.
+    /// While it waits: the index of the key that blocked it last.
     pub(super) held_at: usize,
 }
 
@@ -126,20 +129,20 @@ impl Goal {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) enum Purpose {
     Client(OpId),
-    /// Something lies on these keys.
+    /// Settles the bundles that have intents on the keys.
     Settle {
-        /// The replica on which it lies, if that is known: its vote has to be among those that are heard.
+        /// The replica that has the intent, if known. The quorum has to include its answer.
         must_hear: Option<usize>,
     },
 }
 
-/// One evaluation, sent out to be voted on.
+/// One evaluation of a transaction that was sent out for votes.
 #[derive(Debug, Clone, Hash)]
 pub(super) struct BundleTry {
-    /// Every ballot under which it was; the first is its name.
+    /// Every ballot under which it was sent. The first is the id of its bundle.
     pub(super) ballots: Vec<Ballot>,
     pub(super) transacted: Transacted,
-    /// Whether it took effect, if a chosen record has told that before the lineages went too far.
+    /// Whether it took effect, if a chosen record showed that while its lineage still reached back far enough.
     pub(super) took_effect: Option<bool>,
 }
 
@@ -149,36 +152,36 @@ pub(super) struct BundleTry {
 pub(super) struct BundleRound {
     pub(super) wanted: Goal,
     pub(super) electors: Arc<Electors>,
-    /// What is prepared: more than is wanted where a bundle lay there.
+    /// The keys to prepare: those of the transaction, plus those of bundles that were found on them.
     pub(super) keys: Vec<Key>,
     pub(super) phase: BundlePhase,
     pub(super) tries: Vec<BundleTry>,
-    /// How often it began anew.
+    /// How often the round has started over.
     pub(super) retries: u32,
-    /// The last time that was as it lost to another round, and not for want of answers.
+    /// The last retry was caused by a loss to another round, not by missing answers.
     pub(super) has_lost: bool,
     pub(super) asked: Arc<BTreeSet<usize>>,
-    /// Those of them that refused the present step.
+    /// The replicas that refused the current step.
     pub(super) refused: BTreeSet<usize>,
-    /// There were too few in reach before anybody was asked for a vote.
+    /// Set if too few replicas were reachable before the round had asked for any vote.
     pub(super) lost: Option<Rejection>,
     pub(super) step_began: Duration,
     pub(super) step_deadline: Duration,
     pub(super) load: Payload,
 }
 
-/// What a round has to carry.
+/// The size of a round's messages, and the timeouts and claims that depend on it.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Payload {
-    /// Of its largest message so far.
+    /// The size of the round's largest message so far.
     pub(super) bytes: usize,
     /// Steps that got no answer in time.
     pub(super) timeouts: u32,
     /// The ballot under which it has claimed its keys: see `claims.rs`.
     pub(super) claim: Option<Ballot>,
-    /// The claim before, whose Prepare was outbid. It keeps other rounds away until the next one arrives.
+    /// The previous claim, whose Prepare was outbid. It keeps other rounds away until the next Prepare arrives.
     pub(super) outbid_claim: Option<Ballot>,
-    /// It went on past its first deadline.
+    /// The round has continued past its first deadline.
     pub(super) is_prolonged: bool,
 }
 
@@ -203,7 +206,7 @@ pub(super) enum BundlePhase {
     Preparing(BTreeMap<usize, Promise>),
     /// Asks for votes.
     Accepting(Voting),
-    /// It is chosen, and to be noted.
+    /// The bundle is chosen. Asks the replicas to note that.
     Learning(Voting),
 }
 
@@ -211,13 +214,13 @@ pub(super) enum BundlePhase {
 #[cfg_attr(test, derive(Clone, Hash))]
 pub(super) struct Voting {
     pub(super) bundle: Bundle,
-    /// Which try's client is answered when it is settled; none where it is another proposer's.
+    /// The index of the try whose result answers the client once the bundle is settled. `None` for another proposer's bundle.
     pub(super) answers: Option<usize>,
     pub(super) yes: BTreeSet<usize>,
 }
 
 impl BundlePhase {
-    /// Whether this replica did what was asked of it.
+    /// Whether this replica has agreed to the current step.
     pub(super) fn has(&self, voter: usize) -> bool {
         match self {
             Self::BackingOff => false,
@@ -231,18 +234,18 @@ impl BundlePhase {
 /// What became of a transaction's earlier tries.
 pub(super) enum BundleFate {
     TookEffect(usize),
-    /// None of them did, or will.
+    /// None of the tries took effect, and none ever will.
     Passed,
     Unknown,
 }
 
 impl BundleTry {
-    /// Whether it can never take effect, as this chosen record is above it and was not built on it.
+    /// Whether the try can never take effect, because this chosen record is above it and was not built on it.
     fn is_passed_by(&self, chosen: &Base) -> bool {
         self.ballots.iter().all(|ballot| *ballot < chosen.ballot) && self.descent(chosen) == Descent::Bypassed
     }
 
-    /// What the record of one of its keys tells of it.
+    /// Whether the record of one of the try's keys was built on the try.
     fn descent(&self, base: &Base) -> Descent {
         let Some((upd, _)) = &base.record else {
             return if self.ballots.iter().any(|ballot| *ballot <= base.ballot) {
@@ -262,7 +265,7 @@ impl BundleTry {
 }
 
 impl BundleRound {
-    /// Whether its only job is to free keys of a heavy bundle.
+    /// Whether the round's only job is to settle a heavy bundle.
     pub(super) fn frees_heavy(&self) -> bool {
         self.load.is_heavy() && matches!(self.wanted.purpose, Purpose::Settle { .. })
     }
@@ -271,7 +274,7 @@ impl BundleRound {
         self.frees_heavy() || self.wanted.is_large
     }
 
-    /// What each step costs at the least, in bytes.
+    /// The minimum cost of each step, in bytes.
     pub(super) fn key_cost(&self) -> usize {
         self.keys.len() * KEY_COST_BYTES
     }
@@ -286,8 +289,8 @@ impl BundleRound {
         self.electors.quorums.is_met(may_agree)
     }
 
-    /// Its client and the answer, if it backs off and this bundle is one of its tries. Not for a round that has no home to go to: its
-    /// node's next one would begin at once, and stop the node that has just done its work.
+    /// The round's client and its answer, if the round is backing off and this bundle is one of its tries. Does not apply to a round whose
+    /// caller cannot forward to a home: this node's next round would start at once, and outbid the node that has just done its work.
     pub(super) fn ended_by(&self, settled: &Bundle) -> Option<(OpId, Transacted)> {
         let Goal { purpose: Purpose::Client(id), on_loss: OnLoss::Return, .. } = self.wanted else { return None };
         if !matches!(self.phase, BundlePhase::BackingOff) {
@@ -297,7 +300,7 @@ impl BundleRound {
         Some((id, own.transacted.clone()))
     }
 
-    /// Looks at every key that a try had: all of them tell the same, unless too much has happened since.
+    /// Finds out what became of the tries. Checks every key: all keys agree, but some lineages may no longer reach back far enough.
     pub(super) fn fate(&self, bases: &BTreeMap<Key, Base>) -> BundleFate {
         let mut fate = BundleFate::Passed;
         for (index, one) in self.tries.iter().enumerate() {
@@ -315,8 +318,8 @@ impl BundleRound {
         fate
     }
 
-    /// Learns of earlier tries what cannot change any more, before others have written so much that no lineage tells. Forgets those
-    /// that never took effect, and returns what one that did is to answer.
+    /// Draws the final conclusions about earlier tries now, before further writes push them out of the lineages. Drops the tries
+    /// that can never take effect. If one took effect, returns its answer.
     pub(super) fn look_back(&mut self, bases: &BTreeMap<Key, Base>) -> Option<Transacted> {
         let chosen = || bases.values().filter(|base| base.proven);
         let took_effect = |one: &&BundleTry| chosen().any(|base| one.descent(base) == Descent::Descends);

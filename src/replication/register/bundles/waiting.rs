@@ -1,5 +1,5 @@
-//! The keys of transactions that wait, which later ones must leave to them. They are gathered anew whenever any transaction begins or
-//! ends, so a large one that waits must cost no more than a small one.
+//! The keys that waiting transactions reserve, so that later transactions do not overtake them. The set is rebuilt whenever any
+//! transaction begins or ends, so a large waiting transaction must cost no more than a small one.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -24,7 +24,7 @@ impl Reserved {
         }
     }
 
-    /// Whether one of its keys is reserved or `busy`. The search begins where the last one ended.
+    /// Whether one of the transaction's keys is reserved or `busy`. The search resumes where the last one ended.
     pub(super) fn holds_up(&self, wanted: &mut Goal, busy: &HashSet<Address>) -> bool {
         let is_held = |key: &Key| {
             let address = address(&wanted.shard, key);

@@ -1,7 +1,7 @@
-//! Whether a node's copy of a shard may hold a part of a transaction (rule 17).
+//! Tracks whether a node's copy of a shard is inconsistent: whether it may hold only a part of a transaction (rule 17).
 //!
-//! Chosen records come in any order, and some never do. One that goes on from the row that is here changes nothing about that. One
-//! that jumps over versions brings what their bundles did to this key, without what they did to others. That is a *gap*.
+//! Chosen records arrive in any order, and some never arrive. A record that directly follows the local row is harmless. A record
+//! that skips versions includes what their bundles did to this key, but not what they did to other keys. That is a *gap*.
 //!
 //! ```text
 //!   key a   ── 1 ── T ── 3        here: a is at 3, whose lineage names T, and b at 2.
@@ -17,15 +17,15 @@ use super::sealed::Lsn;
 use crate::store::Stored;
 use crate::types::{Ballot, RoundKind, ShardId};
 
-/// Bundles that a gap names. With more it is unknown which they are.
+/// The most bundles that a gap lists. Beyond that, the gap counts as unknown.
 const NAMED_MAX: usize = 4_096;
 
 /// The bundles of which a copy may hold a part.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub(in crate::replication) struct Gap {
-    /// By their rounds.
+    /// The ballots of those bundles.
     named: BTreeSet<Ballot>,
-    /// Any that was chosen so far, as a lineage did not reach back to the row.
+    /// Any bundle chosen so far may be affected, because a lineage did not reach back to the local row.
     has_unknown: bool,
 }
 
@@ -34,7 +34,7 @@ impl Gap {
         Self { named: BTreeSet::new(), has_unknown: true }
     }
 
-    /// What a chosen record leaves open in the place of `stored`. It comes with all records of the rounds `whole`.
+    /// The gap that a chosen record leaves if it replaces `stored`. It arrives together with all records of the rounds `whole`.
     pub(in crate::replication) fn left_by(record: &Record, stored: &Stored, whole: &[Ballot]) -> Self {
         let mut gap = Self::default();
         if stored.row.as_ref().is_some_and(|row| row.upd == record.upd) {
@@ -66,10 +66,10 @@ impl Gap {
     }
 }
 
-/// All gaps of one copy. While it has any it is *torn*.
+/// All gaps of one copy. The copy is *inconsistent* while it has any.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub(in crate::replication) struct Gaps {
-    /// From before the last fetch began: their bundles were chosen by then, so it brings them.
+    /// Gaps from before the last fetch began. Their bundles were chosen by then, so that fetch brings them.
     fetched_for: Gap,
     since: Gap,
 }
@@ -79,7 +79,7 @@ impl Gaps {
         !self.fetched_for.is_empty() || !self.since.is_empty()
     }
 
-    /// Whether nothing but a fetch closes them.
+    /// Whether there is a gap that only a fetch can close.
     pub(in crate::replication) fn has_unknown(&self) -> bool {
         self.fetched_for.has_unknown || self.since.has_unknown
     }
@@ -96,12 +96,12 @@ impl Gaps {
         }
     }
 
-    /// A fetch of all that a majority has begins.
+    /// Notes the start of a fetch of all rows from a majority.
     pub(in crate::replication) fn begin_fetch(&mut self) {
         self.fetched_for.add(std::mem::take(&mut self.since));
     }
 
-    /// All that it brought is in the copy. That may have left gaps of its own.
+    /// Notes that all rows of the fetch are in the copy. They may have left gaps of their own.
     pub(in crate::replication) fn end_fetch(&mut self) {
         self.fetched_for = Gap::default();
     }
@@ -123,20 +123,21 @@ impl Bundle {
 }
 
 impl Entry {
-    /// The copy of this shard may be torn: a bundle of no name and no keys is open. A node that knows no gaps passes over it.
+    /// Marks the copy of this shard as possibly inconsistent. The mark is an unsettled bundle with id zero and no keys, which
+    /// a build without gap tracking ignores.
     pub(in crate::replication) fn torn(shard: &ShardId) -> Self {
         Self::Bundled(Bundle { shard: shard.clone(), id: Ballot::ZERO, ballot: Ballot::ZERO, records: Vec::new() })
     }
 }
 
 impl Acceptor {
-    /// The GC floor that this replica is about to set, if the record builds on it. Another replica has set it then, which takes that
-    /// all of them have everything up to there (rule 10).
+    /// The GC floor that this replica is about to set, if the record builds on it. In that case another replica has already set the
+    /// floor, which requires that all replicas have everything up to it (rule 10).
     pub(in crate::replication) fn floor_named_by(&self, shard: &ShardId, record: &Record) -> Option<Ballot> {
         self.refused.get(shard).copied().filter(|floor| record.lineage.0.last() == Some(floor))
     }
 
-    /// Has it written down that the copy may be torn from the returned place on.
+    /// Journals that the copy may be inconsistent. Returns the journal position of that entry.
     pub(in crate::replication) fn note_torn(&mut self, shard: &ShardId) -> Lsn {
         self.append(Entry::torn(shard))
     }
@@ -147,7 +148,7 @@ impl Acceptor {
 }
 
 impl Restored {
-    /// The shards whose copies may have been torn when the node ended.
+    /// The shards whose copies may have been inconsistent when the node stopped.
     pub(in crate::replication) fn torn(&self) -> BTreeSet<ShardId> {
         let notes = self.bundles.iter().filter(|(bundle, _)| bundle.records.is_empty());
         notes.map(|(bundle, _)| bundle.shard.clone()).collect()

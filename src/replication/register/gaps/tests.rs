@@ -1,4 +1,4 @@
-//! Every history of four writes on three keys, and every way in which a copy may come by its records.
+//! An exhaustive check of rule 17: every history of four writes on three keys, and every order in which a copy may receive the records.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -32,7 +32,7 @@ struct Copy {
     chosen: usize,
     rows: [Ballot; KEYS],
     gaps: Gaps,
-    /// A fetch is under way, which began when so many were.
+    /// Set while a fetch is under way: how many writes were chosen when it began.
     fetching: Option<usize>,
 }
 
@@ -88,7 +88,7 @@ impl Copy {
                 }
             }
         }
-        // Also in the place of one that failed.
+        // A fetch may also begin in place of one that failed.
         let mut begun = Self { fetching: Some(self.chosen), ..self.clone() };
         begun.gaps.begin_fetch();
         if self.fetching.is_some_and(|chosen| history[..chosen].iter().flatten().all(|part| self.has(part))) {
@@ -102,7 +102,7 @@ impl Copy {
     }
 }
 
-/// How many states were looked at: an error where the last one shows a part of a transaction.
+/// The number of states visited. It is an error if the last state shows a part of a transaction.
 fn search(fault: Option<Fault>) -> Result<usize, usize> {
     let mut states = 0;
     for history in histories() {

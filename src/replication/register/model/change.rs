@@ -1,13 +1,12 @@
-//! A change of voters in these worlds: epochs 1 (old), 2 (joint) and 3 (new), by the recipe of docs/protocol.md. The
-//! register of the configuration itself is taken as read: that an epoch is published is a fact that every node learns of
-//! when it learns of it.
+//! The model of a change of voters: epochs 1 (old), 2 (joint) and 3 (new), as in docs/protocol.md. The register that holds the
+//! configuration is not modelled: an epoch is simply published, and each node learns of it at an arbitrary time.
 //!
 //! ```text
 //!   publish 2 ─► every node installs it when it does ─► what it had voted for before is settled ─► compare ─► publish 3
 //! ```
 //!
-//! Before epoch 3 is published each of a majority of the new voters has compared rows with each of some majority of the old,
-//! after both had installed epoch 2 and nothing that the old one had voted for under epoch 1 was open there any more.
+//! Before epoch 3 is published, each of a majority of the new voters has compared rows with a majority of the old ones. A
+//! pair compares only after both have installed epoch 2, and the old voter has no open vote from epoch 1.
 
 use std::sync::Arc;
 
@@ -28,7 +27,7 @@ pub(super) const NEW: u8 = 3;
 /// What a node knows of the change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct Installed {
-    /// Durable, like what follows from it.
+    /// The installed epoch. It is durable, as is everything that follows from it.
     pub(super) epoch: u8,
     /// What it had voted for when it installed the joint epoch, until something as new is committed here.
     pub(super) inherited: Option<Ballot>,
@@ -39,7 +38,7 @@ impl Installed {
 }
 
 impl World {
-    /// What was voted for before is open until something as new is committed here.
+    /// Installs the latest epoch. An earlier vote stays open until something as new is committed on this node.
     pub(super) fn install_epoch(&mut self, n: usize) {
         let epoch = self.published;
         let quorums = quorums(&self.scenario, epoch);
@@ -59,7 +58,7 @@ impl World {
     }
 }
 
-/// Does `work` as if these decided, and not those that the proposer's rounds began with.
+/// Does `work` with these quorums in place of those that the proposer's rounds began with.
 pub(super) fn as_if_decided(proposer: &mut Proposer, quorums: Quorums, work: impl FnOnce(&mut Proposer)) {
     let electors = Arc::new(Electors::from(quorums));
     let rounds = |proposer: &mut Proposer| -> Vec<Arc<Electors>> {
@@ -105,7 +104,7 @@ pub(super) fn next_epoch(world: &World) -> Option<u8> {
     }
 }
 
-/// Whether `new` may compare with `old`: whatever was chosen under the old epoch with the vote of `old` is a row there.
+/// Whether `new` may compare with `old`: everything that was chosen in the old epoch with the vote of `old` is a row on that node.
 pub(super) fn can_compare(world: &World, new: usize, old: usize) -> bool {
     let fault = world.scenario.fault;
     let may_answer = |node: &Node| match fault {

@@ -1,12 +1,12 @@
-//! Forgetting deletions in these worlds (rule 10). One driver does one thing after the other, and may stop anywhere for good:
+//! The model of garbage collection of tombstones (rule 10). One driver takes these steps in order, and may stop for good at any point:
 //!
 //! ```text
 //!   begin at G ─► each replica refuses ≤ G, durably, and settles ─► look at each ─► all alike? ─► each raises its floor to G
 //!                                                                     └──── no: look again ◄──┘
 //! ```
 //!
-//! Looks are taken one by one, with anything in between. A replica that lags behind another's floor adopts it: a step of its
-//! own, which the driver has no part in.
+//! The replicas are read one by one, and anything may happen in between. A replica whose floor is behind another's adopts
+//! the higher floor in a separate step, without the driver.
 
 use std::rc::Rc;
 
@@ -17,16 +17,16 @@ use crate::store::update::Op;
 use crate::store::{is_forgotten, is_missed};
 use crate::types::Ballot;
 
-/// What lies up to G: a version, and whether it is live.
+/// A replica's row up to G: its version, and whether it is live.
 type Old = Option<(Ballot, bool)>;
 
-/// Where the driver stands.
+/// The driver's current step.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(super) enum Driver {
     Idle,
     /// This replica is the next to refuse.
     Refusing(Ballot, usize),
-    /// The next to be looked at is the one after these.
+    /// The rows of the replicas read so far. The next replica is read next.
     Looking(Ballot, Vec<Old>),
     /// This replica is the next to raise its floor.
     Raising(Ballot, usize),
@@ -46,7 +46,7 @@ fn old(node: &Node, floor: Ballot) -> Old {
     node.row().filter(|row| row.upd <= floor).map(|row| (row.upd, row.op != Op::Del))
 }
 
-/// Whether a replica refuses everything up to there for good, and has settled it.
+/// Whether a replica durably refuses everything up to this floor, and has settled its votes up to it.
 fn is_settled(world: &World, n: usize, floor: Ballot) -> bool {
     let node = &world.nodes[n];
     let refused = node.disk.refused.get(&address().shard).is_some_and(|refused| *refused >= floor);
@@ -58,7 +58,7 @@ fn is_settled(world: &World, n: usize, floor: Ballot) -> bool {
     }
 }
 
-/// The floors at which the driver may begin: above a row, or where there is none, above what is being asked for.
+/// The floors at which the driver may begin: above a row, or if there is none, above a ballot in flight.
 fn beginnings(world: &World) -> Vec<Ballot> {
     if world.left.collections == 0 || world.driver != Driver::Idle {
         return Vec::new();
@@ -83,7 +83,7 @@ fn goes_on(world: &World) -> bool {
     }
 }
 
-/// The pairs of which the second may adopt the first's floor.
+/// The pairs of nodes in which the second may adopt the first's floor.
 fn adoptions(world: &World) -> impl Iterator<Item = (usize, usize)> {
     pairs(world).filter(|(from, to)| {
         let (from, to) = (&world.nodes[*from], &world.nodes[*to]);
@@ -93,7 +93,7 @@ fn adoptions(world: &World) -> impl Iterator<Item = (usize, usize)> {
     })
 }
 
-/// The pairs of which the second has missed a row that the first has.
+/// The pairs of nodes in which the second has missed a row that the first has.
 fn repairs(world: &World) -> impl Iterator<Item = (usize, usize)> {
     pairs(world).filter(|(from, to)| {
         let to = &world.nodes[*to];
@@ -108,7 +108,7 @@ pub(super) fn pairs(world: &World) -> impl Iterator<Item = (usize, usize)> {
 }
 
 impl World {
-    /// All of that which can happen next.
+    /// Adds all collection steps that can happen next.
     pub(super) fn collecting_steps(&self, steps: &mut Vec<Step>) {
         steps.extend(beginnings(self).into_iter().map(Step::Begin));
         if goes_on(self) {
@@ -123,7 +123,7 @@ impl World {
         steps.extend((0..self.nodes.len()).filter(|n| can_drop_once_chosen(self, *n)).map(Step::Drop));
     }
 
-    /// The driver's next step; the node that it concerns.
+    /// Takes the driver's next step. Returns the node that it concerns.
     pub(super) fn collect(&mut self) -> usize {
         let (nodes, fault) = (self.nodes.len(), self.scenario.fault);
         match self.driver.clone() {
@@ -158,7 +158,7 @@ impl World {
         }
     }
 
-    /// What a shard does in one transaction.
+    /// Raises the floor and drops tombstones, as a shard does in one transaction.
     fn raise(&mut self, n: usize, floor: Ballot) {
         let fault = self.scenario.fault;
         let node = self.node(n);
@@ -173,7 +173,7 @@ impl World {
         }
     }
 
-    /// A replica behind a floor adopts it: what it has up to there and the other has not was deleted since.
+    /// A replica adopts a higher floor. If it has a row up to that floor which the other replica lacks, that row was deleted since.
     pub(super) fn adopt(&mut self, from: usize, to: usize) {
         let (floor, theirs) = (self.nodes[from].gc_floor, self.nodes[from].row());
         let node = self.node(to);
@@ -183,7 +183,7 @@ impl World {
         self.raise(to, floor);
     }
 
-    /// A repair is on its way.
+    /// Sends a row to a replica that has missed it.
     pub(super) fn repair(&mut self, from: usize, to: usize) {
         if let Some(row) = self.nodes[from].row() {
             self.send(from, to, chosen(&row));

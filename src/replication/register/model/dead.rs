@@ -1,4 +1,4 @@
-//! Messages that change nothing any more, whenever they arrive: without them there are far fewer states.
+//! Detects messages that can no longer change anything, whenever they arrive. Dropping them leaves far fewer states to search.
 
 use std::rc::Rc;
 
@@ -9,8 +9,7 @@ use crate::replication::register::round::Phase;
 use crate::types::Ballot;
 
 impl World {
-    /// An answer to a question that its proposer does not ask any more changes nothing, now or ever: ballots are never
-    /// asked about twice.
+    /// An answer to a request that its proposer has abandoned never changes anything, because a ballot is never used again.
     pub(super) fn is_dead(&self, to: usize, body: &Body) -> bool {
         let queue = self.nodes[to].proposer.keys.values().next();
         let round = queue.and_then(|queue| queue.round.as_ref());
@@ -26,8 +25,8 @@ impl World {
         }
     }
 
-    /// A question that its acceptor can only refuse, whose asker does not care any more, changes nothing either. What an
-    /// acceptor refuses it refuses for ever, unless it crashes before that is on its disk, or a fault makes it forget.
+    /// Nor does a request that its acceptor can only refuse and that its proposer has abandoned. A refusal is permanent,
+    /// unless the acceptor crashes before the reason is on its disk, or an injected fault makes it forget.
     fn is_moot(&self, packet: &Packet) -> bool {
         let Packet { from, to, message, .. } = packet;
         let forgetful = self.left.crashes > 0 || self.scenario.fault.is_some_and(Fault::forgets);

@@ -1,5 +1,5 @@
-//! What docs/protocol.md warns of, each as a switch: the rule taken out from around the register's code, which itself stays as
-//! it is. A check that cannot catch these proves nothing.
+//! Injected faults: one switch for each violation that docs/protocol.md warns of. Each breaks a rule from outside the
+//! register's code, which stays unchanged. A model check that cannot catch these proves nothing.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ use crate::types::Ballot;
 /// How much later a renumbered round is, in nanoseconds.
 const LATER: i64 = 4_000_000;
 
-/// A rule taken out.
+/// A broken rule.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) enum Fault {
     /// Rule 1: a Prepare is answered with what the disk holds while an accept is on its way there.
@@ -28,11 +28,11 @@ pub(super) enum Fault {
     NoFloorAfterRestart,
     /// Rule 2: old promises are forgotten without raising the floor.
     ForgettingSilently,
-    /// Rule 4: a retry evaluates again, whatever the base tells.
+    /// Rule 4: a retry evaluates its update again, whatever the base shows.
     AlwaysApplyingAgain,
-    /// Rule 4: a retry looks for its ballot at the base, not in what the base builds on.
+    /// Rule 4: a retry looks for its ballot only in the base itself, not in the base's lineage.
     BaseAlone,
-    /// Rule 4: a retry looks for the last ballot that it sent out alone.
+    /// Rule 4: a retry looks only for the last ballot that it sent out.
     LatestAttemptAlone,
     /// Rule 4: a try that a majority bypassed is taken for dead.
     BypassedTryForgotten,
@@ -40,9 +40,9 @@ pub(super) enum Fault {
     UnprovenBase,
     /// Rule 5: a node forgets that it has used a ballot.
     DirectTwice,
-    /// Rule 5: a round goes on from a record of another node's.
+    /// Rule 5: a direct round follows another node's record.
     DirectOfAnother,
-    /// Rule 5: a round goes on at a later ballot than the adjacent one.
+    /// Rule 5: a direct round uses a later ballot than the adjacent one.
     DirectRenumbered,
     /// Rule 6: a Read is answered with what is not yet on disk.
     UnflushedRead,
@@ -54,15 +54,15 @@ pub(super) enum Fault {
     MergedPastPromises,
     /// Rule 9: a local write is proposed as if it were made now.
     DrainedWithoutCondition,
-    /// Rule 9: a write after a local one goes on from a round before that.
+    /// Rule 9: a write after a local write uses a direct round whose ballot is below that local write.
     DirectBelowLocalWrite,
     /// Rule 13: a disk goes on voting without its shard's file.
     VotesWithoutFile,
-    /// Rule 13: it counts itself to the replicas that tell it what was in it.
+    /// Rule 13: a disk that lost its file counts itself towards the quorum that restores it.
     RegainedFromOne,
-    /// Rule 13: it is told before what was accepted there is settled.
+    /// Rule 13: a replica sends it rows before that replica's open votes are settled.
     RegainedUnsettled,
-    /// Rule 13: it votes again before what it was told is on the disk.
+    /// Rule 13: it votes again before the restored rows are on its disk.
     RegainedUnsynced,
     /// Rule 15: an expired value is answered as absent, and its deletion is not written.
     ExpiredUnsettled,
@@ -82,15 +82,15 @@ pub(super) enum Fault {
     DropOnceChosen,
     /// Rule 10: deletions are forgotten and the floor stays where it is.
     DropWithoutFloor,
-    /// Rule 10: absence counts for nothing, whatever the floor.
+    /// Rule 10: absence ranks below every record, whatever the floor.
     AbsentLowest,
-    /// Rule 10: the floor is raised on a replica that has not all that was chosen up to there.
+    /// Rule 10: the floor is raised on a replica that lacks something chosen up to it.
     FloorWhileIncomplete,
-    /// Rule 10: nobody refuses what comes late.
+    /// Rule 10: no replica refuses late writes.
     NothingRefused,
-    /// Rule 10: a replica is looked at while its votes up to the floor are open.
+    /// Rule 10: a replica's rows are compared while it has open votes up to the floor.
     LookBeforeSettling,
-    /// Rule 10: a deletion is forgotten that a round above the floor has chosen again.
+    /// Rule 10: a tombstone is dropped although a round above the floor has chosen it again.
     DropByVersion,
 }
 
@@ -135,7 +135,7 @@ impl Fault {
         (Self::CollectedUnseen, "15", "deleting an expired value whatever is there by now"),
     ];
 
-    /// True where an acceptor may accept what it would have refused before.
+    /// True if an acceptor may accept what it would have refused before.
     pub(super) fn forgets(self) -> bool {
         matches!(
             self,
@@ -150,7 +150,7 @@ impl Fault {
         )
     }
 
-    /// True where clients are answered on what may not be chosen.
+    /// True if clients are answered on what may not be chosen.
     pub(super) fn answers_early(self) -> bool {
         matches!(self, Self::UnprovenBase | Self::HighestWithoutCompleting)
     }
@@ -293,7 +293,7 @@ fn copied(from: &Node) -> Option<(&Address, &Record)> {
     Some((address, &key.pending.as_ref().filter(unchosen)?.record))
 }
 
-/// True where a repair by copying would find something.
+/// Whether a repair by copying would find something to copy.
 pub(super) fn can_copy(from: &Node, to: &Node) -> bool {
     let Some((address, record)) = copied(from) else { return false };
     let pending = to.acceptor.keys.get(address).and_then(|key| key.pending.as_ref());
@@ -301,7 +301,7 @@ pub(super) fn can_copy(from: &Node, to: &Node) -> bool {
         && to.row().is_none_or(|row| row.ballot < record.ballot)
 }
 
-/// What a repair does that takes a local write for a vote.
+/// A faulty repair that stores a local write as a vote.
 pub(super) fn merge(node: &mut Node, write: &LocalWrite) {
     let LocalWrite { upd, op } = write.clone();
     plant_vote(node, &address(), Record { ballot: upd, upd, op, lineage: Lineage::default() });

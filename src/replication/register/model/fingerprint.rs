@@ -1,5 +1,6 @@
-//! Two states are one to the search where no future can tell them apart: 128 bits of everything that decides, without
-//! what only measures (deadlines, counts, back-off) and with places in the journal relative to what is on disk.
+//! State fingerprints, by which the search recognises states that behave the same in every future. A fingerprint is a
+//! 128-bit hash of everything that decides behaviour. It leaves out deadlines, counters and back-off, and takes journal
+//! positions relative to what is on disk.
 
 use std::collections::HashMap;
 use std::hash::{Hash, Hasher};
@@ -88,7 +89,7 @@ fn by_key<V, S>(map: &HashMap<Address, V, S>, into: &mut Fingerprint, mut each: 
     }
 }
 
-/// A node whose disk is as fast as its memory.
+/// Hashes a node whose disk syncs instantly.
 pub(in crate::replication::register) fn cores(acceptor: &Acceptor, proposer: &Proposer, into: &mut Fingerprint) {
     self::acceptor(acceptor, Lsn(u64::MAX), into);
     acceptor.bundles.hash(into);
@@ -182,7 +183,7 @@ fn refused(refused: &HashMap<ShardId, Ballot>, into: &mut Fingerprint) {
 }
 
 fn proposer(proposer: &Proposer, into: &mut Fingerprint) {
-    // The next ballot tells all that the clock knows.
+    // The next ballot captures the clock's whole state.
     proposer.clock.clone().issue(0).hash(into);
     proposer.direct_after.hash(into);
     by_key(&proposer.keys, into, |KeyQueue { round, waiting }, into| {

@@ -1,4 +1,4 @@
-//! Local writes in these worlds: accepted, drained and replayed as the driver does it, with the outbox's own code.
+//! The model of local writes (rule 9): accepted, drained and replayed as the driver does it, with the outbox's own code.
 
 use super::faults::{self, Fault};
 use super::node::{Effect, WALL, address};
@@ -28,7 +28,7 @@ impl World {
         self.take(n, sealed);
     }
 
-    /// It is on the disk.
+    /// The local write has reached the disk.
     pub(super) fn accepted(&mut self, n: usize, id: OpId, upd: Ballot) {
         self.node(n).outbox.on_durable(&address(), upd);
         self.oracle().on_accepted(upd);
@@ -55,13 +55,13 @@ impl World {
         }
     }
 
-    /// True where it was a proposal out of an outbox: those are named by their versions, far above all others.
+    /// Whether the decision is for a proposal from an outbox. The ids of those are their versions, far above all other ids.
     pub(super) fn drained(&mut self, id: OpId, decision: &Decision) -> bool {
         let upd = Ballot(id.0 as i64);
         if upd.0 < WALL {
             return false;
         }
-        // What is due after a while is due at once: time passes in leaps only.
+        // A delayed retry is due at once, because time in the model passes only in large steps.
         let outbox = &mut self.node(usize::from(upd.slot().number())).outbox;
         outbox.decided(std::time::Duration::ZERO, id, decision);
         true

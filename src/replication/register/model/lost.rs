@@ -1,4 +1,4 @@
-//! A disk that loses its shard's file in these worlds, and gets back from others what was in it (rule 13).
+//! The model of a disk that loses its shard's file, and restores the content from other replicas (rule 13).
 //!
 //! ```text
 //!   the file goes ─► no votes ─► one replica after the other has settled what it had accepted, and tells its row ─► votes again
@@ -13,14 +13,14 @@ use crate::types::Ballot;
 /// A node that has yet to get back what its file held.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct Lost {
-    /// Up to where it may have voted.
+    /// The highest ballot at which it may have voted.
     upto: Ballot,
-    /// The replicas that have told it, as bits.
+    /// The replicas that have sent it their rows, as bits.
     told: u8,
 }
 
 impl World {
-    /// All of that which can happen next.
+    /// Adds all steps of losing and restoring a file that can happen next.
     pub(super) fn losing_steps(&self, steps: &mut Vec<Step>) {
         let nodes = || 0..self.nodes.len();
         if self.left.losses > 0 {
@@ -57,7 +57,7 @@ impl World {
         }
     }
 
-    /// A restart finds what is wrong with the file again, be it in the journal yet or not, and asks anew.
+    /// A restart detects the lost file again, whether or not the journal has noted it, and starts the restore over.
     pub(super) fn find_lost(&mut self, n: usize) {
         if let Some(lost) = &mut self.lost[n] {
             lost.told = 0;
@@ -74,7 +74,7 @@ impl World {
         }
     }
 
-    /// Whether a quorum without it has told all, and that is on the disk.
+    /// Whether a quorum without this node has sent all its rows, and those are on disk.
     fn may_vote_again(&self, n: usize, lost: &Lost) -> bool {
         let fault = self.scenario.fault;
         let itself = if fault == Some(Fault::RegainedFromOne) { 1 << n } else { 0 };

@@ -1,22 +1,22 @@
-//! Model checks: the register's own code in small worlds, in every order of every event. Three nodes, one key; messages
-//! are delivered in any order, late, twice or never; disks take their time; nodes crash and come back; clients and nodes
-//! lose patience. After every step an all-seeing [`oracle`] is asked whether anything is wrong.
+//! The model checker: runs the register's own code in small *worlds*, in every possible order of events. A world has
+//! three nodes and one key. Messages are delivered in any order, late, twice or never. Disks are slow, nodes crash and
+//! restart, and clients and nodes time out. After every step an [`oracle`] that sees everything checks the invariants.
 //!
 //! ```text
-//!   worlds    which are searched            scenario   how a small world is sized
-//!   search    every state, each once        world      what can happen, and what it does; node
-//!   oracle    what must hold                fingerprint  when two states are one
-//!   faults    the rules taken out, one by one: each must be caught
-//!   change    a change of voters               dead     messages that change nothing any more
-//!   local     writes of one node alone            restart   what a crash leaves
-//!   collection  deletions forgotten                        lost      a file that a disk loses
+//!   worlds       the scenarios that are searched      scenario     the size of a world
+//!   search       visits every state once              world, node  the state, and the steps that change it
+//!   oracle       the invariants                       fingerprint  when two states count as the same
+//!   faults       broken rules: each must be caught    dead         messages that can change nothing
+//!   change       a change of voters                   restart      what survives a crash
+//!   local        local writes                         lost         a disk that loses a shard file
+//!   collection   garbage collection of tombstones
 //! ```
 //!
-//! What is absent: several keys (registers of different keys share the floor and the ceiling alone),
-//! clocks that are set while a node runs, and disks that lie. A state space is as small as its scenario says, and no smaller: nothing is sampled.
+//! Not modelled: several keys (registers of different keys share only the floor and the ceiling), clocks that are set while a node runs,
+//! and disks that lie. Each scenario's state space is searched exhaustively: nothing is sampled.
 //!
-//! `cargo test model:: -- --nocapture` prints the tables; `--ignored` searches further worlds, the large ones too. `MODEL_FAULT` in a fault's name picks
-//! some faults.
+//! `cargo test model:: -- --nocapture` prints the tables. `--ignored` searches further worlds, the large ones too. `MODEL_FAULT` selects
+//! the faults whose name contains its value.
 
 mod change;
 mod collection;
@@ -39,7 +39,7 @@ use search::{Order, Report, explore};
 
 /// More than any small world has; reaching it is a failure.
 const SMALL_STATES_MAX: usize = 400_000;
-/// What a search for a fault may cost.
+/// The most states that a search for a fault may visit.
 const FAULT_STATES_MAX: usize = 100_000;
 
 /// The faults that `MODEL_FAULT` picks.
@@ -89,7 +89,7 @@ fn small_worlds_hold_in_every_state_too() {
     search_small(1);
 }
 
-/// Three nodes whose clocks had been ahead refused everything for as long as they had been so, once the clocks were right.
+/// Regression: after their clocks were corrected, three nodes refused everything for as long as the clocks had been ahead.
 #[test]
 fn disks_that_are_ahead_of_time_stop_nobody() {
     for scenario in worlds::ahead_of_time() {
@@ -122,7 +122,7 @@ fn every_fault_is_caught() {
     assert!(missed.is_empty(), "not caught: {missed:?}");
 }
 
-/// The worlds in which faults are caught are searched with the rules in place too: it is the fault that is caught.
+/// The worlds in which faults are caught are also searched without the fault, to show that the fault causes the violation.
 #[test]
 #[ignore = "long"]
 fn the_same_worlds_hold_with_every_rule_in_place() {

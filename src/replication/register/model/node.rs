@@ -1,4 +1,4 @@
-//! One node of these worlds, with what its disk holds.
+//! One node of the model, with the content of its disk.
 
 use std::time::Duration;
 
@@ -21,9 +21,9 @@ use crate::store::update::Op;
 use crate::store::{Stored, StoredRow};
 use crate::types::{Ballot, Expiry, Key, ShardId, Slot, Value};
 
-/// Where wall clocks begin. Time passes only where a step says so; else ballots rise by counting alone.
+/// The initial wall clock time. Time passes only in steps that say so. Otherwise ballots rise by counting alone.
 pub(super) const WALL: i64 = 1 << 30;
-/// When a value expires that does: half a millisecond later.
+/// The expiry of values that expire: half a millisecond later.
 pub(super) const EXPIRY: Expiry = Expiry(WALL + 500_000);
 pub(super) const FOREVER: Duration = Duration::from_secs(1_000_000_000);
 
@@ -40,7 +40,7 @@ pub(super) fn address() -> Address {
 pub(super) enum Effect {
     Send(usize, Message),
     Commit(Commit),
-    /// A local write of this version is on the disk; its client.
+    /// A local write is on disk: its client and its version.
     Accepted(OpId, Ballot),
 }
 
@@ -58,9 +58,9 @@ pub(super) struct Node {
     pub(super) disk: Replay,
     pub(super) unsynced: Vec<Entry>,
     pub(super) lsn: Lsn,
-    /// Whom to answer once the record of this ballot is visible.
+    /// The clients to answer once the record of this ballot is visible.
     pub(super) waiting: Vec<(Ballot, Vec<(OpId, Decision)>)>,
-    /// The node that pulls, and the round that it was told of.
+    /// Waiting pulls: the node that asks, and the ballot of the commit that it heard of.
     pub(super) pulls: Vec<(usize, Ballot)>,
     /// Which epoch it is in.
     pub(super) installed: Installed,
@@ -70,7 +70,7 @@ pub(super) struct Node {
 }
 
 impl Node {
-    /// One that has just been made; it may have heard of what was chosen before.
+    /// A new node, which may already hold the initial record.
     pub(super) fn new(scenario: &Scenario, slot: usize) -> Self {
         let ceiling = scenario.first_ceiling(slot);
         let (acceptor, proposer) = cores(scenario, slot, Restored { ceiling, ..Restored::default() }, ceiling);
@@ -114,7 +114,7 @@ impl Node {
         Stored { row: self.row(), floor: self.gc_floor }
     }
 
-    /// What the acceptor is told of it where it votes.
+    /// The stored state that the acceptor is given when it votes.
     pub(super) fn known_by(&self, fault: Option<Fault>) -> Stored {
         let floor = if fault == Some(Fault::AbsentLowest) { Ballot::ZERO } else { self.gc_floor };
         Stored { floor, ..self.known() }
@@ -137,7 +137,7 @@ pub(super) fn cores(scenario: &Scenario, slot: usize, restored: Restored, floor:
     (acceptor, proposer)
 }
 
-/// How far the voters' disks have come in the beginning, which all of them know.
+/// The initial horizon of the voters' disks, which all of them know.
 fn horizon(scenario: &Scenario) -> Ballot {
     let known = |slot| Known { slot, ceiling: scenario.first_ceiling(slot), in_reach: true, is_off: false };
     let voters: Vec<Known> = (0..scenario.voters).map(known).collect();
@@ -145,7 +145,7 @@ fn horizon(scenario: &Scenario) -> Ballot {
     Horizon::default().look(Duration::ZERO, &voters, |has| quorums.is_met(has))
 }
 
-/// What was chosen before the world begins, where something was.
+/// The record that was chosen before the world begins, in scenarios that have one.
 pub(super) fn seed(scenario: &Scenario) -> Record {
     let ballot = Ballot::at(WALL, Slot::new(0).unwrap());
     let value = Value::from("5").expiring(scenario.expires.then_some(EXPIRY));

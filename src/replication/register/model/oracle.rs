@@ -1,13 +1,13 @@
-//! What must hold in every state, told by a judge that sees all disks and all clients at once.
+//! The invariants that must hold in every state, checked by an oracle that sees all disks and all clients at once.
 //!
 //! * **One value per ballot**: no two records are ever sent out to be voted on under one ballot.
 //! * **Agreement**: once a majority's disks hold a ballot, every record sent out under a higher one builds on it.
 //! * **Persist before reply**: what a message says of its sender is on the sender's disk when it leaves.
 //! * **Local state**: a node commits chosen records only, and its ballots and versions only rise.
 //! * **Local writes**: the last writer by clock wins, and an acknowledged one is never lost to a crash.
-//! * **Linearizability** of what clients were told, whatever became of those that were not told: no acknowledged write is
+//! * **Linearizability** of the clients' answers, whatever became of the unanswered updates: no acknowledged write is
 //!   lost, no increment counts twice, reads never go back, a Reject never took effect. Each newly chosen value counts as
-//!   one more read at that moment, so that a wrong one is seen before a client stumbles on it.
+//!   one more read at that moment, so that a wrong value is detected before a client reads it.
 
 use std::hash::Hash;
 use std::rc::Rc;
@@ -45,7 +45,7 @@ struct Call {
     above: Ballot,
 }
 
-/// A write of one node alone.
+/// A local write.
 #[derive(Debug, Clone)]
 struct Own {
     n: usize,
@@ -64,14 +64,14 @@ struct Asked {
 
 #[derive(Debug, Clone, Default)]
 pub(super) struct Oracle {
-    /// False where a fault is to be caught by what clients are told, or would read of what was chosen just then.
+    /// Whether internal invariants are checked. False if a fault must be caught by what clients are told, or would read at that moment.
     watches_inside: bool,
     calls: Vec<Call>,
     own: Vec<Own>,
     /// By ballot.
     asked: Vec<Asked>,
-    /// The new voters, once the change to them is over. What a majority of them holds by then is as good as chosen, in
-    /// whichever epoch it was asked for: nobody can decide without one of them any more.
+    /// The new voters, once the change to them is over. What a majority of them holds by then counts as chosen, in
+    /// whichever epoch it was proposed, because every later quorum includes one of them.
     successors: Option<Quorums>,
     /// What the key holds in the beginning.
     first: Option<Row>,
@@ -126,7 +126,7 @@ impl Oracle {
         let own = self.own.iter().filter(|own| own.n == n && own.is_acknowledged).map(|own| own.write.upd);
         let above = own.max().unwrap_or_default();
         self.calls.push(Call { number, update, status: Status::Open, after, above });
-        // Where calls stand must not depend on the order in which independent ones were made.
+        // The order of the list must not depend on the order in which independent calls were made.
         self.calls.sort_by_key(|call| call.number);
     }
 
@@ -166,7 +166,7 @@ impl Oracle {
         self.own.sort_by_key(|own| own.write.upd);
     }
 
-    /// And says so.
+    /// The local write is acknowledged.
     pub(super) fn on_accepted(&mut self, upd: Ballot) {
         self.own.iter_mut().filter(|own| own.write.upd == upd).for_each(|own| own.is_acknowledged = true);
     }
@@ -280,7 +280,7 @@ impl Oracle {
             Body::Accept { record, .. } => covered(record.ballot),
             Body::Promised { ballot, vote } => covered(*ballot) && vote_holds(vote),
             Body::Held { vote, .. } => vote_holds(vote),
-            // A row that was learnt as chosen bars lower ballots by itself, after a restart too.
+            // A row that was learnt as chosen blocks lower ballots by itself, after a restart too.
             Body::Accepted { ballot, .. } => knows_chosen(*ballot) || covered(*ballot) && holds(*ballot),
             _ => true,
         };
@@ -315,8 +315,8 @@ impl Oracle {
         self.inside(builds_on, || format!("agreement: {chosen} is chosen, and {later} does not build on it"));
     }
 
-    /// Is there an order of the updates, in keeping with which answers came before which requests, that explains every
-    /// answer, and `seen` as what a read finds now?
+    /// Whether some order of the updates respects real time (which answers came before which requests), and explains
+    /// every answer as well as `seen`, the result of a read now.
     fn is_linearizable(&self, seen: Option<&Option<Value>>) -> bool {
         self.explain(0, self.first.as_ref(), seen)
     }
@@ -343,7 +343,7 @@ impl Oracle {
         })
     }
 
-    /// The clients' story, for people.
+    /// The clients' history, for people to read.
     fn told(&self) -> String {
         let value = |row: &Option<Row>| row.as_ref().map_or("nothing".to_owned(), |row| format!("{:?}", row.value));
         let tell = |call: &Call| {

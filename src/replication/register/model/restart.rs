@@ -1,4 +1,4 @@
-//! What a crash leaves of a node in these worlds, and what a restart makes of it.
+//! The model of a crash and restart: what survives of a node, and how it is recovered.
 
 use super::change;
 use super::faults;
@@ -12,7 +12,7 @@ use crate::store::update::Op;
 use crate::types::Ballot;
 
 impl World {
-    /// Power loss and restart: memory and what was not synced are gone; the clients of the node never hear.
+    /// Power loss and restart. Memory and unsynced writes are gone, and the node's clients never get an answer.
     pub(super) fn crash(&mut self, n: usize) {
         let scenario = self.scenario.clone();
         let node = self.node(n);

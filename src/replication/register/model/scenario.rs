@@ -1,4 +1,4 @@
-//! A small world's size: which client asks for what, and how often what may go wrong.
+//! Scenarios: the parameters of a small world. They say which client asks for what, and how often each fault may happen.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -11,15 +11,15 @@ use crate::types::{Ballot, Value};
 /// The largest value of these worlds.
 pub(super) const VALUE_BYTES_MAX: usize = 1 << 10;
 
-/// How far a disk that is ahead of time is so: an hour, in nanoseconds.
+/// By how much a disk that is ahead of the clock is ahead: an hour, in nanoseconds.
 pub(super) const AHEAD_OF_TIME: i64 = 3_600_000_000_000;
 
-/// How often each thing may happen that need not. A message that is never delivered is a lost one: that is free.
+/// How often each optional event may happen. Message loss needs no budget: a lost message is one that is never delivered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub(super) struct Budget {
     /// SIGKILL or power loss, with an immediate restart.
     pub(super) crashes: u8,
-    /// A node's patience ends: steps without an answer begin anew, back-offs end.
+    /// A node's timeouts fire: unanswered steps start over, and back-offs end.
     pub(super) ticks: u8,
     /// A message is delivered and stays to be delivered again.
     pub(super) duplicates: u8,
@@ -29,7 +29,7 @@ pub(super) struct Budget {
     pub(super) settles: u8,
     /// A node's memory of promises is full, and it forgets.
     pub(super) forgets: u8,
-    /// A node sets out to forget deletions.
+    /// A node starts a garbage collection of tombstones.
     pub(super) collections: u8,
     /// A row that one node has and another missed is sent to it.
     pub(super) repairs: u8,
@@ -48,7 +48,7 @@ pub(super) struct Client {
 pub(super) struct Scenario {
     pub(super) name: &'static str,
     pub(super) voters: usize,
-    /// The voters that take their place, as bits, where there is a change; nodes of higher numbers are new.
+    /// The voters that take their place, as bits, if there is a change; nodes of higher numbers are new.
     pub(super) next: Option<u8>,
     /// Of the new voters, and of the old, those that compare rows, as bits.
     pub(super) scan: (u8, u8),
@@ -63,26 +63,26 @@ pub(super) struct Scenario {
     pub(super) ahead_disks: u8,
     /// Whether the disk of a node that crashes is that far ahead afterwards.
     pub(super) restarts_ahead: bool,
-    /// Whether numbers are judged by clocks alone, not by what the voters' disks have come to (rule 11).
+    /// Whether ballots are judged by clocks alone, ignoring the horizon of the voters' disks (rule 11).
     pub(super) by_clock_alone: bool,
     /// Which messages are never delivered: from whom, to whom, what.
     pub(super) lost: fn(usize, usize, &Body) -> bool,
-    /// The nodes whose messages to themselves take their time, as everybody's do, as bits: the key's file is being
-    /// opened. The others hear themselves at once.
+    /// The nodes whose messages to themselves are delayed like any other, as bits, as happens while the key's file is
+    /// being opened. The other nodes receive their own messages at once.
     pub(super) deaf: u8,
-    /// The nodes whose patience may end, as bits.
+    /// The nodes whose timeouts may fire, as bits.
     pub(super) impatient: u8,
     /// How far ahead of the clock ceilings are set.
     pub(super) ceiling_lead: Duration,
-    /// Whether a node goes on from its own last round without a prepare.
+    /// Whether nodes use direct rounds (rule 5).
     pub(super) direct: bool,
-    /// Whether outboxes have so much to hand on that these writes never have their turn.
+    /// Whether the outboxes are so backlogged that these writes are never proposed.
     pub(super) full_outboxes: bool,
     /// Whether others are told of what is chosen.
     pub(super) commits: bool,
     /// The nodes that hold the value "5" in the beginning, as bits: it was chosen before.
     pub(super) seeded: u8,
-    /// Whether that value expires: before the time of node 1, where that is ahead, and after the others'.
+    /// Whether that value expires. It has expired by the clock of node 1, which is ahead, but not by the others' clocks.
     pub(super) expires: bool,
     /// Whether a node behind another's floor may adopt it.
     pub(super) adopts: bool,
@@ -165,7 +165,7 @@ impl Scenario {
         Self { restarts_ahead: true, ..self }
     }
 
-    /// The ceiling on the disk of this node in the beginning, zero where it is new.
+    /// The ceiling on the disk of this node in the beginning, zero if it is new.
     pub(super) fn first_ceiling(&self, slot: usize) -> Ballot {
         Ballot(if self.ahead_disks & 1 << slot == 0 { 0 } else { super::node::WALL + AHEAD_OF_TIME })
     }
@@ -229,7 +229,7 @@ pub(super) fn increment() -> Update {
     Update::always(Change::Add(1))
 }
 
-/// Replaces the value on this node alone, to be handed on later. Its version is given when it is asked for.
+/// A local write, to be proposed later. It gets its version when the client asks for it.
 pub(super) fn local(value: &'static str) -> Update {
     Update { condition: Condition::Below(Ballot::ZERO), change: Change::Put(Value::from(value)) }
 }
@@ -243,7 +243,7 @@ pub(super) fn del() -> Update {
     Update::del()
 }
 
-/// Has an expired value deleted, and changes nothing itself.
+/// Triggers the deletion of an expired value, and changes nothing itself.
 pub(super) fn collect() -> Update {
     Update { condition: Condition::Absent, change: Change::Expire(None) }
 }
@@ -258,7 +258,7 @@ pub(super) fn cas(from: &'static str, to: &'static str) -> Update {
     Update { condition: Condition::ValueIs(Value::from(from)), change: Change::Put(Value::from(to)) }
 }
 
-/// Takes a key that nobody has.
+/// Writes the key only if it is absent.
 pub(super) fn take(value: &'static str) -> Update {
     Update { condition: Condition::Absent, change: Change::Put(Value::from(value)) }
 }

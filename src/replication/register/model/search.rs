@@ -1,4 +1,4 @@
-//! The search: every state that a scenario can reach, each once.
+//! The search, which visits every state that a scenario can reach exactly once.
 
 use std::collections::HashSet;
 use std::hash::{BuildHasherDefault, Hasher};
@@ -27,14 +27,14 @@ impl Hasher for AsIs {
 
 type Visited = HashSet<u128, BuildHasherDefault<AsIs>>;
 
-/// A violation, with the shortest way found to it.
+/// A violation, with the shortest path found to it.
 #[derive(Debug)]
 pub(super) struct Found {
     pub(super) what: String,
     pub(super) steps: Vec<String>,
 }
 
-/// What a search came to.
+/// The result of a search.
 #[derive(Debug, Default)]
 pub(super) struct Report {
     pub(super) name: &'static str,
@@ -42,17 +42,17 @@ pub(super) struct Report {
     pub(super) states: usize,
     pub(super) took: Duration,
     pub(super) found: Option<Found>,
-    /// False where the search gave up at its limit.
+    /// False if the search gave up at its limit.
     pub(super) exhausted: bool,
-    /// Steps of the longest way taken.
+    /// The number of steps of the longest path taken.
     pub(super) depth: usize,
-    /// Some way through the world leaves every client with what it asked for.
+    /// Some path leaves every client with what it asked for.
     pub(super) is_served: bool,
     /// The last epoch that was published.
     pub(super) epoch: u8,
 }
 
-/// In which order states are looked at.
+/// The order in which states are visited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Order {
     /// Little memory.
@@ -69,7 +69,7 @@ pub(super) fn explore(scenario: Scenario, order: Order, states_max: usize) -> Re
     let first = World::new(&scenario);
     let mut visited = Visited::default();
     visited.insert(first.fingerprint());
-    // Where each state came from, so that a violation can be told as a story.
+    // The predecessor of each state, so that the path to a violation can be printed.
     let mut origins: Vec<(u32, u16, Step)> = Vec::new();
     let mut frontier = std::collections::VecDeque::from([(first, u32::MAX)]);
     let mut report = Report { name: scenario.name, exhausted: true, ..Report::default() };

@@ -1,6 +1,6 @@
-//! Nodes, their disks, the network and the clients, as one value; and everything that can happen next. The nodes run the
-//! register's own code, driven as the quorum driver does: what a node says to itself it hears at once, what needs the disk
-//! waits for it, a restart replays the journal with the journal's own code.
+//! The state of the model (nodes, disks, network and clients) as one value, and all steps that can happen next. The nodes
+//! run the register's own code, driven as the quorum driver does: a node receives its own messages at once, answers that
+//! need the disk wait for it, and a restart replays the journal with the journal's own code.
 
 use std::hash::Hash;
 use std::rc::Rc;
@@ -21,12 +21,12 @@ use crate::replication::register::{Action, Body, Commit, Durable, Entry, Learned
 use crate::store::update::Update;
 use crate::types::Ballot;
 
-/// What passes on the wall with every tick.
+/// How far the wall clock advances with every tick.
 const TICK_ON_THE_WALL: i64 = 1_000_000_000;
-/// Longer than every back-off and every step's patience, shorter than a client's.
+/// Longer than every back-off and every step's timeout, and shorter than a client's timeout.
 const TICK: Duration = Duration::from_secs(60);
 pub(super) const CLIENT_PATIENCE: Duration = Duration::from_secs(1_000_000);
-/// Names what a node asks on its own account.
+/// The id of a node's own settling requests.
 const SETTLING: OpId = OpId(1000);
 
 /// A message on its way.
@@ -44,7 +44,7 @@ pub(super) struct Packet {
 pub(super) enum Step {
     /// This client asks for the next thing on its list.
     Call(usize),
-    /// The message at this place of the network arrives.
+    /// The message at this index of the network arrives.
     Deliver(usize),
     /// It arrives, and will again.
     Duplicate(usize),
@@ -52,9 +52,9 @@ pub(super) enum Step {
     Sync(usize),
     /// A node loses its memory and what was not synced.
     Crash(usize),
-    /// A node's patience ends.
+    /// A node's timeouts fire.
     Tick(usize),
-    /// So does that of its clients.
+    /// A node's clients time out.
     Expire(usize),
     /// A node asks what became of a record.
     Settle(usize),
@@ -70,9 +70,9 @@ pub(super) enum Step {
     Install(usize),
     /// A new voter compares rows with an old one, and takes over what is newer there.
     Compare(usize, usize),
-    /// A node sets out to forget deletions up to there.
+    /// A node starts to garbage-collect tombstones up to this ballot.
     Begin(Ballot),
-    /// And goes on with it.
+    /// The collection takes its next step.
     Collect,
     /// A row that one node has and another missed is sent.
     Repair(usize, usize),
@@ -82,9 +82,9 @@ pub(super) enum Step {
     Drop(usize),
     /// A node's disk loses the shard's file.
     Lose(usize),
-    /// A replica tells one that has lost it what it has.
+    /// A replica sends its row to one that has lost its file.
     Regain(usize, usize),
-    /// That one votes again.
+    /// A node whose file is restored votes again.
     Resume(usize),
 }
 
@@ -101,7 +101,7 @@ pub(super) struct World {
     pub(super) published: u8,
     /// With whom each node has compared rows in the joint epoch, as bits.
     pub(super) compared: Vec<u8>,
-    /// The node that has deletions forgotten.
+    /// The state of the node that drives garbage collection.
     pub(super) driver: Driver,
     /// The nodes that have lost their shard's file.
     pub(super) lost: Vec<Option<Lost>>,
@@ -220,7 +220,7 @@ impl World {
         Rc::make_mut(&mut self.oracle)
     }
 
-    /// Does it, and names the node that it happened to.
+    /// Takes a step, and returns the node that it happened to.
     fn take_step(&mut self, step: Step) -> usize {
         match step {
             Step::Call(client) => return self.call(client),
@@ -335,7 +335,7 @@ impl World {
         let update = scenario.clients[client].script[usize::from(next)].clone();
         let number = scenario.first_number(client) + usize::from(next);
         if update.kept_version().is_some() {
-            // It may take effect at any time from now on, or never: that is all it promises to a client that asks a quorum.
+            // To quorum clients, a local write promises only that it takes effect at some time from now on, or never.
             self.oracle().on_call(number, n, Rc::new(Update::always(update.change.clone())));
             self.accept(n, number, &update.change);
             return n;
@@ -358,7 +358,7 @@ impl World {
         faults::forget_attempts(fault, &mut node.proposer);
     }
 
-    /// Does what a node's cores ask for, up to what needs the disk.
+    /// Carries out the actions of a node's acceptor and proposer, up to those that need the disk.
     fn pump(&mut self, n: usize) {
         loop {
             self.drain(n);
@@ -541,7 +541,8 @@ impl World {
         }
     }
 
-    /// An acceptor refuses questions of an older epoch, which its asker makes nothing of: it asks anew once it is told.
+    /// An acceptor ignores requests of an older epoch. The real refusal has no effect on the sender, which retries once
+    /// it has the new epoch.
     fn deliver(&mut self, packet: &Packet) -> usize {
         let Packet { from, to, message, epoch, .. } = packet;
         if !message.body.asks_acceptor() || *epoch == self.nodes[*to].installed.epoch {
@@ -608,7 +609,7 @@ impl World {
         }
     }
 
-    /// What happens, for people: a message by its content instead of its place.
+    /// Describes a step for people: a message by its content instead of its index.
     pub(super) fn describe(&self, step: Step) -> String {
         match step {
             Step::Deliver(at) | Step::Duplicate(at) => {

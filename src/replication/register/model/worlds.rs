@@ -1,11 +1,11 @@
-//! The worlds that are searched: small ones before every change lands, larger ones when asked for, and for every fault the
-//! smallest one found in which it does harm.
+//! The scenarios that the model checker searches: small ones before every change lands, larger ones on request, and for
+//! every fault the smallest known one in which it does harm.
 
 use super::faults::Fault;
 use super::scenario::{Scenario, cas, collect, del, increment, local, put, read, take};
 use crate::replication::register::Body;
 
-/// Two nodes that each add one: the core of all.
+/// Two nodes that each add one: the basis of most scenarios.
 fn two_increments(name: &'static str) -> Scenario {
     Scenario::new(name).client(0, [increment()]).client(1, [increment()])
 }
@@ -16,7 +16,7 @@ fn settled_for_another(name: &'static str) -> Scenario {
     scenario.budget(|left| (left.crashes, left.settles) = (1, 1))
 }
 
-/// What `cargo test` and `tests/long` look at in full.
+/// The worlds that `cargo test` and `tests/long` search exhaustively.
 pub(super) fn small() -> Vec<Scenario> {
     vec![
         two_increments("two increments"),
@@ -115,7 +115,7 @@ pub(super) fn small() -> Vec<Scenario> {
     ]
 }
 
-/// Worlds in which the disks of some nodes are an hour ahead of all clocks, as these were once.
+/// Worlds in which some nodes' disks are an hour ahead of all clocks, because those nodes' clocks once were.
 pub(super) fn ahead_of_time() -> Vec<Scenario> {
     vec![
         Scenario::new("an increment and a read, all disks ahead of time")
@@ -130,7 +130,7 @@ pub(super) fn ahead_of_time() -> Vec<Scenario> {
             .mortal(0b100)
             .slow_disks(0b100)
             .budget(|left| left.crashes = 1),
-        // The third is of no use until that time has come, and is done without.
+        // The third node cannot vote until that time has come, and the others do without it.
         Scenario::new("an increment and a read, one disk ahead of time")
             .ahead_disks(0b100)
             .client(0, [increment()])
@@ -139,7 +139,7 @@ pub(super) fn ahead_of_time() -> Vec<Scenario> {
     ]
 }
 
-/// What takes minutes to hours, and gigabytes.
+/// The worlds that take minutes to hours, and gigabytes of memory.
 pub(super) fn large() -> Vec<Scenario> {
     let full = |name| two_increments(name).slow_disks(0b111).tight_ceilings();
     vec![
@@ -332,7 +332,7 @@ fn file_lost_beside_a_crash(name: &'static str) -> Scenario {
     asked.lost(read_with_two).budget(|left| (left.crashes, left.losses) = (1, 1))
 }
 
-/// Node 0, which holds a value with node 1, loses its file, and what it has got back since, as it crashes.
+/// Node 0 holds a value together with node 1. It loses its file, and then loses the restored rows in a crash.
 fn file_lost_before_a_crash(name: &'static str) -> Scenario {
     let asked = Scenario::new(name).seeded(0b011).client(2, [read()]).slow_disks(0b001).mortal(0b001);
     asked.lost(through_node_0).without_commits().budget(|left| (left.crashes, left.losses) = (1, 1))
@@ -347,7 +347,7 @@ fn read_with_two(from: usize, to: usize, body: &Body) -> bool {
     }
 }
 
-/// A value that these hold, and deletions that are forgotten.
+/// These nodes hold a value, and tombstones are garbage-collected.
 fn collected(name: &'static str, seeded: u8) -> Scenario {
     Scenario::new(name).seeded(seeded).budget(|left| left.collections = 1)
 }
@@ -358,7 +358,7 @@ fn rows_that_come_late(name: &'static str) -> Scenario {
     asked.without_commits().lost(two_hears_rows).budget(|left| left.repairs = 3)
 }
 
-/// The increment was asked for before the deletion, and its vote comes when that is forgotten.
+/// The increment was requested before the deletion, and its vote arrives after the tombstone was collected.
 fn increment_that_comes_late(name: &'static str) -> Scenario {
     collected(name, 0b111)
         .client(0, [increment()])
@@ -370,7 +370,7 @@ fn increment_that_comes_late(name: &'static str) -> Scenario {
         .budget(|left| left.repairs = 2)
 }
 
-/// A deletion that is completed at a ballot above what is forgotten.
+/// A deletion that is completed at a ballot above the GC floor.
 fn deletion_chosen_again(name: &'static str) -> Scenario {
     collected(name, 0b111)
         .client(0, [del(), take("a"), read()])

@@ -21,7 +21,7 @@ use crate::types::{Ballot, Key, Namespace, Org, ShardId, Value};
 const SHORT_MAP: u8 = 0x80;
 const SHORT_LIST: u8 = 0x90;
 const SHORT_TEXT: u8 = 0xa0;
-/// Markers that are followed by a length or a number of so many bits.
+/// Markers that are followed by a length or a number of as many bits as their names say.
 const BYTES_8: u8 = 0xc4;
 const BYTES_16: u8 = 0xc5;
 const BYTES_32: u8 = 0xc6;
@@ -129,8 +129,8 @@ impl PackedWriter<'_> {
     }
 }
 
-/// Reads what a [`PackedWriter`] wrote. `None` says only that the bytes are in another form, or in none. The caller then has rmp-serde
-/// read the whole batch again.
+/// Reads what a [`PackedWriter`] wrote. `None` means only that the bytes are in another form, or are invalid. The caller then reads
+/// the whole batch again with rmp-serde.
 pub(in crate::replication) struct PackedReader<'a> {
     rest: &'a [u8],
     /// The last message's shard and its bytes. The next message is most often of the same.

@@ -1,4 +1,4 @@
-//! The shortcuts beside rmp-serde: the same bytes, and the same reading of any bytes.
+//! Checks the fast paths against rmp-serde: they write the same bytes, and read any bytes in the same way.
 
 use proptest::collection::vec;
 use proptest::prelude::*;

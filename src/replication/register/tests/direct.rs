@@ -1,4 +1,4 @@
-//! When a round begins with its votes (rule 5), and when it asks for promises first.
+//! Tests of when a round is direct (rule 5), and when it needs a Prepare first.
 
 use super::*;
 
@@ -18,7 +18,7 @@ impl Writer {
         writer
     }
 
-    /// What it asks the others for to write the key.
+    /// Writes the key, and returns the first request that the node sends for it.
     fn write(&mut self, ms: u64) -> Body {
         self.ask(ms, Update::always(Change::Add(1)), Ballot::ZERO)
     }
@@ -38,7 +38,7 @@ impl Writer {
         }
     }
 
-    /// Has a majority agree to what it asks for, and its shard hold the record.
+    /// Makes a majority agree to the node's request, and stores the record in its shard.
     fn finish(&mut self, ms: u64) {
         let ballot = self.proposer.clock.latest();
         self.answer(ms, &Body::Promised { ballot, vote: Vote::Absent(Ballot::ZERO) });

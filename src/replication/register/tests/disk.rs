@@ -1,4 +1,4 @@
-//! The disk of a node in a random world: it keeps what was synced, and holds back what waits for that.
+//! A node's disk in the randomized tests. It keeps what was synced, and holds back effects that wait for a sync.
 
 use crate::replication::journal::{Recovered, Replay};
 use crate::replication::register::model::fingerprint::{self, Fingerprint};
@@ -20,19 +20,19 @@ impl<T> Default for Disk<T> {
 }
 
 impl<T> Disk<T> {
-    /// Takes in what the acceptor wants written down.
+    /// Takes the acceptor's new journal entries.
     pub(in crate::replication::register) fn write(&mut self, acceptor: &mut Acceptor) {
         let (entries, lsn) = acceptor.take_entries();
         self.unsynced.extend(entries);
         self.lsn = lsn;
     }
 
-    /// What need not wait for the disk comes back at once.
+    /// Holds an effect until the next sync. Returns it at once if it need not wait.
     pub(in crate::replication::register) fn hold(&mut self, sealed: Sealed<T>) -> Option<T> {
         self.sealed.push(sealed)
     }
 
-    /// Returns what waited for this.
+    /// Syncs, and returns the effects that waited for that.
     pub(in crate::replication::register) fn sync(&mut self, acceptor: &mut Acceptor) -> Vec<T> {
         self.synced.take(&std::mem::take(&mut self.unsynced));
         let durable = Durable::synced(self.lsn);
@@ -51,7 +51,7 @@ impl<T> Disk<T> {
         self.unsynced.is_empty() && self.sealed.waiting.is_empty()
     }
 
-    /// All that a restart would find.
+    /// Hashes everything that a restart would find.
     pub(in crate::replication::register) fn print(&self, into: &mut Fingerprint) {
         fingerprint::replay(&self.synced, into);
     }

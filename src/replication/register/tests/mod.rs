@@ -1,6 +1,6 @@
-//! The pure register under every order, loss, duplication and crash that a seed draws: several nodes, one key, clients
-//! that increment, compare and read. Checked at the end: one value per ballot, no acknowledged write lost, no increment
-//! counted twice, reads never behind what was acknowledged before they began.
+//! Randomized and regression tests of the pure register. Several nodes share one key, which clients increment, compare and read. A seed
+//! decides the order, loss and duplication of messages, and the crashes. Checked at the end: one value per ballot, no acknowledged write
+//! lost, no increment counted twice, and no read older than what was acknowledged before it began.
 
 mod direct;
 mod disk;
@@ -27,7 +27,7 @@ use crate::types::{Ballot, Key, ShardId, Slot, Value};
 const STEP: Duration = Duration::from_millis(1);
 const NOW: Now = Now { wall: 1_000_000, monotonic: Duration::ZERO };
 
-/// So many milliseconds later, by a wall clock that stands still.
+/// This many milliseconds later on the monotonic clock. The wall clock stands still.
 fn at(ms: u64) -> Now {
     Now { monotonic: Duration::from_millis(ms), ..NOW }
 }
@@ -110,7 +110,7 @@ impl World {
         id
     }
 
-    /// Does what a node's cores ask for, up to what needs the disk.
+    /// Carries out the actions of a node's acceptor and proposer, up to those that need the disk.
     fn pump(&mut self, n: usize) {
         loop {
             let actions = self.nodes[n].proposer.take_actions();
@@ -265,7 +265,7 @@ impl World {
         self.take(to, reply.map(|body| Effect::Send(from, Message { address, body })));
     }
 
-    /// SIGKILL: memory and what was not synced are gone; the clients of the node never hear.
+    /// SIGKILL: memory and unsynced writes are gone, and the node's clients never get an answer.
     fn crash(&mut self, n: usize) {
         let voters = self.nodes.len();
         let Recovered { restored, chosen, .. } = self.nodes[n].disk.crash();
@@ -414,8 +414,8 @@ fn record(ballot: i64) -> Record {
     Record { ballot: Ballot(ballot), upd: Ballot(ballot), op, lineage }
 }
 
-/// A row fetched from a peer carries no lineage; the Accept of the same round, overtaken by it, was taken for another
-/// record under one ballot, and the node stopped voting for good.
+/// Regression: a row fetched from a peer carries no lineage. The Accept of the same round arrived after it and was
+/// taken for a different record under the same ballot, so the node stopped voting for good.
 #[test]
 fn an_accept_that_arrives_after_its_row_is_no_conflict() {
     let (mut acceptor, _) = node(0, Restored::default(), 3);
@@ -456,8 +456,8 @@ fn nothing_leaves_that_a_crash_would_take_back() {
     assert_eq!(acceptor.check_leaving(&message(sealed.open(durable).unwrap())), Ok(()));
 }
 
-/// Of two ceilings appended one after the other only the second was remembered, so the first did not count once it was
-/// durable: a node that checked itself by it took its own promises for broken ones.
+/// Regression: of two ceilings appended in a row only the second was remembered, so the first did not count once it was
+/// durable. The node's self-check then took its own valid promises for broken ones.
 #[test]
 fn a_ceiling_counts_once_it_is_durable_though_a_higher_one_is_on_its_way() {
     let (mut acceptor, _) = node(0, Restored::default(), 3);
@@ -471,8 +471,8 @@ fn a_ceiling_counts_once_it_is_durable_though_a_higher_one_is_on_its_way() {
     assert!(higher.open(first).is_err());
 }
 
-/// A key whose round was never begun, as its shard file could not be opened, was remembered for good: its open record
-/// was never asked about again, and under steady load none of its clients was served any more.
+/// Regression: a key whose round never began, because its shard file could not be opened, stayed queued for ever. Its
+/// open record was never settled, and under steady load none of its clients was served any more.
 #[test]
 fn a_round_that_could_not_begin_is_begun_again() {
     let (_, mut proposer) = node(0, Restored::default(), 3);
@@ -493,8 +493,8 @@ fn a_round_that_could_not_begin_is_begun_again() {
     assert_eq!(proposer.take_actions(), [Action::Start(address())]);
 }
 
-/// Two writes folded into one round had one version: the first writer's "if still mine" then overwrote the second's
-/// value unseen.
+/// Regression: two writes folded into one round had the same version. The first writer's conditional write then
+/// overwrote the second's value unseen.
 #[test]
 fn a_write_that_another_overwrote_in_the_same_round_has_a_version_of_its_own() {
     let mut world = World::new(3);
@@ -516,8 +516,8 @@ fn a_write_that_another_overwrote_in_the_same_round_has_a_version_of_its_own() {
     assert_eq!(outcome.after.as_ref(), Some(&second));
 }
 
-/// What a round had prepared by one epoch's quorum and not yet sent off went out in the next one's name. Two changes later
-/// nothing of what was chosen since would be known to it.
+/// Regression: a request that was prepared with one epoch's quorum but not yet sent went out under the next epoch. Two
+/// changes later, it could have missed everything chosen since.
 #[test]
 fn nothing_that_was_to_be_asked_before_a_change_of_voters_is_asked_after_it() {
     let (_, mut proposer) = node(0, Restored::default(), 3);
@@ -542,8 +542,8 @@ fn nothing_that_was_to_be_asked_before_a_change_of_voters_is_asked_after_it() {
     );
 }
 
-/// Replicas that had to open a shard's file took longer than the proposer waited. It asked them anew under another ballot each
-/// time, so that no answer was ever one to the last question.
+/// Regression: replicas that had to open a shard's file took longer than the proposer waited. It retried under a new ballot
+/// each time, so no answer ever matched the latest request.
 #[test]
 fn an_answer_that_comes_late_counts() {
     let (_, mut proposer) = node(0, Restored::default(), 3);
@@ -559,8 +559,8 @@ fn an_answer_that_comes_late_counts() {
     assert!(matches!(&actions[..], [Action::Ask { message, .. }] if matches!(message.body, Body::Accept { .. })));
 }
 
-/// A transaction that had asked nobody for a vote when too few were in reach was told that none had answered "in time", with those
-/// in reach that were back by then.
+/// Regression: a transaction that lost its quorum before asking for votes was told that no replica had answered "in time". The
+/// message counted the replicas that were back by then as reachable.
 #[test]
 fn a_transaction_without_a_quorum_is_told_what_was_missing_when_it_was() {
     let (_, mut proposer) = node(0, Restored::default(), 3);
@@ -594,8 +594,8 @@ fn a_raised_floor_is_a_promise_for_every_key() {
     }
 }
 
-/// A vote that stayed on a node which replicated its shard no more would be there when it does again, above what the others
-/// chose meanwhile.
+/// A vote that stayed on a node after it stopped replicating the shard would still be there if the node became a replica
+/// again, and might outrank what the others chose meanwhile.
 #[test]
 fn votes_that_count_no_more_are_gone_for_good_and_what_is_chosen_stays() {
     let (mut acceptor, _) = node(0, Restored::default(), 3);
@@ -617,8 +617,8 @@ fn votes_that_count_no_more_are_gone_for_good_and_what_is_chosen_stays() {
     assert_eq!(acceptor.pending(), 1);
 }
 
-/// A replica that came into reach while a round ran was taken for one that might still answer, though nobody had asked it.
-/// After a refusal the round waited for that answer until its client gave up.
+/// Regression: a replica that became reachable during a round was expected to answer, though it was never asked. After a
+/// refusal, the round waited for that answer until its client gave up.
 #[test]
 fn a_round_does_not_wait_for_a_replica_that_was_not_asked() {
     for again in [false, true] {
@@ -638,8 +638,8 @@ fn a_round_does_not_wait_for_a_replica_that_was_not_asked() {
     }
 }
 
-/// Clocks were set on all nodes of a running cluster. A write was refused at once, though the replicas agreed on the time again a
-/// moment later.
+/// Regression: when clocks were set on all nodes of a running cluster, a write was refused at once, though the replicas agreed on
+/// the time again a moment later.
 #[test]
 fn a_number_is_refused_as_ahead_only_after_several_tries() {
     let (_, mut proposer) = node(0, Restored::default(), 3);
@@ -672,7 +672,7 @@ fn a_number_is_refused_as_ahead_only_after_several_tries() {
     assert!(refused > 5 && refused < 20, "{refused} tries");
 }
 
-/// With one replica paused, a read of a hot key waited for that one after each refusal, and never counted as lost.
+/// Regression: with one replica paused, a read of a hot key waited for that replica after each refusal, and never counted as lost.
 #[test]
 fn a_round_is_lost_if_a_majority_has_answered_and_not_if_one_has() {
     for (has_second_answer, is_returned) in [(true, true), (false, false)] {

@@ -1,5 +1,5 @@
-//! The voters in the worlds of these tests, and what a change of that waits for, by the recipe of docs/protocol.md (*Epochs*). That a
-//! configuration is chosen is taken as read.
+//! The voters in the test worlds, and the condition for finishing a change of voters, as in docs/protocol.md (*Epochs*). Choosing the
+//! configuration itself is not modelled.
 
 use crate::cluster::membership::Quorums;
 
@@ -21,7 +21,7 @@ fn majority_of(bits: u8) -> Quorums {
 }
 
 impl Voters {
-    /// The first so many nodes, in the first epoch.
+    /// The first epoch, whose voters are the first nodes, this many of them.
     pub(in crate::replication::register) fn first(count: usize) -> Self {
         let voters = (1 << count) - 1;
         Self { epoch: 1, old: voters, new: voters }
@@ -44,8 +44,8 @@ impl Voters {
         if self.is_joint() { majority_of(self.old).and(majority_of(self.new)) } else { majority_of(self.new) }
     }
 
-    /// Whether each of a majority of the new voters has compared its rows with a majority of the old, whichever. `compared` says with
-    /// whom each has, as bits.
+    /// Whether each of a majority of the new voters has compared its rows with some majority of the old ones. `compared` has, for
+    /// each node, the nodes that it has compared with, as bits.
     pub(in crate::replication::register) fn is_level(self, compared: &[u8]) -> bool {
         let (of_old, of_new) = (majority_of(self.old), majority_of(self.new));
         of_new.is_met(|new| of_old.is_met(|old| compared[new] & 1 << old != 0))

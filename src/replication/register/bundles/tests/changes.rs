@@ -1,5 +1,5 @@
-//! Changes of voters in these worlds, one after the other: a joint epoch, in which new voters compare their rows with old ones as the
-//! program does it (`quorum/voters/scan.rs`), and the epoch after it. Rows are copied a few at a time, with anything in between.
+//! Changes of voters in the test worlds, one after the other. Each is a joint epoch, in which new voters compare their rows with old ones
+//! as `quorum/voters/scan.rs` does, and then the next epoch. Rows are copied a few at a time, and anything may happen in between.
 
 use super::world::{Fault, World, address, shard};
 use crate::replication::register::tests::{Voters, nodes};
@@ -25,12 +25,12 @@ pub(super) struct Changing {
 struct Copying {
     from: usize,
     to: usize,
-    /// For the joint epoch.
+    /// Whether this is the comparison of a joint epoch.
     is_scan: bool,
     left: Vec<Key>,
-    /// That of the other node in the beginning.
+    /// The other node's GC floor when the copy began.
     floor: Ballot,
-    /// What the other node deleted and forgot; none until all rows are fetched.
+    /// The keys that the other node has deleted and garbage-collected. `None` until all rows are fetched.
     forgotten: Option<Vec<Key>>,
 }
 
@@ -41,7 +41,7 @@ impl Changing {
 }
 
 impl World {
-    /// The register of the configuration takes a write only where its voters go by the epoch that it follows.
+    /// Publishes the next epoch. The configuration's register accepts that write only if its voters have installed the previous epoch.
     fn publish(&mut self, next: u8) {
         let latest = self.changing.voters;
         if latest.quorums().is_met(|n| self.nodes[n].voters == latest) {
@@ -69,7 +69,7 @@ impl World {
         }
     }
 
-    /// Takes note of the votes that are open, and lets them go where others vote now.
+    /// Notes the node's open votes, and drops them if the node no longer votes.
     pub(super) fn begin_epoch(&mut self, n: usize) {
         let node = &mut self.nodes[n];
         let voters = node.voters;
@@ -93,7 +93,7 @@ impl World {
         node.inherited.iter().all(|(key, open)| node.table.get(key).ballot() >= *open)
     }
 
-    /// The next thing that the change waits for; `at` says which of several.
+    /// Takes the next step that the change waits for. `at` selects one if there are several.
     pub(super) fn go_on_changing(&mut self, at: usize) {
         let Changing { voters, compared, copying } = &self.changing;
         let voters = *voters;
@@ -184,7 +184,7 @@ impl World {
         mine.iter().filter(is_deleted).map(|(key, _)| key.clone()).collect()
     }
 
-    /// False where votes up to the floor are open still.
+    /// Returns false if votes up to the floor are still open.
     fn adopt_floor(&mut self, n: usize, floor: Ballot, forgotten: &[Key]) -> bool {
         self.nodes[n].acceptor.refuse_upto(&shard(), floor);
         self.pump(n);

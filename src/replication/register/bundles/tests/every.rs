@@ -1,6 +1,6 @@
-//! Every order of every event in small worlds: three nodes, two or three keys, and a few clients who ask for one thing each. Messages
-//! arrive in any order, late or never; nodes lose patience, and crash. After each answer there must be an order of all that was asked,
-//! in keeping with which answers came before which requests, that explains every answer.
+//! An exhaustive model check of transactions in small worlds: three nodes, two or three keys, and a few clients with one request each.
+//! Messages arrive in any order, late or never, and nodes time out and crash. After each answer, the history must be linearizable:
+//! some order of all requests must respect real time and explain every answer.
 
 use std::collections::{BTreeMap, HashSet};
 use std::hash::Hash;
@@ -14,7 +14,7 @@ use crate::store::transaction::{Before, Transaction};
 use crate::store::update::{Change, Op, Outcome, Row, Update};
 use crate::types::{Ballot, Key};
 
-/// Longer than every back-off and every step's patience, shorter than a client's.
+/// Longer than every back-off and every step's timeout, and shorter than a client's timeout.
 const TICK: Duration = Duration::from_secs(60);
 const PATIENCE: Duration = Duration::from_secs(1_000_000);
 const HOUR_NANOS: i64 = 3_600_000_000_000;
@@ -34,7 +34,7 @@ struct Budget {
     ticks: u8,
     /// Of the first node.
     crashes: u8,
-    /// Those after which its disk is ahead of time, and the third node settles what lies on it.
+    /// Crashes after which that node's disk is ahead of the clock, and the third node settles its open bundles.
     crashes_ahead: u8,
     /// Messages that overtake others on their way between two nodes.
     overtaking: u8,
@@ -47,7 +47,7 @@ struct Scenario {
     clients: Vec<(usize, Wish)>,
     budget: Budget,
     fault: Option<Fault>,
-    /// Where rounds may not, the third node hears nothing: there are more rounds, and too many orders of them otherwise.
+    /// Whether rounds may widen. If not, the third node receives nothing, since the extra rounds would have too many orders otherwise.
     may_widen: bool,
     on_loss: OnLoss,
 }
@@ -109,7 +109,7 @@ impl State {
         steps
     }
 
-    /// How many messages are before this one on the same way.
+    /// How many messages are ahead of this one between the same two nodes.
     fn place(&self, at: usize) -> usize {
         let network = &self.world.network;
         network[..at].iter().filter(|other| (other.from, other.to) == (network[at].from, network[at].to)).count()
@@ -151,7 +151,7 @@ impl State {
         if is_explained { Ok(next) } else { Err(format!("no order explains {:?}", next.calls)) }
     }
 
-    /// Those that nobody waits for any more: they change nothing, and each would double the states.
+    /// Drops the messages that no node waits for any more. They change nothing, and each would double the number of states.
     fn forget_dead_messages(&mut self) {
         let Self { world: World { nodes, network, .. }, .. } = self;
         network.retain(|Packet { from, to, said, .. }| {
@@ -257,7 +257,7 @@ fn is_same(told: &Outcome, outcome: &Outcome) -> bool {
     told.verdict == outcome.verdict && value(&told.before) == value(&outcome.before)
 }
 
-/// Looks at every state, each once, `states_max` at most; returns how many there are, and whether that is all.
+/// Visits every state once, up to `states_max`. Returns their number, and whether the search was complete.
 fn explore(scenario: &Scenario, states_max: usize) -> Result<(usize, bool), String> {
     let first = State::new(scenario);
     let mut visited = HashSet::from([first.fingerprint()]);
@@ -355,7 +355,7 @@ fn small_worlds_of_transactions_hold_in_every_state_too() {
     hold(|index| index % 2 == 1);
 }
 
-/// A check that finds nothing wrong has to find what is. The other faults need longer stories: the random world finds them.
+/// Shows that the check can find violations. The other faults need longer histories, which the random world covers.
 #[test]
 fn what_is_left_out_of_the_rule_is_noticed_in_small_worlds() {
     for (fault, name) in [(Fault::Overlooked, "beside a single write"), (Fault::Halved, "a snapshot meanwhile")] {

@@ -1,6 +1,6 @@
-//! Forgetting deletions in these worlds (rule 10), as `quorum/garbage/collect.rs` does it: every replica refuses old ballots and
-//! settles, their old rows are compared, and each raises its floor. Anything may happen between two of these steps, and any of them may
-//! turn out to be the last.
+//! Garbage collection of tombstones in the test worlds (rule 10), as `quorum/garbage/collect.rs` does it: every replica refuses old
+//! ballots and settles, their old rows are compared, and each raises its floor. Anything may happen between two steps, and the
+//! collection may stop after any of them.
 
 use super::world::{Fault, World, shard};
 use crate::replication::collection::{Agreement, LOOKS_MAX};
@@ -25,14 +25,14 @@ pub(super) struct Collecting {
 enum Next {
     /// This replica refuses what is old.
     Refuse(usize),
-    /// The replica after these is looked at.
+    /// The digests collected so far. The next replica's is read next.
     Look(Vec<Digest>),
     /// This one raises its floor.
     Raise(usize),
 }
 
 impl World {
-    /// A node sets out to forget deletions that are older than this, in nanoseconds.
+    /// A node starts to collect the tombstones that are older than this, in nanoseconds.
     pub(super) fn forget_deletions(&mut self, age: i64) {
         let voters = self.changing.voters;
         if self.collecting.is_some() || voters.is_joint() {
@@ -50,7 +50,7 @@ impl World {
         });
     }
 
-    /// The next step of that.
+    /// Takes the next step of the collection.
     pub(super) fn go_on_forgetting(&mut self) {
         let Some(mut collecting) = self.collecting.take() else { return };
         if self.take_step(&mut collecting) {
@@ -58,7 +58,7 @@ impl World {
         }
     }
 
-    /// False where it is over.
+    /// Returns false if the collection is over.
     fn take_step(&mut self, collecting: &mut Collecting) -> bool {
         let Collecting { floor, epoch, above, .. } = *collecting;
         let count = collecting.replicas.len();
@@ -114,7 +114,7 @@ impl World {
         self.nodes[n].voters.epoch == epoch && self.nodes[n].acceptor.is_settled(&shard(), floor)
     }
 
-    /// What a shard does in one transaction; its file is on the disk then.
+    /// Raises the floor and drops tombstones, as a shard does in one synced transaction.
     pub(super) fn raise_floor(&mut self, n: usize, floor: Ballot, forgotten: &[crate::types::Key]) {
         let node = &mut self.nodes[n];
         node.table.raise(floor, forgotten);

@@ -1,11 +1,14 @@
-//! Rounds over several keys, beside rounds of one, under every order, loss, duplication and crash that a seed draws. Transfers
-//! move thousands between accounts and count themselves in the same step; single writes add ones. So a half of a transfer, one
-//! made twice, and one that was acknowledged and is gone all show in the sums. Two further keys are each written where the other is
-//! absent: one of them stays so, unless a client goes by what is no more. And two are counted up by clients who wait for the first
-//! before they ask for the second: nobody may see that the other way round.
+//! Randomized tests of transactions beside single-key rounds. A seed decides the order, loss and duplication of messages, and the
+//! crashes. The workload makes errors visible in three ways:
 //!
-//! In the wider world voters change, and deletions are forgotten. There the two further keys are deleted again and again, and each
-//! transfer leaves a note, which others write over on one node alone.
+//! - Transfers move thousands between accounts and increment a counter in the same transaction, while single writes add ones. So a
+//!   partial, duplicated or lost transfer shows in the sums.
+//! - Two keys, the *sides*, are each written only if the other is absent. One of them stays absent, unless a client acts on stale state.
+//! - Two keys, the *steps*, are incremented by clients that wait for the first before they request the second. No reader may see
+//!   the second ahead of the first.
+//!
+//! In the *wider* world, voters also change and tombstones are garbage-collected. There the sides are deleted again and again, and
+//! each transfer writes a *note*, which other clients overwrite with local writes.
 
 mod changes;
 mod every;
@@ -40,7 +43,7 @@ const MOVED: i64 = 1_000;
 const SIDES: [&str; 2] = ["x", "y"];
 /// The second never exceeds the first.
 const STEPS: [&str; 2] = ["p", "q"];
-/// What the last transfer left, or a client that wrote it on one node alone.
+/// The note that the last transfer or local write left.
 const NOTE: &str = "z";
 const PATIENCE: Duration = Duration::from_secs(3);
 /// How far clocks are apart, in nanoseconds.
@@ -67,7 +70,7 @@ enum Asked {
     Other,
 }
 
-/// The clients, and what they hold against each other.
+/// The clients, and the state that their answers are checked against.
 struct Bank {
     world: World,
     asked: HashMap<OpId, (Asked, Known)>,
@@ -78,7 +81,7 @@ struct Bank {
     note: Ballot,
 }
 
-/// What a note says that a node wrote alone: its version, which it keeps.
+/// The value of a note from a local write: its own version, which it keeps.
 fn local_note(upd: Ballot) -> Value {
     Value::from(format!("local {}", upd.0).into_bytes())
 }
@@ -115,7 +118,7 @@ impl Bank {
         self.transact(n, Asked::Transfer, Transaction { then, ..Transaction::default() });
     }
 
-    /// Writes one side where the other is absent.
+    /// Writes one side if the other is absent.
     fn take(&mut self, n: usize, side: usize) {
         self.transact(n, Asked::Other, takes(SIDES[side], SIDES[1 - side]));
     }
@@ -142,7 +145,7 @@ impl Bank {
         self.transact(n, if step == 0 { Asked::Step } else { Asked::Other }, adds_to(&[STEPS[step]]));
     }
 
-    /// Reads everything; `as_writer` in a transaction that would write if something held that never does.
+    /// Reads all keys. With `as_writer`, it does so in a transaction that would write under a condition that never holds.
     fn snapshot(&mut self, n: usize, as_writer: bool) {
         let names = ACCOUNTS.iter().chain([&COUNT]).chain(&STEPS).chain(&SIDES).chain([&NOTE]);
         let names = names.take(if self.is_wide() { usize::MAX } else { ACCOUNTS.len() + 1 + STEPS.len() });
@@ -172,7 +175,7 @@ impl Bank {
         }
     }
 
-    /// Takes in what clients were told since.
+    /// Processes the answers that clients got since the last call.
     fn hear(&mut self) {
         for (id, answer) in std::mem::take(&mut self.world.answers) {
             // A client that deletes a side waits for nothing.
@@ -198,7 +201,7 @@ impl Bank {
         assert!(transfers >= known.transfers, "{transfers} transfers seen, {} acknowledged before", known.transfers);
     }
 
-    /// A client was told of everything.
+    /// Checks a snapshot of all keys that a client got.
     fn hold(&mut self, known: Known, transacted: &Transacted) {
         let (accounts, rest) = transacted.outcomes.split_at(ACCOUNTS.len());
         self.hold_count(known, &rest[0]);
@@ -292,7 +295,7 @@ enum Event {
     Crash(usize),
     Tick(u64),
     Tidy,
-    /// This node hears nothing, while the others say to each other what they have to say.
+    /// This node receives nothing, while the others deliver all their messages to each other.
     Without(usize),
     /// Deletes one side or both.
     Leave(usize, usize),
@@ -303,7 +306,7 @@ enum Event {
     Begin(usize),
     GoOnChanging(usize),
     Repair(usize, usize),
-    /// Deletions older than so many milliseconds are to be forgotten.
+    /// Collect the tombstones that are older than this many milliseconds.
     Forget(i64),
     GoOnForgetting,
 }
@@ -397,8 +400,9 @@ fn heal_and_check(mut bank: Bank, nodes: usize) {
     bank.check();
 }
 
-/// Two replicas promised the same round at different moments, and what they held was taken for one. A client had written one key and
-/// then another, in a round with a lower number as that node's clock was behind. A client that read both was told of the second alone.
+/// Regression: two replicas promised the same round at different moments, and their answers were taken for one snapshot. A client had
+/// written one key and then another, the second at a lower ballot because that node's clock was behind. A client that read both saw
+/// only the second write.
 #[test]
 fn what_was_promised_at_different_moments_is_no_snapshot() {
     let mut bank = Bank::new(VOTERS, None);
@@ -423,8 +427,8 @@ fn what_was_promised_at_different_moments_is_no_snapshot() {
     assert!(bank.asked.is_empty(), "everybody was answered");
 }
 
-/// A read took one replica's word that a key was absent, which had missed it, together with that of another, which had deleted and
-/// forgotten it since. Other keys may have changed between the two.
+/// Regression: a read combined two reports that a key was absent, from one replica that had missed the key and one that had
+/// deleted and garbage-collected it since. Other keys may have changed between the two.
 #[test]
 fn absence_as_of_two_floors_is_of_no_one_moment() {
     let agree = |floors: [i64; 2]| {
@@ -434,8 +438,8 @@ fn absence_as_of_two_floors_is_of_no_one_moment() {
     assert!(agree([5, 5]) && !agree([0, 5]));
 }
 
-/// What rule 9 does not promise: a node that is no replica holds up no floor, and what it wrote alone before that is taken for
-/// something deleted since, though nobody else ever wrote the key.
+/// A limit of rule 9: a node that is not a replica does not hold back the GC floor. Its local write from before the floor is
+/// taken for deleted since, though no other node ever wrote the key.
 #[test]
 fn a_local_write_of_an_observer_may_come_too_late() {
     let mut bank = Bank::new(NODES, None);
@@ -459,9 +463,9 @@ fn a_local_write_of_an_observer_may_come_too_late() {
     assert!(table.floor > written && table.get(&key(NOTE)).row.is_none());
 }
 
-/// A node had accepted a transaction that no majority did. It was no replica while the others forgot deletions, and came back: then
-/// there was no newer row to tell it that the transaction is over. Its rounds to settle that never ended, and as long as they ran it
-/// adopted no floor.
+/// Regression: a node had accepted a transaction that no majority did. It was not a replica while the others collected tombstones,
+/// and then came back. No newer row was left to show that the transaction was over. Its rounds to settle it never ended, and while
+/// they ran it adopted no floor.
 #[test]
 fn what_lies_below_a_forgotten_deletion_is_written_over() {
     let (keys, ballot) = ([key("a")], Ballot(5));
@@ -479,9 +483,9 @@ fn what_lies_below_a_forgotten_deletion_is_written_over() {
     assert!(!is_certain(vec![(bundle, false)]), "nobody is told where nothing is written");
 }
 
-/// A node had accepted a transaction that nobody else did, and missed what was written over it. A proposer that wrote the key next, and needed that
-/// node's vote, was refused as something lay there. So it asked for the end of that, found the newer row, and told nobody, as others had
-/// it already. Then it was refused again.
+/// Regression: a node had accepted a transaction that no other node did, and missed the write that superseded it. The next proposer for the
+/// key needed that node's vote, and was refused because of the intent. It tried to settle the bundle, found the newer row, and announced
+/// nothing, since other replicas had it already. Then it was refused again.
 #[test]
 fn who_still_has_what_was_written_over_is_told() {
     let mut bank = Bank::new(VOTERS, None);
@@ -506,7 +510,7 @@ fn adds_to(names: &[&str]) -> Transaction {
     Transaction { then: names.iter().map(|name| (key(name), Change::Add(1))).collect(), ..Transaction::default() }
 }
 
-/// Writes one key where the other is absent.
+/// Writes one key if the other is absent.
 fn takes(name: &str, other: &str) -> Transaction {
     Transaction { when: vec![(key(other), Condition::Absent)], ..adds_to(&[name]) }
 }
@@ -548,10 +552,10 @@ proptest! {
     }
 }
 
-/// One with which every fault shows early: with others it takes up to some thousand worlds.
+/// A seed with which every fault shows early. Others take up to a few thousand worlds.
 const SEED: u8 = 5;
 
-/// Tries one world after the other until something is wrong; panics where nothing is.
+/// Tries one world after the other until something is wrong; panics if nothing is.
 fn must_notice(nodes: usize, event: impl Strategy<Value = Event>, fault: Fault) {
     let config =
         ProptestConfig { cases: 8_000, max_shrink_iters: 0, failure_persistence: None, ..ProptestConfig::default() };
@@ -566,7 +570,7 @@ fn must_notice(nodes: usize, event: impl Strategy<Value = Event>, fault: Fault) 
     println!("{fault:?}, in world {}: {why}", worlds.get());
 }
 
-/// A check that finds nothing wrong has to find what is.
+/// Shows that the check can find violations.
 #[test]
 #[ignore = "long"]
 fn what_is_left_out_of_the_rule_is_noticed() {

@@ -1,4 +1,4 @@
-//! Writes that need one node alone (rule 9) in these worlds: accepted, and handed on, as `quorum/core/requests/outbox.rs` does it.
+//! Local writes (rule 9) in the test worlds: accepted and later proposed, as `quorum/core/requests/outbox.rs` does it.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use crate::types::{Ballot, Key};
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl World {
-    /// A client of node `n` writes there alone what `op` makes of the write's version.
+    /// A client of node `n` makes a local write. `op` builds it from the write's version.
     pub(super) fn write_locally(&mut self, n: usize, key: &Key, op: impl FnOnce(Ballot) -> Op) {
         let (now, stored, address) = (self.now(n), self.stored(n, key), address(key));
         let node = &mut self.nodes[n];
@@ -23,7 +23,7 @@ impl World {
         self.pump(n);
     }
 
-    /// It is on the disk.
+    /// The local write has reached the disk.
     pub(super) fn on_accepted(&mut self, n: usize, key: Key, upd: Ballot) {
         self.nodes[n].outbox.on_durable(&address(&key), upd);
         self.accepted.push((key, upd));
@@ -44,7 +44,7 @@ impl World {
         }
     }
 
-    /// True where it was a proposal out of an outbox: those are named by their versions, far above all others.
+    /// Whether the decision is for a proposal from an outbox. The ids of those are their versions, far above all other ids.
     pub(super) fn drained(&mut self, n: usize, id: OpId, decision: &Decision) -> bool {
         let is_drained = id.0 >= WALL as u64;
         if is_drained {

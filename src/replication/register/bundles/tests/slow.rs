@@ -1,4 +1,4 @@
-//! Three nodes whose clients want the same keys all the time, on links with a delay.
+//! Tests of contention: three nodes whose clients keep writing the same keys, over links with a delay.
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -68,7 +68,8 @@ fn contended_transactions_get_through_however_long_a_step_takes() {
     }
 }
 
-/// Where a step took longer than a back-off, nodes completed the same bundle again and again, until no lineage told of earlier tries.
+/// Regression: if a step took longer than a back-off, nodes completed the same bundle again and again, until no lineage showed
+/// earlier tries.
 #[test]
 fn no_write_ends_as_unknown_or_outlasts_the_default_timeout_while_all_is_healthy() {
     for (delay, jitter) in [(1, 0), (1, 2), (2, 0), (2, 4), (3, 0), (5, 0)] {
@@ -80,7 +81,7 @@ fn no_write_ends_as_unknown_or_outlasts_the_default_timeout_while_all_is_healthy
     }
 }
 
-/// Another node completed the bundle, and wrote more records than a lineage holds before the first one asked again.
+/// Regression: another node completed the bundle, and wrote more records than a lineage holds before the first node retried.
 #[test]
 fn a_transaction_that_was_completed_by_a_busy_node_learns_of_that() {
     let mut world = with_bundle_on(&[1, 2], &["a", "b"]);
@@ -96,7 +97,7 @@ fn a_transaction_that_was_completed_by_a_busy_node_learns_of_that() {
     assert_eq!((world.answers.len(), world.unknown_fates), (21, 0));
 }
 
-/// It was told `NOQUORUM`, with "3 of 3 in reach" as the reason.
+/// Regression: such a write was answered `NOQUORUM`, with "3 of 3 in reach" as the reason.
 #[test]
 fn a_write_that_has_lost_until_its_time_is_over_is_told_that_its_keys_are_busy() {
     for is_transaction in [true, false] {
@@ -117,7 +118,7 @@ fn a_write_that_has_lost_until_its_time_is_over_is_told_that_its_keys_are_busy()
     }
 }
 
-/// Two nodes took their commands back from a dead home. The one that lost at the other waited a whole step for the dead one.
+/// Regression: two nodes took their commands back from a dead home. The one that the other refused waited a whole step for the dead node.
 #[test]
 fn a_round_that_has_lost_at_one_replica_does_not_wait_long_for_a_dead_one() {
     for is_transaction in [true, false] {
@@ -140,7 +141,7 @@ fn a_round_that_has_lost_at_one_replica_does_not_wait_long_for_a_dead_one() {
     }
 }
 
-/// A world in which a transaction of the first node lies on these nodes, and goes no further.
+/// A world in which these nodes have accepted a transaction of the first node, which goes no further.
 fn with_bundle_on(nodes: &[usize], names: &[&str]) -> World {
     let mut world = World::new(VOTERS, None);
     world.transact(0, adds_to(names), TIMEOUT);

@@ -1,4 +1,4 @@
-//! What the shard file of a node holds in these worlds.
+//! The content of a node's shard file in the test worlds.
 
 use std::collections::BTreeMap;
 
@@ -29,7 +29,7 @@ impl Table {
         }
     }
 
-    /// The digest of what is live of versions up to `upto`, and of deletions above `above` and up to there.
+    /// The digest of the live rows with versions up to `upto`, and of the tombstones above `above` and up to the same bound.
     pub(super) fn digest_of_old(&self, above: Ballot, upto: Ballot) -> Digest {
         let mut digest = Digest::new(above);
         for (key, row) in self.rows.iter().filter(|(_, row)| row.upd <= upto) {
@@ -38,7 +38,7 @@ impl Table {
         digest
     }
 
-    /// Forgets the deletions up to there, and these rows where they are not newer.
+    /// Raises the floor. Drops the tombstones up to it, and these rows unless they are newer.
     pub(super) fn raise(&mut self, floor: Ballot, forgotten: &[Key]) {
         if floor > self.floor {
             self.floor = floor;

@@ -1,10 +1,11 @@
-//! Rounds that meet more keys than one Prepare may have, scaled down: here no round may widen at all.
+//! Tests of rounds that find bundles with more keys than one Prepare may have. They are scaled down: here no round may
+//! *widen*, that is, add any key to its Prepare. Such a round has to yield to one that settles the blocking bundle.
 
 use super::world::{Packet, Said};
 use super::*;
 
 impl World {
-    /// Until a node's next crash.
+    /// Forbids widening on each node, until that node's next crash.
     pub(super) fn forbid_widening(&mut self) {
         for node in &mut self.nodes {
             node.proposer.transactions.width_max = Some(0);
@@ -16,8 +17,7 @@ impl World {
         self.accept_alone_and_crash(n);
     }
 
-    /// Has node `n` accept the transaction that it has begun, which no other hears of, and restart: no proposer is left that asks for
-    /// more votes.
+    /// Makes node `n` alone accept the transaction that it has begun, and then restart. No proposer is left to ask for more votes.
     pub(super) fn accept_alone_and_crash(&mut self, n: usize) {
         let is_vote =
             |packet: &Packet| matches!(&packet.said, Said::Several(BundleMessage { body: BundleBody::Accept(_), .. }));
@@ -30,7 +30,7 @@ impl World {
     }
 }
 
-/// Such a round backed off until its time was over, and kept its node from settling what was in its way.
+/// Regression: such a round backed off until its deadline, and kept its node from settling the bundle that blocked it.
 #[test]
 fn a_round_that_cannot_widen_has_the_bundle_settled_first() {
     let mut world = World::new(VOTERS, None);
@@ -47,7 +47,7 @@ fn a_round_that_cannot_widen_has_the_bundle_settled_first() {
     assert_eq!(values, ["1", "2", "1"].map(|value| Op::Put(value.into())));
 }
 
-/// The round hears the one replica that has the bundle. The round that it steps aside for hears the other two.
+/// The round hears from the one replica that has the bundle. The round that it yields to hears from the other two.
 #[test]
 fn a_round_steps_aside_once_for_a_bundle_that_a_majority_never_saw() {
     let mut world = World::new(VOTERS, None);
@@ -62,7 +62,7 @@ fn a_round_steps_aside_once_for_a_bundle_that_a_majority_never_saw() {
     assert_eq!(world.stored(2, &key("b")).row.unwrap().op, Op::Del, "it never took effect");
 }
 
-/// Each of two overlapping bundles lies on one replica, which no Prepare of all that bundle's keys reaches.
+/// Two overlapping bundles are each accepted by one replica, which never receives a Prepare of all that bundle's keys.
 #[test]
 fn rounds_do_not_step_aside_for_each_other_without_end() {
     let mut world = World::new(VOTERS, None);

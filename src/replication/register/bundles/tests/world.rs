@@ -1,4 +1,5 @@
-//! Three nodes that run the register's own code, their disks, and the network between them. The test says what happens next.
+//! The test world for transactions: nodes that run the register's own code, their disks, and the network between them. The
+//! test decides what happens next.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -23,7 +24,7 @@ pub(super) const VOTERS: usize = 3;
 /// When the world begins.
 pub(super) const WALL: i64 = 1 << 40;
 const STEP: Duration = Duration::from_millis(1);
-/// Names what a node asks on its own account.
+/// The id of a node's own settling requests.
 const SETTLING: OpId = OpId(0);
 
 pub(super) fn key(name: &str) -> Key {
@@ -76,11 +77,11 @@ pub(super) struct Node {
     pub(super) acceptor: Acceptor,
     pub(super) proposer: Proposer,
     pub(super) table: Table,
-    /// What of that no crash takes; the journal has the rest.
+    /// The part of the table that survives a crash. The journal has the rest.
     pub(super) synced: Table,
     pub(super) disk: Disk<Effect>,
     pub(super) outbox: Outbox,
-    /// Those it goes by.
+    /// The voters of the epoch that this node has installed.
     pub(super) voters: Voters,
     /// What it had voted for when it installed a joint epoch.
     pub(super) inherited: BTreeMap<Key, Ballot>,
@@ -95,12 +96,12 @@ fn cores(slot: usize, nodes: usize, voters: Voters, restored: Restored) -> (Acce
     (Acceptor::new(AcceptorConfig::default(), restored), proposer)
 }
 
-/// A part of a rule that is left out, to see whether anybody notices.
+/// An injected fault: a part of a rule is left out, to see whether the checks notice.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Fault {
-    /// Its proposer's own node alone notes that a bundle is chosen, before its records become rows.
+    /// Only the proposer's own node notes that a bundle is chosen, before its records become rows.
     OneNotes,
-    /// A round of one key does not see what lies on it.
+    /// A single-key round ignores the key's write intent.
     Overlooked,
     /// An acceptor takes a part of a bundle for all of it.
     Halved,
@@ -131,9 +132,9 @@ pub(super) struct World {
     pub(super) now: Now,
     /// By how much each node's clock is ahead of that of the one before, in nanoseconds.
     pub(super) apart: i64,
-    /// Since the test took them.
+    /// The answers since the test last took them.
     pub(super) answers: Vec<(OpId, Answer)>,
-    /// How often a client was told that nobody knows what became of its write.
+    /// How often a client was told that the outcome of its write is unknown.
     pub(super) unknown_fates: u64,
     /// The requests that were told that nothing was written, as they had lost to others.
     pub(super) told_busy: Vec<OpId>,
@@ -141,7 +142,7 @@ pub(super) struct World {
     pub(super) next_op: u64,
     /// The latest voters, and how far a change of them is.
     pub(super) changing: Changing,
-    /// The node that has deletions forgotten.
+    /// The garbage collection in progress.
     pub(super) collecting: Option<Collecting>,
     /// The latest record of each key that some node knows to be chosen.
     pub(super) latest: BTreeMap<Key, Record>,
@@ -151,7 +152,7 @@ pub(super) struct World {
 }
 
 impl World {
-    /// So many nodes, of which the first vote.
+    /// A world of this many nodes, of which the first are voters.
     pub(super) fn new(nodes: usize, fault: Option<Fault>) -> Self {
         let voters = Voters::first(VOTERS);
         let node = |slot| {
@@ -337,7 +338,7 @@ impl World {
 
     fn effect(&mut self, n: usize, effect: Effect) {
         match effect {
-            // What was asked or answered in an epoch that is over here.
+            // Drop requests and answers of an epoch that is over on this node.
             Effect::Send(packet) if packet.said.is_of_epoch() && packet.epoch != self.nodes[n].voters.epoch => {}
             Effect::Send(packet) => self.network.push(packet),
             Effect::Accepted(key, upd) => self.on_accepted(n, key, upd),
@@ -376,7 +377,7 @@ impl World {
         self.pump(n);
     }
 
-    /// Has every disk write at once, and every node hear itself.
+    /// Syncs every disk at once, and delivers every node's messages to itself.
     pub(super) fn settle(&mut self) {
         loop {
             while let Some(n) = self.nodes.iter().position(|node| !node.disk.is_idle()) {
@@ -508,12 +509,12 @@ impl World {
         self.seal(to, reply);
     }
 
-    /// SIGKILL: memory and what was not synced are gone; the clients of the node never hear.
+    /// SIGKILL: memory and unsynced writes are gone, and the node's clients never get an answer.
     pub(super) fn crash(&mut self, n: usize) {
         self.crash_ahead(n, 0);
     }
 
-    /// The same, and its disk is so many nanoseconds ahead of time afterwards.
+    /// The same, and afterwards the node's disk is this many nanoseconds ahead of the clock.
     pub(super) fn crash_ahead(&mut self, n: usize, ahead: i64) {
         let (nodes, node) = (self.nodes.len(), &mut self.nodes[n]);
         let Recovered { mut restored, chosen, outbox, .. } = node.disk.crash();
@@ -544,7 +545,7 @@ impl World {
         }
     }
 
-    /// Has what lies on keys brought to its end, as a node does with what is stale.
+    /// Settles open bundles, as a node does with stale ones.
     pub(super) fn tidy(&mut self) {
         for n in 0..self.nodes.len() {
             let (now, node) = (self.now(n), &mut self.nodes[n]);
@@ -559,7 +560,7 @@ impl World {
         }
     }
 
-    /// Has `home` complete a bundle that lies on node `n`, whose disk is ahead.
+    /// Makes `home` complete a bundle that is open on node `n`, whose disk is ahead of the clock.
     pub(super) fn settle_for(&mut self, home: usize, n: usize, patience: Duration) {
         let vote = self.nodes[n].acceptor.covered().map(|(address, ballot)| (address.clone(), ballot)).min();
         if let Some(vote) = vote {
@@ -573,7 +574,7 @@ impl World {
         self.nodes.iter().all(|node| node.acceptor.stale_bundles(self.now.monotonic, 1).is_empty())
     }
 
-    /// Whether nobody has anything left to do on its own account.
+    /// Whether no node has any background work left.
     fn is_at_rest(&mut self) -> bool {
         let now = self.now.monotonic;
         self.is_tidy()
