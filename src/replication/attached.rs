@@ -1,4 +1,4 @@
-//! What replication keeps with a store: its replicator, and the versions of writes that are decided without peers.
+//! The state that replication attaches to a store: its replicator, and the version counters for writes that are decided without peers.
 
 use std::sync::Arc;
 
@@ -11,11 +11,11 @@ use crate::store::{Shard, Store};
 #[derive(Default)]
 pub(super) struct Attached {
     replicator: RwLock<Option<Arc<dyn Replicator>>>,
-    /// Locked from the look at a row until its frame is committed. None before the first such write.
+    /// Locked from the read of a row until its frame is committed. `None` before the first such write.
     pub(super) counters: Mutex<Option<Counters>>,
 }
 
-/// Versions and numbers of frames.
+/// The sources of versions and of frame sequence numbers.
 pub(super) struct Counters {
     pub(super) clock: HybridClock,
     pub(super) seq: u64,
@@ -28,7 +28,7 @@ impl Store {
         replicator.subscribe(self.subscription());
         self.set_journalled(replicator.is_durable());
         let replaced = self.attachment().get::<Attached>().replicator.write().replace(replicator);
-        // Outside of the lock: it may use the store as it ends.
+        // Dropped outside the lock, because the old replicator may use the store as it shuts down.
         drop(replaced);
     }
 

@@ -1,21 +1,20 @@
-//! Which deletions to forget, and when all replicas have turned out to hold what makes that safe (rule 10).
+//! Garbage collection of tombstones (rule 10): which shards are due, and whether all replicas hold the rows that make it safe.
 //!
 //! ```text
 //!   a deletion older than twice the grace ─► G := now − grace ─► every replica refuses ≤ G ─► old rows compared ─► floor := G
 //! ```
 //!
-//! A shard is collected at most about once in the grace, as all of its rows are read for it on every replica. So a deletion
-//! is remembered for one to two times the grace, and for as long as a replica is away.
+//! A shard is collected at most about once per grace period, because every replica has to read all its rows. So a tombstone
+//! is kept for one to two grace periods, and for as long as a replica is unreachable.
 //!
-//! **Comparing.** Two replicas are alike up to G where they hold the same rows of versions up to there. Rows are replaced
-//! meanwhile by newer ones, on each replica at another moment, so that all at once are hardly ever alike under load. But what
-//! has been alike once in one look, bucket by bucket, was all there, and stays so: nothing new is chosen up to G, and rows
-//! only give way to later ones, which are chosen above G.
+//! **Comparing.** Two replicas agree up to G if they hold the same rows with versions up to G. Meanwhile newer writes replace rows, at a
+//! different moment on each replica, so under load all buckets hardly ever agree at once. It is enough that each bucket has agreed in one
+//! comparison. It was complete then, and stays so: nothing new is chosen up to G, and rows are only replaced by ones chosen above G.
 //!
-//! **Where numbers are ahead of time**, as the cluster's clocks once were, they tell no age. There the ceiling of an hour ago,
-//! which this process has noted, stands for the time of an hour ago: what is below it is as old, as good as.
+//! **If ballots are ahead of the clock**, because the cluster's clocks once were, a ballot does not show its age. This process then samples
+//! its ceiling over time. The ceiling of an hour ago stands for the time of an hour ago: ballots below it are about that old.
 //!
-//! Pure: `quorum/garbage/collect.rs` asks.
+//! Pure. The I/O is in `quorum/garbage/collect.rs`.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -25,29 +24,29 @@ use crate::store::Tombstones;
 use crate::store::digest::{Buckets, Digest, Summary};
 use crate::types::{Ballot, ShardId};
 
-/// A deletion is due once it is so many graces old.
+/// A tombstone is due once it is this many grace periods old.
 const GRACES_NOTED: u32 = 2;
-/// Numbers are ahead of time from here on: further than clocks that differ a little, and what is reserved, make them.
+/// Ballots count as ahead of the clock beyond this, which is more than small clock skew and the ceiling's margin explain.
 const AHEAD_OF_TIME: Duration = Duration::from_secs(60);
-/// Notes of how far numbers have come.
+/// The most samples of the ceiling that are kept.
 const NOTES_MAX: usize = 64;
-/// Looks of one comparison of old rows.
+/// The most passes in one comparison of old rows.
 pub const LOOKS_MAX: usize = 6;
-/// Shards whose deletions are counted in one turn; a count looks at each deletion.
+/// The most shards whose tombstones are counted at a time. A count reads every tombstone.
 const COUNTED_AT_ONCE_MAX: usize = 64;
 
-/// What is known of the deletions of all shards.
+/// What is known about the tombstones of all shards, and when each shard is due for collection.
 #[derive(Debug)]
 pub struct Schedule {
     grace: Duration,
     shards: BTreeMap<ShardId, ShardNotes>,
-    /// When numbers ahead of time had come how far, oldest first; empty where numbers are times.
+    /// Samples of the ceiling with their times, oldest first. Empty unless ballots are ahead of the clock.
     noted: VecDeque<(Duration, Ballot)>,
 }
 
 #[derive(Debug)]
 struct ShardNotes {
-    /// What summed up the deletions when they were counted.
+    /// The checksum of the tombstones when they were counted.
     sum: u64,
     tombstones: Tombstones,
     /// No try before then.
@@ -55,13 +54,13 @@ struct ShardNotes {
 }
 
 impl Schedule {
-    /// One by which deletions are remembered for at least `grace`.
+    /// A schedule that keeps tombstones for at least `grace`.
     #[must_use]
     pub fn new(grace: Duration) -> Self {
         Self { grace, shards: BTreeMap::new(), noted: VecDeque::new() }
     }
 
-    /// Takes note of how far this node's numbers have come. Notes may be made as often as one likes.
+    /// Samples this node's ceiling. May be called at any rate.
     pub fn note(&mut self, now: Now, ceiling: Ballot) {
         let ahead = ceiling.nanos().saturating_sub(now.wall);
         if ahead <= nanos(AHEAD_OF_TIME) {
@@ -77,14 +76,14 @@ impl Schedule {
         self.noted.drain(..excess.max(old));
     }
 
-    /// The number below which everything is older than so many graces.
+    /// The ballot below which everything is older than this many grace periods.
     fn ago(&self, now: Now, graces: u32) -> Ballot {
         let time = self.grace * graces;
         let noted = self.noted.iter().rev().find(|(at, _)| now.monotonic.saturating_sub(*at) >= time);
         Ballot(now.wall.saturating_sub(nanos(time))).max(noted.map_or(Ballot::ZERO, |(_, ceiling)| *ceiling))
     }
 
-    /// Takes note of the shards that remember deletions; hands back some whose deletions are to be counted.
+    /// Updates the set of shards that have tombstones. Returns some whose tombstones need counting.
     pub fn keep(&mut self, remembering: &BTreeMap<ShardId, Summary>) -> Vec<ShardId> {
         self.shards.retain(|shard, _| remembering.contains_key(shard));
         let is_known = |shard: &ShardId, sum: u64| self.shards.get(shard).is_some_and(|known| known.sum == sum);
@@ -92,13 +91,13 @@ impl Schedule {
         changed.map(|(shard, _)| shard.clone()).take(COUNTED_AT_ONCE_MAX).collect()
     }
 
-    /// The deletions of a shard were counted after they had this sum.
+    /// Stores the count of a shard's tombstones, which was taken after they had this checksum.
     pub fn count(&mut self, shard: ShardId, sum: u64, tombstones: Tombstones) {
         let not_before = self.shards.get(&shard).map_or(Duration::ZERO, |known| known.not_before);
         self.shards.insert(shard, ShardNotes { sum, tombstones, not_before });
     }
 
-    /// The shards whose time has come, and the floor that theirs is to be raised to.
+    /// The shards that are due, and the GC floor to raise them to.
     #[must_use]
     pub fn due(&self, now: Now) -> (Vec<ShardId>, Ballot) {
         let old = self.ago(now, GRACES_NOTED);
@@ -106,7 +105,7 @@ impl Schedule {
             known.not_before <= now.monotonic && known.tombstones.oldest.is_some_and(|oldest| oldest < old)
         };
         let due = self.shards.iter().filter(|(_, known)| is_due(known)).map(|(shard, _)| shard.clone());
-        // A ballot that no round has: a proposer that finds its own in a lineage takes it for a record's.
+        // Use a ballot that no round has. A proposer that found its own ballot in a lineage would take it for that of a record.
         (due.collect(), self.ago(now, 1).overwritten())
     }
 
@@ -117,7 +116,7 @@ impl Schedule {
         }
     }
 
-    /// All deletions that are remembered, as last counted.
+    /// The number of tombstones in all shards, as last counted.
     #[must_use]
     pub fn total(&self) -> u64 {
         self.shards.values().map(|known| known.tombstones.count).sum()
@@ -132,13 +131,13 @@ impl Schedule {
     }
 }
 
-/// Old rows of all replicas, compared until each bucket has been alike on all of them once.
+/// A comparison of the old rows of all replicas. It is done once each bucket has been equal on all of them at least once.
 #[derive(Debug, Default)]
 #[cfg_attr(test, derive(Clone))]
 pub struct Agreement(Buckets);
 
 impl Agreement {
-    /// Takes one look at all replicas; whether each is now known to hold everything.
+    /// Compares one digest from each replica. Returns whether every replica is now known to hold everything.
     pub fn look(&mut self, replicas: &[Digest]) -> bool {
         let differing = |pair: &[Digest]| match pair {
             [one, other] => one.differing(other),
@@ -191,7 +190,7 @@ mod tests {
         assert_eq!((schedule.due(at(1_299)).0, schedule.due(at(1_300)).0.len()), (Vec::new(), 1));
     }
 
-    /// Where clocks had been a year ahead, no deletion would have been forgotten for that year.
+    /// Regression: if the clocks had been a year ahead, no tombstone would have been collected for that year.
     #[test]
     fn deletions_grow_old_where_numbers_are_ahead_of_time() {
         let mut schedule = Schedule::new(Duration::from_secs(100));
@@ -213,7 +212,7 @@ mod tests {
         assert_eq!(schedule.due(at(1_230)).0, [], "numbers are times again");
     }
 
-    /// A count looks at every deletion: it is not made twice for nothing.
+    /// A count reads every tombstone, so it is not repeated without need.
     #[test]
     fn deletions_are_counted_again_once_they_have_changed() {
         let mut schedule = Schedule::new(Duration::from_secs(100));
@@ -227,7 +226,7 @@ mod tests {
         assert_eq!(schedule.keep(&remembering(&many)).len(), COUNTED_AT_ONCE_MAX);
     }
 
-    /// Rows that are replaced on one replica after the other never were alike all at once.
+    /// Rows that are replaced on one replica after another are never all equal at once.
     #[test]
     fn what_was_alike_once_counts() {
         assert_ne!(bucket_of("k"), bucket_of("l"));

@@ -1,4 +1,4 @@
-//! Agreement of one node with itself: what a store without peers uses.
+//! The replicator of a store without peers: it decides every write on its own, without rounds or a journal.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -16,7 +16,7 @@ use crate::store::update::{Op, Outcome, Row, Verdict};
 use crate::store::{Error, Frame, Rejection, Shard, Store, StoredRow, Subscriber};
 use crate::types::{Ballot, Key, ShardId, Slot};
 
-/// No local write takes a version closer to the end of numbers than this.
+/// The highest version that a write here may build on. It leaves a margin below the largest possible ballot.
 const BALLOT_LOCAL_MAX: Ballot = Ballot(i64::MAX - (1 << 32));
 
 /// Accepts every proposal at once, in order. Keeps nothing of its own: a write is durable once the store's file is,
@@ -166,7 +166,7 @@ fn decide<T>(shard: &Shard, evaluate: impl FnOnce(&mut Counters) -> Result<T, St
     let mut counters = attached.counters.lock();
     let first = || Counters {
         clock: HybridClock::new(Slot::default(), Duration::MAX, Ballot::ZERO),
-        // From the clock on, so that a restart goes on above.
+        // Start at the current time, so that sequence numbers keep rising after a restart.
         seq: u64::try_from(shard.clock().now().wall).unwrap_or(0),
     };
     match evaluate(counters.get_or_insert_with(first)) {

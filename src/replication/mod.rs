@@ -1,14 +1,18 @@
-//! How nodes agree.
+//! Replication: how nodes agree on the value of each key. docs/protocol.md has the protocol and its numbered rules.
 //!
 //! ```text
-//!   writes     the way in of a client's write   replicator what it asks; `attached` keeps one with a store
-//!   register   PURE: one key's Paxos        journal    what makes a vote survive
-//!   quorum     the driver of both           local      agreement of one node with itself
-//!   wire       what drivers say to each other    repair     PURE: which rows to ask a peer for
-//!   patch      PURE: messages as differences to values that their receiver has
-//!   outbox     PURE: writes that this node accepted on its own, on their way to the quorum
-//!   collection PURE: which deletions to forget
-//!   scrub      PURE: which one is right where replicas differ that should not
+//!   writes      the entry point of a client's write
+//!   replicator  the trait that a write goes through; `attached` keeps one with a store
+//!   register    PURE: Paxos for one key, and for the keys of a transaction
+//!   journal     the write-ahead log that makes votes durable
+//!   quorum      the driver of register and journal: the replicator of a cluster
+//!   local       the replicator of a node without peers
+//!   wire        the messages between drivers
+//!   repair      PURE: which rows to fetch from a peer
+//!   patch       PURE: messages as differences to values that their receiver has
+//!   outbox      PURE: local writes that have yet to be proposed to a quorum
+//!   collection  PURE: which tombstones to garbage-collect
+//!   scrub       PURE: which replica is right if rows differ that should be equal
 //! ```
 
 mod attached;

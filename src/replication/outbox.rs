@@ -1,4 +1,4 @@
-//! Writes that this node accepted on its own, on their way to the quorum (rule 9): pure.
+//! The outbox: local writes, which this node accepted without a quorum and has yet to get chosen (rule 9). Pure.
 //!
 //! ```text
 //!   put ─► (fsync) ─► on_durable: shown here, answered ─► next: proposed as "if the current version is below mine"
@@ -8,11 +8,11 @@
 //!   on_chosen: something of its version or above is chosen, by whomever ─► gone
 //! ```
 //!
-//! One write of each key: a later one takes the place of an earlier one, which it supersedes wherever both would arrive.
-//! While the earlier one is being proposed the later one waits, so that a key's writes arrive in order. What ends a write is
-//! that its version or a higher one is known to be chosen, whichever node had it chosen and whatever its proposer was told.
+//! The outbox holds one write per key. A later write replaces an earlier one, which it would supersede anyway. While the
+//! earlier write is being proposed the later one waits, so a key's writes arrive in order. A write leaves once its version
+//! or a higher one is known to be chosen, whichever node got it chosen and whatever answer its proposer received.
 //!
-//! Absent on purpose: promises and votes. What is here is nobody's vote, and no acceptor looks at it.
+//! The outbox has no promises and no votes, on purpose. A local write is not a vote, and no acceptor looks at it.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
@@ -26,21 +26,21 @@ use crate::types::Ballot;
 pub const OUTBOX_ENTRIES_LIMIT: usize = 1_000_000;
 /// The most that [`OutboxBounds::bytes_max`] may be, for the same reason.
 pub const OUTBOX_BYTES_LIMIT: usize = 1 << 30;
-/// Writes proposed at once.
+/// The most writes that are proposed at a time.
 pub const DRAINED_AT_ONCE: usize = 256;
-/// No further one is proposed while those have so many bytes: clients' rounds wait behind them.
+/// No further write is proposed while those in flight have this many bytes, because clients' rounds queue behind them.
 const DRAINED_BYTES_MAX: usize = 4 << 20;
-/// How long a write that could not be proposed, or whose fate is unknown, is left alone.
+/// The delay before retrying a write that could not be proposed, or whose outcome is unknown.
 const RETRY_AFTER: Duration = Duration::from_millis(500);
 /// What a write costs in memory beside its key and value, roughly, in bytes.
 const ENTRY_OVERHEAD_BYTES: usize = 256;
 
-/// How much it may hold.
+/// The limits of an outbox.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct OutboxBounds {
     /// Keys with a write.
     pub entries_max: usize,
-    /// Bytes of shards' names, keys and values, with what it costs to keep them.
+    /// Bytes of shard names, keys and values, plus the overhead of each entry.
     pub bytes_max: usize,
 }
 
@@ -50,7 +50,7 @@ impl Default for OutboxBounds {
     }
 }
 
-/// How writes left it, since the start.
+/// How many writes have left the outbox since the start, by cause.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct OutboxCounts {
     /// Chosen.
@@ -67,13 +67,13 @@ struct QueuedWrite {
     is_durable: bool,
     /// The highest version known to be chosen: an earlier write of the key may be on its way to the disk still.
     chosen: Ballot,
-    /// The proposal under way for this key, of this write or of one that it took the place of.
+    /// The proposal in flight for this key: of this write, or of one that it replaced.
     proposed: Option<OpId>,
-    /// Its place among those due.
+    /// When it is due to be proposed, if it is queued for that.
     due: Option<Duration>,
 }
 
-/// How a write ended that nothing chosen had ended before.
+/// A write that was ended by the answer to its proposal, with no chosen row to show for it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Overtaken {
     pub address: Address,
@@ -81,7 +81,7 @@ pub struct Overtaken {
     pub upd: Ballot,
 }
 
-/// All of them.
+/// All local writes that wait on this node.
 #[derive(Debug, Clone, Default)]
 pub struct Outbox {
     bounds: OutboxBounds,
@@ -91,7 +91,7 @@ pub struct Outbox {
     /// Durable and not being proposed, by when they are due and how old they are.
     due: BTreeMap<(Duration, Ballot), Address>,
     proposed: HashMap<OpId, (Address, Ballot, usize)>,
-    /// The bytes of their values, which each has beside its version.
+    /// The total size of the values being proposed. Each entry above has its own size beside its version.
     proposed_bytes: usize,
     counts: OutboxCounts,
 }
@@ -115,7 +115,7 @@ impl Outbox {
         self.waiting.len()
     }
 
-    /// True where nothing waits.
+    /// Whether no write waits.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.waiting.is_empty()
@@ -150,7 +150,7 @@ impl Outbox {
         self.waiting.get(address).map(|waiting| &waiting.write)
     }
 
-    /// Whether there is room for one more.
+    /// Checks that one more write fits within the limits.
     pub fn check_room(&self, address: &Address, value_bytes: usize) -> Result<(), Rejection> {
         let OutboxBounds { entries_max, bytes_max } = self.bounds;
         let (entries, replaced) = match self.waiting.get(address) {
@@ -169,13 +169,13 @@ impl Outbox {
         )))
     }
 
-    /// Takes one in, whose key has a chosen row of version `chosen`, zero where there is none. It is neither shown nor proposed
-    /// before it is durable.
+    /// Adds a write. `chosen` is the version of the key's chosen row, or zero if there is none. The write is neither visible
+    /// nor proposed until it is durable.
     pub fn put(&mut self, address: Address, write: LocalWrite, chosen: Ballot) {
         self.insert(address, write, false, chosen);
     }
 
-    /// Takes in what a restart found on the disk. Bounds are not looked at: it was accepted once.
+    /// Adds a write that a restart found on disk. The limits are not checked, because the write was already accepted.
     pub fn restore(&mut self, address: &Address, write: LocalWrite) {
         let upd = write.upd;
         self.insert(address.clone(), write, true, Ballot::ZERO);
@@ -196,7 +196,7 @@ impl Outbox {
         self.waiting.insert(address, QueuedWrite { write, is_durable, chosen, proposed, due: None });
     }
 
-    /// Learns that a write is on the disk. True where it is to be shown: nothing as new is known to be chosen.
+    /// Learns that a write is on disk. Returns true if it is to become visible, because nothing as new is known to be chosen.
     pub fn on_durable(&mut self, address: &Address, upd: Ballot) -> bool {
         let Some(waiting) = self.waiting.get_mut(address) else { return false };
         if upd <= waiting.chosen {
@@ -209,7 +209,7 @@ impl Outbox {
         true
     }
 
-    /// Learns that a version of the key is chosen and visible here. True where the key's write has ended by that.
+    /// Learns that a version of the key is chosen and visible here. Returns true if that ends the key's write.
     pub fn on_chosen(&mut self, address: &Address, upd: Ballot) -> bool {
         let Some(waiting) = self.waiting.get_mut(address) else { return false };
         waiting.chosen = waiting.chosen.max(upd);
@@ -250,8 +250,8 @@ impl Outbox {
         self.proposed.insert(id, (address.clone(), upd, bytes));
     }
 
-    /// Learns how a proposal of it ended. A write that was overtaken by something that is not a row here, such as a
-    /// deletion since forgotten, ends by this alone, and comes back.
+    /// Learns how a proposal ended. If the write lost to something that is not a row here, such as a garbage-collected
+    /// deletion, only this call can end it. Such a write is returned.
     pub fn decided(&mut self, now: Duration, id: OpId, decision: &Decision) -> Option<Overtaken> {
         let (address, upd, bytes) = self.proposed.remove(&id)?;
         self.proposed_bytes -= bytes;
@@ -266,7 +266,7 @@ impl Outbox {
         None
     }
 
-    /// Every write, for a journal that gives up its old segments.
+    /// Every write, as entries to write again before the journal deletes its old segments.
     #[must_use]
     pub fn entries(&self) -> Vec<Entry> {
         self.waiting.iter().map(|(address, waiting)| Entry::Local(address.clone(), waiting.write.clone())).collect()
@@ -296,7 +296,7 @@ impl Outbox {
         Some(gone)
     }
 
-    /// All that decides what it does next, but for time, for the model checks, which compare states.
+    /// Hashes the state that decides future behaviour, without times. The model checker uses this to compare states.
     #[cfg(all(test, feature = "model"))]
     pub(super) fn print(&self, into: &mut impl std::hash::Hasher) {
         use std::hash::Hash;
@@ -400,7 +400,7 @@ mod tests {
         assert_eq!(due(&outbox, NOW), [2], "an older one never comes back");
     }
 
-    /// Chosen meanwhile, a newer version had already left memory for its file when the older write was to be shown.
+    /// Regression: a newer version was chosen and had already left memory for its file when the older write was about to become visible.
     #[test]
     fn what_was_overtaken_before_it_was_durable_is_not_shown() {
         let mut outbox = Outbox::default();

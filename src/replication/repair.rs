@@ -1,17 +1,17 @@
-//! Which rows to ask a peer for, and when to look.
+//! Anti-entropy repair: when to compare rows with a peer, and which rows to fetch from it.
 //!
 //! ```text
 //!   root (gossip) ─► summaries of shards ─► digests of those that differ ─► keys of buckets that differ ─► rows newer there
 //! ```
 //!
-//! Each node asks for itself, so that two that differ both end with the newer row of every key. What is written while they
-//! compare makes buckets differ that hold nothing to be fetched. So a comparison looks again, some times, at the digests of
-//! what differed in all looks so far: what is left in the end is what the peer has missed, and it will fetch that.
+//! Each node fetches for itself, so two nodes that differ both end up with the newer row of every key. Writes during a comparison make
+//! buckets differ that hold nothing to fetch. So a comparison makes a few more passes over the digests of the buckets that have differed in
+//! every pass so far. What remains at the end is what the peer has missed, and the peer will fetch that.
 //!
-//! Where much was missed, listing rows is what costs, and a node that is ahead would list them in vain. So who is level already
-//! lets a newcomer go first, and a node that fetches rows shows its digests when it has them.
+//! If much was missed, listing rows is the main cost, and a node that is ahead would list them in vain. So a node that is
+//! caught up lets a newcomer go first, and a node that is fetching rows delays its digests until it has them.
 //!
-//! Pure: `quorum/catch_up/rows.rs` asks and installs.
+//! Pure. `quorum/catch_up/rows.rs` sends the requests and installs the rows.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -19,20 +19,20 @@ use std::time::Duration;
 use crate::store::digest::{Buckets, Digest, Root, Summary};
 use crate::types::{Key, ShardId};
 
-/// Looks of one comparison.
+/// The most passes in one comparison.
 pub const LOOKS_MAX: u32 = 3;
 /// Keys in one request for rows.
 pub const KEYS_PER_REQUEST_MAX: usize = 4096;
-/// Bytes of keys in one request for rows, below what the transport takes, with room for the longest key.
+/// Bytes of keys in one request for rows. This stays below the transport's limit, with a margin for the longest key.
 const KEY_BYTES_PER_REQUEST: usize = crate::transport::REQUEST_BYTES_MAX / 2;
 /// What a key takes on the wire beside its text, at most.
 const KEY_OVERHEAD_BYTES: usize = 8;
 
-/// How long roots that differ must stand still before rows are compared: twice as long as what was written may be on its way
-/// to a file on one node and have got there on the other.
+/// How long differing roots must stay unchanged before rows are compared. This is twice as long as a write may have reached
+/// the file on one node and not yet on the other.
 const STILL_MIN: Duration = Duration::from_secs(10);
-/// How long roots may go on differing while they change, as under load, or not be known, before rows are compared all the
-/// same. That takes a list of all rows that changed lately, from both.
+/// How long roots may keep differing while they change, as under load, or stay unknown, before rows are compared anyway.
+/// Such a comparison lists all recently changed rows on both nodes.
 const MOVING_MAX: Duration = Duration::from_secs(120);
 /// How long after a comparison the next may come, at first and at most.
 const PAUSE_MIN: Duration = Duration::from_secs(2);
@@ -42,26 +42,26 @@ const PAUSE_MAX: Duration = Duration::from_secs(60);
 #[derive(Debug, Default)]
 pub struct Comparison {
     looks: u32,
-    /// What has differed in every look so far.
+    /// The buckets that have differed in every pass so far.
     differing: BTreeMap<ShardId, Buckets>,
-    /// What differs in this one.
+    /// The buckets that differ in this pass.
     found: BTreeMap<ShardId, Buckets>,
 }
 
-/// What a look has come to.
+/// The result of a pass.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Next {
     /// All that is here is there, and the other way round.
     Same,
-    /// Look again a moment later.
+    /// Make another pass in a moment.
     Again,
     /// The peer has missed something.
     Different,
 }
 
 impl Comparison {
-    /// The shards whose digests to ask for, by the summaries of both sides: those that differ, and those whose GC floor is
-    /// higher there. A shard that one side has not is empty there.
+    /// The shards whose digests to ask for, given the summaries of both sides: those that differ, and those whose GC floor
+    /// is higher on the peer. A shard that one side lacks counts as empty there.
     #[must_use]
     pub fn begin(mine: &BTreeMap<ShardId, Summary>, theirs: &BTreeMap<ShardId, Summary>) -> Vec<ShardId> {
         let none = Summary::default();
@@ -72,13 +72,13 @@ impl Comparison {
         differing.into_iter().map(|(shard, _)| shard.clone()).collect()
     }
 
-    /// The shards to look into again.
+    /// The shards to compare in the next pass.
     #[must_use]
     pub fn shards(&self) -> Vec<ShardId> {
         self.differing.keys().cloned().collect()
     }
 
-    /// Whether rows are to be fetched: what comes after the first look is told like all that is chosen.
+    /// Whether this is the first pass, which alone fetches rows. Later writes are announced like every chosen record.
     #[must_use]
     pub fn is_first_look(&self) -> bool {
         self.looks == 0
@@ -96,8 +96,8 @@ impl Comparison {
         buckets
     }
 
-    /// These buckets of `shard` changed here while the peer was asked, so they tell nothing. Under load some are always on their
-    /// way, and peers would be taken to have missed them.
+    /// Ignores buckets of `shard` that changed here while the peer was being asked, since they prove nothing. Under load some
+    /// writes are always in flight, and the peer would seem to have missed them.
     pub fn pass_over(&mut self, shard: &ShardId, changed: &Buckets) {
         let left = self.found.remove(shard).map(|found| found.and(&changed.not()));
         if let Some(left) = left.filter(|left| !left.is_empty()) {
@@ -105,7 +105,7 @@ impl Comparison {
         }
     }
 
-    /// All shards were looked into, and what was newer there fetched.
+    /// Ends a pass, after all shards were compared and the peer's newer rows were fetched.
     pub fn end_look(&mut self) -> Next {
         self.differing = std::mem::take(&mut self.found);
         self.looks += 1;
@@ -117,7 +117,7 @@ impl Comparison {
     }
 }
 
-/// Keys, as many as one request may name.
+/// Splits keys into chunks that each fit into one request.
 #[must_use]
 pub fn portions(keys: Vec<Key>) -> Vec<Vec<Key>> {
     let mut portions: Vec<Vec<Key>> = Vec::new();
@@ -135,39 +135,39 @@ pub fn portions(keys: Vec<Key>) -> Vec<Vec<Key>> {
     portions
 }
 
-/// What is thought of one peer's rows by the roots that gossip brings, which are a second or two old.
+/// Decides when to compare rows with one peer, from the root hashes that gossip brings, which are a second or two old.
 #[derive(Debug, Default)]
 pub struct Doubt {
-    /// Both roots, when last looked at, where both were known and differed, and since when they are these.
+    /// Both roots at the last check, if both were known and differed, and since when they have had these values.
     last: Option<((Root, Root), Duration)>,
-    /// When they began to, or since when rows were last compared.
+    /// When the roots began to differ, or when rows were last compared if that is later.
     since: Option<Duration>,
     /// When rows were last compared, and what the roots were then.
     compared: Option<(Duration, Option<(Root, Root)>)>,
-    /// How long after that they are left alone where the roots are still the same.
+    /// The pause before the next comparison, if the roots stay unchanged.
     pause: Duration,
 }
 
-/// What a look at two roots tells.
+/// The result of checking two roots.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Seen {
     /// Both hold the same rows.
     Same,
-    /// Nothing yet.
+    /// No conclusion yet.
     Unsure,
     /// Rows are to be compared, now.
     Compare,
 }
 
 impl Doubt {
-    /// The next look takes roots that move as no reason to compare, however long they have done so.
+    /// Restarts the timer for changing roots, so that they do not trigger a comparison at the next check.
     pub(crate) fn excuse_moving(&mut self) {
         self.since = None;
     }
 
-    /// Looks at both roots, none where one is not known, about once a second. Rows are compared where both roots
-    /// differ and stand still; where they have not been the same for long; and where the last comparison found the peer not
-    /// `in_step`: each time after a pause that grows as long as it comes to nothing.
+    /// Checks both roots, about once a second. A root is `None` if it is not known. Rows are compared if the roots differ
+    /// and have stopped changing, if they have not been equal for a long time, or if the last comparison found the peer not
+    /// `in_step`. The pause between comparisons grows as long as they achieve nothing.
     pub fn look(&mut self, now: Duration, in_step: bool, mine: Option<Root>, theirs: Option<Root>) -> Seen {
         if mine.is_some() && mine == theirs {
             *self = Self::default();
@@ -241,7 +241,7 @@ mod tests {
             self.0.keys().map(|shard| (shard.clone(), self.digest(shard).summary())).collect()
         }
 
-        /// Looks once, and the first time fetches from `peer` what is newer there; the bytes that this takes.
+        /// Makes one pass. The first pass fetches the newer rows from `peer`. Returns the bytes that this takes.
         fn look(&mut self, peer: &Self, comparison: &mut Comparison, shards: Vec<ShardId>) -> usize {
             let mut bytes = 0;
             for shard in shards {
@@ -280,7 +280,7 @@ mod tests {
             bytes
         }
 
-        /// A whole comparison while nothing else happens: what it comes to, and what it takes apart from the rows.
+        /// A full comparison without concurrent writes. Returns its result, and its cost in bytes without the rows.
         fn compare(&mut self, peer: &Self) -> (Next, usize) {
             let (mut comparison, theirs) = (Comparison::default(), peer.summaries());
             let bytes = size(&Request::Shards) + size(&Answer::Shards(theirs.clone().into_iter().collect()));
@@ -302,7 +302,7 @@ mod tests {
         wire::encode(message).unwrap().len()
     }
 
-    /// One key in a million is found in much less than a million keys.
+    /// Finding one differing key in a million transfers far less than a million keys.
     #[test]
     fn what_it_costs_follows_what_differs() {
         find_one_key_among(20_000);
@@ -339,7 +339,7 @@ mod tests {
         assert_eq!(one.compare(&other).0, Next::Same);
     }
 
-    /// What is written between two looks lies in other buckets, mostly.
+    /// Writes between two passes mostly fall into different buckets.
     #[test]
     fn what_is_on_its_way_does_not_count() {
         let orders = shard("orders");
@@ -357,7 +357,8 @@ mod tests {
         assert_eq!(comparison.end_look(), Next::Same);
     }
 
-    /// Under load every bucket differed in every look. So peers were taken to lack rows, and all rows were compared again and again.
+    /// Regression: under load every bucket differed in every pass. So peers seemed to lack rows, and all rows were compared again
+    /// and again.
     #[test]
     fn what_changes_all_the_time_does_not_count() {
         let orders = shard("orders");
@@ -382,8 +383,8 @@ mod tests {
         assert_eq!(compare(|_| 7), Next::Different, "it stands still after the first look, and is not there");
     }
 
-    /// Deletions that one node has forgotten already are neither fetched nor do they keep two nodes from being in step; the
-    /// other forgets them too, and with them what it has not heard was deleted.
+    /// Tombstones that one node has already collected are not fetched, and do not keep two nodes from being in sync. The
+    /// other node collects them too, along with the rows whose deletion it missed.
     #[test]
     fn what_was_forgotten_below_the_floor_stays_forgotten() {
         let orders = shard("orders");
@@ -409,7 +410,7 @@ mod tests {
         let (one, other) = (Some(Root(1)), Some(Root(2)));
         let mut doubt = Doubt::default();
         assert_eq!(doubt.look(at(0), true, one, one), Seen::Same);
-        // The first time what differs may be on its way to a file. What came to nothing is tried less and less often.
+        // At first, the difference may be writes on their way to a file. Comparisons that achieve nothing get rarer and rarer.
         let seen: Vec<u64> = (1..300).filter(|n| doubt.look(at(*n), true, one, other) == Seen::Compare).collect();
         assert_eq!(seen[..6], [11, 13, 17, 25, 41, 73]);
         assert!(seen.windows(2).all(|pair| pair[1] - pair[0] <= 60), "{seen:?}");
@@ -421,21 +422,21 @@ mod tests {
     #[test]
     fn roots_that_move_are_left_alone_for_a_while() {
         let mut doubt = Doubt::default();
-        // Files get what was written every five seconds: between two times roots stand still. Rows of a node that was written to
-        // were compared every few seconds.
+        // Writes reach the files every five seconds, and roots do not change in between. That must not make a node under load
+        // compare its rows every few seconds.
         let mut look =
             |n, in_step| doubt.look(Duration::from_secs(n), in_step, Some(Root(n / 5)), Some(Root(n / 5 + 1)));
         let seen: Vec<u64> = (1..300).filter(|n| look(*n, true) == Seen::Compare).collect();
         assert_eq!(seen, [121, 242]);
         assert_eq!(look(301, false), Seen::Compare, "what is known to differ is not left alone");
-        // What stands still after all that is looked into soon.
+        // Roots that then stop changing lead to a comparison soon.
         let (one, other) = (Some(Root(1)), Some(Root(2)));
         let seen: Vec<u64> =
             (302..320).filter(|n| doubt.look(Duration::from_secs(*n), true, one, other) == Seen::Compare).collect();
         assert_eq!(seen, [312, 314, 318]);
     }
 
-    /// A shard that has to be built anew has no root before it is compared; a peer of another version may tell none.
+    /// A shard that has to be rebuilt has no root until it is compared, and a peer of another version may report none.
     #[test]
     fn without_a_root_rows_are_compared_now_and_then() {
         let mut doubt = Doubt::default();
@@ -448,7 +449,7 @@ mod tests {
     }
 
     fn node() -> impl Strategy<Value = Node> {
-        // Versions are unique in a cluster, so one is of one mutation.
+        // Versions are unique in a cluster, so a version determines its mutation.
         let row = |upd: i64| row(upd, upd % 3 > 0);
         let rows = prop::collection::btree_map("[a-d]{1,3}", (1..50_i64).prop_map(row), 0..40);
         prop::collection::btree_map("[a-c]", rows, 0..3).prop_map(|shards| {

@@ -1,4 +1,4 @@
-//! What can be asked of agreement, and nothing of how it is done.
+//! The interface between a store and the agreement protocol, independent of how agreement is reached.
 //!
 //! A mutation is *proposed*; when the replicator's nodes have agreed on it, it is *committed*: handed as a frame
 //! to the subscribers of every node, the proposer's included.
@@ -24,7 +24,7 @@ pub struct Proposal {
     pub key: Key,
     /// The condition and the change.
     pub update: Update,
-    /// How long the caller waits; the replicator's own default where it names none.
+    /// How long the caller waits. `None` selects the replicator's default.
     pub timeout: Option<Duration>,
 }
 
@@ -51,7 +51,7 @@ pub trait Replicator: Send + Sync + 'static {
         self.propose(proposal).await
     }
 
-    /// Has a transaction over keys of one shard agreed on, and waits for its end, as [`Replicator::propose`] does.
+    /// Proposes a transaction over keys of one shard and waits for its outcome, as [`Replicator::propose`] does.
     async fn transact(
         &self,
         _shard: &ShardId,
@@ -73,14 +73,13 @@ pub trait Replicator: Send + Sync + 'static {
         self.transact(shard, transaction, timeout).await
     }
 
-    /// Accepts an update that needs not know what is there ([`Update::blind`]) on this node alone: it is durable and visible
-    /// here when this says so, and proposed as soon as there is a quorum, where what has a higher version wins. Where there
-    /// is no other node this is [`Replicator::propose`].
+    /// Accepts a blind update ([`Update::blind`]) on this node alone. On success it is durable and visible here. It is proposed as soon as
+    /// there is a quorum, and the higher version then wins. If there is no other node, this is [`Replicator::propose`].
     async fn accept(&self, proposal: Proposal) -> Decision {
         self.propose(proposal).await
     }
 
-    /// True where [`Replicator::accept`] keeps what it accepts apart until it is agreed on.
+    /// Whether [`Replicator::accept`] keeps its writes in an outbox until they are agreed on.
     fn has_outbox(&self) -> bool {
         false
     }
@@ -98,11 +97,11 @@ pub trait Replicator: Send + Sync + 'static {
     /// Adds a receiver of committed frames, from the next commit on.
     fn subscribe(&self, subscriber: Arc<dyn Subscriber>);
 
-    /// True where an accepted frame is on stable storage before [`Replicator::propose`] says so; otherwise the store
-    /// makes its own file durable before it answers.
+    /// Whether an accepted frame is on stable storage before [`Replicator::propose`] returns. If not, the store makes
+    /// its own file durable before it answers.
     fn is_durable(&self) -> bool;
 
-    /// True where it rejects writes while the store is overloaded; otherwise that is checked before it is asked.
+    /// Whether the replicator itself rejects writes while the store is overloaded. If not, its caller checks that first.
     fn checks_overload(&self) -> bool {
         false
     }
@@ -112,13 +111,13 @@ pub trait Replicator: Send + Sync + 'static {
         true
     }
 
-    /// Whether this node has a copy of `shard` to read, or is fetching one. That counts as no use.
+    /// Whether this node has a copy of `shard` to read, or is fetching one. This does not count as a use of the copy.
     #[doc(hidden)]
     fn holds(&self, shard: &ShardId) -> bool {
         self.has_copy(shard)
     }
 
-    /// Whether this node has to suspect that it has missed writes, while a majority can be asked about them.
+    /// Whether this node may have missed writes, and can reach a majority to ask for them.
     #[doc(hidden)]
     fn is_behind(&self) -> bool {
         false
@@ -128,7 +127,7 @@ pub trait Replicator: Send + Sync + 'static {
     #[doc(hidden)]
     async fn caught_up(&self) {}
 
-    /// Sends the commits at once that are being gathered for this peer: it waits for one of them.
+    /// Sends the commits that are being batched for this peer at once, because the peer waits for one of them.
     #[doc(hidden)]
     fn flush_to(&self, _peer: &crate::types::NodeId) {}
 
@@ -136,11 +135,11 @@ pub trait Replicator: Send + Sync + 'static {
     #[doc(hidden)]
     fn wait_for_subscribers(&self) {}
 
-    /// Has the shard's deletions forgotten that are older than `grace`, if this node is the one that sees to that. Nobody waits for it.
+    /// Starts collecting the shard's tombstones that are older than `grace`, if this node is responsible for that. Does not wait.
     #[doc(hidden)]
     fn collect_early(&self, _shard: &ShardId, _grace: Duration) {}
 
-    /// Whether what is stored on this node is all there is: no shard is stored on others alone.
+    /// Whether this node stores every shard of the cluster.
     fn holds_every_shard(&self) -> bool {
         true
     }
@@ -150,21 +149,21 @@ pub trait Replicator: Send + Sync + 'static {
         Ok(())
     }
 
-    /// Has this node get a copy of `shard`; nobody waits for it.
+    /// Starts fetching a copy of `shard`, without waiting for it.
     fn want_copy(&self, _shard: &ShardId) {}
 
-    /// Waits until this node's copy of `shard` has every write that any node acknowledged before the call. At once
-    /// where there is no other node.
+    /// Waits until this node's copy of `shard` has every write that any node acknowledged before the call. Returns at
+    /// once if there is no other node.
     async fn catch_up(&self, _shard: &ShardId) -> Result<(), Rejection> {
         Ok(())
     }
 
-    /// The shards that have a key with a value on some node: by all writes that any node acknowledged before the call, where they
-    /// are not stored on this node.
+    /// The shards that have a key with a value on some node. For shards that are not stored on this node, the answer reflects
+    /// every write that any node acknowledged before the call.
     async fn shards(&self) -> Result<Vec<ShardId>, Rejection> {
         Ok(Vec::new())
     }
 
-    /// Ends it: later proposals are rejected as busy. Safe to call twice.
+    /// Closes the replicator: later proposals are rejected as busy. Safe to call twice.
     async fn close(&self);
 }

@@ -1,13 +1,13 @@
-//! Which replica is right where replicas hold different things under what should be one, and which digests to look at twice.
+//! The decisions of a scrub: which replica is right if rows differ that should be equal, and which digests to verify.
 //!
-//! A row that another program has changed, or the disk, is no newer than the others': comparing versions finds nothing, or finds
-//! what nobody may fetch. So replicas tell each other fingerprints of their rows, values included, and a majority of all
-//! replicas that tell the same is right. It holds what was chosen unless as many files were changed alike: a version is one
-//! round's and stands for one value, and up to a GC floor each replica had everything.
+//! A row that the disk or another program has corrupted is no newer than the other replicas' rows, so comparing versions finds
+//! nothing, or nothing that may be fetched. Replicas therefore exchange fingerprints of their rows, values included, and a
+//! majority of all replicas that agrees is right. That majority holds what was chosen, unless as many files were corrupted in
+//! the same way: a version belongs to one round and stands for one value, and each replica had everything up to its GC floor.
 //!
-//! What differs because it is on its way is left to the comparison of versions: a newer row, or one above the floor.
+//! Differences that are caused by writes in flight, such as a newer row or one above the floor, are left to the comparison of versions.
 //!
-//! Pure: `quorum/scrub.rs` asks and mends.
+//! Pure. `quorum/scrub.rs` sends the requests and makes the repairs.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,12 +16,12 @@ use crate::cluster::membership::majority;
 use crate::store::Seen;
 use crate::types::{Ballot, ShardId};
 
-/// Shards whose digests are under suspicion at once.
+/// The most shards whose digests are under suspicion at a time.
 pub const SUSPECTS_MAX: usize = 1024;
-/// How long a digest that was verified is not suspected again, whatever comparisons come to.
+/// How long a verified digest is not suspected again, whatever comparisons find.
 pub const VERIFY_AGAIN_AFTER: Duration = Duration::from_secs(10 * 60);
 
-/// What one other replica tells of a key.
+/// What one other replica reports about a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Told {
     /// Its GC floor.
@@ -33,16 +33,16 @@ pub struct Told {
 /// What is to become of a row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
-    /// It stays: nothing is wrong with it, or nothing that is not repaired otherwise, or another node has to mend its own.
+    /// The row stays: it is correct, or ordinary repair will fix it, or it is another node's row that needs repair.
     Stays,
     /// It is not what a majority of the replicas holds.
     Mend(Option<Seen>),
-    /// No majority of all replicas holds one and the same.
+    /// No majority of all replicas agrees on the row.
     Unclear,
 }
 
-/// Judges what this node holds of a key, `mine`, in a shard with this GC floor, by what the other of its `replicas` tell that
-/// could be asked. `votes` says whether this node is a replica itself.
+/// Judges this node's row of a key, `mine`, in a shard with this GC floor, by the reports of those of the other `replicas`
+/// that could be asked. `votes` says whether this node is a replica itself.
 #[must_use]
 pub fn judge(floor: Ballot, mine: Option<Seen>, others: &[Told], replicas: usize, votes: bool) -> Verdict {
     let is_odd = |told: &&Told| is_at_odds(floor, mine, **told);
@@ -58,20 +58,20 @@ pub fn judge(floor: Ballot, mine: Option<Seen>, others: &[Told], replicas: usize
     match winner {
         Some(told) => Verdict::Mend(told.seen),
         None if others.len() + usize::from(votes) < replicas => Verdict::Stays,
-        // A replica is ahead of all this, and will be followed.
+        // A replica has another GC floor. The lower floor will be raised to match.
         None if others.iter().any(|told| told.floor != floor) => Verdict::Stays,
-        // So is one with a newer version: a key that is being written has another on each replica.
+        // Newer versions will be fetched too. A key that is being written may have a different version on each replica.
         None if others.iter().filter(is_odd).all(|told| is_newer(told.seen, mine)) => Verdict::Stays,
         None => Verdict::Unclear,
     }
 }
 
-/// Whether two replicas cannot both be right, or will not come to hold the same by comparing versions.
+/// Whether two replicas contradict each other, or differ in a way that comparing versions may not repair.
 fn is_at_odds(floor: Ballot, mine: Option<Seen>, Told { floor: theirs, seen }: Told) -> bool {
     match (mine, seen) {
         (None, None) => false,
         (Some(mine), Some(seen)) if mine.upd == seen.upd => mine.print != seen.print,
-        // Brought by the comparison of versions, unless a ballot of ours stands in the way: the store knows.
+        // Comparing versions fetches the newer row, unless a higher ballot here blocks it. The store checks that.
         (Some(mine), Some(seen)) => mine.upd < seen.upd,
         (Some(one), None) | (None, Some(one)) => theirs == floor && one.upd <= floor,
     }
@@ -81,7 +81,7 @@ fn is_newer(seen: Option<Seen>, than: Option<Seen>) -> bool {
     seen.zip(than).is_some_and(|(seen, than)| seen.upd > than.upd)
 }
 
-/// Shards in which comparisons found a difference that they did not remove, as where a digest is wrong.
+/// Shards in which comparisons found a difference that they did not remove, as happens if a digest is wrong.
 #[derive(Debug, Default)]
 pub struct Suspects(BTreeMap<ShardId, Suspect>);
 
@@ -92,8 +92,8 @@ struct Suspect {
 }
 
 impl Suspects {
-    /// A comparison ended with these shards different. Returns those whose digest had better be verified now: where it is not
-    /// the first time, as a peer that is behind is no reason, and not so soon after the last time that it was.
+    /// Notes that a comparison ended with these shards still different. Returns those whose digest should be verified now. That takes a
+    /// second difference, since the peer may merely be behind, and does not happen soon after the last verification.
     pub fn differ(&mut self, now: Duration, shards: Vec<ShardId>) -> Vec<ShardId> {
         self.0.retain(|_, suspect| now < suspect.verified.unwrap_or(suspect.since) + VERIFY_AGAIN_AFTER);
         let mut due = Vec::new();
@@ -172,7 +172,7 @@ mod tests {
         assert_eq!(of_three(None, [new, new]), Verdict::Stays);
         assert_eq!(of_three(old, [new, live(400, "newer")]), Verdict::Stays, "it was reported as corruption");
         assert_eq!(of_three(new, [old, live(400, "newer")]), Verdict::Stays);
-        // The store takes it only where nothing else can bring it.
+        // The store takes it only if nothing else can bring it.
         assert_eq!(of_three(old, [new, new]), Verdict::Mend(new));
     }
 
@@ -190,7 +190,7 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever the replicas hold: a row is made only what a majority of all of them holds, and never an older one.
+        /// Whatever the replicas hold, a row is only repaired to what a majority of all of them holds, and never to an older version.
         #[test]
         fn only_a_majority_mends(rows in prop::collection::vec(seen(), 1..6)) {
             let others: Vec<_> = rows[1..].iter().copied().map(told).collect();

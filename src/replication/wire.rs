@@ -18,7 +18,7 @@ pub const BATCH_MESSAGES_MAX: usize = 131_072;
 /// Messages of one tick for one peer.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Batch {
-    /// The sender's epoch: an acceptor takes no other.
+    /// The sender's epoch. An acceptor takes part only in rounds of its own epoch.
     #[serde(rename = "e")]
     pub epoch: u64,
     /// The sender's wall clock in Unix nanoseconds, to show how far the clocks are apart.
@@ -37,12 +37,12 @@ pub struct Batch {
 }
 
 impl Batch {
-    /// What [`encode`] makes of it, in less time. It takes about so many bytes.
+    /// Gives the same bytes as [`encode`], faster. The argument is an estimate of their number.
     pub(crate) fn encode(&self, bytes: usize) -> Result<Bytes, Malformed> {
         self.encode_behind(Vec::with_capacity(bytes))
     }
 
-    /// For its receiver to send on to other observers. It stands behind an empty batch, where otherwise a reading does.
+    /// Encodes the batch for its receiver to relay to other observers. It follows an empty batch, where a clock reading would otherwise be.
     pub(crate) fn encode_for_relay(&self) -> Result<Bytes, Malformed> {
         let empty = Self { messages: Vec::new(), bundles: Vec::new(), ..*self };
         self.encode_behind(empty.encode(0)?.into())
@@ -63,7 +63,7 @@ impl Batch {
         if bundles.is_empty() { Ok(()) } else { writer.text("b")?.any(bundles) }
     }
 
-    /// What [`decode`] makes of it, in less time where this release wrote it.
+    /// Gives the same result as [`decode`], and is faster if this release wrote the bytes.
     pub fn decode(bytes: &[u8]) -> Result<Self, Malformed> {
         Self::unpack(&mut PackedReader::new(bytes)).map_or_else(|| decode(bytes), Ok)
     }
@@ -83,79 +83,79 @@ impl Batch {
     }
 }
 
-/// A request on a stream of its own: each asks for what the answer to the one before showed to differ.
+/// A request to a peer, sent on a stream of its own. In a repair, each request narrows down what the previous answer showed to differ.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum Request {
-    /// Which shards are there, and what do they hold? Answered by [`Answer::Shards`].
+    /// Asks for the peer's shards with their summaries. Answered by [`Answer::Shards`].
     Shards,
-    /// In which parts of this shard are which rows? Answered by one [`Answer::Digest`], once the peer does not fetch any
-    /// itself, or after a while.
+    /// Asks for the digest of this shard. Answered by one [`Answer::Digest`], once the peer is not fetching rows itself,
+    /// or after a timeout.
     Digest(ShardId),
-    /// Which keys of these buckets, in which versions? Answered by [`Answer::Pairs`], in any order; a key may
-    /// come again in another version.
+    /// Asks for the keys and versions in these buckets. Answered by [`Answer::Pairs`], in any order. A key may appear
+    /// again with another version.
     Pairs(ShardId, Buckets),
-    /// The rows of these keys, please. Answered by [`Answer::Rows`].
+    /// Asks for the rows of these keys. Answered by [`Answer::Rows`].
     Rows(ShardId, Vec<Key>),
-    /// Say [`Answer::Done`] once everything of this shard that you accepted before this request is committed at yours.
+    /// Asks the peer to answer [`Answer::Done`] once it has committed everything of this shard that it accepted before this request.
     Settle(ShardId),
-    /// What may you have promised, as the owner of this slot? Answered by [`Answer::Ceiling`] once this joint epoch is installed and
-    /// all that you had voted for before is committed at yours.
+    /// Asks what the peer may have promised as the owner of this slot. Answered by [`Answer::Ceiling`] once the peer has installed
+    /// this joint epoch and has committed everything that it voted for before.
     Inherited {
         epoch: u64,
-        /// Whose votes are meant: its node may have come with another disk since.
+        /// The slot whose votes are meant. Its node may have come back with another disk since.
         slot: usize,
     },
-    /// Which keys of this shard were voted for again since their version was first written, and at which ballots? Answered
-    /// by [`Answer::Pairs`].
+    /// Asks which keys of this shard were voted for again after their version was first written, and at which ballots.
+    /// Answered by [`Answer::Pairs`].
     Raised(ShardId),
-    /// With whom have you compared rows in the joint epoch? Answered by [`Answer::Scanned`].
+    /// Asks with which old voters the peer has compared rows in the joint epoch. Answered by [`Answer::Scanned`].
     Scanned,
-    /// Say [`Answer::Done`] once you have all rows that a majority has of the shards that you are to replicate by this configuration,
-    /// as its register would hold it, and do not yet.
+    /// Asks the peer to catch up with a majority on the shards that it newly replicates under this configuration, and then to answer
+    /// [`Answer::Done`]. The configuration is encoded as in its register.
     Level(Value),
-    /// Give me, on this disk, a slot. [`Answer::Done`] says that it is chosen.
+    /// Asks for a slot for the sender on this disk. [`Answer::Done`] means that the registration is chosen.
     Register(StorageId),
-    /// With which disk is this node connected to you? Answered by one [`Answer::Disk`].
+    /// Asks with which disk this node is connected to the peer. Answered by one [`Answer::Disk`].
     DiskOf(NodeId),
-    /// Tell me of what is chosen in these shards from now on. [`Answer::Done`] once all that was chosen before is visible where
-    /// you are.
+    /// Subscribes the sender to the records that are chosen in these shards from now on. Answered by [`Answer::Done`] once
+    /// everything that was chosen before is visible on the peer.
     Follow {
         #[serde(deserialize_with = "at_most::<_, _, SHARDS_PER_ANSWER_MAX>")]
         shards: Vec<ShardId>,
-        /// And of no others.
+        /// Whether to end the sender's subscriptions to all other shards.
         anew: bool,
     },
-    /// What are all the shards in one number that both of us hold? Answered by one [`Answer::Root`].
+    /// Asks for the root hash of all shards that both nodes hold. Answered by one [`Answer::Root`].
     Root,
-    /// Refuse every ballot up to the floor from now on, and say [`Answer::Refused`] once that is on your disk and nothing up
-    /// to there is open.
+    /// Asks the peer to refuse every ballot up to the floor from now on. Answered by [`Answer::Refused`] once that is on its
+    /// disk and it has no open vote up to the floor.
     Refuse(Collection),
-    /// What do you hold of versions up to the floor, leaving out deletions up to this ballot? Answered by one
-    /// [`Answer::Digest`], by a replica that refuses what this would miss.
+    /// Asks for the digest of the rows with versions up to the floor, without the tombstones up to this ballot.
+    /// Answered by one [`Answer::Digest`], and only by a replica that refuses the writes that the digest would miss.
     Old(Collection, Ballot),
-    /// You hold everything that was chosen up to the floor, if this is your disk: absence means that from now on, and older
-    /// deletions are forgotten. [`Answer::Done`] once that is on the disk.
+    /// Tells the peer that it holds everything chosen up to the floor, provided that this is its disk. The peer sets its GC
+    /// floor and drops the older tombstones. Answered by [`Answer::Done`] once that is on its disk.
     Forget(Collection, StorageId),
-    /// Are these your live rows of this shard, values included? Answered by one [`Answer::SamePrints`], or by
-    /// [`Answer::Prints`], in key order, deletions that are still remembered included.
+    /// Asks whether the peer has the same live rows in this shard, values included. Answered by one
+    /// [`Answer::SamePrints`], or by [`Answer::Prints`] in key order, tombstones included.
     Prints {
         /// Of which shard.
         shard: ShardId,
-        /// Those of keys after this one, or from the first on.
+        /// The range starts after this key, or at the first key.
         after: Option<Key>,
-        /// And up to this one, or to the last.
+        /// The range ends at this key, or at the last key.
         upto: Option<Key>,
-        /// What the fingerprints of the asker's rows come to together.
+        /// The combined fingerprint of the sender's rows in the range.
         sum: Fingerprint,
     },
 }
 
-/// Deletions of one shard that are to be forgotten on all replicas.
+/// A garbage collection of one shard's tombstones on all replicas.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Collection {
     #[serde(rename = "s")]
     pub shard: ShardId,
-    /// Those up to this ballot, which is no round's.
+    /// Tombstones up to this ballot are collected. No round has this ballot.
     #[serde(rename = "f")]
     pub floor: Ballot,
     /// The asker's epoch: the set of replicas depends on it.
@@ -163,22 +163,22 @@ pub struct Collection {
     pub epoch: u64,
 }
 
-/// What a replica says that refuses everything up to a floor.
+/// The answer of a replica that now refuses every ballot up to a floor.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Refused {
     /// The floor that its shard has already.
     #[serde(rename = "f")]
     pub floor: Ballot,
-    /// Its disk, which will remember.
+    /// The disk on which the refusal is stored.
     #[serde(rename = "d")]
     pub storage_id: StorageId,
 }
 
-/// One part of an answer; the stream ends when all is said.
+/// One part of an answer. The stream ends after the last part.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum Answer {
     Shards(#[serde(deserialize_with = "at_most::<_, _, SHARDS_PER_ANSWER_MAX>")] Vec<(ShardId, Summary)>),
-    /// A shard's digest; that of no rows where there is no such shard.
+    /// A shard's digest, or the digest of no rows if there is no such shard.
     Digest(Digest),
     /// Some keys with their versions, deleted ones included.
     Pairs(#[serde(deserialize_with = "at_most::<_, _, PAIRS_PER_ANSWER_MAX>")] Vec<(Key, Ballot)>),
@@ -186,32 +186,32 @@ pub enum Answer {
     Rows(#[serde(deserialize_with = "at_most::<_, _, ROWS_PER_ANSWER_MAX>")] Vec<(Key, Record)>),
     /// The joint epoch, and the slots of the old voters.
     Scanned(u64, BTreeSet<usize>),
-    /// It refuses what it was asked to.
+    /// The replica refuses the ballots that it was asked to refuse.
     Refused(Refused),
-    /// They are, in a shard with this GC floor.
+    /// The rows are the same. The shard has this GC floor.
     SamePrints(Ballot),
-    /// They are not: these are some of those that are there, in a shard with this GC floor; a deletion has no fingerprint.
+    /// The rows differ. Carries the shard's GC floor and some of the peer's rows. A tombstone has no fingerprint.
     Prints(
         Ballot,
         #[serde(deserialize_with = "at_most::<_, _, PAIRS_PER_ANSWER_MAX>")] Vec<(Key, Ballot, Option<Fingerprint>)>,
     ),
-    /// Shards in one number.
+    /// The root hash of the shards.
     Root(u64),
     /// No ballot above this was promised by the node that answers.
     Ceiling(Ballot),
-    /// This one; none where it is not connected.
+    /// The node's disk, or `None` if the node is not connected.
     Disk(Option<StorageId>),
     /// The last part: nothing is missing.
     Done,
-    /// It could not be said.
+    /// The request could not be answered.
     Failed(String),
 }
 
 /// Shards in one [`Answer::Shards`].
 pub const SHARDS_PER_ANSWER_MAX: usize = 1024;
-/// Keys in one [`Answer::Pairs`]: the longest fit into one message of the transport.
+/// The most keys in one [`Answer::Pairs`]. Even the longest keys then fit into one message of the transport.
 pub const PAIRS_PER_ANSWER_MAX: usize = 1024;
-/// Rows in one [`Answer::Rows`]: they are taken in together, and hold up the register for as long.
+/// The most rows in one [`Answer::Rows`]. They are installed together, and block the register meanwhile.
 pub const ROWS_PER_ANSWER_MAX: usize = 256;
 /// Bytes of values after which an [`Answer::Rows`] is sent off.
 pub const ROWS_BYTES_PER_ANSWER: usize = 1 << 20;
@@ -227,17 +227,17 @@ impl Malformed {
     }
 }
 
-/// Encodes anything of this file.
+/// Encodes any message type of this file.
 pub fn encode(message: &impl Serialize) -> Result<Bytes, Malformed> {
     rmp_serde::to_vec_named(message).map(Bytes::from).map_err(Malformed::because)
 }
 
-/// Puts a node's reading behind a hello or a batch. Older nodes do not look there.
+/// Appends a node's clock reading to a hello or a batch. Older nodes ignore the extra bytes.
 pub(crate) fn with_reading(first: &[u8], reading: Reading) -> Bytes {
     [first, &encode(&reading).unwrap_or_default()].concat().into()
 }
 
-/// Decodes anything of this file. Names and keys are checked as they are read.
+/// Decodes any message type of this file. Names and keys are checked as they are read.
 pub fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, Malformed> {
     messagepack::decode(bytes).map_err(Malformed::because)
 }
@@ -248,8 +248,8 @@ mod tests {
     use crate::cluster::hello::Hello;
     use crate::replication::register::{Address, Body, BundleBody, LINEAGE_MAX, Lineage};
 
-    /// The address space that this process has ever taken, in KiB: also what was only reserved. Nothing else in these tests
-    /// reserves what a bomb would.
+    /// The peak address space of this process in KiB, including what was only reserved. Nothing else in these tests
+    /// reserves as much as a forged length would.
     fn peak_kib() -> u64 {
         let status = std::fs::read_to_string("/proc/self/status").unwrap();
         let peak = status.lines().find_map(|line| line.strip_prefix("VmPeak:")).unwrap();
@@ -305,7 +305,7 @@ mod tests {
         assert!(peak_kib() - before < GIB_IN_KIB, "{} KiB were taken", peak_kib() - before);
     }
 
-    /// A list of what takes five bytes on the wire became one of what takes a hundred in memory, to the size of a message.
+    /// Regression: a list of five-byte items that filled a message took a hundred bytes per item in memory.
     #[test]
     fn an_answer_holds_no_more_than_its_sender_may_put_in() {
         let pairs = |n: usize| encode(&Answer::Pairs(vec![(Key::parse("k").unwrap(), Ballot(1)); n])).unwrap();

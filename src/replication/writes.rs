@@ -1,7 +1,7 @@
-//! The way of a client's write, from the socket or from an embedding program.
+//! The path of a client's write into the replicator, whether it comes from the socket or from an embedding program.
 //!
 //! ```text
-//!   sizes, room on the disk ─► the replicator decides, and commits to the store ─► without a journal: wait for the file
+//!   check sizes and free space ─► the replicator decides, and commits to the store ─► without a journal: wait for the file
 //! ```
 
 use std::time::Duration;
@@ -22,7 +22,7 @@ pub(crate) enum AckBy {
     ThisNode,
 }
 
-/// Has one update of a key of `shard` agreed on. What it wrote is durable on return.
+/// Proposes one update of a key of `shard`. What it wrote is durable on return.
 pub(crate) async fn update(
     replicator: &dyn Replicator,
     shard: &Shard,
@@ -31,8 +31,8 @@ pub(crate) async fn update(
 ) -> Result<Outcome, Error> {
     let _room = shard.admit_update(&proposal.key, &proposal.update.change)?;
     check_overload(replicator, shard, proposal.update.change.may_write())?;
-    // Where no other node or no journal keeps the write, a file that cannot be opened has to fail it now. And a round that needs the
-    // file must not lose it between its steps.
+    // If no other node or no journal keeps the write, a file that cannot be opened has to fail it now. Also, if the round needs the
+    // file, the file must stay open between its steps.
     let needs_file = || by == AckBy::ThisNode || !replicator.is_durable() || shard.recall(&proposal.key).is_none();
     let _held_open = match shard.if_open() {
         None if needs_file() => {
@@ -55,7 +55,7 @@ pub(crate) async fn update(
     Ok(outcome)
 }
 
-/// Has a transaction over keys of `shard` agreed on. What it wrote is durable on return.
+/// Proposes a transaction over keys of `shard`. What it wrote is durable on return.
 pub(crate) async fn transact(
     replicator: &dyn Replicator,
     shard: &Shard,
@@ -65,7 +65,7 @@ pub(crate) async fn transact(
 ) -> Result<Transacted, Error> {
     let _room = shard.admit_transaction(&transaction)?;
     check_overload(replicator, shard, transaction.may_write())?;
-    // The driver weighs what the keys hold before it takes the transaction, and opens no file for that.
+    // The driver checks the size of the keys' values before it takes the transaction, and does not open the file itself.
     let _held_open = shard.opened().await?;
     let is_read = transaction.is_read();
     let transacted = result(match on_loss {

@@ -1,4 +1,4 @@
-//! Batches as whole blocks, for writes that bypass the page cache. Pure.
+//! Pads journal batches to whole, aligned blocks, for writes that bypass the page cache. Pure.
 //!
 //! ```text
 //!   │ block                 │ block                 │ block                 │
@@ -9,20 +9,20 @@
 
 use crate::disk::BLOCK_BYTES;
 
-/// The end of a file that is only appended to.
+/// The last, partly filled block of an append-only file.
 #[derive(Debug, Default)]
 pub(super) struct LastBlock {
-    /// What lies in it so far.
+    /// The bytes in it so far.
     begun: Vec<u8>,
     buffer: Vec<u8>,
 }
 
 impl LastBlock {
-    /// The blocks from this one on that hold `batch`, and at least so many `zeros` after it. They are aligned in memory.
+    /// The blocks, from this one on, that hold `batch` followed by at least this many `zeros`. They are aligned in memory.
     pub(super) fn with(&mut self, batch: &[u8], zeros: usize) -> &[u8] {
         let length = (self.begun.len() + batch.len() + zeros).next_multiple_of(BLOCK_BYTES);
         self.buffer.clear();
-        // So that it does not move from here on.
+        // Reserve first, so that the buffer does not move after it is aligned.
         self.buffer.reserve_exact(BLOCK_BYTES + length);
         let start = self.buffer.as_ptr().addr().wrapping_neg() % BLOCK_BYTES;
         self.buffer.resize(start, 0);
@@ -32,7 +32,7 @@ impl LastBlock {
         self.buffer.get(start..).unwrap_or_default()
     }
 
-    /// The batch is in the file, in whichever way.
+    /// Advances past a batch that was written, whether through the page cache or not.
     pub(super) fn pass(&mut self, batch: &[u8]) {
         let left = (self.begun.len() + batch.len()) % BLOCK_BYTES;
         if left <= batch.len() {

@@ -1,5 +1,5 @@
-//! A disk's identity: the node header, in two slots. A change is written to the older slot and, once that is synced, to the
-//! other: whatever was acknowledged is there twice, so that neither a torn write nor one damaged slot loses it.
+//! The node header: a disk's identity and other small durable state, stored in two slots. A change is written to the older slot, synced,
+//! and then written to the other. So whatever was acknowledged is there twice, and survives a torn write or one damaged slot.
 //!
 //! ```text
 //!   slot (64 KiB, twice):  magic · checksum · length · generation · body (MessagePack map)
@@ -21,7 +21,7 @@ const MAGIC: &[u8; 8] = b"OUTRNODE";
 const SLOT_BYTES: usize = 64 * 1024;
 const PREFIX_BYTES: usize = 24;
 const FIRST_FORMAT: u16 = 1;
-/// That of a header which names a protocol level. Builds before levels refuse it.
+/// The format of a header that has a protocol level. Builds without protocol levels refuse it.
 const FORMAT: u16 = 2;
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -32,22 +32,23 @@ struct HeaderBody {
     ceiling: Ballot,
     epoch: u64,
     position: u64,
-    /// The first batch that is still needed; 0 in a header of before this was noted.
+    /// The first batch that is still needed. 0 in a header that predates this field.
     #[serde(default)]
     kept_from: u64,
-    /// The batch that the newest segment begins with; 0 where there is none.
+    /// The first batch of the newest segment. 0 if there is no segment.
     #[serde(default)]
     newest_segment: u64,
     #[serde(default)]
     barred: Option<String>,
-    /// Why this disk is not the one that its node's name stands for in epoch 1.
+    /// Why this disk is not the one that its node had in epoch 1.
     #[serde(default)]
     displaced: Option<String>,
-    /// It votes only by a configuration that the cluster has written down; one of before this was noted also by the file's.
+    /// The disk votes only under a configuration that the cluster has stored. With a header that predates this field, it
+    /// also votes under that of the configuration file.
     #[serde(default)]
     needs_configuration: bool,
-    /// The epoch as of which it had all that its node replicates; 0 as long as it never had, none in a header of before this was
-    /// noted.
+    /// The epoch as of which the disk was caught up on all shards that its node replicates. 0 if it never was, and `None` in a
+    /// header that predates this field.
     #[serde(default)]
     level: Option<u64>,
     #[serde(default)]
@@ -102,8 +103,8 @@ impl Header {
         }
     }
 
-    /// Makes one for a new disk. Where that takes the place of one that must not vote any more, `displaced` says why. It has
-    /// another name until it is whole and durable: a header that is there was written once.
+    /// Creates the header of a new disk. If that replaces a disk which must not vote any more, `displaced` says why. The
+    /// file has a temporary name until it is complete and durable, so a header that exists was once written in full.
     pub(super) fn create(
         disk: &dyn Disk,
         directory: &Path,
@@ -112,7 +113,7 @@ impl Header {
     ) -> Result<Self, JournalError> {
         let (path, unfinished) = (directory.join(Self::NAME), directory.join("node.new"));
         let file = disk.create(&unfinished).map_err(io("create", &unfinished))?;
-        // All of its room at once: a full disk must not keep a node from noting down that it may not vote.
+        // Reserve all its space now: a full disk must not keep a node from recording that it may not vote.
         file.reserve(2 * SLOT_BYTES as u64).map_err(io("reserve room in", &unfinished))?;
         let body = HeaderBody {
             format: FIRST_FORMAT,
@@ -151,7 +152,7 @@ impl Header {
         self.write()
     }
 
-    /// This disk's name.
+    /// This disk's id.
     #[must_use]
     pub fn storage_id(&self) -> StorageId {
         self.body.storage_id
@@ -175,7 +176,7 @@ impl Header {
         self.body.position
     }
 
-    /// The first batch that is still needed, where that is known.
+    /// The first batch that is still needed, if that is known.
     pub(super) fn kept_from(&self) -> Option<u64> {
         (self.body.kept_from > 0).then_some(self.body.kept_from)
     }
@@ -206,37 +207,37 @@ impl Header {
         self.body.barred.as_deref()
     }
 
-    /// Why this disk is not the one that its node's name stands for in epoch 1, if so.
+    /// Why this disk is not the one that its node had in epoch 1, if it is not.
     #[must_use]
     pub fn displaced(&self) -> Option<&str> {
         self.body.displaced.as_deref()
     }
 
-    /// Whether it votes only by a configuration that the cluster has written down, and not by the configuration file's.
+    /// Whether the disk votes only under a configuration that the cluster has stored, and not under that of the configuration file.
     #[must_use]
     pub fn needs_configuration(&self) -> bool {
         self.body.needs_configuration
     }
 
-    /// Makes it durable that it is not.
+    /// Records durably that this disk is not the one that its node had in epoch 1.
     pub fn displace(&mut self, why: &str) -> Result<(), JournalError> {
         self.body.displaced = Some(why.to_owned());
         self.write()
     }
 
-    /// Whether this disk had all that its node replicates, when the process before this one ended, where that went by `epoch`.
+    /// Whether this disk was caught up as of `epoch` when the previous process stopped.
     #[must_use]
     pub fn was_level(&self, epoch: u64) -> bool {
-        // One of before this was noted has been in use for long, unless this is its first start.
+        // A header that predates this field has long been in use, unless this is its first start.
         self.body.level.map_or(self.body.boot > 1, |level| level == epoch)
     }
 
-    /// The epoch as of which that is noted; 0 for none, and none where it is not noted at all.
+    /// The epoch as of which the disk was caught up. 0 if it never was, and `None` if the header does not say.
     pub(in crate::replication) fn level(&self) -> Option<u64> {
         self.body.level
     }
 
-    /// Makes it durable that it has all of that, as of this epoch.
+    /// Records durably that the disk is caught up as of this epoch.
     pub fn set_level(&mut self, epoch: u64) -> Result<(), JournalError> {
         self.body.level = Some(epoch);
         self.write()
@@ -257,13 +258,13 @@ impl Header {
         self.write()
     }
 
-    /// Makes it durable that this disk must not vote.
+    /// Fences this disk: records durably that it must not vote.
     pub fn bar(&mut self, why: &str) -> Result<(), JournalError> {
         self.body.barred = Some(why.to_owned());
         self.write()
     }
 
-    /// Into both slots, the older first; the second only once the first is on the disk.
+    /// Writes both slots, the older first. The second is written only once the first is on disk.
     fn write(&mut self) -> Result<(), JournalError> {
         let body = rmp_serde::to_vec_named(&self.body).map_err(|error| JournalError::Encoding(error.to_string()))?;
         if body.len() > SLOT_BYTES - PREFIX_BYTES {
@@ -284,7 +285,7 @@ impl Header {
         slot.extend_from_slice(body);
         let at = (generation % 2) * SLOT_BYTES as u64;
         self.file.write_at(&slot, at).map_err(full_or_io("write", &self.path))?;
-        // Not before: the next try after a torn write must leave the other slot alone.
+        // Advance only after the write: a retry after a torn write must not touch the other slot.
         self.generation = generation;
         self.file.sync().map_err(io("sync", &self.path))
     }
@@ -324,7 +325,7 @@ mod tests {
         header.file.write_at(b"harm", slot * SLOT_BYTES as u64 + 30).unwrap();
     }
 
-    /// The last change was in one slot only: harming that one brought back what was before, such as the right to vote.
+    /// Regression: the last change was in one slot only, so damage to that slot restored older state, such as the right to vote.
     #[test]
     fn one_harmed_slot_loses_nothing() {
         for slot in [0, 1] {
@@ -344,7 +345,7 @@ mod tests {
         }
     }
 
-    /// A header that was cut to nothing, or was gone, made a new disk of one that had promised things.
+    /// Regression: with an empty or missing header, a disk that had made promises was taken for a new one.
     #[test]
     fn a_lost_header_is_not_a_new_disk() {
         let dir = tempfile::tempdir().unwrap();
@@ -355,7 +356,7 @@ mod tests {
         assert!(matches!(Header::open(&OsDisk, dir.path(), 8, true), Err(JournalError::HeaderLost(_))));
     }
 
-    /// The first write of all was in place: one torn by a crash left a node that could not start until an operator came.
+    /// Regression: the very first write was made in place. If a crash tore it, the node could not start without an operator.
     #[test]
     fn a_header_that_was_never_finished_is_made_anew() {
         let dir = tempfile::tempdir().unwrap();
@@ -363,7 +364,7 @@ mod tests {
         assert_eq!(open(&dir).unwrap().storage_id(), StorageId(8));
     }
 
-    /// What was not noted, a node that was restarted at the wrong moment took for true.
+    /// Regression: a node that restarted at the wrong moment assumed that it was caught up, though that was not recorded.
     #[test]
     fn a_disk_was_level_as_of_the_epoch_that_is_noted_and_as_of_no_other() {
         let dir = tempfile::tempdir().unwrap();
@@ -398,7 +399,7 @@ mod tests {
         assert!(matches!(reopened_at(ProtocolLevel(999)), Err(JournalError::Newer { .. })));
     }
 
-    /// The format was written and never looked at.
+    /// Regression: the format number was written but never checked.
     #[test]
     fn a_header_of_a_later_format_is_refused() {
         let dir = tempfile::tempdir().unwrap();

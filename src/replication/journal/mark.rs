@@ -1,10 +1,10 @@
-//! Format 2 of the journal: the mark of a data directory that has held values that expire.
+//! Format 2 of the journal: a marker in a data directory that has held expiring values, which keeps builds without expiry from starting.
 //!
-//! Builds before expiry would serve such values for ever. They refuse a journal with one in it, but old segments are given up. A
-//! higher number in the node header or a shard file would shut out 0.1.0 too, which reads all of it rightly.
+//! Such builds would serve these values for ever. They refuse a journal that contains one, but old segments get deleted. A
+//! higher format number in the node header or a shard file would also shut out 0.1.0, which reads all of this correctly.
 //!
-//! So the mark is a vote for a value that expires, and the end of that vote. Builds before expiry cannot decode it, say that the
-//! journal is of a later version, and do not start. For all later ones it comes to nothing. Every compaction repeats it.
+//! So the marker is a vote for an expiring value, followed by an entry that drops that vote. Builds without expiry cannot decode it, report
+//! that the journal is of a later version, and do not start. On all later builds it has no effect. Every compaction writes it again.
 
 use crate::replication::register::{Address, Entry, Lineage, Record};
 use crate::store::update::Op;

@@ -10,15 +10,14 @@
 //! ```
 //!
 //! Batches are numbered without a gap, and batch *n+1* is written only after the sync of batch *n* has returned. So a
-//! bad batch with a good later one behind it was acknowledged once: that is damage, reported, never skipped. A bad last
-//! batch is a torn write that nobody was told of, and is cut off; should it have been more, peers remember a higher
-//! position of this disk and say so in their hello.
+//! bad batch that is followed by a good one was once acknowledged. That is damage, which is reported and never skipped.
+//! A bad last batch is a torn write that was never acknowledged, and is cut off. If it was acknowledged after all, the
+//! peers remember a higher position of this disk and say so in their hello.
 //!
-//! The header knows the first batch still needed and the newest segment, so that a segment gone from either end is
-//! missed like one from the middle. Opening syncs what it reads before it relies on it: a process that died may have
-//! written it and never come to the sync.
+//! The header records the first batch still needed and the newest segment, so a segment that is missing from either end is detected like
+//! one from the middle. Opening syncs each file before relying on it: a process may have died between its write and the sync.
 //!
-//! A write that finds no room may leave its batch, torn or whole. It has to be made again before any other, and goes to the same place.
+//! A write that finds the disk full may leave its batch behind, torn or complete. It must be retried before any other, at the same offset.
 //!
 //! After any other failed write, and after every failed sync, the journal is poisoned, and the header says so: what the
 //! page cache now claims to hold may not be on the disk, and no later process can tell.
@@ -45,15 +44,15 @@ use super::register::{Durable, Entry, Lsn};
 use crate::disk::{self, Disk, Lock, OsDisk};
 use crate::types::{Ballot, StorageId};
 
-/// The directory within the data directory that is this room's; no org can be called so.
+/// The journal's directory within the data directory. It is not a valid org name.
 pub const DIRECTORY: &str = ".outrigger";
 
 /// Bytes of a segment on a disk too full for one of the configured size.
 pub const SEGMENT_BYTES_MIN: u64 = 1024 * 1024;
 
-/// A new segment takes at most this share of what is free: several are there at once, and the shard files need room, too.
+/// A new segment takes at most one such part of the free space: several segments exist at once, and the shard files need space too.
 const SEGMENTS_PER_FREE_ROOM: u64 = 12;
-/// But this much, which holds some hundred deletions.
+/// A segment may always take this much, which holds a few hundred deletions.
 const SHARE_BYTES_MIN: u64 = 128 * 1024;
 
 /// What an accepted frame waits for.
@@ -79,8 +78,8 @@ pub struct JournalConfig {
     pub durability: Durability,
     /// Where the files are.
     pub disk: Arc<dyn Disk>,
-    /// A disk that must not vote any more becomes another one, in whose place others may put it. Where there are no others
-    /// it stays barred.
+    /// Whether a disk that must not vote any more starts over under a new id, so that the other voters can replace the old
+    /// one with it. If there are no other voters, it stays fenced.
     pub may_start_over: bool,
 }
 
@@ -105,13 +104,13 @@ pub enum JournalError {
     /// Another process has the data directory.
     #[error("{0} is in use by another process; give each node a data directory of its own")]
     Locked(PathBuf),
-    /// The way to the journal leads elsewhere.
+    /// The path to the journal contains a symbolic link.
     #[error(
         "{0} is a symbolic link, and none is followed inside the data directory: let [node] data_dir itself be one, or mount a \
          volume there"
     )]
     Linked(PathBuf),
-    /// The disk is full. Nothing of this batch counts as written, and the same is to be tried again.
+    /// The disk is full. Nothing of this batch counts as written, and the same batch has to be retried.
     #[error("no room for the journal in {path}: {source}")]
     Full {
         path: PathBuf,
@@ -133,7 +132,7 @@ pub enum JournalError {
          Restore the file, or move the data directory away to start as a new disk"
     )]
     HeaderLost(PathBuf),
-    /// Intact, and not to be read by this version.
+    /// The data is intact, but this version cannot read it.
     #[error("{path}: {what} is of a later version; start the version that wrote it")]
     Newer { path: PathBuf, what: &'static str },
     /// Entries could not be encoded.
@@ -160,7 +159,7 @@ pub struct Journal {
     directory: PathBuf,
     header: Header,
     segments: Vec<segment::Closed>,
-    /// None until the first batch: a node on a full disk starts all the same, and says so when it has to write.
+    /// `None` until the first batch, so that a node on a full disk still starts, and reports the problem when it has to write.
     current: Option<segment::Segment>,
     next_number: u64,
     poisoned: Option<JournalError>,
@@ -192,13 +191,13 @@ impl Journal {
             return Self::start_over(config, directory, lock, &header, fresh_storage_id, &why, replay);
         }
         let was_marked = found.iter().flat_map(|scanned| &scanned.batches).any(|batch| mark::is_in(batch));
-        // Past every number in sight, be it behind damage: no segment takes the place of another.
+        // Skip every batch number that was seen, even behind damage, so that no new segment overwrites an old one.
         let unused = found.iter().map(segment::Scanned::unused_number).chain(header.kept_from());
         let next_number = unused.max().unwrap_or(1).max(header.position().saturating_add(1));
         let mut recovered = replay.finish(header.ceiling());
         recovered.damage.clone_from(&damage);
         header.begin_boot(recovered.restored.ceiling, next_number - 1, damage)?;
-        // A segment that never got a whole batch has the new one's name, and is the new one now.
+        // A segment that never got a complete batch has the same name as the next one, which replaces it.
         let segments = found.into_iter().filter(|scanned| scanned.first < next_number);
         let segments = segments.map(segment::Scanned::close).collect();
         Ok((Self { segments, next_number, was_marked, ..Self::empty(config, directory, header, lock) }, recovered))
@@ -218,8 +217,8 @@ impl Journal {
         }
     }
 
-    /// As another disk, which has promised nothing. What is chosen is so whichever node knows it, and what this node's clients wrote
-    /// without a quorum is theirs still: that is all that it takes along.
+    /// Starts over as a new disk that has promised nothing. It keeps only the chosen records, which are valid whichever node holds
+    /// them, and the local writes of this node's clients.
     fn start_over(
         config: JournalConfig,
         directory: PathBuf,
@@ -267,7 +266,7 @@ impl Journal {
         self.segments.iter().map(|closed| closed.bytes).sum::<u64>() + current
     }
 
-    /// Bytes of a segment where the disk has plenty of room.
+    /// The size of a segment if the disk has plenty of free space.
     pub(super) fn segment_bytes(&self) -> u64 {
         self.config.segment_bytes
     }
@@ -298,16 +297,15 @@ impl Journal {
         Ok(Durable::synced(lsn))
     }
 
-    /// Begins a new segment with `room` bytes at least, so that those before can be given up once nothing of them is
-    /// needed.
+    /// Begins a new segment with at least `room` bytes, so that the earlier segments can be deleted once nothing in them is needed.
     pub fn rotate(&mut self, room: usize) -> Result<(), JournalError> {
         self.begin_segment(room).map(drop)
     }
 
     fn begin_segment(&mut self, room: usize) -> Result<&mut segment::Segment, JournalError> {
         let fresh = self.current.take_if(|current| current.is_empty() && current.has_room(room));
-        // One without a batch has the new one's name, and is the new one now. Any other ends here even if there is no room for
-        // the new one, whose name may be on the disk from now on.
+        // An empty segment has the same name as the new one, which replaces it. Any other segment is closed now, even if there
+        // is no space for the new one, because the new one's name may be on the disk from now on.
         let last = self.current.take().filter(|last| !last.is_empty());
         self.segments.extend(last.map(segment::Segment::close));
         let next = match fresh {
@@ -322,7 +320,7 @@ impl Journal {
         let bytes = self.config.segment_bytes.min(share.max(SHARE_BYTES_MIN)).max(room as u64);
         let create = |bytes| segment::Segment::create(&*self.config.disk, &self.directory, self.next_number, bytes);
         let created = match create(bytes) {
-            // What little room there is does for a while, and leaves some to the shard files.
+            // A small segment lasts for a while, and leaves some of the remaining space to the shard files.
             Err(JournalError::Full { .. }) => create(SEGMENT_BYTES_MIN.min(bytes).max(room as u64)),
             created => created,
         }?;
@@ -330,15 +328,15 @@ impl Journal {
         Ok(created)
     }
 
-    /// Gives up every segment that begins before batch `number`: all in them is applied and durable in its shard, or
-    /// written again since.
+    /// Deletes every segment that begins before batch `number`. Everything in them must be durable in its shard, or
+    /// have been journalled again since.
     pub fn drop_before(&mut self, number: u64) -> Result<(), JournalError> {
         if self.segments.first().is_none_or(|oldest| oldest.first >= number) {
             return Ok(());
         }
         let kept = self.segments.iter().map(|closed| closed.first).find(|first| *first >= number);
         let current = self.current.as_ref().map(segment::Segment::first);
-        // Noted first: of files being removed, a crash may bring back any.
+        // Update the header first: a crash may bring back any of the files that are being removed.
         self.header.keep_from(kept.or(current).unwrap_or(self.next_number))?;
         while let Some(closed) = self.segments.first().filter(|closed| closed.first < number) {
             self.config.disk.remove(&closed.path).map_err(io("remove", &closed.path))?;
@@ -354,15 +352,15 @@ impl Journal {
     }
 }
 
-/// Whether the header of an open journal, or all of its segments, have lost their names. Writes to them still succeed. What cannot
-/// be told counts as there.
+/// Whether the header of an open journal, or all of its segments, have been unlinked. Writes to them would still succeed. If the
+/// check itself fails, the files count as present.
 pub(crate) fn is_gone(disk: &dyn Disk, data_dir: &Path, has_batches: bool) -> bool {
     let directory = data_dir.join(DIRECTORY);
     matches!(disk.kind(&directory.join(Header::NAME)), Ok(None))
         || (has_batches && segment::find(disk, &directory).is_ok_and(|segments| segments.is_empty()))
 }
 
-/// Puts all that made this disk what it was aside, for an operator to look at: header and segments.
+/// Moves the header and segments of the old disk identity aside, for an operator to inspect.
 fn give_up(disk: &dyn Disk, directory: &Path, was: StorageId) -> Result<(), JournalError> {
     let aside = directory.join(format!("given-up-{was}"));
     disk::create_directory(disk, &aside).map_err(io("create", &aside))?;
@@ -370,14 +368,14 @@ fn give_up(disk: &dyn Disk, directory: &Path, was: StorageId) -> Result<(), Jour
         let Some(name) = path.file_name() else { continue };
         disk.rename(&path, &aside.join(name)).map_err(io("rename", &path))?;
     }
-    // Last: as long as it is here it says that this disk must not vote.
+    // Move the header last: as long as it is in place, it says that this disk must not vote.
     let header = directory.join(Header::NAME);
     disk.rename(&header, &aside.join(Header::NAME)).map_err(io("rename", &header))?;
     disk.sync_directory(&aside).map_err(io("sync", &aside))?;
     disk.sync_directory(directory).map_err(io("sync", directory))
 }
 
-/// Reads the segments that are still needed. The others were given up, and came back in a crash or were never removed.
+/// Reads the segments that are still needed, and removes the others, which a crash brought back or which were never removed.
 fn read_needed(
     disk: &dyn Disk,
     directory: &Path,
@@ -395,7 +393,7 @@ fn read_needed(
     needed.into_iter().map(|(first, path)| segment::read(disk, path, first)).collect()
 }
 
-/// What is missing of a journal, or spoilt.
+/// Describes what is missing or corrupt in a journal, if anything.
 fn find_damage(directory: &Path, found: &[segment::Scanned], header: &Header) -> Option<String> {
     let mut expected = header.kept_from();
     for scanned in found {

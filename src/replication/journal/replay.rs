@@ -1,4 +1,4 @@
-//! What the entries of a journal come to: the state that a node begins with.
+//! Replays the entries of a journal into the state that a node starts with.
 
 use std::collections::HashMap;
 
@@ -12,7 +12,7 @@ pub struct Recovered {
     pub restored: Restored,
     /// Records known to be chosen that may not be in their shard files: to be applied again.
     pub chosen: Vec<(Address, Record)>,
-    /// Writes that this node accepted on its own, where nothing as new is known to be chosen.
+    /// Local writes for which no version as new is known to be chosen.
     pub outbox: Vec<(Address, LocalWrite)>,
     /// Damage outside a torn tail: this node must not vote.
     pub damage: Option<String>,
@@ -40,7 +40,7 @@ impl Replay {
                 }
                 Entry::Chosen(address, record) => self.choose(address, record.clone()),
                 Entry::Local(address, write) => {
-                    // The later ones of a key are the newer ones.
+                    // Later local writes of a key have higher versions.
                     if self.chosen.get(address).is_none_or(|chosen| chosen.upd < write.upd) {
                         self.outbox.insert(address.clone(), write.clone());
                     }
@@ -79,7 +79,7 @@ impl Replay {
                 }
                 Entry::Refused(shard, upto) => {
                     let refused = self.refused.entry(shard.clone()).or_default();
-                    // What was lost has been regained since (rule 13).
+                    // A refusal that follows the loss of a shard file means that the shard has been restored (rule 13).
                     *refused = if *refused == EVERY { *upto } else { (*refused).max(*upto) };
                 }
             }

@@ -21,14 +21,14 @@ const MAGIC: [u8; 4] = *b"OUTJ";
 const PREFIX_BYTES: usize = 24;
 const ALIGNMENT: usize = 8;
 const USUAL_ENTRY_BYTES: usize = 320;
-/// Batches are numbered far below this; what bears a higher number is no batch.
+/// Batch numbers stay far below this. Anything with a higher number is not a batch.
 const NUMBER_MAX: u64 = u64::MAX / 2;
 
-/// How far ahead of a small batch zeros are written. ext4 and XFS mark reserved blocks as unwritten. The first write to each takes the
-/// mark off, so its sync has to write the file system's own records too, and takes about twice as long. Zeros take the marks off many
-/// blocks in one sync.
+/// How far ahead of a small batch zeros are written. ext4 and XFS mark reserved blocks as unwritten. The first write to each block
+/// clears that flag, so its sync also has to write file system metadata, and takes about twice as long. Writing zeros ahead clears the
+/// flags of many blocks in one sync.
 const READIED_BYTES: u64 = 256 * 1024;
-/// A larger batch gains less from that than writing its blocks twice costs.
+/// For a larger batch, writing its blocks twice costs more than the zeros save.
 const SMALL_BATCH_BYTES_MAX: usize = 32 * 1024;
 /// A larger batch goes through the page cache, so that no second copy of it stays in memory.
 const UNCACHED_BYTES_MAX: usize = 256 * 1024;
@@ -59,11 +59,11 @@ impl Segment {
     /// Makes a segment whose first batch will be `first`, with `capacity` bytes of disk reserved.
     pub(super) fn create(disk: &dyn Disk, directory: &Path, first: u64, capacity: u64) -> Result<Self, JournalError> {
         let path = directory.join(file_name(first));
-        // One of this name can only be left from a start that wrote no batch.
+        // A file of this name can only be left over from a run that wrote no batch.
         let file = disk.create(&path).map_err(full_or_io("create", &path))?;
-        // This sync is not tried again either: the next try empties the file, which holds no batch.
+        // A failed sync is not retried here either: the next attempt truncates the file, which holds no batch.
         if let Err(error) = file.reserve(capacity).and_then(|()| file.sync()) {
-            // Gives back what it got, if it can. The file stays: the header may name it already.
+            // Free the reserved space if possible. The file stays, because the header may already name it.
             let _ = disk.create(&path);
             return Err(full_or_io("reserve room in", &path)(error));
         }
@@ -110,7 +110,7 @@ impl Segment {
         Ok(())
     }
 
-    /// False where the batch has to go through the page cache.
+    /// Writes the batch past the page cache. Returns false if it has to go through the page cache instead.
     fn write_uncached(&mut self, batch: &[u8]) -> std::io::Result<bool> {
         let block_start = |at: u64| at - at % BLOCK_BYTES as u64;
         // A last block that is reserved only in part would make the file longer.
@@ -180,7 +180,7 @@ impl Scanned {
         self.first + self.batches.len() as u64
     }
 
-    /// A number that no batch of it has, nor any after.
+    /// A number above that of every batch in the segment.
     pub(super) fn unused_number(&self) -> u64 {
         self.next_number().max(self.highest_behind.saturating_add(1))
     }
@@ -196,7 +196,7 @@ pub(super) fn find(disk: &dyn Disk, directory: &Path) -> Result<Vec<(u64, PathBu
     for name in disk.names(directory).map_err(io("list", directory))? {
         let number = name.strip_prefix("journal-").and_then(|rest| rest.strip_suffix(".log"));
         let first = number.and_then(|hex| u64::from_str_radix(hex, 16).ok());
-        // One name for each number: another that reads as the same is not ours.
+        // Each number has exactly one file name. Another spelling of the same number is not a journal file.
         if let Some(first) = first.filter(|first| *first <= NUMBER_MAX && file_name(*first) == name) {
             paths.push((first, directory.join(name)));
         }
@@ -205,7 +205,7 @@ pub(super) fn find(disk: &dyn Disk, directory: &Path) -> Result<Vec<(u64, PathBu
     Ok(paths)
 }
 
-/// Reads a segment from the disk, what a process that died left in memory written to it first.
+/// Reads a segment from the disk, after syncing whatever a dead process left in the page cache.
 pub(super) fn read(disk: &dyn Disk, path: PathBuf, first: u64) -> Result<Scanned, JournalError> {
     let file = disk.open(&path).map_err(io("open", &path))?;
     settle(&*file).map_err(io("sync", &path))?;
@@ -213,8 +213,7 @@ pub(super) fn read(disk: &dyn Disk, path: PathBuf, first: u64) -> Result<Scanned
     scan(path, first, &bytes)
 }
 
-/// Makes durable what a process that died wrote to a file and perhaps never synced, and has it read from the disk
-/// next.
+/// Syncs what a dead process may have written to a file without a sync, and drops the cached pages so that reads come from the disk.
 pub(super) fn settle(file: &dyn File) -> std::io::Result<()> {
     file.sync()?;
     file.forget_cached();
@@ -275,7 +274,7 @@ fn find_at(bytes: &[u8], at: usize) -> Option<SoundBatch<'_>> {
 /// The numbers of the nearest and the highest good batch at or after `at` that are not before `expected`.
 fn later_batches(bytes: &[u8], mut at: usize, expected: u64) -> Option<(u64, u64)> {
     let mut found: Option<(u64, u64)> = None;
-    // Most of a segment is zeros: every eighth byte of them was looked at, which took a second in a build for tests.
+    // Search with memmem: most of a segment is zeros, and checking every eighth byte takes a second in a test build.
     let magic = Finder::new(&MAGIC);
     while let Some(next) = bytes.get(at..).and_then(|rest| magic.find(rest)) {
         at += next;

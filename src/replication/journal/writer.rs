@@ -1,5 +1,5 @@
-//! The thread that waits for the disk, so that nobody else does. While one sync runs, entries gather for the next: that
-//! is the group commit.
+//! The journal's writer thread, which waits for the disk so that no other thread has to. While one sync runs, entries
+//! accumulate for the next (group commit).
 
 use std::time::Duration;
 
@@ -16,23 +16,23 @@ use crate::telemetry;
 /// What the thread is asked to do.
 #[derive(Debug)]
 pub enum Submission {
-    /// Write entries up to a place and make them durable.
+    /// Write entries and make them durable.
     Append {
         entries: Vec<Entry>,
-        /// The place after them.
+        /// The journal position after them.
         lsn: Lsn,
         /// Begin a new segment first, so that those before can be dropped later.
         rotate: bool,
     },
-    /// Give up every segment that begins before this batch.
+    /// Delete every segment that begins before this batch.
     DropBefore(u64),
     /// Make what is remembered of the peers' disks durable.
     Remember(PeerMemory),
     /// Make it durable that this disk must not vote.
     Bar(String),
-    /// Make it durable that this disk is not the one that its node's name stands for in epoch 1.
+    /// Record durably that this disk is not the one that its node had in epoch 1.
     Displace(String),
-    /// Make it durable that this disk has, as of this epoch, all that its node replicates.
+    /// Record durably that this disk is caught up, as of this epoch, on all shards that its node replicates.
     Level(u64),
 }
 
@@ -45,14 +45,14 @@ pub enum WriterEvent {
         durable: Durable,
         /// The last batch's number.
         position: u64,
-        /// The number of the batch that the current segment began with, where this batch began one.
+        /// The number of this batch, if it began a new segment.
         rotated_at: Option<u64>,
-        /// How many segments are closed and not yet given up.
+        /// How many segments are closed and not yet deleted.
         closed_segments: usize,
     },
     /// The disk is full and what was asked is not done; the thread tries again by itself.
     Full(JournalError),
-    /// There is room again.
+    /// The disk has free space again.
     RoomAgain,
     /// What is remembered of the peers is durable.
     Remembered,
@@ -60,7 +60,7 @@ pub enum WriterEvent {
     Failed(JournalError),
 }
 
-/// How long a full disk is left alone before the next try.
+/// How long to wait before retrying on a full disk.
 const FULL_RETRY: Duration = Duration::from_millis(200);
 
 /// A handle on the writer's thread; dropping it ends the thread after what was submitted, and waits for that.
@@ -103,7 +103,7 @@ impl JournalWriter {
         Ok(Self { submissions, was_marked, _thread: thread.map_err(super::io("start the thread of", &directory))? })
     }
 
-    /// Asks for something; `false` where the thread has ended.
+    /// Submits work to the thread. Returns `false` if the thread has ended.
     pub fn submit(&self, submission: Submission) -> bool {
         self.submissions.send(submission).is_ok()
     }
@@ -119,8 +119,8 @@ impl WriterThread {
                 Ok(None) => {}
                 Ok(Some(event)) => self.tell(event),
                 Err(error) => {
-                    // A new process would read the page cache, which may hold what the disk does not: it must not vote
-                    // either. On a disk that takes not even this, the failed write may well be found again.
+                    // A new process would read the page cache, which may hold data that the disk does not, so it must not vote either. If
+                    // even this write fails, the new process will probably run into the same failure.
                     if self.journal.poisoned.is_some()
                         && let Err(also) = self.journal.header_mut().bar(&error.to_string())
                     {
@@ -132,7 +132,7 @@ impl WriterThread {
         }
     }
 
-    /// Does what was asked, again and again while the disk is full. None where nobody waits for it any more.
+    /// Carries out a submission, and retries while the disk is full. Returns `None` if nothing waits for the result any more.
     async fn until_there_is_room(
         &mut self,
         submission: &Submission,
@@ -188,7 +188,7 @@ impl WriterThread {
     }
 
     fn tell(&self, event: WriterEvent) {
-        // Nobody listens any more only while the node stops.
+        // The receiver is gone only while the node stops.
         let _ = self.events.send(event);
     }
 }

@@ -1,4 +1,5 @@
-//! The patches between this node and one peer: those of the next batch, and those that the peer may yet ask for whole.
+//! The patch state of the link to one peer: the patches for the next batch, and recently patched messages, which are
+//! kept in case the peer cannot restore them and asks for them in full.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -8,11 +9,11 @@ use bytes::Bytes;
 use super::{AnyMessage, Enclosure, MARKER, PatchedMessage};
 use crate::replication::wire::{BATCH_MESSAGES_MAX, Batch, Malformed};
 
-/// Of the messages that are kept for a peer. An older one that it asks for is lost, like one that found a full queue.
+/// The limit on the messages kept for a peer. If it asks for an older one, that message is lost, as if a queue had been full.
 const KEPT_BYTES_MAX: usize = 8 << 20;
-/// For so many of the driver's slow ticks a message is kept.
+/// For how many of the driver's slow ticks a message is kept.
 const KEPT_TICKS: u64 = 20;
-/// For so many a peer that has lacked a base gets whole messages. Each patch may build on the one before, so it would lack the next too.
+/// For how many ticks a peer that lacked a base gets full messages. Each patch may build on the last, so it would lack the next base too.
 const WHOLE_TICKS: u64 = 2;
 
 #[derive(Debug, Default)]
@@ -21,17 +22,17 @@ pub(in crate::replication) struct PatchLink {
     is_agreed: bool,
     tick: u64,
     whole_until: u64,
-    /// Of the next batch, each with its place among the messages of its kind.
+    /// The patches for the next batch, each with its index among the messages of its kind.
     due: Vec<(usize, Arc<PatchedMessage>)>,
     /// The last ones that were sent, each with its tick.
     kept: VecDeque<(u64, Arc<PatchedMessage>)>,
     kept_bytes: usize,
     next_number: u64,
-    /// The peer's patches that this node could not restore, and has yet to tell it of.
+    /// The numbers of the peer's patches that this node could not restore and has yet to report.
     lacked: Vec<u64>,
-    /// Above the number of every settled bundle that is kept no more. Nobody would ask for that again, as for a vote.
+    /// Above the number of every settled bundle that is no longer kept. Unlike a vote, such a bundle would not be requested again.
     settled_gone_below: u64,
-    /// The peer may have asked for such a one, and has yet to be told to compare rows.
+    /// The peer may have asked for such a bundle, and has yet to be told to compare rows.
     has_missed: bool,
 }
 
@@ -50,7 +51,7 @@ impl PatchLink {
         self.due.extend(patched.map(|patched| (place, Arc::clone(patched))));
     }
 
-    /// The next batch tells the peer of these.
+    /// Queues these numbers of unrestorable patches, to be reported with the next batch.
     pub(in crate::replication) fn lack(&mut self, numbers: Vec<u64>) {
         self.lacked.extend(numbers);
         self.lacked.truncate(BATCH_MESSAGES_MAX);
@@ -65,7 +66,7 @@ impl PatchLink {
         !self.lacked.is_empty() || self.has_missed
     }
 
-    /// The messages to send again for the patches that the peer has lacked.
+    /// The messages to send again in full, for the patches that the peer could not restore.
     pub(in crate::replication) fn on_lacked(&mut self, numbers: &[u64]) -> Vec<AnyMessage> {
         self.whole_until = self.tick + WHOLE_TICKS;
         let first = self.first_kept();
@@ -75,7 +76,7 @@ impl PatchLink {
         numbers.into_iter().filter_map(|number| Some(kept(number)?.1.whole.clone())).collect()
     }
 
-    /// The bytes of the next batch, of which `batch` has all messages whole in about so many `bytes`; and how many are patches.
+    /// Encodes the next batch. `batch` has all its messages in full, in about this many `bytes`. Also returns how many go as patches.
     pub(in crate::replication) fn encode(&mut self, batch: &Batch, bytes: usize) -> Result<(Bytes, usize), Malformed> {
         if self.due.is_empty() && !self.has_to_tell() {
             return Ok((batch.encode(bytes)?, 0));
@@ -107,7 +108,7 @@ impl PatchLink {
         self.let_go_while(|link, _| link.kept_bytes > KEPT_BYTES_MAX);
     }
 
-    /// Lets go of the oldest messages, as long as one of this tick `is_due`.
+    /// Drops the oldest messages as long as `is_due` holds for the tick at which they were sent.
     fn let_go_while(&mut self, is_due: impl Fn(&Self, u64) -> bool) {
         while self.kept.front().is_some_and(|(tick, _)| is_due(self, *tick))
             && let Some((_, patched)) = self.kept.pop_front()
@@ -129,7 +130,7 @@ impl PatchLink {
         self.kept.shrink_to(2 * self.kept.len());
     }
 
-    /// A new epoch has begun: what waits goes whole, and no vote of the old one is sent again.
+    /// Handles a new epoch: queued messages go in full, and no vote of the old epoch is sent again.
     pub(in crate::replication) fn forget_votes(&mut self) {
         self.due.clear();
         self.let_go_while(|_, _| true);

@@ -1,12 +1,12 @@
-//! A *patch* is a message told by how it differs from values that its receiver has, the *bases*. Pure.
+//! Delta compression of messages. A *patch* encodes a message as its difference to values that the receiver has, the *bases*. Pure.
 //!
 //! ```text
 //!   on the wire   0xc1 │ (number of the first patch, patches, the receiver's that were lacked, missed) │ a batch without them
 //!   a patch       place among the whole messages │ shard │ bases: key, version │ round that it answers │ length │ CRC-32C │ a zstd frame
 //! ```
 //!
-//! The frame holds the encoded message, with the bases as its dictionary. A receiver that lacks a base says so, and gets the message
-//! whole (`link.rs`). So to the register a patch is a message that may come late, and nothing else.
+//! The zstd frame holds the encoded message, with the bases as its dictionary. A receiver that lacks a base reports that, and gets
+//! the message in full (`link.rs`). So to the register, a patch is just a message that may arrive late.
 
 mod link;
 #[cfg(test)]
@@ -25,22 +25,22 @@ use crate::messagepack::{self, at_most};
 use crate::store::update::Op;
 use crate::types::{Ballot, Key, ShardId, Value};
 
-/// No MessagePack begins with it, so an older node takes nothing of such a batch for something else.
+/// No MessagePack value begins with this byte, so an older node cannot misread such a batch.
 const MARKER: u8 = 0xc1;
-/// A smaller message goes whole, and so does one with less to build on.
+/// A message is sent in full if it, or the total of its bases, is smaller than this.
 pub(super) const PATCHED_BYTES_MIN: usize = 512;
-/// Of a message, and of its bases. The driver takes a millisecond for so much, and a few where all of it is new.
+/// The size limit of a patched message, and of its bases. This much takes the driver a millisecond, or a few if all of it is new.
 pub(super) const PATCHED_BYTES_MAX: usize = 512 * 1024;
-/// A message of more than so many times its bases has mostly new bytes, which are not worth the time.
+/// A message that is more than this many times the size of its bases is mostly new bytes, and not worth patching.
 const GROWTH_MAX: usize = 3;
-/// To name a smaller value takes about as much as it saves.
+/// Naming a smaller value as a base costs about as much as it saves.
 const BASE_BYTES_MIN: usize = 64;
 const BASES_MAX: usize = PATCHED_BYTES_MAX / BASE_BYTES_MIN;
-/// Of the messages and bases of one batch's patches together.
+/// The limit on the messages and bases of all patches of one batch together.
 const RESTORED_BYTES_MAX: usize = 16 * PATCHED_BYTES_MAX;
-/// zstd's level for few bases. It builds no table for what is new, which would take longer than the rest.
+/// The zstd level for small bases. It builds no table for the new bytes, which would take longer than everything else.
 const QUICK_LEVEL: i32 = -1;
-/// For bases of so many bytes: the first level that finds short runs in all of them.
+/// The zstd level for large bases: the lowest that finds short matches anywhere in them.
 const THOROUGH_LEVEL: i32 = 3;
 const THOROUGH_BYTES_MIN: usize = 24 * 1024;
 
@@ -71,7 +71,7 @@ impl AnyMessage {
         matches!(message.body, BundleBody::Promised { .. } | BundleBody::Held { .. }).then(|| message.ballot())
     }
 
-    /// As a batch of it alone.
+    /// Encodes the message as a batch of one.
     fn encode(&self) -> Option<Bytes> {
         let mut batch = Batch { epoch: 0, wall: 0, correction: 0, messages: Vec::new(), bundles: Vec::new() };
         match self.clone() {
@@ -96,7 +96,7 @@ pub(super) struct PatchBase<'a> {
 }
 
 impl<'a> PatchBase<'a> {
-    /// None where there is too little to build on.
+    /// `None` if the value is too small to serve as a base.
     pub(super) fn new(key: &'a Key, upd: Ballot, op: &'a Op) -> Option<Self> {
         op.value().filter(|value| value.as_bytes().len() >= BASE_BYTES_MIN).map(|value| Self { key, upd, value })
     }
@@ -118,19 +118,19 @@ struct Patch {
     shard: ShardId,
     #[serde(deserialize_with = "at_most::<_, _, BASES_MAX>")]
     bases: Vec<(Key, Ballot)>,
-    /// The round whose question it answers, if it is an answer.
+    /// The round whose request the message answers, if it is an answer.
     answers: Option<Ballot>,
-    /// Of the encoded message.
+    /// The length of the encoded message.
     length: usize,
     checksum: u32,
     frame: Bytes,
 }
 
-/// What stands before a batch that has patches, or tells of lacked ones.
+/// The prefix of a batch that contains patches, or that reports patches which could not be restored.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Enclosure {
     first_number: u64,
-    /// In the order in which they were queued, each behind so many whole messages of its kind.
+    /// The patches in the order in which they were queued, each with the number of full messages of its kind before it.
     #[serde(deserialize_with = "at_most::<_, _, BATCH_MESSAGES_MAX>")]
     patches: Vec<(usize, Patch)>,
     /// The numbers of the receiver's patches that the sender could not restore.
@@ -155,7 +155,7 @@ pub(super) struct Patcher {
 }
 
 impl Patcher {
-    /// None where a patch would not pay.
+    /// Makes a patch. Returns `None` if it would not save enough.
     pub(super) fn patch(
         &mut self,
         whole: impl FnOnce() -> AnyMessage,
@@ -167,7 +167,7 @@ impl Patcher {
         let plain =
             whole.encode().filter(|plain| sizes.contains(&plain.len()) && plain.len() <= GROWTH_MAX * base_bytes)?;
         let level = if base_bytes < THOROUGH_BYTES_MIN { QUICK_LEVEL } else { THOROUGH_LEVEL };
-        // zstd gives up where it has no more room.
+        // zstd fails if the output exceeds this capacity.
         let mut frame = Vec::with_capacity(3 * plain.len() / 4);
         self.compressor.compress_using_dict(&mut frame, &plain, &dictionary(bases), level).ok()?;
         let patch = Patch {
@@ -181,9 +181,9 @@ impl Patcher {
         Some(PatchedMessage { whole, patch })
     }
 
-    /// Puts the messages of the enclosed patches into their batch. Returns the numbers of those that could not be restored.
-    /// `held` tells the version of a key's value that this node has, voted for or chosen. A slow peer's answer builds on rows that
-    /// its round has replaced since, so an answer is lacked only where it `is_awaited`.
+    /// Restores the enclosed patches and inserts their messages into the batch. Returns the numbers of those that could not be
+    /// restored. `held` looks up a version of a key's value among this node's votes and rows. A slow peer's answer builds on rows
+    /// that its round has replaced since, so an answer is reported only if it still `is_awaited`.
     pub(super) fn restore(
         &mut self,
         enclosure: &Enclosure,
@@ -282,7 +282,7 @@ impl ProposedValues {
     }
 }
 
-/// Puts each of `restored` behind so many of `whole` as it says.
+/// Inserts each of `restored` after the given number of elements of `whole`.
 fn insert_all<T>(whole: &mut Vec<T>, restored: Vec<(usize, T)>) {
     if restored.is_empty() {
         return;

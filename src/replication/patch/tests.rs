@@ -11,7 +11,7 @@ fn address(key: &str) -> Address {
     Address { shard: ShardId::parse("", "s").unwrap(), key: Key::parse(key).unwrap() }
 }
 
-/// Bytes that nothing but a base makes shorter.
+/// Random bytes, which only a base can compress.
 fn noise(seed: u64, length: usize) -> Vec<u8> {
     let mut bytes = vec![0; length];
     StdRng::seed_from_u64(seed).fill_bytes(&mut bytes);
@@ -66,7 +66,7 @@ fn send(link: &mut PatchLink, all: &[(AnyMessage, Option<Arc<PatchedMessage>>)])
     (batch, bytes)
 }
 
-/// What a node makes of it that holds this record of every key, and the numbers that it lacks.
+/// Restores a batch as a node would that holds this record of every key. Also returns the numbers of the patches that it cannot restore.
 fn receive(bytes: &[u8], held: &Record) -> Option<(Batch, Vec<u64>)> {
     let (enclosure, mut batch) = open(bytes).ok()?;
     let base = |_: &Address, upd| held.op.value().filter(|_| upd == held.upd).cloned();
@@ -82,7 +82,7 @@ fn one_patch(length: usize) -> [(AnyMessage, Option<Arc<PatchedMessage>>); 1] {
 }
 
 proptest! {
-    /// Each message builds on the one before it, whichever way that went.
+    /// Each message builds on the one before it, whether that was sent as a patch or in full.
     #[test]
     fn a_batch_arrives_as_it_was_queued(ways in prop::collection::vec(any::<[bool; 3]>(), 0..12)) {
         let mut all = Vec::new();
@@ -174,7 +174,7 @@ fn a_small_batch_restores_no_more_than_its_bound() {
     assert_eq!((got.messages.len(), lacked.len()), (8, 92));
 }
 
-/// The slower peer's promise came when its round had written the rows anew. That peer then got everything whole for a while.
+/// Regression: the slower peer's promise arrived after its round had rewritten the rows. That peer then got only full messages for a while.
 #[test]
 fn an_answer_is_asked_for_only_while_its_round_waits() {
     let (told, held) = (version(0, 600), version(5, 600));
@@ -188,7 +188,7 @@ fn an_answer_is_asked_for_only_while_its_round_waits() {
     }
 }
 
-/// It is written by hand, and so holds the format still: one patch without bases, and one whose base nobody has.
+/// The sample is a fixed file, and so pins the format: one patch without bases, and one whose base no node has.
 #[test]
 fn the_sample_of_version_7_is_read() {
     let sample = include_bytes!("../../../tests/fuzz/corpus/peers/patches");

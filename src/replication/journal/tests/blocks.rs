@@ -107,7 +107,7 @@ fn a_file_that_refuses_blocks_is_not_asked_again() {
     assert_eq!(fill(tempfile::tempdir().unwrap().path(), 4, |number| (number == 5).then_some(Ok(false))), 6);
 }
 
-/// A refusal would go unnoticed but for the speed.
+/// If the file system refused direct writes, only the speed would show it.
 #[test]
 fn ext4_and_xfs_take_blocks() {
     let directory = tempfile::tempdir().unwrap();

@@ -1,11 +1,10 @@
-//! Every disk that a crash could leave of a real workload's writes: what was acknowledged is there, what was never
-//! written is not, and nothing is called damage that a crash alone did. And the reverse: whatever happens to what was
-//! synced is reported.
+//! Crash tests of the journal. For every disk state that a crash could leave during a real workload: what was acknowledged is there, what
+//! was never written is not, and a crash alone is never reported as damage. Conversely, any corruption of synced data is reported.
 //!
-//! The workload runs on a real directory while [`recorder`](super::recorder) writes down what it does. That is replayed
-//! on a model of a disk that keeps its promises and no more: a file's bytes are there after its sync, a directory's
-//! entries after its own; before that each block of 512 bytes, each size and each entry may or may not have got there, in any order, and one
-//! block may be half written.
+//! The workload runs on a real directory while [`recorder`](super::recorder) records its operations. These are replayed on a model of a
+//! disk that gives only the minimum guarantees: a file's bytes are durable after its sync, and a directory's entries after the directory's
+//! sync. Before that, each block of 512 bytes, each size and each entry may or may not have reached the disk, in any order, and one block
+//! may be half written.
 
 use std::collections::BTreeMap;
 
@@ -18,10 +17,10 @@ use crate::cluster::memory::{Figures, PeerMemory};
 use crate::types::{NodeId, StorageId};
 
 const BLOCK: usize = 512;
-/// Random choices of what got there, per moment of a crash.
+/// How many random disk states are tried for each moment of a crash.
 const RANDOM_IMAGES: usize = 6;
 
-/// One thing that a disk does as a whole or not at all.
+/// One change that a disk applies atomically.
 #[derive(Debug, Clone)]
 enum Atom {
     Block { inode: usize, at: usize, bytes: Vec<u8> },
@@ -41,7 +40,7 @@ impl Atom {
     }
 }
 
-/// What is on the disk for good, and what may have got there.
+/// What is durable on the disk, and what may or may not have reached it.
 #[derive(Debug, Clone, Default)]
 struct Disk {
     inodes: Vec<Vec<u8>>,
@@ -111,7 +110,7 @@ impl Disk {
             Atom::Link { name, inode } => drop(self.names.insert(name.clone(), *inode)),
             Atom::Unlink { name } => drop(self.names.remove(name)),
             Atom::Rename { from, to } => {
-                // Where the first name never got there, neither does the second.
+                // If the first name never got there, neither does the second.
                 if let Some(inode) = self.names.remove(from) {
                     self.names.insert(to.clone(), inode);
                 }
@@ -119,7 +118,7 @@ impl Disk {
         }
     }
 
-    /// What of the pending atoms `kept` says, as files.
+    /// The files that result if the pending atoms survive as `kept` says.
     fn image(&self, kept: impl Fn(usize) -> Kept) -> Image {
         let mut disk = self.clone();
         for (n, atom) in self.pending.iter().enumerate() {
@@ -170,7 +169,7 @@ enum Kept {
 
 type Image = Vec<(PathBuf, Vec<u8>)>;
 
-/// What a journal must say of itself when it is opened.
+/// The state that a journal must report when it is opened.
 #[derive(Debug, Clone, Default, PartialEq)]
 struct State {
     batches: BTreeMap<u64, Vec<Entry>>,
@@ -181,7 +180,7 @@ struct State {
     peers: PeerMemory,
 }
 
-/// The same, as it shows.
+/// The state that an opened journal actually reports.
 #[derive(Debug, Clone, PartialEq)]
 struct Shown {
     position: u64,
@@ -273,7 +272,7 @@ impl Run {
         self.done();
     }
 
-    /// As the driver does: what is still needed is repeated in a new segment, then those before are given up.
+    /// Compacts as the driver does: writes what is still needed to a new segment, then deletes the earlier ones.
     fn compact(&mut self) {
         let before = self.state.next;
         self.journal().rotate(0).unwrap();
@@ -306,7 +305,7 @@ impl Run {
     }
 }
 
-/// In memory where that is to be had: thousands of disks are made and synced.
+/// A directory in memory if possible, because thousands of disks are made and synced.
 fn fast_dir() -> tempfile::TempDir {
     tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap()
 }
@@ -325,7 +324,7 @@ fn workload() -> Run {
     let mut run = Run::start();
     run.append(vec![Entry::Ceiling(Ballot(1_000)), accepted("a", 10), accepted("b", 11)]);
     run.append(vec![Entry::Committed(address("a"), Ballot(10)), big("c", 12, 1_500)]);
-    // What this node accepts alone: one that is superseded, one that is drained, one that stays to the end.
+    // Local writes: one that is superseded, one that is drained, and one that stays to the end.
     run.append(vec![own("a", 9), own("d", 13), own("h", 14), own("h", 20)]);
     run.remember(3);
     run.append(vec![Entry::Refused(address("a").shard, Ballot(9))]);
@@ -426,8 +425,8 @@ fn files(run: &Run) -> Image {
     image
 }
 
-/// Opens a harmed image: that must say so, or show all, or all up to batch `cut` where the harm reaches from the batch
-/// after it to the end of the journal.
+/// Opens a corrupted image. The journal must report damage or show everything. If the corruption reaches from the batch
+/// after `cut` to the end of the journal, it may instead show everything up to that batch.
 fn verdict(run: &Run, directory: &Path, image: &Image, harmed: &str, cut: Option<u64>) {
     lay(run, directory, image);
     match Journal::open(config(directory), 1) {
@@ -443,9 +442,8 @@ fn verdict(run: &Run, directory: &Path, image: &Image, harmed: &str, cut: Option
     }
 }
 
-/// One bit of every byte, every block and every page of what was synced: reported, or nothing is lost by it. Only a
-/// harm that reaches to the last batch of all cannot be told from a write that was never finished; what peers remember
-/// tells it.
+/// Corrupts one bit of every byte, every block and every page of the synced data. Each is either reported or loses nothing. Only corruption
+/// that reaches the very last batch looks like an unfinished write. That case is detected by what peers remember.
 #[test]
 fn no_harm_to_what_was_synced_is_passed_over() {
     let run = small();
@@ -495,8 +493,8 @@ fn no_lost_file_is_passed_over() {
     }
 }
 
-/// A process that was killed between a write and its sync left the batch in memory alone; the next process told others
-/// of it, and lost it with the power.
+/// Regression: a process that was killed between a write and its sync left the batch only in the page cache. The next
+/// process reported it to peers, and then lost it in a power failure.
 #[test]
 fn what_opening_relies_on_is_synced() {
     let mut run = Run::start();
@@ -517,7 +515,7 @@ fn what_opening_relies_on_is_synced() {
     assert_eq!((recovered.restored.pending.len(), recovered.damage), (2, None));
 }
 
-/// The directory's own entry was never synced: the power's loss could take the whole journal.
+/// Regression: the directory's own entry was never synced, so a power failure could lose the whole journal.
 #[test]
 fn the_way_to_the_journal_is_synced() {
     let dir = fast_dir();

@@ -1,4 +1,4 @@
-//! The journal's behaviour; what crashes leave of it is in [`crash`].
+//! Tests of the journal. The crash tests are in [`crash`].
 
 mod blocks;
 mod crash;
@@ -62,8 +62,8 @@ fn tail(journal: &Journal) -> (PathBuf, u64) {
     (journal.directory.join(format!("journal-{:016x}.log", current.first())), current.end())
 }
 
-/// A vote on a shard that moved away was forgotten in memory alone: it was there again after a restart, and might have been above
-/// what others had chosen since.
+/// Regression: a vote on a shard that moved away was dropped only in memory. It was back after a restart, and might have
+/// outranked what others had chosen since.
 #[test]
 fn a_vote_that_was_dropped_stays_so() {
     let (_dir, mut journal) = fresh();
@@ -74,7 +74,7 @@ fn a_vote_that_was_dropped_stays_so() {
     assert_eq!(ballots(&recovered.restored.pending), [("b", 11), ("c", 12)]);
 }
 
-/// What a later round had come to was taken back by word of an earlier one that was written after it.
+/// Regression: an entry about an earlier round, written after a later round's result, undid that result.
 #[test]
 fn what_is_said_late_of_an_older_round_takes_nothing_back() {
     let (_dir, mut journal) = fresh();
@@ -99,7 +99,7 @@ fn what_is_said_late_of_an_older_round_takes_nothing_back() {
     assert_eq!(restored.refused[&shard()], Ballot(20));
 }
 
-/// The last batches of a journal were gone, and the process that had started after them had noted how many there were.
+/// The last batches of a journal are gone, but a later start has noted their number in the header.
 #[test]
 fn a_journal_that_ends_before_its_last_start_is_damaged() {
     let (dir, mut journal) = fresh();
@@ -129,8 +129,8 @@ fn what_was_appended_is_there_again() {
     assert_eq!(recovered.damage, None);
 }
 
-/// A rotation followed by a batch too large for the fresh segment listed that segment twice: giving it up the
-/// second time failed, and the node stopped voting.
+/// Regression: a rotation followed by a batch too large for the fresh segment listed that segment twice. Deleting it
+/// the second time failed, and the node stopped voting.
 #[test]
 fn rotating_twice_without_a_batch_between_is_harmless() {
     let (_dir, mut journal) = fresh();
@@ -148,7 +148,7 @@ fn rotating_twice_without_a_batch_between_is_harmless() {
     assert_eq!((recovered.restored.pending.len(), recovered.damage), (1, None));
 }
 
-/// Opening made a whole segment: a node whose disk was full did not come up to say so.
+/// Regression: opening created a whole segment, so a node with a full disk could not start and report that.
 #[test]
 fn opening_takes_no_room() {
     let (_dir, journal) = fresh();
@@ -175,7 +175,7 @@ fn a_journal_that_is_a_link_to_elsewhere_is_refused_and_a_data_directory_that_is
     let data = dir.path().join("data");
     open(&data).0.append(&[accepted("a", 10)], Lsn(1)).unwrap();
     assert_eq!(open(&data).1.restored.pending.len(), 1);
-    // Nor is a file of it followed: what it leads to is neither read nor written.
+    // A link in place of one of its files is not followed either: its target is neither read nor written.
     let header = data.join(DIRECTORY).join(Header::NAME);
     fs::rename(&header, dir.path().join("header")).unwrap();
     link(&dir.path().join("header"), &header);
@@ -228,7 +228,7 @@ fn damage_before_the_end_is_reported() {
     assert!(recovered.damage.is_some(), "a disk once found damaged stays so");
 }
 
-/// One gone from the front looked like one given up, one gone from the end like one never written.
+/// Regression: a missing first segment looked like one that was deleted on purpose, and a missing last one like one never written.
 #[test]
 fn a_missing_segment_is_damage_wherever_it_was() {
     for missing in 0..3 {
@@ -244,7 +244,7 @@ fn a_missing_segment_is_damage_wherever_it_was() {
     }
 }
 
-/// What an older version could not decode it took for a torn tail, and wrote over it.
+/// Regression: an older version took a batch that it could not decode for a torn tail, and overwrote it.
 #[test]
 fn a_batch_of_a_later_version_is_refused_not_cut_off() {
     let (dir, mut journal) = fresh();
@@ -277,8 +277,8 @@ fn segments_roll_over_and_are_given_up() {
     assert_eq!(recovered.damage, None);
 }
 
-/// After a failed sync only the memory of the process knew: the next one read the page cache, which holds what the
-/// disk may not, and voted on it.
+/// Regression: a failed sync was remembered only in memory. The next process read the page cache, which may hold what
+/// the disk does not, and voted on that.
 #[tokio::test]
 async fn a_disk_whose_write_failed_stays_barred() {
     let (dir, mut journal) = fresh();
@@ -293,7 +293,7 @@ async fn a_disk_whose_write_failed_stays_barred() {
     assert!(recovered.damage.unwrap().contains("sync"));
 }
 
-/// Where there are others, a disk that must not vote is another one from then on; what it may take along stays.
+/// If there are other voters, a fenced disk starts over under a new id, and keeps its chosen records and local writes.
 #[test]
 fn a_barred_disk_starts_over_as_another_and_keeps_what_is_no_vote() {
     let (dir, mut journal) = fresh();

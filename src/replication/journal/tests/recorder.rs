@@ -1,5 +1,4 @@
-//! The operating system's disk, and a list of what was done to it: from which every disk can be made that a crash could
-//! have left.
+//! A wrapper of the real disk that records every operation. The crash tests build from that list every disk state that a crash could leave.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -8,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use crate::disk::{Disk, File, Kind, Lock, OsDisk};
 
-/// What was done, in the order in which it was.
+/// One recorded operation.
 #[derive(Debug, Clone)]
 pub(super) enum Did {
     Create(PathBuf),
@@ -26,7 +25,7 @@ thread_local! {
     static RENAMED: RefCell<BTreeMap<PathBuf, PathBuf>> = const { RefCell::new(BTreeMap::new()) };
 }
 
-/// Writes down what this thread does from now on; returns what it did since the last time.
+/// Records this thread's operations from now on. Returns those since the last call.
 pub(super) fn recorded() -> Vec<Did> {
     DONE.with_borrow_mut(|done| done.replace(Vec::new())).unwrap_or_default()
 }
