@@ -6,9 +6,9 @@
 //!   epoch e ── begin ─────► epoch e+1, joint ── finish ──► epoch e+2
 //! ```
 //!
-//! Each arrow is one conditional write of the register that holds the configuration: two nodes that change it at once
-//! cannot both succeed. When `finish` may be written is not said here: the new voters must have what the old ones chose
-//! before, which `replication/quorum/voters/scan.rs` sees to.
+//! Each arrow is one conditional write of the register that holds the configuration, so two nodes that change it at
+//! once cannot both succeed. This module does not decide when `finish` may be written. The new voters must first have
+//! everything that the old ones chose, which `replication/quorum/voters/scan.rs` ensures.
 
 use std::collections::BTreeSet;
 
@@ -18,8 +18,8 @@ use super::membership::{MEMBERS_MAX, Member, Membership, VOTERS_MAX, names};
 use super::placement::{PINS_MAX, Placement};
 use crate::types::{NodeId, ShardId, Slot, StorageId};
 
-/// What epochs leave out when one node alone names the voters: a node that still goes by the old ones, and by such as follow from
-/// them, has a lower one.
+/// How many epochs are skipped when one node forces a configuration on its own. A node that still uses the old configuration, or
+/// a successor of it, then has a lower epoch.
 const EPOCHS_FORCED: u64 = 1000;
 
 /// A change of the voters, or of the shards that they replicate.
@@ -27,27 +27,27 @@ const EPOCHS_FORCED: u64 = 1000;
 pub enum VoterChange {
     /// This observer votes from now on.
     Add(NodeId),
-    /// This voter does not vote any more. An observer is struck off the list.
+    /// This voter loses its vote. An observer is removed from the member list.
     Remove(NodeId),
-    /// In the place of a voter votes the disk that the same node came back with, or another observer.
+    /// Replaces a voter, either with the new disk that the same node came back with, or with another observer.
     Replace {
         node: NodeId,
         /// The node that votes in its place; none for the same node on its new disk.
         with: Option<NodeId>,
     },
-    /// So many voters replicate each shard; none for all of them.
+    /// Sets the replication factor: how many voters replicate each shard. `None` means all of them.
     Factor(Option<usize>),
-    /// These voters replicate this shard before all others; none for those that the hash names.
+    /// Pins this shard to these voters, ahead of all others. An empty list returns it to placement by hash.
     Move { shard: ShardId, to: Vec<NodeId> },
 }
 
-/// What was given as a replication factor and is none.
+/// Text that is not a valid replication factor.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0:?} is no replication factor: want a number of voters from 1 to {VOTERS_MAX}, as in 3, or \"all\"")]
 pub struct InvalidFactor(String);
 
 impl VoterChange {
-    /// True where this node is to replicate what it did not, by the operator's wish.
+    /// Whether the change names this node as one that is to replicate new shards.
     #[must_use]
     pub fn needs(&self, newcomer: &NodeId) -> bool {
         match self {
@@ -59,7 +59,7 @@ impl VoterChange {
         }
     }
 
-    /// The change to the replication factor that people write as a number of voters or as `all`.
+    /// Parses a change of the replication factor, given as a number of voters or as `all`.
     pub fn factor(text: &str) -> Result<Self, InvalidFactor> {
         if text == "all" {
             return Ok(Self::Factor(None));
@@ -90,19 +90,19 @@ pub enum Refused {
     /// No member of that name could take a vote.
     #[error("{}", no_observer(.0, .1))]
     Unknown(NodeId, String),
-    /// Nobody of that name, to be removed.
+    /// There is no member of that name to remove.
     #[error("{0} is no member of this cluster (members: {1})")]
     NoMember(NodeId, String),
     /// It is no voter.
     #[error("{0} is no voter (voters: {1})")]
     NotAVoter(NodeId, String),
-    /// Nobody would be left.
+    /// No voter would be left.
     #[error("{0} is the last voter: without it nobody could decide anything; add another before")]
     LastVoter(NodeId),
-    /// One at a time.
+    /// Another change is under way.
     #[error("another change of voters is under way (epoch {0}); try again when it is done")]
     UnderWay(u64),
-    /// There is nothing to put in its place.
+    /// The voter has no other disk to replace it with.
     #[error("{0} runs on the disk that votes for it; there is no other to replace it with")]
     NoOtherDisk(NodeId),
     /// More than [`VOTERS_MAX`].
@@ -119,10 +119,10 @@ pub enum Refused {
     /// More than [`PINS_MAX`].
     #[error("{0} shards are pinned already, as many as there may be; move some back (`migrate --back`)")]
     TooManyPins(usize),
-    /// The cluster's own.
+    /// The cluster's own shard cannot be moved.
     #[error("{0} is the cluster's own, which every voter replicates")]
     OwnShard(ShardId),
-    /// Nobody would hold anything.
+    /// The replication factor is zero.
     #[error("each shard needs at least one replica")]
     NoReplicas,
     /// A node that knows of no configuration has none to change.
@@ -133,19 +133,19 @@ pub enum Refused {
 /// Why a change was not begun, or could not be ended yet.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ChangeError {
-    /// It cannot be, as things are.
+    /// The change is not possible in the current configuration.
     #[error("cannot {0}: {1}")]
     Refused(Box<VoterChange>, Refused),
-    /// There is nothing to recover from, or nobody to recover as.
+    /// There is nothing to recover from, or this node cannot carry out a recovery.
     #[error("cannot recover: {0}")]
     NotLost(&'static str),
-    /// No majority answers, or this node has other things to do; what was tried may have been done all the same.
+    /// No majority answers, or this node is busy. The change may have taken effect all the same.
     #[error("{0}")]
     Unavailable(String),
 }
 
 impl Membership {
-    /// The configuration with the disks written down by which its voters are known, as far as they are.
+    /// This configuration with the disk of each member filled in, as far as the disks are known.
     #[must_use]
     pub fn with_disks(&self, disk_of: impl Fn(&NodeId) -> Option<StorageId>) -> Self {
         let mut known = self.clone();
@@ -156,9 +156,9 @@ impl Membership {
         known
     }
 
-    /// Gives `node` on this disk a slot, without a vote; `None` where it has one and is the newest of that name. A member of the
-    /// same name that was there before it, without a vote, is struck off. So is the first observer if the list is full: a running
-    /// cluster makes room before that, by those that are gone (`observers.rs`).
+    /// Gives `node` on this disk a slot, without a vote. Returns `None` if it already has one and is the newest member of that
+    /// name. An earlier member of the same name without a vote is removed. If the list is full, so is the first observer, though
+    /// a running cluster removes absent observers before it comes to that (`observers.rs`).
     pub fn register(&self, node: &NodeId, disk: StorageId) -> Result<Option<Self>, Refused> {
         if self.epoch == 0 {
             return Err(Refused::NotJoined);
@@ -180,7 +180,7 @@ impl Membership {
         Ok((next != *self).then_some(next))
     }
 
-    /// A slot that nobody has, and nobody has had for as long as there are others.
+    /// Takes a free slot. Slots are handed out in rotation, so one is reused as late as possible.
     fn take_slot(&mut self) -> Option<Slot> {
         let from = self.next_slot;
         let slot = (from..=u16::MAX)
@@ -191,7 +191,7 @@ impl Membership {
         Some(slot)
     }
 
-    /// The joint configuration that begins a change, or what an observer's removal leaves; `None` where all is as wished.
+    /// The joint configuration that begins a change, or the configuration after an observer's removal. `None` if nothing needs to change.
     pub fn begin(&self, change: &VoterChange) -> Result<Option<Self>, Refused> {
         if self.epoch == 0 {
             return Err(Refused::NotJoined);
@@ -232,7 +232,7 @@ impl Membership {
         Ok((next != self.now).then(|| Self { epoch: self.epoch + 1, next: Some(next), ..self.clone() }))
     }
 
-    /// What an observer's removal leaves.
+    /// The configuration after an observer's removal.
     fn strike(&self, node: &NodeId) -> Result<Self, Refused> {
         let mut left = self.clone();
         left.members.retain(|member| member.node != *node);
@@ -258,8 +258,8 @@ impl Membership {
         if next.pins.len() > PINS_MAX { Err(Refused::TooManyPins(PINS_MAX)) } else { Ok(()) }
     }
 
-    /// What a joint configuration ends in: the new voters alone. A member that voted and does so no longer is an observer from now on,
-    /// except a disk in whose place its node has another.
+    /// The configuration that follows a joint one: the new voters alone. A member that lost its vote becomes an observer, unless its
+    /// node has replaced that disk with another.
     #[must_use]
     pub fn finish(&self) -> Option<Self> {
         let now = self.next.clone()?;
@@ -270,15 +270,15 @@ impl Membership {
         Some(next)
     }
 
-    /// An observer that is not connected, to be struck off the list if that lasts.
+    /// The removal of an observer that is not connected, to be made if it stays away.
     #[must_use]
     pub fn absent_observer(&self, is_connected: impl Fn(usize) -> bool) -> Option<VoterChange> {
         let absent = self.observers().find(|member| !is_connected(member.replica()));
         absent.map(|absent| VoterChange::Remove(absent.node.clone()))
     }
 
-    /// The configuration in which `node` on this disk decides alone, whatever the others say: the way out where a majority
-    /// is lost for good. What only they had is lost with them.
+    /// The configuration in which `node` on this disk is the only voter, whatever the others say. This is the way out if a
+    /// majority is lost for good. Data that only those nodes had is lost with them.
     #[must_use]
     pub fn forced(&self, node: &NodeId, disk: StorageId) -> Option<Self> {
         let mut alone = self.register(node, disk).ok()?.unwrap_or_else(|| self.clone());
@@ -292,8 +292,7 @@ impl Membership {
         Some(alone)
     }
 
-    /// The change that is due without anybody asking for it: a voter that is not connected, and whose node came back with
-    /// another disk, which is.
+    /// The change that is due automatically: replacing a disconnected voter whose node is connected again with another disk.
     #[must_use]
     pub fn lost_disk(&self, is_connected: impl Fn(usize) -> bool) -> Option<VoterChange> {
         let mut gone = self.voters().filter(|voter| !is_connected(voter.replica()));
@@ -345,7 +344,7 @@ mod tests {
         membership.voter_names().iter().map(ToString::to_string).collect()
     }
 
-    /// Taking these apart one by one was noticed by tests of whole nodes alone, or by none.
+    /// Without this test, mutations of these functions are caught only by tests of whole nodes, or not at all.
     #[test]
     fn who_votes_before_and_after_a_change_and_what_follows_on_what() {
         let old = three().register(&node("d"), StorageId(4)).unwrap().unwrap();
@@ -372,7 +371,7 @@ mod tests {
         assert!(!skipped.follows_on(&old), "a change of which the joint epoch was missed");
     }
 
-    /// Nothing but whole clusters looked whether one that registers strikes off another, or a voter.
+    /// No other unit test checks which member a registration removes from a full list.
     #[test]
     fn a_full_list_makes_room_by_an_observer_and_never_by_a_voter() {
         let observer = |n: usize| (node(&format!("o{n}")), StorageId(1_000 + n as u64));
@@ -387,7 +386,7 @@ mod tests {
         assert_eq!((next.members().len(), names_of(&next)), (MEMBERS_MAX, names_of(&full)));
         let is_there = |n: usize| next.members().iter().any(|member| member.node == observer(n).0);
         assert_eq!([3, 4, MEMBERS_MAX].map(is_there), [false, true, true]);
-        // A voter may be away for as long as it likes.
+        // A voter is never removed for being absent.
         assert_eq!(three().absent_observer(|_| false), None);
         assert!(full.absent_observer(|slot| slot > 3).is_some() && full.absent_observer(|slot| slot > 2).is_none());
     }
@@ -437,7 +436,7 @@ mod tests {
         assert_eq!(back.lost_disk(|slot| slot != 2), Some(VoterChange::Replace { node: node("c"), with: None }));
         assert_eq!(back.lost_disk(|slot| slot != 3), None, "it is not there");
         assert_eq!(back.lost_disk(|_| true), None);
-        // Lost again before it voted: the disk between is forgotten, its slot not given to the next.
+        // The new disk is lost before it got a vote. It is dropped, and the next disk does not get its slot.
         let again = back.register(&node("c"), StorageId(991)).unwrap().unwrap();
         assert_eq!(again.members().len(), 4);
         assert_eq!(again.slot_of(&node("c"), StorageId(991)).unwrap().number(), 4);

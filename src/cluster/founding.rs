@@ -1,12 +1,12 @@
 //! Whether a new cluster is to be founded. Pure: no tokio, no I/O, no clocks, no randomness.
 //!
-//! A first voter on a new disk cannot tell a cluster that is new from one whose disks were lost, this one among them: a majority
-//! of such disks would agree among themselves, and know nothing of what was acknowledged. So none of them votes before it has the
-//! cluster's configuration, with its disk in it, and that is written down at first only where nobody can know better:
+//! The *first voters* are those in the configuration file. One that starts on a new disk cannot tell a new cluster from one that has lost
+//! disks, its own included. A majority of such disks would agree among themselves, and know nothing of what was acknowledged. So none votes
+//! until it has a stored configuration that names its disk. The first such configuration is written only if all first voters are new:
 //!
 //! ```text
-//!   every first voter connected, and new ──► the first of them writes down all disks ──► told to the others
-//!   one that has the configuration       ──► tells it: a node that is not in it registers as a member
+//!   all first voters are connected and new ──► the first of them stores all their disks ──► sends that to the others
+//!   a node has the configuration           ──► sends it: a node that is not in it registers as a member
 //! ```
 
 use std::fmt;
@@ -17,11 +17,11 @@ use crate::types::{NodeId, StorageId};
 /// What a first voter on a new disk is to do.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Founding {
-    /// To write this down, and tell it: the cluster is new.
+    /// Store this configuration and announce it: the cluster is new.
     Found(Membership),
-    /// To wait until all of these are connected and new, or a peer tells the configuration.
+    /// Wait until all of these are connected and new, or until a peer sends the configuration.
     Meet(Vec<NodeId>),
-    /// To wait until this one, which is to write it down, has met everybody.
+    /// Wait for this node, which stores the configuration once it is connected to all first voters.
     LeftTo(NodeId),
 }
 
@@ -35,7 +35,7 @@ impl fmt::Display for Founding {
     }
 }
 
-/// Decides it for `me` by the configuration file's voters; `new_disk` is that of a node that is connected and new, as it says.
+/// Decides what `me` does, given the configuration file's voters. `new_disk` returns a node's disk if it is connected and says it is new.
 #[must_use]
 pub fn founding(
     first: &Membership,
@@ -60,7 +60,7 @@ mod tests {
     use super::*;
     use crate::cluster::membership::fixtures::{node, nodes};
 
-    /// What `me`, whose disk is 9, is to do where these are there and new.
+    /// What `me`, whose disk is 9, is to do if these nodes are connected and new.
     fn decided(me: &str, there: &[&str]) -> Founding {
         let (first, there) = (Membership::epoch_one(nodes(&["c", "a", "b"])).unwrap(), nodes(there));
         founding(&first, (&node(me), StorageId(9)), |node| {

@@ -1,8 +1,8 @@
-//! The first thing two nodes say to each other, and whether they may go on. Pure: no tokio, no I/O, no clocks.
+//! The *hello*: the first message that two nodes exchange, and the check of whether they may go on. Pure: no tokio, no I/O, no clocks.
 //!
-//! Whatever would make two nodes count different majorities, or issue equal ballots, is found here, before a single
-//! vote: another cluster, another list of voters, one name at two places. A refusal shows both sides' values, as it
-//! stands in both sides' logs and only one of them is wrong.
+//! Anything that would make two nodes count different majorities, or issue equal ballots, is detected here before any
+//! vote: another cluster, another list of voters, or two nodes with one name. A refusal shows both sides' values,
+//! because it appears in both logs and only one side is wrong.
 
 use std::fmt;
 
@@ -15,21 +15,21 @@ use super::protocol::ProtocolLevel;
 use crate::messagepack;
 use crate::types::{Ballot, NodeId, Slot, StorageId};
 
-/// The largest hello, in bytes: [`VOTERS_MAX`] of the longest names fit, with room for fields of later versions.
+/// The largest hello, in bytes. [`VOTERS_MAX`] of the longest names fit, with space left for fields of later versions.
 pub const HELLO_BYTES_MAX: usize = 64 * 1024;
 /// The longest cluster id, in bytes.
 pub const CLUSTER_ID_BYTES_MAX: usize = 256;
 /// What this program speaks.
 pub const PROTOCOL_VERSIONS: Versions = Versions { min: ProtocolLevel::BASE.0, max: ProtocolLevel::STREAMS.0 };
-/// From this version on a ballot tells its kind, and a row comes with its lineage: gaps can be told (rule 17).
+/// From this version on, a ballot shows the kind of its round and a row comes with its lineage, so gaps can be detected (rule 17).
 pub(crate) const VERSION_WITH_GAPS: u16 = 2;
-/// From this version on a node keeps the cluster's time. Its reading follows its hello, and each batch that tells only the time.
+/// From this version on a node keeps the cluster's time. It appends its clock reading to its hello, and to each batch without messages.
 pub(crate) const VERSION_WITH_STEADY_TIME: u16 = 3;
 /// From this version on a node restores messages from patches.
 pub(crate) const VERSION_WITH_PATCHES: u16 = 7;
-/// From this version on a node ships commands on hot keys to their home, and can be one (rule 18).
+/// From this version on a node forwards commands on hot keys to their home, and can be a home (rule 18).
 pub(crate) const VERSION_WITH_SHIPMENTS: u16 = 8;
-/// From this version on, a disk that is ahead of time lets its open votes be heard (rule 7).
+/// From this version on, a disk that is ahead of the clock answers Prepares on keys with open votes (rule 7).
 pub(crate) const VERSION_WITH_PROMISES_BELOW_FLOOR: u16 = 8;
 /// From this version on a copy is sent small records unasked, and an observer chooses the replica that relays its writes.
 pub(crate) const VERSION_WITH_RELAYS: u16 = 9;
@@ -67,12 +67,12 @@ pub struct Hello {
     pub node: NodeId,
     /// How often its data directory was opened.
     pub boot: u64,
-    /// Its proposer number; none as long as it is no member.
+    /// Its slot, which makes its ballots unique. `None` until it is a member.
     #[serde(default)]
     pub slot: Option<Slot>,
-    /// The epoch that it has installed; 0 where it has not heard of any.
+    /// The epoch that it has installed; 0 if it has not heard of any.
     pub epoch: u64,
-    /// The voters of that epoch, or those so far where it is joint.
+    /// The voters of that epoch, or the old voters if the epoch is joint.
     pub voters: Vec<NodeId>,
     /// How many of them replicate each shard; none for all.
     #[serde(default)]
@@ -139,7 +139,7 @@ impl Hello {
     }
 }
 
-/// What this node judges another's hello by.
+/// This node's own values, against which it checks a peer's hello.
 #[derive(Debug, Clone)]
 pub struct Local {
     /// The protocol versions it speaks.
@@ -188,10 +188,10 @@ pub enum Refusal {
         /// What its certificate says.
         certified: NodeId,
     },
-    /// One name at two places.
+    /// The peer has this node's own name.
     #[error("another node has our own name, {0}: give each node its own [node] name, and run it once")]
     OurName(NodeId),
-    /// One name at two places, neither of them here.
+    /// The peer has the name of another connected peer.
     #[error(
         "a node called {node} is connected to {us} already, on another disk: give each node its own [node] name, and run it \
          once; where that one was killed just now, its end is noticed within seconds"
@@ -212,7 +212,7 @@ pub enum Refusal {
         theirs: Vec<NodeId>,
         ours: Vec<NodeId>,
     },
-    /// Neither need majorities of different replicas.
+    /// Majorities of different sets of replicas need not intersect either.
     #[error(
         "the replication factors of epoch {epoch} differ: {node} has {}, {us} has {}: [cluster] replication_factor must be \
          the same on every node that [cluster] voters names, and stay as it was at first (see `outrigger cluster \
@@ -248,8 +248,8 @@ fn as_configured(factor: Option<usize>) -> String {
     factor.map_or_else(|| "0 (all voters)".to_owned(), |factor| factor.to_string())
 }
 
-/// Judges what a peer said, whose certificate is for `certificate_name`. Whether its disk has forgotten is another
-/// question, which [`super::memory::PeerMemory::observe`] answers: such a node may talk, only not vote.
+/// Checks the hello of a peer whose certificate is for `certificate_name`. Whether its disk has lost data is a separate
+/// question, which [`super::memory::PeerMemory::observe`] answers: such a node may connect, but not vote.
 pub fn judge(ours: &Local, theirs: &Hello, certificate_name: &NodeId) -> Result<(), Refusal> {
     let (node, us) = (theirs.node.clone(), ours.node.clone());
     if ours.versions.common(theirs.versions).is_none() {
@@ -267,8 +267,8 @@ pub fn judge(ours: &Local, theirs: &Hello, certificate_name: &NodeId) -> Result<
     judge_membership(ours, theirs)
 }
 
-/// In one epoch all count the same votes. A node that is in another hears of the newer one, and counts none until then; so does one that
-/// is no member, and one that has not heard of any configuration.
+/// Nodes in the same epoch must count the same votes. A node in an older epoch is sent the newer one, and counts no votes until then.
+/// The same goes for a node that is not a member, or has not heard of any configuration.
 fn judge_membership(ours: &Local, theirs: &Hello) -> Result<(), Refusal> {
     let epoch = ours.membership.epoch();
     if theirs.epoch != epoch || epoch == NO_EPOCH {
@@ -285,7 +285,7 @@ fn judge_membership(ours: &Local, theirs: &Hello) -> Result<(), Refusal> {
     if theirs.replication_factor != factor {
         return Err(Refusal::FactorsDiffer { node, us, epoch, theirs: theirs.replication_factor, ours: factor });
     }
-    // Where nobody has written down which disk is meant, it may have got its slot for another since.
+    // If the configuration does not record the node's disk, the node may have got its slot for another disk since.
     let is_known = ours.membership.newest_disk(&theirs.node).is_some()
         || theirs.slot.is_some_and(|slot| ours.membership.is_voter(slot.replica()));
     match (theirs.slot, ours.membership.slot_of(&theirs.node, theirs.storage_id)) {

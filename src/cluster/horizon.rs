@@ -1,47 +1,47 @@
-//! How far the numbers of a cluster have come (rule 11). Pure: no clocks, no I/O.
+//! The *horizon*: how far the ballots of a cluster have advanced, which may be ahead of the clocks (rule 11). Pure: no clocks, no I/O.
 //!
-//! Numbers only rise. Where clocks were once ahead, the ceilings on the voters' disks are ahead of time, and every number up to
-//! there is refused. A node judges by its clock alone as long as that is one disk, or a few: one broken clock must not drag the
-//! others. But where no majority is left without such disks, the cluster goes on from there, whatever the distance:
+//! Ballots only rise. If clocks were once ahead, the ceilings on the voters' disks are in the future, and every ballot up to there is
+//! refused. As long as that affects only a minority of disks, a node goes by its own clock: one broken clock must not drag the others
+//! along. But if every majority includes such a disk, the cluster continues from that ceiling, however far ahead it is:
 //!
 //! ```text
 //!   ceilings of the voters, lowest first   10:00  10:00  11:00  ─► 10:00   the third is of no use until eleven, and need not be
 //!                                          10:00  11:00  11:00  ─► 11:00   no majority can accept less
 //! ```
 //!
-//! A ceiling counts, whichever voter is away, as it was last heard of. One whose owner's clock is off *now* does not: it may rise for as
-//! long as that clock runs. Where only the voters in reach have no majority below such a disk, the others may be back soon, and
-//! what is once agreed on is agreed on for good; so they are waited for, but not for ever.
+//! The last known ceiling of a voter counts even while the voter is unreachable. It does not count if the voter's clock is wrong *now*,
+//! since it may keep rising with that clock. Sometimes only the reachable voters lack a majority below a disk that is ahead. The others
+//! may be back soon, and a jump ahead cannot be undone, so the node waits for them, but only for a limited time.
 
 use std::time::Duration;
 
 use crate::types::Ballot;
 
-/// How long voters that are away are waited for before those in reach follow one whose disk is ahead.
+/// How long the reachable voters wait for unreachable ones before they follow a disk that is ahead.
 pub const PATIENCE: Duration = Duration::from_secs(15);
 
 /// What is known of a voter.
 #[derive(Debug, Clone, Copy)]
 pub struct Known {
     pub slot: usize,
-    /// No number above this was promised or accepted by it, as far as is known.
+    /// As far as is known, the voter has promised or accepted no ballot above this.
     pub ceiling: Ballot,
-    /// Its vote can be had now.
+    /// The voter is reachable now.
     pub in_reach: bool,
-    /// Its clock is further from ours than is borne.
+    /// Its clock differs from this node's by more than is tolerated.
     pub is_off: bool,
 }
 
-/// Where the cluster's numbers are, as one node sees it.
+/// How far the cluster's ballots have advanced, as one node sees it.
 #[derive(Debug, Default)]
 pub struct Horizon {
-    /// Since when the voters in reach could agree on nothing below another disk's ceiling than the others could.
+    /// Since when the reachable voters have needed a higher ceiling for a majority than all voters together would.
     stuck_since: Option<Duration>,
 }
 
 impl Horizon {
-    /// The highest number that enough voters have come to. `now` is monotonic; `is_enough` tells of some voters, by their slots,
-    /// whether they include a majority of the replicas of every shard.
+    /// The highest ballot that enough voters have reached. `now` is monotonic. `is_enough` says whether some voters, given by
+    /// their slots, include a majority of the replicas of every shard.
     pub fn look(
         &mut self,
         now: Duration,
@@ -60,7 +60,7 @@ impl Horizon {
     }
 }
 
-/// The lowest number up to which enough of these voters are; none where they are not enough.
+/// The lowest ballot such that enough of these voters have a ceiling at or below it. `None` if even all of them are not enough.
 fn lowest(
     ceilings: impl Iterator<Item = (Ballot, usize)>,
     is_enough: impl Fn(&dyn Fn(usize) -> bool) -> bool,
@@ -132,7 +132,7 @@ mod tests {
         assert_eq!(look(120, &known), 10, "waited for anew");
         known[1].in_reach = false;
         assert_eq!(look(900, &known), 10, "one alone agrees on nothing");
-        // Both that are in reach are ahead: that is a majority, whatever the third has come to.
+        // Both reachable voters are ahead. That is a majority, whatever the third voter's ceiling is.
         let mut known = voters(&[0, 11, 11]);
         known[0].in_reach = false;
         assert_eq!(hours(&known), 11);

@@ -13,12 +13,12 @@ pub struct Member {
     pub node: NodeId,
     /// Its number among the replicas and in its ballots.
     pub slot: Slot,
-    /// Its data directory; none in epoch 1 as long as nobody has written down with which it came.
+    /// The id of its data directory. `None` in epoch 1 until the cluster has recorded it.
     pub storage_id: Option<StorageId>,
 }
 
 impl Member {
-    /// Its slot, as what names it among the replicas.
+    /// Its slot, as the number that identifies it among the replicas.
     #[must_use]
     pub fn replica(&self) -> usize {
         self.slot.replica()
@@ -31,11 +31,11 @@ impl Member {
     }
 }
 
-/// In the order of their slots. Cheap to clone and to search, as that is done for single messages and commands.
+/// The members in the order of their slots. Cheap to clone and to search, as that is done for single messages and commands.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct MemberList {
     by_slot: Arc<[Member]>,
-    /// Those of one name in the order of their slots.
+    /// The members sorted by name, then by slot.
     by_name: Arc<[Member]>,
 }
 

@@ -1,8 +1,7 @@
 //! Which members may vote, in which epoch, and what a majority of them is. Pure: no tokio, no I/O, no clocks, no randomness.
 //!
-//! A [`Membership`] is one configuration of the cluster: its members, and which of them vote. Everything that
-//! needs counting votes asks it, and its answers depend on the configuration alone, **never** on which nodes happen to be alive: a
-//! quorum of those present is no quorum.
+//! A [`Membership`] is one configuration of the cluster: its members, and which of them vote. All code that counts votes asks it. Its
+//! answers depend on the configuration alone, **never** on which nodes happen to be alive: a majority of the live nodes is not a quorum.
 //!
 //! ```text
 //!   [cluster] voters ──► epoch 1, sorted ──► slot_of(node, disk)     which node proposes under which number
@@ -11,8 +10,8 @@
 //!                        epoch 2 (joint), 3, ...
 //! ```
 //!
-//! A member is a *disk*: a node that comes back with another one is another member, with another slot. Epoch 1 alone does
-//! not name disks: whichever a voter comes with first is meant, and its peers remember which that was.
+//! A member is a *disk*: a node that comes back with another disk is another member, with another slot. Only epoch 1 does
+//! not name disks. There, a voter's disk is the one that it first connects with, and its peers remember which that was.
 
 use std::collections::BTreeSet;
 
@@ -30,7 +29,7 @@ use crate::types::{Key, NodeId, ShardId, Slot, StorageId};
 pub const VOTERS_MAX: usize = 255;
 /// The most members, voters and observers together: their list travels and is stored as one value.
 pub const MEMBERS_MAX: usize = 1024;
-/// The most nodes without a vote that one node lets connect. The other connections are kept for voters.
+/// The most connections that one node accepts from nodes without a vote. The remaining connections are reserved for voters.
 pub(crate) const OBSERVERS_MAX: usize = 1000;
 
 /// The number of the configuration of a node that has not heard of any.
@@ -38,10 +37,10 @@ pub const NO_EPOCH: u64 = 0;
 /// The number of the configuration that the `voters` list of the configuration file makes.
 pub const FIRST_EPOCH: u64 = 1;
 
-/// Why something makes no configuration.
+/// Why a configuration is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidMembership {
-    /// Nobody could ever agree.
+    /// There are no voters, so nothing could ever be agreed on.
     #[error("the list of voters is empty: name at least this node")]
     NoVoters,
     /// More than [`VOTERS_MAX`].
@@ -62,19 +61,19 @@ pub enum InvalidMembership {
     /// More than [`PINS_MAX`].
     #[error("{0} shards are pinned, more than {PINS_MAX}")]
     TooManyPins(usize),
-    /// Nobody would hold anything.
+    /// The replication factor is zero.
     #[error("a replication factor of 0: each shard needs at least one replica")]
     NoReplicas,
     /// Epochs start at 1.
     #[error("epoch 0: epochs start at {FIRST_EPOCH}")]
     NoEpoch,
-    /// Not what a configuration is written as.
+    /// The configuration cannot be decoded.
     #[error("it cannot be read: {0}")]
     Unreadable(String),
 }
 
-/// One configuration. While a change of voters is under way it is *joint*: what decides is a majority of the members that voted so
-/// far and one of those that will.
+/// One configuration of the cluster. While a change of voters is under way it is *joint*: a decision needs a majority of the old
+/// voters and a majority of the new ones.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "Unchecked", into = "Unchecked")]
 pub struct Membership {
@@ -84,12 +83,12 @@ pub struct Membership {
     pub(super) now: Placement,
     /// While it is joint, the voters to come.
     pub(super) next: Option<Placement>,
-    /// Where the search for a free slot begins: the longer ago one was in use the better.
+    /// Where the search for a free slot begins, so that slots are reused as late as possible.
     pub(super) next_slot: u16,
     pub(super) protocol_level: ProtocolLevel,
 }
 
-/// What a [`Membership`] is written and read as.
+/// The serialized form of a [`Membership`], before validation.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Unchecked {
@@ -127,7 +126,7 @@ impl From<Membership> for Unchecked {
 }
 
 impl Membership {
-    /// That of a node that has not heard of any: nobody decides.
+    /// The configuration of a node that has not heard of any. It has no voters.
     #[must_use]
     pub fn unknown() -> Self {
         Self {
@@ -140,8 +139,8 @@ impl Membership {
         }
     }
 
-    /// The configuration that the `voters` list makes, in whatever order it names them. A voter's slot is its place in the
-    /// sorted list, so that nodes with the same list agree on it without a word.
+    /// The configuration that the `voters` list defines, in whatever order it names them. A voter's slot is its index in
+    /// the sorted list, so nodes with the same list agree on the slots without communicating.
     pub fn epoch_one(mut voters: Vec<NodeId>) -> Result<Self, InvalidMembership> {
         voters.sort_unstable();
         let next_slot = u16::try_from(voters.len()).map_err(|_| InvalidMembership::TooManyVoters(voters.len()))?;
@@ -205,7 +204,7 @@ impl Membership {
         }
     }
 
-    /// This configuration with so many replicas of each shard; none for all voters.
+    /// This configuration with this many replicas of each shard. `None` means all voters.
     pub fn with_replication_factor(mut self, factor: Option<usize>) -> Result<Self, InvalidMembership> {
         self.now.replication_factor = factor;
         self.checked()
@@ -238,7 +237,7 @@ impl Membership {
         self.epoch
     }
 
-    /// True where the cluster has written it down, with the disks that are meant: not for what the configuration file makes.
+    /// Whether the cluster has stored this configuration, with its members' disks. False for one made from the configuration file.
     #[must_use]
     pub fn is_written(&self) -> bool {
         self.members.iter().any(|member| member.storage_id.is_some())
@@ -250,14 +249,14 @@ impl Membership {
         self.next.is_some()
     }
 
-    /// True where a change of voters, from its beginning to its end, leads from that configuration to this: nothing was
-    /// missed.
+    /// Whether this configuration has the same epoch as the given one, or is the next step of a change of voters, so
+    /// that no step was missed.
     #[must_use]
     pub fn follows_on(&self, before: &Self) -> bool {
         self.epoch == before.epoch || (self.epoch == before.epoch + 1 && self.is_joint() != before.is_joint())
     }
 
-    /// Everybody, in the order of their slots.
+    /// All members, in the order of their slots.
     #[must_use]
     pub fn members(&self) -> &[Member] {
         &self.members
@@ -269,7 +268,7 @@ impl Membership {
         self.members.with_slot(slot)
     }
 
-    /// The members that have a vote, in the order of their slots: while it is joint, those of before and those of after.
+    /// The members that have a vote, in the order of their slots. In a joint configuration these are both the old and the new voters.
     pub fn voters(&self) -> impl Iterator<Item = &Member> {
         self.old_voters().union(self.new_voters()).filter_map(|slot| self.member(*slot))
     }
@@ -325,7 +324,7 @@ impl Membership {
         &self.now
     }
 
-    /// The voters and their shards, from now on, or will once the change that is under way is done.
+    /// The voters and their shards once the change that is under way is done, or the current ones if there is no change.
     #[must_use]
     pub fn next_placement(&self) -> &Placement {
         self.next.as_ref().unwrap_or(&self.now)
@@ -337,39 +336,39 @@ impl Membership {
         &self.next_placement().voters
     }
 
-    /// True where the vote of this slot counts from now on, or will once the change that is under way is done.
+    /// Whether this slot has a vote once the change that is under way, if any, is done.
     #[must_use]
     pub fn will_vote(&self, slot: usize) -> bool {
         self.new_voters().contains(&slot)
     }
 
-    /// True where the vote of this slot counts.
+    /// Whether this slot has a vote now.
     #[must_use]
     pub fn is_voter(&self, slot: usize) -> bool {
         self.now.voters.contains(&slot) || self.next.as_ref().is_some_and(|next| next.voters.contains(&slot))
     }
 
-    /// The number under which `node` proposes from this disk. `None` where that is no member, or where the node has come with
-    /// another one since.
+    /// The slot under which `node` proposes from this disk. `None` if that disk is not a member, or if the node has come back
+    /// with another disk since.
     #[must_use]
     pub fn slot_of(&self, node: &NodeId, disk: StorageId) -> Option<Slot> {
         self.newest(node).filter(|newest| newest.is(node, disk)).map(|newest| newest.slot)
     }
 
-    /// The disk with which `node` came last, where that is written down.
+    /// The latest disk of `node`, if the configuration records it.
     #[must_use]
     pub fn newest_disk(&self, node: &NodeId) -> Option<StorageId> {
         self.newest(node)?.storage_id
     }
 
-    /// A node has one disk that votes at most, and one that is to, or may, take its place.
+    /// The node's newest member. A node has at most one disk that votes, and one that may replace it.
     fn newest(&self, node: &NodeId) -> Option<&Member> {
         let votes_already = |member: &&Member| self.now.voters.contains(&member.replica());
         let has_vote = |member: &&Member| self.is_voter(member.replica());
         self.members.named(node).iter().min_by_key(|member| (has_vote(member), votes_already(member)))
     }
 
-    /// Which of them decide, by their slots.
+    /// The quorums of the voters, by their slots.
     #[must_use]
     pub fn quorums(&self) -> Quorums {
         self.deciding(|placement| placement.voters.clone())
@@ -380,7 +379,7 @@ impl Membership {
         self.now.is_enough(&has) && self.next.as_ref().is_none_or(|next| next.is_enough(&has))
     }
 
-    /// A majority of these, and while it is joint a majority of those that are next.
+    /// The quorums of the selected voters: a majority in the current placement and, if the configuration is joint, in the next.
     pub(super) fn deciding(&self, of: impl Fn(&Placement) -> BTreeSet<usize>) -> Quorums {
         let quorums = Quorums::majority_of(of(&self.now));
         match &self.next {
@@ -389,9 +388,9 @@ impl Membership {
         }
     }
 
-    /// The replica that proposals for a contended key had best go to, so that they queue there instead of colliding: the
-    /// best of those that `is_fit` says can take them. A hint, never needed for safety, and the same on every node that
-    /// finds the same ones fit, of every version and on every platform (see `score`). None where none is fit.
+    /// The *home* of a key: the replica that proposals should go to if the key is contended, so that they queue there instead of colliding.
+    /// It is the highest-scoring replica that `is_fit`, or `None` if none is. The home is a hint, never needed for safety. Nodes that find
+    /// the same replicas fit pick the same home, in every version and on every platform (see `score`).
     #[must_use]
     pub fn home(&self, shard: &ShardId, key: &Key, is_fit: impl Fn(&Member) -> bool) -> Option<&Member> {
         let fit = self.voters().filter(|member| self.is_replica(shard, member.replica()) && is_fit(member));
@@ -418,7 +417,7 @@ pub(crate) mod fixtures {
         names.iter().copied().map(node).collect()
     }
 
-    /// Epoch 1 of the first so many [`NAMES`], each on the disk that has the number of its letter.
+    /// Epoch 1 with this many of the [`NAMES`]. Each node's disk id is the code of its letter.
     pub(crate) fn cluster(voters: usize, factor: Option<usize>) -> Membership {
         let first = Membership::epoch_one(nodes(&NAMES[..voters])).unwrap();
         let first = first.with_disks(|node| Some(StorageId(u64::from(node.as_str().as_bytes()[0]))));

@@ -1,16 +1,17 @@
-//! What a node remembers of its peers' disks, to notice one that forgot. Pure: no tokio, no I/O, no clocks.
+//! What a node remembers of its peers' disks, in order to detect a disk that has lost data. Pure: no tokio, no I/O, no clocks.
 //!
-//! A disk that forgot is another disk (rule 12): a voter that lost promises and votes again can undo what a
-//! majority chose. Neither a new directory nor a restored snapshot knows that it has forgotten, so the peers tell it:
+//! A disk that forgot is another disk (rule 12): a voter that has lost promises and then votes again can undo what a
+//! majority chose. A new directory or a restored snapshot cannot know that it has lost anything, so its peers check its
+//! *figures* (disk id, ceiling and journal position) against those they saw before:
 //!
 //! ```text
 //!   hello(figures) ──► PeerMemory::observe ──► Standing      how we take its votes
 //!   hello(remembered) ──► self_standing ─────► Standing      whether we may vote at all
 //! ```
 //!
-//! **Figures must be durable before they are said.** A ceiling or position that is only in the speaker's memory may be
-//! gone after its crash without anything forgotten, and would condemn a sound disk. The same goes for the other side:
-//! compare with figures read *after* the peer's words arrived, as one's own only rise.
+//! **Figures must be durable before they are sent.** A ceiling or position that is only in the sender's memory may be
+//! gone after a harmless crash, and a sound disk would then be fenced. Likewise, a node must compare what a peer
+//! remembers with its own figures as read *after* the peer's message arrived, since its own figures only rise.
 
 use std::collections::BTreeMap;
 
@@ -24,8 +25,8 @@ use crate::types::{Ballot, NodeId, StorageId};
 pub struct Figures {
     /// Its data directory.
     pub storage_id: StorageId,
-    /// A random number drawn once per process. Within one run, lower figures are only late; across runs they are a
-    /// disk that went back. The boot counter cannot tell the two apart, as it goes back with the disk.
+    /// A random number drawn once per process. Within one run, lower figures are merely delayed. Across runs, they mean
+    /// that the disk was rolled back. The boot counter cannot tell the two apart, as it is rolled back with the disk.
     pub run: u64,
     /// Its durable clock ceiling.
     pub ceiling: Ballot,
@@ -33,7 +34,7 @@ pub struct Figures {
     pub position: u64,
 }
 
-/// What a node tells another that it remembers of it.
+/// What a node remembers of a peer's disk, as sent to that peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Remembered {
     /// The data directory it had.
@@ -48,21 +49,21 @@ pub struct Remembered {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Standing {
     Good,
-    /// Its disk has forgotten promises: they must not.
+    /// Its disk has lost promises, so its votes must not count.
     Forgot {
         /// How it was noticed, for logs and `status`.
         reason: String,
     },
 }
 
-/// What an observation came to.
+/// The result of checking a peer's figures.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[must_use]
 pub struct Observed {
     /// Whether the node's votes count.
     pub standing: Standing,
-    /// True when something was learnt that must outlive this process: write [`PeerMemory`] to disk before counting a
-    /// single vote of that node, or a crash here would let a node that forgot pass for a new one.
+    /// True if something was learnt that must outlive this process. Write [`PeerMemory`] to disk before counting any
+    /// vote of that node, or after a crash here, a node that has lost data could pass for a new one.
     pub changed_durably: bool,
 }
 
@@ -99,21 +100,21 @@ impl Memory {
     }
 }
 
-/// Everything remembered, per node. The node header has room for the voters' part.
+/// Everything remembered, per node. The entries of the voters fit into the node header.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct PeerMemory {
     peers: BTreeMap<NodeId, Memory>,
-    /// What every peer has to speak: the highest level that this disk has known. The node header has a field for it.
+    /// The protocol level that every peer has to speak: the highest that this disk has known. The node header has a field for it.
     #[serde(skip)]
     pub(crate) required: ProtocolLevel,
 }
 
 impl PeerMemory {
-    /// Takes what `node` said of itself *in its hello* and judges it by what was seen before.
+    /// Checks the figures that `node` sent *in its hello* against those seen before.
     ///
-    /// Only a hello may accuse: it comes from the process at the other end of a standing connection. Words that travel
-    /// through others may be old and go to [`PeerMemory::raise`].
+    /// Only a hello can show that a disk has lost data, because it comes from the process at the other end of a live
+    /// connection. Figures that travel through other nodes may be old, and go to [`PeerMemory::raise`].
     pub fn observe(&mut self, node: &NodeId, seen: &Figures) -> Observed {
         let Some(memory) = self.peers.get_mut(node) else {
             self.peers.insert(node.clone(), Memory::first(seen));
@@ -133,8 +134,8 @@ impl PeerMemory {
         Observed { standing: Standing::Forgot { reason }, changed_durably: true }
     }
 
-    /// Learns that `node` is meant on this disk now, whatever it had before: the cluster's configuration says so. True where
-    /// that is news, which must outlive this process.
+    /// Learns from the cluster's configuration that `node` now has this disk, whatever it had before. Returns true if that
+    /// is new information, which must be made durable.
     pub fn expect(&mut self, node: &NodeId, disk: StorageId) -> bool {
         if self.peers.get(node).is_some_and(|memory| memory.storage_id == disk) {
             return false;
@@ -144,8 +145,8 @@ impl PeerMemory {
         true
     }
 
-    /// Takes figures that `node` spread by gossip: they may be older than its hello, so they can only raise what is
-    /// remembered, and never accuse. Harmless for an unknown node or directory.
+    /// Takes figures that `node` spread by gossip. They may be older than its hello, so they can only raise what is
+    /// remembered, and never count as a sign of lost data. Harmless for an unknown node or directory.
     pub fn raise(&mut self, node: &NodeId, seen: &Figures) {
         let Some(memory) = self.peers.get_mut(node) else { return };
         let same_run = memory.run == Some(seen.run);
@@ -155,8 +156,8 @@ impl PeerMemory {
         }
     }
 
-    /// Learns that `node` has voted from this disk at this ballot, which its ceiling is not below then: a disk that goes back to
-    /// a moment ago is noticed too, before its node had told how far it was.
+    /// Learns that `node` has voted from this disk at this ballot, so its ceiling is at least that. This detects even a very
+    /// short rollback, to a point after the node last reported its figures.
     pub fn voted(&mut self, node: &NodeId, disk: StorageId, at: Ballot) {
         if let Some(memory) = self.peers.get_mut(node)
             && memory.forgot.is_none()
@@ -166,7 +167,7 @@ impl PeerMemory {
         }
     }
 
-    /// Notes the hello of `node` on this disk. True where its version is news, which must outlive this process.
+    /// Notes the hello of `node` on this disk. Returns true if its version is new information, which must be made durable.
     pub(crate) fn spoke(&mut self, node: &NodeId, disk: StorageId, spoken: Spoken) -> bool {
         let memory = self.peers.get_mut(node).filter(|memory| memory.storage_id == disk);
         memory.is_some_and(|memory| memory.spoken.replace(spoken).map(Spoken::version) != Some(spoken.version()))
@@ -183,7 +184,7 @@ impl PeerMemory {
         self.peers.get(node).and_then(|memory| Some((memory.storage_id, memory.spoken?)))
     }
 
-    /// How `node` stands; a node never seen stands well.
+    /// Whether the votes of `node` count. They do for a node that was never seen.
     #[must_use]
     pub fn standing(&self, node: &NodeId) -> Standing {
         match self.peers.get(node).and_then(|memory| memory.forgot.clone()) {
@@ -192,8 +193,8 @@ impl PeerMemory {
         }
     }
 
-    /// What to tell `node` in our hello, so that it learns whether it has forgotten. For a node that has, this is
-    /// still what it was before.
+    /// What to send to `node` in our hello, so that it learns whether it has lost data. For a node that has, these are
+    /// still its figures from before the loss.
     #[must_use]
     pub fn remembered(&self, node: &NodeId) -> Option<Remembered> {
         self.peers.get(node).map(Memory::remembered)
@@ -210,7 +211,7 @@ pub fn self_standing(mine: &Figures, remembered: &Remembered) -> Standing {
     }
 }
 
-/// What `now` lacks of what was once there, in words.
+/// Describes what `now` lacks compared with the earlier figures.
 fn lost(once: &Remembered, now: &Figures) -> Option<String> {
     if once.storage_id != now.storage_id {
         return Some(format!("storage id {} where it had {}", now.storage_id, once.storage_id));
@@ -230,7 +231,7 @@ mod tests {
 
     use super::*;
 
-    /// A copy of a second ago was put back, and voted: nobody had heard since then how far the disk was.
+    /// Regression: a snapshot from a second earlier was restored and voted, because the disk had reported no figures since.
     #[test]
     fn a_disk_that_went_back_behind_its_votes_is_noticed() {
         let (mut memory, node) = (PeerMemory::default(), NodeId::parse("v").unwrap());
@@ -239,7 +240,7 @@ mod tests {
         memory.voted(&node, StorageId(2), Ballot(900));
         assert_eq!(memory.observe(&node, &figures(2, 100)).standing, Standing::Good, "another disk's vote");
         memory.voted(&node, StorageId(1), Ballot(150));
-        // What it voted at is all that anybody has heard of it.
+        // Its votes are all that its peers have heard of it.
         let mut other = memory.clone();
         assert!(matches!(other.observe(&node, &figures(3, 149)).standing, Standing::Forgot { .. }));
         other.voted(&node, StorageId(1), Ballot(900));
@@ -306,7 +307,7 @@ mod tests {
         assert!(!is_good(&memory.observe(&b(), &figures(1, 1, 10, 10)).standing), "the old disk is another one now");
     }
 
-    /// A disk that was expected and never seen was taken for whichever came first.
+    /// Regression: if the expected disk had never been seen, whichever disk connected first was accepted.
     #[test]
     fn who_is_meant_on_a_disk_before_he_was_ever_seen_must_come_with_it() {
         let mut memory = PeerMemory::default();
@@ -344,7 +345,7 @@ mod tests {
         memory.raise(&b(), &figures(1, 3, 30, 30));
         assert!(is_good(&memory.observe(&b(), &figures(1, 3, 25, 25)).standing));
         assert_eq!(memory.remembered(&b()).unwrap().position, 30);
-        // Half of it may be news, where the other half is known.
+        // Half of it may be news, if the other half is known.
         memory.raise(&b(), &figures(1, 4, 30, 40));
         assert_eq!(memory.remembered(&b()).unwrap().position, 40);
         memory.raise(&b(), &figures(1, 5, 50, 40));
@@ -368,8 +369,8 @@ mod tests {
     }
 
     proptest! {
-        /// A sound node restarts and speaks as it likes, hellos and gossip in any order within a run, and gossip of
-        /// earlier runs at any time: never accused. Then its disk goes back behind what was heard: always accused.
+        /// A sound node is never accused, however it restarts, in whatever order hellos and gossip of one run arrive, and whenever gossip
+        /// of earlier runs arrives. Once its disk is rolled back behind what was heard, it is always accused.
         #[test]
         fn sound_disks_are_never_accused_and_rolled_back_ones_always(
             runs in prop::collection::vec(

@@ -1,25 +1,24 @@
-//! Which nodes are in the cluster, which are there now, and what a node tells of itself.
+//! Cluster membership: which nodes belong to the cluster, which are up, and what a node publishes about itself.
 //!
 //! ```text
 //!   quorums      PURE: what a majority is, and which voters have which shards
 //!   membership   PURE: the voters of an epoch, and their slots
-//!   change       PURE: from one epoch to the next
-//!   observers    PURE: members without a vote that come and go
-//!   recovery     PURE: the same without disks that are lost for good
+//!   change       PURE: the steps from one epoch to the next
+//!   observers    PURE: members without a vote, which come and go
+//!   recovery     PURE: a change of voters without disks that are lost for good
 //!   founding     PURE: whether first voters on new disks are a new cluster
-//!   wanted       PURE: from the voters that there are to the pods of a StatefulSet
+//!   wanted       PURE: the changes that make the voters match the pods of a StatefulSet
 //!   placement    PURE: which voters replicate which shard
-//!   hello        PURE: what two nodes say first, and whether they may go on
+//!   hello        PURE: the first message between two nodes, and whether they may go on
 //!   protocol     PURE: which version of the protocol all members speak
-//!   memory       PURE: what a node remembers of its peers' disks, to notice one that forgot
-//!   horizon      PURE: how far the voters' numbers have come, where that is ahead of time
-//!   timekeeping  PURE: the cluster's time, which runs on when clocks are set
-//!   gossip       chitchat over our own transport: where everyone is, whom to dial
-//!   status       the shapes that doors of a node show
+//!   memory       PURE: what a node remembers of its peers' disks, to detect one that lost data
+//!   horizon      PURE: how far the voters' ballots have advanced, if they are ahead of the clock
+//!   timekeeping  PURE: the cluster's time, which runs on steadily when clocks are set
+//!   gossip       chitchat over our own transport: the nodes' addresses, and which to dial
+//!   status       what the socket and the admin port report about a node
 //! ```
 //!
-//! Absent on purpose: gossip decides nothing. Which nodes may vote is a matter of configuration, and whether a vote counts is
-//! the register's.
+//! Gossip decides nothing, on purpose. The configuration says which nodes may vote, and the register decides whether a vote counts.
 
 pub mod change;
 pub mod founding;

@@ -1,4 +1,5 @@
-//! Observers that join, leave and vanish. No vote changes, so the epoch stays, and many go into one write. Pure.
+//! Membership changes for observers that join, leave or vanish. No vote changes, so the epoch stays and many changes
+//! fit in one write. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -6,7 +7,7 @@ use std::time::Duration;
 use super::membership::{MEMBERS_MAX, Member, Membership};
 use crate::types::{NodeId, StorageId};
 
-/// An observer that is away for so long is struck off the list. It registers anew if it comes back.
+/// An observer that is absent for this long is removed from the member list. It registers again if it comes back.
 const ABSENT_FOR: Duration = Duration::from_secs(600);
 
 /// What a node asks for its own disk.
@@ -35,7 +36,7 @@ impl Membership {
         next
     }
 
-    /// This configuration after the changes, as far as there is room. A full list loses its `absent` observers, and no other.
+    /// This configuration after the changes, as far as they fit. A full list drops its `absent` observers, and no other member.
     pub(crate) fn with_changes(&self, changes: &[MemberChange], absent: &[Member]) -> Self {
         let leaves = |member: &Member| {
             changes.iter().any(|change| matches!(change, MemberChange::Leave(node, disk) if member.is(node, *disk)))
@@ -65,7 +66,7 @@ impl Membership {
 pub(crate) struct Absences(BTreeMap<usize, Duration>);
 
 impl Absences {
-    /// Notes who is away `now`, and returns those that have been for too long.
+    /// Notes which observers are absent `now`, and returns those that have been absent for too long.
     pub(crate) fn overdue(&mut self, now: Duration, membership: &Membership, present: &BTreeSet<usize>) -> Vec<Member> {
         let absent = membership.observers().map(Member::replica).filter(|slot| !present.contains(slot));
         self.0 = absent.map(|slot| (slot, self.0.get(&slot).copied().unwrap_or(now))).collect();
@@ -87,7 +88,7 @@ mod tests {
         cluster(3, None).with_changes(&(3..members).map(join).collect::<Vec<_>>(), &[])
     }
 
-    /// A full list lost its first observer, which ran, and kept hundreds that were dead.
+    /// Regression: a full list dropped its first observer, which was running, and kept hundreds that were dead.
     #[test]
     fn a_full_list_loses_absent_observers_alone() {
         let full = fleet(MEMBERS_MAX);
@@ -107,7 +108,7 @@ mod tests {
         assert_eq!(([3, 4, 9].map(|n| join(n).is_done_in(&after)), after.epoch()), ([false, true, true], 1));
     }
 
-    /// One went every ten minutes.
+    /// Regression: only one observer was removed every ten minutes.
     #[test]
     fn those_that_vanished_together_are_overdue_together() {
         let (fleet, mut absences) = (fleet(100), Absences::default());

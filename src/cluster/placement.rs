@@ -4,9 +4,9 @@
 //!   all voters, or ── replication_factor R ──► the R best by rendezvous hash ── pins ──► those named come first
 //! ```
 //!
-//! Replicas vote on their shard's keys and hold all its rows; a majority of *them* decides. A voter that is no replica of a
-//! shard is to it what an observer is: it proposes, and holds a copy only where its application uses one. The shard of the
-//! cluster's own registers is replicated by every voter.
+//! Replicas vote on their shard's keys and hold all its rows, and a majority of *them* decides. For a shard that it does
+//! not replicate, a voter acts like an observer: it proposes, and holds a copy only if its application uses one. The shard
+//! of the cluster's own registers is replicated by every voter.
 //!
 //! A change of voters asks these questions of its joint configuration, in this order:
 //!
@@ -16,10 +16,10 @@
 //! | Might this voter get any new shard? | `may_gain` | that node, to have it copy ahead; each voter as it installs the epoch |
 //! | Does it get this shard? | `gains` | the voter that copies ahead |
 //! | Does this shard get other replicas, and which? | `moves`, `old_replicas`, `new_replicas` | each new voter, as it compares rows |
-//! | Is this new voter level with the old ones? | `is_level` | the driving node, to show progress |
-//! | Are enough of them level to end the change? | `is_scanned` | the driving node |
+//! | Has this new voter caught up with the old ones? | `is_level` | the driving node, to show progress |
+//! | Have enough of them caught up to end the change? | `is_scanned` | the driving node |
 //!
-//! Where only pins change, `moved_pins` names the shards that move. Otherwise the answers hold for any shard.
+//! If only pins change, `moved_pins` names the shards that move. Otherwise the answers hold for any shard.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -45,7 +45,7 @@ impl Membership {
         voters.into_iter().take(placement.copies()).collect()
     }
 
-    /// The replicas of `shard` until a change that is under way.
+    /// The replicas of `shard` before the change that is under way, if any.
     #[must_use]
     pub fn old_replicas(&self, shard: &ShardId) -> BTreeSet<usize> {
         self.placed(self.placement(), shard)
@@ -57,7 +57,7 @@ impl Membership {
         self.placed(self.next_placement(), shard)
     }
 
-    /// The names of the shard's replicas, sorted: while a change is under way, those of before and of after.
+    /// The names of the shard's replicas, sorted. While a change is under way, these are both the old and the new replicas.
     #[must_use]
     pub fn replica_names(&self, shard: &ShardId) -> Vec<NodeId> {
         let mut replicas = self.old_replicas(shard);
@@ -80,20 +80,19 @@ impl Membership {
                 || self.new_replicas(shard).contains(&slot))
     }
 
-    /// True where every voter replicates every shard, before and after a change that is under way.
+    /// Whether every voter replicates every shard, both before and after a change that is under way.
     #[must_use]
     pub fn is_everywhere(&self) -> bool {
         self.placement().is_everywhere() && self.next_placement().is_everywhere()
     }
 
-    /// True where a change is under way in which this shard gets other replicas.
+    /// Whether a change is under way that gives this shard other replicas.
     #[must_use]
     pub fn moves(&self, shard: &ShardId) -> bool {
         self.is_joint() && self.old_replicas(shard) != self.new_replicas(shard)
     }
 
-    /// The shards that a change which is under way moves, where that can be told without knowing all shards: where nothing
-    /// changes but what is pinned.
+    /// The shards that the current change moves. `None` unless only pins change, since otherwise the answer needs a list of all shards.
     #[must_use]
     pub fn moved_pins(&self) -> Option<Vec<&ShardId>> {
         let (now, next) = (self.placement(), self.next_placement());
@@ -104,8 +103,8 @@ impl Membership {
         Some(named.into_iter().filter(|shard| self.moves(shard)).collect())
     }
 
-    /// True where those new voters that have compared their rows with these old ones know everything that was chosen before
-    /// the change: for every shard that moves, a majority of its new replicas have compared with a majority of its old.
+    /// Whether the new voters know everything that was chosen before the change, given which of them have compared rows with which old
+    /// voters. For every shard that moves, a majority of its new replicas must have compared with a majority of its old ones.
     #[must_use]
     pub fn is_scanned(&self, has_compared: impl Fn(usize, usize) -> bool) -> bool {
         if let Some(moved) = self.moved_pins() {
@@ -118,20 +117,19 @@ impl Membership {
         self.next_placement().is_enough(|new| self.is_level(new, &has_compared))
     }
 
-    /// True where a new voter has compared its rows with so many of the old ones that they include a majority of the old
-    /// replicas of any shard.
+    /// Whether a new voter is caught up: the old voters that it has compared rows with include a majority of every shard's old replicas.
     #[must_use]
     pub fn is_level(&self, new: usize, has_compared: impl Fn(usize, usize) -> bool) -> bool {
         self.placement().is_enough(|old| has_compared(new, old))
     }
 
-    /// True where this new voter has to replicate the shard, which it has not replicated before.
+    /// Whether this new voter has to replicate the shard, and did not before.
     #[must_use]
     pub fn gains(&self, slot: usize, shard: &ShardId) -> bool {
         self.new_replicas(shard).contains(&slot) && !self.old_replicas(shard).contains(&slot)
     }
 
-    /// True where this new voter may have to replicate what it has not replicated before.
+    /// Whether this new voter may have to replicate some shard that it did not before.
     #[must_use]
     pub fn may_gain(&self, slot: usize) -> bool {
         match self.moved_pins() {
@@ -141,8 +139,7 @@ impl Membership {
         }
     }
 
-    /// What is missing, if those that are there could not decide on every shard that a change moves, whichever those are, and
-    /// on the configuration.
+    /// Says what is missing if the reachable voters lack a quorum for the configuration, or for any shard that the change may move.
     #[must_use]
     pub fn cannot_decide(&self, is_there: impl Fn(usize) -> bool) -> Option<String> {
         let quorums = self.quorums();
@@ -186,12 +183,12 @@ impl From<Quorums> for Electors {
 pub struct Electorate {
     /// Every voter.
     voters: Arc<Electors>,
-    /// Asked where not every voter replicates every shard.
+    /// Set only if not every voter replicates every shard.
     placing: Option<Arc<Membership>>,
 }
 
 impl Electorate {
-    /// That of this configuration.
+    /// The electorate of this configuration.
     #[must_use]
     pub fn of(membership: &Membership) -> Self {
         let placing = (!membership.is_everywhere()).then(|| Arc::new(membership.clone()));
@@ -207,7 +204,7 @@ impl Electorate {
         }
     }
 
-    /// How far those that are there are from deciding on this shard, and which are away, for a person.
+    /// A message for people: how far the reachable replicas are from a quorum on this shard, and which replicas are unreachable.
     pub fn tell(&self, shard: &ShardId, is_there: impl Fn(usize) -> bool) -> String {
         let electors = self.on(shard);
         let told = electors.quorums.tell_on(shard, &is_there);
@@ -281,12 +278,12 @@ mod tests {
         assert_eq!(done.begin(&VoterChange::Move { shard: shard.clone(), to }), Ok(None), "it is there");
         let back = done.begin(&VoterChange::Move { shard: shard.clone(), to: Vec::new() }).unwrap().unwrap();
         assert_eq!(back.finish().unwrap().old_replicas(&shard), before);
-        // It goes with its node to another disk, and away with it.
+        // A pin follows its node to another disk, and is removed with the node.
         let gone = done.begin(&VoterChange::Remove(node(NAMES[other]))).unwrap().unwrap().finish().unwrap();
         assert!(gone.placement().pins.is_empty());
     }
 
-    /// With one name fewer allowed, nobody could say where all of a shard's replicas are to be.
+    /// With a limit of one name fewer, an operator could not pin all replicas of a shard.
     #[test]
     fn a_shard_is_pinned_to_as_many_as_it_has_replicas_and_no_more() {
         let five = cluster(5, Some(3));
@@ -295,7 +292,7 @@ mod tests {
         assert_eq!(begin(4), Err(Refused::TooManyReplicas(4, 3)));
     }
 
-    /// Taking these apart one by one was noticed by tests of whole nodes alone, or by none.
+    /// Without this test, mutations of these functions are caught only by tests of whole nodes, or not at all.
     #[test]
     fn what_a_change_brings_to_whom() {
         // All that is gained is a vote on everything.
@@ -329,7 +326,7 @@ mod tests {
             );
             assert!(!five.may_gain(slot) || five.will_vote(slot));
         }
-        // Where any shard may move, any voter may gain.
+        // If any shard may move, any voter may gain one.
         let joint = five.begin(&VoterChange::Factor(None)).unwrap().unwrap();
         assert!(!joint.is_everywhere() && (0..5).all(|slot| joint.may_gain(slot)) && !joint.may_gain(5));
     }
@@ -350,7 +347,7 @@ mod tests {
         let lacks = told(&everywhere, &[0, 1]).unwrap();
         assert_eq!(lacks, "3 of 5 voters; with 3 replicas of each shard no more than 1 may be away");
         assert!(told(&moving, &[0, 1, 2]).unwrap().contains("2 of 5 voters, 3 needed"));
-        // Absent replicas are named, where that is not the same on every shard.
+        // Absent replicas are named if shards have different replicas.
         let electorate = Electorate::of(&five);
         let away = electorate.tell(&shard("x"), |slot| slot != had[0]);
         assert_eq!(away, format!("2 of 3 replicas of acme/x, 2 needed; away: {}", NAMES[had[0]]));
@@ -366,7 +363,7 @@ mod tests {
     }
 
     proptest! {
-        /// On every shard, what decides in an epoch meets what decides in the next, whatever is changed.
+        /// For every change and every shard, the quorums of one epoch intersect those of the next.
         #[test]
         fn quorums_of_neighbouring_epochs_meet_on_every_shard(
             factor in prop::option::of(1_usize..5), steps in prop::collection::vec((0_u8..5, 0_usize..6), 1..40)
@@ -386,7 +383,7 @@ mod tests {
                 prop_assert_eq!(next.quorums(), next.quorums_on(&ShardId::system()));
                 for shard in [shard("x"), shard("y"), ShardId::system()] {
                     for (one, other) in [(&membership, &next), (&next, &membership)] {
-                        // The fewest of one that decide there; without them nothing of the other may.
+                        // Take a minimal quorum of one epoch. The other epoch must have no quorum without its members.
                         let few: BTreeSet<usize> = [one.old_replicas(&shard), one.new_replicas(&shard)].into_iter()
                             .flat_map(|replicas| { let n = majority(replicas.len()); replicas.into_iter().take(n) }).collect();
                         prop_assert!(one.quorums_on(&shard).is_met(|slot| few.contains(&slot)));
@@ -403,7 +400,7 @@ mod tests {
             factor in prop::option::of(1_usize..5), later in prop::option::of(1_usize..5), pairs in any::<u64>()
         ) {
             let Some(joint) = cluster(5, factor).begin(&VoterChange::Factor(later)).unwrap() else { return Ok(()) };
-            // Mostly done, as otherwise it never is.
+            // Most pairs have compared rows, as otherwise the scan is never complete.
             let has = |new: usize, old: usize| (pairs >> (new * 5 + old)) & 1 == 1 || (pairs >> (32 + old)) & 1 == 1;
             if joint.is_scanned(has) {
                 for n in 0..20 {

@@ -20,14 +20,14 @@ impl ProtocolLevel {
     pub const LARGE_TRANSACTIONS: Self = Self(4);
     /// Values that are hashes, lists, sets or sorted sets.
     pub(crate) const TYPED_VALUES: Self = Self(5);
-    /// Collections that lie in pages, and the internal keys of these.
+    /// Collections that are stored in pages, and the internal keys of those pages.
     pub(crate) const PAGED_VALUES: Self = Self(6);
     /// Values that are streams.
     pub(crate) const STREAMS: Self = Self(10);
-    /// The newest that this build knows. The next is above every version that was ever spoken, or builds without it would seem to know it.
+    /// The newest level that this build knows. A new level must be above every version ever spoken, or older builds would seem to know it.
     pub(crate) const NEWEST: Self = Self::STREAMS;
 
-    /// None for the base, which is never written down: builds before levels refuse what names one.
+    /// `None` for the base level, which is never stored: builds without protocol levels refuse data that names one.
     pub(crate) fn if_raised(self) -> Option<Self> {
         (self > Self::BASE).then_some(self)
     }

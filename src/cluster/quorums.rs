@@ -19,19 +19,19 @@ pub fn majority(count: usize) -> usize {
 pub struct Quorums(Vec<BTreeSet<usize>>);
 
 impl Quorums {
-    /// A majority of these decides. Of nobody, nobody ever decides.
+    /// The quorums that are majorities of these replicas. An empty set has no quorum.
     #[must_use]
     pub fn majority_of(replicas: impl IntoIterator<Item = usize>) -> Self {
         Self(vec![replicas.into_iter().collect()])
     }
 
-    /// What decides here and what decides there, together.
+    /// Requires both these quorums and the other's.
     #[must_use]
     pub fn and(self, other: Self) -> Self {
         Self(self.0.into_iter().chain(other.0).collect())
     }
 
-    /// True where those for which `has` holds decide.
+    /// Whether the replicas for which `has` holds form a quorum.
     pub fn is_met(&self, has: impl Fn(usize) -> bool) -> bool {
         self.0
             .iter()
@@ -44,7 +44,7 @@ impl Quorums {
         self.0.iter().flatten().copied().collect()
     }
 
-    /// How far those for which `has` holds are from deciding, for a person: "1 of 3 voters, 2 needed".
+    /// A message for people on how far the replicas for which `has` holds are from a quorum: "1 of 3 voters, 2 needed".
     pub fn tell(&self, has: impl Fn(usize) -> bool) -> String {
         self.tell_of("voters", has)
     }
@@ -63,8 +63,8 @@ impl Quorums {
     }
 }
 
-/// The rendezvous hash (Thaler and Ravishankar, "A Name-Based Mapping Scheme for Rendezvous", 1996) of one replica
-/// for one key, or for a whole shard where that is empty: the highest score wins, and a replica that goes or comes moves only the keys it won or wins.
+/// The rendezvous hash (Thaler and Ravishankar, "A Name-Based Mapping Scheme for Rendezvous", 1996) of one replica for one key, or for a
+/// whole shard if the key is empty. The highest score wins, so adding or removing a replica moves only the keys that it wins or won.
 ///
 /// FNV-1a over node, org, namespace and key, each followed by the byte `0xff`, which no UTF-8 text holds, so that no
 /// two different tuples read alike; then the finisher of SplitMix64, as FNV alone leaves the high bits of similar
@@ -83,7 +83,7 @@ pub(super) fn score(node: &NodeId, shard: &ShardId, key: &str) -> u64 {
     hash ^ (hash >> 31)
 }
 
-/// Shards whose replicas are named; more would make the configuration, which is one value, large.
+/// The most pinned shards. More would make the configuration, which is a single value, too large.
 pub const PINS_MAX: usize = 1024;
 
 /// The voters and their shards.
@@ -100,7 +100,7 @@ pub struct Placement {
     pub pins: BTreeMap<ShardId, BTreeSet<usize>>,
 }
 
-/// A map whose keys are no text, as a list of pairs.
+/// Serializes a map whose keys are not strings as a list of pairs.
 mod pairs {
     use std::collections::{BTreeMap, BTreeSet};
 
@@ -126,7 +126,7 @@ impl Placement {
         self.replication_factor.map_or(self.voters.len(), |factor| factor.clamp(1, self.voters.len().max(1)))
     }
 
-    /// True where every voter replicates every shard.
+    /// Whether every voter replicates every shard.
     #[must_use]
     pub fn is_everywhere(&self) -> bool {
         self.copies() >= self.voters.len()
@@ -139,12 +139,12 @@ impl Placement {
         self.copies().saturating_sub(majority(self.copies()))
     }
 
-    /// True where those for which `has` holds include a majority of the replicas of *every* shard, whichever those are.
+    /// Whether the voters for which `has` holds include a majority of the replicas of *every* shard, however shards are placed.
     pub fn is_enough(&self, has: impl Fn(usize) -> bool) -> bool {
         self.voters.iter().filter(|slot| !has(**slot)).count() <= self.spare()
     }
 
-    /// Another disk votes in the place of one, on the same shards.
+    /// Replaces one voter with another, on the same shards.
     pub(super) fn exchange(&mut self, old: usize, new: usize) {
         for slots in std::iter::once(&mut self.voters).chain(self.pins.values_mut()) {
             if slots.remove(&old) {
@@ -153,7 +153,7 @@ impl Placement {
         }
     }
 
-    /// Votes no more.
+    /// Removes a voter, also from the pins.
     pub(super) fn remove(&mut self, slot: usize) {
         self.voters.remove(&slot);
         self.pins.retain(|_, pinned| {

@@ -1,5 +1,5 @@
-//! The change of voters that gives up disks without which some shards have no majority (docs/protocol.md, *Recovery*). Pure: no
-//! tokio, no I/O, no clocks, no randomness.
+//! Recovery: the change of voters that gives up lost disks when some shards have no majority without them (docs/protocol.md,
+//! *Recovery*). Pure: no tokio, no I/O, no clocks, no randomness.
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
@@ -7,13 +7,13 @@ use std::fmt::Display;
 use super::membership::{Member, Membership, Quorums};
 use crate::types::ShardId;
 
-/// Names in one message.
+/// The most names listed in one message.
 const LISTED_MAX: usize = 20;
 
 impl Membership {
-    /// The joint configuration after which the `lost` have no vote; none where that is so, or under way. A node that is connected
-    /// with another disk keeps its place. A change that is under way gets this other end: the old voters stay, and a majority of
-    /// them has accepted all that was chosen meanwhile.
+    /// The joint configuration that takes the vote from the `lost` disks. `None` if that is already done or under way. A node
+    /// that is connected with another disk keeps its vote on that disk. If a change is under way, this replaces its new voters.
+    /// That is safe because the old voters stay, and a majority of them has accepted everything that was chosen meanwhile.
     pub(crate) fn without(&self, lost: &BTreeSet<usize>, is_connected: impl Fn(usize) -> bool) -> Option<Self> {
         let mut next = self.next_placement().clone();
         for voter in self.new_voters().intersection(lost).filter_map(|slot| self.member(*slot)) {
@@ -36,19 +36,19 @@ impl Membership {
         left.filter(|old| !self.new_voters().iter().all(|new| has_compared(*new, *old))).collect()
     }
 
-    /// What that change ends in. The lost disks are no observers either, so `cluster add` cannot mean one of them.
+    /// The configuration after that change. The lost disks do not become observers, so `cluster add` cannot select one of them.
     pub(crate) fn finish_without(&self, lost: &BTreeSet<usize>) -> Option<Self> {
         let mut done = self.finish()?;
         done.members.retain(|member| !lost.contains(&member.replica()) || self.will_vote(member.replica()));
         Some(done)
     }
 
-    /// True where a write to the shard may have been acknowledged by the `lost` alone, or cannot be settled without them.
+    /// Whether a write to the shard may have been acknowledged by the `lost` alone, or cannot be settled without them.
     pub(crate) fn has_lost_majority(&self, shard: &ShardId, lost: &BTreeSet<usize>) -> bool {
         !Quorums::majority_of(self.old_replicas(shard)).is_met(|slot| !lost.contains(&slot))
     }
 
-    /// For a person, where the voters have a majority and the replicas of some shards may have none.
+    /// A message for the operator if the voters have a majority but the replicas of some shards may not.
     pub(crate) fn short_of_replicas(&self, is_there: impl Fn(usize) -> bool) -> Option<String> {
         (self.quorums().is_met(&is_there) && !self.is_enough(&is_there)).then(|| {
             let away = self.voters().map(Member::replica).filter(|slot| !is_there(*slot)).collect();

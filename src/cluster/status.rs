@@ -1,4 +1,4 @@
-//! What the socket and the admin port ask of their node. The shapes of the answers are the client's.
+//! The traits through which the socket and the admin port inspect and control their node. The client crate defines the answer types.
 
 use std::collections::BTreeMap;
 
@@ -9,25 +9,25 @@ use super::change::{ChangeError, VoterChange};
 use super::membership::Membership;
 use crate::types::{NodeId, ShardId};
 
-/// Changes what the cluster is, for those doors of a node that allow it.
+/// Administrative operations on the cluster, for the listeners of a node that allow them.
 #[async_trait]
 pub trait Govern: Send + Sync + 'static {
-    /// Begins a change of voters; returns once it is begun, or where all is as wished already.
+    /// Begins a change of voters. Returns once it has begun, or at once if nothing needs to change.
     async fn change(&self, change: VoterChange) -> Result<(), ChangeError>;
 
     /// Goes on without the disks and files that are lost for good.
     async fn recover(&self) -> Result<(), ChangeError>;
 
-    /// Has all shards of this node read through and compared, or one; returns once that is noted.
+    /// Requests a scrub of one shard, or of all shards of this node: their rows are read and compared. Returns once the request is noted.
     fn scrub(&self, shard: Option<ShardId>) -> Result<(), ChangeError>;
 }
 
-/// Where the doors of a node (socket, admin port) get what they show.
+/// The source of the status that a node's listeners (socket, admin port) report.
 pub trait Observe: Send + Sync + 'static {
     /// The whole picture, the names of shards included.
     fn cluster(&self) -> ClusterStatus;
 
-    /// The version of the program on each node that tells it.
+    /// The program version of each node that publishes it.
     fn versions(&self) -> BTreeMap<NodeId, String> {
         BTreeMap::new()
     }
@@ -51,7 +51,7 @@ pub trait Observe: Send + Sync + 'static {
         None
     }
 
-    /// Load and resources of each node that tells them.
+    /// The load and resource usage of each node that publishes them.
     fn vitals(&self) -> BTreeMap<NodeId, Vitals> {
         BTreeMap::new()
     }
@@ -72,10 +72,10 @@ pub trait Observe: Send + Sync + 'static {
     /// `Ok` when this node can serve quorum operations now, otherwise the reason.
     fn health(&self) -> Result<(), String>;
 
-    /// What is worth knowing of this node though it serves; in words, and empty as a rule.
+    /// Warnings about this node that do not keep it from serving. Usually empty.
     fn notes(&self) -> Vec<String>;
 
-    /// `Ok` once this node is in step and serves; otherwise what it waits for.
+    /// `Ok` once this node is in sync and serves; otherwise what it waits for.
     fn ready(&self) -> Result<(), String>;
 
     /// The connected nodes that held the same rows as this one when all were last compared.

@@ -1,5 +1,5 @@
-//! From the voters that there are to those that are wanted: the pods of a `StatefulSet`. Pure: no tokio, no I/O, no clocks, no
-//! randomness.
+//! Decides which changes make the voters match the pods of a `StatefulSet`, the *wanted* voters. Pure: no tokio, no I/O, no
+//! clocks, no randomness.
 //!
 //! ```text
 //!   a wanted pod without a vote   ──► asks for it itself, so none gets one while it stops
@@ -7,7 +7,7 @@
 //!   a voter that is told to stop  ──► stays while such a removal needs it
 //! ```
 //!
-//! No replicas means a cluster that is parked: its voters stay as they are.
+//! A set that is scaled to zero replicas is parked: its voters stay as they are.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -16,23 +16,23 @@ use super::change::VoterChange;
 use super::membership::{Member, Membership, VOTERS_MAX, names};
 use crate::types::NodeId;
 
-/// The number of `pod` in the set, as 2 of `app-2` in `app`. None for any other name, and beyond as many as may vote.
+/// The ordinal of `pod` in the set: 2 for `app-2` in `app`. `None` for any other name, or if it exceeds the limit on voters.
 pub(crate) fn ordinal(set: &str, pod: &str) -> Option<usize> {
     let digits = pod.strip_prefix(set)?.strip_prefix('-')?;
     digits.parse().ok().filter(|number: &usize| *number < VOTERS_MAX && number.to_string() == digits)
 }
 
-/// What is wanted, beside what one node sees.
+/// The wanted voters, together with one node's view of the cluster.
 pub(crate) struct WantedVoters<'a> {
     pub(crate) set: &'a str,
     pub(crate) replicas: usize,
     pub(crate) membership: &'a Membership,
-    /// Slots, the node's own included.
+    /// The slots of the connected members, this node included.
     pub(crate) connected: &'a BTreeSet<usize>,
 }
 
 impl WantedVoters<'_> {
-    /// The change for `me` to order, and how many nodes have precedence in ordering it.
+    /// The change that `me` should request, and how many nodes have precedence in requesting it.
     pub(crate) fn next_change(&self, me: &Member) -> Option<(VoterChange, usize)> {
         if !self.membership.is_voter(me.replica()) {
             let add = VoterChange::Add(me.node.clone());
@@ -44,14 +44,15 @@ impl WantedVoters<'_> {
         Some((self.next_removal()?, before.count()))
     }
 
-    /// Whether `me` has to go on voting though it was told to stop. A wanted pod too: a rollout may come with the scale-down.
+    /// Whether `me` has to keep voting though it was told to stop. This can apply to a wanted pod too, if a rollout comes
+    /// with the scale-down.
     pub(crate) fn must_stay(&self, me: &Member) -> bool {
         self.membership.is_voter(me.replica())
             && self.surplus().next().is_some()
             && (!self.wants(&me.node) || self.membership.is_joint() || self.next_removal().is_some())
     }
 
-    /// How the voters differ from the pods, and the way out if the nodes have none.
+    /// Describes how the voters differ from the pods, and what the operator can do if the nodes cannot fix that themselves.
     pub(crate) fn mismatch(&self) -> Option<String> {
         let Self { set, replicas, membership, connected } = self;
         let (missing, surplus) = (self.missing().join(", "), names(self.surplus().map(|voter| &voter.node)));
@@ -71,7 +72,7 @@ impl WantedVoters<'_> {
 
     fn next_removal(&self) -> Option<VoterChange> {
         let number = |voter: &Member| ordinal(self.set, voter.node.as_str());
-        // A node from elsewhere is not about to stop, so it keeps its copy until all pods have theirs.
+        // A node from outside the set is not about to stop, so it keeps its copy until all pods have theirs.
         let is_due = |voter: &&Member| !self.is_there(voter) || number(voter).is_some() || self.missing().is_empty();
         let first = self.surplus().filter(is_due).min_by_key(|voter| (self.is_there(voter), Reverse(number(voter))))?;
         Some(VoterChange::Remove(first.node.clone())).filter(|removal| self.can_end(removal))

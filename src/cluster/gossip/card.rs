@@ -1,4 +1,4 @@
-//! What a node says of itself, as the keys and values that gossip carries.
+//! A node's *card*: the state that it publishes about itself, encoded as the keys and values that gossip carries.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -7,14 +7,14 @@ use crate::cluster::memory::Figures;
 use crate::store::digest::Root;
 use crate::types::{Ballot, Slot, StorageId};
 
-/// What a node says of itself. Small on purpose: a large state delays the return of a node that was away.
+/// The state that a node publishes about itself. Small on purpose: a large state delays the return of a node that was away.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Card {
     /// Where others reach it.
     pub address: SocketAddr,
     /// Its data directory.
     pub storage_id: StorageId,
-    /// Its proposer number; none as long as it is no member.
+    /// Its slot, which makes its ballots unique. `None` until it is a member.
     pub slot: Option<Slot>,
     /// The epoch that it has installed.
     pub epoch: u64,
@@ -36,16 +36,16 @@ pub struct Card {
     pub lag_frames: u64,
     /// Whether it serves.
     pub ready: bool,
-    /// All its rows in one number; none where it is not known, or told in another version's way.
+    /// The root hash of all its rows. `None` if that is unknown, or in the format of another version.
     pub root: Option<Root>,
 }
 
-/// Says that the node is on its way out, by its own will.
+/// The key that says that the node is shutting down on purpose.
 const LEFT: &str = "left";
-/// All rows in one number, in hexadecimal digits after what names the way in which it comes about; a card may lack it.
+/// The key of the root hash. Its value is a format prefix followed by hexadecimal digits. A card may lack it.
 const ROOT: &str = "root";
 const ROOT_FORMAT: &str = "1-";
-/// The version of the node's program, beside its card. Nodes of the first release neither tell nor read it.
+/// The key of the node's program version, sent beside its card. Nodes of the first release neither send nor read it.
 pub(super) const VERSION: &str = "version";
 const VERSION_BYTES_MAX: usize = 64;
 /// The node's load and resources as JSON, beside its card. Nodes that do not know the key pass it on.
@@ -101,8 +101,8 @@ impl Card {
         pairs
     }
 
-    /// Reads a card, and whether its node has said that it leaves; keys of later versions are skipped. `None` while some keys
-    /// have not arrived yet. An error names the key that has a value that no card has.
+    /// Reads a card, and whether its node has announced that it is leaving. Keys of later versions are skipped. Returns
+    /// `None` while some keys have not arrived yet. An error names the key whose value is invalid.
     pub(super) fn read<'a>(
         pairs: impl Iterator<Item = (&'a str, &'a str)>,
     ) -> Result<Option<(Self, bool)>, &'static str> {

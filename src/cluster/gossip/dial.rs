@@ -1,4 +1,4 @@
-//! Whom to dial: the addresses that the seeds resolve to, and those that voters say of themselves.
+//! The addresses that a node dials: those that the seeds resolve to, and those that voters advertise through gossip.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -14,7 +14,7 @@ use crate::transport::{Transport, canonical};
 
 /// How often the seeds' names are looked up: a pod that moved is found within this time.
 pub const LOOKUP_INTERVAL: Duration = Duration::from_secs(10);
-/// In seconds, between the first lookups while one fails: pods that start together get their names within moments.
+/// The pauses, in seconds, between the first lookups while one fails. Pods that start together get their DNS names within moments.
 pub(super) const EARLY_PAUSES: [u64; 8] = [1, 1, 1, 2, 2, 2, 4, 4];
 /// How long one lookup may take.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -39,7 +39,7 @@ impl Resolve for Dns {
     }
 }
 
-/// Keeps the transport dialling exactly the addresses that a seed or a peer vouches for now.
+/// Keeps the transport dialling exactly the addresses that a seed or a voter's card currently names.
 pub(super) struct DialList {
     transport: Arc<dyn Transport>,
     own: SocketAddr,
@@ -56,12 +56,12 @@ struct Book {
 }
 
 impl DialList {
-    /// Dials nobody yet; never `own`, this node's own address.
+    /// An empty list. It never dials `own`, this node's own address.
     pub(super) fn new(transport: Arc<dyn Transport>, own: SocketAddr) -> Self {
         Self { transport, own: canonical(own), book: Mutex::new(Book::default()) }
     }
 
-    /// Looks every seed up, once. One that fails keeps the addresses it had: a name server that is away moves nobody.
+    /// Looks up every seed once. A seed whose lookup fails keeps its addresses, so a DNS outage disconnects no node.
     pub(super) async fn look_up(&self, seeds: &[String], resolver: &dyn Resolve) {
         let lookups = seeds.iter().map(|seed| async move {
             let found = match timeout(LOOKUP_TIMEOUT, resolver.resolve(seed)).await {

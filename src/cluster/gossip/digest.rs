@@ -1,8 +1,8 @@
-//! chitchat's digests, as they travel: which nodes a node knows, and how much of each. Pure.
+//! The wire form of the digests of chitchat, the gossip library. A digest lists the nodes that a node knows, and how much of each. Pure.
 //!
-//! A digest names every node, while chitchat takes each message for a UDP datagram. Its server ends where a digest leaves
-//! no room in one for what it answers to a SYN. Over this program's transport a message may be larger. So chitchat is
-//! never shown a SYN: it gets the same digest as a SYN-ACK, and answers that with a whole datagram of news.
+//! A digest names every node, but chitchat assumes that each message is a UDP datagram. Its server stops if a digest
+//! leaves no space in a datagram for its answer to a SYN. This program's transport allows larger messages. So chitchat is
+//! never given a SYN. It gets the same digest as a SYN-ACK, and answers that with a full datagram of updates.
 //!
 //! ```text
 //!   a                                   b
@@ -12,7 +12,7 @@
 //!   ├─ ACK: what b lacks ─────────────► │
 //! ```
 //!
-//! Every message is one that chitchat itself might send: nodes that leave all to it understand.
+//! Every message is one that chitchat itself might send, so nodes that use plain chitchat understand it.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -22,11 +22,11 @@ use chitchat::{ChitchatId, ChitchatMessage, Deserializable, Heartbeat, NodeState
 use super::PEERS_MAX;
 use crate::types::{NAME_BYTES_MAX, NodeId};
 
-/// The most that one digest names, this node too. One that restarts counts twice for two minutes: all may do so at once.
+/// The most entries in one digest, this node included. A node that restarts counts twice for two minutes, and all may restart at once.
 pub(super) const INCARNATIONS_MAX: usize = 2 * (PEERS_MAX + 1);
-/// One of them: name, generation, IPv6 address and port; heartbeat and two versions.
+/// The largest entry: name, generation, IPv6 address and port, heartbeat and two versions.
 const ENTRY_BYTES_MAX: usize = 2 + NAME_BYTES_MAX + 8 + 19 + 3 * 8;
-/// The most that chitchat says beside a digest: news, kept to a UDP datagram, or the name of the cluster.
+/// The most that chitchat sends beside a digest: updates, which it limits to a UDP datagram, or the name of the cluster.
 const REST_BYTES_MAX: usize = 64 * 1024;
 /// The largest gossip message, in bytes: a digest of all nodes that a cluster may have, and what goes with it.
 pub const GOSSIP_BYTES_MAX: usize = HEAD.len() + 1 + 2 + INCARNATIONS_MAX * ENTRY_BYTES_MAX + REST_BYTES_MAX;
@@ -35,12 +35,12 @@ pub const GOSSIP_BYTES_MAX: usize = HEAD.len() + 1 + 2 + INCARNATIONS_MAX * ENTR
 const HEAD: [u8; 3] = [0x53, 0xb0, 0];
 const SYN: u8 = 0;
 const SYN_ACK: u8 = 1;
-/// News of nobody.
+/// An empty list of updates.
 const NO_NEWS: u8 = 0;
 
 /// A message with a digest.
 pub(super) struct Greeting<'a> {
-    /// The cluster that it is for, where it says so: a SYN does.
+    /// The cluster that the message is for. Only a SYN has this.
     pub(super) cluster: Option<String>,
     entries: Vec<(ChitchatId, Cow<'a, [u8]>)>,
     news: &'a [u8],
@@ -49,7 +49,7 @@ pub(super) struct Greeting<'a> {
 /// Why a node is left out of a digest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Unfit {
-    /// No node is called so.
+    /// Its name is not a valid node name.
     Name,
     /// More than [`INCARNATIONS_MAX`].
     TooMany,
@@ -80,7 +80,7 @@ impl<'a> Greeting<'a> {
         Ok(Self { cluster: None, entries, news: rest })
     }
 
-    /// Leaves out the nodes for which there is no room beside those that are `known`, and tells of each.
+    /// Removes the nodes that do not fit beside those that are `known`, and reports each to the callback.
     pub(super) fn fit(&mut self, known: &BTreeMap<ChitchatId, NodeState>, mut left_out: impl FnMut(&str, Unfit)) {
         let mut incarnations = known.len();
         self.entries.retain(|(id, _)| {
@@ -98,7 +98,7 @@ impl<'a> Greeting<'a> {
         });
     }
 
-    /// Keeps the exchange to the nodes `in_scope`: of all others the peer seems to know just what is `known` here.
+    /// Limits the exchange to the nodes `in_scope`. For all other nodes, the peer appears to know exactly what is `known` here.
     pub(super) fn narrow(&mut self, known: &BTreeMap<ChitchatId, NodeState>, in_scope: impl Fn(&ChitchatId) -> bool) {
         self.entries.retain(|(id, _)| in_scope(id));
         let others = known.iter().filter(|(id, _)| !in_scope(id));
@@ -112,7 +112,7 @@ impl<'a> Greeting<'a> {
     }
 }
 
-/// Tells a peer that greeted what is `known` here.
+/// The answer to a peer's SYN: a digest of what is `known` here.
 pub(super) fn answer<'a>(known: impl Iterator<Item = (&'a ChitchatId, &'a NodeState)>) -> Vec<u8> {
     let entries: Vec<_> = known.map(|(id, state)| entry(id, state)).collect();
     syn_ack(entries.iter().map(Vec::as_slice), &[NO_NEWS])
@@ -156,7 +156,7 @@ mod tests {
 
     type Known = BTreeMap<ChitchatId, NodeState>;
 
-    /// As long as an entry can be.
+    /// An id of the maximum length.
     fn id(node: usize, generation: u64) -> ChitchatId {
         let address = SocketAddr::from((Ipv6Addr::LOCALHOST, 7117));
         ChitchatId::new(format!("{node:0>NAME_BYTES_MAX$}"), generation, address)

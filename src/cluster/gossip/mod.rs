@@ -1,4 +1,4 @@
-//! Which nodes are there now, and where: chitchat over this program's own transport.
+//! Discovery and failure detection: which nodes are up, and at which addresses. Runs the chitchat library over this program's transport.
 //!
 //! ```text
 //!   seeds ──► look up ──► Dialer ──► transport.dial ──► a connection ──► gossip over it ──► cards of everyone
@@ -6,11 +6,11 @@
 //!                           └────────────────── addresses of voters ◄───────────────────────────┘
 //! ```
 //!
-//! chitchat spreads each node's [`Card`] and tells live nodes from silent ones. It is never asked to find anyone: this
-//! room gossips to every connected peer, and connects to every address that a seed or another node's gossip names, so that one
-//! seed is enough and a node that moved is found again. A large fleet gossips as a star (`star.rs`).
+//! chitchat spreads each node's [`Card`] and tells live nodes from silent ones. It is not used to find nodes. This module
+//! gossips with every connected peer, and connects to every address that a seed or another node's gossip names. So one seed is
+//! enough, and a node that moved is found again. A large fleet gossips as a star (`star.rs`).
 //!
-//! Absent on purpose: nothing here decides anything. A card is hearsay, good for dialling and for showing.
+//! Gossip decides nothing, on purpose. A card is second-hand information, good for dialling and for display.
 
 mod card;
 mod dial;
@@ -43,7 +43,7 @@ use super::status::Vitals;
 use crate::transport::{Link, Transport};
 use crate::types::NodeId;
 
-/// How many other nodes the gossip tells of. One more is left out, and the log says so.
+/// The most other nodes that gossip tracks. Further nodes are left out, with a warning in the log.
 pub const PEERS_MAX: usize = 1024;
 /// How many seeds may be configured.
 pub const SEEDS_MAX: usize = 256;
@@ -52,8 +52,8 @@ pub const SEEDS_MAX: usize = 256;
 const DEAD_REMEMBERED_FOR: Duration = Duration::from_secs(120);
 /// How often to gossip, unless configured otherwise.
 pub const GOSSIP_INTERVAL: Duration = Duration::from_millis(500);
-/// A peer that is told of a change at once gets a digest of all nodes with it. So many entries are sent for one change, which is
-/// everybody in a cluster of 32; the larger it is, the more hear of it later, from others or when it is their turn.
+/// The most digest entries that are sent at once for one change. Each peer that is notified at once gets a digest of all nodes, so this
+/// covers every peer in a cluster of 32. In a larger cluster the rest hear of the change later, from other nodes or in round-robin order.
 const ENTRIES_AT_ONCE_MAX: usize = 1024;
 /// How many of the low bits of a generation count restarts of the gossip alone; the others are the time of its start.
 const RESTART_BITS: u32 = 16;
@@ -67,10 +67,10 @@ pub enum Error {
     /// A seed without a port, or without a host.
     #[error("the seed {0:?} is not host:port: correct [peer] seeds")]
     BadSeed(String),
-    /// A time that leaves no room for the restarts of the gossip.
+    /// The start time is too large to leave bits for the restart count in a generation.
     #[error("the clock shows {0} ms since 1970, which is beyond what a generation can hold: set it right")]
     TooLate(u64),
-    /// chitchat's own.
+    /// chitchat failed to start.
     #[error("could not start to gossip as {node}: {reason}")]
     Start {
         node: NodeId,
@@ -79,14 +79,14 @@ pub enum Error {
     },
 }
 
-/// What gossip needs to know.
+/// The settings of gossip.
 #[derive(Debug, Clone)]
 pub struct Config {
     pub node: NodeId,
     /// Where others reach it.
     pub advertise: SocketAddr,
-    /// When this incarnation began, in Unix milliseconds: a later one of the node has a higher number, and none has the number
-    /// of another, whatever disk it is on. (Its boot counter would not do: a lost disk's successor counts from 1 again.)
+    /// When this incarnation began, in Unix milliseconds. It is unique and rises with each start of the node, on whatever
+    /// disk. The boot counter would not do, because a replacement disk counts from 1 again.
     pub since_ms: u64,
     /// Gossip of another cluster is ignored.
     pub cluster_id: String,
@@ -94,7 +94,7 @@ pub struct Config {
     pub seeds: Vec<String>,
     /// How often seeds are looked up; [`LOOKUP_INTERVAL`] unless a test is in a hurry.
     pub lookup_interval: Duration,
-    /// Whom to dial where their cards say they are; others are shown, not dialled.
+    /// The nodes to dial at the addresses in their cards. Other nodes are shown but not dialled.
     pub voters: Vec<NodeId>,
     /// How often to gossip.
     pub interval: Duration,
@@ -126,13 +126,13 @@ struct GossipState {
     line: Arc<GossipLine>,
     dialer: DialList,
     said: Mutex<Said>,
-    /// Wakes the session to pass on what was said.
+    /// Wakes the session to spread a change of this node's state.
     changed: Notify,
     peers: watch::Sender<Arc<Vec<Peer>>>,
     beside_cards: Mutex<BTreeMap<NodeId, BesideCard>>,
 }
 
-/// What a peer tells for people alone.
+/// What a peer publishes beside its card, for display only.
 struct BesideCard {
     version: Option<String>,
     vitals: Option<String>,
@@ -198,7 +198,7 @@ impl Gossip {
         Ok(Arc::new(Self { shared, peers, stop, tasks: Mutex::new(tasks) }))
     }
 
-    /// Says this of the node from now on; only what changed travels, at once. Made to be called about once a second.
+    /// Publishes this card from now on. Only the changed fields are sent, at once. Meant to be called about once a second.
     pub fn say(&self, card: Card) {
         let mut said = self.shared.said.lock();
         said.card = card;
@@ -208,7 +208,7 @@ impl Gossip {
         }
     }
 
-    /// So many nodes have no vote.
+    /// Sets the number of nodes without a vote.
     pub(crate) fn set_observers(&self, observers: usize) {
         self.shared.said.lock().observers = observers;
     }
@@ -226,19 +226,19 @@ impl Gossip {
         self.peers.borrow().to_vec()
     }
 
-    /// The version of the program on each of [`Gossip::peers`] that tells it.
+    /// The program version of each of [`Gossip::peers`] that publishes it.
     pub(crate) fn versions(&self) -> BTreeMap<NodeId, String> {
         let told = self.shared.beside_cards.lock();
         told.iter().filter_map(|(node, told)| Some((node.clone(), told.version.clone()?))).collect()
     }
 
-    /// The vitals of each of [`Gossip::peers`] that tells them.
+    /// The resource usage of each of [`Gossip::peers`] that publishes it.
     pub(crate) fn vitals(&self) -> BTreeMap<NodeId, Vitals> {
         let read = |told: &BesideCard| serde_json::from_str::<Vitals>(told.vitals.as_deref()?).ok();
         self.shared.beside_cards.lock().iter().filter_map(|(node, told)| Some((node.clone(), read(told)?))).collect()
     }
 
-    /// They travel with the next gossip.
+    /// Sets this node's resource usage, which is sent with the next gossip.
     pub(crate) fn set_vitals(&self, vitals: &Vitals) {
         self.shared.said.lock().vitals = serde_json::to_string(vitals).ok();
     }
@@ -309,8 +309,8 @@ async fn look_up_seeds(shared: Arc<GossipState>, resolver: Arc<dyn Resolve>, sto
     }
 }
 
-/// Runs one session after the other. chitchat asserts what its messages promise, so a damaged one may end its server;
-/// the next session gossips as a later generation, since peers ignore heartbeats lower than they have seen.
+/// Runs one session after another. chitchat asserts invariants of its messages, so a damaged message may stop its server. The next session
+/// gossips as a later generation, since peers ignore heartbeats lower than those they have seen.
 async fn supervise(shared: Arc<GossipState>, first: ChitchatHandle, stop: CancellationToken) {
     let mut handle = first;
     for restart in 1..1 << RESTART_BITS {
@@ -357,7 +357,7 @@ impl GossipState {
             cluster_id: config.cluster_id.clone(),
             gossip_interval: config.interval,
             listen_addr: config.advertise,
-            // Seeds are dialled by this room, and gossip follows the connections.
+            // This module dials the seeds itself, and gossip follows the connections.
             seed_nodes: Vec::new(),
             failure_detector_config: detector,
             marked_for_deletion_grace_period: DEAD_REMEMBERED_FOR,
@@ -378,23 +378,23 @@ impl GossipState {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ExchangeCause {
     Interval,
-    /// This node has something new to say.
+    /// This node's own state has changed.
     Said,
-    /// Another has said something new.
+    /// Another node's state has changed.
     Heard,
 }
 
-/// One life of chitchat's server.
+/// One run of chitchat's server.
 struct GossipSession {
     shared: Arc<GossipState>,
     handle: ChitchatHandle,
     /// The malformed states counted already.
     malformed: HashSet<(ChitchatId, Version)>,
-    /// Whose turn it is to be told of a change, among those that are heard.
+    /// The round-robin position: which live peer is next to be notified of a change.
     turn: usize,
     /// Counts from a random number on, so that observers which have started together do not gossip together.
     intervals: usize,
-    /// The voters' addresses, as the observers of a star were told last.
+    /// The voters' addresses, as last sent to the observers of a star.
     voters_at: Vec<SocketAddr>,
 }
 
@@ -414,7 +414,7 @@ impl GossipSession {
                 }
                 () = self.shared.changed.notified() => ExchangeCause::Said,
                 _ = ticks.tick() => ExchangeCause::Interval,
-                // An error would mean that the server is gone, which the branch above tells with the reason.
+                // An error would mean that the server is gone, which the branch above reports with the reason.
                 Ok(()) = heard.changed(), if !is_star => ExchangeCause::Heard,
             };
             self.exchange(cause).await;
@@ -424,7 +424,7 @@ impl GossipSession {
         Ok(())
     }
 
-    /// Passes on what this node says and takes in what the others said.
+    /// Publishes this node's state, and reads that of the other nodes.
     async fn exchange(&mut self, cause: ExchangeCause) {
         let said = self.shared.said.lock().clone();
         let chitchat = self.handle.chitchat();
@@ -465,8 +465,8 @@ impl GossipSession {
         });
     }
 
-    /// chitchat picks among the nodes it knows to be live; those that are connected but not yet (or no longer) heard
-    /// from are greeted from here, and so are others when there is something to say `at_once`.
+    /// chitchat only picks peers that it knows to be live. This starts an exchange with the connected peers that it
+    /// does not consider live, and with some live ones too if there is a change to spread `at_once`.
     fn gossip_to_the_unheard(&mut self, peers: &[Peer], at_once: bool) {
         let (heard, mut greeted): (Vec<_>, Vec<_>) =
             self.shared.transport.links().into_iter().partition(|link| is_heard(link, peers));
@@ -479,7 +479,7 @@ impl GossipSession {
         }
     }
 
-    /// Every peer is told at once of what `is_urgent`.
+    /// Gossips as part of a star. If the change `is_urgent`, every peer is notified at once.
     fn gossip_in_star(
         &mut self,
         star: &Star,
@@ -505,7 +505,7 @@ impl GossipSession {
         let mut latest: BTreeMap<NodeId, (bool, u64, Peer)> = BTreeMap::new();
         let mut names = HashMap::new();
         let mut beside_cards = self.shared.beside_cards.lock();
-        // Those that are heard first: they are not left out for others that are gone.
+        // Live nodes first, so that dead ones do not push them over the limit.
         let mut states: Vec<_> =
             chitchat.node_states().iter().map(|(id, state)| (live.contains(id), id, state)).collect();
         states.sort_by_key(|(heard, ..)| !heard);
@@ -533,7 +533,7 @@ impl GossipSession {
                 continue;
             }
             names.entry(id.gossip_advertise_addr).or_insert_with(|| node.clone());
-            // One that is heard before one that is not: the clock may have been set back between.
+            // A live incarnation outranks a silent one, whatever their generations: the clock may have been set back in between.
             let rank = (heard, id.generation_id);
             if latest.get(&node).is_none_or(|(heard, generation, _)| rank >= (*heard, *generation)) {
                 beside_cards.insert(node.clone(), BesideCard::read(state));
@@ -564,7 +564,7 @@ fn in_turn<T: Clone>(all: Vec<T>, most: usize, turn: &mut usize) -> Vec<T> {
     all.into_iter().cycle().skip(first).take(told).collect()
 }
 
-/// What gossip amounts to at one moment.
+/// What gossip knows at one moment.
 struct GossipView {
     peers: Vec<Peer>,
     names: HashMap<SocketAddr, NodeId>,

@@ -1,4 +1,4 @@
-//! chitchat's idea of a socket, over this program's own transport.
+//! Implements chitchat's socket interface on top of this program's own transport.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::net::SocketAddr;
@@ -20,7 +20,7 @@ use crate::telemetry;
 use crate::transport::{Link, Transport};
 use crate::types::NodeId;
 
-/// How many other clusters, and how many nodes too many, are named in the log.
+/// How many other clusters, and how many nodes over the limit, are named in the log.
 const TOLD_MAX: usize = 16;
 
 /// Why something is ignored.
@@ -31,12 +31,12 @@ enum Ignored {
     TooMany,
 }
 
-/// What all sockets of one node share: chitchat's server may end and be started again, the line stays.
+/// The state that all gossip sockets of one node share. It outlives restarts of chitchat's server.
 pub(super) struct GossipLine {
     cluster_id: String,
     transport: Arc<dyn Transport>,
     inbox: tokio::sync::Mutex<mpsc::Receiver<(SocketAddr, Bytes)>>,
-    /// Whose an advertised address is. A connection may come from another address than the one its node advertises.
+    /// The node behind each advertised address. A connection may come from a different address than its node advertises.
     names: Mutex<HashMap<SocketAddr, NodeId>>,
     /// None while every node hears of every other.
     star: Mutex<Option<Star>>,
@@ -89,7 +89,7 @@ impl GossipLine {
         self.malformed.load(Ordering::Relaxed)
     }
 
-    /// Where the connection to the node that advertises `to` leads; `to` itself where nobody is known to.
+    /// The address of the connection to the node that advertises `to`, or `to` itself if no such node is known.
     pub(super) fn route(&self, to: SocketAddr) -> SocketAddr {
         let name = self.names.lock().get(&to).cloned();
         let Some(name) = name else { return to };
@@ -108,7 +108,7 @@ impl GossipLine {
         }
     }
 
-    /// What arrived, as `chitchat` is to see it; `None` where that is nothing.
+    /// Converts a received message into the form that `chitchat` is to see. `None` if it is to see nothing.
     fn read(&self, from: SocketAddr, bytes: &Bytes, chitchat: &Chitchat) -> Option<ChitchatMessage> {
         if bytes.len() > GOSSIP_BYTES_MAX {
             if self.is_news(Ignored::TooLarge, &from.to_string()) {
@@ -157,7 +157,7 @@ impl GossipLine {
         greeting.into_message().map(Some)
     }
 
-    /// True the first time, and never for more than the log can bear.
+    /// Whether to log this: true the first time only, and for a limited number of cases.
     fn is_news(&self, why: Ignored, what: &str) -> bool {
         let mut told = self.told.lock();
         told.iter().filter(|(reason, _)| *reason == why).count() < TOLD_MAX && told.insert((why, what.to_owned()))
@@ -170,7 +170,7 @@ impl GossipLine {
         }
     }
 
-    /// Says whom the gossip leaves out.
+    /// Logs a node that gossip leaves out because of the limit.
     pub(super) fn tell_too_many(&self, node: &str) {
         if self.is_news(Ignored::TooMany, node) {
             tracing::warn!(
@@ -196,7 +196,7 @@ fn known<'a>(
     chitchat.node_states().iter().filter(move |(id, _)| in_scope(id) && !forgotten.contains(id))
 }
 
-/// Opens a [`GossipLine`]'s socket for one life of chitchat.
+/// Opens a [`GossipLine`]'s socket for one run of chitchat.
 pub(super) struct SocketOpener {
     line: Arc<GossipLine>,
     chitchat: Arc<SetOnce<LineState>>,
@@ -209,9 +209,9 @@ impl SocketOpener {
         Self { line, chitchat: Arc::default() }
     }
 
-    /// Lets the socket receive, once it can be told whose it is.
+    /// Gives the socket the chitchat instance that it serves. The socket receives nothing until then.
     pub(super) fn serve(&self, chitchat: LineState) {
-        // It fails where it was done before.
+        // This fails only if it was already set.
         let _ = self.chitchat.set(chitchat);
     }
 }
@@ -226,7 +226,7 @@ impl chitchat::transport::Transport for SocketOpener {
 struct GossipSocket {
     line: Arc<GossipLine>,
     chitchat: Arc<SetOnce<LineState>>,
-    /// Not read yet: chitchat may stop to wait at any moment.
+    /// A received message that is not decoded yet. It is kept here because chitchat may cancel its wait at any moment.
     received: Option<(SocketAddr, Bytes)>,
 }
 

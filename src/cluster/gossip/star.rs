@@ -1,15 +1,15 @@
 //! Gossip in a large fleet. Pure.
 //!
-//! If every node heard of every other, the voters' work would grow with the square of the fleet. So there an observer gossips seldom,
-//! and only of itself and the voters. The voters gossip of everybody among themselves.
+//! If every node heard of every other, the voters' work would grow with the square of the fleet. So in a large fleet an observer
+//! gossips seldom, and only about itself and the voters. The voters gossip about all nodes among themselves.
 
 use std::collections::BTreeSet;
 
 use crate::types::NodeId;
 
-/// Up to so many observers, every node hears of every other.
+/// With up to this many observers, every node hears of every other.
 pub(crate) const MESH_OBSERVERS_MAX: usize = 8;
-/// An observer gossips once in so many intervals. chitchat's failure detector adapts to any pause below twenty.
+/// An observer gossips once in this many intervals. chitchat's failure detector adapts to any pause below twenty.
 const OBSERVER_INTERVALS: usize = 8;
 
 #[derive(Debug, Clone)]

@@ -1,6 +1,7 @@
 //! The cluster's time, by which ballots are numbered and values expire (rule 11). Pure: no clocks, no I/O.
 //!
-//! It begins as the date, and goes on steadily when clocks are set. The *lead* is what it is ahead of the date from then on:
+//! The *date* is what the node's clock shows. The cluster's time starts out as the date, and runs on steadily when clocks
+//! are set. The *clock offset* (the "lead" below) is how far the time is ahead of the date from then on:
 //!
 //! ```text
 //!   date   11:00:00  11:00:01  │ set right │  10:00:02  10:00:03
@@ -8,8 +9,8 @@
 //!   time   11:00:00  11:00:01                 11:00:02  11:00:03
 //! ```
 //!
-//! A reading that was slow to arrive looks like a clock that is behind. So a running node never makes a lead from readings. It
-//! only chooses among the leads that voters have, and where no clock was set these are all zero.
+//! A delayed clock reading looks like a clock that is behind. So a running node never computes an offset from readings. It
+//! only chooses among the offsets that voters already have, which are all zero if no clock was ever set.
 
 use std::time::Duration;
 
@@ -17,18 +18,18 @@ use serde::{Deserialize, Serialize};
 
 use crate::clock::{Lead, Now, nanos};
 
-/// Another lead has to bring this node so much nearer to the others, in nanoseconds. Less may be the delay of a reading.
+/// How much nearer to the other nodes a new offset must bring this node, in nanoseconds. A smaller gain may be just network delay.
 const GAIN_NANOS_MIN: u64 = 250_000_000;
-/// A node that is a little ahead of where it should be loses one part in so many of the time that passes.
+/// A node that is slightly ahead of where it should be runs slower by one part in this many.
 const SLOWER_BY_ONE_IN: i64 = 32;
 
-/// What a node tells of its time.
+/// A clock reading: what a node reports about its time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Reading {
-    /// Its date plus its lead, in nanoseconds.
+    /// Its date plus its clock offset, in nanoseconds.
     pub(crate) time: i64,
-    /// How far it is past that, as it follows a faster clock, or did. It fades wherever it is counted on, or nodes would hold each
-    /// other ahead for good.
+    /// How far the node is ahead of that, because it follows or followed a faster clock. This decays on every node that
+    /// extrapolates it, or nodes would keep each other ahead for ever.
     pub(crate) past: i64,
     pub(crate) lead: Lead,
     /// Whether it has found the cluster's time since it started.
@@ -36,7 +37,7 @@ pub(crate) struct Reading {
 }
 
 impl Reading {
-    /// What it has become after so long.
+    /// The reading, extrapolated by this much time.
     pub(crate) fn after(self, passed: Duration) -> Self {
         let passed = nanos(passed);
         Self {
@@ -70,13 +71,13 @@ impl TimeEvidence {
     }
 }
 
-/// One node's part in the cluster's time. Each `Now` that it is given tells the date.
+/// One node's view of the cluster's time. Each `Now` that is passed in holds the date.
 #[derive(Debug)]
 pub(crate) struct Timekeeper {
     max_skew: i64,
     lead: Lead,
     is_agreed: bool,
-    /// The cluster's time at the last look.
+    /// The cluster's time at the last update.
     last: Now,
 }
 
@@ -93,12 +94,13 @@ impl Timekeeper {
         Reading { time, past, lead: self.lead, is_agreed: self.is_agreed }
     }
 
-    /// Nanoseconds since the last look.
+    /// Nanoseconds since the last update.
     fn passed(&self, now: Now) -> i64 {
         nanos(now.monotonic.saturating_sub(self.last.monotonic))
     }
 
-    /// The date was set ahead by so many nanoseconds. The time goes along only as long as nothing was agreed on by it.
+    /// Learns that the date was set ahead by this many nanoseconds. The time follows only if this node has not found
+    /// the cluster's time yet.
     pub(crate) fn on_date_set(&mut self, by: i64) {
         if self.is_agreed {
             self.lead = Lead::nearest(self.lead.nanos().saturating_sub(by));
@@ -127,8 +129,8 @@ impl Timekeeper {
         self.last
     }
 
-    /// Whether this node has not found the cluster's time, and is so far ahead of voters in reach that no majority takes its ballots.
-    /// They would only put its own disk ahead.
+    /// Whether this node has not found the cluster's time yet, and is so far ahead of the reachable voters that no majority admits
+    /// its ballots. Issuing them would only push its own disk into the future.
     pub(crate) fn is_too_far_ahead(&self, date: Now, seen: &TimeEvidence) -> bool {
         let earliest = self.lead.time_at(date.wall).saturating_sub(self.max_skew);
         let (all, taking) =
@@ -136,7 +138,7 @@ impl Timekeeper {
         !self.is_agreed && !seen.has_older && all >= seen.majority && taking.count() < seen.majority
     }
 
-    /// A node that starts takes the time of those that run, whatever its own clock shows.
+    /// A starting node takes the time of the running nodes, whatever its own clock shows.
     fn lead_of_running(&self, date: i64, seen: &TimeEvidence) -> Option<Lead> {
         let time = nth_lowest(seen.running().map(|other| other.time), seen.running().count() / 2 + 1)?;
         let known = nearest(seen.running().map(|other| other.lead).chain([self.lead, Lead::NONE]), date, time);
@@ -144,7 +146,7 @@ impl Timekeeper {
         Some(known.unwrap_or_else(|| Lead::nearest(time.saturating_sub(date))))
     }
 
-    /// Where none runs, it takes a majority that agrees on the date. Of two leads the lower counts: it ends no lock early.
+    /// If no node runs yet, a majority must agree on the date. Takes their median offset, or the lower of two, which expires no lock early.
     fn lead_of_starting(&self, date: Now, seen: &TimeEvidence) -> Option<Lead> {
         let agreeing = || self.voters(date, seen).filter(|one| self.is_near(one.lead.date_at(one.time), date.wall));
         let count = agreeing().count();
@@ -155,13 +157,13 @@ impl Timekeeper {
         seen.voters.iter().copied().chain(seen.is_voter.then(|| self.reading(date)))
     }
 
-    /// The earliest time that no voter of some majority is past. Of two it is the later: a machine that stood still is behind.
+    /// The earliest time that some majority of voters has not passed. Of two voters it is the later time, since a paused machine is behind.
     fn middle(&self, date: Now, seen: &TimeEvidence) -> Option<i64> {
         let times = self.voters(date, seen).filter(|one| one.is_agreed).map(|one| one.time);
         nth_lowest(times, seen.majority).filter(|_| self.is_agreed)
     }
 
-    /// Takes the lead that brings this node nearest to the `middle`, unless the voters' disks are far past that.
+    /// Takes the offset that brings this node nearest to the `middle`, unless the voters' disks are far ahead of that.
     fn choose_lead(&mut self, date: i64, middle: i64, time: i64, seen: &TimeEvidence) {
         let earliest = seen.horizon.saturating_sub(self.max_skew);
         let off = |lead: Lead| lead.time_at(date).abs_diff(middle);
@@ -175,8 +177,8 @@ impl Timekeeper {
         }
     }
 
-    /// The time of the node that is furthest ahead, of those whose ballots a majority takes. Values expire by it, so their lives
-    /// have to be counted from it.
+    /// The time of the node that is furthest ahead, among those whose ballots a majority admits. Values expire by that time, so
+    /// their time to live has to be counted from it.
     fn fastest(&self, date: i64, middle: i64, seen: &TimeEvidence) -> i64 {
         let own = self.lead.time_at(date);
         let others = seen.voters.iter().chain(&seen.observers).filter(|other| other.is_agreed);
@@ -198,7 +200,7 @@ fn nth_lowest<T: Ord>(all: impl Iterator<Item = T>, n: usize) -> Option<T> {
     all.into_iter().nth(n.checked_sub(1)?)
 }
 
-/// The lead by which `date` is nearest to `time`.
+/// The offset that brings `date` nearest to `time`.
 fn nearest(leads: impl Iterator<Item = Lead>, date: i64, time: i64) -> Option<Lead> {
     leads.min_by_key(|lead| lead.time_at(date).abs_diff(time))
 }

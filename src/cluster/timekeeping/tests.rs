@@ -7,7 +7,7 @@ const SECOND: i64 = 1_000_000_000;
 const HOUR: i64 = 3_600;
 const MAX_SKEW: Duration = Duration::from_secs(10);
 
-/// Voters whose dates are wrong by so many seconds.
+/// Voters whose dates are wrong by given numbers of seconds.
 struct Voters {
     passed: Duration,
     wrong_by: Vec<i64>,
@@ -43,7 +43,7 @@ impl Voters {
         self.keepers[n] = Timekeeper::new(self.date(n), Lead::nearest(lead * SECOND), MAX_SKEW);
     }
 
-    /// How far the time of one is ahead of the truth, once it has heard readings that are `late`. Both in nanoseconds.
+    /// How far one node's time is ahead of the true time, once it has heard readings that are `late`. Both are in nanoseconds.
     fn look(&mut self, n: usize, late: i64) -> i64 {
         let count = self.keepers.len();
         let others = (0..count).filter(|other| *other != n && self.away.is_none_or(|away| away != n && away != *other));
@@ -60,7 +60,7 @@ impl Voters {
         self.keepers[n].look(date, &seen).wall - self.truth()
     }
 
-    /// How many seconds the time of each is ahead of the truth after so many seconds.
+    /// How many seconds each node's time is ahead of the true time after this many seconds.
     fn run(&mut self, seconds: usize) -> Vec<i64> {
         let mut ahead = Vec::new();
         for _ in 0..seconds {
@@ -86,7 +86,7 @@ fn time_runs_on_through_longer_stories() {
     set_clocks(4);
 }
 
-/// Every sequence of so many steps of three clocks and restarts with any clock, with all in reach and with one away.
+/// Tries every sequence of this many clock changes and restarts on three nodes, with all reachable and with one away.
 fn set_clocks(length: u32) {
     let mut steps = Vec::new();
     for n in 0..3 {

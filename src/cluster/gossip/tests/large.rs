@@ -1,11 +1,11 @@
-//! A cluster whose digests are larger than a UDP datagram. Its nodes are only told of, but for three.
+//! Tests of a cluster whose digests are larger than a UDP datagram. Three nodes are real, and the rest exist only in injected gossip.
 
 use super::*;
 use crate::types::NAME_BYTES_MAX;
 
-/// How many are told of: as many as there may be beside the three that are real.
+/// The number of simulated nodes: the most that fit beside the three real ones.
 const TOLD: usize = PEERS_MAX - 2;
-/// How many at a time, as by nodes that know a part of the cluster.
+/// How many are announced at a time, as if by nodes that know a part of the cluster.
 const TOLD_AT_ONCE: usize = 100;
 
 /// The SYN of a node that knows all these.
@@ -29,13 +29,13 @@ fn cards(names: &[String]) -> Bytes {
     ack(&names.iter().flat_map(|name| news(name, at(9), &keys)).collect::<Vec<_>>())
 }
 
-/// Much is said in each message: nodes that say it fifty times a second do nothing else.
+/// A slower gossip interval. The messages are large, and nodes that sent fifty a second would do nothing else.
 fn unhurried(name: &str, port: u16, seeds: &[&str]) -> Config {
     Config { interval: Duration::from_millis(300), ..config(name, at(port), 1, seeds) }
 }
 
-/// From some 600 nodes on, all gossip was larger than a datagram and was thrown away, or ended chitchat's server. No node
-/// found a new one any more.
+/// Regression: from some 600 nodes on, all gossip was larger than a datagram, and was dropped or stopped chitchat's
+/// server. No node found a new one any more.
 #[tokio::test(start_paused = true)]
 async fn nodes_of_a_large_cluster_find_a_new_one() {
     let net = Arc::new(Net::default());
@@ -56,8 +56,8 @@ async fn nodes_of_a_large_cluster_find_a_new_one() {
     assert_eq!([&a, &b, &c].map(|gossip| gossip.malformed()), [0; 3]);
 }
 
-/// Pods that are replaced leave their names for two minutes. A live one was not shown, nor dialled, where its name came after
-/// those of a thousand others.
+/// Regression: the names of replaced pods linger for two minutes. A live node was neither shown nor dialled if its name
+/// sorted after a thousand others.
 #[tokio::test(start_paused = true)]
 async fn nodes_that_are_gone_take_no_place_from_those_that_are_heard() {
     let net = Arc::new(Net::default());

@@ -1,4 +1,5 @@
-//! Whole gossips over a network in memory, on a paused clock. The one over QUIC has real time, and waits for events alone.
+//! Tests of gossip between whole nodes, over an in-memory network with a paused clock. The test over QUIC uses real time,
+//! and waits only for events.
 
 mod large;
 mod older;
@@ -25,7 +26,8 @@ const INBOX_MESSAGES: usize = 256;
 /// What chitchat's messages begin with: its number, and the version of its protocol.
 const HEAD: [u8; 3] = [0x53, 0xb0, 0];
 
-/// A network that shows what is dialled, and takes whatever bytes a test has: two nodes are connected once one has dialled the address of the other.
+/// A fake network that records what is dialled and lets a test inject bytes. Two nodes are connected once one has dialled the other's
+/// address.
 #[derive(Default)]
 struct Net {
     nodes: Mutex<HashMap<SocketAddr, Member>>,
@@ -233,8 +235,8 @@ async fn a_node_that_leaves_is_known_to_be_gone_and_its_next_incarnation_is_beli
     assert_eq!(back.len(), 1, "one incarnation alone");
 }
 
-/// A node that came back with an empty disk counted its boots from 1 again, and was taken for the node that it had been: its peers
-/// went by its old card, and did not notice when its new disk went back to an earlier state.
+/// Regression: a node that came back with an empty disk counted its boots from 1 again, and was taken for its earlier incarnation.
+/// Its peers used its old card, and did not notice when its new disk was rolled back.
 #[tokio::test(start_paused = true)]
 async fn a_node_on_another_disk_is_another_incarnation() {
     let (net, a, b) = two_nodes().await;
@@ -319,7 +321,7 @@ async fn another_cluster_is_ignored() {
     assert_eq!((a.peers().len(), c.peers().len()), (1, 0));
 }
 
-/// Waits for what no channel tells, at the pace of the gossip.
+/// Polls a condition that no channel reports, at the pace of the gossip.
 async fn until_true(condition: impl Fn() -> bool) {
     let waiting = async {
         while !condition() {
@@ -329,7 +331,7 @@ async fn until_true(condition: impl Fn() -> bool) {
     tokio::time::timeout(PATIENCE, waiting).await.unwrap();
 }
 
-/// Names and what they stand for now.
+/// A fake resolver: names and their current addresses.
 #[derive(Default)]
 struct Names {
     known: Mutex<HashMap<String, Vec<SocketAddr>>>,

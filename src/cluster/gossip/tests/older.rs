@@ -1,4 +1,4 @@
-//! A node of an earlier version, which leaves the whole exchange to chitchat.
+//! Tests of gossip with a node of an earlier version, which leaves the whole exchange to chitchat.
 
 use super::*;
 
