@@ -12,12 +12,12 @@ use crate::telemetry;
 use crate::types::NodeId;
 
 struct NoPeers {
-    /// Keeps the inbox open: its readers take its end for the node's.
+    /// Keeps the inbox open, because its readers take a closed inbox to mean that the node is stopping.
     _inbox: InboxSender,
 }
 
 pub(crate) fn start() -> (Arc<dyn Transport>, Inbox) {
-    // A node alone shows it too, as zero.
+    // Register the metric, so that a node without peers shows it as zero.
     metrics::counter!(telemetry::PEERS_REFUSED).increment(0);
     let (sender, inbox) = Inbox::channel();
     (Arc::new(NoPeers { _inbox: sender }), inbox)

@@ -1,4 +1,4 @@
-//! Certificates: making one from a shared secret, and reading a node's name, and the day it ends, out of one.
+//! Certificates: making one from a shared secret, and reading the node name and the expiry date from one.
 //!
 //! Every node that knows the secret derives the same CA key and signs a certificate for itself, with its name in it.
 //! A node's name may hold what DNS names may not (`_`, `@`, upper case), so the certificate carries it in base32:
@@ -77,8 +77,7 @@ fn leaf_params(node: &NodeId) -> Result<CertificateParams, rcgen::Error> {
     Ok(params)
 }
 
-/// Valid whatever a node's clock says: it is the secret that lets a node in, and a clock that jumps must not lock it
-/// out.
+/// Parameters that are valid at any date. The secret is what admits a node, and a clock that jumps must not lock it out.
 fn timeless() -> CertificateParams {
     let mut params = CertificateParams::default();
     params.not_before = date_time_ymd(1970, 1, 1);
@@ -150,7 +149,7 @@ pub enum NoName {
     /// Nothing in it can be a node's name.
     #[error("it names no node: want the node's name as common name (CN), or as its only DNS name")]
     Nameless,
-    /// Several names of equal right.
+    /// Several names, none of which takes precedence.
     #[error("it names several nodes: want one")]
     Ambiguous,
 }
@@ -208,7 +207,7 @@ fn common_name(mut subject: &[u8]) -> Option<&str> {
     found
 }
 
-/// When a certificate ends, in Unix seconds: `notAfter` of RFC 5280, section 4.1. None where it cannot be read.
+/// When a certificate expires, in Unix seconds: `notAfter` of RFC 5280, section 4.1. `None` if it cannot be read.
 pub(super) fn expiry_of(certificate: &CertificateDer<'_>) -> Option<i64> {
     let (signed, _) = der(certificate, DER_SEQUENCE)?;
     let (fields, _) = der(signed, DER_SEQUENCE)?;

@@ -1,4 +1,4 @@
-//! Keeps dialling the addresses that it was told, with backoff, and keeps quiet where a connection stands.
+//! Keeps a connection to each address that it is given: dials with back-off, and stays idle while a connection exists.
 
 use std::collections::HashMap;
 use std::future::Future;
@@ -16,17 +16,17 @@ use super::registry::{LiveConnection, Registry};
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 /// The longest pause between attempts, and the pause after a refusal, over a network.
 pub(super) const BACKOFF_MAX: Duration = Duration::from_secs(5);
-/// How often an address is dialled again whose node is connected from elsewhere: another may live there by now.
+/// How often to redial an address whose node is connected from elsewhere. Another node may have that address by now.
 const VERIFY_EVERY: Duration = Duration::from_secs(30);
 
 /// How an attempt ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum DialOutcome {
-    /// A connection to the node that lives there stands, or is about to.
+    /// A connection to the node at that address exists, or is about to.
     Connected,
-    /// This node itself lives there.
+    /// The address is this node's own.
     Myself,
-    /// One of the two does not want the other: an administrator must see to it.
+    /// One of the two nodes refuses the other. This needs an administrator.
     Refused,
     /// Nobody answered, or the connection broke.
     Failed,
@@ -93,8 +93,8 @@ async fn keep_dialling<C: Connector>(connector: Arc<C>, addr: SocketAddr, backof
         wait_while_connected(connector.registry(), addr).await;
         match Arc::clone(&connector).attempt(addr).await {
             DialOutcome::Connected => {
-                // The other end may have decided a moment before this one learns of it, or still believe in a
-                // connection that this one has lost.
+                // The other end may have chosen a connection a moment before this end learns of it, or may still hold a
+                // connection that this end has lost.
                 if registers(connector.registry(), addr, backoff).await {
                     backoff = BACKOFF_MIN;
                 } else {
@@ -114,7 +114,7 @@ async fn keep_dialling<C: Connector>(connector: Arc<C>, addr: SocketAddr, backof
     }
 }
 
-/// Whether a connection to `addr` stands, or does so within `patience`.
+/// Whether a connection to `addr` exists, or is established within `patience`.
 async fn registers<L: LiveConnection>(registry: &Registry<L>, addr: SocketAddr, patience: Duration) -> bool {
     let mut changes = registry.changes();
     let stands = async { while registry.at(addr).is_none() && changes.changed().await.is_ok() {} };

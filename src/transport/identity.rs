@@ -1,6 +1,6 @@
-//! What a node proves itself with, as it lies in files: read, checked, and parsed as far as TLS needs it.
+//! A node's credentials for peer TLS: reads the key or certificate files, checks them, and parses them as far as TLS needs.
 //!
-//! A key file holds one secret, or several while one replaces another, a line each:
+//! A key file holds one secret per line. It has several during a key rotation:
 //!
 //! ```text
 //!   first line     signs this node's own certificate
@@ -25,8 +25,8 @@ pub const PEM_BYTES_MAX: usize = 1024 * 1024;
 /// The most keys in one key file.
 pub const KEYS_MAX: usize = 8;
 
-/// Permissions that no file with a secret may grant: anything to everybody, and writing to the group. A group that may
-/// read is how Kubernetes hands secrets to a process that is not root.
+/// Permissions that a file with a secret must not have: any access for others, and write access for the group. The
+/// group may read, because that is how Kubernetes hands secrets to a process that is not root.
 const FORBIDDEN_MODE: u32 = 0o027;
 
 /// Where a node's certificate and the CA come from. All files are read again when they change.
@@ -59,7 +59,7 @@ pub enum Error {
         path: PathBuf,
         source: io::Error,
     },
-    /// A secret that is none.
+    /// A file with a secret is accessible to other users.
     #[error(
         "the {what} {} has mode {mode:04o}, by which {} may {}: it is a secret; `chmod 600` it, or 640 where this program \
          reads it as a member of its group",
@@ -72,7 +72,7 @@ pub enum Error {
         path: PathBuf,
         mode: u32,
     },
-    /// No secret has this size.
+    /// The file is too large to be a secret.
     #[error("the {what} {} has more than {max} bytes: is it the right file?", path.display())]
     TooLarge {
         /// What it is for.
@@ -93,7 +93,7 @@ pub enum Error {
         bytes: usize,
         line: Line,
     },
-    /// A text that begins with a mark of its encoding, which would count as part of the secret.
+    /// The file begins with a byte order mark, which would count as part of the secret.
     #[error(
         "the key file {} begins with a byte order mark, which would make another key of it: save it as plain UTF-8 without one",
         path.display()
@@ -102,7 +102,7 @@ pub enum Error {
         /// Where it is.
         path: PathBuf,
     },
-    /// More secrets than a roll needs.
+    /// More secrets than a rotation needs.
     #[error(
         "the key file {} holds {keys} keys, a line each, want at most {KEYS_MAX}: the first signs, the others are those \
          that peers still use or are about to", path.display()
@@ -122,17 +122,17 @@ pub enum Error {
         /// What is wrong with it.
         reason: String,
     },
-    /// The own certificate is another node's.
+    /// This node's certificate is for another node.
     #[error("the certificate is for node {found}, but this is {node}: [node] name and the certificate must agree")]
     OtherName {
         node: NodeId,
-        /// Whom it is for.
+        /// The node that the certificate is for.
         found: NodeId,
     },
-    /// The own certificate is nobody's.
+    /// This node's certificate names no node.
     #[error("cannot use the node's certificate: {0}")]
     NoName(#[from] NoName),
-    /// Peers would refuse the own certificate.
+    /// Peers would refuse this node's certificate.
     #[error("the node's certificate would be refused by its peers, as it does not fit the CA: {0}")]
     Unfit(rustls::Error),
     /// A certificate could not be made.
@@ -143,7 +143,7 @@ pub enum Error {
     Tls(#[from] rustls::Error),
 }
 
-/// The line of a key file that an error is about; none where the file has but one.
+/// The line of a key file that an error is about. `None` if the file has only one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Line(Option<usize>);
 
@@ -169,7 +169,7 @@ pub(super) enum Sources {
 }
 
 impl fmt::Display for Sources {
-    /// Nothing of what is secret.
+    /// Prints nothing secret.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Secrets(secrets) => write!(f, "the first key of {} to sign, all of them to trust", secrets.len()),
@@ -185,8 +185,8 @@ pub(super) struct PemFile {
 }
 
 impl Identity {
-    /// Looks at the permissions of the file with the secret, and not into it. One that is not there is no fault: a
-    /// configuration may be checked elsewhere than where it is used.
+    /// Checks the permissions of the file with the secret, without reading it. A missing file is not an error, because
+    /// a configuration may be checked on another machine than it is used on.
     pub fn check_permissions(&self) -> Result<(), Error> {
         let (what, path) = match self {
             Self::KeyFile(path) => (KEY_FILE, path),
@@ -214,9 +214,10 @@ impl Identity {
 const KEY_FILE: &str = "key file";
 pub(super) const PRIVATE_KEY_FILE: &str = "private key file";
 
-/// A text has a secret on each line that is not blank. Anything else is one secret, whatever bytes are in it.
+/// Splits a key file into secrets. A text file has one on each line that is not blank. Any other file is a single secret.
 fn secrets(path: &Path, held: &[u8]) -> Result<Vec<Vec<u8>>, Error> {
-    // UTF-8's, and those of UTF-16 before a first letter of ASCII: a random secret may begin with two of these bytes.
+    // The byte order marks of UTF-8 and UTF-16. The latter count only before an ASCII character, since a random secret
+    // may begin with the same two bytes.
     if matches!(held, [0xef, 0xbb, 0xbf, ..] | [0xff, 0xfe, _, 0, ..] | [0xfe, 0xff, 0, _, ..]) {
         return Err(Error::ByteOrderMark { path: path.to_owned() });
     }
@@ -243,7 +244,7 @@ fn secrets(path: &Path, held: &[u8]) -> Result<Vec<Vec<u8>>, Error> {
     }
 }
 
-/// What a line beside others is, where it was not meant as a key.
+/// Describes a line of a multi-line key file that was evidently not meant as a key.
 fn no_key(line: &[u8]) -> Option<String> {
     match line {
         [b'`', b'`', b'`', ..] => Some(Stray::Fence.to_string()),
@@ -255,8 +256,8 @@ fn no_key(line: &[u8]) -> Option<String> {
 }
 
 impl Sources {
-    /// Logs what counts as a part of a key and does not look it. Such a key is neither cleaned nor refused: that would cut a node off
-    /// from peers that run with the same file.
+    /// Warns of characters that count as part of a key but look unintended. Such a key is neither cleaned nor refused, because that
+    /// would cut the node off from peers that run with the same file.
     pub(super) fn warn_of_oddities(&self) {
         let Self::Secrets(secrets) = self else { return };
         for (odd, key) in secrets.iter().zip(1..).filter_map(|(secret, key)| Some((oddity(secret)?, key))) {
@@ -331,7 +332,7 @@ fn read(what: &'static str, path: &Path, max: usize, kept: Kept) -> Result<Vec<u
     Ok(held)
 }
 
-/// What is no file, such as the pipe of a shell, says nothing by its mode.
+/// Refuses a file that other users can access. The mode of anything but a regular file, such as a shell's pipe, is not checked.
 fn refuse_exposed(what: &'static str, path: &Path, found: &std::fs::Metadata) -> Result<(), Error> {
     let mode = found.permissions().mode() & 0o7777;
     if found.is_file() && mode & FORBIDDEN_MODE != 0 {
@@ -360,7 +361,7 @@ mod tests {
         for nothing in [&b""[..], b"\n \n"] {
             assert!(keys(nothing).unwrap_err().contains("holds 0 bytes, too few"));
         }
-        // An editor's mark made another key of it, and the node found none of its peers.
+        // Regression: an editor's byte order mark changed the key, and the node found none of its peers.
         for marked in [&b"\xef\xbb\xbfthe first of them"[..], b"\xff\xfet\0h\0e\0", b"\xfe\xff\0t\0h\0e"] {
             assert!(keys(marked).unwrap_err().contains("byte order mark"));
         }

@@ -1,8 +1,8 @@
 //! Moves opaque bytes between nodes, over connections on which both ends have proved their names.
 //!
-//! What a message means is none of this room's business; it knows peers by the name their certificate carries, holds
-//! at most one connection to each, and asks a [`Greeter`] what to say first and whether to go on. Two implementations
-//! pass one conformance suite: [`quic`] for real, [`memory`] for tests in one process.
+//! This module does not interpret messages. It identifies peers by the name in their certificate, holds at most one
+//! connection to each, and asks a [`Greeter`] for the hello to send and whether to accept the peer's. Two
+//! implementations pass one conformance suite: [`quic`] for production, and [`memory`] for tests in one process.
 //!
 //! ```text
 //!   dial(addr) ──► handshake (TLS) ──► hello/hello ──► Event::Up ──► send / call ... ──► Event::Down ──► redial
@@ -94,8 +94,8 @@ pub enum CallError {
     TooLarge { bytes: usize },
 }
 
-/// What this room tells of a connection's life. Of one peer, `Up` and `Down` alternate and messages come in between,
-/// also where a new connection replaces an old one.
+/// An event of a connection. For one peer, `Up` and `Down` alternate and messages come in between, even if a new
+/// connection replaces an old one.
 #[derive(Debug)]
 pub enum Event {
     /// Both ends agreed to talk; `hello` is what the peer said of itself.
@@ -120,14 +120,14 @@ pub enum Event {
 pub struct Call {
     pub node: NodeId,
     pub request: Bytes,
-    /// Takes the answers, bounded: awaiting room is how a slow reader slows the writer. Dropping it ends the call.
+    /// The bounded channel for the answers, through which a slow reader slows the writer. Dropping it ends the call.
     pub answers: mpsc::Sender<Bytes>,
 }
 
 /// Everything that arrives at one node, a receiver per consumer.
 #[derive(Debug)]
 pub struct Inbox {
-    /// Connections' lives and protocol messages, in order.
+    /// Connection events and protocol messages, in order.
     pub events: mpsc::Receiver<Event>,
     /// Calls from peers.
     pub calls: mpsc::Receiver<Call>,
@@ -152,7 +152,7 @@ impl Inbox {
     }
 }
 
-/// Says what a node tells of itself first, and judges what the other tells. The bytes are opaque here.
+/// The application's part of the handshake: supplies this node's hello, and checks the peer's. The bytes are opaque to the transport.
 pub trait Greeter: Send + Sync + 'static {
     /// What to say to `peer`.
     fn hello(&self, peer: &NodeId) -> Bytes;
@@ -174,7 +174,7 @@ pub struct Link {
 /// Why a connection did not come about, as `status` shows it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Refusal {
-    /// The peer, where its certificate could be trusted.
+    /// The peer, if its certificate could be trusted.
     pub node: Option<NodeId>,
     /// Where it is.
     pub addr: SocketAddr,
@@ -188,17 +188,17 @@ pub(crate) fn canonical(addr: SocketAddr) -> SocketAddr {
     SocketAddr::new(addr.ip().to_canonical(), addr.port())
 }
 
-/// A node's door to the others.
+/// A node's connections to its peers.
 #[async_trait]
 pub trait Transport: Send + Sync + 'static {
     /// Where this node listens; others reach it there unless it listens on all of its host's addresses.
     fn local_addr(&self) -> SocketAddr;
 
-    /// Keeps a connection to the node that lives at `addr`: dials, and dials again with backoff, until [`Transport::forget`].
-    /// Does nothing while a connection to the node found there stands, whichever of the two dialled it. Harmless when called again, or for this node's own address.
+    /// Keeps a connection to the node at `addr`: dials, and redials with back-off, until [`Transport::forget`]. Does nothing while a
+    /// connection to that node exists, whichever side dialled it. Harmless if called again, or for this node's own address.
     fn dial(&self, addr: SocketAddr);
 
-    /// Dials `addr` no more; a connection that stands is left alone.
+    /// Stops dialling `addr`. An existing connection is left alone.
     fn forget(&self, addr: SocketAddr);
 
     /// Ends the connection to `node`, so that its hello is judged anew on the next one.
@@ -207,20 +207,20 @@ pub trait Transport: Send + Sync + 'static {
     /// Queues a protocol message; returns at once.
     fn send(&self, to: &NodeId, message: Bytes) -> Result<(), SendError>;
 
-    /// [`Transport::send`] to one of so many `peers` that share the room of one queue.
+    /// [`Transport::send`] to one of this many `peers` that share the byte limit of one queue.
     fn send_sharing(&self, to: &NodeId, message: Bytes, _peers: usize) -> Result<(), SendError> {
         self.send(to, message)
     }
 
-    /// Queues a gossip message for the node that lives at `to`: where the peer's packets come from, or where it was found
-    /// when this node dialled; dropped where no connection leads there yet.
+    /// Queues a gossip message for the node at `to`, which is either the source address of its packets or the address at
+    /// which this node dialled it. The message is dropped if there is no such connection yet.
     fn gossip(&self, to: SocketAddr, message: Bytes) -> Result<(), SendError>;
 
     /// Sends a request on a stream of its own. Answers end with the channel's close; an `Err` is the last one. Waits
     /// while [`CALLS_PER_PEER_MAX`] calls to that peer are open. Dropping the receiver ends the call at the other end.
     async fn call(&self, to: &NodeId, request: Bytes) -> Result<mpsc::Receiver<Result<Bytes, CallError>>, CallError>;
 
-    /// The connections that stand.
+    /// The established connections.
     fn links(&self) -> Vec<Link>;
 
     /// Peers that were refused here, or that refused this node, and have not been connected since; the latest ones.

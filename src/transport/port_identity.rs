@@ -1,4 +1,4 @@
-//! The certificate that the clients' TCP port shows. Its files are read as those of the peers' certificates are.
+//! The TLS certificate of the clients' TCP port. Its files are read in the same way as those of the peers' certificates.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -37,7 +37,7 @@ impl PortIdentity {
 }
 
 impl PortPem {
-    /// For TLS 1.2 and 1.3, with the certificate's end in Unix seconds. Fails if the key is not the certificate's.
+    /// A configuration for TLS 1.2 and 1.3, and the certificate's expiry in Unix seconds. Fails if the key does not match the certificate.
     pub(crate) fn configure(&self) -> Result<(ServerConfig, Option<i64>), Error> {
         let (chain, key) = (self.cert.certificates(CERTIFICATE_FILE)?, self.key.private_key(PRIVATE_KEY_FILE)?);
         let expires = chain.first().and_then(expiry_of);

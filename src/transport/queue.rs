@@ -1,4 +1,4 @@
-//! What waits for one peer in one lane: bounded by messages and by bytes, filled without waiting, emptied in batches.
+//! The send queue of one lane to one peer. It is bounded in messages and in bytes, never blocks a sender, and is emptied in batches.
 
 use std::collections::VecDeque;
 
@@ -28,7 +28,7 @@ struct QueuedMessages {
 }
 
 impl SendQueue {
-    /// An empty queue that counts in `dropped` what finds it full.
+    /// An empty queue. Messages that find it full are counted in `dropped`.
     pub(super) fn new(dropped: Counter, bytes_max: usize) -> Self {
         Self { waiting: Mutex::default(), filled: Notify::new(), dropped, bytes_max }
     }
@@ -38,7 +38,7 @@ impl SendQueue {
         self.push_sharing(message, 1)
     }
 
-    /// The same for one of so many `queues` that share the bound on bytes.
+    /// The same, for one of this many `queues` that share the limit on bytes.
     pub(super) fn push_sharing(&self, message: Bytes, queues: usize) -> Result<(), SendError> {
         if message.len() > MESSAGE_BYTES_MAX {
             return Err(SendError::TooLarge);

@@ -15,14 +15,14 @@ const REFUSALS_MAX: usize = 64;
 /// The longest reason shown, in characters: it may come from the peer.
 const REASON_CHARS_MAX: usize = 1024;
 
-/// Where a connection came to its end.
+/// The stage at which a connection was refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ConnectionStage {
     /// The peer has no certificate of our CA, or we none of its.
     Tls,
-    /// The hellos do not fit, as judged here.
+    /// This node refused the peer's hello.
     Hello,
-    /// The hellos do not fit, as judged there.
+    /// The peer refused this node's hello.
     TheirHello,
 }
 
@@ -41,7 +41,7 @@ impl Refusals {
         }
     }
 
-    /// Counts a refusal, and logs it if it is news.
+    /// Counts a refusal, and logs it if it is new.
     pub(super) fn note(&self, stage: ConnectionStage, addr: SocketAddr, node: Option<&NodeId>, reason: &str) {
         match stage {
             ConnectionStage::Tls => self.tls.increment(1),
@@ -68,7 +68,7 @@ impl Refusals {
         }
     }
 
-    /// The trouble with `node` is over: the same one would be news again.
+    /// Forgets the refusals of `node`, so that the same refusal would be logged again.
     pub(super) fn clear(&self, node: &NodeId, addr: SocketAddr) {
         self.known.lock().retain(|known| known.node.as_ref() != Some(node) && known.addr != addr);
     }
@@ -78,13 +78,13 @@ impl Refusals {
     }
 }
 
-/// Why a peer too many is refused.
+/// The reason given to a peer that exceeds the limit on peers.
 pub(super) fn no_room() -> String {
     format!("no room for another peer: a node has at most {PEERS_MAX}; run fewer nodes in one cluster")
 }
 
 impl Refusal {
-    /// A peer without a name is known by its host alone, as strangers come from ever other ports.
+    /// A peer without a name is identified by its host alone, as unauthenticated clients keep changing ports.
     fn is_same(&self, other: &Self) -> bool {
         let same_peer = match (&self.node, &other.node) {
             (Some(a), Some(b)) => a == b,

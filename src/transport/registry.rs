@@ -1,8 +1,8 @@
-//! Which connection to which peer stands, and the decision which of two to keep.
+//! The registry of connections: the one connection to each peer, and the decision which of two to keep.
 //!
-//! Both ends of a pair may dial at the same moment, one may have restarted, or have given up a connection that the
-//! other still believes in. So that both keep the same one, the node with the smaller name decides, knowing what the
-//! other knows: each connection that it admits gets a random token, the other remembers the last one it learnt.
+//! Two nodes may dial each other at the same moment. One may also have restarted, or have closed a connection that the other still
+//! considers open. So that both keep the same connection, the node with the smaller name decides, using what the other reports. Each
+//! connection that it admits gets a random token, and the other node remembers the last token it learnt.
 //!
 //! ```text
 //!   larger                                            smaller
@@ -34,7 +34,7 @@ pub(super) trait LiveConnection: Send + Sync + 'static {
     fn token(&self) -> u64;
     /// True once nothing can be sent any more.
     fn is_closed(&self) -> bool;
-    /// Ends it, with words for a log.
+    /// Closes it because another connection replaces it.
     fn replace(&self);
 }
 
@@ -43,15 +43,15 @@ pub(super) trait LiveConnection: Send + Sync + 'static {
 pub(super) struct Knowledge {
     /// The last token it learnt from this peer; 0 is none.
     pub(super) learnt: u64,
-    /// Whether that connection stands as far as it knows.
+    /// Whether that connection is still open, as far as it knows.
     pub(super) stands: bool,
 }
 
-/// What became of a connection that wanted to be kept.
+/// The result of registering a connection.
 pub(super) enum Registration<L> {
-    /// It is the one; the connection that it replaces, if any, goes down first.
+    /// It is kept. The connection that it replaces, if any, goes down first.
     Kept(Option<Arc<L>>),
-    /// Another one stands.
+    /// Another connection to the peer is kept instead.
     Duplicate,
     /// More peers than [`PEERS_MAX`].
     TooMany,
@@ -70,13 +70,13 @@ struct RegistryState<L> {
 
 struct PeerEntry<L> {
     link: Option<Arc<L>>,
-    /// The last one, while its end has yet to be told.
+    /// The previous connection, until its end has been reported.
     ending: Option<Arc<L>>,
     learnt: u64,
 }
 
 impl<L> RegistryState<L> {
-    /// Peers that are away are forgotten where others need their place.
+    /// Disconnected peers are evicted if others need their slot.
     fn has_room(&self, node: &NodeId) -> bool {
         self.peers.len() < PEERS_MAX
             || self.peers.contains_key(node)
@@ -96,19 +96,19 @@ impl<L: LiveConnection> Registry<L> {
         Self { inner: RwLock::new(inner), changed: watch::Sender::new(()) }
     }
 
-    /// The connection to `node`, which may have ended a moment ago: asking it would cost every sender a lock.
+    /// The connection to `node`. It may have ended a moment ago, but checking that would cost every sender a lock.
     pub(super) fn get(&self, node: &NodeId) -> Option<Arc<L>> {
         self.inner.read().peers.get(node)?.link.clone()
     }
 
-    /// The connection to the node that lives at `addr`: seen there, or else found there when it was dialled.
+    /// The connection to the node at `addr`: the one with that remote address, or else the one to the node that answered a dial there.
     pub(super) fn at(&self, addr: SocketAddr) -> Option<Arc<L>> {
         let inner = self.inner.read();
         let seen = inner.peers.values().filter_map(|peer| peer.link.as_ref()).find(|link| link.addr() == addr);
         seen.or_else(|| inner.peers.get(inner.dialled.get(&addr)?)?.link.as_ref()).cloned()
     }
 
-    /// All connections that stand.
+    /// All open connections.
     pub(super) fn all(&self) -> Vec<Arc<L>> {
         let inner = self.inner.read();
         inner.peers.values().filter_map(|peer| peer.link.clone()).filter(|link| !link.is_closed()).collect()
@@ -124,7 +124,7 @@ impl<L: LiveConnection> Registry<L> {
         self.inner.write().dialled.remove(&addr);
     }
 
-    /// Tells of every connection that comes or goes.
+    /// Notifies of every connection that comes or goes.
     pub(super) fn changes(&self) -> watch::Receiver<()> {
         self.changed.subscribe()
     }
@@ -137,7 +137,7 @@ impl<L: LiveConnection> Registry<L> {
         Knowledge { learnt: peer.learnt, stands }
     }
 
-    /// Whether another connection to `node` may be kept: a peer too many is told so before it counts on one.
+    /// Whether a connection to `node` fits within the limit. A peer over the limit is refused before it relies on the connection.
     pub(super) fn has_room(&self, node: &NodeId) -> bool {
         self.inner.read().has_room(node)
     }
@@ -177,11 +177,11 @@ impl<L: LiveConnection> Registry<L> {
             old.replace();
         }
         self.changed.send_replace(());
-        // One that stood until now has waited, or still waits, for the end of the one before it.
+        // A connection that was open until now has itself waited, or still waits, for the end of the one before it.
         Registration::Kept(old.or(ending))
     }
 
-    /// Takes `link` out, if it is still the one; its successor waits for it until [`Self::over`].
+    /// Removes `link`, if it is still the current connection. Its successor waits for it until [`Self::over`].
     pub(super) fn remove(&self, link: &Arc<L>) {
         let mut inner = self.inner.write();
         if let Some(peer) = inner.peers.get_mut(link.node())
@@ -193,7 +193,7 @@ impl<L: LiveConnection> Registry<L> {
         self.changed.send_replace(());
     }
 
-    /// The end of `link` has been told: nothing refers to it any more.
+    /// Learns that the end of `link` has been reported, and drops the last reference to it.
     pub(super) fn over(&self, link: &Arc<L>) {
         let mut inner = self.inner.write();
         if let Some(peer) = inner.peers.get_mut(link.node())

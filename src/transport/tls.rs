@@ -1,8 +1,8 @@
 //! A peer's identity: mutual TLS 1.3 under the cluster's own CA. Knows rustls, not QUIC.
 //!
-//! A certificate of this CA is what lets a node in; its name is then whatever the certificate says, so neither side
-//! checks a host name. Sessions are never resumed: each connection shows its certificate again, and one that a new CA
-//! no longer covers stops working with the next connection.
+//! A certificate of this CA admits a node, and the node's name is whatever the certificate says, so neither side checks
+//! a host name. Sessions are never resumed: each connection presents its certificate again, so a certificate that a new
+//! CA no longer covers stops working with the next connection.
 
 use std::sync::Arc;
 
@@ -29,11 +29,11 @@ pub const ALPN: &[u8] = b"outrigger/1";
 pub(super) struct TlsConfigs {
     pub(super) server: Arc<ServerConfig>,
     pub(super) client: Arc<ClientConfig>,
-    /// When the first of the own certificates ends, in Unix seconds.
+    /// When the first of this node's certificates expires, in Unix seconds.
     pub(super) expires: i64,
 }
 
-/// For a node that shows `chain` and takes what `roots` have signed.
+/// The configurations for a node that presents `chain` and accepts certificates that `roots` have signed.
 fn configure(
     roots: RootCertStore,
     chain: Vec<CertificateDer<'static>>,
@@ -126,7 +126,7 @@ fn client(
     Ok(config)
 }
 
-/// Checks chain, validity, usage and signatures as webpki does; in place of a host name, that there is a node's name.
+/// Checks chain, validity, usage and signatures as webpki does. Instead of a host name, it requires a node's name.
 #[derive(Debug)]
 struct NodeVerifier {
     roots: Arc<RootCertStore>,

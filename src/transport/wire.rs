@@ -1,4 +1,4 @@
-//! Messages in a stream of bytes: a length of four bytes, big-endian, then so many bytes. Pure.
+//! Message framing in a byte stream: a four-byte big-endian length, followed by that many bytes. Pure.
 
 use bytes::{Buf as _, BufMut, Bytes, BytesMut};
 
@@ -6,7 +6,7 @@ use bytes::{Buf as _, BufMut, Bytes, BytesMut};
 pub(super) const HEAD_BYTES: usize = 4;
 /// Messages up to this size are copied into one buffer with their neighbours; larger ones are handed on as they are.
 const COPY_BYTES_MAX: usize = 16 * 1024;
-/// So much memory is taken on the word of a length, and the rest as bytes arrive.
+/// The most memory that is preallocated on the strength of a declared length. The rest is allocated as bytes arrive.
 const BELIEVED_BYTES_MAX: usize = 32 * 1024;
 
 /// A message that says it is larger than the stream allows.

@@ -1,4 +1,4 @@
-//! One link of the network: two ends, each run by a task of its own node's runtime.
+//! One link of the in-memory network. Each of its two ends is run by a task on its own node's runtime.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock, Weak};
@@ -15,7 +15,7 @@ use super::NetworkState;
 use super::weather::{KEEP_ALIVE, Transit, Weather, Words, pass, passage};
 use crate::types::NodeId;
 
-/// One end of a link, named after the other.
+/// One end of a link. It carries the name of the node at the other end.
 pub(super) struct MemoryLink {
     pub(super) node: NodeId,
     pub(super) addr: SocketAddr,
@@ -24,7 +24,7 @@ pub(super) struct MemoryLink {
     protocol: SendQueue,
     gossip: SendQueue,
     pub(super) calls: Arc<Semaphore>,
-    /// Told of every keep-alive that arrives at this end.
+    /// Notified of every keep-alive that arrives at this end.
     heard: Notify,
     /// Set once the peer has taken all that was queued before the queues were closed.
     pub(super) flushed: CancellationToken,
@@ -94,7 +94,7 @@ impl MemoryLink {
         }
     }
 
-    /// Takes no more to send.
+    /// Stops accepting messages to send.
     pub(super) fn finish(&self) {
         self.protocol.close();
         self.gossip.close();
@@ -188,15 +188,14 @@ async fn keep_alive(shared: &NetworkState, link: &MemoryLink, opposite: &MemoryL
     }
 }
 
-/// Gives the link up once nothing was heard for too long, whatever the other end believes.
+/// Closes the link after too long a silence, whether or not the other end considers it open.
 async fn notice_silence(shared: &NetworkState, link: &MemoryLink) {
     let Some(limit) = shared.weather().idle_limit() else { return };
     while timeout(limit, link.heard.notified()).await.is_ok() {}
     link.wire.cut("it is silent");
 }
 
-/// Carries one call for the node that made it: the request there, the answers back, until either end lets go or the wire
-/// is cut.
+/// Carries one call on behalf of the caller: the request out and the answers back, until either end drops it or the wire is cut.
 pub(super) async fn carry(
     caller: Arc<NetworkState>,
     link: Arc<MemoryLink>,
@@ -214,7 +213,7 @@ pub(super) async fn carry(
     }
 }
 
-/// False where the call broke.
+/// False if the call broke.
 async fn exchange(
     caller: &NetworkState,
     link: &Arc<MemoryLink>,
@@ -235,7 +234,7 @@ async fn exchange(
         bring_back(caller, link, from_handler, to_caller).await;
     }
     if link.peer_is_dead() {
-        // Its handlers died with it, in the midst of their answers, and nobody said so yet.
+        // The peer was killed while its handlers were answering, and the link has not noticed yet.
         link.wire.cut.cancelled().await;
         return false;
     }

@@ -1,9 +1,9 @@
-//! The transport within one process, for tests and simulation: no sockets, no TLS, but the same hellos, bounds and
-//! events, wires that can be cut, and [`Weather`].
+//! An in-process transport for tests and simulation. It has no sockets and no TLS, but the same hellos, limits and
+//! events as the real one. Links can be cut, and [`Weather`] injects network faults.
 //!
-//! Each end of a link pulls from the other end's queues, so that what a peer sent waits where it would with QUIC: with
-//! its sender. All that a node does here, its own runtime does: nodes of one network may live on runtimes of their own,
-//! with clocks of their own, stand still with them, and die with them.
+//! Each end of a link pulls from the other end's queues, so unread messages wait at the sender, as they would with
+//! QUIC. All of a node's work here runs on that node's runtime. So the nodes of one network may have separate runtimes
+//! and clocks, and pause or die with their runtime.
 
 mod link;
 mod weather;
@@ -33,10 +33,10 @@ use link::{MemoryLink, Wire, carry, run};
 use weather::{Fair, pass};
 pub use weather::{Fate, KEEP_ALIVE, Weather, Words};
 
-/// Nobody needs to be spared here, and a test should not wait.
+/// Short, because redialling costs nothing here and a test should not wait.
 const BACKOFF_MAX: Duration = Duration::from_millis(200);
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
-/// A peer that has not answered a handshake by then does not answer.
+/// How long to wait for a peer to answer a handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// What connects the nodes of one test.
@@ -45,12 +45,12 @@ pub struct Network {
     world: Mutex<World>,
 }
 
-/// How the peers of a killed node come to know of it.
+/// How the peers of a killed node learn of its death.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Ending {
     /// Its links break at once, as when its host answers for it with stateless resets.
     Reset,
-    /// Its peers find it silent, after [`Weather::idle_limit`]; at once where there is none.
+    /// Its peers find it silent, after [`Weather::idle_limit`]; at once if there is none.
     Silent,
 }
 
@@ -62,7 +62,7 @@ struct World {
     joined: u16,
 }
 
-/// A node's door to the others on its [`Network`]. Dropping it closes it.
+/// A node's transport on a [`Network`]. Dropping it closes it.
 pub struct MemoryTransport {
     shared: Arc<NetworkState>,
 }
@@ -90,7 +90,7 @@ impl Network {
         Self::under(Arc::new(Fair))
     }
 
-    /// A network without nodes, under this weather.
+    /// A network without nodes, with this fault model.
     #[must_use]
     pub fn under(weather: Arc<dyn Weather>) -> Arc<Self> {
         Arc::new(Self { weather, world: Mutex::default() })
@@ -135,13 +135,13 @@ impl Network {
         }
     }
 
-    /// Mends what [`Self::cut`] cut.
+    /// Restores what [`Self::cut`] cut.
     pub fn heal(&self, a: &NodeId, b: &NodeId) {
         self.world.lock().cuts.remove(&pair(a, b));
     }
 
-    /// Ends what the nodes of that name do here, before their runtime is dropped: what they had yet to send is lost, their
-    /// open calls break, and the node that takes the name next is another process.
+    /// Kills the nodes of that name, before their runtime is dropped. Their unsent messages are lost and their open calls
+    /// break. The next node with that name counts as another process.
     pub fn kill(&self, node: &NodeId, ending: Ending) {
         let mut world = self.world.lock();
         let held: Vec<_> = world.nodes.values().filter_map(Weak::upgrade).filter(|held| held.node == *node).collect();
@@ -164,7 +164,7 @@ impl Network {
         (!world.cuts.contains(&pair(from, &peer.node))).then_some(peer)
     }
 
-    /// A node that has taken the address since may stay.
+    /// Removes the node, unless another node has taken its address since.
     fn leave(&self, node: &Arc<NetworkState>) {
         let mut world = self.world.lock();
         if world.nodes.get(&node.addr).is_some_and(|held| std::ptr::eq(held.as_ptr(), Arc::as_ptr(node))) {
@@ -234,7 +234,7 @@ impl NetworkState {
         }
         self.registry.found(addr, &peer.node);
         let to_peer = self.hello(&peer.node);
-        // A peer that stands still does not answer.
+        // A paused peer does not answer.
         let answer = peer.handle.spawn(Arc::clone(&peer).answer(Arc::clone(&self), to_peer.clone()));
         let Ok((theirs, to_us)) = answer.await else { return DialOutcome::Failed };
         let ours = self.judge(&peer, &to_us);
@@ -244,7 +244,7 @@ impl NetworkState {
         if peer.node < self.node { meet(&peer, to_peer, &self, to_us) } else { meet(&self, to_us, &peer, to_peer) }
     }
 
-    /// Whether the hello of a node that dials is welcome here, and what to say to it.
+    /// Whether this node accepts the hello of a dialling node, and its own hello in reply.
     async fn answer(self: Arc<Self>, dialer: Arc<Self>, hello: Bytes) -> (bool, Bytes) {
         (self.judge(&dialer, &hello), self.hello(&dialer.node))
     }
@@ -272,7 +272,7 @@ fn meet(smaller: &Arc<NetworkState>, to_smaller: Bytes, larger: &Arc<NetworkStat
     let wire = Arc::new(Wire::default());
     let token = rand::random_range(1..=u64::MAX);
     let (down, up) = (MemoryLink::to(larger, token, &wire), MemoryLink::to(smaller, token, &wire));
-    // One meeting at a time, or two could cross between the two registries.
+    // One handshake at a time, or two could be registered in opposite orders at the two ends.
     let world = smaller.network.world.lock();
     if smaller.is_dead() || larger.is_dead() || world.cuts.contains(&pair(&smaller.node, &larger.node)) {
         return DialOutcome::Failed;

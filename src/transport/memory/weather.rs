@@ -1,4 +1,4 @@
-//! What becomes of bytes on their way: decided by the owner of the [`Network`](super::Network), message by message.
+//! Network fault injection. The owner of a [`Network`](super::Network) decides for each message whether it is delayed, duplicated or lost.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,12 +9,12 @@ use tokio::time::{Instant, sleep, sleep_until};
 use super::super::{LANE_MESSAGES_MAX, Lane};
 use crate::types::NodeId;
 
-/// How often an end that has nothing to say shows that it is there, on links that break when idle; QUIC's is 700 ms.
+/// How often an idle end sends a keep-alive, on links that have an idle limit. QUIC's interval is also 700 ms.
 pub const KEEP_ALIVE: Duration = Duration::from_millis(700);
-/// When a piece of a handshake or of a call that was lost is sent again.
+/// The delay before a lost packet of a handshake or a call is sent again.
 const RESEND: Duration = Duration::from_millis(200);
 
-/// What becomes of one message. Delays are slept on the receiver's clock, from when the receiver could first look.
+/// What becomes of one message. Delays run on the receiver's clock, from the moment when the receiver could first take the message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fate {
     /// It arrives after this delay; a message with a shorter one overtakes it.
@@ -25,10 +25,10 @@ pub enum Fate {
     Lost,
 }
 
-/// What a node says, as far as it is MessagePack.
+/// The kinds of MessagePack data that a node sends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Words {
-    /// Its first.
+    /// Its hello.
     Hello,
     /// A message of the protocol lane.
     Message,
@@ -38,7 +38,7 @@ pub enum Words {
     Answer,
 }
 
-/// Decides what becomes of everything that is sent. Every method has fair weather as its default.
+/// The fault model: decides what becomes of everything that is sent. By default, every method describes a network without faults.
 pub trait Weather: Send + Sync + 'static {
     /// What becomes of one message of a lane. Asked once, when the receiver could first take it.
     fn message(&self, from: &NodeId, to: &NodeId, lane: Lane, bytes: usize) -> Fate {
@@ -46,8 +46,8 @@ pub trait Weather: Send + Sync + 'static {
         Fate::Arrives(Duration::ZERO)
     }
 
-    /// How long one packet is on its way now, `None` for a lost one: the packets of handshakes and calls, which are sent
-    /// again until they pass, and keep-alives.
+    /// The delay of one packet, or `None` if it is lost. Applies to keep-alives, and to the packets of handshakes and
+    /// calls, which are sent again until they arrive.
     fn packet(&self, from: &NodeId, to: &NodeId) -> Option<Duration> {
         let _ = (from, to);
         Some(Duration::ZERO)
@@ -58,7 +58,7 @@ pub trait Weather: Send + Sync + 'static {
         Duration::from_micros(1)
     }
 
-    /// What `by` says as it leaves: its own bytes, unless it is to pass for another program than the one that runs.
+    /// Rewrites the bytes that `by` sends, so that it can pass for another version of the program. By default they are unchanged.
     fn said(&self, by: &NodeId, words: Words, bytes: Bytes) -> Bytes {
         let _ = (by, words);
         bytes
@@ -76,7 +76,7 @@ pub(super) struct Fair;
 
 impl Weather for Fair {}
 
-/// Sends a packet until it is one that passes; how long that one is on its way.
+/// Resends a packet until one gets through. Returns the delay of that one.
 pub(super) async fn passage(weather: &dyn Weather, from: &NodeId, to: &NodeId) -> Duration {
     loop {
         match weather.packet(from, to) {
@@ -130,7 +130,7 @@ impl Transit {
         self.arriving.len() >= LANE_MESSAGES_MAX
     }
 
-    /// Waits for the next one to arrive; forever, while there is none. Given up on, it loses nothing.
+    /// Waits for the next message to arrive, for ever if there is none. Cancelling the wait loses nothing.
     pub(super) async fn next(&mut self) -> Bytes {
         if let Some(((due, _), _)) = self.arriving.first_key_value() {
             sleep_until(*due).await;

@@ -1,4 +1,4 @@
-//! Calls: a stream each, a request one way, answers the other, either end free to give up.
+//! Calls over QUIC. Each has its own stream, with a request one way and answers the other. Either end may cancel it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -85,7 +85,7 @@ pub(super) async fn serve(link: Arc<QuicLink>, calls: mpsc::Sender<Call>) {
     }
 }
 
-/// The stream of answers. Whatever ends it early, a panic too, must not look like its end.
+/// The stream of answers. If it is cut short, even by a panic, that must not look like its normal end.
 struct Answering {
     send: SendStream,
     complete: bool,

@@ -1,12 +1,12 @@
-//! How connections end: the codes that this program closes with, and what an end means to it.
+//! How connections end: the error codes that this program closes with, and how it classifies a closed connection.
 
 use quinn::{ConnectionError, VarInt};
 
 use crate::transport::refusal::no_room;
 
-/// The hellos do not fit.
+/// The hellos are incompatible.
 pub(super) const REFUSED: u32 = 1;
-/// Another connection of the pair stands.
+/// The two nodes already have another connection.
 pub(super) const DUPLICATE: u32 = 2;
 /// Both ends are the same process.
 pub(super) const MYSELF: u32 = 3;
@@ -14,13 +14,13 @@ pub(super) const MYSELF: u32 = 3;
 pub(super) const LEAVING: u32 = 4;
 /// What arrived cannot be understood.
 pub(super) const MALFORMED: u32 = 5;
-/// Another connection of the pair took its place.
+/// Another connection between the two nodes replaced this one.
 pub(super) const REPLACED: u32 = 6;
-/// No room for another peer.
+/// The limit on peers is reached.
 pub(super) const TOO_MANY: u32 = 7;
 /// A lane of the connection does not work any more.
 pub(super) const BROKEN: u32 = 8;
-/// A call is over before its end.
+/// A call was cancelled before its end.
 pub(super) const CALL_CANCELLED: u32 = 9;
 
 /// TLS alerts travel as QUIC error codes from 0x100 on (RFC 9001, section 4.8).
@@ -33,7 +33,7 @@ const REASON_BYTES_MAX: usize = 1000;
 pub(super) enum CloseCause {
     /// One end's certificate is not of the other's CA.
     Tls(String),
-    /// The peer did not like the hello.
+    /// The peer refused this node's hello.
     Refused(String),
     /// The peer keeps another connection.
     Duplicate,

@@ -1,10 +1,10 @@
-//! How many may stand in the door: connections of others that are not links yet. They are counted together and by the
-//! host that they come from, so that none keeps the others out by saying nothing. Pure.
+//! The handshake limiter: bounds the incoming connections that have not finished their handshake. They are counted in
+//! total and per source host, so that no host can lock the others out with silent connections. Pure.
 //!
 //! ```text
-//!   less than half of either number      come in
-//!   more, address not proven             prove it (QUIC's Retry): a forged address gets no further
-//!   at either number                     not answered
+//!   below half of the limits             admitted
+//!   above that, address not validated    must validate it (QUIC's Retry): a forged address gets no further
+//!   at either limit                      not answered
 //! ```
 
 use std::collections::HashMap;
@@ -13,9 +13,9 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-/// The most in the door at once.
+/// The most handshakes at a time.
 pub(super) const HANDSHAKES_MAX: usize = 64;
-/// The most of one host. Nodes of one machine are few, and need milliseconds.
+/// The most handshakes of one host. A machine has few nodes, and a handshake takes milliseconds.
 pub(super) const HANDSHAKES_PER_HOST_MAX: usize = 16;
 
 #[derive(Debug, Default)]
@@ -27,10 +27,10 @@ struct DoorCounts {
     by_host: HashMap<IpAddr, usize>,
 }
 
-/// What becomes of a connection at the door.
+/// The limiter's decision on an incoming connection.
 #[derive(Debug)]
 pub(super) enum DoorVerdict {
-    /// In the door until this is dropped.
+    /// Admitted. It counts against the limits until this is dropped.
     Comes(Visit),
     /// Must show first that it receives at the address that it sends from.
     MustProve,
@@ -74,7 +74,7 @@ impl Drop for Visit {
     }
 }
 
-/// A host that has one IPv6 address has the 2^64 beside it.
+/// The host that an address counts for. An IPv6 host controls its whole /64 network.
 fn host(addr: IpAddr) -> IpAddr {
     match addr {
         IpAddr::V6(v6) => IpAddr::from((u128::from(v6) >> 64 << 64).to_be_bytes()),
@@ -109,7 +109,7 @@ mod tests {
         let six = crowd("fd00::1", true);
         assert_eq!(six.len(), HANDSHAKES_PER_HOST_MAX);
         assert!(come(&doorway, "fd00::ffff:2", true).is_none());
-        // Half is taken: strangers must prove where they are, wherever they come from.
+        // Half of the limit is in use, so new connections from any host must validate their address.
         assert!(matches!(doorway.enter([10, 0, 0, 2].into(), false), DoorVerdict::MustProve));
         let others = ["10.0.0.3", "fd00:0:0:1::1", "10.0.0.4"].map(|from| crowd(from, true));
         assert_eq!(others.each_ref().map(Vec::len), [HANDSHAKES_PER_HOST_MAX, HANDSHAKES_PER_HOST_MAX, 0]);

@@ -1,4 +1,4 @@
-//! The UDP socket and QUIC's limits; and certificates that change while the node runs.
+//! The UDP socket, QUIC's limits, and the reloading of certificates while the node runs.
 
 use std::io;
 use std::net::{SocketAddr, UdpSocket};
@@ -19,10 +19,10 @@ use crate::transport::identity::Sources;
 use crate::transport::tls::Identity;
 use crate::types::NodeId;
 
-/// A peer that leaves what it was sent without an answer for so long is gone.
+/// A peer that acknowledges nothing for this long counts as gone.
 const IDLE_TIMEOUT_MS: u32 = 3_000;
-/// After so long without a packet either way the peer is asked for one, and asked again until it answers. The time above
-/// begins with the first question: a peer that falls silent is noticed after up to 3.7 s.
+/// After this long without a packet either way, the peer is pinged until it answers. The idle timeout above begins with
+/// the first ping, so a silent peer is noticed after up to 3.7 s.
 const KEEP_ALIVE: Duration = Duration::from_millis(700);
 /// First guess of the round trip: nodes are near each other, and a lost first packet should not cost a second.
 const INITIAL_RTT: Duration = Duration::from_millis(50);
@@ -32,16 +32,16 @@ const STREAM_WINDOW_BYTES: u32 = 1024 * 1024;
 const BIDI_STREAMS_MAX: u32 = CALLS_PER_PEER_MAX as u32 + 4;
 /// Unidirectional streams: the lanes.
 const UNI_STREAMS_MAX: u32 = 2;
-/// What one peer may send unread. Room for every stream to be full, requests one way and answers the other: what nobody
-/// reads must not stop votes.
+/// How much one peer may send unread. Enough for every stream to be full, with requests one way and answers the other,
+/// so that unread bulk data cannot block votes.
 const WINDOW_BYTES: u32 = STREAM_WINDOW_BYTES * (2 * BIDI_STREAMS_MAX + UNI_STREAMS_MAX);
-/// What one peer may leave unacknowledged, in bytes. Never the bound that is met: a vote would wait until a part of the
-/// bulk has arrived, and no priority helps what is not let in. Each stream's own window bounds what it has under way, and
-/// quinn counts up to as much again that is acknowledged, while it holds a piece of it.
+/// How many bytes one peer may leave unacknowledged. This limit must never be reached: a vote would then wait for bulk data to arrive, and
+/// priority does not help data that quinn has not admitted. Each stream's own window bounds what it has in flight, and quinn counts up to
+/// as much again of acknowledged data, while it still holds part of the same buffer.
 const SEND_WINDOW_BYTES: u64 = 2 * WINDOW_BYTES as u64;
-/// Asked of the kernel, which may give less: room for what arrives while this process waits for a core.
+/// The buffer size to ask of the kernel, which may give less. It holds what arrives while this process waits for a core.
 const SOCKET_BUFFER_BYTES: usize = 4 * 1024 * 1024;
-/// First packets of strangers that wait to be looked at.
+/// The most incoming connection attempts that wait to be accepted.
 const INCOMING_MAX: usize = 256;
 /// What each of them, and all of them, may send ahead, in bytes.
 const INCOMING_BYTES_MAX: u64 = 16 * 1024;
@@ -51,7 +51,7 @@ const INCOMING_BYTES_TOTAL_MAX: u64 = 1024 * 1024;
 pub(super) struct Configs {
     pub(super) server: quinn::ServerConfig,
     pub(super) client: quinn::ClientConfig,
-    /// When the own certificate ends, in Unix seconds.
+    /// When this node's certificate expires, in Unix seconds.
     pub(super) expires: i64,
 }
 
@@ -124,11 +124,11 @@ fn bind(listen: SocketAddr) -> io::Result<UdpSocket> {
     Ok(socket.into())
 }
 
-/// Compares key and certificate files with what is in use, and uses what is new; connections that stand are left alone.
-/// What cannot be used is said once, and what was in use before stays.
+/// Polls the key and certificate files, and uses changed ones for new connections. Existing connections are left alone.
+/// Unusable files are logged once, and the previous ones stay in use.
 ///
-/// A change is taken once it was read twice: files that belong together are written one after the other, and a key that
-/// was read when half of it was written would be a key, but nobody else's.
+/// A change is applied only after it was read twice. Files that belong together are written one after the other, and a
+/// half-written key would be a valid key that no other node has.
 pub(super) async fn reload(shared: Weak<QuicState>, identity: Identity, mut used: Sources, every: Duration) {
     let mut seen: Option<Sources> = None;
     loop {

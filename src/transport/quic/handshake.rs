@@ -1,4 +1,5 @@
-//! From a connection to a link: the peer's name, both hellos, both verdicts.
+//! The handshake that turns a QUIC connection into a *link*: each end reads the peer's name from its certificate and
+//! checks the peer's hello, and then both agree on whether to keep the connection.
 //!
 //! ```text
 //!   dialling                        accepting
@@ -38,12 +39,12 @@ pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 const HELLO_TIMEOUT: Duration = Duration::from_secs(3);
 /// TLS sends the name only if it is asked to, which it is not; certificates are not checked against it.
 const SERVER_NAME: &str = "node.outrigger";
-/// The process's number before each hello, in bytes.
+/// The size of the run id before each hello: a random number that identifies the process.
 const RUN_BYTES: usize = 8;
 const VERDICT_BYTES: usize = 9;
 const TOKEN_BYTES: usize = 8;
 
-/// Takes what others dial, until the endpoint closes.
+/// The accept loop: takes incoming connections until the endpoint closes.
 pub(super) async fn accept(shared: Arc<QuicState>) {
     let doorway = Arc::new(Doorway::default());
     while let Some(incoming) = shared.endpoint.accept().await {
@@ -51,7 +52,7 @@ pub(super) async fn accept(shared: Arc<QuicState>) {
         let visit = match doorway.enter(from, !incoming.may_retry()) {
             DoorVerdict::Comes(visit) => visit,
             DoorVerdict::MustProve => {
-                // Fails only for those that may not be asked again.
+                // Fails only if the connection may not be asked to retry again.
                 let _ = incoming.retry();
                 continue;
             }
@@ -101,15 +102,15 @@ struct Talk<'a> {
     recv: RecvStream,
 }
 
-/// Why a talk ended early.
+/// Why a handshake ended early.
 enum HandshakeStop {
     /// The peer closed, or broke off.
     Theirs,
     /// Something arrived that cannot be understood.
     Malformed(String),
-    /// Its hello does not fit.
+    /// The peer's hello is incompatible.
     Refuse(String),
-    /// Other peers take up all the room.
+    /// The limit on peers is reached.
     TooMany,
     /// Close with this code, quietly.
     Quiet(u32, DialOutcome),
@@ -170,7 +171,7 @@ impl QuicState {
         }
     }
 
-    /// What the end of a connection that never became a link means to the node that dials.
+    /// The outcome of a dial whose connection ended before it became a link.
     fn ended(&self, ending: &CloseCause, addr: SocketAddr, node: Option<&NodeId>) -> DialOutcome {
         match ending {
             CloseCause::Tls(reason) => {
@@ -227,7 +228,7 @@ impl QuicState {
         }
     }
 
-    /// This node's name is the smaller.
+    /// Decides whether to keep the connection. Runs on the node with the smaller name.
     async fn decide(self: &Arc<Self>, mut talk: Talk<'_>, run: u64, hello: Bytes) -> Result<(), HandshakeStop> {
         let mut verdict = talk.hear(VERDICT_BYTES).await?;
         let (Ok(learnt), Ok(stands)) = (verdict.try_get_u64(), verdict.try_get_u8()) else {
@@ -240,7 +241,7 @@ impl QuicState {
         Ok(())
     }
 
-    /// This node's name is the larger.
+    /// Asks the peer whether to keep the connection. Runs on the node with the larger name.
     async fn ask(self: &Arc<Self>, mut talk: Talk<'_>, run: u64, hello: Bytes) -> Result<(), HandshakeStop> {
         let known = self.registry.knowledge(&talk.node);
         let mut verdict = BytesMut::with_capacity(VERDICT_BYTES);
@@ -282,7 +283,7 @@ impl Talk<'_> {
         if bytes > max {
             return Err(HandshakeStop::Malformed(wire::TooLarge { bytes, max }.to_string()));
         }
-        // Room is made for what has arrived, not for what was claimed.
+        // Allocate for the bytes that have arrived, not for the declared length.
         let mut message = BytesMut::new();
         while message.len() < bytes {
             let chunk = self.recv.read_chunk(bytes - message.len(), true).await.map_err(|_| HandshakeStop::Theirs)?;

@@ -1,4 +1,4 @@
-//! What one link carries: messages and gossip, each in a lane of its own, from its first moment to its last.
+//! The tasks that run a link from start to end. They send and receive protocol messages and gossip, each in its own lane (a QUIC stream).
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -20,8 +20,8 @@ use crate::types::NodeId;
 const PROTOCOL: u8 = 1;
 const GOSSIP: u8 = 2;
 
-/// Runs a link that the registry has taken, until its connection ends. Tells of it once `before` is over. With
-/// `keep`, the other end has yet to be told.
+/// Runs a link that the registry has accepted, until its connection ends. Announces the link once `before` is over.
+/// With `keep`, the other end has yet to be told to keep the connection.
 pub(super) fn start(
     shared: Arc<QuicState>,
     link: Arc<QuicLink>,
@@ -77,7 +77,7 @@ async fn write_lanes(link: Arc<QuicLink>) {
         tokio::join!(write_lane(&link, &link.protocol, PROTOCOL), write_lane(&link, &link.gossip, GOSSIP));
     match protocol.and(gossip) {
         Ok(()) => link.flushed.cancel(),
-        // Of no effect where the connection's end is what broke the write.
+        // This has no effect if the write failed because the connection ended.
         Err(error) => link.close(BROKEN, &format!("a lane cannot be written: {error}")),
     }
 }
@@ -92,7 +92,7 @@ async fn write_lane(link: &QuicLink, queue: &SendQueue, lane: u8) -> Result<(), 
             None => {
                 small.extend_from_slice(&[lane]);
                 let opened = link.connection.open_uni().await?;
-                // Before calls' answers, so that bulk does not delay votes.
+                // Higher priority than the answers of calls, so that bulk data does not delay votes.
                 let _ = opened.set_priority(1);
                 stream.insert(opened)
             }
@@ -142,7 +142,7 @@ async fn read_protocol(node: &NodeId, stream: RecvStream, events: &mpsc::Sender<
     Ok(())
 }
 
-/// Gossip that finds its reader behind is dropped: there is always newer.
+/// Gossip is dropped if its reader is behind, since newer gossip always follows.
 async fn read_gossip(shared: &QuicState, addr: SocketAddr, stream: RecvStream) -> Result<(), String> {
     let mut messages = Messages::new(stream, MESSAGE_BYTES_MAX);
     while let Some(message) = messages.next().await? {
@@ -153,7 +153,7 @@ async fn read_gossip(shared: &QuicState, addr: SocketAddr, stream: RecvStream) -
     Ok(())
 }
 
-/// Tells the larger node to keep the connection.
+/// Tells the node with the larger name to keep the connection.
 async fn tell_to_keep(mut send: SendStream, token: u64) -> Result<(), quinn::WriteError> {
     say(&mut send, &token.to_be_bytes()).await?;
     let _ = send.finish();

@@ -31,7 +31,7 @@ pub(super) struct QuicLink {
     /// Why this node itself closed it.
     pub(super) closed_because: OnceLock<String>,
     pub(super) flushed: CancellationToken,
-    /// Set once `Down` has been told.
+    /// Set once `Down` has been reported.
     pub(super) over: CancellationToken,
 }
 
@@ -117,7 +117,7 @@ impl QuicLink {
 pub(super) struct Messages {
     stream: RecvStream,
     unpacker: Unpacker,
-    /// Read, and not yet looked into.
+    /// Read, but not yet parsed.
     chunks: std::iter::Take<std::array::IntoIter<Bytes, READ_CHUNKS>>,
     /// Why the stream ended, if not as it should.
     pub(super) broken: Option<quinn::ReadError>,
@@ -151,7 +151,7 @@ impl Messages {
         }
     }
 
-    /// True where the stream may end.
+    /// Whether the stream is between two messages, where it may end.
     pub(super) fn is_between(&self) -> bool {
         self.unpacker.is_between()
     }

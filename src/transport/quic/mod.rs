@@ -3,7 +3,7 @@
 //! ```text
 //!   endpoint.rs  socket and limits      handshake.rs  hello, verdict: a connection becomes a link
 //!   lanes.rs     what a link carries    calls.rs    a stream per call
-//!   doorway.rs   how many may be on their way to a link
+//!   doorway.rs   the limit on handshakes in progress
 //!   link.rs, shared.rs                  what all of these use
 //! ```
 //!
@@ -45,7 +45,7 @@ use crate::types::NodeId;
 /// How long [`Transport::close`] takes at most.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A node's door to the others, over QUIC. Dropping it closes it without waiting for anything.
+/// A node's transport over QUIC. Dropping it closes it without waiting for anything.
 pub struct QuicTransport {
     shared: Arc<QuicState>,
 }
@@ -56,7 +56,7 @@ impl QuicTransport {
         Self::start_with_queues(config, greeter, super::LANE_BYTES_MAX)
     }
 
-    /// [`QuicTransport::start`], where so many bytes may wait in each lane to a peer.
+    /// [`QuicTransport::start`], with this limit on the bytes that wait in each lane to a peer.
     pub(crate) fn start_with_queues(
         config: Config,
         greeter: Arc<dyn Greeter>,
@@ -97,7 +97,7 @@ impl QuicTransport {
         self.shared.changes.load(Ordering::Relaxed)
     }
 
-    /// Why the key or certificate files, as they are now, cannot be used; the former ones are. `None` when all is well.
+    /// Why the current key or certificate files cannot be used, in which case the previous ones still are. `None` if all is well.
     #[must_use]
     pub fn trouble(&self) -> Option<String> {
         self.shared.trouble.lock().clone()

@@ -23,14 +23,14 @@ use crate::types::NodeId;
 pub struct Config {
     /// This node's name; its certificate must be for it.
     pub node: NodeId,
-    /// Where to listen, and whence to dial: UDP. Port 0 takes a free one.
+    /// The UDP address to listen on and to dial from. Port 0 takes a free one.
     pub listen: SocketAddr,
     /// Which peers may talk to this node, and how it proves its name.
     pub identity: tls::Identity,
-    /// Random and this node's own, but the same after each restart: lets a restarted node tell its peers that their
-    /// connections to its former self are gone, which they would otherwise notice by silence.
+    /// A random key of this node that stays the same across restarts. With it, a restarted node tells its peers that
+    /// their old connections are gone, which they would otherwise notice only by a timeout.
     pub reset_key: [u8; 32],
-    /// How often key and certificate files are compared with what is in use; a change is used after the second look at it.
+    /// How often the key and certificate files are checked for changes. A change is applied once it has been seen twice.
     pub reload_every: Duration,
 }
 
@@ -57,7 +57,7 @@ pub enum Error {
     /// The certificate or key cannot be used.
     #[error(transparent)]
     Identity(#[from] tls::Error),
-    /// The socket cannot be had.
+    /// The socket cannot be opened.
     #[error("cannot listen on {listen} (UDP): {source}; set [peer] listen to a free address of this machine")]
     Listen { listen: SocketAddr, source: io::Error },
     /// TLS lacks what QUIC needs.
@@ -67,7 +67,7 @@ pub enum Error {
 
 pub(super) struct QuicState {
     pub(super) node: NodeId,
-    /// Tells this process from others of the same name, and from its own former lives.
+    /// A random id that distinguishes this process from others with the same name, including earlier runs of this node.
     pub(super) run: u64,
     pub(super) local_addr: SocketAddr,
     pub(super) endpoint: quinn::Endpoint,
@@ -83,7 +83,7 @@ pub(super) struct QuicState {
     pub(super) trouble: Mutex<Option<String>>,
     pub(super) inbox: InboxSender,
     pub(super) metrics: QuicMetrics,
-    /// Of each lane to each peer.
+    /// The byte limit of each lane to each peer.
     pub(super) queue_bytes_max: usize,
 }
 
@@ -108,7 +108,7 @@ impl QuicMetrics {
         }
     }
 
-    /// Unix seconds are far below where floating-point numbers leave gaps.
+    /// Sets the expiry gauge. Unix seconds are small enough to be exact as floating-point numbers.
     pub(super) fn expires(&self, at: i64) {
         self.expiry.set(at as f64);
     }

@@ -1,4 +1,4 @@
-//! What the contract in `transport/mod.rs` promises, asked of each implementation.
+//! The conformance suite: checks each transport against the contract in `transport/mod.rs`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -129,7 +129,7 @@ async fn a_slow_caller_slows_the_handler_and_delays_nobody_else(harness: impl Ha
     let mut answers = a.transport.call(&b.node, Bytes::from_static(b"bulk")).await.unwrap();
     let call = next_call(&mut b).await;
     let mut taken = 0_usize;
-    // Nobody reads: an answer that finds no room for so long has been stopped.
+    // The caller reads nothing. An answer that cannot be queued for this long has been stopped by back-pressure.
     while timeout(Duration::from_millis(500), call.answers.send(Bytes::from(vec![7; 256 * 1024]))).await.is_ok() {
         taken += 1;
         assert!(taken < 200, "nothing slows the handler");
@@ -192,7 +192,7 @@ async fn a_refused_hello_brings_nobody_up(harness: impl Harness) {
     let refusal = b.refusal("go away to a? no").await;
     assert_eq!(refusal.node.as_ref(), Some(&a.node));
     a.transport.dial(b.addr);
-    // A third one that fits is the first that anybody hears of.
+    // A third, compatible node is the first whose connection is announced.
     let mut c = harness.start("c").await;
     c.meets(&mut a).await;
     assert!(b.inbox.events.try_recv().is_err());

@@ -1,4 +1,4 @@
-//! One suite that every transport passes, and the nodes it is run with. The clock is paused, over real sockets too.
+//! The test nodes and harnesses for the suite that every transport passes. The clock is paused, even over real sockets.
 
 mod conformance;
 mod weather;
@@ -33,7 +33,7 @@ pub(in crate::transport) async fn soon<T>(what: &str, work: impl Future<Output =
     timeout(PATIENCE, work).await.unwrap_or_else(|_| panic!("waited in vain for {what}"))
 }
 
-/// Asks again and again: for what no event tells of.
+/// Polls for a condition that no event reports.
 pub(in crate::transport) async fn until<T>(what: &str, mut ask: impl FnMut() -> Option<T>) -> T {
     soon(what, async {
         loop {
@@ -46,7 +46,7 @@ pub(in crate::transport) async fn until<T>(what: &str, mut ask: impl FnMut() -> 
     .await
 }
 
-/// Says its word, and refuses the word it is told to refuse.
+/// A handshake that sends a fixed hello, and refuses one given hello.
 pub(in crate::transport) struct Words {
     pub(in crate::transport) says: &'static str,
     pub(in crate::transport) refuses: &'static str,
@@ -170,8 +170,8 @@ impl Harness for OverMemory {
     }
 }
 
-/// Has a paused clock move by a millisecond at a time, with a look at the sockets before each. A packet that the kernel hands over
-/// a moment late would otherwise find that the clock has jumped to a timeout.
+/// Advances a paused clock a millisecond at a time, and polls the sockets before each step. Otherwise a packet that the kernel
+/// delivers a moment late would find that the clock has jumped to a timeout.
 pub(in crate::transport) fn step_the_clock() {
     tokio::spawn(async {
         loop {

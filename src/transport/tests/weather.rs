@@ -1,5 +1,5 @@
-//! What a world can do to a network in memory: delay, lose, double and reorder, cut one way, kill. Each node has a runtime
-//! of its own with a clock of its own, as in the simulation; these stand still but while they are ticked.
+//! Tests of fault injection in the in-memory network: delay, loss, duplication, reordering, one-way cuts and kills. As in
+//! the simulation, each node has its own runtime and clock, which advance only while the test ticks them.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -20,7 +20,7 @@ use crate::types::NodeId;
 const IDLE: Duration = Duration::from_secs(3);
 const MS: Duration = Duration::from_millis(1);
 
-/// Does with messages what it was told, with packets what it was told last, and breaks idle links.
+/// A scripted fault model: a list of fates for messages, the latest setting for packets, and an idle limit on links.
 #[derive(Default)]
 struct Told {
     fates: Mutex<VecDeque<Fate>>,
@@ -67,7 +67,7 @@ impl Machine {
         Self { runtime, node: node(name), transport, inbox }
     }
 
-    /// What has come, in words.
+    /// The events that have arrived, as text.
     fn events(&mut self) -> Vec<String> {
         std::iter::from_fn(|| self.inbox.events.try_recv().ok())
             .map(|event| match event {

@@ -1,4 +1,4 @@
-//! Peers at the door: certificates that are not good enough, words said before, words never said.
+//! Tests of the QUIC handshake with bad peers: invalid certificates, replayed packets, and connections that stay silent.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use super::Authority;
 use crate::transport::tests::{Harness as _, OverQuic, QuicPeer, soon, until};
 use crate::transport::{HELLO_BYTES_MAX, Transport as _, tls};
 
-/// What a peer shows of itself.
+/// A peer's certificate chain and key.
 struct Papers {
     chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
@@ -32,7 +32,7 @@ impl Authority {
     }
 }
 
-/// Takes any server.
+/// A verifier that accepts any server.
 #[derive(Debug)]
 struct Credulous;
 
@@ -68,7 +68,7 @@ impl ServerCertVerifier for Credulous {
     }
 }
 
-/// Shows its papers, if it has any, to anybody, and would take up a session where it was left.
+/// A client that presents its certificate, if it has one, to any server, and that would resume a session.
 fn client(papers: Option<&Papers>) -> quinn::ClientConfig {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let builder = rustls::ClientConfig::builder_with_provider(provider)
@@ -164,13 +164,13 @@ async fn a_peer_without_a_certificate_gets_nowhere() {
     refused_when_dialling("no certificate", OverQuic::default().start("a").await, None).await;
 }
 
-/// Early data could be sent again by any host that saw them. A node gives out no ticket that they need, and uses none.
+/// Any host that saw early data (0-RTT) could replay it. So a node issues no session tickets, and uses none.
 #[tokio::test(start_paused = true)]
 async fn nothing_can_be_said_before_the_handshake_is_over() {
     let (harness, ours) = (OverQuic::default(), Authority::new());
     let a = guarded(&harness, &ours).await;
     let (endpoint, client) = (endpoint(), client(Some(&ours.papers(|_| ()))));
-    // Its end, three seconds later, comes after any ticket.
+    // The connection closes three seconds later, after any ticket would have arrived.
     let first = soon("the handshake", endpoint.connect_with(client.clone(), a.addr, "x").unwrap()).await.unwrap();
     soon("the close", first.closed()).await;
     assert!(endpoint.connect_with(client.clone(), a.addr, "x").unwrap().into_0rtt().is_err());
@@ -178,7 +178,7 @@ async fn nothing_can_be_said_before_the_handshake_is_over() {
     // A server that gives out tickets gets early data from that client, and from a node none.
     let nodes = a.transport.shared.client.read().clone();
     for (config, is_early) in [(client, true), (nodes, false)] {
-        // Each has its own: what is left of the one's second connection stood in front of the other's first, mostly.
+        // Each client gets its own server, or leftovers of one client's second connection would often arrive before the other's first.
         let eager = quinn::Endpoint::server(server(&ours.papers(|_| ())), loopback()).unwrap();
         let to = eager.local_addr().unwrap();
         let (connecting, incoming) = (endpoint.connect_with(config.clone(), to, "x").unwrap(), eager.accept());
@@ -191,7 +191,7 @@ async fn nothing_can_be_said_before_the_handshake_is_over() {
     }
 }
 
-/// Passes packets on, and keeps a copy of what the dialling end said.
+/// A proxy that forwards packets, and keeps a copy of what the dialling end sent.
 struct Tap {
     addr: SocketAddr,
     behind: Arc<UdpSocket>,
@@ -240,8 +240,8 @@ impl Tap {
     }
 }
 
-/// A host that sees the packets of a node can send them again: while its connection stands, and when it is gone. Neither is
-/// heard: a packet's number counts once, and each connection has keys of its own, to which both ends contribute.
+/// A host that sees a node's packets can replay them, during the connection or after it. Neither has any effect: a packet
+/// number counts only once, and each connection has its own keys, to which both ends contribute.
 #[tokio::test(start_paused = true)]
 async fn a_hello_that_is_said_again_is_not_heard() {
     let harness = OverQuic::default();
@@ -259,14 +259,14 @@ async fn a_hello_that_is_said_again_is_not_heard() {
     tap.says_it_again().await;
     let mut c = harness.start("c").await;
     c.meets(&mut b).await;
-    // One that began later and says nothing, either, is given up after the handshake that was begun again.
+    // A silent connection that begins later times out after the replayed handshake does.
     let silent = c.connects_silently(b.addr);
     soon("its end", soon("a handshake", silent).await.unwrap().closed()).await;
     assert!(b.inbox.events.try_recv().is_err());
     assert!(b.transport.links().iter().all(|link| link.node.as_str() == "c"));
 }
 
-/// A connection with good papers, what it says first, and how it ends.
+/// Connects with a valid certificate, sends these first bytes, and returns how the connection ends.
 async fn says(a: &QuicPeer, ours: &Authority, first: &[u8], pace: Duration) -> String {
     let (endpoint, papers) = (endpoint(), ours.papers(|_| ()));
     let connecting = endpoint.connect_with(client(Some(&papers)), a.addr, "x").unwrap();
@@ -303,8 +303,8 @@ async fn a_hello_that_is_too_large_or_takes_too_long_ends_the_connection() {
     assert!(a.inbox.events.try_recv().is_err());
 }
 
-/// One host kept all places in the door taken, with connections that said nothing, and other nodes got in by luck. That it
-/// cannot is shown by `a_flood_of_connections_is_bounded_and_passes`; this is what it looks like from outside.
+/// Regression: one host took all handshake slots with silent connections, and other nodes got in only by luck.
+/// `a_flood_of_connections_is_bounded_and_passes` shows that it cannot. This test shows the same from outside.
 #[tokio::test(start_paused = true)]
 async fn a_host_that_opens_connections_and_says_nothing_keeps_nobody_else_out() {
     const AT_ONCE: usize = 100;

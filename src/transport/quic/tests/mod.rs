@@ -1,4 +1,4 @@
-//! What only QUIC can show: which peers get in, what noise does, what a restart looks like from outside.
+//! Tests that need real QUIC: which peers are admitted, the effect of garbage packets, and how a restart looks to a peer.
 
 mod doors;
 mod rotation;
@@ -114,12 +114,12 @@ async fn a_peer_that_says_nothing_is_closed() {
     assert!(b.inbox.events.try_recv().is_err());
 }
 
-/// One whose clock stands still while it is not run.
+/// A runtime whose clock stands still while it is not run.
 fn runtime() -> Runtime {
     tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap()
 }
 
-/// Runs both in turns of a millisecond until it is so.
+/// Runs both runtimes alternately, a millisecond at a time, until the condition holds.
 fn run_until(runtimes: [&Runtime; 2], what: &str, is_so: impl Fn() -> bool) {
     for _ in 0..PATIENCE.as_millis() {
         if is_so() {
@@ -142,7 +142,7 @@ fn a_killed_peer_that_is_back_is_noticed_before_the_silence_is() {
     run_until([&here, &there], "a connection", || !a.inbox.events.is_empty() && !b.inbox.events.is_empty());
     here.block_on(a.up("b"));
     there.block_on(b.up("a"));
-    // With its runtime gone, nothing that it would still have to say is said.
+    // With its runtime gone, the node sends nothing more.
     drop(there);
     drop(b);
     here.block_on(async {
@@ -291,7 +291,7 @@ async fn a_port_that_is_taken_is_named() {
     assert!(error.contains(&a.addr.to_string()), "{error}");
 }
 
-/// Its connection was closed without a word, and nobody could tell why it had no peers.
+/// Regression: the connection of a peer over the limit was closed without a reason, so nothing explained why it had no peers.
 #[tokio::test(start_paused = true)]
 async fn a_peer_too_many_is_told_the_bound() {
     let harness = OverQuic::default();

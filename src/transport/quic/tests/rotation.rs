@@ -1,4 +1,4 @@
-//! A key that is rolled: two nodes and a third that is late, with connections that stand all the while.
+//! Tests of key rotation: two nodes and a third that lags behind, with connections that stay open throughout.
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ async fn start(harness: &OverQuic, name: &str, keys: &[&str]) -> QuicPeer {
 }
 
 impl QuicPeer {
-    /// Has other keys from now on, without a restart.
+    /// Switches the node to other keys, without a restart.
     async fn turns_to(&self, harness: &OverQuic, keys: &[&str]) {
         let before = self.transport.identity_changes();
         harness.file(&format!("key of {}", self.node), format!("{}\n", keys.join("\n")));
@@ -86,7 +86,7 @@ async fn a_key_is_rolled_node_by_node_while_connections_stand() {
     }
 }
 
-/// A file that was saved empty, cut short or open to all must not lock a node out, nor let anybody in.
+/// A key file that is empty, truncated or readable by all must neither lock a node out nor let another in.
 #[tokio::test(start_paused = true)]
 async fn a_key_file_that_cannot_be_used_changes_nothing() {
     let harness = OverQuic::default();

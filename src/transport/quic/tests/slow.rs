@@ -1,4 +1,4 @@
-//! A link that takes longer for what is sent than the nodes for sending it.
+//! Tests of QUIC over a link that is slower than the nodes can send.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use tokio::time::{MissedTickBehavior, interval};
 use crate::transport::Transport as _;
 use crate::transport::tests::{Harness, OverQuic, QuicPeer, soon, until};
 
-/// 10 Mbit/s: so many bytes in so long.
+/// 10 Mbit/s, as bytes per tick.
 const BYTES_PER_TICK: usize = 2_500;
 const TICK: Duration = Duration::from_millis(2);
 /// How many packets a router keeps before it drops: a tenth of a second.
@@ -61,7 +61,7 @@ async fn take_in(socket: Arc<UdpSocket>, router: mpsc::Sender<Vec<u8>>) {
     let mut packet = vec![0; DATAGRAM_BYTES_MAX];
     while !router.is_closed() {
         if let Ok(bytes) = socket.recv(&mut packet).await {
-            // What finds no room is lost, as everywhere.
+            // A packet that finds the queue full is lost, as in a real router.
             let _ = router.try_send(packet[..bytes].to_vec());
         }
     }
@@ -99,8 +99,8 @@ async fn ask_for_bulk(a: &QuicPeer, b: &mut QuicPeer) {
 /// What passes the link in 1.7 s. A write waits 2 s for its votes.
 const PASSED_BYTES_MAX: usize = 2 * 1024 * 1024;
 
-/// Sixteen answers of a mebibyte filled what quinn keeps for the whole connection. A vote, or a small call, then waited until
-/// a part of them had arrived: for up to 17 seconds, where a write waits for two.
+/// Regression: sixteen answers of a mebibyte filled quinn's send window for the whole connection. A vote or a small call then
+/// waited until part of them had arrived: up to 17 seconds, while a write waits for only two.
 #[tokio::test(start_paused = true)]
 async fn votes_and_small_calls_do_not_wait_for_bulk_on_a_slow_link() {
     let harness = OverQuic::default();
