@@ -13,9 +13,8 @@
 //! # Ok(()) }
 //! ```
 //!
-//! One client keeps one connection and sends one request at a time over it; a program that wants requests side by side
-//! makes several clients. A connection that the node closed is opened again. A request is sent twice only where the
-//! node cannot have seen it the first time, or where it only reads.
+//! One client keeps one connection and sends one request at a time over it. For concurrent requests, make several clients. A connection
+//! that the node closed is opened again. A request is sent twice only if the node cannot have seen it the first time, or if it only reads.
 //!
 //! This crate brings no SQLite, Lua or allocator, so an application may have its own.
 

@@ -1,5 +1,5 @@
-//! MessagePack from outside: read with a bound on its nesting. The reader recurses, and by itself goes 1024 deep, which is
-//! more than a thread's stack bears.
+//! Decodes untrusted MessagePack with a limit on its nesting. The decoder is recursive, and its default limit of 1024
+//! levels overflows a thread's stack.
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -7,9 +7,9 @@ use std::marker::PhantomData;
 use rmp_serde::decode::ReadRefReader;
 use serde::de::{Deserialize, DeserializeOwned, Deserializer, Error as _, IgnoredAny, SeqAccess, Visitor};
 
-/// How deep what is read may be nested. What this program writes takes less than half of it.
+/// The deepest nesting that is read. This program's own output needs less than half of it.
 const DEPTH_MAX: usize = 32;
-/// Memory is taken for so many entries of a list on its word alone.
+/// The most list entries that are preallocated on the strength of a declared length alone.
 pub const BELIEVED_ENTRIES_MAX: usize = 256;
 /// How the error of [`at_most`] begins. serde has no other way to tell one error from another.
 pub const TOO_LONG: &str = "a list of more than";
@@ -39,8 +39,8 @@ pub fn reader(bytes: &[u8]) -> rmp_serde::Deserializer<ReadRefReader<'_, [u8]>> 
     reader
 }
 
-/// Reads a list of `MAX` entries at most, for `#[serde(deserialize_with)]`: where entries take more room in memory than on
-/// the wire, the size of a message alone does not bound what it becomes.
+/// Reads a list of at most `MAX` entries, for `#[serde(deserialize_with)]`. If entries are larger in memory than on the
+/// wire, the size of a message alone does not bound the memory that it takes.
 pub fn at_most<'de, D: Deserializer<'de>, T: Deserialize<'de>, const MAX: usize>(
     reader: D,
 ) -> Result<Vec<T>, D::Error> {
@@ -82,7 +82,7 @@ mod tests {
         assert!(decode::<Three>(b"\x94\x01\x02\x03\x04").unwrap_err().to_string().contains("more than 3"));
     }
 
-    /// A few thousand bytes of brackets in a field that nobody reads ended the process.
+    /// Regression: a few thousand bytes of brackets in an unused field crashed the process.
     #[test]
     fn deep_nesting_is_refused() {
         #[derive(Debug, Deserialize)]

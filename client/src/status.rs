@@ -1,5 +1,5 @@
-//! What a node tells people about itself and its cluster: the shapes behind `/v1/cluster`, `status`, the status page
-//! and `/readyz`. One definition for the server that writes them and the clients that read them.
+//! The status that a node reports about itself and its cluster: the types behind `/v1/cluster`, `status`, the status
+//! page and `/readyz`. The server that writes them and the clients that read them share these definitions.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -8,10 +8,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::types::{Ballot, Namespace, NodeId, Org, ShardId, StorageId};
 
-/// What the text of a change begins with that names a shard.
+/// The prefix of the description of a change that moves a shard.
 #[doc(hidden)]
 pub const MOVE: &str = "move ";
-/// What a recovery is called where it is shown as a change. Its steps name shards.
+/// What a recovery is called if it is shown as a change. Its steps name shards.
 #[doc(hidden)]
 pub const RECOVER: &str = "recover";
 
@@ -23,7 +23,7 @@ pub enum Role {
     Voter,
     /// It has a copy, and no vote.
     Observer,
-    /// Named a voter, but its vote must not count: it has forgotten promises, or its journal failed.
+    /// Fenced: it is listed as a voter, but its vote must not count, because it has lost promises or its journal failed.
     Barred,
 }
 
@@ -50,9 +50,9 @@ pub struct NodeStatus {
     pub open_shards: Option<u64>,
     /// Accepted frames it does not yet know to be chosen, as it gossips them.
     pub pending_frames: Option<u64>,
-    /// How far its clock is ahead of ours, in microseconds, at the last message; negative where it is behind.
+    /// How far its clock is ahead of ours, in microseconds, at the last message; negative if it is behind.
     pub clock_skew_us: Option<i64>,
-    /// True where the last comparison of all rows found the same on this node and that one.
+    /// True if the last comparison of all rows found the same on this node and that one.
     pub in_step: bool,
     /// Committed frames that wait for their shard file, as it gossips them.
     pub lag_frames: Option<u64>,
@@ -69,14 +69,14 @@ pub struct DecisionCounts {
     pub timeout: u64,
 }
 
-/// How a change of voters stands.
+/// The progress of a change of voters.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChangeStatus {
     /// What was asked for.
     pub change: String,
     /// How far it is.
     pub step: String,
-    /// True where it ended without having changed anything.
+    /// True if it ended without having changed anything.
     pub failed: bool,
 }
 
@@ -87,7 +87,7 @@ pub struct OutboxFigures {
     pub entries: u64,
     /// What they take up in memory, in bytes.
     pub bytes: u64,
-    /// How long the oldest has waited, in milliseconds; absent where there is none.
+    /// How long the oldest has waited, in milliseconds; absent if there is none.
     pub oldest_ms: Option<u64>,
     /// Since the start: agreed on.
     pub drained: u64,
@@ -97,14 +97,14 @@ pub struct OutboxFigures {
     pub replaced: u64,
 }
 
-/// How the answering node reads its shards through, for what was changed in their files. Counts begin with its start.
+/// The progress of scrubbing, which reads the answering node's shards to find corrupted rows. Counts are since the node started.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ScrubStatus {
-    /// Every how many seconds each shard is; 0 for only when it is asked for.
+    /// The interval between scrubs of each shard, in seconds. 0 means only on request.
     pub every_s: u64,
-    /// Some are being read, or wait for it.
+    /// Some shards are being read, or are queued.
     pub running: bool,
-    /// How many it is or was about, this time.
+    /// How many shards the current or last run covers.
     pub shards: u64,
     /// How many of them are done.
     pub done: u64,
@@ -114,32 +114,32 @@ pub struct ScrubStatus {
     pub rows: u64,
     /// Bytes of their keys and values.
     pub bytes: u64,
-    /// Rows set right by what a majority of the replicas holds.
+    /// Rows that were repaired to match a majority of the replicas.
     pub mended: u64,
     /// Rows that differ between replicas without a majority for one value, as last found.
     pub unclear: u64,
     /// Shards whose files are damaged, as last found.
     pub damaged: u64,
-    /// Since when every shard has been read, in Unix seconds; absent where one never was, or that is not known yet.
+    /// Every shard has been scrubbed since this time, in Unix seconds. Absent if a shard never was, or if that is not known yet.
     pub last_pass: Option<i64>,
 }
 
 impl ScrubStatus {
-    /// At the start of a node that does it so often.
+    /// The initial status of a node that scrubs at this interval.
     #[must_use]
     pub fn every(every: std::time::Duration) -> Self {
         Self { every_s: every.as_secs(), ..Self::default() }
     }
 }
 
-/// A shard whose replicas are named.
+/// A shard that is pinned to named replicas.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pin {
     /// Its org.
     pub org: Org,
     /// Its namespace.
     pub namespace: Namespace,
-    /// Who replicates it before all others, sorted.
+    /// The nodes that replicate it ahead of all others, sorted.
     pub nodes: Vec<NodeId>,
 }
 
@@ -156,24 +156,24 @@ impl Pin {
 pub struct ClusterStatus {
     /// The cluster's id.
     pub cluster: String,
-    /// Who answers.
+    /// The node that answers.
     pub node: NodeId,
     /// The answering program's version.
     pub version: String,
     /// The epoch installed here.
     pub epoch: u64,
-    /// The voters of that epoch: while a change is under way, those of before and of after.
+    /// The voters of that epoch. While a change is under way, these are both the old and the new voters.
     pub voters: Vec<NodeId>,
-    /// How many of them replicate each shard, absent where all do: while a change is under way, what will hold after it.
+    /// How many voters replicate each shard, or absent if all do. While a change is under way, this is the new value.
     #[serde(default)]
     pub replication_factor: Option<u64>,
-    /// The shards whose replicas are named, as far as who asks may see them: while a change is under way, those of after.
+    /// The pinned shards that the caller may see. While a change is under way, these are the new pins.
     #[serde(default)]
     pub pins: Vec<Pin>,
     /// True while a change of voters, or of what they replicate, is under way.
     #[serde(default)]
     pub joint: bool,
-    /// How the change stands that this node drives, or drove last.
+    /// The progress of the change that this node drives, or drove last.
     #[serde(default)]
     pub change: Option<ChangeStatus>,
     /// Every member, and what this node knows of it.
@@ -184,7 +184,7 @@ pub struct ClusterStatus {
     pub decisions: DecisionCounts,
     /// Accepted frames that this node does not yet know to be chosen.
     pub pending_frames: u64,
-    /// What the answering node accepted on its own and is not yet agreed on.
+    /// The answering node's local writes that are not yet agreed on.
     #[serde(default)]
     pub outbox: OutboxFigures,
     /// How the answering node scrubs.
@@ -192,18 +192,17 @@ pub struct ClusterStatus {
     pub scrub: ScrubStatus,
     /// Why this node cannot serve quorum operations now; absent when it can.
     pub unready: Option<String>,
-    /// Which voters' votes cannot be had, though there is a quorum: the cluster serves, and can lose fewer nodes than it is made
-    /// for. Absent where all are there, and where there is no quorum.
+    /// Which voters are unavailable although there is a quorum. The cluster serves, but tolerates fewer failures than it should.
+    /// Absent if all voters are available, or if there is no quorum.
     #[serde(default)]
     pub degraded: Option<String>,
-    /// What is worth knowing of the answering node though it serves, such as clocks that were wrong; empty as a rule.
+    /// Warnings about the answering node that do not keep it from serving, such as clocks that were wrong. Usually empty.
     #[serde(default)]
     pub notes: Vec<String>,
-    /// How far the versions that the voters have come to are ahead of the answering node's clock, in milliseconds; absent where
-    /// versions can be read as times.
+    /// How far the voters' versions are ahead of the answering node's clock, in milliseconds. Absent if versions can be read as times.
     #[serde(default)]
     pub ahead_of_time_ms: Option<u64>,
-    /// Connections that did not come about because one side refused the other: an administrator must see to them.
+    /// Connections that failed because one side refused the other. These need an administrator.
     #[serde(default)]
     pub refusals: Vec<String>,
 }
@@ -220,8 +219,8 @@ impl ClusterStatus {
         self
     }
 
-    /// The status for a caller that may know of those shards alone that `shows` lets through: of a change that moves a shard,
-    /// or a recovery, whose texts name shards, nothing.
+    /// The status for a caller that may see only the shards for which `shows` holds. A change that moves a shard, or a
+    /// recovery, is left out, because its text names shards.
     #[must_use]
     pub fn showing(mut self, shows: impl Fn(&ShardId) -> bool) -> Self {
         self.pins.retain(|pin| shows(&pin.shard()));
@@ -235,7 +234,7 @@ impl ClusterStatus {
 #[serde(default)]
 #[non_exhaustive]
 pub struct Vitals {
-    /// Its admin port; absent where that is on loopback and the node's peers are on other machines.
+    /// Its admin port; absent if that is on loopback and the node's peers are on other machines.
     pub admin: Option<SocketAddr>,
     /// Seconds since it started.
     pub uptime_s: u64,
@@ -255,7 +254,7 @@ pub struct Vitals {
     pub keys: Option<u64>,
     /// Size of those files and their logs.
     pub stored_bytes: Option<u64>,
-    /// Free room on the file system of its data directory.
+    /// Free space on the file system of its data directory.
     pub disk_free_bytes: Option<u64>,
     /// Local writes that wait to be agreed on.
     pub outbox_writes: u64,
@@ -266,9 +265,9 @@ pub struct Vitals {
 #[serde(default)]
 #[non_exhaustive]
 pub struct Scaling {
-    /// How many pods it is to have; absent if it was not read.
+    /// How many pods the set should have. Absent if that has not been read.
     pub replicas: Option<u64>,
-    /// How the voters differ from those pods, or why it cannot be read.
+    /// How the voters differ from those pods, or why the set cannot be read.
     pub mismatch: Option<String>,
 }
 
@@ -279,13 +278,13 @@ pub struct ClusterReport {
     /// The cluster and its nodes.
     #[serde(flatten)]
     pub status: ClusterStatus,
-    /// The version of the program on each node that tells it. Nodes of the first release do not.
+    /// The program version of each node that publishes it. Nodes of the first release do not.
     #[serde(default)]
     pub versions: BTreeMap<NodeId, String>,
-    /// The oldest version of the peers' protocol that a member may speak. Absent where the answering node is older than levels.
+    /// The oldest version of the peers' protocol that a member may speak. Absent if the answering node predates protocol levels.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub protocol_level: Option<u16>,
-    /// Of each node that tells them. Those of a node that is away are its last.
+    /// The resource usage of each node that publishes it. For an unreachable node, these are its last values.
     #[serde(default)]
     pub vitals: BTreeMap<NodeId, Vitals>,
     /// Absent unless the answering node follows a `StatefulSet`.
@@ -317,10 +316,10 @@ pub struct ShardStatus {
     /// Deletions that are still remembered.
     #[serde(default)]
     pub tombstones: u64,
-    /// When this node last read it through and compared it, values included, in Unix seconds; absent where it never did.
+    /// When this node last scrubbed the shard, comparing values too, in Unix seconds. Absent if it never did.
     #[serde(default)]
     pub scrubbed: Option<i64>,
-    /// Who votes on its keys, sorted: while a change is under way, those of before and of after.
+    /// The nodes that vote on its keys, sorted. While a change is under way, these are both the old and the new replicas.
     #[serde(default)]
     pub replicas: Vec<NodeId>,
     /// The replicas that held the same rows as this node when all were last compared.

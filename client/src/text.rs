@@ -1,14 +1,15 @@
-//! Text as editors and shells save it, and what pasting leaves in it. Pure.
+//! Reads text files as editors and shells save them, and detects stray characters that copy and paste leaves behind. Pure.
 //!
-//! An encoding is read where the first bytes tell it. What is none of a format's syntax is not guessed at: it is named in the error.
+//! The encoding is detected from the first bytes. Characters that are not part of a format's syntax are not guessed at: the error
+//! names them.
 
 use std::borrow::Cow;
 
-/// What stands around a quoted text.
+/// Pairs of opening and closing quotation marks.
 const QUOTES: [(char, char); 7] =
     [('"', '"'), ('\'', '\''), ('`', '`'), ('“', '”'), ('‘', '’'), ('„', '“'), ('«', '»')];
 
-/// Why bytes are no text.
+/// Why bytes cannot be decoded as text.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
     #[error("line {0} is not UTF-8, but perhaps Latin-1 or Windows-1252: save it as UTF-8")]
@@ -19,7 +20,7 @@ pub enum Error {
     Utf32,
 }
 
-/// Reads UTF-8, or UTF-16 as Windows PowerShell writes it, without its byte order mark. UTF-16 that has none begins with ASCII.
+/// Decodes UTF-8, or UTF-16 as Windows PowerShell writes it, and drops the byte order mark. UTF-16 without a mark must begin with ASCII.
 pub fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, Error> {
     match bytes {
         [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] => Err(Error::Utf32),
@@ -36,7 +37,7 @@ fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<Cow<'static, str>, Er
     char::decode_utf16(pairs.iter().copied().map(unit)).collect::<Result<_, _>>().map_err(|_| Error::NotUtf16)
 }
 
-/// As [`decode`], for a format of lines: where they all end in CR alone, they end in LF.
+/// Like [`decode`], for a line-based format. If all lines end in CR alone, these are converted to LF.
 pub fn decode_lines(bytes: &[u8]) -> Result<Cow<'_, str>, Error> {
     let text = decode(bytes)?;
     let inner = text.trim_end_matches('\n');
@@ -48,12 +49,12 @@ pub fn line_at(bytes: &[u8], offset: usize) -> usize {
     bytes.iter().take(offset).filter(|byte| **byte == b'\n').count() + 1
 }
 
-/// What stands between the quotes, where `text` is in quotes of any kind.
+/// The text between the quotes, if `text` is in quotes of any kind.
 pub fn unquoted(text: &str) -> Option<&str> {
     QUOTES.iter().find_map(|(open, close)| text.strip_prefix(*open)?.strip_suffix(*close))
 }
 
-/// Something that came along from a web page, a chat or a word processor, and that a parser does not name.
+/// A character or marker that was pasted from a web page, a chat or a word processor, and that a parser's error would not name.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Stray {
     #[error("a Markdown fence (```): remove that line")]
@@ -76,7 +77,7 @@ impl Stray {
         if line.trim_start().starts_with("```") { Some(Self::Fence) } else { line.chars().find_map(Self::of) }
     }
 
-    /// The first in a line of JSON or TOML, outside its strings and its comment: in those any character may be meant.
+    /// The first in a line of JSON or TOML, outside its strings and its comment, where any character may be intended.
     pub fn in_syntax(line: &str) -> Option<Self> {
         if line.trim_start().starts_with("```") {
             return Some(Self::Fence);
@@ -116,7 +117,7 @@ impl Stray {
     }
 }
 
-/// What to add to a parser's complaint about line `number` of `text`: nothing where no [`Stray`] is in it.
+/// A hint to add to a parser's error about line `number` of `text`. Empty if the line has no [`Stray`].
 pub fn hint(text: &str, number: usize) -> String {
     let stray = text.lines().nth(number.saturating_sub(1)).and_then(Stray::in_syntax);
     stray.map_or_else(String::new, |stray| format!("; that line has {stray}"))

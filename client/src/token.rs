@@ -1,9 +1,9 @@
-//! Tokens: what a client shows to be let in, and the files that both sides keep them in.
+//! Tokens, with which a client authenticates, and the files in which clients and nodes keep them.
 //!
-//! A file has one token per line; blank lines and those that begin with `#` count for nothing. A node takes every token of
-//! a file, so that one can be replaced without a moment in which neither is good; a client shows the first.
+//! A file has one token per line. Blank lines and lines that begin with `#` are ignored. A node accepts every token of a
+//! file, so that a token can be rotated without downtime. A client sends the first.
 //!
-//! What was copied along with a token is no part of it: quotes, `Bearer` or `token=` before it, a comment behind it.
+//! Text that was copied along with a token is stripped: quotes, `Bearer` or `token=` before it, and a comment after it.
 
 use std::fmt;
 use std::fs::File;
@@ -24,7 +24,7 @@ pub const TOKEN_BYTES_MAX: usize = 1024;
 pub const FILE_TOKENS_MAX: usize = 64;
 /// The largest file of tokens, in bytes.
 pub const FILE_BYTES_MAX: u64 = 128 * 1024;
-/// What others than owner and group may not be able to do with a file of tokens: read it, or write it.
+/// The permission bits that a file of tokens must not have: read and write for others than owner and group.
 const OPEN_TO_OTHERS: u32 = 0o006;
 
 /// A token, of which nothing is ever printed.
@@ -39,7 +39,7 @@ impl Token {
         (fits && text.bytes().all(|byte| byte.is_ascii_graphic())).then(|| Self(text.to_owned()))
     }
 
-    /// The text to show to a node.
+    /// The text to send to a node.
     #[must_use]
     pub fn reveal(&self) -> &str {
         &self.0
@@ -52,12 +52,12 @@ impl fmt::Debug for Token {
     }
 }
 
-/// What is kept of a token to know it again: its SHA-256.
+/// The SHA-256 of a token, which is all that is kept to recognise it.
 #[derive(Clone, Copy)]
 pub struct TokenDigest([u8; SHA256_OUTPUT_LEN]);
 
 impl TokenDigest {
-    /// Of whatever was shown as a token.
+    /// The digest of whatever a client sent as a token.
     #[must_use]
     pub fn of(shown: &[u8]) -> Self {
         let mut bytes = [0; SHA256_OUTPUT_LEN];
@@ -65,7 +65,7 @@ impl TokenDigest {
         Self(bytes)
     }
 
-    /// Whether it is one of `known`; how long that takes says nothing of which, or how nearly.
+    /// Whether it is one of `known`. Takes constant time, whichever digest matches and however nearly.
     #[must_use]
     pub fn is_among(&self, known: &[Self]) -> bool {
         known.iter().fold(Choice::from(0), |found, known| found | self.0.ct_eq(&known.0)).into()
@@ -89,7 +89,7 @@ impl fmt::Debug for TokenDigest {
 /// Why a file of tokens cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The system would not show it.
+    /// The file cannot be read.
     #[error("cannot read the tokens in {path}: {source}")]
     Unreadable {
         /// The file.
@@ -107,7 +107,7 @@ pub enum Error {
         /// Its permissions.
         mode: u32,
     },
-    /// It holds something else than tokens. What it holds is not shown.
+    /// The file holds something other than tokens. The message does not show its content.
     #[error(
         "{path}: {what}; want one token per line, of {TOKEN_BYTES_MIN} to {TOKEN_BYTES_MAX} visible ASCII characters, as from `openssl rand -hex 32`"
     )]
@@ -124,13 +124,13 @@ pub fn read_file(path: &Path) -> Result<Vec<Token>, Error> {
     Ok(read_lines(path, FILE_TOKENS_MAX)?.into_iter().map(|line| line.token).collect())
 }
 
-/// As many as the file has room for: the keys of backups add up over the years.
+/// Reads a file of keys, with no limit on their number but the file's size: the keys of backups add up over the years.
 #[doc(hidden)]
 pub fn read_keys(path: &Path) -> Result<Vec<Token>, Error> {
     Ok(read_lines(path, usize::MAX)?.into_iter().map(|line| line.token).collect())
 }
 
-/// All that a node takes by this file.
+/// The digests of all tokens that a node accepts by this file.
 #[doc(hidden)]
 pub fn read_digests(path: &Path) -> Result<Vec<TokenDigest>, Error> {
     let spellings =
@@ -142,14 +142,14 @@ pub fn read_digests(path: &Path) -> Result<Vec<TokenDigest>, Error> {
 #[derive(Debug)]
 struct TokenLine {
     token: Token,
-    /// All of the line, where that could be a token too: a client that sends `$(cat FILE)` shows this.
+    /// The whole line, if that could be a token too: a client that uses `$(cat FILE)` sends this.
     verbatim: Option<Token>,
 }
 
 fn read_lines(path: &Path, tokens_max: usize) -> Result<Vec<TokenLine>, Error> {
     let unreadable = |source| Error::Unreadable { path: path.to_owned(), source };
     let file = File::open(path).map_err(unreadable)?;
-    // Of what was opened, not of what the name may lead to by now.
+    // Check the file that was opened, not whatever the path leads to by now.
     let mode = file.metadata().map_err(unreadable)?.mode() & 0o777;
     if mode & OPEN_TO_OTHERS != 0 {
         return Err(Error::OpenToOthers { path: path.to_owned(), mode });
@@ -179,7 +179,7 @@ fn parse_file(bytes: &[u8], tokens_max: usize) -> Result<Vec<TokenLine>, String>
     }
 }
 
-/// An error says what the line has, and nothing of a secret.
+/// An error describes what is wrong with the line, without revealing a secret.
 fn parse_line(line: &str) -> Result<TokenLine, String> {
     let bare = bare(line);
     let mut parts = bare.split([',', ';', ' ', '\t']).filter(|part| !part.is_empty());
@@ -218,8 +218,8 @@ fn is_label(name: &str) -> bool {
         && ["token", "tokens", "authorization"].iter().any(|end| name.ends_with(end))
 }
 
-/// The token within the punctuation of a list, where it is of the letters of hex or base64 (`b64token` of RFC 6750). In a
-/// password of all letters a comma or a bracket is one more of them.
+/// The token without the punctuation of a list around it, if it has only hex or base64 characters (`b64token` of RFC
+/// 6750). In a password of arbitrary characters, a comma or a bracket may be part of the password.
 fn generated(text: &str) -> Option<&str> {
     let inner = text.trim_matches(['"', '\'', ',', ';', '[', ']', '<', '>']);
     let is_plain = inner.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._~+/=".contains(&byte));

@@ -1,4 +1,4 @@
-//! What a backup is made of: the shards there are, and a copy of each as a stream of bytes.
+//! The client's side of a backup: the list of shards, and a copy of each shard as a stream of bytes.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -14,8 +14,8 @@ use super::wire::{self, Body, Sender};
 use super::{Error, Problem};
 use crate::types::{Flaw, Namespace, Org, ShardId};
 
-/// How long a node may take before the first byte of a copy: it waits for its turn, compares the shard with other
-/// nodes' and copies it on its own disk.
+/// How long a node may take before the first byte of a copy. It waits for a free slot, compares the shard with other
+/// nodes, and copies it on its own disk.
 pub const COPY_BEGINS_WITHIN: Duration = Duration::from_secs(15 * 60);
 /// How long the next bytes of a copy may take.
 const PIECE_WITHIN: Duration = Duration::from_secs(60);
@@ -23,7 +23,7 @@ const PIECE_WITHIN: Duration = Duration::from_secs(60);
 /// The latest format of shard files that this client asks for.
 pub(super) const FILE_FORMAT: u32 = 4;
 
-/// What there is to back up.
+/// The shards to back up, as one node lists them.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub struct Copyable {
     /// The cluster's id.
@@ -47,7 +47,7 @@ fn named<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<ShardId>, D::
     Ok(named.into_iter().map(|Named { org, namespace }| ShardId { org, namespace }).collect())
 }
 
-/// A copy of a shard on its way: an SQLite database. Dropping it ends it.
+/// A download of a copy of a shard, which is an SQLite database. Dropping this cancels the download.
 #[derive(Debug)]
 pub struct Copy {
     socket: PathBuf,
@@ -58,7 +58,7 @@ pub struct Copy {
     _sender: Sender,
 }
 
-/// Asks for a copy; none where there is no such shard.
+/// Requests a copy. Returns `None` if there is no such shard.
 pub(super) async fn start(socket: &Path, request: Request<Body>) -> Result<Option<Copy>, Error> {
     let begun = wire::open(socket, "backup", request, |error| broken(socket, &error));
     let begun = tokio::time::timeout(COPY_BEGINS_WITHIN, begun).await;
@@ -72,7 +72,7 @@ pub(super) async fn start(socket: &Path, request: Request<Body>) -> Result<Optio
     Ok(Some(Copy { socket: socket.to_owned(), body: response.into_body(), bytes, received: 0, flaw, _sender: sender }))
 }
 
-/// An older node knows no copies at all, which is another matter.
+/// Whether the shard is missing. An older node that has no route for copies also answers 404, but with another text.
 fn is_no_shard(problem: &Problem) -> bool {
     problem.status == 404 && problem.detail.starts_with("there is no shard")
 }
@@ -88,7 +88,7 @@ impl Copy {
         self.bytes
     }
 
-    /// What is wrong with one that was [salvaged](super::Client::salvage).
+    /// What is wrong with the copy, if it was [salvaged](super::Client::salvage).
     #[must_use]
     pub fn flaw(&self) -> Option<Flaw> {
         self.flaw

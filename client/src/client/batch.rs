@@ -22,15 +22,15 @@ pub(super) const MSGPACK: HeaderValue = HeaderValue::from_static("application/ms
 pub enum BatchOp {
     /// Reads.
     Get(String),
-    /// Writes, where the key is as expected.
+    /// Writes, if the key is as expected.
     Put {
         /// The key.
         key: String,
         /// What to write.
         value: Bytes,
-        /// What has to be there; anything where this is none.
+        /// The condition on the key. `None` writes unconditionally.
         expect: Option<Expect>,
-        /// After how long it expires; never where this is none.
+        /// The time to live. `None` means that the value never expires.
         ttl: Option<Duration>,
     },
     /// Deletes, whether there is a value or not.
@@ -40,11 +40,11 @@ pub enum BatchOp {
 /// What became of one operation that was carried out.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct BatchDone {
-    /// What a get found; none where the key has no value, and for writes.
+    /// The value that a get found. `None` if the key has no value, and for writes.
     pub value: Option<Bytes>,
     /// The version of what was read or written.
     pub upd: Option<Ballot>,
-    /// When the value expires that a get found; never where there is none.
+    /// When the value that a get found expires. `None` if it never does.
     pub expires: Option<Expiry>,
 }
 
@@ -96,7 +96,7 @@ struct Results {
     results: Vec<Single>,
 }
 
-/// What a node says of one operation.
+/// A node's result for one operation.
 #[derive(Deserialize)]
 pub(super) struct Single {
     status: u16,

@@ -11,7 +11,7 @@ use crate::types::InvalidInput;
 /// Why an operation has no result.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// Nobody listens at the socket. Nothing was sent.
+    /// Nothing listens at the socket. Nothing was sent.
     #[error("no node answers at the socket {}: {reason}", socket.display())]
     NotReachable {
         /// The path that was tried.
@@ -22,8 +22,7 @@ pub enum Error {
     /// The node answered with an error.
     #[error("{0}")]
     Problem(Problem),
-    /// The request left, but no whole answer came: a write may or may not have happened. A retry is safe for `put` and
-    /// `del`.
+    /// The request was sent, but no complete answer came: a write may or may not have happened. A retry is safe for `put` and `del`.
     #[error("{tried} over the socket {}: {reason}; whether it happened is unknown", socket.display())]
     Broken {
         /// The path.
@@ -33,7 +32,7 @@ pub enum Error {
         /// What happened.
         reason: String,
     },
-    /// A watch's connection ended. Whatever happens from then on is told to who goes on with the watch's last id.
+    /// A watch's connection ended. A watch that resumes from its last id gets all later changes.
     #[error("the watch over the socket {} ended: {reason}", socket.display())]
     WatchEnded {
         /// The path.
@@ -62,7 +61,7 @@ impl Error {
         Self::MalformedRequest { path: path.to_owned(), reason: why.to_string() }
     }
 
-    /// True where the node or its quorum was out of reach: worth another try elsewhere or later.
+    /// Whether the node or its quorum was unreachable, so that it is worth retrying elsewhere or later.
     #[must_use]
     pub fn is_unavailable(&self) -> bool {
         match self {
@@ -75,7 +74,7 @@ impl Error {
         }
     }
 
-    /// True where the request itself is at fault, so that it will fail wherever it is sent.
+    /// Whether the request itself is at fault, so that it will fail wherever it is sent.
     #[must_use]
     pub fn is_bad_request(&self) -> bool {
         match self {
@@ -92,7 +91,7 @@ impl Error {
 /// A node's error, as RFC 9457 lays it out.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub struct Problem {
-    /// Stable name of this kind of problem, to be compared with.
+    /// The stable name of this kind of problem, for programs to match on.
     #[serde(rename = "type", default)]
     pub kind: String,
     /// The same for every occurrence of the kind.
@@ -104,7 +103,7 @@ pub struct Problem {
     /// What happened this time.
     #[serde(default)]
     pub detail: String,
-    /// Whether a write may have happened nevertheless; absent where the answer did not come from a node.
+    /// Whether a write may have happened nevertheless; absent if the answer did not come from a node.
     #[serde(default)]
     pub written: Option<Written>,
 }

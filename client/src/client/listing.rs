@@ -24,12 +24,12 @@ pub(super) const LINE_BYTES_MAX: usize = VALUE_BYTES_LIMIT / 3 * 4 + 6 * KEY_BYT
 pub struct Item {
     /// The key inside its shard.
     pub key: String,
-    /// Its value; absent where only keys were asked for, and of a large collection (see [`Shape::length`]).
+    /// Its value. Absent if only keys were asked for, and for a large collection (see [`Shape::length`]).
     #[serde(default, deserialize_with = "base64_bytes")]
     pub value: Option<Bytes>,
     /// Its version.
     pub upd: Ballot,
-    /// When its value expires; never where there is none, and unknown where only keys were asked for.
+    /// When its value expires. `None` if it never does, or if only keys were asked for.
     #[serde(default)]
     pub expires: Option<Expiry>,
 }
@@ -58,7 +58,7 @@ fn base64_bytes<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Byt
     Ok(bytes.map(Bytes::from))
 }
 
-/// A listing on its way. Dropping it ends the stream.
+/// A streaming listing in progress. Dropping it ends the stream.
 #[derive(Debug)]
 pub struct Listing {
     socket: PathBuf,
@@ -83,7 +83,7 @@ impl Listing {
         Ok(self.next_typed().await?.map(|(_, item)| item))
     }
 
-    /// [`Listing::next`] with the type of the value. Where only keys were asked for, all count as strings.
+    /// [`Listing::next`] with the type of the value. If only keys were asked for, all count as strings.
     pub async fn next_typed(&mut self) -> Result<Option<(Kind, Item)>, Error> {
         Ok(self.next_shaped().await?.map(|(shape, item)| (shape.kind, item)))
     }
@@ -137,7 +137,7 @@ impl Lines {
     }
 }
 
-/// An item, or the problem that cut the stream short after its head had already promised success.
+/// Parses an item, or the error that cut the stream short after its HTTP status had already reported success.
 fn parse_line(line: &[u8]) -> Result<(Shape, Item), Error> {
     #[derive(Deserialize)]
     #[serde(untagged)]

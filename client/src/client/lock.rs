@@ -1,4 +1,4 @@
-//! Locks that expire: held by a guard that renews them, and watched by clients that follow their holders.
+//! Locks that expire. A guard holds a lock and renews it, and other clients can watch which client holds it.
 
 use std::time::Duration;
 
@@ -16,18 +16,18 @@ use crate::types::Ballot;
 const PREFIX: &str = "lock/";
 /// The longest time that a node is asked to wait for a lock at once.
 const WAIT_AT_ONCE: Duration = Duration::from_secs(30);
-/// The pause before another try where the node or its quorum is out of reach.
+/// The pause before a retry if the node or its quorum is unreachable.
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// How long the answer to a request is still waited for whose caller has given up. It may bring a lock to release.
+/// How long to keep waiting for an answer after the caller has given up. The answer may grant a lock that has to be released.
 const LINGER: Duration = Duration::from_millis(500);
 const LOCK_LOST: &str = "urn:outrigger:problem:lock-lost";
 
 /// A lock that this process holds. It is renewed in the background, and released when this is dropped.
 ///
-/// A process that stands still for long loses its lock and does not notice: look at [`Lock::is_held`] before what must not be done
-/// twice, or send [`Lock::token`] along, so that the receiver can refuse a token that is lower than one it has seen. Only the
-/// token helps where the whole machine is suspended: its clock stands still as well.
+/// A process that is paused for long loses its lock without noticing. Check [`Lock::is_held`] before anything that must not be
+/// done twice, or send [`Lock::token`] along as a fencing token, so that the receiver can refuse a token lower than one it has
+/// seen. Only the token helps if the whole machine is suspended, because its clock stops as well.
 #[derive(Debug)]
 pub struct Lock {
     held: watch::Receiver<Held>,
@@ -48,7 +48,7 @@ impl Lock {
         self.held.borrow().token
     }
 
-    /// How long nobody else can have the lock, unless it is renewed before that; nothing once it is lost.
+    /// For how long no other client can get the lock, even without a renewal. Zero once the lock is lost.
     #[must_use]
     pub fn time_left(&self) -> Duration {
         left(self.held.borrow().until)
@@ -65,7 +65,7 @@ impl Lock {
         self.lost_in(Duration::ZERO).await;
     }
 
-    /// The same so much earlier, for who needs time to stop.
+    /// The same, but returns this much earlier, for a caller that needs time to stop.
     pub async fn lost_in(&mut self, early: Duration) {
         while self.time_left() > early {
             let left = self.time_left() - early;
@@ -74,14 +74,14 @@ impl Lock {
         }
     }
 
-    /// Lets others have the lock. [`Lock`] does the same when it is dropped, and tells nobody how it went.
+    /// Releases the lock. Dropping a [`Lock`] does the same, but does not report the result.
     ///
-    /// Where the lock was lost before, the error says so by [`Error::is_lock_lost`]: another may have worked at the same time.
+    /// If the lock was lost before, the error says so by [`Error::is_lock_lost`]: another client may have held it at the same time.
     pub async fn release(mut self) -> Result<(), Error> {
         let (done, answer) = oneshot::channel();
         let was_held = self.is_held();
         if let Some(release) = self.release.take() {
-            // Where the renewals have ended, `done` is dropped.
+            // If the renewals have ended, `done` is dropped.
             let _ = release.send(done);
         }
         answer.await.ok().filter(|_| was_held).unwrap_or_else(|| Err(lost()))
@@ -89,14 +89,14 @@ impl Lock {
 }
 
 impl Error {
-    /// True where [`Lock::release`] found that the lock had been lost.
+    /// True if [`Lock::release`] found that the lock had been lost.
     #[must_use]
     pub fn is_lock_lost(&self) -> bool {
         matches!(self, Self::Problem(problem) if problem.kind == LOCK_LOST)
     }
 }
 
-/// What the node says of a lock that it finds lost.
+/// The error that a node returns for a lost lock.
 fn lost() -> Error {
     Error::Problem(Problem {
         kind: LOCK_LOST.to_owned(),
@@ -107,7 +107,7 @@ fn lost() -> Error {
     })
 }
 
-/// Who holds a lock.
+/// The holder of a lock.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Holder {
     /// What it calls itself.
@@ -116,7 +116,7 @@ pub struct Holder {
     pub token: Ballot,
 }
 
-/// Tells who holds a lock: who leads, where that is what the lock is for.
+/// Follows the holder of a lock. If the lock is used for leader election, that is the leader.
 #[derive(Debug)]
 pub struct Holders {
     key: String,
@@ -127,8 +127,8 @@ pub struct Holders {
 }
 
 impl Holders {
-    /// The lock's holder, if any: at first at once, then whenever it changes. After an error the next call connects
-    /// again.
+    /// The lock's holder, if any. The first call returns at once, and later calls wait for a change. After an error the
+    /// next call reconnects.
     pub async fn next(&mut self) -> Result<Option<Holder>, Error> {
         loop {
             if std::mem::take(&mut self.is_over) {
@@ -168,8 +168,9 @@ impl Taken {
 }
 
 impl Client {
-    /// Takes the lock `name` as soon as it is free, and keeps it until the guard is dropped; none where another has it for longer than
-    /// `wait`. `holder` is what others are told who ask who has it. Where this process dies, the lock is free again after `ttl`.
+    /// Takes the lock `name` as soon as it is free, and keeps it until the guard is dropped. Returns `None` if another client holds it
+    /// for longer than `wait`. `holder` is the name that other clients see as the lock's holder. If this process dies, the lock is
+    /// free again after `ttl`.
     ///
     /// It waits on a connection of its own. The future may be dropped: a lock that is granted just then is released.
     ///
@@ -192,7 +193,7 @@ impl Client {
         loop {
             let left = wait.saturating_sub(began.elapsed());
             match self.take_apart(&path, holder, ttl, left.min(WAIT_AT_ONCE)).await {
-                // It may have run out while this process stood still.
+                // The lock may have expired while this process was paused.
                 Ok(Some(lock)) if lock.is_held() || left.is_zero() => return Ok(Some(lock)),
                 Ok(None) if left.is_zero() => return Ok(None),
                 Ok(_) => {}
@@ -202,14 +203,14 @@ impl Client {
         }
     }
 
-    /// Tells who holds the lock `name`, now and whenever that changes.
+    /// Reports the holder of the lock `name`, now and whenever it changes.
     pub async fn holders(&self, name: &str) -> Result<Holders, Error> {
         let key = format!("{PREFIX}{name}");
         let watch = self.watch(&key, None).await?;
         Ok(Holders { key, watch, rows: Mirror::default(), is_over: false, told: None })
     }
 
-    /// Takes the lock on a task that outlives the caller a little. A guard that finds no caller is dropped, and so released.
+    /// Takes the lock on a task that briefly outlives the caller. If the caller is gone, the guard is dropped, which releases the lock.
     async fn take_apart(&self, path: &str, holder: &str, ttl: Duration, wait: Duration) -> Result<Option<Lock>, Error> {
         let take = self.options.clone().build().take(path.to_owned(), holder.to_owned(), ttl, wait);
         let (mut caller, taken) = oneshot::channel();
@@ -228,7 +229,7 @@ impl Client {
         taken.await.unwrap_or(Err(Error::Broken { socket, tried: "lock", reason }))
     }
 
-    /// None where another has it still.
+    /// Returns `None` if another client still holds the lock.
     async fn take(self, path: String, holder: String, ttl: Duration, wait: Duration) -> Result<Option<Lock>, Error> {
         let (request, asked) = (format!("{path}?ttl={}&wait={}", parameter(ttl), parameter(wait)), now());
         let answer = self.ask(Method::POST, &request, wait + ANSWER_WITHIN, holder.into()).await?;
@@ -249,7 +250,7 @@ impl Client {
         let (release, mut released) = oneshot::channel::<oneshot::Sender<Result<(), Error>>>();
         tokio::spawn(async move {
             let mut pause = renew_after(first.until);
-            // A renewal under way is not given up: its answer has the token that the release needs.
+            // A renewal in flight is not cancelled: its answer has the token that the release needs.
             let told = loop {
                 tokio::select! {
                     biased;
@@ -272,7 +273,7 @@ impl Client {
         Lock { held: state, release: Some(release) }
     }
 
-    /// Renews the lock once; returns when to do it again, or none where it is lost.
+    /// Renews the lock once. Returns the time until the next renewal, or `None` if the lock is lost.
     async fn renew(&self, path: &str, ttl: Duration, held: &watch::Sender<Held>) -> Option<Duration> {
         let (Held { token, until }, asked) = (*held.borrow(), now());
         let left = left(until);
@@ -293,7 +294,7 @@ impl Client {
     }
 }
 
-/// In a third of the time that is left: two renewals may fail.
+/// A third of the remaining time, so that two renewals may fail.
 fn renew_after(until: Instant) -> Duration {
     left(until) / 3
 }

@@ -39,11 +39,11 @@ pub use upload::Upload;
 pub use watch::{Change, Mirror, WATCH_SILENCE_MAX, Watch};
 use wire::{Answer, Body, Sender};
 
-/// How long to wait for an answer where the client was given no timeout: longer than any node may look for a quorum.
+/// How long to wait for an answer if the client has no timeout. This is longer than any node may wait for a quorum.
 pub const ANSWER_WITHIN: Duration = Duration::from_secs(65);
 /// How much longer than the timeout that the node was given its answer may take to arrive.
 pub const ANSWER_SLACK: Duration = Duration::from_secs(5);
-/// How long [`Client::clear`] waits where nothing else is set: a shard may have many millions of keys.
+/// How long [`Client::clear`] waits if nothing else is set: a shard may have many millions of keys.
 pub const CLEARED_WITHIN: Duration = Duration::from_secs(60 * 60);
 /// How long a recovery may take: it reads all files, and copies rows between the nodes that are left.
 const RECOVERED_WITHIN: Duration = Duration::from_secs(24 * 60 * 60);
@@ -55,7 +55,7 @@ pub const PAGE_ITEMS_MAX: usize = 10_000;
 /// Everything but RFC 3986's unreserved characters; `/` too, so that no key looks like a path with dots in it.
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 
-/// Who has to agree.
+/// Which nodes take part in a read or a write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Consistency {
     /// This node alone.
@@ -75,7 +75,7 @@ impl Consistency {
     }
 }
 
-/// What a conditional write wants to find.
+/// The condition of a conditional write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Expect {
     /// No value.
@@ -89,7 +89,7 @@ pub enum Expect {
 pub enum Cas {
     /// The condition held; the new version.
     Written(Ballot),
-    /// It did not, and nothing was written; the version there now, none where the key has no value.
+    /// The condition failed, and nothing was written. Carries the current version, or `None` if the key has no value.
     Mismatch(Option<Ballot>),
 }
 
@@ -100,7 +100,7 @@ pub struct Versioned {
     pub value: Bytes,
     /// The ballot of the round that first wrote it.
     pub upd: Ballot,
-    /// When it expires; never where there is none.
+    /// When it expires. `None` if it never does.
     pub expires: Option<Expiry>,
 }
 
@@ -109,7 +109,7 @@ pub struct Versioned {
 pub enum Health {
     /// It can.
     Ready,
-    /// It can, and some voters are missing: which.
+    /// It can, but some voters are missing. The text names them.
     Degraded(String),
     /// It cannot, and why.
     Unready(String),
@@ -127,7 +127,7 @@ pub struct Builder {
 }
 
 impl Builder {
-    /// What to show to a node whose rules ask for a token. [`token::read_file`](crate::token::read_file) reads one from a file.
+    /// The token to send to a node whose rules ask for one. [`token::read_file`](crate::token::read_file) reads one from a file.
     #[must_use]
     pub fn token(mut self, token: Token) -> Self {
         self.token = Some(token);
@@ -140,15 +140,15 @@ impl Builder {
         Ok(self)
     }
 
-    /// Who has to agree, to reads and writes. By default reads are local, writes want a quorum. Local writes need the node
-    /// alone and are handed on once it has a quorum, where the last writer by clock wins; [`Client::cas`] has none of them.
+    /// The consistency of reads and writes. By default reads are local and writes need a quorum. A local write needs only the node, which
+    /// proposes it once it has a quorum; the last writer by clock then wins. [`Client::cas`] is never local.
     #[must_use]
     pub fn consistency(mut self, consistency: Consistency) -> Self {
         self.consistency = Some(consistency);
         self
     }
 
-    /// How long the node may look for a quorum. By default what the node is configured to.
+    /// How long the node may wait for a quorum. The default is the node's own setting.
     #[must_use]
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = Some(timeout);
@@ -156,14 +156,14 @@ impl Builder {
     }
 
     /// How long to wait for an answer. By default [`ANSWER_SLACK`] longer than the timeout that was set, and
-    /// [`ANSWER_WITHIN`] where none was.
+    /// [`ANSWER_WITHIN`] if none was.
     #[must_use]
     pub fn answer_within(mut self, within: Duration) -> Self {
         self.answer_within = Some(within);
         self
     }
 
-    /// A request that shows the token.
+    /// Begins a request that carries the token.
     fn begin(&self, method: Method, uri: &str) -> request::Builder {
         let mut request = Request::builder().method(method).uri(uri);
         if let Some(token) = &self.token {
@@ -203,17 +203,17 @@ impl Client {
         Builder { socket: socket.into(), shard, consistency: None, timeout: None, answer_within: None, token: None }
     }
 
-    /// Writes; returns the new version once a majority has it on disk, or this node where the client's writes are local.
+    /// Writes a value. Returns its version once a majority has it on disk, or once this node has if the client's writes are local.
     pub async fn put(&self, key: &str, value: impl Into<Bytes>) -> Result<Ballot, Error> {
         self.write("put", key, ValueType::String, value.into(), None, None).await?.success()?.required_etag()
     }
 
-    /// The same of a value that expires once `ttl` has passed.
+    /// The same, for a value that expires once `ttl` has passed.
     pub async fn put_for(&self, key: &str, value: impl Into<Bytes>, ttl: Duration) -> Result<Ballot, Error> {
         self.write("put", key, ValueType::String, value.into(), None, Some(ttl)).await?.success()?.required_etag()
     }
 
-    /// Reads; `None` where the key has no value. The value of a hash, list, set, sorted set or stream is its JSON.
+    /// Reads; `None` if the key has no value. The value of a hash, list, set, sorted set or stream is its JSON.
     pub async fn get(&self, key: &str) -> Result<Option<Versioned>, Error> {
         Ok(self.get_typed(key).await?.map(|(_, found)| found))
     }
@@ -223,7 +223,7 @@ impl Client {
         Ok(self.get_any(key).await?.map(|(kind, found)| (kind.kind(), found)))
     }
 
-    /// [`Client::get_typed`] that tells a stream from a list.
+    /// [`Client::get_typed`] that distinguishes a stream from a list.
     #[doc(hidden)]
     pub async fn get_any(&self, key: &str) -> Result<Option<(ValueType, Versioned)>, Error> {
         let request = self.request(Method::GET, &self.key_path(key)?, Bytes::new(), None)?;
@@ -244,7 +244,7 @@ impl Client {
         self.send("del", request).await?.success().map(drop)
     }
 
-    /// Deletes a value of exactly this version. False where the key has another or none.
+    /// Deletes a value of exactly this version. False if the key has another or none.
     pub async fn del_if(&self, key: &str, upd: Ballot) -> Result<bool, Error> {
         let request = self.request(Method::DELETE, &self.key_path(key)?, Bytes::new(), Some(Expect::Upd(upd)))?;
         let answer = self.send("del", request).await?;
@@ -256,7 +256,7 @@ impl Client {
         cas_of(&self.write("cas", key, ValueType::String, value.into(), Some(expect), None).await?)
     }
 
-    /// The same of a value that expires once `ttl` has passed.
+    /// The same, for a value that expires once `ttl` has passed.
     pub async fn cas_for(
         &self,
         key: &str,
@@ -302,14 +302,14 @@ impl Client {
         ttl: Option<Duration>,
     ) -> Result<Answer, Error> {
         let ttl = ttl.map_or_else(String::new, |ttl| format!("&ttl={}ns", ttl.as_nanos()));
-        // In the query: a node before collections refuses that, and would pass over a header.
+        // The type goes in the query: a node without collections refuses that, but would ignore a header.
         let kind = if kind.is_string() { String::new() } else { format!("&type={kind}") };
         let path = self.key_path(key)? + &ttl + &kind;
         self.send(tried, self.request(Method::PUT, &path, value, expect)?).await
     }
 
     /// One page of a listing, in key order: keys that start with `prefix` and come after `after`, at most `limit`
-    /// (1 to [`PAGE_ITEMS_MAX`]); without values where `keys_only`. Each page is a snapshot of its own.
+    /// (1 to [`PAGE_ITEMS_MAX`]); without values if `keys_only`. Each page is a snapshot of its own.
     pub async fn page(&self, prefix: &str, after: Option<&str>, limit: usize, keys_only: bool) -> Result<Page, Error> {
         let mut path = self.list_path(prefix, keys_only);
         path.push_str(&format!("&limit={}", limit.clamp(1, PAGE_ITEMS_MAX)));
@@ -327,15 +327,15 @@ impl Client {
         listing::start(&self.options.socket, request, self.answer_within()).await
     }
 
-    /// Carries out up to [`BATCH_OPS_MAX`] operations in one round trip; one result for each, in their order. Not
-    /// atomic. Those on the same key take effect in their order, others at the same time.
+    /// Carries out up to [`BATCH_OPS_MAX`] operations in one round trip, and returns one result for each, in order. Not
+    /// atomic. Operations on the same key take effect in order, and others concurrently.
     pub async fn batch(&self, ops: &[BatchOp]) -> Result<Vec<Result<BatchDone, Problem>>, Error> {
         let results = self.batch_typed(ops, &[]).await?;
         Ok(results.into_iter().map(|result| result.map(|(_, done)| done)).collect())
     }
 
-    /// [`Client::batch`] with types. A put writes the type at its place in `kinds`, and a string past their end. A get tells the
-    /// type that it found.
+    /// [`Client::batch`] with types. A put writes the type at its index in `kinds`, or a string if the list is too short. A get
+    /// reports the type that it found.
     pub async fn batch_typed(
         &self,
         ops: &[BatchOp],
@@ -359,20 +359,20 @@ impl Client {
         batch::results(&answer.body, ops)
     }
 
-    /// The shards to back up, of one org or of all. Unless the client's consistency is local: all to which any node
-    /// acknowledged a write before the call.
+    /// The shards to back up, of one org or of all. Unless the client's consistency is local, the list has every shard
+    /// to which any node acknowledged a write before the call.
     pub async fn copyable(&self, org: Option<&Org>) -> Result<Copyable, Error> {
         let org = org.map_or_else(String::new, |org| format!("&org={}", escape(org.as_str())));
         self.call("backup", Method::GET, &format!("/v1/backup?consistency={}{org}", self.consistency_or_quorum())).await
     }
 
-    /// A copy of a shard as an SQLite database, over a connection of its own; none where there is no such shard. Unless
-    /// the client's consistency is local it has every write that any node acknowledged before the call.
+    /// Downloads a copy of a shard as an SQLite database, over a connection of its own. Returns `None` if there is no such shard. Unless
+    /// the client's consistency is local, the copy has every write that any node acknowledged before the call.
     pub async fn copy(&self, shard: &ShardId) -> Result<Option<Copy>, Error> {
         self.copy_with(shard, &format!("consistency={}", self.consistency_or_quorum())).await
     }
 
-    /// A copy of whatever this node has of a shard, also where its file is damaged or it cannot catch up: see [`Copy::flaw`].
+    /// A copy of whatever this node has of a shard, even if its file is damaged or it cannot catch up: see [`Copy::flaw`].
     pub async fn salvage(&self, shard: &ShardId) -> Result<Option<Copy>, Error> {
         match self.copy_with(shard, "consistency=local&salvage=true").await {
             // A node of 0.1.0.
@@ -383,7 +383,7 @@ impl Client {
 
     async fn copy_with(&self, shard: &ShardId, query: &str) -> Result<Option<Copy>, Error> {
         match self.ask_for_copy(shard, &format!("{query}&format={}", backup::FILE_FORMAT)).await {
-            // A node before that format.
+            // A node that predates that format.
             Err(error) if error.is_bad_request() => self.ask_for_copy(shard, query).await,
             copy => copy,
         }
@@ -398,8 +398,8 @@ impl Client {
         self.options.consistency.unwrap_or(Consistency::Quorum).as_str()
     }
 
-    /// Watches all keys that start with `prefix`, over a connection of its own: after the event `since`, where the node still
-    /// knows what happened since, with a snapshot first otherwise. [`Mirror`] keeps what it adds up to.
+    /// Watches all keys that start with `prefix`, over a connection of its own. The watch resumes after the event `since` if
+    /// the node still has the later changes, and otherwise starts with a snapshot. [`Mirror`] keeps the resulting rows.
     ///
     /// ```no_run
     /// # async fn example(client: outrigger_client::Client) -> Result<(), outrigger_client::Error> {
@@ -430,31 +430,31 @@ impl Client {
         self.call("cluster", Method::GET, "/v1/cluster").await
     }
 
-    /// Has this node vote from now on; returns once that is begun. How it goes on is told by [`Client::cluster`].
+    /// Makes this node a voter. Returns once the change has begun. [`Client::cluster`] reports its progress.
     pub async fn add_voter(&self, node: &NodeId) -> Result<ClusterStatus, Error> {
         self.call("cluster add", Method::PUT, &format!("/v1/cluster/voters/{node}")).await
     }
 
-    /// Takes a voter's vote away, or an observer off the list; returns once that is begun.
+    /// Takes a voter's vote away, or removes an observer from the list. Returns once the change has begun.
     pub async fn remove_voter(&self, node: &NodeId) -> Result<ClusterStatus, Error> {
         self.call("cluster remove", Method::DELETE, &format!("/v1/cluster/voters/{node}")).await
     }
 
-    /// Has the disk that this voter came back with vote in its place, or another node; returns once that is begun.
+    /// Replaces this voter with the new disk that it came back with, or with another node. Returns once the change has begun.
     pub async fn replace_voter(&self, node: &NodeId, with: Option<&NodeId>) -> Result<ClusterStatus, Error> {
         let with = with.map_or_else(String::new, |with| format!("?with={with}"));
         self.call("cluster replace", Method::POST, &format!("/v1/cluster/voters/{node}/replace{with}")).await
     }
 
-    /// Has so many voters replicate each shard, or all of them where there is no number; returns once that is begun.
+    /// Sets how many voters replicate each shard. `None` means all of them. Returns once the change has begun.
     pub async fn set_replication_factor(&self, factor: Option<usize>) -> Result<ClusterStatus, Error> {
         let value = factor.map_or_else(|| "all".to_owned(), |factor| factor.to_string());
         let path = format!("/v1/cluster/replication-factor?value={value}");
         self.call("cluster replication-factor", Method::PUT, &path).await
     }
 
-    /// Has these voters replicate `shard` before all others, or those that follow from its name where none is given; returns
-    /// once that is begun.
+    /// Pins `shard` to these voters, ahead of all others. An empty list returns it to placement by the hash of its name.
+    /// Returns once the change has begun.
     pub async fn move_shard(&self, shard: &ShardId, to: &[NodeId]) -> Result<ClusterStatus, Error> {
         let path = format!("/v1/cluster/pins/{}", in_path(shard));
         if to.is_empty() {
@@ -464,16 +464,16 @@ impl Client {
         self.call("migrate", Method::PUT, &format!("{path}?to={names}")).await
     }
 
-    /// Gives up disks and files that are lost for good; where they are a majority of the voters, this node decides alone. Acknowledged
-    /// writes that only they had are lost with them. [`ClusterStatus::change`] says what was given up.
+    /// Gives up disks and files that are lost for good. If they are a majority of the voters, this node becomes the only voter.
+    /// Acknowledged writes that only they had are lost with them. [`ClusterStatus::change`] says what was given up.
     pub async fn recover(&self) -> Result<ClusterStatus, Error> {
         let request = self.options.bare(Method::POST, "/v1/cluster/recover?force=true")?;
         let within = self.options.answer_within.unwrap_or(RECOVERED_WITHIN);
         self.send_within(within, "cluster recover", request).await?.success()?.json()
     }
 
-    /// Deletes all keys of the client's shard that it had when this was called, one write each; returns how many there were. Where
-    /// it breaks off some are left: to call it again goes on. What others write meanwhile may stay.
+    /// Deletes all keys that the client's shard had when this was called, one write each, and returns their number. If it is
+    /// interrupted, some keys remain, and calling it again continues. Keys that other clients write meanwhile may stay.
     pub async fn clear(&self) -> Result<u64, Error> {
         #[derive(serde::Deserialize)]
         struct Cleared {
@@ -486,15 +486,15 @@ impl Client {
         Ok(deleted)
     }
 
-    /// Has all shards of this node read through and compared with the other replicas', or the client's own; returns once that
-    /// is noted. How it goes on is told by [`Client::scrubbing`].
+    /// Starts a scrub of all shards of this node, or of the client's own shard: their rows are read and compared with the
+    /// other replicas. Returns once the request is noted. [`Client::scrubbing`] reports its progress.
     pub async fn scrub(&self, everything: bool) -> Result<ScrubStatus, Error> {
         let one = || format!("/v1/shards/{}/scrub", in_path(&self.options.shard));
         let path = if everything { "/v1/scrub".to_owned() } else { one() };
         self.call("scrub", Method::POST, &path).await
     }
 
-    /// How scrubbing stands on this node.
+    /// The progress of scrubbing on this node.
     pub async fn scrubbing(&self) -> Result<ScrubStatus, Error> {
         self.call("scrub", Method::GET, "/v1/scrub").await
     }
@@ -522,7 +522,7 @@ impl Client {
             let problem = answer.problem();
             return Ok(Health::Unready(if problem.detail.is_empty() { problem.title } else { problem.detail }));
         }
-        // One that says no more is as good.
+        // An answer without a detail also means healthy.
         let detail = answer.success()?.json().ok().and_then(|Answered { detail }| detail);
         Ok(detail.map_or(Health::Ready, Health::Degraded))
     }
@@ -577,7 +577,7 @@ impl Client {
         tried: &'static str,
         request: Request<Body>,
     ) -> Result<Answer, Error> {
-        // While the lock is held the connection is out of its slot, so a caller who gives up half-way closes it: the
+        // While the lock is held the connection is out of its slot, so a caller that gives up half-way closes it. The
         // rest of an answer must never be taken for the start of the next.
         let mut slot = self.connection.lock().await;
         let idle = slot.take();

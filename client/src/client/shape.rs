@@ -1,4 +1,4 @@
-//! What is known of a value without its bytes.
+//! A value's metadata: its type, length, version and expiry, without its bytes.
 
 use bytes::Bytes;
 use hyper::Method;
@@ -7,7 +7,7 @@ use serde::Deserialize;
 use super::{Client, Error};
 use crate::types::{Ballot, Expiry, Kind, ValueType};
 
-/// What a listing or a watch tells beside a value.
+/// The type and length that a listing or a watch reports with a value.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
 #[serde(from = "ShapeFields")]
 #[non_exhaustive]
@@ -16,7 +16,7 @@ pub struct Shape {
     pub kind: Kind,
     /// It is a stream, whose `kind` is that of a list.
     pub is_stream: bool,
-    /// How many elements a large collection has, whose value is left out: [`Client::get`] reads that. None where the value is there.
+    /// The number of elements of a large collection, whose value is left out: [`Client::get`] reads it. `None` if the value is included.
     pub length: Option<u64>,
 }
 
@@ -52,12 +52,12 @@ pub struct Described {
     pub is_stream: bool,
     /// Its version.
     pub upd: Ballot,
-    /// When it expires; never where there is none.
+    /// When it expires. `None` if it never does.
     pub expires: Option<Expiry>,
 }
 
 impl Client {
-    /// Reads all but the bytes, however large the value is; `None` where the key has no value.
+    /// Reads all but the bytes, however large the value is; `None` if the key has no value.
     pub async fn describe(&self, key: &str) -> Result<Option<Described>, Error> {
         let path = self.key_path(key)?;
         let mut answer = self.send("get", self.request(Method::HEAD, &path, Bytes::new(), None)?).await?;

@@ -14,7 +14,7 @@ pub async fn connect(socket: &Path) -> io::Result<Stream> {
     let refuse = |why| Err(io::Error::new(io::ErrorKind::InvalidInput, why));
     let text = socket.to_str().unwrap_or_default();
     match text.split_once("://").map(|(scheme, address)| (scheme, address.trim_end_matches('/'))) {
-        // To pass over them would lead to another shard than a Redis client gets.
+        // Ignoring a user or database would select another shard than a Redis client gets from the same URL.
         Some(("redis", address)) if address.contains(['@', '/', '?']) => {
             refuse("want redis://HOST:PORT or tcp://HOST:PORT, without user or database: the shard is named apart")
         }

@@ -1,4 +1,4 @@
-//! Several keys of one shard at once, all or nothing.
+//! Transactions: conditions and operations on several keys of one shard, applied atomically.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use super::{Answer, BatchDone, Client, Error, Problem, Versioned, in_path};
 use crate::messagepack;
 use crate::types::Ballot;
 
-/// What has to be so of a key.
+/// A condition on a key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Condition {
     /// It has no value.
@@ -26,7 +26,7 @@ pub enum Condition {
 }
 
 impl Condition {
-    /// Nobody has written to the key since this was found there.
+    /// The condition that the key has not been written since this was read from it.
     #[must_use]
     pub fn still(found: Option<&Versioned>) -> Self {
         found.map_or(Self::Absent, |found| Self::Upd(found.upd))
@@ -48,7 +48,7 @@ pub enum Operation {
         key: String,
         /// What to write.
         value: Bytes,
-        /// After how long it expires; never where this is none.
+        /// The time to live. `None` means that the value never expires.
         #[serde(serialize_with = "as_text")]
         ttl: Option<Duration>,
     },
@@ -70,7 +70,7 @@ impl Operation {
         Self::Put { key: key.into(), value: value.into(), ttl: None }
     }
 
-    /// The same of a value that expires once `ttl` has passed.
+    /// The same, for a value that expires once `ttl` has passed.
     pub fn put_for(key: impl Into<String>, value: impl Into<Bytes>, ttl: Duration) -> Self {
         Self::Put { key: key.into(), value: value.into(), ttl: Some(ttl) }
     }
@@ -85,7 +85,7 @@ fn as_text<S: Serializer>(ttl: &Option<Duration>, serializer: S) -> Result<S::Ok
     ttl.map(|ttl| format!("{}ns", ttl.as_nanos())).serialize(serializer)
 }
 
-/// A transaction that is put together: see [`Client::transaction`].
+/// A transaction being built: see [`Client::transaction`].
 #[derive(Debug, Clone, Serialize)]
 #[must_use = "nothing happens before it is sent"]
 pub struct Transaction<'a> {
@@ -112,15 +112,15 @@ enum Upd {
     Version(Ballot),
 }
 
-/// What a transaction came to.
+/// The result of a transaction.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Transacted {
-    /// True where all that had to hold did: what was to be done `then` was done.
+    /// True if all conditions held, so that the `then` operations were carried out.
     pub succeeded: bool,
-    /// The version of the values that were written; none where there are none.
+    /// The version of the values that were written. `None` if there are none.
     pub upd: Option<Ballot>,
-    /// One result for each operation that was done, in their order. Where more was read than one answer holds, the rest of the reads
-    /// are problems.
+    /// One result for each operation that was carried out, in order. If more was read than fits into one answer, the remaining reads
+    /// are errors.
     pub results: Vec<Result<BatchDone, Problem>>,
 }
 
@@ -133,7 +133,7 @@ struct Told {
 }
 
 impl Transaction<'_> {
-    /// Makes it depend on a key. All of these have to hold.
+    /// Adds a condition on a key. All conditions have to hold.
     pub fn when(mut self, key: impl Into<String>, is: Condition) -> Self {
         let (upd, value) = match is {
             Condition::Absent => (Some(Upd::Is("absent")), None),
@@ -145,20 +145,20 @@ impl Transaction<'_> {
         self
     }
 
-    /// What to do where all holds.
+    /// Adds an operation to carry out if all conditions hold.
     pub fn then(mut self, operation: Operation) -> Self {
         self.then.push(operation);
         self
     }
 
-    /// What to do where something does not hold.
+    /// Adds an operation to carry out if a condition fails.
     pub fn otherwise(mut self, operation: Operation) -> Self {
         self.otherwise.push(operation);
         self
     }
 
-    /// Has it carried out. After an error that [leaves it open](Error::is_unavailable) it may have been: sent again, it finds the versions
-    /// that it wrote itself.
+    /// Runs the transaction. After an error that [leaves the outcome open](Error::is_unavailable), it may have taken effect. If it is then
+    /// sent again, its conditions see the versions that it wrote itself.
     pub async fn send(&self) -> Result<Transacted, Error> {
         let body = rmp_serde::to_vec_named(self).map_err(|why| Error::malformed_request("/v1/txn", &why))?;
         let answer = self.client.transact(MSGPACK, body.into()).await?;
@@ -174,8 +174,7 @@ impl Transaction<'_> {
 }
 
 impl Client {
-    /// Begins a transaction over at most 16,384 keys of this client's shard: all that it writes, or nothing, as if nobody else did anything
-    /// meanwhile.
+    /// Begins a transaction over at most 16,384 keys of this client's shard. It is atomic, and isolated from all other clients.
     ///
     /// ```no_run
     /// # async fn example(client: outrigger_client::Client) -> Result<(), outrigger_client::Error> {
@@ -199,8 +198,8 @@ impl Client {
         Transaction { client: self, when: Vec::new(), then: Vec::new(), otherwise: Vec::new() }
     }
 
-    /// Reads at most 16,384 keys as they all were at one moment: the latest that any node acknowledged. One for each, none where it has no
-    /// value.
+    /// Reads at most 16,384 keys as of one moment, with every write that any node had acknowledged. Returns one entry for each key, which
+    /// is `None` if the key has no value.
     pub async fn snapshot<K: Into<String>>(
         &self,
         keys: impl IntoIterator<Item = K>,

@@ -1,4 +1,4 @@
-//! Writing a collection of any size, in portions.
+//! Uploads: writing a collection of any size, in chunks.
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::time::Duration;
@@ -10,7 +10,7 @@ use serde::Deserialize;
 use super::{Answer, Builder, Cas, Client, Error, Expect, cas_of, escape, in_path};
 use crate::types::{Kind, ValueType};
 
-/// A collection on its way to a key: see [`Client::upload`]. One that is dropped expires on the nodes after ten minutes.
+/// An upload of a collection in progress: see [`Client::upload`]. If it is dropped, it expires on the nodes after ten minutes.
 #[derive(Debug)]
 pub struct Upload<'a> {
     client: &'a Client,
@@ -39,8 +39,8 @@ impl Client {
 }
 
 impl Upload<'_> {
-    /// Adds a portion, given as the JSON of a collection: up to 1 MiB of a list, or 64 KiB of another type. After an error that
-    /// [leaves it open](Error::is_unavailable), send the same portion again: it is added once.
+    /// Adds a chunk, given as the JSON of a collection: up to 1 MiB of a list, or 64 KiB of another type. After an error that
+    /// [leaves the outcome open](Error::is_unavailable), send the same chunk again: it is added only once.
     pub async fn add(&mut self, portion: impl Into<Bytes>) -> Result<(), Error> {
         #[derive(Deserialize)]
         struct Added {
@@ -52,20 +52,20 @@ impl Upload<'_> {
         Ok(())
     }
 
-    /// Has `key` get all portions at one moment, if it is as expected. That uses the upload up: once more, the answer is 404.
+    /// Stores the uploaded collection under `key` atomically, if the key is as expected. That consumes the upload: a second call gets 404.
     pub async fn finish(&self, key: &str, expect: Option<Expect>, ttl: Option<Duration>) -> Result<Cas, Error> {
         let ttl = ttl.map_or_else(String::new, |ttl| format!("&ttl={}ns", ttl.as_nanos()));
         let query = format!("key={}&length={}{ttl}", escape(key), self.length);
         cas_of(&self.send(Method::PUT, &query, Bytes::new(), expect).await?)
     }
 
-    /// Gives its room back at once.
+    /// Discards the upload, and frees its space at once.
     pub async fn discard(self) -> Result<(), Error> {
         self.send(Method::DELETE, "", Bytes::new(), None).await?.success().map(drop)
     }
 
     async fn send(&self, method: Method, query: &str, body: Bytes, expect: Option<Expect>) -> Result<Answer, Error> {
-        // The client's consistency is for keys.
+        // The client's consistency setting applies to keys, not to uploads.
         let of_uploads = Builder { consistency: None, ..self.client.options.clone() }.build();
         self.client.send("upload", of_uploads.request(method, &format!("{}{query}", self.path), body, expect)?).await
     }

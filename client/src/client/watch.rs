@@ -1,4 +1,4 @@
-//! Watching a shard: its changes as they come, and what they add up to.
+//! Watching a shard: a stream of its changes, and a mirror of the rows that result from them.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,15 +15,14 @@ use super::wire::{self, Body, Sender};
 use super::{Builder, Error, Problem, Shape, Versioned};
 use crate::types::{Ballot, Expiry, Kind};
 
-/// A node says something every few seconds, if only that nothing happened. One that is silent for this long is not waited
-/// for any longer.
+/// How long a watch waits for a silent node. A node sends something every few seconds, even if nothing has changed.
 pub const WATCH_SILENCE_MAX: Duration = Duration::from_secs(30);
 
-/// What a watch tells.
+/// An event of a watch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Change {
-    /// What was told so far is void: from here to [`Change::SnapshotEnd`] come all rows that there are. Comes first, unless
-    /// the watch goes on where an earlier one was; and after a reconnection that took too long to go on.
+    /// Discard all earlier events: all current rows follow, up to [`Change::SnapshotEnd`]. This is the first event, unless
+    /// the watch resumes an earlier one. It also comes after a reconnection that took too long to resume.
     Snapshot,
     /// The snapshot is complete. What comes after it has happened since.
     SnapshotEnd,
@@ -31,11 +30,11 @@ pub enum Change {
     Put {
         /// The key inside its shard.
         key: String,
-        /// Its value. Empty for a large collection, which no JSON is: [`Watch::next_shaped`] tells its type and length.
+        /// Its value. Empty for a large collection (JSON is never empty): [`Watch::next_shaped`] reports its type and length.
         value: Bytes,
         /// Its version.
         upd: Ballot,
-        /// When it expires; never where there is none.
+        /// When it expires. `None` if it never does.
         expires: Option<Expiry>,
     },
     /// A key has no value any more.
@@ -79,15 +78,14 @@ impl Watch {
         Ok(watch)
     }
 
-    /// Where to go on: everything up to here was returned by [`Watch::next`]. None within a snapshot, of which a half is
-    /// nothing to go on from. Good for the same node, until that restarts; with any other, a snapshot comes first.
+    /// The position to resume from: [`Watch::next`] has returned everything up to here. `None` during a snapshot, which
+    /// cannot be resumed half-way. Valid on the same node until that restarts. Any other node starts with a snapshot.
     #[must_use]
     pub fn id(&self) -> Option<&str> {
         self.id.as_deref()
     }
 
-    /// Connects again, and goes on after [`Watch::id`]: with what was missed, or with a snapshot where that is not known any
-    /// more.
+    /// Reconnects and resumes after [`Watch::id`]: with the missed changes, or with a snapshot if the node no longer has them.
     pub async fn resume(&mut self) -> Result<(), Error> {
         self.connection = None;
         let mut request = self.options.begin(Method::GET, &self.path).header(ACCEPT, "text/event-stream");
@@ -161,7 +159,7 @@ struct Deleted {
     reason: Option<String>,
 }
 
-/// What an event tells; none where it is of a kind that only a later version knows.
+/// Parses an event. Returns `None` for a kind that only a later version knows.
 fn read(name: &str, data: &[u8]) -> Result<Option<(Shape, Change)>, Error> {
     fn json<'a, T: Deserialize<'a>>(data: &'a [u8]) -> Result<T, Error> {
         serde_json::from_slice(data).map_err(|why| Error::Unreadable(why.to_string()))
@@ -245,9 +243,10 @@ fn check_bytes(bytes: usize) -> Result<(), Error> {
     Ok(())
 }
 
-/// What the changes of a watch add up to: the rows under its prefix, as its node has them.
+/// The rows under a watch's prefix, as its node has them, built up from the watch's changes.
 ///
-/// Of a large collection it has the version and an empty value: [`Mirror::shape`] tells that, and [`Client::get`](super::Client::get) reads it.
+/// For a large collection it has the version and an empty value. [`Mirror::shape`] identifies such a row, and
+/// [`Client::get`](super::Client::get) reads it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Mirror {
     shown: MirroredRows,
@@ -259,12 +258,12 @@ pub struct Mirror {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct MirroredRows {
     rows: BTreeMap<String, Versioned>,
-    /// Of those that are no strings.
+    /// The shapes of the rows that are not strings.
     shapes: BTreeMap<String, Shape>,
 }
 
 impl Mirror {
-    /// Takes in a change. A snapshot takes the place of all rows at once, when it is complete.
+    /// Applies a change. A snapshot replaces all rows at once, when it is complete.
     pub fn apply(&mut self, change: Change) {
         self.apply_shaped(Shape::default(), change);
     }
@@ -294,7 +293,7 @@ impl Mirror {
         }
     }
 
-    /// The type of a row, and its length where its value is left out. What came through [`Mirror::apply`] counts as a string.
+    /// The type of a row, and its length if its value is left out. What came through [`Mirror::apply`] counts as a string.
     #[must_use]
     pub fn shape(&self, key: &str) -> Option<Shape> {
         self.shown.rows.contains_key(key).then(|| self.shown.shapes.get(key).copied().unwrap_or_default())

@@ -1,4 +1,4 @@
-//! One request and its answer.
+//! The HTTP exchange with a node: one request and its answer.
 
 use std::path::Path;
 use std::time::{Duration, SystemTime};
@@ -44,7 +44,7 @@ impl Answer {
             && self.media_type.as_ref().is_some_and(|given| given.as_bytes().starts_with(b"application/problem+json"))
     }
 
-    /// The error in the body; made up from the status where it is none.
+    /// The error in the body, or one made from the status if the body has none.
     pub(super) fn problem(&self) -> Problem {
         let mut problem: Problem = serde_json::from_slice(&self.body).unwrap_or_else(|_| Problem {
             kind: "about:blank".to_owned(),
@@ -97,7 +97,7 @@ async fn connect(socket: &Path) -> Result<Sender, Error> {
     Ok(sender)
 }
 
-/// Sends `request` over `idle`, or over a new connection where that one is closed, and reads the whole answer.
+/// Sends `request` over `idle`, or over a new connection if that one is closed, and reads the whole answer.
 pub(super) async fn exchange(
     socket: &Path,
     idle: Option<Sender>,
@@ -144,8 +144,8 @@ pub(super) async fn open(
     Ok((response, sender))
 }
 
-/// True where the node took no more of the request while it was being written: it has no whole request, so it does
-/// nothing. A node that ends stops listening before it closes its connections.
+/// Whether the node stopped reading while the request was being written. It then has no complete request, and does
+/// nothing. A node that shuts down stops listening before it closes its connections.
 fn is_broken_pipe(error: &hyper::Error) -> bool {
     let mut cause = std::error::Error::source(error);
     while let Some(error) = cause {
@@ -157,7 +157,7 @@ fn is_broken_pipe(error: &hyper::Error) -> bool {
     false
 }
 
-/// The head of the answer; an error says whether the node cannot have got the whole request.
+/// Returns the head of the answer. An error comes with a flag that is true if the node cannot have received the whole request.
 async fn send(sender: &mut Sender, mut request: Request<Body>) -> Result<Response<Incoming>, (hyper::Error, bool)> {
     request.headers_mut().insert(HOST, HeaderValue::from_static("localhost"));
     sender.try_send_request(request).await.map_err(|mut error| {

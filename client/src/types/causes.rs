@@ -1,11 +1,11 @@
-//! Which commands made a version of a collection.
+//! The Redis keyspace events that caused a version of a collection.
 
 use serde::{Deserialize, Serialize};
 
 /// How many names 0.2.0 knows.
 const FIRST_NAMES: u32 = 33;
 const FIRST_NAMES_MASK: u64 = (1 << FIRST_NAMES) - 1;
-/// Where the others begin on the wire. 0.2.0 drops these bits and announces a `set`; for a lower one that it does not know it would
+/// The wire bit at which the later names begin. 0.2.0 drops these bits and announces a `set`. For an unknown lower bit it would
 /// announce nothing.
 const LATER_NAMES_BIT: u32 = 48;
 
@@ -17,7 +17,7 @@ const LATER_NAMES_BIT: u32 = 48;
 pub struct Causes([u8; 6]);
 
 impl Causes {
-    /// A name's place gives its bit on the wire, so new names go to the end. There is room for 48.
+    /// A name's index gives its bit on the wire, so new names go at the end. At most 48 fit.
     #[rustfmt::skip]
     pub const NAMES: &[&str] = &[
         "hset", "hincrby", "hincrbyfloat", "hdel", "lpush", "rpush", "linsert", "lset", "lpop", "rpop", "lrem", "ltrim",
@@ -28,7 +28,7 @@ impl Causes {
         "xgroup-delconsumer", Self::UNANNOUNCED,
     ];
 
-    /// Of a change for which Redis has no event, such as that of `XACK`.
+    /// The cause of a change for which Redis has no event, such as that of `XACK`.
     pub const UNANNOUNCED: &str = "unannounced";
 
     /// These and the event `name`, if there is such an event.

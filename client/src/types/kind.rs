@@ -38,7 +38,7 @@ impl Kind {
         ValueType::named(name).filter(|named| *named != ValueType::Stream).map(ValueType::kind)
     }
 
-    /// Whether it is no collection.
+    /// Whether it is a string, and not a collection.
     #[must_use]
     pub fn is_string(&self) -> bool {
         *self == Self::String
@@ -92,7 +92,7 @@ impl ValueType {
         *self == Self::String
     }
 
-    /// What programs are told.
+    /// The kind that programs see. A stream counts as a list.
     #[must_use]
     pub fn kind(self) -> Kind {
         match self {

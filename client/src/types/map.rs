@@ -1,4 +1,4 @@
-//! The hash map of what every read and write looks up several times.
+//! A fast hash map for keys, addresses and shards, which every read and write looks up several times.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
@@ -8,8 +8,8 @@ use foldhash::fast::{FixedState, FoldHasher};
 /// A hash map by key, address or shard. Made with `default()`.
 pub type KeyMap<K, V> = HashMap<K, V, Seeded>;
 
-/// A hash that is several times faster than that of std for such short texts. Each map has a seed of its own, so that nobody
-/// outside can tell which keys share a place.
+/// A hash that is several times faster than that of std for such short texts. Each map has its own seed, so that a client
+/// cannot predict which keys collide.
 #[derive(Debug, Clone)]
 pub struct Seeded(FixedState);
 

@@ -1,7 +1,7 @@
-//! The words every room shares: names, keys, values, versions.
+//! The basic types that all modules share: names, keys, values, versions.
 //!
 //! Each is parsed once, at the edge, and cannot hold anything invalid afterwards. Cloning one is cheap: all are numbers,
-//! short texts that lie in place, or reference-counted.
+//! short inline strings, or reference-counted.
 
 mod causes;
 mod flaw;
@@ -42,10 +42,10 @@ pub enum InvalidInput {
     Name {
         /// Which kind of name was parsed.
         what: &'static str,
-        /// What was given, shortened to what a log line can bear.
+        /// What was given, shortened to fit a log line.
         name: String,
     },
-    /// The org of what the cluster keeps of itself.
+    /// The org is reserved for the cluster's own data.
     #[error("org {SYSTEM_ORG:?} is the cluster's own; choose another name")]
     Reserved,
     /// A key of no bytes.
@@ -76,7 +76,7 @@ pub enum InvalidInput {
 }
 
 impl InvalidInput {
-    /// True where the input was well-formed and only too large.
+    /// True if the input was well-formed and only too large.
     #[must_use]
     pub fn is_too_large(&self) -> bool {
         matches!(self, Self::KeyTooLarge { .. } | Self::ValueTooLarge { .. })
@@ -97,7 +97,7 @@ fn parse_name(what: &'static str, name: &str) -> Result<SmolStr, InvalidInput> {
     Err(InvalidInput::Name { what, name: name.chars().take(NAME_BYTES_MAX + 1).collect() })
 }
 
-/// Reads a text where it lies: every message between nodes has several of them.
+/// Parses a string without copying it first: every message between nodes has several.
 struct Parse<T>(fn(&str) -> Result<T, InvalidInput>);
 
 impl<T> de::Visitor<'_> for Parse<T> {
@@ -169,7 +169,7 @@ impl Org {
         Self::of_any(name)
     }
 
-    /// Parses a name that a node gave, or a directory: it may be that of what the cluster keeps of itself.
+    /// Parses a name from a node or a directory, which may also be the system org.
     pub fn of_any(name: &str) -> Result<Self, InvalidInput> {
         if name.is_empty() || name == SENTINEL_ORG {
             return Ok(Self::sentinel());
@@ -177,7 +177,7 @@ impl Org {
         parse_name("org", name).map(Self)
     }
 
-    /// The org of those who name none.
+    /// The org of clients that name none.
     #[must_use]
     pub fn sentinel() -> Self {
         Self(SmolStr::new(SENTINEL_ORG))
@@ -195,7 +195,7 @@ impl Namespace {
         parse_name("namespace", name).map(Self)
     }
 
-    /// The namespace of those who name none: `default`.
+    /// The namespace of clients that name none: `default`.
     #[must_use]
     pub fn default_name() -> Self {
         Self(SmolStr::new("default"))
@@ -232,7 +232,7 @@ impl ShardId {
     }
 }
 
-/// In line, and without a mark after each name: a write looks its shard up some forty times.
+/// Inlined, and without a terminator after each name: a write looks its shard up some forty times.
 impl Hash for ShardId {
     #[inline]
     fn hash<H: Hasher>(&self, state: &mut H) {
@@ -267,7 +267,7 @@ impl Key {
         Self::without_nul(key)
     }
 
-    /// Parses a key that a node gave, or a file: it may be an internal one.
+    /// Parses a key from a node or a file, which may also be an internal key.
     #[doc(hidden)]
     pub fn parse_stored(key: &str) -> Result<Self, InvalidInput> {
         let is_plain = |byte: &u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'.');
@@ -279,8 +279,8 @@ impl Key {
         }
     }
 
-    /// The key of a row that a shard keeps for itself: a NUL, which no client can name, and then `name`. That has up to 64 small
-    /// letters, digits and dots.
+    /// The key of an internal row of a shard: a NUL, which no client's key can contain, followed by `name`. The name has up to
+    /// 64 lower-case letters, digits and dots.
     #[must_use]
     #[doc(hidden)]
     pub fn internal(name: fmt::Arguments<'_>) -> Self {
@@ -294,7 +294,7 @@ impl Key {
         self.0.starts_with('\0')
     }
 
-    /// Where the system shard has the cluster's configuration.
+    /// The key of the cluster's configuration in the system shard.
     #[must_use]
     pub fn configuration() -> Self {
         Self(SmolStr::new("configuration"))
@@ -322,13 +322,13 @@ impl Key {
     }
 }
 
-/// The org of what the cluster keeps of itself. No client reads or writes it.
+/// The org of the cluster's own data. No client reads or writes it.
 pub const SYSTEM_ORG: &str = "outrigger.system";
 /// Its only namespace.
 const SYSTEM_NAMESPACE: &str = "cluster";
 
 impl ShardId {
-    /// The shard of what the cluster keeps of itself: its configuration.
+    /// The shard of the cluster's own data: its configuration.
     #[must_use]
     pub fn system() -> Self {
         Self { org: Org(SYSTEM_ORG.into()), namespace: Namespace(SYSTEM_NAMESPACE.into()) }
@@ -361,7 +361,7 @@ impl Slot {
         self.0
     }
 
-    /// The number, as what names a replica among others.
+    /// The number, as the id of a replica.
     #[must_use]
     pub fn replica(self) -> usize {
         usize::from(self.0)
@@ -371,10 +371,10 @@ impl Slot {
 /// Orders the rounds of one key: Unix nanoseconds of the hybrid clock, the low 18 bits (a *tick* of 0.26 ms) replaced by
 ///
 /// ```text
-///   12 bits  the proposer's slot and one: no two proposers ever issue the same
-///    5 bits  a count: what one proposer issues within a tick is a row without gaps, as no other's lies between.
-///            It also tells what the round is for: see `RoundKind`
-///    1 bit   set in what no round has; see `overwritten`
+///   12 bits  the proposer's slot plus one, so no two proposers ever issue the same ballot
+///    5 bits  a count: one proposer's ballots within a tick are consecutive, with no other proposer's in between.
+///            It also shows what the round is for: see `RoundKind`
+///    1 bit   set only in versions that no round has; see `overwritten`
 /// ```
 ///
 /// A value's version (`upd`) is the ballot of the round that first wrote it, so the two share this type.
@@ -384,11 +384,11 @@ impl Slot {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Ballot(pub i64);
 
-/// What a round is for. Its ballot tells, so a row or a lineage does too. Agreement does not rest on it.
+/// What a round is for. This is encoded in its ballot, so a row or a lineage shows it too. Agreement does not depend on it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[doc(hidden)]
 pub enum RoundKind {
-    /// One key: three counts of four.
+    /// One key: three of every four counts.
     Single,
     /// Several keys at once: every fourth count.
     Bundle,
@@ -439,15 +439,15 @@ impl Ballot {
 
     /// How long a tick is, in nanoseconds.
     pub const TICK: i64 = 1 << 18;
-    /// What is between two slots of a tick.
+    /// The distance between two slots within a tick.
     const SLOT: i64 = 1 << 6;
-    /// What is between two rounds of one slot.
+    /// The distance between two consecutive ballots of one slot.
     const ROUND: i64 = 2;
 
     /// The first ballot of `slot` in the tick of `nanos` (Unix time).
     ///
-    /// Nodes of 0.1.0 have the slot alone in the low 12 bits. Slots begin with one here, so that the first 64 members of a cluster
-    /// issue no ballot of one another's during an upgrade.
+    /// Nodes of 0.1.0 have only the slot in the low 12 bits. Here slots are counted from one, so that during an upgrade the first
+    /// 64 members of a cluster never issue each other's ballots.
     #[must_use]
     pub fn at(nanos: i64, slot: Slot) -> Self {
         Self((nanos & !(Self::TICK - 1)) + (i64::from(slot.0) + 1) * Self::SLOT)
@@ -459,8 +459,8 @@ impl Ballot {
         self.0 & !(Self::TICK - 1)
     }
 
-    /// What no round ever has, and lies between this one and all before: the version of what was overwritten within this
-    /// round, so that no row has it.
+    /// A version just below this ballot and above all earlier ones, which no round ever has. It is given to values that
+    /// were overwritten within this round, so no row has it.
     #[must_use]
     pub fn overwritten(self) -> Self {
         Self((self.0 & !1) - 1)
@@ -472,7 +472,7 @@ impl Ballot {
         self.0 & 1 == 1
     }
 
-    /// The next one of its proposer, where no other's lies between; none where its tick has no more.
+    /// The proposer's next ballot, with no other proposer's in between. `None` if its tick has no more.
     #[must_use]
     pub fn adjacent(self) -> Option<Self> {
         let next = Self((self.0 & !1) + Self::ROUND);
@@ -500,7 +500,7 @@ impl Ballot {
         self.adjacent().filter(|_| is_own).unwrap_or_else(|| Self::at(self.0 + Self::TICK, slot))
     }
 
-    /// Who issued it.
+    /// The slot of the proposer that issued it.
     #[must_use]
     pub fn slot(self) -> Slot {
         Slot(u16::try_from((self.0 & (Self::TICK - 1)) / Self::SLOT - 1).unwrap_or(Slot::END))
@@ -519,8 +519,8 @@ impl fmt::Display for Ballot {
     }
 }
 
-/// Names one data directory for its whole life: random, made with it. A node whose disk was lost or rolled back is,
-/// to the protocol, another node; this is how its peers notice. Written as 16 hex digits.
+/// The id of a data directory, drawn at random when the directory is created. To the protocol, a node whose disk was
+/// lost or rolled back is another node, and its peers notice that by this id. Written as 16 hex digits.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct StorageId(pub u64);
@@ -565,7 +565,7 @@ mod tests {
         assert_eq!(Org::parse("").unwrap(), Org::parse("_").unwrap());
     }
 
-    /// JavaScript and jq read numbers above 2^53 as others, and a condition on such a version failed, or hit.
+    /// Regression: JavaScript and jq round numbers above 2^53, so a condition on such a version failed or matched wrongly.
     #[test]
     fn a_version_is_text_in_json_and_an_integer_in_messagepack() {
         let upd = Ballot(1_795_536_002_779_742_209);
@@ -604,7 +604,7 @@ mod tests {
         );
         assert!(row.iter().all(|ballot| ballot.overwritten() < *ballot && !row.contains(&ballot.overwritten())));
         assert_eq!(row[31].next_of(a), Ballot::at(first.0 + Ballot::TICK, a));
-        // Above others': in the same tick where the slot is higher.
+        // Above others': in the same tick if the slot is higher.
         assert_eq!((row[31].next_of(b), first.next_of(last)), (Ballot::at(first.0, b), Ballot::at(first.0, last)));
         assert_eq!(Ballot::at(first.0, last).next_of(a), Ballot::at(first.0 + Ballot::TICK, a));
         assert_eq!(Ballot::at(first.0, last).overwritten().next_of(last), Ballot::at(first.0, last));

@@ -14,7 +14,7 @@ use super::{Ballot, Causes, InvalidInput, Kind, ValueType};
 ///
 /// The time of a round is its ballot's ([`super::Ballot::nanos`]), so replicas agree on what had expired, whatever their clocks show.
 ///
-/// Written as versions are: where the format is text, as a string, since JSON's readers round such numbers.
+/// Serialized like a version: as a string in text formats, since JSON readers round such large numbers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Expiry(pub i64);
 
@@ -31,7 +31,7 @@ impl<'de> Deserialize<'de> for Expiry {
 }
 
 impl Expiry {
-    /// So many milliseconds of Unix time, as Redis counts it; the end of time where that is beyond.
+    /// The expiry at this Unix time in milliseconds, as Redis counts it. Saturates if that is out of range.
     #[must_use]
     pub fn at_millis(millis: i64) -> Self {
         Self(millis.saturating_mul(1_000_000))
@@ -43,7 +43,7 @@ impl Expiry {
         self.0.div_euclid(1_000_000)
     }
 
-    /// How long after `time`, in Unix nanoseconds: a nanosecond at the least.
+    /// The time left after `time`, which is in Unix nanoseconds. At least one nanosecond.
     #[must_use]
     pub fn after(self, time: i64) -> Duration {
         Duration::from_nanos(u64::try_from(self.0.saturating_sub(time)).unwrap_or_default().max(1))
@@ -60,7 +60,7 @@ impl Expiry {
 #[derive(Clone, Default)]
 pub struct Value {
     bytes: Bytes,
-    /// With `does_expire` an `Option<Expiry>`, taken apart so that the other fields fit into its padding.
+    /// Together with `does_expire`, an `Option<Expiry>`. It is split so that the other fields fit into its padding.
     expires_at: i64,
     does_expire: bool,
     kind: ValueType,
@@ -102,13 +102,13 @@ impl Value {
         self.bytes
     }
 
-    /// When it expires; never where there is none.
+    /// When it expires. `None` if it never does.
     #[must_use]
     pub fn expires(&self) -> Option<Expiry> {
         self.does_expire.then_some(Expiry(self.expires_at))
     }
 
-    /// The same bytes, which expire then.
+    /// The same value with this expiry.
     #[must_use]
     pub fn expiring(self, expires: Option<Expiry>) -> Self {
         Self { expires_at: expires.map_or(0, |Expiry(nanos)| nanos), does_expire: expires.is_some(), ..self }
@@ -138,7 +138,7 @@ impl Value {
         !self.kind.is_string()
     }
 
-    /// The first byte of a collection whose elements lie in pages.
+    /// The first byte of a collection whose elements are stored in pages.
     #[doc(hidden)]
     pub const PAGED_FORMAT: u8 = 2;
 
@@ -162,7 +162,7 @@ impl Value {
         self.causes
     }
 
-    /// Only a collection keeps them.
+    /// The same value with these causes. Only a collection keeps them.
     #[must_use]
     #[doc(hidden)]
     pub fn caused_by(self, causes: Causes) -> Self {
@@ -208,8 +208,8 @@ impl fmt::Debug for Value {
     }
 }
 
-/// A string that never expires is its bytes alone, as it was before values could; any other is a pair. A collection is a map from
-/// its type to the rest: builds before collections cannot decode that, and so never take it for a string.
+/// A string that never expires is serialized as its bytes alone, as in builds without expiry. Any other string is a pair. A collection is a
+/// map from its type to the rest. Builds without collections cannot decode that, and so never mistake it for a string.
 impl Serialize for Value {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         match self.expires() {
