@@ -1,8 +1,8 @@
-//! Who hands out memory: jemalloc. A write takes some fifty pieces of memory on the nodes that vote for it, so it costs about a
-//! tenth less processor time than with glibc's allocator, which also keeps nearly all that a burst of writes took.
+//! The global allocator: jemalloc. A write makes some fifty allocations on the nodes that vote for it, and costs about a tenth
+//! less processor time than with glibc's allocator. glibc also keeps nearly all the memory that a burst of writes took.
 //!
-//! SQLite asks it too, see [`lend_to_sqlite`]; only Lua stays with the system's. One allocator for all would need jemalloc under the
-//! name `malloc`, and then a process that libfaketime shows another time never starts: each waits for the other.
+//! SQLite uses jemalloc too, see [`lend_to_sqlite`]. Only Lua stays with the system's allocator. One allocator for all would need
+//! jemalloc under the name `malloc`, and then a process under libfaketime never starts: each library waits for the other.
 
 #![allow(unsafe_code, reason = "jemalloc and SQLite are told of each other in C")]
 
@@ -15,8 +15,8 @@ use tikv_jemallocator::Jemalloc;
 #[global_allocator]
 static ALLOCATOR: Jemalloc = Jemalloc;
 
-/// What jemalloc reads as it starts, before `main`; the environment's `_RJEM_MALLOC_CONF` has the last word. Few arenas, so that
-/// free memory is found again by other threads. What was free for a second goes back to the system, also while nothing happens.
+/// The options that jemalloc reads at start-up, before `main`. The environment's `_RJEM_MALLOC_CONF` overrides them. There are few arenas,
+/// so that other threads reuse freed memory. Memory that was free for a second goes back to the system, even while the process is idle.
 // Safety: jemalloc looks for it by this name, which nothing else has.
 #[unsafe(export_name = "_rjem_malloc_conf")]
 static OPTIONS: &[u8; 95] =
@@ -24,19 +24,19 @@ static OPTIONS: &[u8; 95] =
 
 /// As in [`OPTIONS`].
 const DECAY: Duration = Duration::from_secs(1);
-/// Those of [`OPTIONS`], and jemalloc's own for very large pieces.
+/// The arenas of [`OPTIONS`], plus jemalloc's own for very large allocations.
 const ARENAS: usize = 5;
 /// About as fast as a process can touch new memory.
 const GROWTH_BYTES_PER_SECOND_MAX: f64 = 2e9;
 const LOOK_EVERY_MIN: Duration = Duration::from_millis(5);
 
-/// From now on, what is freed goes back to the system at once while the process holds more than half of `limit`. In a burst of large
-/// commands, what was freed within the last second is as much again as what is in use.
+/// From now on, freed memory goes back to the system at once while the process holds more than half of `limit`. In a burst of large
+/// commands, the memory freed within the last second can equal the memory in use.
 pub(crate) fn keep_within(limit: u64) {
     let watch = move || {
         let mut is_eager = false;
         loop {
-            // A look fails while the process has too many open files.
+            // The check fails while the process has too many open files.
             let (is_near, look_after) = anonymous_bytes().map_or((is_eager, DECAY), |held| pressure(held, limit));
             if std::mem::replace(&mut is_eager, is_near) != is_near {
                 set_decay(if is_near { Duration::ZERO } else { DECAY });
@@ -49,7 +49,7 @@ pub(crate) fn keep_within(limit: u64) {
     }
 }
 
-/// Whether the limit is near, and for how long that cannot come about otherwise.
+/// Whether the limit is near, and how long the next check can wait.
 fn pressure(held: u64, limit: u64) -> (bool, Duration) {
     match (limit / 2).checked_sub(held) {
         Some(left) => (false, Duration::from_secs_f64(left as f64 / GROWTH_BYTES_PER_SECOND_MAX).max(LOOK_EVERY_MIN)),
@@ -57,7 +57,7 @@ fn pressure(held: u64, limit: u64) -> (bool, Duration) {
     }
 }
 
-/// None on a system that does not tell.
+/// The process's anonymous resident memory. `None` on a system that does not report it.
 fn anonymous_bytes() -> Option<u64> {
     let status = std::fs::read_to_string("/proc/self/status").ok()?;
     let kib = status.lines().find_map(|line| line.strip_prefix("RssAnon:"))?.split_whitespace().next()?;
@@ -76,9 +76,9 @@ fn set_decay(decay: Duration) -> usize {
         .count()
 }
 
-/// Has SQLite take its memory from jemalloc: to be called before anything else of SQLite. It does not count it then either, which
-/// would have all threads wait for each other. A transaction over a large file takes and frees thousands of pages, which cost a
-/// quarter of its time with glibc's allocator.
+/// Makes SQLite allocate from jemalloc. Call this before any other use of SQLite. It also turns off SQLite's memory statistics,
+/// which would make all threads wait for each other. A transaction over a large file allocates and frees thousands of pages,
+/// which takes a quarter of its time with glibc's allocator.
 pub(crate) fn lend_to_sqlite() {
     let methods = sqlite3_mem_methods {
         xMalloc: Some(take),
@@ -102,7 +102,7 @@ fn bytes(size: c_int) -> usize {
 }
 
 extern "C" fn take(size: c_int) -> *mut c_void {
-    // Safety: none is asked for.
+    // Safety: this call has no preconditions.
     unsafe { tikv_jemalloc_sys::malloc(bytes(size)) }
 }
 

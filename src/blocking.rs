@@ -1,7 +1,7 @@
-//! Where work that waits for a disk is done: on threads of its own, so that nobody else waits for it.
+//! Runs work that blocks on a disk. It gets threads of its own, so that it holds up no other task.
 //!
-//! A simulated world has one thread, and a time of its own. There the same work is done at once, in an order that its
-//! seed decides, and the time that a simulated disk wants for it passes afterwards: [`run_inline`].
+//! A simulation has a single thread and virtual time. There the same work runs inline, in an order that the seed
+//! decides, and the simulated disk's delay passes afterwards: see [`run_inline`].
 
 use std::cell::Cell;
 use std::future::Future;
@@ -28,12 +28,12 @@ pub fn is_inline() -> bool {
     IS_INLINE.get()
 }
 
-/// A simulated disk says that what it has done is complete only after so long from now.
+/// Called by a simulated disk to say that its last operation completes only this long from now.
 pub fn owe(time: Duration) {
     OWED.set(OWED.get().max(time));
 }
 
-/// Does some work, here and now, and tells the time that simulated disks want for it.
+/// Runs some work on this thread, and also returns the delay that simulated disks ask for it.
 pub fn owing<T>(work: impl FnOnce() -> T) -> (T, Duration) {
     let before = OWED.replace(Duration::ZERO);
     let done = work();
@@ -42,12 +42,12 @@ pub fn owing<T>(work: impl FnOnce() -> T) -> (T, Duration) {
     (done, owed)
 }
 
-/// Does some work where it may block, from now on, whether or not its caller waits for it.
+/// Starts some work on a thread that may block. It runs whether or not its caller waits for it.
 pub fn spawn<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
     if is_inline() { tokio::spawn(timed(work)) } else { tokio::task::spawn_blocking(work) }
 }
 
-/// Does long work that borrows from its task. Another thread serves the other tasks meanwhile, where the runtime has threads.
+/// Runs long work that borrows from its task. On a multi-threaded runtime, another thread serves the other tasks meanwhile.
 pub(crate) fn in_place<T>(work: impl FnOnce() -> T) -> T {
     if Handle::current().runtime_flavor() == RuntimeFlavor::MultiThread {
         tokio::task::block_in_place(work)
@@ -56,7 +56,7 @@ pub(crate) fn in_place<T>(work: impl FnOnce() -> T) -> T {
     }
 }
 
-/// Does some work of a [`Worker`], here; returns once the time that it takes has passed.
+/// Runs some work of a [`Worker`] on this thread. Returns once its simulated delay has passed.
 pub async fn timed<T>(work: impl FnOnce() -> T) -> T {
     let (done, owed) = owing(work);
     if !owed.is_zero() {
@@ -65,7 +65,7 @@ pub async fn timed<T>(work: impl FnOnce() -> T) -> T {
     done
 }
 
-/// Work that goes on, on a thread of its own: a future that blocks where it has to, and ends when told to.
+/// Long-running work on a thread of its own: a future that may block, and that ends when told to.
 #[derive(Debug)]
 pub struct Worker(Option<std::thread::JoinHandle<()>>);
 

@@ -32,8 +32,8 @@ pub trait Clock: Send + Sync + std::fmt::Debug + 'static {
     }
 }
 
-/// The latest time that a machine's clock is believed, in Unix nanoseconds: in the year 2116. Numbers only rise, so a clock that
-/// shows the end of time would use them all up.
+/// The latest wall clock reading that is believed, in Unix nanoseconds: in the year 2116. Ballots only rise, so a clock that
+/// shows the largest possible time would use them all up.
 const WALL_NANOS_MAX: i64 = 1 << 62;
 
 /// The operating system's clocks. The monotonic part follows tokio's time, so a paused runtime pauses it too.
@@ -94,7 +94,7 @@ impl Clock for ManualClock {
     }
 }
 
-/// A clock that can be set right against what others say, without touching the operating system's.
+/// A clock that can be corrected to agree with other nodes, without touching the operating system's clock.
 #[derive(Debug)]
 pub struct CorrectedClock {
     inner: Arc<dyn Clock>,
@@ -127,13 +127,13 @@ impl Clock for CorrectedClock {
     }
 }
 
-/// A span of time in nanoseconds, as many as there is room for.
+/// A duration in nanoseconds, saturating at the largest value.
 pub(crate) fn nanos(duration: Duration) -> i64 {
     i64::try_from(duration.as_nanos()).unwrap_or(i64::MAX)
 }
 
-/// How far the cluster's time is ahead of the date: none, unless clocks were set (`cluster/timekeeping/mod.rs`). In whole seconds, so
-/// that nodes come to the very same. Values expire by that time, and clients speak of dates.
+/// The clock offset: how far the cluster's time is ahead of the date. It is zero unless clocks were set (`cluster/timekeeping/mod.rs`). It
+/// is in whole seconds, so that all nodes arrive at exactly the same value. Values expire by the cluster's time, while clients use dates.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Lead(i64);
 
@@ -167,13 +167,13 @@ impl Lead {
         time.saturating_sub(self.nanos())
     }
 
-    /// When a value expires, as clients are told.
+    /// An expiry converted to a date, as clients see it.
     pub(crate) fn shown(self, expires: Expiry) -> Expiry {
         Expiry(self.date_at(expires.0))
     }
 }
 
-/// The cluster's time as a node's driver last found it, counted on by the monotonic clock. Setting the system's clock does not move it.
+/// The cluster's time as a node's driver last determined it, advanced by the monotonic clock. Setting the system's clock does not move it.
 #[derive(Debug)]
 pub(crate) struct SteadyClock {
     inner: Arc<dyn Clock>,
@@ -224,9 +224,9 @@ impl Clock for SteadyClock {
     }
 }
 
-/// What sets a clock right that others contradict: the median of `ahead`, by how many nanoseconds each of them is ahead
-/// of it, where at least `majority` of them are more than `max_skew` off in the same direction. With fewer there is no
-/// telling whose clock is wrong.
+/// The correction for a clock that the other nodes contradict. `ahead` says by how many nanoseconds each of them is
+/// ahead of it. Returns their median if at least `majority` of them are more than `max_skew` off in the same direction.
+/// With fewer, it is not clear whose clock is wrong.
 #[must_use]
 pub fn correction(ahead: &[i64], majority: usize, max_skew: Duration) -> Option<i64> {
     let limit = nanos(max_skew);
@@ -238,8 +238,8 @@ pub fn correction(ahead: &[i64], majority: usize, max_skew: Duration) -> Option<
     off.get(off.len() / 2).copied().filter(|_| off.len() >= majority)
 }
 
-/// Whether a majority of all clocks, this system's own among them where `is_voter`, show the same as it within `max_skew`. The
-/// others are `ahead` of the corrected clock by so many nanoseconds.
+/// Whether a majority of all clocks agree with this system's clock within `max_skew`. This system's own counts if `is_voter`.
+/// The others are `ahead` of the corrected clock by this many nanoseconds.
 #[must_use]
 pub fn is_system_clock_right(
     ahead: &[i64],
@@ -256,9 +256,9 @@ fn count_within(ahead: &[i64], with: i64, max_skew: Duration) -> usize {
     ahead.iter().filter(|nanos| Duration::from_nanos(nanos.saturating_sub(with).unsigned_abs()) <= max_skew).count()
 }
 
-/// Whether to go back from a correction to the system's own clock: where more of the others, each `ahead` of the corrected
-/// clock by so many nanoseconds, are within `max_skew` of the system's reading than of the corrected one. So a clock that
-/// was set right while the node ran is believed as soon as one of them agrees, and one that was set wrong is not.
+/// Whether to drop a correction and return to the system's own clock. True if more of the other clocks, each `ahead` of the corrected clock
+/// by this many nanoseconds, are within `max_skew` of the system's reading than of the corrected one. So a clock that was set right while
+/// the node ran is believed as soon as one of them agrees, and one that was set wrong is not.
 #[must_use]
 pub fn is_correction_obsolete(ahead: &[i64], correction: i64, max_skew: Duration) -> bool {
     count_within(ahead, correction.saturating_neg(), max_skew) > count_within(ahead, 0, max_skew)
@@ -277,15 +277,15 @@ pub struct TooFarAhead {
 /// Hybrid logical clock (Kulkarni et al., "Logical Physical Clocks", 2014) that issues ballots: never below the wall
 /// clock, never below anything it issued or merged, unique by its slot. Pure: the wall clock's reading is an argument.
 ///
-/// What others number at the same time may be a little higher or lower: to stay above all of it, nodes that are busy would drive
-/// each other's clocks ahead. Only what has to be exceeded is merged, and the rest is followed.
+/// Other nodes' ballots of the same moment may be slightly higher or lower. If busy nodes always stayed above all of them, they would drive
+/// each other's clocks ahead. So only a ballot that has to be exceeded is *merged*. The others are *followed*: only their tick counts.
 ///
-/// Where the cluster's numbers are ahead of the clock that it is given, it counts on from there.
+/// If the cluster's ballots are ahead of the given wall clock, it counts on from those ballots.
 #[derive(Debug, Clone)]
 pub struct HybridClock {
     slot: Slot,
     max_skew: Duration,
-    /// What the voters have come to, in nanoseconds; see `cluster/horizon.rs`.
+    /// How far the voters' ballots have advanced, in nanoseconds; see `cluster/horizon.rs`.
     horizon: i64,
     /// The highest that was issued or merged.
     last: Ballot,
@@ -301,7 +301,7 @@ impl HybridClock {
         Self { slot, max_skew, horizon: 0, last: floor, followed: 0 }
     }
 
-    /// Learns how far the numbers of the voters have come: what is near that is followed, whatever the wall clock says.
+    /// Sets how far the voters' ballots have advanced. Ballots near that horizon are followed, whatever the wall clock says.
     pub fn set_horizon(&mut self, horizon: Ballot) {
         self.horizon = horizon.nanos();
     }
@@ -320,14 +320,15 @@ impl HybridClock {
     /// Issues the next ballot of this kind.
     pub(crate) fn issue_for(&mut self, kind: RoundKind, wall: i64) -> Ballot {
         if kind != RoundKind::Single {
-            // Direct rounds step over ballots of bundles. None has begun at the ballot right before this one (rule 5).
+            // Direct rounds skip the ballots of bundles. Using up one ballot first ensures that no round began right
+            // before this one (rule 5).
             self.issue(wall);
         }
         while self.issue(wall).kind() != kind {}
         self.last
     }
 
-    /// Whether the ballot was issued here, under the slot of now.
+    /// Whether the ballot was issued here, under the current slot.
     #[must_use]
     pub fn is_own(&self, ballot: Ballot) -> bool {
         ballot.slot() == self.slot
@@ -374,7 +375,7 @@ impl HybridClock {
         Ok(())
     }
 
-    /// By how much what was issued here is further ahead than others follow, if it is: they refuse what is issued next.
+    /// By how much this clock's ballots exceed what other nodes follow, if they do. Those nodes will refuse its next ballot.
     #[must_use]
     pub fn overshoot(&self, wall: i64) -> Option<Duration> {
         let ahead = self.ahead(self.reached(), wall);

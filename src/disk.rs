@@ -1,12 +1,12 @@
-//! All that the program does to files, but for what SQLite does itself: so that a test can write down what was done, or
-//! take the disk's place and do what disks do - forget what was never synced, tear a write, fill up, fail, rot.
+//! The file system interface for all file I/O except SQLite's own. A test can implement it to record operations, or to
+//! simulate what disks do: lose unsynced data, tear a write, fill up, fail, or corrupt data.
 //!
 //! ```text
 //!   journal, store, node ──► Disk ──► OsDisk: the operating system's
 //!                                └──► a test's own; SQLite goes to the same through its VFS
 //! ```
 //!
-//! A write is durable after the [`File::sync`] behind it has returned, a name after [`Disk::sync_directory`].
+//! A write is durable once a later [`File::sync`] has returned, and a file name after [`Disk::sync_directory`].
 
 use std::any::Any;
 use std::fmt::Debug;
@@ -20,16 +20,16 @@ use std::sync::{Arc, OnceLock};
 use rustix::fs::{Advice, FallocateFlags, OFlags, fcntl_setfl};
 use rustix::io::Errno;
 
-/// Of directories that are made: what is in them is their owner's alone.
+/// The mode of new directories: accessible to their owner alone.
 const PRIVATE_DIRECTORY: u32 = 0o700;
 
 /// The unit of [`File::write_blocks`]: a multiple of the sectors of usual disks.
 pub const BLOCK_BYTES: usize = 4096;
 
-/// What is written at once, where a range is filled.
+/// The block of zeros that is written repeatedly to fill a range.
 static ZEROS: [u8; 32 * 1024] = [0; _];
 
-/// What holds a lock for as long as it is kept.
+/// A guard that holds a file lock until it is dropped.
 pub type Lock = Box<dyn Any + Send + Sync>;
 
 /// What a path leads to.
@@ -50,40 +50,40 @@ pub trait Disk: Debug + Send + Sync + 'static {
     /// Opens a file that is there, to read and write.
     fn open(&self, path: &Path) -> io::Result<Box<dyn File>>;
 
-    /// What is at `path`; none where nothing is. Follows links, see [`Disk::is_link`].
+    /// What is at `path`; none if nothing is. Follows links, see [`Disk::is_link`].
     fn kind(&self, path: &Path) -> io::Result<Option<Kind>>;
 
-    /// Whether `path` itself is a symbolic link, be there something at its end or not. Files are not opened through one.
+    /// Whether `path` itself is a symbolic link, even a dangling one. Files are not opened through links.
     fn is_link(&self, path: &Path) -> io::Result<bool>;
 
     /// The names in a directory, in no order.
     fn names(&self, directory: &Path) -> io::Result<Vec<String>>;
 
-    /// Makes a directory, into which its owner alone may look, and those above it, as the process makes any. Says
-    /// nothing of their durability; see [`create_directory`].
+    /// Creates a directory that only its owner may access, and its parents with the default mode. Does not make them
+    /// durable; see [`create_directory`].
     fn create_directories(&self, path: &Path) -> io::Result<()>;
 
     /// Makes the entries of a directory durable.
     fn sync_directory(&self, path: &Path) -> io::Result<()>;
 
-    /// Takes a file away.
+    /// Removes a file.
     fn remove(&self, path: &Path) -> io::Result<()>;
 
-    /// Gives a file another name, whose former holder is gone.
+    /// Renames a file, replacing any file of the new name.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
 
-    /// Locks a file, made if need be, for this process alone; none where another holds it. A process that dies lets go.
+    /// Takes an exclusive lock on a file, creating it if need be. `None` if another process holds it. The lock ends with the process.
     fn lock(&self, path: &Path) -> io::Result<Option<Lock>>;
 
-    /// The bytes that a file may still take where `path`, which is there, lies.
+    /// The free space, in bytes, on the file system of `path`, which must exist.
     fn free_bytes(&self, path: &Path) -> io::Result<u64>;
 
-    /// The size of the file system there; `u64::MAX` where it is not known.
+    /// The size of the file system there; `u64::MAX` if it is not known.
     fn total_bytes(&self, _path: &Path) -> io::Result<u64> {
         Ok(u64::MAX)
     }
 
-    /// The name under which SQLite knows this disk; none for its own way to the operating system.
+    /// The name of the SQLite VFS for this disk. `None` selects SQLite's default.
     fn sqlite_vfs(&self) -> Option<&str>;
 }
 
@@ -91,18 +91,18 @@ pub trait Disk: Debug + Send + Sync + 'static {
 pub trait File: Debug + Send + Sync {
     fn bytes(&self) -> io::Result<u64>;
 
-    /// Fills `buffer` from `at` on; [`io::ErrorKind::UnexpectedEof`] where the file ends before.
+    /// Fills `buffer` from `at` on; [`io::ErrorKind::UnexpectedEof`] if the file ends before.
     fn read_at(&self, buffer: &mut [u8], at: u64) -> io::Result<()>;
 
     /// Writes all of `bytes` from `at` on.
     fn write_at(&self, bytes: &[u8], at: u64) -> io::Result<()>;
 
-    /// Makes the file at least this long, zeros at its end, with its blocks reserved where that can be done. A file system that
-    /// copies on write promises nothing by it: every write may still find the disk full.
+    /// Extends the file with zeros to at least this length, and reserves its blocks if possible. On a copy-on-write file system
+    /// this guarantees nothing: any write may still find the disk full.
     fn reserve(&self, bytes: u64) -> io::Result<()>;
 
-    /// Writes reserved blocks, and bypasses the page cache. They still have to be synced. Their length, their address in memory and `at`
-    /// are multiples of [`BLOCK_BYTES`]. False where this file takes no such writes; some of them may be written even so.
+    /// Writes reserved blocks, bypassing the page cache. They still have to be synced. Their length, their address in memory and `at` are
+    /// multiples of [`BLOCK_BYTES`]. Returns false if this file does not support such writes; some blocks may have been written even so.
     fn write_blocks(&self, _blocks: &[u8], _at: u64) -> io::Result<bool> {
         Ok(false)
     }
@@ -110,8 +110,8 @@ pub trait File: Debug + Send + Sync {
     /// Makes its bytes and its size durable.
     fn sync(&self) -> io::Result<()>;
 
-    /// Has it read from the disk next, not from memory: after a sync that failed, memory claims to hold what the disk
-    /// does not. Advice, to which a disk may be deaf.
+    /// Drops the file's cached pages, so that the next read comes from the disk. After a failed sync, the cache may
+    /// hold data that the disk does not. This is only advice, which a disk may ignore.
     fn forget_cached(&self);
 }
 
@@ -158,7 +158,7 @@ impl Disk for OsDisk {
     fn names(&self, directory: &Path) -> io::Result<Vec<String>> {
         let mut names = Vec::new();
         for entry in fs::read_dir(directory)? {
-            // What is not named in UTF-8 is not ours.
+            // Names that are not UTF-8 are not this program's files.
             names.extend(entry?.file_name().into_string());
         }
         Ok(names)
@@ -169,7 +169,7 @@ impl Disk for OsDisk {
             fs::create_dir_all(parent)?;
         }
         match fs::DirBuilder::new().mode(PRIVATE_DIRECTORY).create(path) {
-            // One that was there keeps its mode: it may be a volume's, which is not ours to change.
+            // An existing directory keeps its mode: it may be a volume's, which is not ours to change.
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists && path.is_dir() => Ok(()),
             done => done,
         }
@@ -198,7 +198,7 @@ impl Disk for OsDisk {
 
     fn free_bytes(&self, path: &Path) -> io::Result<u64> {
         let found = rustix::fs::statvfs(path)?;
-        // One without a size, such as ramfs, tells zero for both.
+        // A file system without a size, such as ramfs, reports zero for both.
         Ok(if found.f_blocks == 0 { u64::MAX } else { found.f_bavail.saturating_mul(found.f_frsize) })
     }
 
@@ -212,7 +212,7 @@ impl Disk for OsDisk {
     }
 }
 
-/// Opens what is at `path`, and nothing that it leads to.
+/// Opens `path` without following a symbolic link.
 pub fn open_itself(options: &mut fs::OpenOptions, path: &Path) -> io::Result<fs::File> {
     let flags = OFlags::NOFOLLOW.bits().cast_signed();
     options.custom_flags(flags).open(path).map_err(|error| match error.raw_os_error() {
@@ -259,7 +259,7 @@ impl File for OsFile {
         let reserved =
             rustix::io::retry_on_intr(|| rustix::fs::fallocate(&self.file, FallocateFlags::empty(), 0, bytes));
         match reserved.map_err(io::Error::from) {
-            // ext2, ext3, NFS before 4.2. A hole would take no room, and NFS tells of a full disk only at the sync.
+            // ext2, ext3, NFS before 4.2. Write zeros, since a hole would reserve no space, and NFS reports a full disk only at the sync.
             Err(error) if error.kind() == io::ErrorKind::Unsupported => repeat(self, &ZEROS, self.bytes()?..bytes),
             done => done,
         }
@@ -284,12 +284,12 @@ impl File for OsFile {
     }
 
     fn forget_cached(&self) {
-        // Advice: where it is not taken, what was synced before is read from memory.
+        // Only advice. If it is ignored, the data that was synced before is read from memory.
         let _ = rustix::fs::fadvise(&self.file, 0, None, Advice::DontNeed);
     }
 }
 
-/// Whether it says that the disk is full, or this user's share of it.
+/// Whether the error says that the disk is full, or that this user's quota is used up.
 pub(crate) fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
@@ -310,17 +310,17 @@ pub fn read(file: &dyn File) -> io::Result<Vec<u8>> {
     Ok(content)
 }
 
-/// Makes a directory and those above it, where they are not there yet, and their entries durable: a file that was synced
-/// is lost all the same where the way to it was not.
+/// Creates a directory and its missing parents, and makes their entries durable. Even a synced file is lost if the path
+/// to it was not synced.
 pub fn create_directory(disk: &dyn Disk, path: &Path) -> io::Result<()> {
     let is_new = |path: &&Path| !path.as_os_str().is_empty() && matches!(disk.kind(path), Ok(None));
     let new = path.ancestors().take_while(is_new).count();
     disk.create_directories(path)?;
-    // The nearest always: a process that died may have made this one and not come to the sync.
+    // Always sync the nearest parent: a process may have created this directory and died before the sync.
     for parent in path.ancestors().skip(1).take(new.max(1)) {
         let parent = if parent.as_os_str().is_empty() { PathBuf::from(".") } else { parent.to_owned() };
         match disk.sync_directory(&parent) {
-            // One that is not ours to read was there before, and is its owner's to keep.
+            // A parent that this process may not read existed before, and its owner is responsible for its durability.
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied && new == 0 => {}
             done => done?,
         }
@@ -328,8 +328,8 @@ pub fn create_directory(disk: &dyn Disk, path: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Gives `path` these bytes durably: after a power failure it has all of them, or what it had before. They are written to `draft`
-/// first, which lies in the same directory.
+/// Replaces the content of `path` atomically and durably: after a power failure it has either all these bytes or its old content.
+/// They are first written to `draft`, which is in the same directory.
 pub fn replace_file(path: &Path, draft: &Path, bytes: &[u8]) -> io::Result<()> {
     let file = fs::File::create(draft)?;
     file.write_all_at(bytes, 0)?;

@@ -5,7 +5,7 @@
 //!
 //! | the interface | what it is |
 //! | --- | --- |
-//! | [`client`], [`token`] | `outrigger-client`; what a client shows to be let in |
+//! | [`client`], [`token`] | `outrigger-client`; the tokens that clients authenticate with |
 //! | [`types`], [`clock`] | names, keys, values, versions; the time that a store goes by |
 //! | [`store`] | shards: one SQLite file per (org, namespace) |
 //! | [`Replicator`], [`LocalReplicator`] | what decides on the writes of an embedded store |
@@ -89,9 +89,9 @@ pub use types::SENTINEL_ORG;
 #[doc(hidden)]
 pub use web::authorities;
 
-/// Public paths that span layers. The library itself imports each item from its home.
+/// Public paths that span layers. The library itself imports each item from the module that defines it.
 mod released {
-    /// All that a [`Replicator`](crate::Replicator) of a program's own has to name.
+    /// Everything that a program needs to implement its own [`Replicator`](crate::Replicator).
     pub mod replicator {
         #[doc(inline)]
         pub use crate::replication::{Decision, Proposal, Replicator};

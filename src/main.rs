@@ -1,4 +1,4 @@
-//! The `outrigger` program. This file is the boot story of `serve`: configuration, node, signal, drain.
+//! The `outrigger` program. This file has the life cycle of `serve`: read the configuration, start the node, wait for a signal, drain.
 
 mod allocator;
 mod cli;
@@ -16,7 +16,7 @@ use cli::lock::watchdog;
 use cli::workers::workers;
 use cli::{Failure, Signals};
 
-/// Before a node starts over: a disk that fails again and again must not keep the others busy.
+/// The pause before a node starts over, so that a disk that fails again and again does not keep the other nodes busy.
 const START_OVER_PAUSE: Duration = Duration::from_secs(2);
 /// How long a node may take to finish what is in flight before the process ends all the same.
 const DRAIN_WITHIN: Duration = Duration::from_secs(20);
@@ -52,8 +52,8 @@ fn run(story: impl Future<Output = Result<(), Failure>>) -> Result<(), Failure> 
     outcome
 }
 
-/// Allows as many open files as this process may allow itself. Few by default, for the sake of programs that use `select`;
-/// fewer than connections and shards together may need.
+/// Raises the soft limit on open files to the hard limit. The default is low, for the sake of programs that use `select`,
+/// and connections and shards together may need more.
 fn raise_file_limit() {
     let held = getrlimit(Resource::Nofile);
     if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: held.maximum, maximum: held.maximum }) {
@@ -62,7 +62,7 @@ fn raise_file_limit() {
 }
 
 async fn serve_until_told(setup: Setup, reader: SetupReader, exit_with_parent: bool) -> Result<(), Failure> {
-    // For all starts: a signal in the pause between two must not be lost.
+    // One handler for all restarts of the node, so that a signal in the pause between two is not lost.
     let mut stop = Signals::of(&[Signal::TERM, Signal::INT])?;
     raise_file_limit();
     let mut start = Node::start_with(setup.clone()).boxed_local();
@@ -78,7 +78,7 @@ async fn serve_until_told(setup: Setup, reader: SetupReader, exit_with_parent: b
 enum StopCause {
     /// It was told to.
     Told,
-    /// Its disk must not vote any more, and the others can put another one in its place: the same, under another id.
+    /// Its disk must not vote any more. It restarts with a new disk id, which the other voters can put in place of the old one.
     StartsOver,
 }
 

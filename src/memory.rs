@@ -1,27 +1,28 @@
 //! Every bound on a node's memory, derived from one figure: `[node] memory_max`. Pure.
 //!
-//! The figure is cut into 64 parts. Some are set aside for the process, the store and replication. The rest is one pool for all that
-//! clients make a node hold. Each use of that pool has a bound too. Those add up to more than the pool, so that one client alone can do much.
+//! The limit is divided into 64 parts. Some are set aside for the process, the store and replication. The rest is one pool for all memory
+//! that clients make a node hold. Each use of that pool has its own bound too. Those bounds add up to more than the pool, so that a single
+//! client can use much of it.
 
 const MIB: usize = 1024 * 1024;
 const PARTS: usize = 64;
 
-/// The least that a node can do with.
+/// The lowest memory limit that a node can run with.
 pub const MEMORY_BYTES_MIN: u64 = 64 * MIB as u64;
 
-/// See the [module](self). All in bytes, but for the counts.
+/// See the [module](self). All fields are in bytes, except the counts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MemoryBounds {
-    /// The figure; none where nothing limits the node.
+    /// The memory limit. `None` if the node has none.
     pub limit: Option<u64>,
 
-    /// A count.
+    /// The most client connections (a count).
     pub connections: usize,
-    /// A count.
+    /// The most open shards (a count).
     pub open_shards: usize,
-    /// What each connection that reads a file keeps of it.
+    /// The page cache of each SQLite connection that reads a shard file.
     pub reader_cache: usize,
-    /// The replies that each connection may hold whatever others do.
+    /// The reply bytes that each connection may hold, whatever other connections use.
     pub reply_allowance: usize,
     /// The default of `store.cache_size`.
     pub cache: usize,
@@ -29,9 +30,10 @@ pub struct MemoryBounds {
     pub cache_extra: usize,
     /// Recent changes, for watchers.
     pub feed: usize,
-    /// Values that were accepted and are not known to be chosen. Above the largest transaction, which must not overload a node alone.
+    /// Values that were accepted and are not known to be chosen. This exceeds the largest transaction, which alone must not overload
+    /// a node.
     pub undecided: usize,
-    /// Values that wait for the journal. Mostly the same ones.
+    /// Values that wait for the journal. These are mostly the same values as the undecided ones.
     pub journal: usize,
     /// Committed changes that wait for their files.
     pub overlay: usize,
@@ -69,7 +71,7 @@ pub struct MemoryBounds {
     /// Scripts, transactions and other large commands under way.
     pub work: usize,
 
-    /// The most that one request takes of that. One that needs more runs alone, but for small ones.
+    /// The most of that memory that one request takes. A request that needs more runs alone, except for small ones.
     pub request_work: usize,
     /// The rows, or the elements of collections, that one command holds.
     pub held: usize,
@@ -77,11 +79,11 @@ pub struct MemoryBounds {
     pub transaction: usize,
     /// The Lua state of one run of a script.
     pub script: usize,
-    /// What a script is tried with, before it asks for all of that.
+    /// The memory for a script's first attempt, before it asks for its full limit.
     pub script_first: usize,
-    /// The Lua states that all threads keep between runs, but for a small one of each.
+    /// The Lua states that all threads keep between runs, not counting one small state per thread.
     pub idle_scripts: usize,
-    /// What one org has under way in agreement.
+    /// One org's proposals in flight.
     pub org_load: usize,
     /// One page of a list.
     pub list_page: usize,
@@ -91,7 +93,7 @@ impl MemoryBounds {
     /// For a node that nothing limits.
     pub const UNLIMITED: Self = Self::of(None);
 
-    /// For a node that may take so many bytes.
+    /// The bounds for a node with this memory limit, in bytes.
     #[must_use]
     pub const fn of(limit: Option<u64>) -> Self {
         let part = match limit {
@@ -131,7 +133,7 @@ impl MemoryBounds {
             work: part.saturating_mul(20),
 
             request_work: part.saturating_mul(18),
-            // The process takes the same whatever the limit, so a small one leaves less than its share.
+            // The process itself needs a fixed amount, so a small limit leaves less than a proportional share.
             held: parts((part / 4).saturating_add(part.saturating_sub(4 * MIB)), 20, 256),
             transaction: parts(part, 4, 64),
             script: parts(part, 4, 64),
@@ -142,7 +144,7 @@ impl MemoryBounds {
         }
     }
 
-    /// Makes room for what an operator has set: the largest value, and the replies that may wait for all clients.
+    /// Adjusts the bounds to fit the operator's settings: the largest value, and the replies that may wait for all clients.
     #[must_use]
     pub fn with_settings(mut self, value_bytes_max: usize, replies_bytes_max: usize) -> Self {
         if self.limit.is_none() {
@@ -163,7 +165,7 @@ impl MemoryBounds {
     }
 }
 
-/// So many parts, and no more than a node has without a limit.
+/// This many parts, capped at the bound of a node without a limit.
 const fn parts(part: usize, count: usize, unlimited_mib: usize) -> usize {
     least(part.saturating_mul(count), unlimited_mib * MIB)
 }

@@ -1,7 +1,7 @@
 //! Every metric's name, kind, unit and meaning, in one table, so that docs, dashboards and code cannot disagree.
 //!
-//! A room keeps the handles of its metrics (`metrics::counter!` and so on) in its own structs: looking a metric up by
-//! name costs more than the thing it counts.
+//! Each module keeps the handles of its metrics (`metrics::counter!` and so on) in its own structs, because looking a
+//! metric up by name costs more than the operation that it counts.
 
 /// What a metric is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
