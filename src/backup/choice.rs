@@ -1,4 +1,6 @@
-//! Which backups a restore begins with. A history that cannot be read stops it only if that may hold a newer state.
+//! Chooses the backups that a restore starts from. An unreadable history fails the restore only if it may hold a newer state.
+//!
+//! `format.rs` defines the terms, such as history, run and segment.
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
@@ -10,10 +12,10 @@ use super::precedence::{self, OfferedState, covers};
 use super::repository::{REQUESTS_MAX, Repository};
 use crate::types::ShardId;
 
-/// How many pages of a place without backups are searched for signs that it is the wrong one.
+/// In a location without backups, how many listing pages are searched for signs that it is the wrong location.
 const SEARCHED_PAGES_MAX: usize = 10;
 
-/// What is asked for. The default is the latest state of all shards.
+/// What to restore. The default is the latest state of all shards.
 #[derive(Debug, Clone, Default)]
 pub struct RestoreTarget {
     pub history: Option<BackupId>,
@@ -21,17 +23,17 @@ pub struct RestoreTarget {
     pub at: Option<i64>,
     /// An org, or `org/namespace`.
     pub only: Option<String>,
-    /// Whether to go on without objects that cannot be read.
+    /// Whether to skip objects that cannot be read.
     pub skips_damaged: bool,
 }
 
-/// Where each shard comes from.
+/// The backups that a restore reads each shard from.
 #[derive(Debug)]
 pub struct RestorePlan {
     pub base: RestorePoint,
-    /// Backups of fewer shards, which count before the base. The narrowest is first.
+    /// Backups of fewer shards, which take precedence over the base. The narrowest is first.
     pub partial: Vec<RestorePoint>,
-    /// A line for each backup that was not used, though it might have been.
+    /// A note for each candidate backup that was not used.
     pub passed_over: Vec<String>,
     pub(super) target: RestoreTarget,
 }
@@ -41,7 +43,7 @@ impl RestorePlan {
         self.partial.iter().chain([&self.base])
     }
 
-    /// Those by which a cluster that is filled from this knows its ancestors.
+    /// The storage ids by which a cluster that is restored from this plan recognizes its ancestors.
     pub(super) fn disks(&self) -> Vec<u64> {
         self.points()
             .flat_map(|point| [&point.manifest.disks, &point.manifest.follows])
@@ -55,13 +57,13 @@ impl RestorePlan {
     }
 }
 
-/// What one history has for a target.
+/// The best candidate that one history has for a target.
 struct HistoryOffer {
     /// The backup to begin with.
     name: BackupName,
     /// Why its manifest cannot be read.
     fault: Option<BackupError>,
-    /// Of that backup, or else of an earlier one. Without shards, as there may be many histories.
+    /// The restore point of that backup, or else of an earlier one. Its shards are left out to save memory, as histories may be many.
     point: Option<RestorePoint>,
     keys: u64,
 }
@@ -83,7 +85,7 @@ impl HistoryOffer {
 }
 
 impl Repository {
-    /// The newest state of each shard of `target`. A cluster that has never held a key does not count.
+    /// Plans a restore of the newest state of each shard of `target`. Backups of a cluster that has never held a key are ignored.
     pub async fn choose(&self, target: RestoreTarget) -> Result<RestorePlan, BackupError> {
         let mut names = self.backups().await?;
         names.retain(|name| target.history.is_none_or(|history| name.history == history));
@@ -121,7 +123,7 @@ impl Repository {
         }
     }
 
-    /// The history of a cluster that has filled itself from here. Its id is above all dates so far, whatever the clocks say.
+    /// A history id for a cluster that has restored itself from this repository. It is above all dates so far, whatever the clocks say.
     pub(super) async fn successor(&self, now: i64) -> Result<BackupId, BackupError> {
         let (names, mut date) = (self.backups().await?, now);
         for names in histories(&names) {
@@ -143,13 +145,13 @@ impl Repository {
                 (offer.keys, manifest.shards) = (manifest.size().0, Vec::new());
                 offer.point = Some(self.follow(name, manifest, at).await?);
             }
-            // If a date has come twice, its second time counts.
+            // If a date occurred twice because clocks were set back, the later occurrence wins.
             best = best.filter(|best| best.reach() > offer.reach().max(name.ended)).or(Some(offer));
         }
         Ok(best)
     }
 
-    /// The offer's point with its shards. An earlier backup stands in for a damaged one if its changes lead past that.
+    /// The offer's restore point, with its shards. An earlier backup replaces a damaged one if its changes reach past the damaged one.
     async fn take(
         &self,
         offer: &mut HistoryOffer,
@@ -187,7 +189,7 @@ impl Repository {
         BackupError::NoBackup(format!("{}{of} {why}", self.place))
     }
 
-    /// For a place that shows no backup: fails if there may be some all the same.
+    /// For a location that lists no backup: fails if there are signs that it has had some.
     async fn check_unused(&self) -> Result<(), BackupError> {
         let place = &self.place;
         if self.objects.list("rows/".to_owned()).page().await?.is_some_and(|page| !page.is_empty()) {
@@ -198,7 +200,7 @@ impl Repository {
         self.check_place().await
     }
 
-    /// For a place that shows no backup: fails if it is not there, or another one seems to be meant.
+    /// For a location that lists no backup: fails if it does not exist, or if another location seems to be meant.
     pub async fn check_place(&self) -> Result<(), BackupError> {
         self.objects.check_present().await?;
         let mut list = self.objects.list(String::new());
@@ -212,7 +214,7 @@ impl Repository {
     }
 }
 
-/// What the object `name` shows to be wrong with `place`.
+/// An error message if the object `name` shows that `place` is the wrong location.
 fn misplaced(place: &str, name: &str) -> Option<String> {
     let whole = format!("{place}/{name}");
     if let Some((folder, "_manifest.json" | "manifest.json")) = whole.rsplit_once('/') {
@@ -223,7 +225,7 @@ fn misplaced(place: &str, name: &str) -> Option<String> {
     is_elsewhere.then(|| format!("{place} has no backups, but {root} has: name that place, or an empty one"))
 }
 
-/// The note on a history of which no manifest can be read. An error unless it is older than `base`.
+/// The note for a history without a readable manifest. Fails unless that history is older than `base`.
 fn pass_over(offer: HistoryOffer, base: Option<&RestorePoint>) -> Result<Option<String>, BackupError> {
     let (name, Some(fault)) = (offer.name, offer.fault) else { return Ok(None) };
     let Some(base) = base else { return Err(fault) };

@@ -1,11 +1,11 @@
-//! Clearing away what no restore within `keep` needs.
+//! Retention: deletes the objects that no restore to a time within `backup.keep` needs. `format.rs` defines the terms.
 //!
-//! The newest backup that ended before that time stays, as the changes after it build on it. So the last one never goes. Manifests go
-//! first: whatever breaks off, each that is left is whole. Nothing goes that is younger than the oldest backup that stays, and so
-//! nothing of a backup under way.
+//! The newest backup that ended before that period is kept, as the later changes build on it. So the last backup is never deleted.
+//! Manifests are deleted first, so that every remaining backup is complete even after an interruption. Nothing newer than the oldest kept
+//! backup is deleted, which also protects a backup in progress.
 //!
-//! Age is counted in running time, so no date deletes anything. An ancestor's history goes the same way, and all of it once its
-//! successor has a backup that old.
+//! Age is measured in running time, so a wrong date deletes nothing. The history of an *ancestor* (a cluster that this one was restored
+//! from) is trimmed in the same way, and is deleted entirely once its successor has a backup older than `keep`.
 
 use std::collections::HashSet;
 
@@ -18,7 +18,8 @@ use super::format::{
 use super::repository::{REQUESTS_MAX, Repository};
 
 impl Repository {
-    /// Keeps what a restore to the last `keep` milliseconds before the running time `now` takes. Returns how many objects went.
+    /// Deletes what is not needed to restore to the `keep` milliseconds before the running time `now`. Returns how many objects were
+    /// deleted.
     pub(super) async fn clear_away(
         &self,
         history: BackupId,
@@ -41,7 +42,7 @@ impl Repository {
             {
                 steps.push((names, keep, is_superseded));
             }
-            // What is superseded by this one's successor has no need of this one either.
+            // If this ancestor is superseded, earlier ancestors are judged against the same successor.
             if !ancestor.is_blank && !is_superseded {
                 successor = names;
             }
@@ -66,12 +67,12 @@ impl Repository {
         }
     }
 
-    /// The place of the newest backup that had ended by the running time `since`.
+    /// The index of the newest backup that had ended by the running time `since`.
     async fn oldest_needed(&self, names: &[BackupName], since: i64) -> Result<Option<usize>, BackupError> {
         let Some((place, name)) = names.iter().enumerate().rfind(|(_, name)| name.run.millis() <= since) else {
             return Ok(None);
         };
-        // The id of a node's last backup tells its order alone.
+        // The id of a backup made by a stopping node gives only its order, not its time.
         let manifest = self.if_readable(*name).await?.filter(|it| it.changes != Some(SegmentNumber::NONE));
         let has_ended =
             manifest.is_some_and(|it| name.ended.saturating_sub(it.began(*name)) <= since - name.run.millis());
@@ -83,19 +84,19 @@ impl Repository {
         let Some(&BackupName { history, run: mut first_run, .. }) = kept.first() else { return Ok(0) };
         let mut count = self.delete_all(expired.iter().map(BackupName::to_string).collect()).await?;
         let (mut needed, mut first_segment, mut first_date) = (HashSet::new(), None, i64::MAX);
-        // A backup has older chunks only through its parent.
+        // A backup can refer to older chunks only through its parent.
         let mut known = HashSet::new();
         for name in kept {
             if !known.contains(&name.parent) {
                 let manifest = match self.manifest(*name).await {
-                    // It may be thawed. The store archives within `keep`, and no backup builds on what is archived.
+                    // It may be thawed later. The store archives objects within `keep`, and no backup builds on archived ones.
                     Err(BackupError::Archived(_)) => {
                         first_run = first_run.min(BackupId::new(name.run.millis() - keep, 0));
                         first_date = first_date.min(name.ended - keep);
                         continue;
                     }
                     Err(BackupError::Damaged { .. }) if kept.first() != Some(name) => continue,
-                    // What it needs is unknown until it has expired itself.
+                    // Which objects this backup needs is unknown, so delete nothing more until it has expired itself.
                     Err(error) if error.is_unreadable() => return Ok(count),
                     read => read?,
                 };
@@ -112,7 +113,7 @@ impl Repository {
         Ok(count + self.delete_old(format!("changes/{history}/"), segment).await?)
     }
 
-    /// Its last manifest goes last: by that it is found again if this breaks off.
+    /// Deletes a whole history. Its last manifest is deleted last, so that the history is found again after an interruption.
     async fn delete_history(&self, names: &[BackupName]) -> Result<usize, BackupError> {
         let Some((last, earlier)) = names.split_last() else { return Ok(0) };
         let mut count = self.delete_all(earlier.iter().map(BackupName::to_string).collect()).await?;
@@ -122,7 +123,7 @@ impl Repository {
         Ok(count)
     }
 
-    /// `judge` says of a name whether it is old, and whether it is needed all the same. The old ones come first in a list.
+    /// Deletes the old objects in `folder` that are not needed. `judge` returns (is old, is needed) for a name. Old names are listed first.
     async fn delete_old(
         &self,
         folder: String,

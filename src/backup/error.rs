@@ -9,22 +9,22 @@ pub enum BackupError {
     /// A variable or a file of the settings cannot be used.
     #[error("{0}")]
     Settings(String),
-    /// The store did not answer.
+    /// The object store did not answer.
     #[error("{0}")]
     Unreachable(String),
-    /// The store said to try later.
+    /// The object store asked to retry later.
     #[error("{0}")]
     Busy(String),
-    /// An object is there, and cannot be read now.
+    /// An object is in archive storage, and cannot be read now.
     #[error("{0}")]
     Archived(String),
-    /// The store will not hand out one object, as for its owner, a bad sector or a key of the store's own.
+    /// The store refuses to return one object, for example because of its owner, a bad sector or a server-side encryption key.
     #[error("{0}")]
     Withheld(String),
-    /// The store, a disk or the cluster would not do it.
+    /// The store, a disk or the cluster refused or failed an operation.
     #[error("{0}")]
     Failed(String),
-    /// The key does not fit.
+    /// The encryption key is wrong.
     #[error("{0}")]
     Key(String),
     /// A newer version wrote the object.
@@ -47,7 +47,7 @@ impl BackupError {
         Self::Failed(why.to_string())
     }
 
-    /// Whether one object is at fault, and another upload of its rows would help.
+    /// Whether a single object is at fault, so that uploading its rows again would help.
     pub(super) fn is_unsound(&self) -> bool {
         matches!(self, Self::Damaged { .. } | Self::Archived(_))
     }
@@ -58,7 +58,7 @@ impl BackupError {
         self.is_unsound() || matches!(self, Self::Key(_) | Self::Format(_) | Self::Withheld(_))
     }
 
-    /// Adds the way out if an object cannot be read.
+    /// Appends `advice` if the error is that an object cannot be read.
     pub(super) fn advise(self, advice: &str) -> Self {
         match self {
             Self::Damaged { object, why } => Self::Damaged { object, why: format!("{why}; {advice}") },
@@ -71,7 +71,7 @@ impl BackupError {
     }
 }
 
-/// Does work that computes or waits for a disk, on another thread.
+/// Runs CPU-bound or blocking work on another thread.
 pub(super) async fn elsewhere<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, BackupError> + Send + 'static,
 ) -> Result<T, BackupError> {

@@ -1,4 +1,4 @@
-//! What lies in a repository.
+//! The layout and the object types of a backup repository.
 //!
 //! ```text
 //!   backups/<history>/<ended>-<run>-<parent>      a manifest: each shard's chunks. Written last
@@ -6,14 +6,15 @@
 //!   changes/<history>/<term>/<n / 1000>/<n>-<ms>  a segment: what changed, in slices of a tenth of a second
 //! ```
 //!
-//! A *history* is the backups of one cluster, which nobody else writes. A *run* makes one backup. It refers to the
-//! chunks of its *parent*, the backup before, where their rows are still the same. A *term* is one node's unbroken record of changes.
+//! A *history* is the backups of one cluster, and only that cluster writes to it. A *run* makes one backup. It reuses the chunks of its
+//! *parent*, the previous backup, whose rows are unchanged. A *term* is one node's uninterrupted log of changes.
 //!
-//! `<ended>` and `<ms>` are dates, and as wrong as the clocks were. Order and age go by the ids of runs and terms instead. These hold the
-//! cluster's *running time*: it begins as the date, counts on by the monotonic clock, and passes to a cluster that fills itself.
+//! `<ended>` and `<ms>` are dates, and are wrong if the clocks were. So order and age are taken from the ids of runs and terms instead.
+//! These hold the cluster's *running time*, which starts as the date, advances by the monotonic clock, and is inherited by a cluster that
+//! restores itself from the repository.
 //!
-//! No name is used twice and no object is changed. So an object that no backup needs is never needed again, and a node that wakes
-//! up late and deletes it does no harm. Each object is MessagePack within a [seal](super::seal).
+//! No name is used twice and no object is modified. So an object that no backup needs is never needed again, and a paused node that deletes
+//! it late does no harm. Each object is MessagePack inside a [seal](super::seal).
 
 use std::fmt;
 use std::time::{Duration, SystemTime};
@@ -25,9 +26,9 @@ use crate::clock::Lead;
 use crate::messagepack::at_most;
 use crate::types::{Expiry, Key, ShardId, Value, ValueType};
 
-/// Of the repository: names, seals and what is in them.
+/// The format version of the repository: its names, its seals and their contents.
 pub(super) const FORMAT: u8 = 1;
-/// Of an object that has pages or heads of large collections, or names chunks that do. Builds before could restore neither.
+/// The format of an object that has pages or heads of large collections, or names chunks that do. Older builds cannot restore these.
 pub(super) const FORMAT_PAGES: u8 = 2;
 /// The same for streams.
 pub(super) const FORMAT_STREAMS: u8 = 3;
@@ -40,7 +41,7 @@ const SEGMENTS_PER_FOLDER: u64 = 1000;
 /// The latest time that a name can hold, in the year 2286.
 const MILLIS_MAX: i64 = 9_999_999_999_999;
 
-/// Names a history, a run or a term: when it began, and chance.
+/// The id of a history, a run or a term: its start time and a random number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct BackupId(i64, u32);
 
@@ -55,7 +56,7 @@ impl BackupId {
         self.0
     }
 
-    /// Reads what it is shown as.
+    /// Parses the displayed form.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let (millis, chance) = text.split_at_checked(13)?;
@@ -84,7 +85,7 @@ pub struct BackupName {
     pub run: BackupId,
     /// In Unix milliseconds.
     pub ended: i64,
-    /// The default where it has none.
+    /// The run of the parent backup, or the default id if there is none.
     pub(super) parent: BackupId,
 }
 
@@ -110,7 +111,7 @@ impl fmt::Display for BackupName {
     }
 }
 
-/// Sorted names, history by history.
+/// Splits sorted names into one slice per history.
 pub(super) fn histories(names: &[BackupName]) -> impl DoubleEndedIterator<Item = &[BackupName]> {
     names.chunk_by(|a, b| a.history == b.history)
 }
@@ -137,7 +138,7 @@ impl ChunkName {
     }
 }
 
-/// A place in the record of changes.
+/// A position in the change log: a term, and a segment's number within it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct SegmentNumber {
     pub(super) term: BackupId,
@@ -145,7 +146,7 @@ pub(super) struct SegmentNumber {
 }
 
 impl SegmentNumber {
-    /// Of a scheduled backup that no changes follow. It comes before all others.
+    /// The position of a scheduled backup that no changes follow. It sorts before all others.
     pub(super) const NONE: Self = Self { term: BackupId(0, 0), number: 0 };
 
     pub(super) fn next(self) -> Self {
@@ -165,7 +166,7 @@ impl SegmentNumber {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct SegmentName {
     pub(super) place: SegmentNumber,
-    /// Of its last slice.
+    /// The date of its last slice.
     pub(super) millis: i64,
 }
 
@@ -182,60 +183,60 @@ impl SegmentName {
     }
 }
 
-/// A history that its successor clears away in time.
+/// An earlier history, which its successor deletes once it has expired.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(super) struct AncestorHistory {
     pub(super) history: BackupId,
-    /// Its last. With a later one its cluster lives on, and it is left alone.
+    /// The ancestor's last known run. If a later one appears, its cluster is still alive, and the history is not deleted.
     pub(super) run: BackupId,
     pub(super) keep: Option<i64>,
     pub(super) is_blank: bool,
-    /// It has another `cluster.id`, so this cluster may be a mere copy of it. It is left alone.
+    /// The ancestor has another `cluster.id`, so this cluster may be only a copy of it. Its history is not deleted.
     #[serde(default)]
     pub(super) is_foreign: bool,
 }
 
-/// One backup. The first version wrote no fields that have a default here, and restores without reading them.
+/// The manifest of one backup. The first version neither writes nor reads the fields that have a default here.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct BackupManifest {
     pub cluster: String,
     pub node: String,
-    /// Of the node's program.
+    /// The version of the node's program.
     pub version: String,
     /// The org or shard that it is limited to.
     pub only: Option<String>,
-    /// The storage ids that the cluster's members have had. A cluster that is installed anew has the old `cluster`, but none of these.
+    /// The storage ids that the cluster's members have had. A reinstalled cluster has the same `cluster`, but none of these ids.
     pub(super) disks: Vec<u64>,
-    /// Those of the clusters that this one filled itself from.
+    /// The storage ids of the clusters that this one restored itself from.
     pub(super) follows: Vec<u64>,
     /// The histories of those clusters, and earlier ones that never had a key. Sorted.
     #[serde(default)]
     pub(super) ancestors: Vec<AncestorHistory>,
-    /// The last runs of other histories that were there when it began, though their dates are later.
+    /// The last runs of other histories that already existed when this backup began, although their dates are later.
     #[serde(default)]
     pub(super) misdated: Vec<BackupId>,
-    /// The date, in Unix milliseconds.
+    /// The date at which the backup began, in Unix milliseconds.
     #[serde(default)]
     pub(super) began: Option<i64>,
     /// `backup.keep`, in milliseconds.
     #[serde(default)]
     pub(super) keep: Option<i64>,
-    /// Neither it nor a backup before it has a key.
+    /// Neither this backup nor an earlier one contains a key.
     pub(super) is_blank: bool,
-    /// The first segment that may have what it lacks; none for a backup that was taken by hand.
+    /// The first segment that may have changes that this backup lacks. `None` for a manual backup.
     pub(super) changes: Option<SegmentNumber>,
     #[serde(deserialize_with = "at_most::<_, _, SAVED_SHARDS_MAX>")]
     pub(super) shards: Vec<SavedShard>,
 }
 
 impl BackupManifest {
-    /// Whether the cluster made it by itself.
+    /// Whether the cluster made the backup on its schedule, as opposed to a manual backup.
     #[must_use]
     pub fn is_scheduled(&self) -> bool {
         self.changes.is_some()
     }
 
-    /// The first version had that date in the run's id.
+    /// The date at which the backup began. The first version stored it in the run's id.
     pub(super) fn began(&self, name: BackupName) -> i64 {
         self.began.unwrap_or(name.run.millis())
     }
@@ -262,9 +263,9 @@ impl BackupManifest {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct SavedShard {
     pub(super) shard: ShardId,
-    /// Of its keys and versions, where they were known: a shard with this sum need not be read.
+    /// A checksum of the keys and versions, if those were known. A shard that still has this sum need not be read again.
     pub(super) sum: Option<u64>,
-    /// It has the term's changes up to this one.
+    /// The saved rows include the term's changes up to this position.
     pub(super) position: u64,
     pub(super) chunks: Vec<SavedChunk>,
 }
@@ -272,12 +273,12 @@ pub(super) struct SavedShard {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct SavedChunk {
     pub(super) name: ChunkName,
-    /// Of its rows.
+    /// The hash of the chunk's rows.
     pub(super) hash: Bytes,
-    /// Of its object.
+    /// The size of the chunk's object.
     pub(super) bytes: u64,
     pub(super) keys: u64,
-    /// How many rows it has beside those of `keys`: pages, and what goes with them.
+    /// How many internal rows the chunk has in addition to `keys`: pages, and the rows that go with them.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub(super) internal: u64,
     /// How many of its keys are streams.
@@ -318,25 +319,25 @@ impl SavedRow {
         self.0.is_internal() || self.1.clone().is_some_and(|bytes| Value::from(bytes).of_kind(self.2).is_paged())
     }
 
-    /// The least format of an object that has it.
+    /// The lowest format version of an object that contains this row.
     pub(super) fn format(&self) -> u8 {
         format_of(self.is_paged(), self.2 == ValueType::Stream)
     }
 
-    /// About what it takes in an object.
+    /// The row's approximate size in an object.
     pub(super) fn bytes(&self) -> usize {
         self.0.as_str().len() + self.1.as_ref().map_or(0, Bytes::len) + 16
     }
 }
 
-/// What changed since the slice before. A segment is a list of them.
+/// The changes since the previous slice. A segment is a list of slices.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct ChangeSlice {
     /// Nothing had changed up to this date.
     pub(super) unchanged_until: i64,
-    /// All of it had happened by this date.
+    /// All of the slice's changes had happened by this date.
     pub(super) millis: i64,
-    /// The latest change of each key, with its position in the term. Transactions are whole.
+    /// The latest change of each key, with its position in the term. A transaction is never split across slices.
     pub(super) shards: Vec<(ShardId, Vec<(u64, SavedRow)>)>,
     /// Shards whose changes have been held back for a while, as the node was catching up on them.
     pub(super) behind: Vec<ShardId>,

@@ -1,4 +1,5 @@
-//! Who makes a backup: which history it goes on with, and which histories came before that.
+//! The lineage of a backup: which history it continues, and which histories came before that one. A cluster is recognized by the storage
+//! ids of its members' disks. `format.rs` defines the other terms.
 
 use std::collections::HashSet;
 
@@ -7,17 +8,17 @@ use super::format::{AncestorHistory, BackupId, BackupManifest, BackupName, histo
 use super::repository::Repository;
 use crate::cluster::status::ClusterStatus;
 
-/// How many disks a manifest names beside those by which other histories are known.
+/// How many recent storage ids a manifest lists, in addition to those needed to recognize other histories.
 const RECENT_DISKS_MAX: usize = 1024;
 
-/// Who makes a backup, and of what.
+/// The cluster that makes a backup, and what the backup covers.
 #[derive(Debug, Clone, Default)]
 pub struct Maker {
-    /// Without shards yet.
+    /// The manifest, still without shards.
     pub(super) manifest: BackupManifest,
-    /// If it is known. Otherwise the cluster's disks tell.
+    /// The history, if it is known. Otherwise it is found by the cluster's storage ids.
     pub(super) history: Option<BackupId>,
-    /// The cluster's running time. A backup by hand goes by the date.
+    /// The cluster's running time. A manual backup uses the date instead.
     pub(super) running_time: Option<i64>,
     /// Whether to read back all chunks that the backup builds on.
     pub(super) is_thorough: bool,
@@ -35,7 +36,8 @@ impl Maker {
         }
     }
 
-    /// Finds its history: one of this cluster, of the same shards, made in the same way; or a new one. Fails if its key does not fit.
+    /// Finds the history to continue: one of the same cluster, scope and kind (scheduled or manual), or else a new one. Fails if the
+    /// encryption key is wrong.
     pub(super) async fn locate(
         &mut self,
         repository: &Repository,
@@ -57,7 +59,7 @@ impl Maker {
         let found = heads.iter().find(|(_, found)| is_kin(found) && is_alike(found)).map(|(name, _)| name.history);
         let kin = heads.iter().filter(|(_, found)| is_kin(found)).map(|(name, _)| name.history.millis() + 1);
         let history = self.history.or(found).unwrap_or_else(|| BackupId::new(kin.fold(now, i64::max), rand::random()));
-        // Old histories may have old keys. But a newcomer that cannot read the newest has most likely got the wrong one.
+        // Old histories may have old encryption keys. But a new cluster that cannot read the newest history most likely has the wrong key.
         let is_newcomer = own.follows.is_empty() && !heads.iter().any(|(_, found)| is_kin(found));
         let is_newest = |name: &BackupName| heads.iter().all(|(other, _)| other.ended < name.ended);
         match locked.into_iter().find(|(name, _)| name.history == history || (is_newcomer && is_newest(name))) {
@@ -68,7 +70,8 @@ impl Maker {
         Ok(history)
     }
 
-    /// After [`Maker::locate`]: the last backup of its history, and the running time that this or its predecessor had reached.
+    /// Call after [`Maker::locate`]. Returns the history's last backup, and the running time that this history or its predecessor had
+    /// reached.
     pub(super) async fn resume(
         &self,
         repository: &Repository,
@@ -81,23 +84,23 @@ impl Maker {
             return Ok((None, None));
         };
         let reached = match repository.point(last, None).await {
-            // The first version's dates may jump within a term.
+            // In backups of the first version, dates may jump within a term, so they give no running time.
             Ok(point) if point.manifest.began.is_some() => point.running_time(),
             Err(error) if !error.is_unreadable() => return Err(error),
             _ => last.run.millis(),
         };
-        // One place stays free for the last backup of a node that stops.
+        // Leave one id free for the final backup of a stopping node.
         Ok((own, Some(reached.saturating_add(2))))
     }
 
-    /// `heads` has the last backup of each history, newest first.
+    /// Inherits storage ids and ancestors from existing backups. `heads` has the last backup of each history, newest first.
     fn inherit(&mut self, history: BackupId, heads: &[(BackupName, BackupManifest)], is_scheduled: bool) {
         let own = &mut self.manifest;
         if let Some((_, last)) = heads.iter().find(|(name, _)| name.history == history) {
             own.disks = joined(&own.disks, &last.disks);
             own.ancestors.clone_from(&last.ancestors);
         }
-        // A backup by hand learns from the scheduled ones whom its cluster follows.
+        // A manual backup learns from the scheduled ones which clusters its cluster was restored from.
         for (_, head) in heads.iter().filter(|(_, head)| shared_disk(head, &own.disks).is_some()) {
             own.follows = joined(&own.follows, &head.follows);
         }
@@ -118,7 +121,7 @@ impl Maker {
                     .extend(earlier.map(|it| AncestorHistory { is_foreign: is_foreign || it.is_foreign, ..*it }));
             }
         }
-        // The earliest sighting of each counts: a later backup shows that its cluster lives on.
+        // Keep the earliest run recorded for each ancestor: a later backup then shows that its cluster is still alive.
         own.ancestors.sort_by_key(|ancestor| (ancestor.history, ancestor.run));
         own.ancestors.dedup_by_key(|ancestor| ancestor.history);
         for disks in [&mut own.disks, &mut own.follows] {
@@ -133,7 +136,7 @@ fn shared_disk(manifest: &BackupManifest, disks: &[u64]) -> Option<u64> {
     manifest.disks.iter().copied().find(|disk| disks.contains(disk))
 }
 
-/// The disks of both, those of `first` before all.
+/// The union of two lists of storage ids, with those of `first` first.
 pub(super) fn joined(first: &[u64], second: &[u64]) -> Vec<u64> {
     let mut seen = HashSet::new();
     first.iter().chain(second).copied().filter(|disk| seen.insert(*disk)).collect()

@@ -1,14 +1,14 @@
-//! Backups in a *repository*: a directory, or a prefix in a bucket. `format.rs` draws what lies there.
+//! Backups in a *repository*: a directory, or a prefix in a bucket. `format.rs` describes its layout and defines the terms.
 //!
 //! ```text
-//!   keeper (the node with the lease) ─┐                                    ┌─► keeper/fill: a new cluster
+//!   scheduler (on the lease holder) ──┐                                    ┌─► keeper/fill: a new cluster
 //!                                     ├─► run ─► repository ─► staging ────┤
 //!   `outrigger backup` ───────────────┘            │ seal                  └─► `outrigger restore`
 //!                                                  ▼
 //!                                          objects: bucket, directory
 //! ```
 //!
-//! The plain directory of SQLite files that `outrigger backup DIR` writes is another thing, and lies in `cli/`.
+//! The plain directory of SQLite files that `outrigger backup DIR` writes is a different format, implemented in `cli/`.
 
 mod choice;
 mod clearing;

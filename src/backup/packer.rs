@@ -1,7 +1,8 @@
-//! Cuts the rows of one shard into chunks, and seals those that the backup before does not have. All of it blocks.
+//! Splits the rows of one shard into chunks, and seals the chunks that the previous backup does not have. Every function here blocks.
 //!
-//! Whether a chunk ends at a row depends on that row alone, so a change moves no other chunk's bounds. New chunks wait here until the
-//! shard is read to its end: a slow store must not hold a transaction open, and with it the shard's log.
+//! Chunking is content-defined: whether a chunk ends at a row depends on that row alone, so a change moves no other chunk's boundaries. New
+//! chunks are buffered until the shard is read to its end, because a slow object store must not hold a read transaction open, and with it
+//! the shard's WAL.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -21,9 +22,9 @@ use crate::types::{Key, Value, ValueType};
 
 /// The mean size of a chunk before it is compressed.
 const CHUNK_BYTES_MEAN: u64 = 256 * 1024;
-/// No further row joins so many bytes.
+/// A chunk ends once it reaches this many bytes.
 const CHUNK_BYTES_SOFT_MAX: usize = 2 * 1024 * 1024;
-/// New chunks beyond so many bytes wait in a file.
+/// New chunks beyond this many bytes are buffered in a file.
 const WAITING_IN_MEMORY_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 /// What all packers of a run share.
@@ -35,7 +36,7 @@ pub(super) struct Packing {
     pub(super) next_number: AtomicU64,
 }
 
-/// Where a new chunk waits.
+/// Where a new chunk is buffered.
 pub(super) enum Spooled {
     Memory(Bytes),
     File { file: Arc<File>, at: u64, bytes: usize },
@@ -58,14 +59,14 @@ impl Spooled {
 /// Takes the rows of one shard in key order.
 pub struct ChunkPacker {
     packing: Arc<Packing>,
-    /// The shard's chunks in the backup before, by hash.
+    /// The shard's chunks in the previous backup, by hash.
     known: HashMap<Bytes, SavedChunk>,
     rows: ChunkRows,
     row_bytes: usize,
     pub(super) chunks: Vec<SavedChunk>,
     pub(super) new: Vec<(ChunkName, Spooled)>,
     memory_bytes: usize,
-    /// With its length.
+    /// The buffer file and its length.
     file: Option<(Arc<File>, u64)>,
 }
 
@@ -134,9 +135,10 @@ impl ChunkPacker {
     }
 }
 
-/// The chance is the row's share of a mean chunk, rounded so that a value which grows a little keeps its say.
+/// Whether a chunk ends at this row. The probability is the row's share of a mean chunk. The size is rounded, so that the result stays the
+/// same when a value grows a little.
 fn ends_chunk(row: &SavedRow) -> bool {
-    // The multiplication spreads the checksums of keys that count up.
+    // The multiplication spreads the checksums of sequential keys.
     let lot = u64::from(crc32c::crc32c(row.0.as_str().as_bytes())).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
     lot % CHUNK_BYTES_MEAN < row.bytes().next_power_of_two() as u64
 }

@@ -1,4 +1,4 @@
-//! Where backups go, and how often.
+//! The settings of `[backup]`: where backups go, and how often they are made.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -17,9 +17,9 @@ pub struct BackupConfig {
     pub every: Duration,
     /// How far back a restore can go.
     pub keep: Duration,
-    /// Its first line encrypts, and all of its lines decrypt.
+    /// The file of encryption keys. Its first line encrypts, and all of its lines decrypt.
     pub key_file: Option<PathBuf>,
-    /// Whether a cluster that has never held a key fills itself from there.
+    /// Whether a cluster that has never held a key restores itself from the repository.
     pub restore_if_new: bool,
     /// How often all of the latest state is read back.
     pub verify_every: Duration,
@@ -27,7 +27,7 @@ pub struct BackupConfig {
     pub instance_credentials: bool,
 }
 
-/// Where a repository of backups lies.
+/// The location of a backup repository.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Location {
@@ -61,7 +61,7 @@ impl Location {
     pub const WANTED: &str =
         "s3://bucket/prefix, gs://bucket/prefix, az://container/prefix, file:///path or a directory's path";
 
-    /// None where it is neither a bucket nor a path.
+    /// `None` if `text` is neither a bucket URL nor a path.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         if text.contains(char::is_control) {

@@ -1,4 +1,4 @@
-//! One backup, and the changes that follow it.
+//! Restore points: one backup, and the segments of the change log that follow it. `format.rs` defines the terms.
 
 use super::error::BackupError;
 use super::format::{BackupManifest, BackupName, ChunkName, SegmentName, SegmentNumber, show_date};
@@ -11,26 +11,26 @@ pub struct RestorePoint {
     pub manifest: BackupManifest,
     /// The moment that was asked for, in Unix milliseconds; none for the latest.
     pub(super) at: Option<i64>,
-    /// The last of them may reach beyond it.
+    /// The segments to replay. The last one may extend beyond `at`.
     pub(super) segments: Vec<SegmentName>,
-    /// The segment that should come next is gone, and later ones are there.
+    /// Set if the next segment is missing although later ones exist.
     pub(super) hole: Option<SegmentNumber>,
 }
 
 impl RestorePoint {
-    /// Up to when it has what was written, in Unix milliseconds.
+    /// The date up to which the point includes all writes, in Unix milliseconds.
     #[must_use]
     pub fn reach(&self) -> i64 {
         let shipped = self.segments.last().map_or(0, |segment| segment.millis);
         shipped.max(self.manifest.began(self.name)).min(self.at.unwrap_or(i64::MAX))
     }
 
-    /// The running time at its reach.
+    /// The running time that corresponds to `reach`.
     pub(super) fn running_time(&self) -> i64 {
         self.name.run.millis().saturating_add(self.reach().saturating_sub(self.manifest.began(self.name)))
     }
 
-    /// What `restore` takes to begin with this backup, and to end at `date`.
+    /// The flags of `restore` that start from this backup and end at `date`.
     pub(super) fn flags_for(&self, date: i64) -> String {
         format!("--history {} --at {}", self.name.history, show_date(date.max(self.name.ended)))
     }
@@ -67,7 +67,7 @@ impl Repository {
                 wanted = wanted.next();
             }
             next = Some(wanted).filter(|wanted| wanted.folder(name.history) != folder);
-            // The end of a folder may be missing too. One that is listed again has what was written meanwhile.
+            // The last segments of a folder may be missing too. List it again first, as they may have been written meanwhile.
             if next.is_none() && !self.segments_in(wanted.in_next_folder().folder(name.history)).await?.is_empty() {
                 let is_there = self.segments_in(folder).await?.iter().any(|segment| segment.place == wanted);
                 (next, point.hole) = if is_there { (Some(wanted), None) } else { (None, Some(wanted)) };
@@ -78,7 +78,7 @@ impl Repository {
 
     /// For the latest point of a history: a warning if the objects show that there may have been a later one.
     pub(super) async fn sign_of_loss(&self, point: &RestorePoint) -> Option<String> {
-        // The id of a node's last backup lies before those of the unfinished ones that it makes up for.
+        // A stopping node's final backup has a lower id than the unfinished backups that it replaces, so their objects prove nothing.
         if point.manifest.changes == Some(SegmentNumber::NONE) {
             return None;
         }
@@ -99,7 +99,7 @@ impl Repository {
         Some(format!("history {history} {sign}: writes after {} may be missing", show_date(point.reach())))
     }
 
-    /// Whether `folder` shows an object of a running time after `time`. A store that refuses such a list must not stop a restore.
+    /// Whether `folder` has an object with a running time after `time`. Errors are ignored: a refused listing must not stop a restore.
     async fn has_later(&self, folder: String, time: i64, time_of: fn(&str) -> Option<i64>) -> bool {
         let page = self.objects.list_after(folder, &format!("{:013}", time.saturating_add(1))).page().await;
         page.ok().flatten().unwrap_or_default().iter().any(|object| time_of(&object.name) > Some(time))

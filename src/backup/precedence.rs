@@ -1,4 +1,4 @@
-//! Of the states that several histories offer, which a restore takes. Pure.
+//! Decides which states a restore uses if a repository has several histories. Pure.
 
 use super::format::{BackupManifest, BackupName};
 
@@ -8,7 +8,7 @@ pub(super) fn covers(outer: Option<&str>, inner: Option<&str>) -> bool {
     outer.is_none_or(|outer| is_below(outer).is_some())
 }
 
-/// The state that one history offers.
+/// The state that one history can restore.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct OfferedState<'a> {
     pub(super) name: BackupName,
@@ -17,12 +17,12 @@ pub(super) struct OfferedState<'a> {
     pub(super) reach: i64,
 }
 
-/// By their places among the offers.
+/// The decision, as indexes into the offers.
 #[derive(Debug, Default)]
 pub(super) struct Precedence {
     /// A shard comes from the first of these that covers it.
     pub(super) taken: Vec<usize>,
-    /// Backups of a few shards by another cluster.
+    /// Ignored offers: another cluster's backups of a few shards.
     pub(super) strangers: Vec<usize>,
 }
 
@@ -35,7 +35,7 @@ impl OfferedState<'_> {
         self.manifest.disks.iter().any(|disk| disks.contains(disk))
     }
 
-    /// Whether its cluster filled itself from `other`'s, which has written nothing since.
+    /// Whether this state's cluster restored itself from `other`'s cluster, and that cluster has written nothing since.
     fn succeeds(&self, other: &Self) -> bool {
         let noted = self.manifest.ancestors.iter().find(|ancestor| ancestor.history == other.name.history);
         other.has_disk_among(&self.manifest.follows)
@@ -44,14 +44,14 @@ impl OfferedState<'_> {
     }
 }
 
-/// Takes the newest state of each shard of `wanted`. Of unrelated clusters none is preferred, as the newest may be a stranger and the
-/// oldest out of date: they are the error. `has_moment` says that the offers are for one, and not the latest.
+/// Picks the newest state of each shard of `wanted`. Offers of unrelated clusters are returned as the error, because neither can be
+/// preferred: the newest may be from the wrong cluster, and the oldest out of date. `has_moment` is true for a point-in-time restore.
 pub(super) fn decide(
     offers: &[OfferedState<'_>],
     wanted: Option<&str>,
     has_moment: bool,
 ) -> Result<Precedence, Vec<usize>> {
-    // A backup by hand is older than one that has seen it, whatever its date.
+    // A manual backup is older than any backup that has seen it, whatever its date.
     let date = |offer: &OfferedState<'_>| {
         let witnesses = offers.iter().filter(|other| other.manifest.misdated.contains(&offer.name.run));
         let seen = witnesses.map(|other| other.reach - 1).filter(|_| !offer.manifest.is_scheduled() && !has_moment);
@@ -69,7 +69,7 @@ pub(super) fn decide(
     };
     let mut left: Vec<_> = offers.iter().enumerate().collect();
     left.retain(|(_, offer)| is_relevant(offer) && !is_superseded(offer));
-    // Of two that overlap, the narrower is left only if it is the newer.
+    // Of two overlapping offers, the narrower one remains only if it is newer.
     left.sort_by_key(|(_, offer)| std::cmp::Reverse(offer.only().map(str::len)));
     let Some((widest_place, widest)) = left.last().copied() else { return Ok(Precedence::default()) };
     let mut precedence = Precedence::default();
@@ -85,7 +85,7 @@ pub(super) fn decide(
     Ok(precedence)
 }
 
-/// The backups of one history that a restore to `at` may begin with, by their places. There are several if a clock was set back.
+/// The indexes of one history's backups that a restore to `at` may start from. There are several if a clock was set back.
 pub(super) fn starts(names: &[BackupName], at: Option<i64>) -> Vec<usize> {
     let Some(at) = at else { return Vec::from_iter(names.len().checked_sub(1)) };
     let is_start = |(place, name): &(usize, &BackupName)| {

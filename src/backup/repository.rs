@@ -1,4 +1,4 @@
-//! A repository's objects as what they hold. Everything that is read is checked.
+//! Typed access to a repository's objects: manifests, chunks and segments. Everything that is read is verified.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -15,19 +15,19 @@ use crate::messagepack;
 
 /// How many manifests in a row may be damaged before a history counts as unreadable.
 const DAMAGED_MANIFESTS_MAX: usize = 16;
-/// Requests to the store that one piece of work has under way.
+/// The most concurrent requests to the store for one operation.
 pub(super) const REQUESTS_MAX: usize = 4;
 
-/// The backups at one place.
+/// The backup repository at one location.
 pub struct Repository {
     pub(super) objects: ObjectStore,
     pub(super) keys: Arc<Keyring>,
-    /// For messages.
+    /// The location, for messages.
     pub(super) place: String,
 }
 
 impl Repository {
-    /// Reads the key file and the cloud's variables. Asks the store nothing yet. Blocking.
+    /// Reads the key file and the cloud's environment variables. Sends no request yet. Blocking.
     pub fn open(
         location: &Location,
         key_file: Option<&Path>,
@@ -37,7 +37,7 @@ impl Repository {
         Ok(Arc::new(Self { objects, keys, place: location.to_string() }))
     }
 
-    /// The same, waiting for a store that is away.
+    /// The same repository, with retries while the store is unavailable.
     #[must_use]
     pub fn with_patience(&self, patience: StorePatience) -> Arc<Self> {
         let mut objects = self.objects.clone();
@@ -69,12 +69,12 @@ impl Repository {
         Ok(names)
     }
 
-    /// What one of them consists of.
+    /// Reads the manifest of a backup.
     pub async fn manifest(&self, name: BackupName) -> Result<BackupManifest, BackupError> {
         self.read(name.to_string()).await
     }
 
-    /// The last of `names` whose manifest is sound; and what is wrong with the very last, if it is not that one.
+    /// The last of `names` whose manifest is readable. If that is not the very last name, also returns that name's error.
     pub(super) async fn last_readable(
         &self,
         names: &[BackupName],

@@ -18,19 +18,19 @@ use super::repository::{REQUESTS_MAX, Repository};
 use super::verify::unless_unsound;
 use crate::types::ShardId;
 
-/// How far a backup is.
+/// The progress of a backup.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct RunFigures {
-    /// Those that are done.
+    /// The shards that are done.
     pub shards: u64,
     pub keys: u64,
-    /// What their chunks take up.
+    /// The size of their chunks.
     pub bytes: u64,
-    /// What was new, and is written.
+    /// The size of the chunks that were new, and have been uploaded.
     pub uploaded_bytes: u64,
 }
 
-/// A backup under way. One that is dropped leaves chunks that no manifest names.
+/// A backup in progress. Dropping it leaves chunks that no manifest refers to.
 pub struct BackupRun {
     repository: Arc<Repository>,
     packing: Arc<Packing>,
@@ -44,7 +44,7 @@ pub struct BackupRun {
 }
 
 impl BackupRun {
-    /// `now` is the date in Unix milliseconds. Chunks that wait for the store lie in `scratch`.
+    /// Starts a backup. `now` is the date in Unix milliseconds. Chunks that await upload are buffered in the directory `scratch`.
     pub async fn begin(
         repository: Arc<Repository>,
         mut maker: Maker,
@@ -70,7 +70,7 @@ impl BackupRun {
                 (parent, before) = (Some(name), repository.sound_part(history, found, maker.is_thorough).await?);
             }
         }
-        // After the latest, whatever the clocks say.
+        // The id must sort after the latest backup, whatever the clocks say.
         let earliest = latest.map_or(0, |name| name.run.millis() + 1);
         let run = BackupId::new(maker.running_time.unwrap_or(now).max(earliest), rand::random());
         let keys = Arc::clone(&repository.keys);
@@ -85,12 +85,12 @@ impl BackupRun {
         })
     }
 
-    /// How far it is.
+    /// The progress so far.
     pub fn figures(&self) -> RunFigures {
         *self.figures.lock()
     }
 
-    /// To be given the shard's rows, and then to [`BackupRun::save`].
+    /// A packer for the shard. Feed it the shard's rows, then pass it to [`BackupRun::save`].
     pub fn packer(&self, shard: &ShardId) -> ChunkPacker {
         let chunks = self.before.get(shard).into_iter().flat_map(|saved| &saved.chunks);
         ChunkPacker::new(Arc::clone(&self.packing), chunks.map(|chunk| (chunk.hash.clone(), chunk.clone())).collect())
@@ -130,7 +130,7 @@ impl BackupRun {
         self.before.len()
     }
 
-    /// Takes the shard over from the backup before, if it had this sum there.
+    /// Reuses the shard's chunks from the previous backup, if the shard had this sum there.
     pub(super) fn carry_over(&self, shard: &ShardId, sum: u64, position: u64) -> Result<bool, BackupError> {
         let Some(saved) = self.unchanged(shard, sum) else { return Ok(false) };
         self.note(SavedShard { position, ..saved.clone() }).map(|()| true)
@@ -153,7 +153,7 @@ impl BackupRun {
         self.manifest.lock().is_blank
     }
 
-    /// Writes the manifest, from which on the backup counts.
+    /// Writes the manifest, which makes the backup valid.
     pub async fn finish(&self, now: i64) -> Result<BackupName, BackupError> {
         self.finish_before(None, now).await
     }
@@ -171,9 +171,9 @@ impl BackupRun {
         let name = BackupName { history, ended: now, run, parent };
         let format = manifest.format();
         self.repository.write(name.to_string(), manifest, format).await?;
-        // The credentials may lack the right to read, or the store may archive at once.
+        // Read it back: the credentials may lack the right to read, or the store may archive objects at once.
         self.repository.manifest(name).await?;
-        // A node that stood still for long may find that another has cleared away what it built on.
+        // If this node was paused for long, another node may have deleted the parent backup meanwhile.
         if let Some(parent) = self.parent
             && !self.repository.backups().await?.contains(&parent)
         {

@@ -1,4 +1,4 @@
-//! Files without a name, for what is too large for memory. Their room comes back whatever becomes of the process.
+//! Unlinked temporary files, for data that is too large for memory. Their disk space is freed however the process ends.
 
 use std::fs::{self, File};
 use std::os::unix::fs::OpenOptionsExt as _;
@@ -8,12 +8,12 @@ use super::error::BackupError;
 use crate::disk::OsDisk;
 use crate::store::COPY_ROOM_KEPT_BYTES;
 
-/// A new file in `directory`, with what `open` makes of it while it has a name.
+/// Creates a file in `directory`, and calls `open` on it before it is unlinked.
 pub(super) fn nameless<T>(
     directory: &Path,
     open: impl FnOnce(File, &Path) -> Result<T, BackupError>,
 ) -> Result<T, BackupError> {
-    // A node that starts removes what has such a name in its own directory.
+    // At startup, a node removes leftover files with such a name from its own directory.
     let path = directory.join(format!("copy-{:016x}.backup", rand::random::<u64>()));
     let file = File::options().read(true).write(true).create_new(true).mode(0o600).open(&path);
     let opened = open(file.map_err(|error| BackupError::file("make a scratch file in", directory, &error))?, &path);
@@ -21,7 +21,7 @@ pub(super) fn nameless<T>(
     opened
 }
 
-/// Refuses `bytes` more where they would take the room that shards need to grow.
+/// Refuses `bytes` more if they would take the free space that shards need to grow.
 pub(super) fn check_room(directory: &Path, bytes: usize) -> Result<(), BackupError> {
     let free = OsDisk::shared().free_bytes(directory);
     let free = free.map_err(|error| BackupError::file("look for room in", directory, &error))?;

@@ -1,4 +1,4 @@
-//! What every object is wrapped in: compressed, and then encrypted or hashed.
+//! The *seal*: the envelope of every object in a repository. The content is compressed, and then encrypted or hashed.
 //!
 //! ```text
 //!   "OGBK"  format  0                   zstd                SHA-256 of the name and all before
@@ -6,7 +6,7 @@
 //!     4       1     1    8      32
 //! ```
 //!
-//! The key of an object is the HMAC of its salt. Its name is authenticated with it, so no object can stand in for another.
+//! An object's encryption key is the HMAC of its salt. Its name is authenticated too, so no object can be substituted for another.
 
 use std::io::Read as _;
 use std::path::Path;
@@ -26,12 +26,12 @@ const HEAD_BYTES: usize = 6;
 const ID_BYTES: usize = 8;
 const SALT_BYTES: usize = 32;
 const HASH_BYTES: usize = 32;
-/// The fastest: a sidecar shares its processors.
+/// The fastest level, because a sidecar shares its CPUs with the application.
 const COMPRESSION_LEVEL: i32 = 1;
 /// The most that an object holds, compressed or not.
 pub(super) const OBJECT_BYTES_MAX: usize = 256 * 1024 * 1024;
 
-/// What follows from one line of the key file.
+/// The keys that are derived from one line of the key file.
 struct SealKey {
     id: [u8; ID_BYTES],
     for_objects: hmac::Key,
@@ -54,7 +54,7 @@ impl SealKey {
     }
 }
 
-/// The keys of a repository, or none. The first encrypts.
+/// The encryption keys of a repository, possibly none. The first one encrypts.
 #[derive(Default)]
 pub(super) struct Keyring(Vec<SealKey>);
 
@@ -66,12 +66,12 @@ impl Keyring {
         Ok(Self(lines.iter().map(|line| SealKey::new(line.reveal().as_bytes())).collect()))
     }
 
-    /// Differs from key to key.
+    /// A number that identifies the encryption key in use.
     pub(super) fn id(&self) -> u64 {
         self.0.first().map_or(0, |key| u64::from_le_bytes(key.id))
     }
 
-    /// Tells whether rows are the same as before. It changes with the key, so that no backup needs two keys.
+    /// The hash by which unchanged rows are recognized. It depends on the encryption key, so that no backup needs two keys.
     pub(super) fn hash(&self, content: &[u8]) -> Bytes {
         match self.0.first() {
             Some(key) => Bytes::copy_from_slice(hmac::sign(&key.for_hashes, content).as_ref()),
@@ -99,7 +99,7 @@ impl Keyring {
         Ok([head, body].concat().into())
     }
 
-    /// What the object `name` holds. `place` is for errors.
+    /// Verifies and unwraps the object `name`. `place` is for error messages.
     pub(super) fn open(&self, place: &str, name: &str, mut object: Vec<u8>) -> Result<Vec<u8>, BackupError> {
         let damaged = |why: &str| BackupError::Damaged { object: format!("{place}/{name}"), why: why.to_owned() };
         let unfit = |why: &str| BackupError::Key(format!("{place}/{name} {why}"));

@@ -1,6 +1,6 @@
-//! Places that can be read as a path or a bucket, and are most likely not meant as that. Pure.
+//! Detects likely typos in a backup location: text that parses as a path or a bucket, but was probably not meant that way. Pure.
 
-/// What other tools write before a colon.
+/// URL schemes that other tools use.
 const SCHEMES: [&str; 17] = [
     "s3", "s3a", "gs", "gcs", "az", "azure", "abfs", "b2", "r2", "minio", "file", "http", "https", "sftp", "rest",
     "rclone", "arn",
@@ -15,7 +15,7 @@ const CLOUD_DOMAINS: [&str; 7] = [
     ".digitaloceanspaces.com",
 ];
 
-/// What is wanted instead, if `text` looks like a slip.
+/// If `text` looks like a mistake, a description of what is expected instead.
 #[must_use]
 pub fn slip_in_place(text: &str) -> Option<&'static str> {
     let (scheme, rest) = text.split_once("://").unwrap_or(("file", text));
@@ -51,7 +51,7 @@ pub fn slip_in_place(text: &str) -> Option<&'static str> {
 mod tests {
     use super::*;
 
-    /// `s3:/backups/shop` became a folder `s3:`, and the backups there counted as good.
+    /// `s3:/backups/shop` must not become a local folder `s3:`, with the backups there counting as good.
     #[test]
     fn slips_are_told_from_places() {
         let slips = "s3:/b/x s3:b/x S3:b s3//b/x s3;//b gs:b file:/x ~/b file://~/b $HOME/b /mnt/${POD} s3://b/$(NS) \

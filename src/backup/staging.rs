@@ -1,4 +1,4 @@
-//! The rows of a restore point, put together in a scratch file. So all objects are checked before the first row is restored.
+//! Stages a restore: assembles the rows of a restore point in a scratch file, so that all objects are verified before any row is restored.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -20,12 +20,12 @@ use super::tree::SavedTree;
 use crate::collections;
 use crate::types::{Expiry, Key, ShardId, Value, ValueType};
 
-/// The most rows of a page, and the bytes after which no further one joins it.
+/// The most rows in a page, and the size at which a page ends.
 const PAGE_ROWS_MAX: usize = 1024;
 const PAGE_BYTES_SOFT_MAX: usize = 1024 * 1024;
-/// A state that is older than the moment asked for by more milliseconds is reported as that.
+/// If the state is older than the requested time by more than this many milliseconds, that is reported.
 const GAP_MILLIS_MIN: i64 = 1000;
-/// Skipped objects that are named.
+/// How many skipped objects are listed by name.
 const SKIPPED_NAMED_MAX: usize = 100;
 
 const SCHEMA: &str = "PRAGMA locking_mode = EXCLUSIVE; PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF;
@@ -33,11 +33,11 @@ const SCHEMA: &str = "PRAGMA locking_mode = EXCLUSIVE; PRAGMA journal_mode = OFF
 
 /// All rows that are to be restored.
 pub struct Staged {
-    /// Those with rows, and how many.
+    /// The shards that have rows, with their row counts.
     pub shards: Vec<(ShardId, u64)>,
     /// The rows are as they were at this date, in Unix milliseconds.
     pub moment: i64,
-    /// A line for each way in which they fall short of what was asked for.
+    /// A note for each way in which the rows fall short of what was requested.
     pub lacks: Vec<String>,
     /// How many objects were skipped as damaged.
     pub skipped: usize,
@@ -99,7 +99,7 @@ impl StagingFile {
 }
 
 impl Staged {
-    /// Reads the shards of `plan` into a file in `scratch`. `percent` says how far that is.
+    /// Reads the shards of `plan` into a file in `scratch`, and reports the progress in `percent`.
     pub async fn read(
         repository: &Repository,
         plan: &RestorePlan,
@@ -149,7 +149,7 @@ impl Staged {
         Ok(staged)
     }
 
-    /// Goes on without an object if the plan allows that.
+    /// Skips an unreadable object if the plan allows that, and fails otherwise.
     fn skip(&mut self, plan: &RestorePlan, error: BackupError, advice: &str) -> Result<(), BackupError> {
         if !plan.target.skips_damaged || !error.is_unreadable() {
             return Err(error.advise(advice));
@@ -159,7 +159,7 @@ impl Staged {
         Ok(())
     }
 
-    /// Whether the changes may end with the segment `last`, as the next one cannot be read.
+    /// Handles an unreadable segment after `last`. Fails unless the replay may end there.
     fn end_before(
         &mut self,
         plan: &RestorePlan,
@@ -233,8 +233,8 @@ impl Staged {
         elsewhere(move || file.lock().apply(changes)).await
     }
 
-    /// The shard's next rows in key order, none at its end, and none of internal keys. They expire at dates, and their types are not
-    /// checked. Blocking.
+    /// The shard's next rows in key order, without internal keys. Empty at the end. Their expiries are dates, and their values are not
+    /// validated against their types. Blocking.
     pub fn page(&self, shard: &ShardId, after: Option<&Key>) -> Result<Vec<(Key, Value)>, BackupError> {
         let file = self.file.lock();
         let sql = "SELECT key, value, type, expires FROM kv WHERE shard = ? AND key >= ? ORDER BY key";

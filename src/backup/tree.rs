@@ -1,6 +1,6 @@
-//! A paged collection in a backup, read in portions. All of it blocks.
+//! Reads a paged collection from a backup, in chunks of elements. Every function here blocks.
 //!
-//! A restore never writes pages as they are. Their life may go on in the cluster with other versions of them, or be swept right now.
+//! A restore never writes pages as they are. Their generation may still exist in the cluster with other page versions, or be being swept.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -15,7 +15,7 @@ use crate::types::{Key, Value, ValueType};
 
 type ReadPage = dyn Fn(&Key) -> Result<Option<Bytes>, BackupError> + Send + Sync;
 
-/// A head, and the rows among which its pages are.
+/// A collection's head, and a way to read its pages.
 #[derive(Clone)]
 pub struct SavedTree {
     head: Value,
@@ -37,7 +37,7 @@ impl SavedTree {
         self.head.value_type()
     }
 
-    /// Elements from the place `start` on as a checked, flat collection; and where the next portion begins, if there is one.
+    /// A chunk of elements from index `start` on, as a validated, flat collection, and the start of the next chunk, if any.
     /// [`BackupError::Damaged`] concerns this collection alone.
     pub fn portion(&self, start: usize) -> Result<(Value, Option<usize>), BackupError> {
         let (kind, pages) =
@@ -45,7 +45,7 @@ impl SavedTree {
         let form = Form::open(&self.head, || Rc::clone(&pages) as Rc<dyn PageSource>).map_err(damaged)?;
         let (portion, behind) = form.next_portion(kind, start);
         pages.fault.take().map_or(Ok(()), Err)?;
-        // That refuses an empty one too, so every portion gets further.
+        // This also refuses an empty chunk, so every call makes progress.
         collections::check(kind, portion.bytes()).map_err(damaged)?;
         Ok((Value::from(portion.bytes().clone()).of_kind(kind), (behind < form.len(kind)).then_some(behind)))
     }
@@ -53,7 +53,7 @@ impl SavedTree {
 
 struct SavedPages {
     read: Arc<ReadPage>,
-    /// The first. No page is read after it.
+    /// The first error. No page is read after it.
     fault: RefCell<Option<BackupError>>,
 }
 

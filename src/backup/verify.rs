@@ -1,4 +1,5 @@
-//! Reading back: what a backup is about to build on, and all that a restore would read. Neither needs room on a disk.
+//! Verifies backups by reading them back: the chunks that a new backup will reuse, or all that a restore would read. Neither needs disk
+//! space.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,7 +14,7 @@ use super::format::{
 use super::repository::{REQUESTS_MAX, Repository};
 use crate::collections;
 
-/// How many chunks of the backup before are read back, chosen by chance. If one of them is unsound, all are.
+/// How many randomly chosen chunks of the previous backup are read back. If one of them is damaged, all chunks are read back.
 const SAMPLE_CHUNKS_MAX: usize = 32;
 
 fn warn_of(error: &BackupError) {
@@ -31,7 +32,7 @@ pub(super) fn unless_unsound<T>(read: Result<T, BackupError>) -> Result<Option<T
 }
 
 impl Repository {
-    /// The shards of a backup with those of their chunks that can be built on. Otherwise damage would pass on to all later backups.
+    /// The shards of a backup, with only those chunks that are safe to reuse. Otherwise damage would propagate to all later backups.
     pub(super) async fn sound_part(
         &self,
         history: BackupId,
@@ -51,7 +52,7 @@ impl Repository {
                 "chunks of the backup before are missing, archived or of another size; they are uploaded anew"
             );
         }
-        // Only those that are listed: some stores answer for a missing one as if the credentials were wrong.
+        // Sample only listed chunks: some stores answer a request for a missing object as if the credentials were wrong.
         let mut sample: Vec<_> = of.chunks().filter(|chunk| sound.contains(&chunk.name)).cloned().collect();
         sample.shuffle(&mut rand::rng());
         let rest = sample.split_off(sample.len().min(SAMPLE_CHUNKS_MAX));

@@ -1,20 +1,20 @@
-//! The dates of one term. Pure.
+//! The clock that dates the changes of one term (one node's uninterrupted log of changes). Pure.
 //!
-//! A term whose dates jumped would claim moments that it has not seen. So its dates run on steadily if clocks are set, and another
-//! term takes over with the new ones.
+//! If a term's dates jumped, it would claim to cover times that it has not seen. So when the system clocks are set, its dates keep
+//! advancing steadily, and a new term takes over with the new dates.
 
-/// A greater step between two readings means that clocks were set, in milliseconds.
+/// A larger jump between two readings, in milliseconds, means that the clocks were set.
 const STEP_MILLIS_MAX: u64 = 1_500;
 
 #[derive(Debug, Default)]
 pub(super) struct TermDates {
-    /// The date less the monotonic time.
+    /// The date minus the monotonic time.
     offset: Option<i64>,
     pub(super) were_clocks_set: bool,
 }
 
 impl TermDates {
-    /// The term's date, by a reading of both clocks in milliseconds.
+    /// The term's date, given a reading of both clocks in milliseconds.
     pub(super) fn at(&mut self, date: i64, monotonic: i64) -> i64 {
         let (offset, read) = (self.offset.get_or_insert(date - monotonic), date - monotonic);
         self.were_clocks_set |= offset.abs_diff(read) > STEP_MILLIS_MAX;

@@ -1,7 +1,8 @@
-//! `restore_if_new`: a cluster that has never held a key fills itself. Its clients are refused until that is over.
+//! `restore_if_new`: a cluster that has never held a key restores itself from its backups. This is called a *fill*. Clients are refused
+//! until it is over.
 //!
-//! What is restored is agreed on before the first row. Rows are written only where the key has no value, so any node can go on with it
-//! after a crash, and nothing is ever overwritten.
+//! The nodes agree on what to restore before the first row is written. A row is written only if its key has no value. So any node can
+//! resume the fill after a crash, and nothing is ever overwritten.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -28,25 +29,25 @@ use crate::store::update::{Change, Condition, Update};
 use crate::types::{Expiry, Key, ShardId, Value};
 
 const WRITES_AT_ONCE: usize = 256;
-/// Each holds a portion and the pages that it changes.
+/// Each upload holds one chunk, and the pages that it changes, in memory.
 const UPLOADS_AT_ONCE: usize = 4;
 const RETRY_AFTER: Duration = Duration::from_millis(250);
 const PROGRESS_EVERY: Duration = Duration::from_secs(5);
-/// How long a fill that has begun waits for the store before it begins again.
+/// How long a fill in progress waits for an unavailable object store before it starts over.
 const STORE_AWAY_MAX: Duration = Duration::from_secs(60 * 60);
 
-/// Whether this node has a file of a client's shard, be it empty by now.
+/// Whether this node has the file of any client shard, even one that is empty by now.
 pub(super) async fn has_shards(parts: &KeeperParts) -> Result<bool, BackupError> {
     let store = Arc::clone(&parts.store);
     elsewhere(move || Ok(store.all_shards().map_err(BackupError::failed)?.iter().any(|shard| !shard.is_system()))).await
 }
 
-/// For a node that starts without `restore_if_new`: ends for good a fill that is under way once the node has caught up.
+/// For a node that starts without `restore_if_new`: once the node has caught up, permanently ends any fill in progress.
 pub(crate) async fn give_up_fill(store: Arc<Store>, replicator: Arc<QuorumReplicator>) {
     while replicator.watch().wait_for(|status| status.ready().is_ok()).await.is_ok() {
         match Ledger::read(&store).await {
             Ok((ledger @ Ledger { filling: Filling::From { .. }, .. }, Some(version))) => {
-                // The holder finds its lease gone, and stops.
+                // The lease holder then finds that it has lost the lease, and stops.
                 let ended = Ledger { filling: Filling::Over, holder: None, failure: None, ..ledger };
                 if ended.replace(&*replicator, version).await.is_some() {
                     tracing::warn!(
@@ -62,10 +63,10 @@ pub(crate) async fn give_up_fill(store: Arc<Store>, replicator: Arc<QuorumReplic
     }
 }
 
-/// Why a fill fails, if it does, and what an operator can do about it. It begins with a semicolon.
+/// If the fill is failing, a text that says why and what an operator can do. It begins with a semicolon.
 pub(super) fn failure_and_way_out(parts: &KeeperParts, ledger: &Ledger) -> Option<String> {
     let why = ledger.failure.as_ref()?;
-    // A cluster that gives up with some rows begins a history of its own, so `restore` has to be told which to take.
+    // A cluster that gives up a partial fill starts its own history, so `restore` must be told which history to use.
     let history = match ledger.filling {
         Filling::From { history, .. } if ledger.filling_partial.is_empty() && !why.contains("--history") => {
             format!(" --history {history}")
@@ -81,7 +82,7 @@ pub(super) fn failure_and_way_out(parts: &KeeperParts, ledger: &Ledger) -> Optio
     ))
 }
 
-/// Returns once the cluster has nothing more to restore.
+/// Decides whether to fill the cluster, and does so. Returns once there is nothing more to restore.
 pub(super) async fn settle(parts: &KeeperParts, lease: &BackupLease) -> Result<(), BackupError> {
     let Ledger { filling, filling_partial, .. } = lease.ledger.lock().clone();
     match filling {
@@ -95,7 +96,7 @@ pub(super) async fn settle(parts: &KeeperParts, lease: &BackupLease) -> Result<(
         tracing::info!("this cluster has held keys, so restore_if_new restores nothing");
     } else {
         let repository = parts.open_repository().await?;
-        // Until the first row is written, a mended repository or another `backup.to` counts.
+        // Until the first row is written, choose again, so that a repaired repository or a changed `backup.to` takes effect.
         let chosen = match filling {
             Filling::From { history, at } if has_rows => agreed_plan(&repository, (history, at), filling_partial).await,
             _ => repository.choose(RestoreTarget::default()).await,
@@ -206,19 +207,19 @@ async fn write_shard(
     }
 }
 
-/// The row with its expiry in the cluster's time; none where it is not to be restored.
+/// The row with its expiry converted to the cluster's time. `None` if it must not be restored: it has expired, or is a lock.
 fn as_restored(parts: &KeeperParts, key: Key, value: Value) -> Option<(Key, Value)> {
     let expires = value.expires().map(|Expiry(date)| Expiry(parts.store.lead().time_at(date)));
     let value = value.expiring(expires);
     (!value.has_expired(parts.store.time()) && !is_lock(key.as_str(), expires)).then_some((key, value))
 }
 
-/// The error is shown to all who may see the status, so it names no key.
+/// The error for a row that cannot be restored. It names no key, because everybody who may see the status sees it.
 fn refused(shard: &ShardId, why: &dyn std::fmt::Display) -> BackupError {
     BackupError::Failed(format!("a row of {shard} cannot be restored: {why}"))
 }
 
-/// Repeats a step while the cluster is busy or has no quorum, for a while.
+/// Retries a step, for a limited time, while the cluster is busy or has no quorum.
 async fn persist<T, F: Future<Output = Result<T, ApiError>>>(
     parts: &KeeperParts,
     step: impl Fn() -> F,
@@ -250,7 +251,7 @@ async fn write_row(parts: &KeeperParts, shard: &ShardId, key: Key, value: Value)
     }
 }
 
-/// Restores a paged collection. One whose pages are damaged is left out: no other try would end otherwise.
+/// Restores a paged collection. If its pages are damaged it is skipped, because a retry would fail in the same way.
 async fn write_tree(
     parts: &KeeperParts,
     staged: &Staged,
@@ -261,7 +262,7 @@ async fn write_tree(
     let (service, failed) = (&parts.service, |why: ApiError| refused(shard, &why));
     let (expires, tree) = (head.expires(), staged.tree(shard, head));
     let first = tree.clone();
-    // What is wrong with it is told below.
+    // If the collection is damaged, the upload below reports that.
     if let Ok((whole, None)) = elsewhere(move || first.portion(0)).await
         && whole.as_bytes().len() <= service.config().value_bytes_max
     {
@@ -282,7 +283,7 @@ async fn write_tree(
         sent => sent?,
     };
     match persist(parts, || service.finish_upload(&upload, length, &to)).await {
-        // A try whose answer was lost has used the upload up.
+        // An earlier attempt, whose response was lost, may have finished the upload.
         Err(why @ ApiError::NotFound(_)) => {
             let found = persist(parts, || service.get(get.clone())).await.map_err(failed)?;
             found.map(drop).ok_or_else(|| failed(why))

@@ -1,7 +1,8 @@
-//! The lease that says which node makes the backups, and what its holder tells the others: one key of the cluster's own shard.
+//! The lease that decides which node makes the backups. It is one key in the cluster's system shard. Its value, the *ledger*, also carries
+//! the state that the holder reports to the other nodes.
 //!
-//! The holder writes it again and again, each time on the condition of its version. A node that has seen one version for
-//! [`LEASE`] takes it on the same condition. So no clocks are compared.
+//! The holder renews the lease by rewriting the key, on the condition that its version is unchanged. A node that has seen the same version
+//! for [`LEASE`] takes the lease by the same conditional write. So no clocks are compared.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,20 +19,20 @@ use crate::store::Store;
 use crate::store::update::{Change, Condition, Row, Update, Verdict};
 use crate::types::{Ballot, Key, ShardId};
 
-/// How long a holder may be silent.
+/// How long the lease lasts without a renewal.
 pub(super) const LEASE: Duration = Duration::from_secs(10);
-/// How often it writes.
+/// How often the holder renews the lease.
 pub(super) const RENEW_EVERY: Duration = Duration::from_secs(2);
 const KEY: &str = "backup";
-/// A node that stops writes this key to have the holder ship at once.
+/// A stopping node writes this key to make the holder ship its changes at once.
 pub(super) const FLUSH_KEY: &str = "backup-flush";
 
-/// Whether the cluster has to fill itself from the backups.
+/// The state of the cluster's restore from backups (`fill.rs`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub(super) enum Filling {
     #[default]
     Undecided,
-    /// From this history, as it was at this date: the same for whoever goes on with it.
+    /// In progress, from this history as of this date. Any node that resumes the fill uses the same source.
     From {
         history: BackupId,
         at: i64,
@@ -39,27 +40,27 @@ pub(super) enum Filling {
     Over,
 }
 
-/// The key's value, as JSON. Dates are Unix milliseconds, 0 for never.
+/// The value of the lease's key, stored as JSON. Dates are Unix milliseconds, and 0 means never.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Ledger {
-    /// A node's name, and a number for this one tenure.
+    /// The holder's node name, and a random number that identifies this tenure.
     pub(super) holder: Option<(String, u32)>,
     /// Whether that node has `restore_if_new`, and so decides on `filling`.
     pub(super) holder_decides: bool,
     pub(super) filling: Filling,
-    /// Backups of fewer shards that the fill takes too, by history and date.
+    /// The backups of fewer shards that the fill also uses, by history and date.
     pub(super) filling_partial: Vec<(BackupId, i64)>,
     pub(super) filled_percent: u64,
     pub(super) history: Option<BackupId>,
-    /// The disks of the clusters that this one filled itself from.
+    /// The storage ids of the clusters that this one restored itself from.
     pub(super) follows: Vec<u64>,
     pub(super) backed_up: i64,
     pub(super) shipped: i64,
     pub(super) verified: i64,
-    /// That of the history's last backup.
+    /// The run id of the history's last backup.
     pub(super) run: Option<BackupId>,
-    /// In milliseconds; 0 until a holder has found it.
+    /// The cluster's running time in milliseconds, or 0 until a holder has determined it.
     pub(super) running_time: i64,
     /// All that was acknowledged before this flush request is in the repository.
     pub(super) answered: Option<Ballot>,
@@ -70,7 +71,7 @@ pub(super) struct Ledger {
 }
 
 impl Ledger {
-    /// As this node's copy has it, with its version.
+    /// Reads the ledger and its version from this node's copy.
     pub(super) async fn read(store: &Arc<Store>) -> Result<(Self, Option<Ballot>), BackupError> {
         let Some(shard) = store.find(&ShardId::system()).await.map_err(BackupError::failed)? else {
             return Ok((Self::default(), None));
@@ -85,7 +86,7 @@ impl Ledger {
         request.is_some() && self.answered >= request
     }
 
-    /// Writes it without holding the lease, if the key still has this version.
+    /// Writes the ledger without holding the lease, if the key still has this version.
     pub(super) async fn replace(&self, replicator: &dyn Replicator, version: Ballot) -> Option<Ballot> {
         put(replicator, KEY, Condition::UpdIs(version), serde_json::to_vec(self).ok()?).await
     }
@@ -101,7 +102,7 @@ fn key() -> Result<Key, BackupError> {
     Key::parse(KEY).map_err(BackupError::failed)
 }
 
-/// The request's version; none if it may not have been written.
+/// Writes a flush request. Returns its version, or `None` if it may not have been written.
 pub(super) async fn request_flush(replicator: &dyn Replicator) -> Option<Ballot> {
     put(replicator, FLUSH_KEY, Condition::Always, rand::random::<u64>().to_string().into_bytes()).await
 }
@@ -123,17 +124,17 @@ pub(super) enum LeaseError {
     Unconfirmed(String),
 }
 
-/// One tenure. It begins with the first [`BackupLease::save`] that succeeds.
+/// One node's tenure of the lease. It begins with the first [`BackupLease::save`] that succeeds.
 pub(super) struct BackupLease {
     replicator: Arc<dyn Replicator>,
     clock: Arc<dyn Clock>,
     holder: (String, u32),
     pub(super) ledger: Mutex<Ledger>,
-    /// The last that was seen. Locked while the key is written.
+    /// The last version of the key that was seen. Locked while the key is written.
     version: tokio::sync::Mutex<Option<Ballot>>,
-    /// When the last write that succeeded was begun, by the monotonic clock.
+    /// When the last successful write started, by the monotonic clock.
     confirmed: Mutex<Duration>,
-    /// Up to when the ledger's running time is counted, in milliseconds of that clock.
+    /// The monotonic time, in milliseconds, up to which the ledger's running time is counted.
     counted: Mutex<i64>,
 }
 
@@ -146,7 +147,7 @@ impl BackupLease {
         Self { replicator, clock, holder, counted, ledger, version: version.into(), confirmed: Mutex::default() }
     }
 
-    /// Brings the ledger's running time up to now, and to `at_least`.
+    /// Advances the ledger's running time to now, and to no less than `at_least`.
     pub(super) fn running_time(&self, at_least: i64) -> i64 {
         let (mut ledger, now) = (self.ledger.lock(), millis(self.clock.monotonic()));
         let passed = now - std::mem::replace(&mut *self.counted.lock(), now);
@@ -154,7 +155,7 @@ impl BackupLease {
         ledger.running_time
     }
 
-    /// For how long this node may have been cut off, or standing still.
+    /// The time since the lease was last confirmed. The node may have been partitioned or paused for this long.
     pub(super) fn unconfirmed_for(&self) -> Duration {
         self.clock.monotonic().saturating_sub(*self.confirmed.lock())
     }
@@ -165,7 +166,7 @@ impl BackupLease {
         let mut version = self.version.lock().await;
         let began = self.clock.monotonic();
         self.running_time(0);
-        // Twice: the write before may have happened, though its answer never came.
+        // Try twice: the previous write may have succeeded although its response was lost, and so have changed the version.
         for _ in 0..2 {
             let value = serde_json::to_vec(&*self.ledger.lock()).map_err(|why| unconfirmed(&why))?;
             let condition = version.map_or(Condition::Absent, Condition::UpdIs);
@@ -191,7 +192,7 @@ impl BackupLease {
     /// Lets another node take over at once.
     pub(super) async fn release(&self) {
         self.ledger.lock().holder = None;
-        // Otherwise the others wait until it has run out.
+        // If this fails, the other nodes wait until the lease has expired.
         let _ = self.save().await;
     }
 }

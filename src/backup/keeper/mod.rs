@@ -1,4 +1,5 @@
-//! The backups that a cluster makes by itself. Every node watches the lease and shows what its holder reports; one voter holds it.
+//! The backup scheduler, which makes the cluster's automatic backups. One voter holds a lease and does the work. Every node watches the
+//! lease, and shows the status that its holder reports. A *term* is one uninterrupted log of changes, with the backups made during it.
 //!
 //! ```text
 //!   take the lease ─► fill a new cluster ─► term ─► term ─► …      until it is lost, or all fails for a minute
@@ -35,16 +36,16 @@ use crate::telemetry;
 use crate::types::Ballot;
 
 const LOOK_EVERY: Duration = Duration::from_millis(250);
-/// How long a node leaves the lease to others after it has failed, at first and at most.
+/// The initial and maximum back-off of a node that has failed as holder, before it competes for the lease again.
 const PAUSE_MIN: Duration = Duration::from_secs(2);
 const PAUSE_MAX: Duration = Duration::from_secs(60);
-/// How long a node that stops tries to get its last changes shipped, and then to hand the lease on.
+/// How long a stopping node tries to get its last changes shipped, and then how long it tries to release the lease.
 const SHIPPED_WITHIN: Duration = Duration::from_secs(15);
 const RELEASED_WITHIN: Duration = Duration::from_secs(2);
-/// How long a node that stops right after its start looks for a majority.
+/// How long a node that stops right after its start waits for a majority.
 const JOINED_WITHIN: Duration = Duration::from_secs(3);
 
-/// A node's part in the cluster's backups. Dropping it is as abrupt as a crash.
+/// The backup scheduler of one node. Dropping it is as abrupt as a crash.
 pub(crate) struct Keeper {
     state: Arc<KeeperState>,
     task: AbortOnDropHandle<()>,
@@ -53,20 +54,20 @@ pub(crate) struct Keeper {
 struct KeeperState {
     parts: KeeperParts,
     tap: Arc<ChangeTap>,
-    /// The node waits for its last changes to be shipped.
+    /// Cancelled when the node starts waiting for its last changes to be shipped.
     stopping: CancellationToken,
-    /// It waits for others no longer: a tenure ends, and none begins.
+    /// Cancelled when the node stops waiting for other nodes. The current tenure then ends, and no new one begins.
     stop: CancellationToken,
     /// The ledger at the end of this node's last tenure, which it may have been unable to write.
     last_ledger: Mutex<Option<Ledger>>,
     /// Whether `stop` has ended a term with all changes shipped.
     is_flushed: AtomicBool,
-    /// Whether this node had all rows of all shards when it last had a majority; none if it never had one.
+    /// Whether this node had all rows of all shards when it last had a majority. `None` if it never had one.
     had_everything: Mutex<Option<bool>>,
 }
 
 impl Keeper {
-    /// To be called before clients are let in: a write to a new cluster would make it an established one.
+    /// Call this before clients are admitted: after a write, a new cluster would no longer count as new.
     pub(crate) async fn start(parts: KeeperParts) -> Self {
         let tap = Arc::new(ChangeTap::of(&parts.store));
         parts.replicator.subscribe(tap.clone());
@@ -84,15 +85,16 @@ impl Keeper {
         Self { state, task: AbortOnDropHandle::new(task) }
     }
 
-    /// Has the last changes shipped, and hands the lease on. The node refuses writes by now. An error says why some may be missing.
+    /// Gets the last changes shipped, and releases the lease. The node must already refuse writes. An error says why changes may be
+    /// missing.
     pub(crate) async fn stop(mut self) -> Result<(), String> {
         let shipped = tokio::time::timeout(SHIPPED_WITHIN, Box::pin(self.ship_last())).await;
         self.state.stop.cancel();
         if !self.task.is_finished() {
-            // Otherwise the others wait until the lease has run out.
+            // If this times out, the other nodes wait until the lease has expired.
             let _ = tokio::time::timeout(RELEASED_WITHIN, &mut self.task).await;
         }
-        // A holder that could not vouch for other nodes' writes may still have shipped its own.
+        // A holder that could not confirm that other nodes' writes are shipped may still have shipped its own.
         let is_idle =
             self.state.parts.service.in_flight() == 0 && self.state.parts.replicator.status().outbox.entries == 0;
         if is_idle && self.state.is_flushed.load(Ordering::Relaxed) {
@@ -134,7 +136,7 @@ impl Keeper {
         };
         let had_everything = *had_everything.lock();
         let is_done = is_flushed.load(Ordering::Relaxed) || ledger.has_answered(tap.requests().covering);
-        // Its shards may have writes that a crash has kept from being shipped.
+        // Even without new writes, the shards may have writes that were never shipped because of a crash.
         if !is_done && (had_everything.is_some() || !is_untouched() || fill::has_shards(parts).await?) {
             Box::pin(stop::last_backup(parts, tap, &ledger, had_everything)).await?;
         }
@@ -160,7 +162,7 @@ async fn keep_showing(state: &KeeperState, may_be_new: bool) {
     }
 }
 
-/// Metrics, notes, and whether clients are let in.
+/// Publishes the ledger's state: sets the metrics and the status notes, and whether clients are admitted.
 fn show(parts: &KeeperParts, ledger: &Ledger, may_be_new: bool) {
     gauge!(telemetry::BACKUP_LAST).set(ledger.backed_up as f64 / 1000.0);
     gauge!(telemetry::BACKUP_SHIPPED).set(ledger.shipped as f64 / 1000.0);
@@ -219,15 +221,16 @@ async fn take_lease(parts: &KeeperParts, stopping: &CancellationToken) -> Backup
     loop {
         tokio::time::sleep(LOOK_EVERY).await;
         let Ok((ledger, version)) = Ledger::read(&parts.store).await else { continue };
-        // Without a quorum the holder's silence says nothing of it.
+        // Without a quorum, seeing no renewal does not mean that the holder is dead.
         let is_ready = parts.replicator.status().ready().is_ok();
         if version != seen.0 || !is_ready {
             seen = (version, parts.monotonic());
         }
-        // A node that stops cannot wait that long for a holder that has died.
+        // A stopping node cannot wait a full lease for a holder that has died.
         let silence_max = if stopping.is_cancelled() { LEASE / 2 } else { LEASE };
         let is_free = ledger.holder.as_ref().is_none_or(|(node, _)| *node == me) || parts.since(seen.1) >= silence_max;
-        // While a changed configuration is rolled out, the holder may not know that this node waits for its word.
+        // During the rollout of a new configuration, the holder may lack `restore_if_new`, and never make the decision that this node
+        // awaits.
         let is_free =
             is_free || (parts.config.restore_if_new && !ledger.holder_decides && ledger.filling == Filling::Undecided);
         let votes = || parts.observe.cluster().nodes.iter().any(|node| node.me && node.role == Role::Voter);
@@ -252,13 +255,13 @@ async fn keep_renewing(lease: &BackupLease) -> LeaseError {
     }
 }
 
-/// One tenure's work. Ends well only when the node stops.
+/// The work of one tenure. Returns `Ok` only when the node stops.
 async fn hold(state: &KeeperState, lease: &BackupLease) -> Result<(), BackupError> {
     let KeeperState { parts, tap, stop, .. } = state;
     let prepare = async {
         fill::settle(parts, lease).await?;
         let (repository, known) = (parts.open_repository().await?, lease.ledger.lock().clone());
-        // Also if the history is known: a node that lacks the key must find out before it ships a change.
+        // Do this even if the history is known: a node without the encryption key must find out before it ships a change.
         let mut maker = parts.maker(known.history, &known.follows);
         let history = maker.locate(&repository, true, parts.date()).await?;
         let (last, reached) = maker.resume(&repository).await?;

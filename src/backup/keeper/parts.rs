@@ -1,4 +1,4 @@
-//! What the keeper has of its node.
+//! The parts of its node that the backup scheduler uses, and helpers that its modules share.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -16,10 +16,10 @@ use crate::cluster::status::Observe;
 use crate::replication::QuorumReplicator;
 use crate::store::{OWN_DIRECTORY, Store};
 
-/// How long a holder goes on while something fails, before it lets another node try.
+/// How long the lease holder keeps retrying a failure before it lets another node try.
 pub(super) const FAILING_MAX: Duration = Duration::from_secs(60);
 
-/// What probes and `status` say of backups.
+/// The state of backups, as the probes and `status` report it.
 #[derive(Debug, Default)]
 pub(crate) struct BackupNews {
     /// Why this node is not ready.
@@ -43,7 +43,7 @@ pub(crate) struct KeeperParts {
 }
 
 impl KeeperParts {
-    /// In Unix milliseconds.
+    /// The current date, in Unix milliseconds.
     pub(super) fn date(&self) -> i64 {
         self.store.lead().date_at(self.store.time()) / 1_000_000
     }
@@ -67,7 +67,7 @@ impl KeeperParts {
         maker
     }
 
-    /// None if this node has no majority, or loses it before `work` ends.
+    /// Runs `work`. Returns `None` if this node has no majority, or loses it before `work` ends.
     pub(super) async fn with_majority<T>(&self, work: impl Future<Output = T>) -> Option<T> {
         let mut status = self.replicator.watch();
         let lost =
@@ -88,7 +88,7 @@ pub(super) fn millis(duration: Duration) -> i64 {
     i64::try_from(duration.as_millis()).unwrap_or(i64::MAX)
 }
 
-/// Has `tell` say how far `work` is, now and then, until it has ended.
+/// Runs `work`, and calls `tell` periodically to report progress until it ends.
 pub(super) async fn with_progress<T>(every: Duration, tell: impl Fn(), work: impl Future<Output = T>) -> T {
     tokio::pin!(work);
     loop {

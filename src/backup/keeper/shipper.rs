@@ -1,6 +1,6 @@
-//! The record of changes of one term: cuts what the tap has into slices, and writes them as segments.
+//! Log shipping for one term: cuts the changes from the change feed (`tap.rs`) into time slices, and uploads them as segments.
 //!
-//! A shard's changes are held back while its copy here is torn or not yet whole, so that no slice has a part of a transaction.
+//! A shard's changes are held back while this node's copy is inconsistent or incomplete, so that no slice has only part of a transaction.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -18,15 +18,15 @@ use crate::backup::repository::Repository;
 use crate::replication::Replicator as _;
 use crate::types::ShardId;
 
-/// How exact a restore to a moment is.
+/// The length of a slice, and so the precision of a point-in-time restore.
 const CUT_EVERY: Duration = Duration::from_millis(100);
-/// Each segment is a request that the store charges for.
+/// How often a segment is uploaded. Each is a request that the object store charges for.
 const SHIP_EVERY: Duration = Duration::from_secs(2);
-/// How often a segment says that nothing has changed, in milliseconds.
+/// How often an empty segment records that nothing has changed, in milliseconds.
 const IDLE_MILLIS: i64 = 30_000;
-/// With so many bytes of slices waiting, changes stay in the tap, where those of one key replace each other.
+/// With this many bytes of slices queued, changes stay in the change feed, where a key's new change replaces its previous one.
 const SLICES_BYTES_SOFT_MAX: usize = 8 * 1024 * 1024;
-/// A shard that is held back for longer is named in the slices, in milliseconds.
+/// A shard that is held back for longer than this many milliseconds is listed as behind in the slices.
 const BEHIND_MILLIS: i64 = 2_000;
 
 pub(super) struct Shipper<'a> {
@@ -45,7 +45,7 @@ struct SliceQueue {
     slices: Vec<ChangeSlice>,
     bytes: usize,
     next: SegmentNumber,
-    /// The dates of the last cut, and of the last that made a slice.
+    /// The dates of the last cut, and of the last cut that produced a slice.
     cut: i64,
     sliced: i64,
     /// The shards that are held back, and since when.
@@ -92,18 +92,18 @@ impl<'a> Shipper<'a> {
         self.dates.lock().were_clocks_set
     }
 
-    /// The segment that has whatever is committed from now on, or an earlier one.
+    /// A segment no later than the one that will hold whatever is committed from now on.
     pub(super) fn next_segment(&self) -> SegmentNumber {
         self.queue.lock().next
     }
 
-    /// From now on its segments can be restored.
+    /// Records that the term has a backup, which makes its segments restorable.
     pub(super) fn on_backup(&self) {
         self.queue.lock().has_backup = true;
         self.report();
     }
 
-    /// Goes on until the store has been failing for too long.
+    /// Cuts and ships changes. Returns only when the object store has been failing for too long.
     pub(super) async fn run(&self) -> BackupError {
         let cutting = async {
             loop {
@@ -142,11 +142,11 @@ impl<'a> Shipper<'a> {
         }
     }
 
-    /// Ships what has been committed here, and says whether that was all. It takes no lease: no other node writes to this term.
+    /// Ships what has been committed here, and returns whether nothing was held back. Needs no lease, as no other node writes to this term.
     pub(super) async fn flush(&self) -> Result<bool, BackupError> {
         self.cut(true);
         let is_all = self.tap.is_open() && self.queue.lock().held.is_empty();
-        // The first may only send again what was broken off.
+        // Ship twice, as the first call may only resend an unconfirmed segment.
         self.ship().await?;
         self.ship().await.map(|()| is_all)
     }
@@ -154,7 +154,7 @@ impl<'a> Shipper<'a> {
     fn cut(&self, is_last: bool) {
         let KeeperParts { store, replicator, .. } = self.parts;
         let mut queue = self.queue.lock();
-        // A node that is cut off sees no changes, and must not record that there were none.
+        // A partitioned node sees no changes, and must not record that there were none.
         let is_in_doubt = self.lease.unconfirmed_for() > 2 * RENEW_EVERY;
         if (is_in_doubt || queue.bytes >= SLICES_BYTES_SOFT_MAX) && !is_last {
             return;
@@ -175,7 +175,7 @@ impl<'a> Shipper<'a> {
         if shards.is_empty() && (is_in_doubt || (!is_last && before - queue.sliced < IDLE_MILLIS)) {
             return;
         }
-        // Rounded up, and read afterwards: a restore must never have what came after its moment.
+        // The date is read after the changes were taken, and rounded up: a restore must never include changes from after its target time.
         let millis = (self.date() + 1).max(queue.sliced + 1);
         let behind = queue.held.iter().filter(|(_, since)| millis - since > BEHIND_MILLIS);
         let behind = behind.map(|(shard, _)| shard.clone()).collect();

@@ -23,7 +23,7 @@ use crate::store::Shard;
 use crate::store::digest::{Sum, Summary};
 use crate::types::ShardId;
 
-/// Shards that are fetched, read or written at once. One of them is read at a time.
+/// How many shards are being fetched, read or uploaded at once. Only one is read at a time.
 pub(super) const SHARDS_AT_ONCE: usize = 4;
 const MENDED_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -34,7 +34,7 @@ pub(super) struct ShardSaver<'a> {
     tap: &'a Arc<ChangeTap>,
     consistency: Consistency,
     key_id: u64,
-    /// A position of the tap, and what the shards held after that.
+    /// A position in the change feed, and the summaries of the shards taken after that position.
     position: u64,
     summaries: BTreeMap<ShardId, Summary>,
     reading: Semaphore,
@@ -57,12 +57,12 @@ impl<'a> ShardSaver<'a> {
         Ok(Self { run, shards, parts, tap, consistency, key_id, position, summaries, reading: Semaphore::new(1) })
     }
 
-    /// Rows with the same versions are saved differently under another key, or once clocks were set.
+    /// Mixes the encryption key and the clock offset into a shard's sum, because either changes how the same rows are saved.
     fn marked(&self, sum: Sum, lead: Lead) -> u64 {
         sum.live ^ self.key_id ^ lead.seconds().cast_unsigned()
     }
 
-    /// Whether the backup before has just what this node has.
+    /// Whether the previous backup has exactly what this node has.
     pub(super) fn is_unchanged(&self) -> bool {
         let sum = |id| Some(self.marked(self.summaries.get(id)?.sum, self.parts.store.lead()));
         self.run.parent_shards() == self.shards.len()
@@ -100,7 +100,7 @@ impl<'a> ShardSaver<'a> {
     }
 }
 
-/// Hands all rows of one moment to `packer`. Returns their sum, and the tap's position at that moment. Blocking.
+/// Feeds one snapshot of all rows to `packer`. Returns their sum, and the change feed's position at the snapshot. Blocking.
 fn pack(
     shard: &Shard,
     mut packer: ChunkPacker,

@@ -1,7 +1,8 @@
-//! A node that stops sees to it that what it has acknowledged is in the repository. It votes until then, so that a majority lasts.
+//! At shutdown, a node ensures that the writes it has acknowledged are in the repository. It keeps voting until then, to preserve the
+//! majority.
 //!
-//! With a majority it writes a *flush request*, and waits until the holder of the lease has answered that in the ledger. It may be or
-//! become the holder itself. Without a majority, a holder ships what it has, and another node makes a last backup of its own copy.
+//! With a majority, the node writes a *flush request*, and waits until the lease holder has answered it in the ledger. The node may be or
+//! become the holder itself. Without a majority, the holder ships what it has, and any other node makes a final backup of its own copy.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,13 +18,14 @@ use crate::backup::error::BackupError;
 use crate::backup::format::SegmentNumber;
 
 const LOOK_EVERY: Duration = Duration::from_millis(25);
-/// A holder goes on until nothing has been written for so long: the others may be stopping too, and a successor would need a backup.
+/// A stopping holder continues until nothing has been written for this long. The other nodes may be stopping too, and a successor would
+/// have to make a new backup.
 const QUIET_FOR: Duration = Duration::from_millis(200);
 const QUIET_WAITED_FOR_MAX: Duration = Duration::from_millis(2_500);
 /// How far the dates of two nodes may differ, in milliseconds.
 const SKEW_MILLIS_MAX: i64 = 1_000;
 
-/// Returns once the holder has shipped all that this node has acknowledged. Takes a majority.
+/// Returns once the holder has shipped all that this node has acknowledged. Requires a majority.
 pub(super) async fn await_shipping(parts: &KeeperParts, tap: &ChangeTap) {
     parts.service.drained().await;
     // An error means that the driver has ended, and with it the majority.
@@ -49,7 +51,7 @@ pub(super) async fn await_shipping(parts: &KeeperParts, tap: &ChangeTap) {
     }
 }
 
-/// Backs up this node's copy without a majority, unless that could hide something newer. `ledger` is the last that it knows.
+/// Backs up this node's copy without a majority, unless that could hide newer data. `ledger` is the latest that this node knows.
 pub(super) async fn last_backup(
     parts: &KeeperParts,
     tap: &Arc<ChangeTap>,
@@ -65,7 +67,7 @@ pub(super) async fn last_backup(
     let repository = parts.open_repository().await?;
     let mut maker = parts.maker(ledger.history, &ledger.follows);
     maker.locate(&repository, true, parts.date()).await?;
-    // The lowest place after the last backup: any that a holder makes comes later.
+    // Take the lowest run id after the last backup, so that any backup that a holder makes sorts later.
     maker.running_time =
         if ledger.run.is_some() { Some(0) } else { Some(ledger.running_time).filter(|time| *time > 0) };
     let saver = ShardSaver::begin(parts, tap, &repository, maker, Consistency::Local, parts.date()).await?;

@@ -1,6 +1,7 @@
-//! Collects what is committed on this node, for the holder of the lease. Other nodes only note that there was a change.
+//! The change feed for backups: on the lease holder, it buffers the changes committed on this node until they are shipped. Other nodes only
+//! record that there was a change.
 //!
-//! The feed of watchers would not do: it is for shards that are named beforehand, and does not tell where a transaction ends.
+//! The watchers' feed is not suitable: it covers only shards that are named in advance, and does not mark where a transaction ends.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -15,14 +16,14 @@ use crate::memory::MemoryBounds;
 use crate::store::{Frame, Store, Subscriber};
 use crate::types::{Ballot, Key, ShardId, Value};
 
-/// What a change takes in memory beside its key and value, roughly.
+/// The approximate memory that a change takes in addition to its key and value.
 const CHANGE_OVERHEAD_BYTES: usize = 160;
 
 /// The changes of one shard, each with its position.
 pub(super) type ShardChanges = (ShardId, Vec<(u64, SavedRow)>);
 
 pub(super) struct ChangeTap {
-    /// The most that waits here. Beyond it the record is broken off, and a backup has to close the gap.
+    /// The buffer's limit. Beyond it the change log is interrupted, and a new backup has to close the gap.
     bytes_max: usize,
     store: Weak<Store>,
     is_open: AtomicBool,
@@ -34,7 +35,7 @@ pub(super) struct ChangeTap {
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct FlushRequests {
     pub(super) latest: Option<Ballot>,
-    /// The first one after the last change.
+    /// The first request after the last change.
     pub(super) covering: Option<Ballot>,
     /// The highest version of a change.
     pub(super) last_change: Option<Ballot>,
@@ -55,10 +56,10 @@ impl FlushRequests {
 
 #[derive(Default)]
 struct Tapped {
-    /// Of the latest change.
+    /// The position of the latest change.
     position: u64,
     bytes: usize,
-    /// Of each key the latest change alone.
+    /// Only the latest change of each key.
     shards: HashMap<ShardId, HashMap<Key, (u64, Option<Value>)>>,
 }
 
@@ -78,7 +79,7 @@ impl ChangeTap {
         Self { store: Arc::downgrade(store), bytes_max: store.memory().backup_changes, ..Self::default() }
     }
 
-    /// A row that was fetched waits for the journal, and a newer record of its key may be committed meanwhile.
+    /// Whether the store has a newer record of the key. One may be committed while a fetched row waits for the journal.
     fn is_overtaken(&self, frame: &Frame) -> bool {
         let stored = self.store.upgrade().and_then(|store| store.known(&frame.shard, &frame.key).ok()?);
         stored.is_some_and(|stored| stored.ballot() > frame.ballot)
@@ -89,7 +90,7 @@ impl ChangeTap {
         self.is_open.store(true, Ordering::SeqCst);
     }
 
-    /// Forgets what waits, and takes no more.
+    /// Discards the buffered changes, and accepts no more.
     pub(super) fn close(&self) {
         let mut tapped = self.tapped.lock();
         self.is_open.store(false, Ordering::SeqCst);
@@ -100,7 +101,7 @@ impl ChangeTap {
         self.is_open.load(Ordering::SeqCst)
     }
 
-    /// The store has every change up to this one, as it is told first.
+    /// The position of the latest change. The store has every change up to it, because the store is notified first.
     pub(super) fn position(&self) -> u64 {
         self.tapped.lock().position
     }
@@ -113,8 +114,8 @@ impl ChangeTap {
         self.tapped.lock().shards.keys().cloned().collect()
     }
 
-    /// Takes the changes of the shards that are `ready`, which is asked while nothing comes in. Returns them, their bytes, and the
-    /// shards that are left; none where it is closed.
+    /// Takes the changes of the shards that are `ready`. `ready` is called under the lock, so no change arrives meanwhile. Returns the
+    /// changes, their size and the remaining shards, or `None` if the feed is closed.
     pub(super) fn take(
         &self,
         ready: impl Fn(&ShardId) -> bool,
@@ -126,7 +127,7 @@ impl ChangeTap {
         }
         let taken: Vec<_> = tapped.shards.extract_if(|shard, _| ready(shard)).collect();
         let left = tapped.shards.keys().cloned().collect();
-        // The driver does not wait for the rest.
+        // Unlock, so that the driver does not wait for the conversion below.
         drop(tapped);
         let (mut bytes, mut shards) = (0, Vec::new());
         for (shard, changes) in taken {
@@ -193,7 +194,7 @@ mod tests {
         assert_eq!(tap.tapped.lock().bytes, 0);
     }
 
-    /// The older value was shipped last, and a restore lost the write after it.
+    /// If the older value were shipped last, a restore would lose the newer write.
     #[tokio::test]
     async fn a_frame_that_comes_after_a_newer_one_is_left_out() {
         let dir = tempfile::tempdir().unwrap();

@@ -1,6 +1,6 @@
-//! One term: a backup at once and then by the schedule, and between them every change.
+//! One *term* of the lease holder: a backup at once, further backups on schedule, and an uninterrupted log of all changes between them.
 //!
-//! Each shard is read as of one moment, whose position in the tap is noted. A restore replays the changes after that position.
+//! Each shard is read from one snapshot, whose position in the change feed is recorded. A restore replays the changes after that position.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -31,22 +31,22 @@ use crate::types::ShardId;
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 const RETRY_AFTER: Duration = Duration::from_secs(3);
 const PROGRESS_EVERY: Duration = Duration::from_secs(10);
-/// How often the voters are asked for new shards, where this node does not replicate all.
+/// How often the voters are asked for new shards, if this node does not replicate every shard.
 const ASK_EVERY: Duration = Duration::from_secs(2);
-/// How long a holder that replicates every shard compares them with the others before it answers a flush request.
+/// How long a holder that replicates every shard tries to catch up with the other nodes before it answers a flush request.
 const LEVELLING_MAX: Duration = Duration::from_secs(3);
 
 pub(super) struct Term<'a> {
     parts: &'a KeeperParts,
-    /// It waits for the store, unlike the shipper's.
+    /// This handle retries while the object store is unavailable, unlike the shipper's.
     repository: Arc<Repository>,
     lease: &'a BackupLease,
     tap: &'a Arc<ChangeTap>,
     maker: &'a Mutex<Maker>,
     shipper: Shipper<'a>,
-    /// The shards whose changes have to go on reaching this node.
+    /// The shards whose changes this node must keep receiving.
     followed: Mutex<HashSet<ShardId>>,
-    /// A restore would find the changes up to this position of the tap, once they are shipped.
+    /// A restore would find the changes up to this position of the change feed, once they are shipped.
     restorable_until: Mutex<Option<u64>>,
 }
 
@@ -73,8 +73,8 @@ impl<'a> Term<'a> {
         }
     }
 
-    /// Ends well if the record of changes has broken off, clocks were set, or the node stops. True if the repository then has all
-    /// that was committed here.
+    /// Runs the term. Returns `Ok` if the change log is interrupted, the clocks were set, or the node stops. The result is true if the
+    /// repository then has all that was committed here.
     pub(super) async fn run(&self, stop: &CancellationToken) -> Result<bool, BackupError> {
         tokio::select! {
             error = self.shipper.run() => return Err(error),
@@ -99,7 +99,7 @@ impl<'a> Term<'a> {
         self.tap.requests().latest > self.lease.ledger.lock().answered
     }
 
-    /// Ships at once for nodes that stop. Never ends.
+    /// Answers the flush requests of stopping nodes by shipping at once. Never returns.
     async fn answer_requests(&self) {
         loop {
             tokio::time::sleep(LOOK_EVERY).await;
@@ -107,7 +107,7 @@ impl<'a> Term<'a> {
                 continue;
             }
             let request = self.tap.requests().latest;
-            // A replica of every shard is sent every commit. To compare only makes up for one that was lost.
+            // A replica of every shard is sent every commit, so catching up only makes up for lost ones, and may time out.
             let holds_all = self.parts.replicator.holds_every_shard();
             let levelled =
                 tokio::time::timeout(if holds_all { LEVELLING_MAX } else { FAILING_MAX }, self.level()).await;
@@ -115,7 +115,7 @@ impl<'a> Term<'a> {
                 true => self.lease.ledger.lock().answered = request,
                 false => tokio::time::sleep(5 * LOOK_EVERY).await,
             }
-            // The next renewal tries again.
+            // If this fails, the next renewal saves the ledger.
             let _ = self.lease.save().await;
         }
     }
@@ -165,11 +165,11 @@ impl<'a> Term<'a> {
         loop {
             let began = parts.monotonic();
             let name = self.back_up(is_repair).await?;
-            // Under more writes than the store takes, backups would otherwise follow each other without a rest.
+            // If writes come faster than the object store accepts them, backups would otherwise run back to back.
             let rested = parts.monotonic() + parts.since(began).min(parts.config.every);
             let (mut was_repair, mut may_verify) = (std::mem::take(&mut is_repair), true);
             loop {
-                // What a flush request or a restore waits for comes before the reading.
+                // Verification is abandoned if a flush request or a restore needs a new backup.
                 if may_verify && self.is_verification_due() {
                     let verified = tokio::select! {
                         verified = Box::pin(self.verify(name)) => verified,
@@ -210,7 +210,7 @@ impl<'a> Term<'a> {
         }
     }
 
-    /// Also if the last one has a date that is yet to come.
+    /// Whether a verification is due. It also is if the last one is dated in the future.
     fn is_verification_due(&self) -> bool {
         let age = self.shipper.date() - self.lease.ledger.lock().verified;
         !(-millis(RETRY_AFTER)..millis(self.parts.config.verify_every)).contains(&age)
@@ -221,7 +221,7 @@ impl<'a> Term<'a> {
         let objects = AtomicU64::new(0);
         let tell = || tracing::info!(objects = objects.load(Ordering::Relaxed), "the backups are being verified");
         let verified = with_progress(PROGRESS_EVERY, tell, async {
-            // A new cluster can name no history.
+            // A new cluster cannot name a history, so check that a restore can choose one by itself.
             if self.parts.config.restore_if_new && *self.restorable_until.lock() == Some(u64::MAX) {
                 self.repository.choose(RestoreTarget::default()).await?;
             }
@@ -236,17 +236,17 @@ impl<'a> Term<'a> {
         Ok(())
     }
 
-    /// Sees to it that this node hears of the changes of all shards. Never ends.
+    /// Ensures that this node receives the changes of all shards. Never returns.
     async fn follow(&self) {
         let (replicator, mut held_all) = (&self.parts.replicator, false);
         loop {
             let (holds_all, began) = (replicator.holds_every_shard(), self.parts.monotonic());
-            // To ask for a copy is to use it, which keeps it here.
+            // Asking for a copy counts as using it, which keeps it on this node.
             if !holds_all && (held_all || !self.followed.lock().iter().all(|shard| replicator.has_copy(shard))) {
                 self.tap.close();
             }
             held_all = holds_all;
-            // The rows of a new one reach the tap as they are fetched. Without a majority the lease runs out.
+            // The rows of a new shard reach the change feed as they are fetched. Without a majority, the lease expires.
             if !holds_all && let Ok(Ok(shards)) = tokio::time::timeout(FAILING_MAX, replicator.shards()).await {
                 for shard in shards.into_iter().filter(|shard| !shard.is_system()) {
                     if replicator.has_copy(&shard) || replicator.fetch_copy(&shard).await.is_ok() {
@@ -254,12 +254,12 @@ impl<'a> Term<'a> {
                     }
                 }
             }
-            // With thousands of shards the question is work for every voter.
+            // With thousands of shards, this query is expensive for every voter.
             tokio::time::sleep((4 * self.parts.since(began)).clamp(ASK_EVERY, 5 * ASK_EVERY)).await;
         }
     }
 
-    /// Makes one backup, and clears away.
+    /// Makes one backup, then deletes expired ones.
     async fn back_up(&self, is_thorough: bool) -> Result<BackupName, BackupError> {
         let (parts, first_segment, began) = (self.parts, self.shipper.next_segment(), self.parts.monotonic());
         let position = self.tap.position();
@@ -280,7 +280,7 @@ impl<'a> Term<'a> {
             (run.figures(), parts.since(began).as_secs_f64());
         tracing::info!(to = %parts.config.to, %name, shards, keys, bytes, uploaded_bytes, seconds, "backup made");
         metrics::counter!(telemetry::BACKUP_UPLOADED).increment(uploaded_bytes);
-        // No restore chooses a blank backup, so the first key needs another.
+        // No restore chooses a blank backup (one without keys), so the first key needs a new backup.
         *self.restorable_until.lock() = Some(if run.is_blank() { position } else { u64::MAX });
         if !run.is_blank() {
             self.shipper.on_backup();
@@ -289,11 +289,11 @@ impl<'a> Term<'a> {
             let mut ledger = self.lease.ledger.lock();
             (ledger.backed_up, ledger.run, ledger.failure) = (name.ended, Some(name.run), None);
             if run.parent_shards() == 0 && !run.is_blank() {
-                // What was verified is of another place, or had no rows.
+                // The last verification was of another location, or of a backup without rows.
                 ledger.verified = 0;
             }
             if !run.is_blank() {
-                // For nodes that get `restore_if_new` later, and have no shard to tell by.
+                // For nodes that get `restore_if_new` later, and have no shard to show them that the cluster is not new.
                 ledger.filling = Filling::Over;
             }
         }
@@ -303,8 +303,8 @@ impl<'a> Term<'a> {
         Ok(name)
     }
 
-    /// Clears away once if backups fail, as a lower `keep` is the way out of a full store. Age counts up to the last backup, so
-    /// that a long failure deletes nothing. Never ends.
+    /// If backups fail, deletes expired ones once, because lowering `keep` is the remedy for a full store. Age is counted up to the last
+    /// backup, so that a long failure deletes nothing. Never returns.
     async fn make_room(&self) {
         let last_if_failing = || {
             let ledger = self.lease.ledger.lock();
@@ -343,7 +343,7 @@ impl<'a> Term<'a> {
         ShardSaver::begin(self.parts, self.tap, &self.repository, maker, Consistency::Quorum, self.shipper.date()).await
     }
 
-    /// With the changes up to now, all its shards are of one moment.
+    /// Ships the changes up to now, with which all shards restore to the same moment. Then writes the manifest.
     async fn finish(&self, run: &BackupRun, first_segment: SegmentNumber) -> Result<BackupName, BackupError> {
         self.lease.save().await.map_err(BackupError::failed)?;
         self.shipper.flush().await?;

@@ -1,4 +1,4 @@
-//! Objects in a cloud's bucket: put, get, delete and list, and what each refusal means.
+//! Objects in a cloud bucket: put, get, delete and list, and the classification of the store's errors.
 
 use std::error::Error;
 
@@ -13,7 +13,7 @@ use super::connector::{HostUnreachable, ListMarker};
 use super::xml::StoreComplaint;
 use crate::backup::error::BackupError;
 
-/// Refusals that ask for another try, whatever their status.
+/// Error codes that mean "retry", whatever the HTTP status.
 const PASSING_CODES: [&str; 6] = [
     "RequestTimeout",
     "OperationAborted",
@@ -27,10 +27,10 @@ const MAKE_ROOM: &str = "the store is full: give it more room, or lower backup.k
 pub(super) struct CloudBucket {
     pub(super) store: Box<dyn CloudStore>,
     pub(super) prefix: String,
-    /// For messages: the place, and the variables that give its address.
+    /// For error messages: the location, and the variables that give its address.
     pub(super) place: String,
     pub(super) address_variables: &'static str,
-    /// Whether a key that has expired is replaced by itself.
+    /// Whether expired credentials are renewed automatically.
     pub(super) renews_keys: bool,
 }
 
@@ -138,7 +138,7 @@ fn body(error: &object_store::Error) -> &str {
     cause(error).and_then(RetryError::body).unwrap_or_default()
 }
 
-/// A gateway whose store is away may answer 404 with a page of its own. Stores name a code, or send nothing.
+/// A gateway whose store is down may answer 404 with its own page. A real store sends an error code, or no body.
 fn is_from_gateway(error: &object_store::Error) -> bool {
     !body(error).trim().is_empty() && StoreComplaint::of(body(error)).code.is_empty()
 }
@@ -149,7 +149,7 @@ fn is_no_object(error: &object_store::Error) -> bool {
         && !matches!(StoreComplaint::of(body(error)).code.as_str(), "NoSuchBucket" | "ContainerNotFound")
 }
 
-/// Whether the refusal may hold for this object alone. Wrong credentials have other codes, and a refusal of STS another kind.
+/// Whether the refusal may apply to this object alone. Wrong credentials give other codes, and an STS refusal is another kind of error.
 fn is_withheld(error: &object_store::Error) -> bool {
     let code = StoreComplaint::of(body(error)).code;
     code.starts_with("KMS.")

@@ -1,7 +1,8 @@
-//! The client of each cloud, from the variables of the environment. Nothing is sent here.
+//! Builds the `object_store` client for each cloud from environment variables. No request is sent here.
 //!
-//! Without credentials the library would ask the machine's metadata service, whose role every pod on that machine shares. So it gets
-//! only variables that are named here, and no client is made without a whole set of them, unless that service is asked for.
+//! Without credentials, the library would ask the machine's metadata service, whose role every pod on that machine shares. So the library
+//! gets only the variables named here. No client is built without a complete set of them, unless the metadata service is explicitly
+//! enabled.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +21,7 @@ use crate::backup::error::BackupError;
 use crate::clock::{Clock, OsClock};
 use crate::web::WebClient;
 
-/// Sets of variables, of which the first whole one counts.
+/// Sets of variables. The first complete set is used.
 type CredentialSets = &'static [&'static [&'static str]];
 
 const AWS_CREDENTIALS: CredentialSets = &[
@@ -32,7 +33,7 @@ const AWS_CREDENTIALS: CredentialSets = &[
 const AWS_OPTIONS: [&str; 4] =
     ["AWS_SESSION_TOKEN", "AWS_ROLE_SESSION_NAME", "AWS_SERVER_SIDE_ENCRYPTION", "AWS_SSE_KMS_KEY_ID"];
 const GOOGLE_CREDENTIALS: CredentialSets = &[&["GOOGLE_APPLICATION_CREDENTIALS"], &[GOOGLE_KEY]];
-/// JSON, and so the only one that may have line breaks.
+/// This variable holds JSON, and so is the only one that may contain line breaks.
 const GOOGLE_KEY: &str = "GOOGLE_SERVICE_ACCOUNT_KEY";
 const AZURE_CREDENTIALS: CredentialSets = &[
     &["AZURE_STORAGE_ACCOUNT_KEY"],
@@ -46,7 +47,7 @@ pub(super) trait CloudStore: object_store::ObjectStore + PaginatedListStore {}
 impl<T: object_store::ObjectStore + PaginatedListStore> CloudStore for T {}
 
 pub(super) struct CloudSettings<'a> {
-    /// Looks up a variable. An empty one is none.
+    /// Looks up a variable. An empty one counts as unset.
     pub(super) variable: &'a dyn Fn(&str) -> Option<String>,
     /// Whether the machine's metadata service may be asked.
     pub(super) instance_credentials: bool,
@@ -56,7 +57,7 @@ fn unusable(why: impl std::fmt::Display) -> BackupError {
     BackupError::Settings(why.to_string())
 }
 
-/// For a connection that was closed meanwhile, or a single 500. Longer failures are waited out above, where they can be shown.
+/// Quick retries for a closed connection or a single 500. Longer failures are retried at a higher layer, which can report them.
 fn quick_retries() -> RetryConfig {
     RetryConfig { max_retries: 3, retry_timeout: Duration::from_secs(5), ..RetryConfig::default() }
 }
@@ -131,7 +132,7 @@ impl CloudSettings<'_> {
         Ok(Box::new(builder.build().map_err(unusable)?))
     }
 
-    /// The credentials and those of `more` that are set, by the library's names.
+    /// The credentials, and the variables of `more` that are set, under the library's option names.
     fn options(&self, cloud: &str, sets: CredentialSets, more: &[&str]) -> Result<Vec<(String, String)>, BackupError> {
         let whole = sets.iter().copied().find(|set| set.iter().all(|name| (self.variable)(name).is_some()));
         if whole.is_none() && !self.instance_credentials {
@@ -162,7 +163,7 @@ impl CloudSettings<'_> {
         Ok(region)
     }
 
-    /// With whether the bucket is in the host's name.
+    /// The S3 endpoint, and whether the bucket is part of its host name.
     fn s3_endpoint(&self, bucket: &str, region: &str) -> Result<(String, bool), BackupError> {
         // Amazon's certificates cover one label before `s3`.
         let is_label = bucket.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-');
@@ -201,7 +202,8 @@ fn amazon(region: &str) -> String {
     format!("{region}.amazonaws.com{}", if region.starts_with("cn-") { ".cn" } else { "" })
 }
 
-/// The library renews a key five minutes before it expires, and fails if that does. The old key is still worth a try then.
+/// The last valid credentials. The library renews credentials five minutes before they expire, and fails if the renewal does. The old ones
+/// are still worth trying then.
 #[derive(Debug)]
 struct LastGoodKey {
     source: AwsCredentialProvider,
@@ -214,7 +216,7 @@ impl CredentialProvider for LastGoodKey {
     type Credential = AwsCredential;
 
     async fn get_credential(&self) -> object_store::Result<Arc<AwsCredential>> {
-        /// After so long it has expired, and the reason why there is no new one says more.
+        /// After this long the old credentials have expired, and the renewal's error is more informative.
         const USED_FOR_MAX: Duration = Duration::from_secs(5 * 60);
         let (renewed, now) = (self.source.get_credential().await, self.clock.monotonic());
         let mut last = self.last.lock();
@@ -247,7 +249,7 @@ mod tests {
         assert!(refused.contains("AWS_ENDPOINT_URL") && !refused.contains("hunter2"), "{refused}");
     }
 
-    /// To make a client sends nothing, whatever comes of this.
+    /// Building a client sends no request, whatever the result.
     #[test]
     fn no_client_is_made_without_a_whole_set_of_credentials() {
         let halves = ["AWS_ROLE_ARN", "AWS_ACCESS_KEY_ID", "AZURE_CLIENT_ID", "AZURE_STORAGE_ACCOUNT_NAME"];

@@ -17,14 +17,14 @@ use crate::backup::seal::OBJECT_BYTES_MAX;
 use crate::clock::OsClock;
 use crate::web::{self, WebClient, WebError, retry_after};
 
-/// The largest answer that is no object: a page of a list, or an error.
+/// The largest response other than an object: a page of a listing, or an error.
 const XML_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// The longest pause that a store can ask for.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(30);
-/// An empty list in the eyes of all three clouds.
+/// A body that the library parses as an empty listing for all three clouds.
 const EMPTY_LIST: &[u8] = b"<List><Blobs/></List>";
 
-/// Marks the request for a list. Its answer carries the page as an extension, if it is one.
+/// Marks a listing request. Its response carries the parsed page as an extension, if the body was a valid listing.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct ListMarker;
 
@@ -50,7 +50,7 @@ impl HttpService for StoreConnector {
         let (head, body) = request.into_parts();
         let host = head.uri.authority().map(ToString::to_string).unwrap_or_default();
         let request = with_token_in_body(Request::from_parts(head, body.collect().await?.to_bytes()));
-        // Of this kind the library repeats every request. All of ours can be repeated without harm.
+        // The library retries any request that fails with this kind of error. All of our requests are idempotent.
         self.exchange(request)
             .await
             .map_err(|why| HttpError::new(HttpErrorKind::Request, HostUnreachable { host, why }))
@@ -70,10 +70,10 @@ impl StoreConnector {
             }
             body = Bytes::from_static(EMPTY_LIST);
         }
-        // The library insists on both. We need neither, and a gateway may drop them.
+        // The library requires both headers. We need neither, and a gateway may drop them.
         head.headers.entry(ETAG).or_insert(HeaderValue::from_static("\"\""));
         head.headers.insert(CONTENT_LENGTH, body.len().into());
-        // The library does not read this one.
+        // The library ignores this header.
         let asked = head.headers.get(RETRY_AFTER).filter(|_| matches!(head.status.as_u16(), 429 | 503));
         if let Some(pause) =
             asked.and_then(|text| retry_after::parse(text.to_str().ok()?, OsClock::shared().now().wall))
@@ -84,7 +84,7 @@ impl StoreConnector {
     }
 }
 
-/// The library puts a web identity's token into the URL, which servers log, and with the line break of its file.
+/// Moves a web identity token into the body. The library puts it into the URL, which servers log, and includes its file's line break.
 fn with_token_in_body(mut request: Request<Bytes>) -> Request<Bytes> {
     let url = request.uri().to_string();
     if let Some((address, form)) = url.split_once('?')

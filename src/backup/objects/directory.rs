@@ -1,4 +1,4 @@
-//! Objects as files. All of it blocks.
+//! Objects stored as files in a directory. Every function here blocks.
 
 use std::fs::{self, File};
 use std::io::{self, Read as _};
@@ -11,10 +11,10 @@ use crate::backup::error::BackupError;
 use crate::backup::seal::OBJECT_BYTES_MAX;
 use crate::disk::{self, OsDisk};
 
-/// How many folders deep the deepest object lies.
+/// The deepest nesting of folders above an object.
 const FOLDERS_MAX: usize = 4;
 
-/// The errors of a share that is away may pass.
+/// Classifies an I/O error. Those of an unavailable network share may be transient.
 fn failed(doing: &str, path: &Path, error: &io::Error) -> BackupError {
     use io::ErrorKind::{HostUnreachable, NetworkDown, NotConnected, StaleNetworkFileHandle, TimedOut};
     let failed = BackupError::file(doing, path, error);
@@ -34,7 +34,7 @@ fn not_there(path: &Path) -> BackupError {
     BackupError::Unreachable(format!("{path} is out of reach: there is no such directory; mount its share, or make it"))
 }
 
-/// The first backup makes the directory, but the one above it has to be there.
+/// The first backup creates the directory, but its parent must exist.
 pub(super) fn check_present(root: &Path) -> Result<(), BackupError> {
     let has_parent = root.parent().is_none_or(|parent| parent.as_os_str().is_empty() || parent.is_dir());
     if root.is_dir() || (has_parent && !root.is_symlink()) { Ok(()) } else { Err(not_there(root)) }
@@ -44,7 +44,7 @@ pub(super) fn put(path: &Path, object: &[u8]) -> Result<(), BackupError> {
     let (folder, draft) = (path.parent().unwrap_or(path), path.with_extension("partial"));
     let made = disk::create_directory(&*OsDisk::shared(), folder);
     made.and_then(|()| disk::replace_file(path, &draft, object)).map_err(|error| {
-        // It may never have been made.
+        // The file may never have been created.
         let _ = fs::remove_file(&draft);
         failed("write", path, &error)
     })
@@ -52,7 +52,7 @@ pub(super) fn put(path: &Path, object: &[u8]) -> Result<(), BackupError> {
 
 pub(super) fn get(root: &Path, name: &str) -> Result<Option<Vec<u8>>, BackupError> {
     let (path, mut object) = (&root.join(name), Vec::new());
-    // One that is longer fails its check.
+    // A longer file is truncated here, and then fails its integrity check.
     match File::open(path).and_then(|file| file.take(OBJECT_BYTES_MAX as u64).read_to_end(&mut object)) {
         Ok(_) => Ok(Some(object)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
@@ -76,7 +76,7 @@ pub(super) fn delete(root: &Path, name: &str) -> Result<(), BackupError> {
     {
         return Err(BackupError::file("remove", &path, &error));
     }
-    // Folders go as far as they are empty, that of the history too.
+    // Remove the folders that have become empty, including that of the history.
     let folders = Path::new(name).ancestors().skip(1).take_while(|folder| folder.components().count() > 1);
     let _ = folders.into_iter().try_for_each(|folder| fs::remove_dir(root.join(folder)));
     Ok(())
@@ -89,7 +89,7 @@ pub(super) fn list(root: &Path, folder: &str, after: &str) -> Result<ObjectPage,
     Ok(ObjectPage { objects, next })
 }
 
-/// What lies in `folder`, sorted. The names of folders end with a slash.
+/// The entries of `folder`, sorted. The names of folders end with a slash.
 fn names_in(root: &Path, folder: &str) -> io::Result<Vec<String>> {
     let entries = match fs::read_dir(root.join(folder)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -102,7 +102,7 @@ fn names_in(root: &Path, folder: &str) -> io::Result<Vec<String>> {
         let slash = if kind.is_dir() || (kind.is_symlink() && entry.path().is_dir()) { "/" } else { "" };
         names.extend(entry.file_name().to_str().map(|name| format!("{folder}{name}{slash}")));
     }
-    // The root of a file system has it, closed to all but root.
+    // The root of a file system has this folder, which only root can read.
     names.retain(|name| name != "lost+found/");
     names.sort();
     Ok(names)
@@ -118,7 +118,7 @@ fn walk(root: &Path, folder: &str, after: &str, objects: &mut Vec<ListedObject>)
             match (name.as_str() > after).then(|| fs::metadata(root.join(&name))) {
                 Some(Ok(file)) => objects.push(ListedObject { name, bytes: file.len(), is_archived: false }),
                 Some(Err(error)) if error.kind() != io::ErrorKind::NotFound => return Err(unlisted(error)),
-                // One that went meanwhile is not listed.
+                // A file that was deleted meanwhile is not listed.
                 _ => {}
             }
         } else if name.matches('/').count() <= FOLDERS_MAX && (name.as_str() > after || after.starts_with(&name)) {

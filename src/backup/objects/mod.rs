@@ -1,4 +1,4 @@
-//! Objects by name, in a bucket or a directory. An object is there whole or not at all.
+//! The object store: named objects in a bucket or a directory. Each object is written atomically.
 
 mod bucket;
 mod clouds;
@@ -25,7 +25,8 @@ const PAGE_NAMES_MAX: usize = 1000;
 #[derive(Clone)]
 pub(super) struct ObjectStore {
     backend: Arc<ObjectBackend>,
-    /// From then on a missing path means that a share is gone, and is not made anew on the disk beneath it.
+    /// After the first write, a missing path means that a network share is gone. It is then not recreated on the disk under the mount
+    /// point.
     has_written: Arc<AtomicBool>,
     pub(super) patience: Arc<StorePatience>,
 }
@@ -47,12 +48,12 @@ pub(super) struct ListedObject {
 #[derive(Debug, Clone, Default)]
 struct ObjectPage {
     objects: Vec<ListedObject>,
-    /// Where to go on; none at the end.
+    /// Where the next page starts, or `None` at the end.
     next: Option<String>,
 }
 
 impl ObjectStore {
-    /// Reads the variables of this process. Asks the store nothing yet.
+    /// Reads the environment variables. Sends no request yet.
     pub(super) fn new(location: &Location, instance_credentials: bool) -> Result<Self, BackupError> {
         let variable =
             |name: &str| std::env::var(name).ok().map(|text| text.trim().to_owned()).filter(|t| !t.is_empty());
@@ -101,7 +102,7 @@ impl ObjectStore {
         self.patience.retry(attempt).await
     }
 
-    /// It is no error that the object is gone already.
+    /// Deleting an object that is already gone succeeds.
     pub(super) async fn delete(&self, name: String) -> Result<(), BackupError> {
         let attempt = || async {
             match &*self.backend {
@@ -117,13 +118,13 @@ impl ObjectStore {
         ObjectList { store: self, folder, after: None, next: Some(None) }
     }
 
-    /// Those whose names within `folder` sort after `start`. Some stores list the earlier ones all the same.
+    /// Lists the objects whose names within `folder` sort after `start`. Some stores list the earlier ones too.
     pub(super) fn list_after(&self, folder: String, start: &str) -> ObjectList<'_> {
         let after = Some(format!("{folder}{start}"));
         ObjectList { after, ..self.list(folder) }
     }
 
-    /// Fails if an empty list proves nothing. A bucket that is missing fails the list itself.
+    /// Fails if the location is missing, so that an empty listing would prove nothing. For a missing bucket, the listing itself fails.
     pub(super) async fn check_present(&self) -> Result<(), BackupError> {
         match &*self.backend {
             ObjectBackend::Bucket(_) => Ok(()),
@@ -141,7 +142,7 @@ async fn on_disk<T: Send + 'static>(
     elsewhere(move || work(&root, &name)).await
 }
 
-/// A list under way.
+/// A listing in progress.
 pub(super) struct ObjectList<'a> {
     store: &'a ObjectStore,
     folder: String,
@@ -151,7 +152,7 @@ pub(super) struct ObjectList<'a> {
 }
 
 impl ObjectList<'_> {
-    /// Only the last one may be empty. A store's own pages can be so anywhere, as among many delete markers.
+    /// The next page. Only the last one may be empty, although a store's own pages can be empty anywhere, as among many delete markers.
     pub(super) async fn page(&mut self) -> Result<Option<Vec<ListedObject>>, BackupError> {
         while let Some(from) = self.next.take() {
             let ObjectPage { objects, next } = self.fetch(from).await?;

@@ -1,4 +1,4 @@
-//! Waiting for a store that is slow or away, request by request: hours of work must not be lost to minutes without it.
+//! Retries each request while the object store is slow or unavailable, so that minutes of outage do not waste hours of work.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -11,7 +11,7 @@ use crate::clock::OsClock;
 const PAUSE_MIN: Duration = Duration::from_millis(500);
 const PAUSE_MAX: Duration = Duration::from_secs(10);
 
-/// How long each request is tried again. By default it is not.
+/// How long each request is retried. By default it is not retried.
 #[derive(Debug, Default)]
 pub struct StorePatience {
     limit: Duration,
@@ -20,13 +20,13 @@ pub struct StorePatience {
 }
 
 impl StorePatience {
-    /// From the first request on.
+    /// Retries for up to `limit`, from the first request on.
     #[must_use]
     pub fn of(limit: Duration) -> Self {
         Self { limit, is_in_force: true.into(), ..Self::default() }
     }
 
-    /// Only once the store has answered: until then a wrong address is the likelier cause.
+    /// Retries only once the store has answered. Until then, a wrong address is the likelier cause of a failure.
     #[must_use]
     pub fn once_answered(limit: Duration) -> Self {
         Self { limit, ..Self::default() }
@@ -67,7 +67,7 @@ impl StorePatience {
 mod tests {
     use super::*;
 
-    /// Two seconds without the store ended a restore.
+    /// An outage of two seconds must not end a restore.
     #[tokio::test(start_paused = true)]
     async fn a_store_that_has_answered_is_waited_for_up_to_the_limit() {
         let patience = StorePatience::once_answered(Duration::from_secs(900));

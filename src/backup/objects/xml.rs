@@ -1,10 +1,10 @@
-//! What `object_store` leaves out of a store's answers: which objects are archived, and the code of a refusal. Pure.
+//! Parses what `object_store` leaves out of a store's responses: which objects are archived, and error codes. Pure.
 
 use serde::Deserialize;
 
 use super::{ListedObject, ObjectPage};
 
-/// How much of a store's own words an error repeats.
+/// How much of a store's error message is quoted.
 const MESSAGE_CHARS_MAX: usize = 200;
 /// Objects of these classes have to be thawed before they can be read. Google's `ARCHIVE` and S3's `GLACIER_IR` need not.
 const ARCHIVE_CLASSES: [&str; 3] = ["GLACIER", "DEEP_ARCHIVE", "Archive"];
@@ -55,7 +55,7 @@ struct BlobProperties {
     resource_type: Option<String>,
 }
 
-/// None if it is no list, or one that is cut short without a way to go on. Neither may pass for "no objects".
+/// Parses a listing. `None` if the body is not one, or is truncated without a continuation. Neither may be mistaken for "no objects".
 pub(super) fn page(answer: &[u8]) -> Option<ObjectPage> {
     let object = |name, bytes, class: Option<String>| ListedObject {
         name,
@@ -79,12 +79,12 @@ pub(super) fn page(answer: &[u8]) -> Option<ObjectPage> {
             ObjectPage { objects, next: given(next_marker) }
         }
     };
-    // Consoles and gateways mark folders so.
+    // Consoles and gateways create such objects to mark folders.
     page.objects.retain(|object| !object.name.ends_with('/'));
     Some(page)
 }
 
-/// The code and message of a refusal. The rest of its body may repeat the request's secrets.
+/// The code and message of an error response. The rest of its body is dropped, as it may echo the request's secrets.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub(super) struct StoreComplaint {
@@ -134,7 +134,7 @@ mod tests {
         }
     }
 
-    /// Azure refuses to delete a folder that has files, and clearing away ended there each time.
+    /// Azure refuses to delete a folder that has files, which would stop every deletion of old backups there.
     #[test]
     fn folders_are_no_objects_and_a_token_alone_leads_on() {
         let blob = |(name, kind)| {

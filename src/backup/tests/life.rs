@@ -1,4 +1,4 @@
-//! A repository's life by a seed, beside a plain model. `tests/backups/test_life.py` plays a shorter one with real nodes.
+//! A seeded random test of a repository's life cycle against a simple model. `tests/backups/test_life.py` runs a shorter one on real nodes.
 
 use std::os::unix::fs::PermissionsExt as _;
 
@@ -12,7 +12,7 @@ const KEEP: i64 = 12 * MINUTE;
 const FAR: i64 = 60 * 24 * 60 * MINUTE;
 const NAMESPACES: [&str; 2] = ["x", "xy"];
 
-/// The one key of each namespace that has it.
+/// The value of the single key in each namespace that has one.
 type State = BTreeMap<String, String>;
 
 struct Life {
@@ -27,7 +27,7 @@ struct Life {
     maker: Maker,
     next: SegmentNumber,
     state: State,
-    /// What must be restorable: true dates, with the state and the number of the key then.
+    /// What must be restorable: true dates, each with the state and the number of the encryption key at that date.
     moments: Vec<(i64, State, usize)>,
     key_number: usize,
 }
@@ -232,7 +232,7 @@ impl Drop for Life {
     }
 }
 
-/// `SEED=7` plays that one alone.
+/// Runs the test for each seed. `SEED=7` runs only that seed.
 async fn play(seeds: std::ops::Range<u64>) {
     for seed in std::env::var("SEED").map(|seed| seed.parse().unwrap()).map_or(seeds, |seed: u64| seed..seed + 1) {
         let mut life = Box::pin(Life::new(seed)).await;
@@ -254,7 +254,7 @@ async fn every_restore_agrees_with_the_model_in_more_lives() {
     play(6..20).await;
 }
 
-/// A restore refused to choose among more than 64 histories, and a key file with more than 64 lines.
+/// A restore must cope with more than 64 histories, and a key file with more than 64 lines.
 #[tokio::test]
 #[ignore = "long"]
 async fn seventy_installations_and_keys_within_keep_are_restored_and_cleared() {
@@ -283,7 +283,7 @@ async fn a_copy_leaves_the_history_of_a_cluster_that_lives_on() {
     assert_eq!(life.site.names(&format!("backups/{}/", original.history.unwrap())).await.len(), 1);
 }
 
-/// A copy for tests deleted all backups of the stopped cluster that it had filled itself from.
+/// A test copy must not delete the backups of the stopped cluster that it was restored from.
 #[tokio::test]
 async fn a_copy_with_another_id_clears_only_its_own_histories() {
     let mut life = Box::pin(Life::new(0)).await;
@@ -300,7 +300,7 @@ async fn a_copy_with_another_id_clears_only_its_own_histories() {
     assert!(life.site.names(&format!("backups/{first_copy}/")).await.is_empty());
 }
 
-/// An older state was restored without a word.
+/// An older state must not be restored without a warning.
 #[tokio::test]
 async fn a_restore_warns_if_the_last_manifest_or_its_changes_are_lost() {
     for (is_by_hand, folder, words) in [

@@ -40,7 +40,7 @@ impl Site {
         Self { repository: Repository::open(&Location::Directory(dir.path().into()), None, false).unwrap(), dir }
     }
 
-    /// A backup by the cluster with this disk, all but its manifest. Its shard has the changes up to position 5.
+    /// Runs a backup, except for its manifest, as the cluster with this storage id. Its shard has the changes up to position 5.
     async fn begin(&self, disk: u64, follows: &[u64], rows: &Content, now: i64) -> BackupRun {
         let manifest = BackupManifest { disks: vec![disk], follows: follows.to_vec(), ..Default::default() };
         let maker = Maker { manifest, history: Some(history(disk)), ..Maker::default() };
@@ -178,7 +178,7 @@ async fn of_several_clusters_only_a_successor_is_preferred() {
     assert!(error.contains("several clusters") && error.contains(&history(2).to_string()), "{error}");
 }
 
-/// A damaged manifest stopped the restore, though the backup before and the changes had everything.
+/// A damaged manifest must not stop a restore if the previous backup and the changes have everything.
 #[tokio::test]
 async fn an_earlier_backup_stands_in_only_if_its_changes_lead_past_the_damaged_one() {
     let (site, rows) = (Site::new(), content(&[("k", "old")]));
