@@ -1,8 +1,7 @@
-//! The operator's door, on TCP: `/metrics`, `/livez`, `/readyz`, and a status page that works offline.
+//! The admin port, an HTTP server on TCP for operators: `/metrics`, `/livez`, `/readyz`, and a status page that works offline.
 //!
-//! Read only, and careful with what it gives away: no key, org, namespace or value is shown here, but for the orgs that
-//! `admin.org_metrics_max` asks for. It has bounds of its own, so that a stuck scraper never takes anything from the node;
-//! and silent connections never keep a probe out.
+//! It is read-only, and shows no key, org, namespace or value, except the orgs that `admin.org_metrics_max` enables. It has its own limits,
+//! so that a stuck scraper never takes resources from the node, and idle connections never keep a probe out.
 
 mod seats;
 mod socket;
@@ -34,13 +33,13 @@ use self::socket::SocketProbe;
 use crate::cluster::status::{ClusterReport, Observe};
 use crate::telemetry::{self, Kind, METRICS};
 
-/// How many connections are served at once, where open files are not scarce; one more has the place of one that is silent.
+/// How many connections are served at once, if file descriptors are not scarce. A further connection evicts an idle one.
 pub const CONNECTIONS_MAX: usize = 64;
 /// How long a client may take to send a request's head, and a connection may idle.
 pub const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a connection may live, whatever it does.
 pub const CONNECTION_LIFETIME: Duration = Duration::from_secs(300);
-/// How long [`Admin::shutdown`] waits for answers that are on their way.
+/// How long [`Admin::shutdown`] waits for responses in flight.
 pub const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often histograms are drained when nobody scrapes them.
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
@@ -67,7 +66,7 @@ pub enum Error {
         listen: SocketAddr,
         source: io::Error,
     },
-    /// Another recorder is there already, or the table of metrics is wrong.
+    /// Another recorder is already installed, or the table of metrics is invalid.
     #[error("could not install the metrics recorder: {0}; a process has one, is another library's installed?")]
     Metrics(#[from] BuildError),
 }
@@ -96,7 +95,7 @@ fn recorder() -> Result<PrometheusBuilder, BuildError> {
     })
 }
 
-/// The admin server. Dropping it closes the port and cuts what is on its way; [`Admin::shutdown`] finishes that first.
+/// The admin server. Dropping it closes the port and aborts responses in flight. [`Admin::shutdown`] finishes them first.
 #[derive(Debug)]
 pub struct Admin {
     local_addr: SocketAddr,
@@ -123,7 +122,7 @@ impl Admin {
         Self::start_beside(None, listen, connections_max, observe, metrics).await
     }
 
-    /// The same, with the socket that `/livez?socket` tries.
+    /// Like `start`, with the path of the client socket that `/livez?socket` probes.
     pub(crate) async fn start_beside(
         socket: Option<PathBuf>,
         listen: SocketAddr,
@@ -154,7 +153,7 @@ impl Admin {
         self.local_addr
     }
 
-    /// Takes no more connections, finishes the answers on their way within [`SHUTDOWN_TIMEOUT`], and closes.
+    /// Stops accepting connections, finishes the responses in flight within [`SHUTDOWN_TIMEOUT`], and closes.
     pub async fn shutdown(&self) {
         self.stop.cancel();
         if tokio::time::timeout(SHUTDOWN_TIMEOUT, self.tasks.wait()).await.is_err() {
@@ -225,7 +224,7 @@ async fn serve(
     connection.await
 }
 
-/// What the status page shows: everything that `GET /v1/cluster` tells but for what names shards, and the node's readiness.
+/// What the status page shows: the node's readiness, and everything in `GET /v1/cluster` that names no shard.
 #[derive(Serialize)]
 struct Status {
     #[serde(flatten)]
@@ -456,7 +455,7 @@ mod tests {
         assert_eq!(json["nodes"][0]["storage_id"], "00000000000000ff");
     }
 
-    /// A visitor of this port has shown nothing: no path of the socket is here, and no method that changes anything.
+    /// Clients of this port are unauthenticated, so it must serve no route of the client API, and no method that changes anything.
     #[tokio::test]
     async fn nothing_of_the_socket_is_here() {
         let (admin, _) = start().await;
@@ -474,7 +473,7 @@ mod tests {
                 assert!(answer.starts_with("HTTP/1.1 405 "), "{method} {path}: {answer}");
             }
         }
-        // RESP is no language here.
+        // RESP is not served here.
         assert!(!exchange(admin.local_addr(), "*1\r\n$4\r\nPING\r\n").await.contains("PONG"));
     }
 
@@ -493,7 +492,7 @@ mod tests {
         assert!(garbage.is_empty() || garbage.starts_with("HTTP/1.1 400"), "{garbage}");
     }
 
-    /// 64 connections that said nothing turned `/livez` into 503, until the pod was started anew.
+    /// Guards against 64 idle connections making `/livez` answer 503 until the pod is restarted.
     #[tokio::test]
     async fn silent_connections_keep_no_probe_out() {
         let (admin, _) = start().await;
@@ -510,7 +509,7 @@ mod tests {
             }
             assert_eq!(get(&admin, "/livez").await.0, 200, "with {n} silent connections");
         }
-        // The oldest are gone, and who asked something before keeps its place.
+        // The oldest connections are evicted, and one that has sent a request keeps its slot.
         let gone = tokio::time::timeout(PATIENCE, silent[0].read(&mut [0; 8])).await.unwrap();
         assert!(matches!(gone, Ok(0) | Err(_)), "{gone:?}");
         scraper.write_all(b"GET /livez HTTP/1.1\r\nhost: o\r\nconnection: close\r\n\r\n").await.unwrap();

@@ -1,8 +1,8 @@
-//! The places for connections to the admin port: a new one gets a place, if need be that of the one that has been silent longest.
+//! The connection slots of the admin port. A new connection always gets one, if necessary by evicting an idle connection.
 //!
-//! Probes must get in however many clients there are. Refusing the newest would let any client keep them out by opening connections and
-//! saying nothing; so where all places are taken, the connection goes that never asked anything and is the oldest of
-//! those, or else the one whose last question is the oldest.
+//! Probes must get through however many clients there are. If the newest connection were refused, any client could keep probes out by
+//! opening connections and sending nothing. So when all slots are taken, the oldest connection that never sent a request is evicted. If
+//! there is none, the connection whose last request is oldest is evicted.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
-/// All places.
+/// All connection slots.
 #[derive(Debug)]
 pub(super) struct Seats {
     max: usize,
@@ -19,7 +19,7 @@ pub(super) struct Seats {
 
 #[derive(Debug, Default)]
 struct TakenSeats {
-    /// Counts what happened: it orders connections by their last sign of life.
+    /// A logical clock that orders connections by their last activity.
     events: u64,
     by_id: HashMap<u64, Occupant>,
 }
@@ -31,7 +31,7 @@ struct Occupant {
     leave: CancellationToken,
 }
 
-/// One connection's place, given back when dropped.
+/// One connection's slot, released when dropped.
 #[derive(Debug)]
 pub(super) struct Seat {
     seats: Arc<Seats>,
@@ -44,7 +44,7 @@ impl Seats {
         Arc::new(Self { max, taken: Mutex::default() })
     }
 
-    /// A place; where none is free, that of another connection, which is told to leave.
+    /// Takes a slot. If none is free, takes that of another connection, which is told to close.
     pub(super) fn take(self: &Arc<Self>) -> Seat {
         let mut taken = self.taken.lock();
         if taken.by_id.len() >= self.max {
@@ -61,7 +61,7 @@ impl Seats {
 }
 
 impl Seat {
-    /// Takes note of a question.
+    /// Records that the connection has sent a request.
     pub(super) fn asks(&self) {
         let mut taken = self.seats.taken.lock();
         taken.events += 1;
@@ -71,7 +71,7 @@ impl Seat {
         }
     }
 
-    /// Ends when another connection is to have this place.
+    /// Completes when this connection is evicted.
     pub(super) async fn must_leave(&self) {
         self.leave.cancelled().await;
     }

@@ -1,6 +1,6 @@
-//! `/livez?socket`: whether the application still gets an answer from this node.
+//! `/livez?socket`: a liveness probe that checks whether the node still answers on its client socket.
 //!
-//! Earlier versions pass over the query and say that they are alive, so one probe works with the images of all versions.
+//! Earlier versions ignore the query and report that they are alive, so one probe works with the images of all versions.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use tokio::sync::Mutex;
 /// Shorter than the timeout of the chart's probe.
 const WITHIN: Duration = Duration::from_secs(3);
 
-/// The node's socket. Probes take turns, so the admin port uses one of its connections at most.
+/// Probes the node's socket. Probes run one at a time, so the admin port uses at most one of the socket's connections.
 #[derive(Debug)]
 pub(super) struct SocketProbe(Mutex<PathBuf>);
 
@@ -21,7 +21,7 @@ impl SocketProbe {
         Self(Mutex::new(path))
     }
 
-    /// An error is an answer, and so is the closed connection of a node with too many clients: a restart cures neither.
+    /// An error response counts as an answer, and so does a connection closed for too many clients: a restart would cure neither.
     pub(super) async fn answers(&self) -> Result<(), String> {
         let ask = async {
             let path = self.0.lock().await;

@@ -1,4 +1,4 @@
-//! What a node keeps in its data directory beside journal and shards: whose it is, and the secret of its endpoint.
+//! Two small files in a node's data directory: the name of the node that owns it, and the secret for QUIC's stateless resets.
 
 use std::io::{Read as _, Write as _};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
@@ -9,11 +9,11 @@ use crate::disk::{self, Disk};
 use crate::replication::journal;
 use crate::types::NodeId;
 
-/// Whether the directory is known to be this node's. Another's is refused: what peers remember would tell, too, but
-/// only by taking that node's votes away for good.
+/// Whether the directory is marked as this node's. Fails if it is another node's. The peers would detect that too, but only by fencing that
+/// other node permanently.
 pub(super) fn is_marked(disk: &dyn Disk, data_dir: &Path, node: &NodeId) -> Result<bool, Error> {
     let owner = disk.open(&name_file(data_dir)).and_then(|file| disk::read(&*file)).unwrap_or_default();
-    // What is no name is what a loss of power left of one.
+    // An invalid name is the remains of a power loss, and counts as no mark.
     match NodeId::parse(String::from_utf8_lossy(&owner).trim()) {
         Err(_) => Ok(false),
         Ok(owner) if owner == *node => Ok(true),
@@ -23,10 +23,10 @@ pub(super) fn is_marked(disk: &dyn Disk, data_dir: &Path, node: &NodeId) -> Resu
     }
 }
 
-/// Marks the directory as this node's, once it starts in earnest: a mistake in the configuration claims nothing.
+/// Marks the directory as this node's. Called once the node really starts, so that a mistake in the configuration claims no directory.
 pub(super) fn mark(disk: &dyn Disk, data_dir: &Path, node: &NodeId) {
     let path = name_file(data_dir);
-    // A precaution is no reason not to start: a full disk, for one, must not keep a node from serving reads.
+    // The mark is only a precaution, so failing to write it is not fatal: a full disk must not keep a node from serving reads.
     let write = || {
         let file = disk.create(&path)?;
         file.write_at(format!("{node}\n").as_bytes(), 0)?;
@@ -37,7 +37,7 @@ pub(super) fn mark(disk: &dyn Disk, data_dir: &Path, node: &NodeId) {
     }
 }
 
-/// Whether users that are neither its owner nor of its group get at what is in the data directory.
+/// Whether users other than the owner and the group can access the data directory.
 pub(super) fn is_open_to_others(data_dir: &Path) -> bool {
     std::fs::metadata(data_dir).is_ok_and(|directory| directory.mode() & 0o001 != 0)
 }
@@ -68,8 +68,8 @@ mod tests {
     use super::*;
     use crate::disk::OsDisk;
 
-    /// The name was never synced: a loss of power left zeros in its place, which were taken for another node's name, and
-    /// the node refused to start on its own data.
+    /// A power loss can leave zeros in place of the name. They must not be taken for another node's name, or the node would refuse to start
+    /// on its own data.
     #[test]
     fn what_is_left_of_a_name_is_nobodys() {
         let (dir, a) = (tempfile::tempdir().unwrap(), NodeId::parse("a").unwrap());

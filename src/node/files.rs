@@ -1,8 +1,8 @@
-//! How many files a node may have open, and what it offers with that.
+//! Divides the process's limit on open files among shards, connections and the node's own needs.
 //!
-//! A connection is an open file, and so are the journal, the way to the peers and, several times, each open shard. Where
-//! the process may have few, clients would take them all, and shards and probes be left without. So what is offered is sized by
-//! the limit, once at the start, and what the node itself needs is never offered.
+//! Each connection takes a file descriptor, as do the journal and the peers' endpoint, and each open shard takes several. Under a low
+//! limit, clients could take them all and leave none for shards and probes. So the node's limits are derived from the process's limit once
+//! at startup, after reserving what the node itself needs.
 
 use rustix::process::{Resource, getrlimit};
 
@@ -11,9 +11,9 @@ use crate::admin;
 use crate::api;
 use crate::store::{APPLIERS, FILES_PER_SHARD_MAX, OPEN_SHARDS_MAX};
 
-/// For the journal, the peers, ports, copies of shards, names that are looked up, key files that are read, and the runtime.
+/// Reserved for the journal, peers, ports, copies of shards, DNS lookups, key files and the runtime.
 const OWN_FILES: usize = 80;
-/// The fewest shards that a node is of use with.
+/// The fewest open shards with which a node is usable.
 const OPEN_SHARDS_MIN: usize = 8;
 /// The fewest connections to the socket.
 const CONNECTIONS_MIN: usize = 16;
@@ -23,28 +23,28 @@ const REFUSALS_MIN: usize = 4;
 
 /// The fewest open files that a node starts with.
 pub const OPEN_FILES_MIN: usize = own(OPEN_SHARDS_MIN) + CONNECTIONS_MIN + PROBES_MIN + REFUSALS_MIN;
-/// With so many a node offers all that it can.
+/// With this many, none of the node's limits has to be lowered.
 pub const OPEN_FILES_WANTED: usize =
     own(OPEN_SHARDS_MAX) + api::CONNECTIONS_MAX + admin::CONNECTIONS_MAX + api::REFUSALS_MAX;
 
-/// What a node needs that has so many shards open. An applier may open one more.
+/// The files that a node needs with this many shards open. An applier may open one more shard.
 const fn own(open_shards: usize) -> usize {
     OWN_FILES + (open_shards + APPLIERS) * FILES_PER_SHARD_MAX
 }
 
-/// The process's limit of open files; none where it has none.
+/// The process's limit on open files, or `None` if it is unlimited.
 pub(super) fn limit() -> Option<u64> {
     getrlimit(Resource::Nofile).current
 }
 
-/// What a node offers at most.
+/// The node's limits that depend on the number of open files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Offer {
     /// Shards open at once.
     pub(super) open_shards: usize,
     /// Connections to the socket.
     pub(super) connections: usize,
-    /// Clients that are told at once that they are one too many.
+    /// Connections over the limit that are being sent an error at once.
     pub(super) refusals: usize,
     /// Connections to the admin port.
     pub(super) probes: usize,
@@ -67,7 +67,7 @@ impl Offer {
         let probes = (limit / 32).clamp(PROBES_MIN, all.probes);
         let refusals = (limit / 64).clamp(REFUSALS_MIN, all.refusals);
         let rest = limit.checked_sub(own(0) + probes + refusals).ok_or_else(too_few)?;
-        // Half of it for shards, and half for clients, who get what shards do not need.
+        // Half of the rest is for shards and half for clients. Clients also get what shards do not need.
         let open_shards = (rest / 2 / FILES_PER_SHARD_MAX).clamp(OPEN_SHARDS_MIN, all.open_shards);
         let connections = rest.saturating_sub(open_shards * FILES_PER_SHARD_MAX).min(all.connections);
         if connections < CONNECTIONS_MIN {
@@ -76,7 +76,7 @@ impl Offer {
         Ok(Self { open_shards, connections, refusals, probes })
     }
 
-    /// Says what it comes to.
+    /// Logs the resulting limits.
     pub(super) fn tell(&self, limit: Option<u64>) {
         let limit = limit.map_or_else(|| "none".to_owned(), |limit| limit.to_string());
         let Self { open_shards, connections, probes, .. } = *self;

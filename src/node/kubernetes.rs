@@ -33,7 +33,7 @@ const ANSWER_BYTES_MAX: usize = 2 << 20;
 
 type RequestError = Box<dyn Error + Send + Sync>;
 
-/// How many pods the set is to have.
+/// The desired number of pods in the set.
 pub(super) async fn replicas(set: &StatefulSet) -> Result<usize, String> {
     let scale = get(set, "apis/apps/v1", &format!("statefulsets/{}/scale", set.name)).await?;
     // The API leaves a 0 out.
@@ -41,8 +41,8 @@ pub(super) async fn replicas(set: &StatefulSet) -> Result<usize, String> {
     replicas.and_then(|replicas| replicas.try_into().ok()).ok_or_else(|| "the answer is no Scale".to_owned())
 }
 
-/// DNS, and the API for a seed `POD.SERVICE:PORT` that DNS lacks. Pods that start together ask for each other a moment too early, and
-/// most clusters cache "no such name" for 30 s.
+/// Resolves by DNS, and asks the Kubernetes API for a seed `POD.SERVICE:PORT` that DNS lacks. Pods that start together look each other up a
+/// moment too early, and most clusters cache "no such name" for 30 s.
 pub(super) struct PodResolver {
     set: Option<StatefulSet>,
     status: watch::Receiver<QuorumStatus>,
@@ -64,7 +64,7 @@ impl PodResolver {
     }
 
     async fn ask_api(&self, seed: &str) -> Option<SocketAddr> {
-        // A node that serves hears of the others by gossip.
+        // A healthy node learns the other nodes' addresses by gossip.
         let set = self.set.as_ref().filter(|_| self.status.borrow().health().is_err())?;
         let (pod, port) = (seed.split_once('.')?.0, seed.rsplit_once(':')?.1.parse().ok()?);
         ordinal(&set.name, pod)?;

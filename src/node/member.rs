@@ -1,4 +1,4 @@
-//! A node without doors: everything that agrees, stores and talks to the peers.
+//! A cluster member: the store, replication and the connections to peers. It is a node without its client socket and admin port.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -41,12 +41,12 @@ const DRAIN_REQUESTS: Duration = Duration::from_secs(10);
 /// How long the driver may take to end.
 const DRAIN_DRIVER: Duration = Duration::from_secs(3);
 const UNREGISTER_WITHIN: Duration = Duration::from_secs(2);
-/// How often the card is renewed and idle shards are looked for.
+/// How often the node's gossip state is refreshed, and idle shards are closed.
 const HOUSEKEEPING: Duration = Duration::from_secs(1);
-/// How often a node looks whether its data directory is still there.
+/// How often a node checks that its data directory still exists.
 const DIRECTORY_LOOK: Duration = Duration::from_millis(250);
 
-/// What surrounds a node: the machine by default, or what a test has in its place.
+/// A node's environment: the real machine by default, or a test's substitutes.
 pub struct Surroundings {
     /// The source of all its time.
     pub clock: Arc<dyn Clock>,
@@ -56,7 +56,7 @@ pub struct Surroundings {
     pub network: Network,
     /// Bytes preallocated for each journal segment.
     pub segment_bytes: u64,
-    /// How many files the process may have open; none where nothing limits it.
+    /// How many files the process may have open, or `None` if that is unlimited.
     pub open_files_max: Option<u64>,
 }
 
@@ -143,12 +143,12 @@ impl Member {
             mark(&*disk, data_dir, node);
         }
         let Inbox { events, mut calls, gossip: gossip_inbox } = inbox;
-        // The relay of published messages takes its calls out, and hands the others to the driver.
+        // The pub/sub relay handles its own calls, and passes the others on to the driver.
         let relayed = (!config.is_alone()).then(|| {
             let (to_driver, others) = mpsc::channel(INBOX_CALLS_MAX);
             (std::mem::replace(&mut calls, others), to_driver)
         });
-        // So do the calls that bring other nodes' commands.
+        // The same goes for the calls that carry commands forwarded by other nodes.
         let shipped = (!config.is_alone()).then(|| {
             let (to_driver, others) = mpsc::channel(INBOX_CALLS_MAX);
             (std::mem::replace(&mut calls, others), to_driver)
@@ -219,12 +219,12 @@ impl Member {
         Ok(Self { view, service, _housekeeping: housekeeping })
     }
 
-    /// From now on this node is not ready while `obstacle` says that nobody gets in.
+    /// From now on, this node is not ready while `obstacle` reports that clients cannot connect.
     pub fn mind(&self, obstacle: watch::Receiver<Option<String>>) {
         *self.view.obstacle.write() = Some(obstacle);
     }
 
-    /// Takes part in the cluster's backups.
+    /// Starts this node's backup scheduler.
     pub(super) async fn keep_backups(&self, config: BackupConfig) -> Keeper {
         let NodeView { manager, replicator, backups, .. } = &*self.view;
         let (store, replicator, news) = (manager.clone(), replicator.clone(), backups.clone());
@@ -232,11 +232,11 @@ impl Member {
             .await
     }
 
-    /// Ends this node's vote if its data directory is deleted or moved away, for as long as the future runs.
+    /// While the future runs, stops this node from voting if its data directory is deleted or moved away.
     pub(super) fn watch_directory(&self, disk: Arc<dyn Disk>, data_dir: PathBuf) -> impl Future<Output = ()> + use<> {
         let view = self.view.clone();
         async move {
-            // Twice in a row: one listing may miss both a new segment and the old one that goes.
+            // Require two misses in a row: one listing may miss both a new segment and the old one that is being deleted.
             let (first, mut misses) = (view.greeter.figures().position, 0);
             while misses < 2 {
                 view.replicator.idle.sleep(DIRECTORY_LOOK).await;
@@ -250,7 +250,7 @@ impl Member {
         }
     }
 
-    /// Carries out what clients ask.
+    /// The service that executes clients' requests.
     #[must_use]
     pub fn service(&self) -> Arc<Service> {
         self.service.clone()
@@ -262,41 +262,41 @@ impl Member {
         &self.view.manager
     }
 
-    /// What the doors show.
+    /// The node's status, as the socket and the admin port show it.
     #[must_use]
     pub fn view(&self) -> Arc<dyn Observe> {
         self.view.clone()
     }
 
-    /// Who changes the cluster.
+    /// The handle for changing the cluster.
     #[must_use]
     pub fn govern(&self) -> Arc<dyn Govern> {
         self.view.clone()
     }
 
-    /// Where peers reach this node; none where it is the only voter.
+    /// The address at which peers reach this node, or `None` if it is the only voter.
     #[must_use]
     pub fn peer_addr(&self) -> Option<SocketAddr> {
         self.view.gossip.read().is_some().then(|| self.view.transport.local_addr())
     }
 
-    /// Waits until a quorum answers and this node has what the others have.
+    /// Waits until a quorum answers and this node has caught up.
     pub async fn wait_ready(&self) {
         let mut status = self.view.replicator.watch();
-        // An error means that the driver has ended, which `failed` tells.
+        // An error means that the driver has ended, which `failed` reports.
         let _ = status.wait_for(|status| status.ready().is_ok()).await;
         self.view.replayed().await;
         // The sender lives as long as the view.
         let _ = self.view.backups.obstacle.subscribe().wait_for(Option::is_none).await;
     }
 
-    /// Waits until this node's disk must not vote any more while the others are enough to put another one in its place: to be
-    /// started anew, as which it then is one.
+    /// Waits until this node's disk is fenced from voting while the other nodes have a quorum to replace it. The node must then be started
+    /// again, and joins as a new disk.
     pub async fn must_start_over(&self) {
         let mut status = self.view.replicator.watch();
         let is_barred_for_good = |status: &QuorumStatus| status.barred.is_some() && status.no_quorum.is_none();
         if status.wait_for(is_barred_for_good).await.is_err() {
-            // The driver has ended, which `failed` tells.
+            // The driver has ended, which `failed` reports.
             std::future::pending::<()>().await;
         }
     }
@@ -308,7 +308,7 @@ impl Member {
         "the replication driver ended; its panic is in the log above".to_owned()
     }
 
-    /// Has Redis clients wait from now until the future ends: once this node takes writes, or has looked for a majority as long as a
+    /// Makes Redis clients wait from now until the future ends: once this node accepts writes, or has waited for a majority as long as a
     /// write would.
     pub(super) fn warm_up(&self) -> impl Future<Output = ()> + use<> {
         let (guard, view, config) =
@@ -316,7 +316,7 @@ impl Member {
         async move {
             let _guard = guard;
             let mut status = view.replicator.watch();
-            // Only its first comparison tells an observer that it is still a member.
+            // An observer learns that it is still a member only from its first comparison with the voters.
             let has_vote = view.greeter.membership().has_vote(&view.node);
             let takes_writes =
                 |status: &QuorumStatus| status.health().is_ok() && (has_vote || status.not_compared.is_none());
@@ -344,7 +344,7 @@ impl Member {
                 gossip.close().await;
             }
         };
-        // Peers hear of it while the last requests end.
+        // Notify the peers while the last requests finish.
         let (drained, ()) = tokio::join!(tokio::time::timeout(DRAIN_REQUESTS, self.service.drained()), leave);
         if drained.is_err() {
             tracing::warn!("requests in flight did not end in time; their clients will see the connection close");
@@ -352,7 +352,7 @@ impl Member {
         if tokio::time::timeout(DRAIN_DRIVER, self.view.replicator.retire()).await.is_err() {
             tracing::warn!("updates under way did not end in time; what became of them is unknown");
         }
-        // An observer that gets no answer is struck off later, as one that has vanished.
+        // An observer that gets no answer is deregistered later, like one that has vanished.
         let _ = tokio::time::timeout(UNREGISTER_WITHIN, self.view.replicator.unregister()).await;
     }
 
@@ -383,7 +383,7 @@ async fn open_journal(
     };
     let open = move || {
         let (mut journal, recovered) = Journal::open(journal, rand::random())?;
-        // Nodes whose directories vanish together would take their empty disks for a new cluster's.
+        // Otherwise, nodes whose directories vanish together would mistake their empty disks for those of a new cluster.
         if start == Start::Over && journal.header().boot() <= 1 && journal.header().displaced().is_none() {
             journal.header_mut().displace("its data directory was deleted or moved away while it ran")?;
         }
@@ -446,7 +446,7 @@ fn gossip_config(config: &Config, view: &NodeView, since_ms: u64) -> gossip::Con
     }
 }
 
-/// Opens the way to the peers; a node that is the only voter has nobody to talk to, and opens no port.
+/// Opens the transport to the peers. A node that is the only voter has no peers, and opens no port.
 fn connect(
     config: &Config,
     memory: &MemoryBounds,
@@ -467,7 +467,7 @@ fn connect(
     Ok((transport, inbox))
 }
 
-/// Where others reach this node; a port of 0 stands for the one that was bound.
+/// The address at which other nodes reach this one. A port of 0 stands for the port that was bound.
 async fn resolve(config: &Config, bound: SocketAddr) -> Result<SocketAddr, Error> {
     let address = config.peer.advertise.clone();
     let found = tokio::net::lookup_host(&address).await.map(|mut found| found.next());
@@ -479,7 +479,7 @@ async fn resolve(config: &Config, bound: SocketAddr) -> Result<SocketAddr, Error
     }
 }
 
-/// Tells the driver which peers leave, or are silent, as soon as the gossip knows.
+/// Reports to the driver which peers are leaving or silent, as soon as gossip knows.
 async fn follow_leavers(gossip: Arc<Gossip>, replicator: Arc<QuorumReplicator>) {
     let mut peers = gossip.watch();
     let mut told = Vec::new();
@@ -493,7 +493,7 @@ async fn follow_leavers(gossip: Arc<Gossip>, replicator: Arc<QuorumReplicator>) 
     }
 }
 
-/// Tells the gossip and the relay of messages who votes.
+/// Reports the current voters to gossip and to the pub/sub relay.
 async fn follow_voters(node: NodeId, gossip: Arc<Gossip>, service: Arc<Service>, replicator: Arc<QuorumReplicator>) {
     let mut membership = replicator.membership();
     loop {
@@ -506,7 +506,7 @@ async fn follow_voters(node: NodeId, gossip: Arc<Gossip>, service: Arc<Service>,
     }
 }
 
-/// Who votes, as metrics.
+/// Publishes the state of the voters as metrics.
 fn show_votes(view: &NodeView) {
     let (membership, role) = (view.greeter.membership(), view.me(&view.replicator.status()).role);
     metrics::gauge!(telemetry::EPOCH).set(membership.epoch() as f64);
@@ -518,7 +518,7 @@ fn show_votes(view: &NodeView) {
     metrics::gauge!(telemetry::VOTERS_LIVE).set((others + usize::from(role == Role::Voter)) as f64);
 }
 
-/// Renews the card, has the peers' compared with it, closes idle shards, shows round trips.
+/// Periodically refreshes this node's gossip state, has the peers' digests compared with its own, closes idle shards, and updates gauges.
 async fn keep_house(view: Arc<NodeView>) {
     let ready = metrics::gauge!(telemetry::READY);
     loop {
@@ -542,7 +542,7 @@ async fn keep_house(view: Arc<NodeView>) {
             view.replicator.look(root, roots.collect());
         }
         let manager = view.manager.clone();
-        // Closing a shard checkpoints it: nothing for this task's thread.
+        // Closing a shard checkpoints it, which must not block this task's thread.
         let evicting = blocking::spawn(move || manager.evict_idle());
         if evicting.await.is_err() {
             tracing::error!("closing idle shards panicked; they stay open");

@@ -1,12 +1,12 @@
-//! One sidecar: every room wired to the others, and the order in which they start and stop. The only room that knows
-//! them all.
+//! One sidecar process: wires all modules together, and defines the order in which they start and stop. This is the only module that knows
+//! all the others.
 //!
 //! ```text
 //!   start:  journal ─► shards ─► hello ─► peers' connections ─► driver ─► gossip ─► socket, admin port
 //!   drain:  not ready ─► socket, Redis clients ─► writes refused ─► requests end, gossip leaves ─► updates end ─► HTTP clients ─► driver ─► shards
 //! ```
 //!
-//! A [`Node`] is a [`Member`] with doors: the socket and the admin port.
+//! A [`Node`] is a [`Member`] plus its listeners: the client socket and the admin port.
 
 mod directory;
 mod files;
@@ -54,7 +54,7 @@ use files::Offer;
 use member::Start;
 use sampler::Sampler;
 
-/// How long workers have for the jobs that they hold, when their node stops.
+/// How long queue workers get to finish their current jobs when their node stops.
 const LAME_DUCK: Duration = Duration::from_secs(2);
 /// How long the connections of each dialect may take to end.
 const DRAIN_CONNECTIONS: Duration = Duration::from_secs(2);
@@ -65,12 +65,12 @@ pub enum Error {
     /// The data directory cannot be made.
     #[error("cannot make the data directory {path}: {source}; set [node] data_dir to a place this user may write")]
     DataDirectory {
-        /// Which.
+        /// The directory.
         path: PathBuf,
         /// What the system said.
         source: std::io::Error,
     },
-    /// The data is another node's: to take it over would bar that node from voting ever again.
+    /// The data belongs to another node. Taking it over would fence that node from voting permanently.
     #[error(
         "node.data_dir: got {}, which holds the data of node {owner:?}, want the directory of {node}, or an empty one",
         path.display()
@@ -78,15 +78,15 @@ pub enum Error {
     ForeignData {
         /// The directory.
         path: PathBuf,
-        /// Whose it is.
+        /// The node that owns the data.
         owner: String,
-        /// Who tried.
+        /// The node that tried to use it.
         node: NodeId,
     },
-    /// The secret of stateless resets cannot be kept.
+    /// The secret for stateless resets cannot be stored.
     #[error("cannot write {path}: {source}")]
     ResetKey {
-        /// Where.
+        /// The secret's file.
         path: PathBuf,
         /// What the system said.
         source: std::io::Error,
@@ -97,10 +97,10 @@ pub enum Error {
     /// The store cannot be opened.
     #[error(transparent)]
     Store(#[from] store::Error),
-    /// The voters make no configuration.
+    /// The configured voters do not form a valid membership.
     #[error("[cluster] voters: {0}")]
     Voters(#[from] InvalidMembership),
-    /// More than one voter, and nothing to prove who is who.
+    /// There is more than one voter, but no credentials with which the nodes can authenticate each other.
     #[error("[cluster] key_file or tls is needed to talk to other voters")]
     NoIdentity,
     /// The peers' endpoint cannot be opened.
@@ -109,7 +109,7 @@ pub enum Error {
     /// The driver cannot start.
     #[error(transparent)]
     Driver(#[from] StartError),
-    /// The advertised address leads nowhere.
+    /// The advertised address cannot be resolved.
     #[error("[peer] advertise = {address:?} cannot be resolved: {reason}")]
     Advertise {
         /// As configured.
@@ -120,17 +120,17 @@ pub enum Error {
     /// Gossip cannot start.
     #[error(transparent)]
     Gossip(#[from] gossip::Error),
-    /// The process may have too few files open.
+    /// The process's limit on open files is too low.
     #[error(
         "this process may have {limit} files open, and a node needs at least {min}, better {wanted}: raise the hard limit \
          (ulimit -Hn {wanted}, LimitNOFILE={wanted} in a unit of systemd, nofile of the container runtime)"
     )]
     TooFewFiles {
-        /// How many it may.
+        /// The current limit.
         limit: usize,
-        /// The fewest that do.
+        /// The minimum that a node needs.
         min: usize,
-        /// With so many nothing is held back.
+        /// The limit at which none of the node's own limits has to be lowered.
         wanted: usize,
     },
     /// A file of tokens cannot be used.
@@ -164,7 +164,7 @@ impl Node {
         Self::start_in(config, Surroundings::default()).await
     }
 
-    /// Starts in surroundings of the caller's.
+    /// Starts in an environment that the caller provides.
     pub async fn start_in(config: Config, surroundings: Surroundings) -> Result<Self, Error> {
         Self::start_as(Start::First, config.into(), surroundings).await
     }
@@ -258,19 +258,19 @@ impl Node {
         self.server.listen(address)
     }
 
-    /// Goes by the rules of access and limits that `read` finds, as they change. All else is as it was at the start.
+    /// Applies changes to the access rules and limits that `read` returns. All other settings stay as they were at startup.
     pub fn follow(&mut self, read: Reader) {
         let read = move || Ok((read()?, None));
         self.following.spawn(rules::follow(Arc::clone(&self.gate), self.member.service(), Arc::new(read)));
     }
 
-    /// [`Node::follow`], and by [`Setup::shard_limits`] too.
+    /// Like [`Node::follow`], but also applies changes to [`Setup::shard_limits`].
     pub fn follow_setup(&mut self, read: SetupReader) {
         let read = move || read().map(|setup| (setup.config, Some(setup.shard_limits)));
         self.following.spawn(rules::follow(Arc::clone(&self.gate), self.member.service(), Arc::new(read)));
     }
 
-    /// The node without its doors.
+    /// The node without its listeners.
     #[must_use]
     pub fn member(&self) -> &Member {
         &self.member
@@ -282,7 +282,7 @@ impl Node {
         self.admin.local_addr()
     }
 
-    /// In a pod of a `StatefulSet` that is scaled down, serves on until the votes are changed. To be called before [`Node::drain`].
+    /// In a pod of a `StatefulSet` that is being scaled down, keeps serving until the voters have changed. Call it before [`Node::drain`].
     pub async fn hand_over(&self) {
         if let Some(scaling) = &self.member.view.scaling {
             scaling.hand_over(&*self.member.view).await;

@@ -1,4 +1,4 @@
-//! What a node has last measured of itself, kept so that a scrape or a status reads memory alone.
+//! A node's latest samples of its own resource usage and stored data, cached so that a scrape or a status request reads only memory.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -48,7 +48,7 @@ impl Readings {
     }
 }
 
-/// A counter or gauge with its description; nothing without `samples`, each of which is labels and value.
+/// Renders a counter or gauge with its description, or nothing if there are no `samples`. Each sample is its labels and its value.
 fn family(name: &str, samples: impl IntoIterator<Item = String>) -> String {
     let mut lines = String::new();
     for sample in samples {

@@ -1,4 +1,4 @@
-//! Rules of access and limits that change while the node runs.
+//! Reloads the access rules and limits while the node runs.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,16 +11,16 @@ use crate::telemetry;
 /// Reads the configuration as it is now.
 pub type Reader = Arc<dyn Fn() -> Result<Config, ConfigError> + Send + Sync>;
 
-/// A [`Reader`] of all that the configuration says.
+/// Like a [`Reader`], but returns the complete configuration.
 pub type SetupReader = Arc<dyn Fn() -> Result<Setup, ConfigError> + Send + Sync>;
-/// With the limits of shards, where those are followed.
+/// A reader that also returns the limits of shards, if those are reloaded.
 type RulesReader = Arc<dyn Fn() -> Result<(Config, Option<Vec<ShardLimit>>), ConfigError> + Send + Sync>;
 
-/// How often the configuration is read for other rules and limits.
+/// How often the configuration is checked for changed rules and limits.
 const REREAD_EVERY: Duration = Duration::from_secs(2);
 
-/// Has `gate` go by the rules and limits that `read` finds. Where that fails the former ones stay: to open the socket to all, or
-/// to nobody, for a typing error would be worse.
+/// Keeps `gate` up to date with the rules and limits that `read` returns. If reading fails, the previous ones stay in force: it would be
+/// worse to open the socket to everybody, or to nobody, because of a typo.
 pub(super) async fn follow(gate: Arc<Gate>, service: Arc<Service>, read: RulesReader) {
     let outdated = metrics::gauge!(telemetry::ACCESS_OUTDATED);
     let mut complaint = None;

@@ -1,4 +1,4 @@
-//! Measures the node in the background: its load and resources, and what it stores. Requests do nothing for it.
+//! Samples the node's load, resource usage and stored data in the background, at no cost to requests.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -14,9 +14,10 @@ use crate::store::Census;
 use crate::{blocking, telemetry};
 
 const SAMPLE_EVERY: Duration = Duration::from_secs(2);
-/// Every node hears every other's vitals. Larger clusters tell them less often, so that they never crowd the cards out of the gossip.
+/// Every node receives every other's resource usage. Larger clusters send it less often, so that it never crowds membership state out of
+/// the gossip.
 const VITALS_HEARD_PER_SAMPLE_MAX: usize = 32;
-/// A census is followed by a rest of so many times its duration, within these bounds.
+/// After counting keys, the sampler pauses for this many times the count's duration, within the bounds below.
 const CENSUS_REST_FACTOR: u32 = 100;
 const CENSUS_REST_MIN: Duration = Duration::from_secs(5);
 const CENSUS_REST_MAX: Duration = Duration::from_secs(600);
@@ -30,7 +31,7 @@ pub(super) struct Sampler {
     pub(super) admin: SocketAddr,
 }
 
-/// Counts since the start, of which rates are made.
+/// Totals since startup, from which rates are computed.
 #[derive(Clone, Copy)]
 struct RunningTotals {
     at: Duration,
@@ -65,7 +66,7 @@ impl Sampler {
 
     /// Blocking.
     fn sample(&self, before: Option<RunningTotals>) -> (Vitals, RunningTotals) {
-        // The recorder gives its counts out as text alone.
+        // The recorder exposes its counts only as text.
         let (recorded, status) = (self.metrics.render(), self.view.replicator.status());
         let now = RunningTotals {
             at: self.view.manager.clock().monotonic(),
@@ -106,7 +107,7 @@ pub(super) async fn show_pools(service: Arc<Service>) {
     }
 }
 
-/// Counts keys and bytes again and again.
+/// Counts the stored keys and bytes periodically.
 pub(super) async fn count_stored(view: Arc<NodeView>) {
     let (clock, mut census, mut rest) = (view.manager.clock(), Census::default(), CENSUS_REST_MIN);
     loop {
@@ -129,7 +130,7 @@ fn set_gauge(name: &'static str, value: Option<u64>) {
     }
 }
 
-/// The admin port as it is reached from where the node's peers are.
+/// The address at which the admin port is reachable from the peers' network.
 fn reachable(admin: SocketAddr, advertise: SocketAddr) -> Option<SocketAddr> {
     let ip = if admin.ip().is_unspecified() { advertise.ip() } else { admin.ip() };
     let is_reached = !ip.is_unspecified() && (!ip.is_loopback() || advertise.ip().is_loopback());

@@ -1,4 +1,5 @@
-//! What changes for a node whose voters are the pods of a `StatefulSet`: who may get a vote, when it is ready, and when it stops.
+//! The behaviour of a node whose cluster's voters are the pods of a `StatefulSet`: which nodes may become voters, when a pod is ready, and
+//! when it may stop.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,15 +13,15 @@ use crate::replication::QuorumReplicator;
 use crate::replication::quorum::{Greeter, Reconciler};
 use crate::types::NodeId;
 
-/// How long a scale-down may keep a node from stopping. As a rule the pod's grace period ends before.
+/// How long a scale-down may keep a node from stopping. Usually the pod's grace period ends first.
 const HAND_OVER_WITHIN: Duration = Duration::from_secs(3600);
-/// How long the voters may take to show the last epoch in their gossip, and how often that is looked at.
+/// How long to wait for the voters to announce the latest epoch by gossip, and how often to check.
 const EPOCH_SHOWN_WITHIN: Duration = Duration::from_secs(5);
 const EPOCH_LOOK: Duration = Duration::from_millis(100);
 
 pub(super) struct PodScaling {
     set: StatefulSet,
-    /// None in any other pod, which stays an observer.
+    /// `None` in a pod outside the set, which stays an observer.
     reconciler: Option<Reconciler>,
 }
 
@@ -43,7 +44,7 @@ impl PodScaling {
         self.reconciler.as_ref().map(Reconciler::scaling)
     }
 
-    /// Refuses a vote to a node that is no pod of the set.
+    /// Refuses to make a node a voter unless it is a pod of the set.
     pub(super) fn check_change(&self, change: &VoterChange) -> Result<(), ChangeError> {
         let (VoterChange::Add(node) | VoterChange::Replace { with: Some(node), .. }) = change else { return Ok(()) };
         let set = &self.set.name;
@@ -51,7 +52,7 @@ impl PodScaling {
         ordinal(set, node.as_str()).map(drop).ok_or_else(|| ChangeError::Unavailable(why()))
     }
 
-    /// Budgets and rollouts count a ready pod as a vote.
+    /// A pod of the set is ready only if it votes, because disruption budgets and rollouts count each ready pod as a vote.
     pub(super) fn check_ready(&self, greeter: &Greeter) -> Result<(), String> {
         let votes = || greeter.slot().is_some_and(|slot| greeter.membership().old_voters().contains(&slot.replica()));
         let Some(status) = self.status().filter(|_| !votes()) else { return Ok(()) };

@@ -1,4 +1,4 @@
-//! How long clients of hot keys wait, on three whole nodes and a paused clock.
+//! Tests how long clients of hot keys wait, on three complete nodes with a paused clock.
 
 use std::cell::{Cell, RefCell};
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use crate::types::NodeId;
 
 const NAMES: [&str; 3] = ["a", "b", "c"];
 const CLIENTS_EACH: usize = 3;
-/// Each answers a number that it has counted up in `n`: one key, several, and some that are not named.
+/// Each command increments `n` and returns the result. They use one key, several keys, and undeclared keys.
 const COMMANDS: [&str; 3] = [
     "EVAL \"return redis.call('INCR', KEYS[1])\" 1 n",
     "EVAL \"redis.call('LMOVE', KEYS[2], KEYS[2], 'LEFT', 'RIGHT') return redis.call('INCR', KEYS[1])\" 2 n list",
@@ -90,7 +90,7 @@ impl HotCluster {
         Self { weather, network, nodes, _directory: directory }
     }
 
-    /// Has clients of these nodes count for so long. Each gets a number of its own, and none is left out.
+    /// Has clients of these nodes increment the counter for `time`. Each result must be unique, and no number may be skipped.
     async fn count(&self, at: &[usize], time: Duration) -> Vec<ClientWaits> {
         let clock = paused::clock();
         let (until, numbers) = (clock.monotonic() + time, RefCell::new(Vec::new()));

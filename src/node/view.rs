@@ -1,4 +1,4 @@
-//! What the doors of a node show of it, put together from every room.
+//! The node's status and health as the socket and the admin port show them, assembled from all modules.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -22,7 +22,7 @@ use crate::store::Store;
 use crate::transport::{self, Transport};
 use crate::types::{NodeId, ShardId, Slot};
 
-/// All that is needed for it.
+/// Handles to every part of the node that its status is built from.
 pub(super) struct NodeView {
     pub(super) cluster: String,
     pub(super) node: NodeId,
@@ -37,18 +37,18 @@ pub(super) struct NodeView {
     pub(super) draining: AtomicBool,
     pub(super) backups: Arc<BackupNews>,
     pub(super) scaling: Option<Arc<PodScaling>>,
-    /// Why nobody gets in by the socket, where there is one.
+    /// Why clients cannot connect to the socket, if the node has one.
     pub(super) obstacle: parking_lot::RwLock<Option<watch::Receiver<Option<String>>>>,
 }
 
-/// A start may find more changes in the journal than may wait for their files. Writes are refused until enough are filed.
+/// At startup, the journal may hold more changes than may be queued for the shard files. Writes are refused until enough are applied.
 #[derive(Default)]
 pub(super) struct ReplayProgress {
     is_over: AtomicBool,
 }
 
 impl ReplayProgress {
-    /// Later overload is no matter of health: a burst of writes would take all nodes out of service at once.
+    /// Only the overload at startup counts as unhealthy. Otherwise a burst of writes would take all nodes out of service at once.
     fn check(&self, is_overloaded: bool) -> Result<(), String> {
         if !self.is_over.fetch_or(!is_overloaded, Ordering::Relaxed) && is_overloaded {
             return Err("changes from before the restart are being written to their shard files".to_owned());
@@ -58,9 +58,9 @@ impl ReplayProgress {
 }
 
 impl NodeView {
-    /// Waits until the changes from before the restart no longer keep writes out.
+    /// Waits until the changes from before the restart no longer cause writes to be refused.
     pub(super) async fn replayed(&self) {
-        // The writers of the files have no event for it.
+        // The appliers have no event for this, so poll.
         const LOOK_INTERVAL: std::time::Duration = std::time::Duration::from_millis(20);
         while self.replay.check(self.manager.is_overloaded()).is_err() {
             tokio::time::sleep(LOOK_INTERVAL).await;
@@ -117,7 +117,7 @@ impl NodeView {
         self.greeter.membership().short_of_replicas(|slot| me == Some(slot) || votes(slot))
     }
 
-    /// Adds why peers may be missing: another key, say.
+    /// Adds a possible reason why peers are missing, such as a different cluster key.
     fn with_refusal(&self, status: &QuorumStatus, why: String) -> String {
         let is_cut_off = status.no_quorum.is_some() || status.not_joined.is_some();
         match self.transport.refusals().last().filter(|_| is_cut_off) {
@@ -151,7 +151,7 @@ impl NodeView {
     }
 }
 
-/// Who, where it is known, and why.
+/// Describes a refused peer connection: the peer, if known, and the reason.
 fn refused(refusal: &transport::Refusal) -> String {
     let node = refusal.node.as_ref().map_or_else(String::new, |node| format!("{node} at "));
     format!("{node}{}: {}", refusal.addr, refusal.reason)
@@ -266,7 +266,7 @@ impl Observe for NodeView {
 
     fn health(&self) -> Result<(), String> {
         let status = self.replicator.status();
-        // A script that replaces one disk after the other goes on to the next as soon as this one is healthy.
+        // A script that replaces disks one by one moves on as soon as this node is healthy, so a pending replacement counts as unhealthy.
         let health = status.health().and(status.not_replaced.clone().map_or(Ok(()), Err));
         let health = health.map_err(|why| self.with_refusal(&status, why));
         health.and(self.replay.check(self.manager.is_overloaded())).and(self.backups.check_filled())
@@ -313,7 +313,7 @@ impl Observe for NodeView {
 mod tests {
     use super::*;
 
-    /// A node that restarted with a long journal said that it was healthy, and refused writes.
+    /// A node that restarts with a long journal must not report itself healthy while it refuses writes.
     #[test]
     fn only_the_overload_of_the_start_is_unhealthy() {
         let replay = ReplayProgress::default();
