@@ -1,6 +1,6 @@
-//! `[access]` and `[limits]`: lists of tables, each read strictly and written again.
+//! Parses the lists of tables in `[access]` and `[limits]`, strictly.
 //!
-//! What is left out of a rule never widens it: it has to say for whom it is, and on which orgs it allows something.
+//! Leaving something out of a rule never widens it: a rule must say which callers it applies to, and on which orgs it allows something.
 
 use std::path::PathBuf;
 
@@ -79,7 +79,7 @@ struct ShardLimitTable {
     evict: bool,
 }
 
-/// An empty file takes up some of it, and a cache needs room to work in.
+/// The smallest cache. Even an empty file takes up part of the limit, and a cache needs some space to work in.
 const CACHE_BYTES_MIN: u64 = 256 * 1024;
 
 pub(super) fn rules(layers: &Layers) -> Result<Vec<Rule>, ConfigError> {
@@ -155,7 +155,7 @@ fn items<T>(name: &str, given: Option<OneOrMany<T>>, what: &str) -> Result<Vec<T
     match given {
         None => Ok(Vec::new()),
         Some(OneOrMany::One(one)) => Ok(vec![one]),
-        // An empty list would mean no condition, where its author meant nobody.
+        // An empty list would match everybody, although its author meant nobody.
         Some(OneOrMany::Many(many)) if (1..=RULE_ITEMS_MAX).contains(&many.len()) => Ok(many),
         Some(_) => Err(format!("{name}: want 1 to {RULE_ITEMS_MAX} {what}")),
     }
@@ -171,7 +171,7 @@ fn patterns(
     parse: fn(&str) -> Option<Pattern>,
 ) -> Result<Vec<Pattern>, String> {
     let texts = items(name, texts, "names")?;
-    // As a template leaves it whose variable is not set. It would open the org that all share.
+    // An empty name usually comes from a template with an unset variable. It would open the org that all clients share.
     if texts.iter().any(String::is_empty) {
         return Err(format!("{name}: a name is empty; the shared org is called _"));
     }

@@ -1,12 +1,12 @@
-//! The limit that control groups, version 1 or 2, put on this process's memory.
+//! Reads the memory limit that cgroups, version 1 or 2, put on this process.
 
 use std::fs;
 use std::path::Path;
 
-/// Version 1 shows no limit as a number near 2^63.
+/// Version 1 reports "unlimited" as a number near 2^63.
 const UNLIMITED_BYTES_MIN: u64 = 1 << 60;
 
-/// The lowest limit of the process's group and those above it, in bytes. `root` is `/` but in tests.
+/// The lowest limit of the process's group and its ancestors, in bytes. `root` is `/` except in tests.
 ///
 /// A container may see its own group as the top one, while `/proc` names it as the host does. The walk upward ends there too.
 pub(super) fn memory_limit(root: &Path) -> Option<u64> {

@@ -1,6 +1,6 @@
-//! Why a configuration is none.
+//! The errors of loading a configuration.
 
-/// Why there is no configuration. Always one line.
+/// Why a configuration is invalid. The message is always one line.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
     /// The file could not be read.
@@ -16,43 +16,43 @@ pub enum ConfigError {
     NotToml {
         /// The file.
         path: String,
-        /// Where, from 1.
+        /// The line number, from 1.
         line: usize,
-        /// What the parser missed.
+        /// What the parser expected.
         reason: String,
     },
-    /// A key that means nothing here.
+    /// An unknown key.
     #[error("{origin}: unknown key {key}{hint}")]
     UnknownKey {
         /// The key as it was written.
         key: String,
-        /// The file or variable that it stands in.
+        /// The file or variable that contains it.
         origin: String,
         /// The key that was probably meant, or all of the section's.
         hint: String,
     },
-    /// A table in a list that does not fit.
+    /// An invalid table in a list.
     #[error("{origin}: {key}, table {place}: {why}")]
     InvalidTable {
         /// Which list.
         key: &'static str,
-        /// The file or variable that it stands in.
+        /// The file or variable that contains it.
         origin: String,
         /// Which of its tables, from 1.
         place: usize,
         /// What is wrong with it.
         why: String,
     },
-    /// A value that does not fit its key.
+    /// A value that is invalid for its key.
     #[error("{origin}: {key}: got {got}, want {want}")]
     Invalid {
         /// Which key.
         key: String,
-        /// The file, variable or flag that it stands in.
+        /// The file, variable or flag that contains it.
         origin: String,
-        /// What stood there, shortened.
+        /// The value that was given, shortened.
         got: String,
-        /// What may stand there.
+        /// A description of the valid values.
         want: String,
     },
 }

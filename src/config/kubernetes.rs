@@ -1,16 +1,16 @@
-//! What a pod's environment says of Kubernetes.
+//! Reads the Kubernetes settings from a pod's environment.
 
 use super::layers::shortened;
 use super::{ConfigError, Environment};
 
-/// No key of the configuration, which an earlier image would refuse to start with.
+/// A variable and not a configuration key, because an earlier image would refuse to start with an unknown key.
 const VARIABLE: &str = "OUTRIGGER_STATEFUL_SET";
 
 /// The `StatefulSet`, in this pod's namespace, whose pods are to be the voters.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct StatefulSet {
     pub(crate) name: String,
-    /// Host and port, as the kubelet tells every container.
+    /// The API server's host and port, which the kubelet passes to every container.
     pub(crate) api_server: Option<(String, u16)>,
 }
 

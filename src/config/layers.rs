@@ -1,4 +1,5 @@
-//! Raw values by key, each with where it stands, the later layer over the earlier.
+//! The layers of a configuration (file, environment, flags) as raw values by key, each with its origin. A later layer overrides an earlier
+//! one.
 
 use std::collections::BTreeMap;
 use std::io::Read as _;
@@ -115,7 +116,7 @@ pub struct Environment {
 }
 
 impl Environment {
-    /// This process's own. What is not UTF-8 is kept with replacement characters, to be refused by its key.
+    /// This process's environment. Invalid UTF-8 is kept with replacement characters, so that the error can name its key.
     #[must_use]
     pub fn of_process() -> Self {
         let text = |os: std::ffi::OsString| os.to_string_lossy().into_owned();
@@ -123,7 +124,7 @@ impl Environment {
         Self { variables, memory_limit: super::cgroup::memory_limit(Path::new("/")) }
     }
 
-    /// Address of this pod, where Kubernetes was asked to tell it.
+    /// This pod's address, if Kubernetes is configured to pass it.
     pub(super) fn pod_ip(&self) -> Option<&str> {
         self.get("POD_IP")
     }
@@ -149,14 +150,14 @@ impl<N: Into<String>, V: Into<String>> FromIterator<(N, V)> for Environment {
 pub struct Overrides(Vec<(&'static str, Raw)>);
 
 impl Overrides {
-    /// Sets `path` where a value was given.
+    /// Sets `path` if a value was given.
     #[must_use]
     pub fn text(mut self, path: &'static str, value: Option<String>) -> Self {
         self.0.extend(value.map(|value| (path, Raw::Text(value))));
         self
     }
 
-    /// Sets `path` where any value was given.
+    /// Sets `path` if any value was given.
     #[must_use]
     pub fn list(mut self, path: &'static str, values: Vec<String>) -> Self {
         if !values.is_empty() {
@@ -166,13 +167,13 @@ impl Overrides {
     }
 }
 
-/// A value as it stood.
+/// A value as it was written, not yet validated.
 #[derive(Debug, Clone)]
 pub(super) enum Raw {
     Text(String),
     List(Vec<String>),
     Tables(Vec<Table>),
-    /// Whatever else TOML can say, as it is written.
+    /// Any other TOML value, as it was written.
     Other(String),
 }
 
@@ -202,7 +203,7 @@ impl Raw {
     }
 }
 
-/// As much of it as an error's line can bear.
+/// Shortens a value to fit into a one-line error.
 pub(super) fn shortened(full: String) -> String {
     if full.chars().count() <= GOT_CHARS_MAX {
         return full;
@@ -210,7 +211,7 @@ pub(super) fn shortened(full: String) -> String {
     full.chars().take(GOT_CHARS_MAX).chain("...".chars()).collect()
 }
 
-/// A value and where it stands, for errors.
+/// A value and its origin, for errors.
 #[derive(Debug, Clone)]
 pub(super) struct Placed {
     pub(super) raw: Raw,
@@ -251,7 +252,7 @@ impl Layers {
         parsed.ok_or_else(|| self.wrong(path, want))
     }
 
-    /// None where it is empty, as it is by default.
+    /// Parses an optional value. `None` if it is empty, which is the default.
     pub(super) fn optional<T>(
         &self,
         path: &str,
@@ -261,7 +262,7 @@ impl Layers {
         self.parsed(path, "", want, |text| if text.is_empty() { Some(None) } else { parse(text).map(Some) })
     }
 
-    /// A number or a truth value, in quotes or not.
+    /// A number or a boolean, quoted or not.
     pub(super) fn scalar<T: std::str::FromStr>(&self, path: &str, default: T, want: &str) -> Result<T, ConfigError> {
         let parsed = match self.get(path).map(|placed| &placed.raw) {
             None => Some(default),
@@ -351,7 +352,7 @@ fn read_bounded(path: &Path) -> Result<String, String> {
     decode_lines(&bytes).map(String::from).map_err(|error| error.to_string())
 }
 
-/// A list of tables in the words of TOML: `[{ uid = 1000, allow = "write" }]`.
+/// Parses a list of tables in TOML's inline syntax: `[{ uid = 1000, allow = "write" }]`.
 fn inline(value: &str) -> Raw {
     let table: Option<Table> = format!("inline = {value}").parse().ok();
     let alone = table.filter(|table| table.len() == 1);

@@ -1,14 +1,14 @@
-//! What an operator may set: a TOML file, then the environment, then flags; the later wins.
+//! A node's configuration, from a TOML file, then the environment, then flags. A later source overrides an earlier one.
 //!
 //! ```text
 //!   file ──┐
-//!   env  ──┼──► layers: key ──► raw value and where it stands ──► validate ──► Config
+//!   env  ──┼──► layers: key ──► raw value and its origin ───────► validate ──► Config
 //!   flags ─┘
 //! ```
 //!
-//! [`KEYS`] lists every key once. A key that is not in it is an error wherever it stands, and every error is one line
-//! that names the key, what it got and what it wants. Nothing here is a secret: keys and certificates are named by
-//! their files, and the files are read by those who need them. Relative paths start at the working directory.
+//! [`KEYS`] lists every key once. Any other key is an error in every source, and every error is one line that names the key, the given
+//! value and the expected one. The configuration holds no secrets: it names the files of keys and certificates, and the code that needs
+//! them reads them. Relative paths start at the working directory.
 
 mod access;
 mod cgroup;
@@ -52,9 +52,9 @@ pub struct Config {
     pub node: NodeConfig,
     /// `[socket]`
     pub socket: SocketConfig,
-    /// `[access]`: who may do what on the socket; everybody everything where empty.
+    /// `[access]`: which callers may do what on the socket. If empty, everybody may do everything.
     pub access: Vec<Rule>,
-    /// `[limits]`: what an org may use; anything where none means it.
+    /// `[limits]`: what each org may use. An org that no entry matches is unlimited.
     pub limits: Vec<OrgLimit>,
     /// `[peer]`
     pub peer: PeerConfig,
@@ -69,12 +69,12 @@ pub struct Config {
 }
 
 impl Config {
-    /// Reads `file` if there is one, lays `environment` and `overrides` over it, and checks the whole.
+    /// Reads `file` if there is one, applies `environment` and `overrides` on top, and validates the result.
     pub fn load(file: Option<&Path>, environment: &Environment, overrides: Overrides) -> Result<Self, ConfigError> {
         Ok(Setup::load(file, environment, overrides)?.config)
     }
 
-    /// True where this node is the only voter and knows of no others: it then needs no peers, and no identity to show them.
+    /// True if this node is the only voter and knows of no other nodes. It then needs no peers, and no identity to present to them.
     #[must_use]
     pub fn is_alone(&self) -> bool {
         self.cluster.voters.len() == 1 && self.peer.seeds.is_empty()
@@ -88,7 +88,7 @@ impl Config {
     }
 }
 
-/// All that a configuration says. Programs build a [`Config`] field by field, so further keys stand here.
+/// The complete configuration. Embedding programs build a [`Config`] field by field, so it cannot gain fields, and newer keys go here.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Setup {
@@ -110,9 +110,9 @@ pub struct Setup {
     pub memory_max: Option<u64>,
     /// What `OUTRIGGER_STATEFUL_SET` names.
     pub(crate) stateful_set: Option<StatefulSet>,
-    /// `[traces]`, where that is switched on.
+    /// `[traces]`, if tracing is enabled.
     pub(crate) traces: Option<TraceSettings>,
-    /// `[backup]`, where it names a place: for `Node::start_with`.
+    /// `[backup]`, if it names a location: for `Node::start_with`.
     pub backup: Option<BackupConfig>,
 }
 

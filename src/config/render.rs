@@ -1,4 +1,4 @@
-//! A [`Config`] as the file that makes it.
+//! Renders a [`Config`] as the TOML file that produces it.
 
 use std::fmt::Display;
 use std::path::Path;
@@ -58,7 +58,7 @@ pub(super) fn to_toml(
         section("limits", &orgs.into_iter().chain(shards).collect::<Vec<_>>());
     }
     let mut peer = vec![("listen", text(config.peer.listen)), ("seeds", list(&config.peer.seeds))];
-    // Alone, the default for it may be an address that nobody could dial, which no file may say.
+    // For a node without peers, the default may be an address that nobody could dial, which is not valid in a file.
     if !config.is_alone() || config.peer.advertise != config.peer.listen.to_string() {
         peer.insert(1, ("advertise", text(&config.peer.advertise)));
     }
@@ -143,7 +143,7 @@ pub(super) fn list<T: Display>(items: &[T]) -> String {
     format!("[{}]", items.iter().map(text).collect::<Vec<_>>().join(", "))
 }
 
-/// Whole days as days: humantime would make months of 30.44 days of them, and hours of the rest.
+/// Writes whole days as days. humantime would convert them to months of 30.44 days, plus hours.
 fn duration(value: Duration) -> String {
     const DAY_NANOS: u128 = 24 * 60 * 60 * 1_000_000_000;
     match (value.as_nanos() / DAY_NANOS, value.as_nanos() % DAY_NANOS) {

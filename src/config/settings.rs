@@ -15,7 +15,7 @@ pub const REPLIES_BYTES_LIMIT: usize = 64 * 1024 * 1024 * 1024;
 /// The longest path of a Unix socket, in bytes: what the kernel's address holds, without its closing NUL.
 pub const SOCKET_PATH_BYTES_MAX: usize = 107;
 
-/// Who this node is and where it keeps things.
+/// This node's name, and where it stores its data.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeConfig {
     /// Its name, unique in the cluster.
@@ -24,7 +24,7 @@ pub struct NodeConfig {
     pub data_dir: PathBuf,
 }
 
-/// What applications talk to.
+/// The socket that applications connect to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SocketConfig {
     /// The Unix socket, at most [`SOCKET_PATH_BYTES_MAX`] bytes.
@@ -37,28 +37,28 @@ pub struct SocketConfig {
     pub replies_total_size_max: usize,
 }
 
-/// The one UDP port for gossip and replication. Unused where the node is [alone](super::Config::is_alone).
+/// The one UDP port for gossip and replication. Unused if the node is [alone](super::Config::is_alone).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PeerConfig {
     /// Where to listen; port 0 lets the system choose.
     pub listen: SocketAddr,
-    /// What others dial, `host:port`. With the port 0 of `listen`, the port that the system chose is meant.
+    /// The address that other nodes dial, as `host:port`. If `listen` has port 0, the port that the system chose is used.
     pub advertise: String,
     /// Where to look for others first, each `host:port`.
     pub seeds: Vec<String>,
 }
 
-/// The cluster this node is of.
+/// The cluster that this node belongs to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClusterConfig {
     /// Nodes of different ids refuse each other.
     pub id: String,
-    /// The voters of epoch 1, as listed, no name twice. Where this node is not among them it joins as an observer, by the
-    /// seeds that it then has; where nobody is, it knows nothing but those.
+    /// The voters of epoch 1, as listed, without duplicates. A node that is not among them joins as an observer through its seeds. If the
+    /// list is empty, the seeds are all that the node knows.
     pub voters: Vec<NodeId>,
-    /// How many of them replicate each shard in epoch 1; none for all.
+    /// How many of the voters replicate each shard in epoch 1. `None` means all.
     pub replication_factor: Option<usize>,
-    /// How nodes prove who they are; there unless the node [is alone](super::Config::is_alone).
+    /// How nodes authenticate each other. Present unless the node [is alone](super::Config::is_alone).
     pub identity: Option<Identity>,
     /// How far ahead of this node's clock a remote time may be before it is refused.
     pub max_skew: Duration,
@@ -78,17 +78,17 @@ pub struct AdminConfig {
 pub struct StoreConfig {
     /// A shard unused for this long is closed.
     pub idle_evict_after: Duration,
-    /// How much of the rows that were used lately stays in memory, in bytes.
+    /// How many bytes of recently used rows stay in memory.
     pub cache_size: usize,
-    /// A copy of a shard that this node does not replicate is given up, unused for this long.
+    /// A copy of a shard that this node does not replicate is dropped once it is unused for this long.
     pub unused_drop_after: Duration,
-    /// What an accepted frame has reached when the node says so.
+    /// How durable an accepted frame is when the node acknowledges it.
     pub durability: Durability,
-    /// How long a deletion is remembered at least.
+    /// The minimum time for which a tombstone is kept.
     pub tombstone_grace: Duration,
     /// How often each shard is read through and compared with the other replicas', values included; zero for never.
     pub scrub_every: Duration,
-    /// How much of it is read in a second, in bytes.
+    /// How many bytes per second a scrub reads.
     pub scrub_rate: usize,
     /// The largest value, in bytes.
     pub value_size_max: usize,
@@ -103,6 +103,6 @@ pub struct StoreConfig {
 /// How long things may take.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TimeoutConfig {
-    /// How long a write or quorum read may look for its quorum, where the request does not say.
+    /// How long a write or quorum read waits for a quorum, unless the request sets a timeout.
     pub propose: Duration,
 }

@@ -103,7 +103,7 @@ fn a_replication_factor_is_a_number_in_every_layer_and_none_where_all_replicate_
         |toml: &str, environment: &[(&str, &str)]| load_with(toml, environment).unwrap().cluster.replication_factor;
     let three = THREE.replace("voters", "replication_factor = 3\nvoters");
     assert_eq!((of(THREE, &[]), of(&three, &[])), (None, Some(3)));
-    // More than there are voters is no mistake: more may come.
+    // A factor above the number of voters is valid, as more voters may be added.
     let variable = |value| [("OUTRIGGER__CLUSTER__REPLICATION_FACTOR", value)];
     assert_eq!((of(&three, &variable("255")), of(&three, &variable("0"))), (Some(255), None));
     assert!(

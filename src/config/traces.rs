@@ -1,6 +1,6 @@
-//! `[traces]`, and the variables of OpenTelemetry that stand in for its keys.
+//! Parses `[traces]`, and the OpenTelemetry environment variables that can replace its keys.
 //!
-//! Operators inject such variables into every container of a pod. So they switch nothing on, and no value of theirs stops a start.
+//! Operators inject such variables into every container of a pod. So the variables never enable tracing, and never make a start fail.
 
 use super::ConfigError;
 use super::layers::{Environment, Layers};

@@ -1,4 +1,4 @@
-//! From raw values to a [`Config`] that cannot be wrong.
+//! Validates the raw values, and builds a [`Config`] from them.
 
 use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
@@ -25,7 +25,7 @@ use crate::types::{KEY_BYTES_LIMIT, NodeId, VALUE_BYTES_LIMIT};
 const MILLISECOND: Duration = Duration::from_millis(1);
 const SECOND: Duration = Duration::from_secs(1);
 const MINUTE: Duration = Duration::from_secs(60);
-/// As fast as it goes.
+/// Effectively unlimited.
 const SCRUB_RATE_MAX: usize = 1 << 30;
 const CACHE_BYTES_LIMIT: usize = 64 << 30;
 /// What `1year` is read as: 365.25 days.
@@ -117,14 +117,14 @@ pub(super) fn port_identity(layers: &Layers, rules: &[Rule]) -> Result<Option<Po
 }
 
 pub(super) fn org_metrics_max(layers: &Layers) -> Result<usize, ConfigError> {
-    /// Each is two series in every scrape.
+    /// Each org adds two series to every scrape.
     const ORGS_MAX: usize = 1000;
     layers.count("admin.org_metrics_max", 0, ORGS_MAX)
 }
 
 pub(super) fn backup(layers: &Layers) -> Result<Option<BackupConfig>, ConfigError> {
     let to = layers.optional("backup.to", Location::WANTED, Location::parse).map_err(|mut error| {
-        // Somebody has put credentials into the URL.
+        // Do not echo credentials that were put into the URL.
         if let ConfigError::Invalid { got, .. } = &mut error
             && got.contains('@')
         {
@@ -151,7 +151,7 @@ pub(super) fn backup(layers: &Layers) -> Result<Option<BackupConfig>, ConfigErro
     Ok(Some(BackupConfig { to, every, keep, key_file, restore_if_new, verify_every, instance_credentials }))
 }
 
-/// Refuses a place that would hardly outlive this machine, or is not what it seems.
+/// Refuses a location that would hardly outlive this machine, or that looks like a typo.
 fn check_backup_place(layers: &Layers, to: &Location) -> Result<(), ConfigError> {
     let wrong = |want| Err(layers.wrong("backup.to", want));
     if let Some(want) = layers.parsed("backup.to", "", "", |text| Some(slip_in_place(text)))? {
@@ -230,7 +230,7 @@ fn seeds(layers: &Layers) -> Result<Vec<String>, ConfigError> {
     Ok(seeds)
 }
 
-/// Listening everywhere does not say where peers find this node; Kubernetes may.
+/// A wildcard listen address does not say where peers can reach this node. The pod's IP from Kubernetes may.
 fn advertise_pod(layers: &Layers, listen: SocketAddr, pod_ip: Option<&str>) -> Result<String, ConfigError> {
     let Some(pod_ip) = pod_ip else {
         let want = format!(

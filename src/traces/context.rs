@@ -1,6 +1,6 @@
 //! The headers `traceparent` and `tracestate` (<https://www.w3.org/TR/trace-context/>). Pure.
 
-/// What the standard asks to be passed on at the least.
+/// The minimum that the standard requires to be propagated.
 const STATE_BYTES_MAX: usize = 512;
 const STATE_ENTRIES_MAX: usize = 32;
 
@@ -13,7 +13,7 @@ pub(super) struct TraceParent {
 }
 
 impl TraceParent {
-    /// None where it is malformed: the request then counts as one without it.
+    /// `None` if the header is malformed. The request is then treated as if it had none.
     pub(super) fn parse(header: &[u8]) -> Option<Self> {
         let mut fields = std::str::from_utf8(header).ok()?.split('-');
         let mut hex = |digits: usize| {
@@ -27,7 +27,7 @@ impl TraceParent {
     }
 }
 
-/// The entries of all `tracestate` headers as one list, without those that are malformed or do not fit. None where none is left.
+/// The entries of all `tracestate` headers as one list, without those that are malformed or do not fit. `None` if none is left.
 pub(super) fn trace_state<'a>(headers: impl Iterator<Item = &'a [u8]>) -> Option<String> {
     let entries = headers.filter_map(|header| std::str::from_utf8(header).ok()).flat_map(|header| header.split(','));
     let is_entry = |entry: &&str| {

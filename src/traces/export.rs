@@ -1,4 +1,4 @@
-//! Posts spans to the collector, a batch at a time. Nobody waits for this task: where it is slow, the queue overflows.
+//! Posts spans to the collector, a batch at a time. No request waits for this task: if it is slow, the queue overflows and drops spans.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,17 +32,17 @@ const ANSWER_BYTES_MAX: usize = 64 * 1024;
 const REASON_CHARS_MAX: usize = 300;
 /// How long a node that stops waits for its last spans to leave.
 const FINISH_WITHIN: Duration = Duration::from_secs(1);
-/// One failure in this time is logged.
+/// At most one failure is logged per interval.
 const LOG_EVERY: Duration = Duration::from_secs(60);
 
-/// The task that sends. It ends with this.
+/// The task that sends spans. Dropping this ends it.
 pub(crate) struct Exporter {
     finishing: CancellationToken,
     task: AbortOnDropHandle<()>,
 }
 
 impl Exporter {
-    /// None where there is no collector to send to, which is logged.
+    /// Starts the exporter. Logs a warning and returns `None` if there is no collector to send to.
     pub(crate) fn start(settings: TraceSettings, node: &str, clock: Arc<dyn Clock>) -> Option<(Arc<Tracer>, Self)> {
         let Some(url) = settings.collector else {
             tracing::warn!(
@@ -103,7 +103,7 @@ enum PostError {
 }
 
 impl PostError {
-    /// As OTLP/HTTP has it. A collector that is late may have taken the batch, and needs no more work.
+    /// Whether OTLP/HTTP allows a retry. A timeout is not retried: the collector may have taken the batch, and needs no more load.
     fn is_passing(&self) -> bool {
         match self {
             Self::Web(_) => true,
@@ -112,7 +112,7 @@ impl PostError {
         }
     }
 
-    /// How long the collector wants no request.
+    /// The pause that the collector has asked for.
     fn retry_after(&self) -> Duration {
         match self {
             Self::Refused { retry_after, .. } if self.is_passing() => *retry_after,
@@ -160,7 +160,7 @@ impl SpanPoster {
                     if self.may_log() {
                         tracing::warn!(collector = %self.url, %error, "spans were dropped; traces.endpoint wants a collector's port for OTLP over HTTP, usually 4318");
                     }
-                    // It holds for the next batch too.
+                    // The requested pause applies to the next batch too.
                     tokio::time::sleep(error.retry_after()).await;
                 }
             }
@@ -180,7 +180,7 @@ impl SpanPoster {
         }
     }
 
-    /// On a connection of its own: no state outlives a collector's restart or change of address.
+    /// Posts a batch on a new connection, so that no state outlives a collector's restart or change of address.
     async fn post(&self, body: Bytes) -> Result<PartialSuccess, PostError> {
         let mut request = Request::post(self.url.to_string())
             .header(CONTENT_TYPE, "application/x-protobuf")

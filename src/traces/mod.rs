@@ -4,8 +4,8 @@
 //!   Tracer ─► a request's span ─► within ─► span, current ─► children ─► (dropped) ─► queue ─► export ─► otlp ─► collector
 //! ```
 //!
-//! A request that is not traced has no span, and code on its way finds no [`current`] one. Names and values of spans are fixed words,
-//! numbers, and names of nodes and shards: a key has no way in.
+//! A request that is not traced has no span, so the code that handles it finds no [`current`] one. The names and attributes of spans hold
+//! only fixed words, numbers, and names of nodes and shards, never a key.
 
 mod context;
 mod export;

@@ -1,7 +1,7 @@
-//! Spans as the protobuf message `ExportTraceServiceRequest`, and what the answer says of them. Pure.
+//! Encodes spans as the protobuf message `ExportTraceServiceRequest`, and decodes the collector's response. Pure.
 //!
-//! Written by hand: these few fields are stable, and OpenTelemetry's crates would lengthen every first build. The numbers are those of
-//! `trace.proto` and `common.proto` in opentelemetry-proto, against which `tests/traces/` reads what a node sends.
+//! Written by hand, because these few fields are stable, and OpenTelemetry's crates would lengthen every clean build. The field numbers are
+//! those of `trace.proto` and `common.proto` in opentelemetry-proto. `tests/traces/` checks a node's output against those files.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -54,7 +54,7 @@ pub(super) fn encode(resource: &[(String, AttributeValue)], spans: &[SpanRecord]
     request.0
 }
 
-/// What a collector has not taken of a batch that it answered with success.
+/// The spans that a collector rejected from a batch that it answered with success.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct PartialSuccess {
     pub(super) rejected_spans: u64,
@@ -62,7 +62,7 @@ pub(super) struct PartialSuccess {
 }
 
 impl PartialSuccess {
-    /// Of an `ExportTraceServiceResponse`. What cannot be read rejects nothing.
+    /// Decodes an `ExportTraceServiceResponse`. A malformed response counts as rejecting nothing.
     pub(super) fn decode(response: &[u8]) -> Self {
         let mut found = Self::default();
         for field in fields(response) {

@@ -1,4 +1,4 @@
-//! Where traces go, and how many. Pure.
+//! The settings of tracing: where traces are sent, and how many requests are sampled. Pure.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -8,22 +8,22 @@ use hyper::{HeaderMap, Uri};
 use percent_encoding::percent_decode_str;
 
 pub(crate) const MILLION: u32 = 1_000_000;
-/// Where OTLP/HTTP has traces.
+/// The standard path for traces in OTLP/HTTP.
 const TRACES_PATH: &str = "/v1/traces";
-/// Every batch repeats them.
+/// The limit on resource attributes, which every batch repeats.
 const RESOURCE_BYTES_MAX: usize = 16 * 1024;
 
-/// `[traces]`, where that is switched on.
+/// The settings of `[traces]`, if tracing is enabled.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct TraceSettings {
-    /// None where only a variable of OpenTelemetry names one, and that cannot be used.
+    /// `None` if the only collector is named by an OpenTelemetry variable, and its value is unusable.
     pub(crate) collector: Option<CollectorUrl>,
     /// None if their variable is malformed.
     pub(crate) headers: Option<CollectorHeaders>,
-    /// The file of the authorities to trust, in place of the usual ones.
+    /// The file of the certificate authorities to trust, instead of the usual ones.
     pub(crate) authorities: Option<String>,
     pub(crate) service_name: String,
-    /// What else the collector is told about this process.
+    /// Further attributes that describe this process to the collector.
     pub(crate) resource: BTreeMap<String, String>,
     /// How many of a million requests without a `traceparent` are traced.
     pub(crate) per_million: u32,
@@ -40,7 +40,7 @@ pub(crate) fn resource_attributes(text: &str) -> Option<BTreeMap<String, String>
     pairs.filter(|pair| !pair.trim().is_empty()).map(pair).collect()
 }
 
-/// What each request to the collector carries. `Debug` hides the values.
+/// The headers of each request to the collector. `Debug` hides the values.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct CollectorHeaders(pub(super) HeaderMap);
 
@@ -76,7 +76,7 @@ impl CollectorUrl {
         is_plain.then(|| Self(format!("{scheme}://{host}:{port}{path}")))
     }
 
-    /// Of the URL that a collector has for all kinds of signals.
+    /// The traces URL under a collector's base URL for all kinds of signals.
     pub(crate) fn below(base: &str) -> Option<Self> {
         Self::parse(&format!("{}{TRACES_PATH}", base.trim_end_matches('/')))
     }

@@ -1,4 +1,4 @@
-//! Which requests are traced, and their spans while they last.
+//! Decides which requests are traced, and records their spans until these end.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use crate::telemetry;
 
 /// Spans that wait to be sent. Each takes some 300 bytes.
 const QUEUED_SPANS_MAX: usize = 16_384;
-/// The most requests in whose traces one piece of shared work is shown.
+/// The most requests whose traces show one unit of shared work.
 const PARENTS_MAX: usize = 64;
 
 /// Begins traces, and takes the spans that have ended. Never waits.
@@ -34,7 +34,7 @@ impl Tracer {
         (Arc::new(Self { clock, per_million, queue, overflowed }), ended)
     }
 
-    /// The span of a request, if it is to be traced: as its `traceparent` says, or without one by chance.
+    /// The span of a request, if it is sampled: as its `traceparent` says, or at random if it has none.
     pub(crate) fn request<'a>(
         self: &Arc<Self>,
         traceparent: Option<&[u8]>,
@@ -45,7 +45,7 @@ impl Tracer {
             None if rand::random_range(0..MILLION) < self.per_million => (rand::random::<u128>().max(1), 0),
             None => return None,
         };
-        // It belongs to the caller's trace, and to no new one.
+        // `tracestate` belongs to the caller's trace, so a new trace does not get it.
         let state = (caller != 0).then(|| trace_state(tracestate.into_iter())).flatten().map(Arc::from);
         let now = self.clock.now();
         let origin = now.wall.saturating_sub(nanos(now.monotonic));
@@ -62,11 +62,11 @@ struct SpanIds {
     trace: u128,
     span: u64,
     state: Option<Arc<str>>,
-    /// The date of the monotonic clock's zero when the request began, so that a step of the wall clock tears no trace apart.
+    /// The wall time of the monotonic clock's zero when the request began, so that a step of the wall clock does not distort the trace.
     origin: i64,
 }
 
-/// What children can be made of, also after its span has ended. It may stand for the spans of several requests that share work.
+/// A handle for creating child spans, even after the parent has ended. It may stand for the spans of several requests that share work.
 #[derive(Debug, Clone)]
 pub(crate) struct SpanParent {
     tracer: Arc<Tracer>,
@@ -94,7 +94,7 @@ impl SpanParent {
         }))
     }
 
-    /// Counts a child for which there was no room.
+    /// Counts a child span that was dropped for lack of capacity.
     pub(crate) fn count_dropped(&self) {
         self.tracer.overflowed.increment(1);
     }
@@ -132,7 +132,7 @@ impl TraceSpan {
         self.set(name, AttributeValue::Number(number));
     }
 
-    /// Takes an error's label, never its message: that may name a key.
+    /// Marks the span as failed. Takes an error's label and never its message, which may name a key.
     pub(crate) fn fail(&mut self, label: &'static str) {
         self.set_text("error.type", label);
         self.0.has_failed = true;

@@ -1,4 +1,4 @@
-//! The HTTP client for other people's services: stores of backups, and collectors of traces. Time and size are bounded.
+//! The HTTP client for external services: object stores for backups, and trace collectors. Every request is limited in time and size.
 
 use std::error::Error as _;
 use std::sync::Arc;
@@ -20,15 +20,15 @@ use rustls::pki_types::pem::PemObject as _;
 pub(crate) mod retry_after;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long an answer may take, and more for each byte at the rate below.
+/// How long a response may take, plus extra time per byte at the rate below.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
 const BYTES_PER_SECOND_MIN: usize = 64 * 1024;
 const IDLE_CONNECTIONS_MAX: usize = 8;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
-/// Where systems keep their authorities. Those of Mozilla are built in.
+/// Where systems keep their CA certificates. Mozilla's are built in.
 const SYSTEM_AUTHORITIES: [&str; 2] = ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt"];
 
-/// Why there is no answer. It never shows a URL's path or query, which may hold a secret.
+/// Why a request got no response. It never shows a URL's path or query, which may hold a secret.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum WebError {
     #[error("{0}")]
@@ -49,7 +49,7 @@ pub(crate) struct WebClient {
 }
 
 impl WebClient {
-    /// Trusts the authorities in `file`, which `variable` names. Without a file it trusts the system's and Mozilla's. Blocking.
+    /// Trusts the CA certificates in `file`, which `variable` names. Without a file it trusts the system's and Mozilla's. Blocking.
     pub(crate) fn new(variable: &'static str, file: Option<&str>) -> Result<Self, WebError> {
         let unusable = |why: String| {
             WebError::Authorities(format!("{variable}={}: {why}; want certificates in PEM", file.unwrap_or_default()))

@@ -4,7 +4,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 const MONTHS: [&str; 12] = ["Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec"];
 
-/// How long it asks to wait from `now`, in Unix nanoseconds. None where it is malformed.
+/// How long the header asks to wait. `now` is in Unix nanoseconds. `None` if the header is malformed.
 pub(crate) fn parse(header: &str, now: i64) -> Option<Duration> {
     if let Ok(seconds) = header.parse() {
         return Some(Duration::from_secs(seconds));
