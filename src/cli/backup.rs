@@ -1,4 +1,4 @@
-//! `backup`: a copy of every shard, fetched over the socket and written by this process, as its user.
+//! `outrigger backup` to a plain directory: this process fetches a copy of every shard over the socket, and writes it as its own user.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -54,15 +54,15 @@ pub(super) struct Backup {
     repository: RepositoryOptions,
 }
 
-/// Copies that have come whole and are being synced and checked.
+/// The most copies that are fully received and still being synced and checked.
 const FINISHING_MAX: usize = 16;
 
-/// The exit status of a backup that is finished and can be restored, but lacks something.
+/// The exit status of a backup that is finished and can be restored, but is incomplete.
 pub(super) const INCOMPLETE: u8 = 3;
 
 /// Why a shard is not in the backup.
 enum Unsaved {
-    /// The node cannot give this one, and may well give the others.
+    /// The node cannot provide this shard, but may provide the others.
     Shard(Failure),
     /// The node is gone, or the directory cannot be written.
     All(Failure),
@@ -83,7 +83,7 @@ impl From<client::Error> for Unsaved {
     }
 }
 
-/// How far it is.
+/// The progress of a backup.
 #[derive(Default)]
 struct Done {
     shards: AtomicU64,
@@ -194,7 +194,7 @@ fn rfc3339(nanos: i64) -> String {
     humantime::format_rfc3339_millis(SystemTime::UNIX_EPOCH + since).to_string()
 }
 
-/// Makes the directory; one that is there must hold nothing.
+/// Creates the directory. If it exists, it must be empty.
 fn make_empty(directory: &Path) -> Result<(), Failure> {
     match fs::read_dir(directory) {
         Ok(mut entries) => match entries.next() {
@@ -215,7 +215,7 @@ fn make_empty(directory: &Path) -> Result<(), Failure> {
     }
 }
 
-/// Whether there is nothing in it but directories of orgs with files of shards.
+/// Whether the directory holds only org directories with shard files, as an interrupted backup leaves it.
 fn is_unfinished(directory: &Path) -> bool {
     fn has_only(directory: &Path, is: impl Fn(&Path) -> bool) -> bool {
         fs::read_dir(directory).is_ok_and(|mut entries| entries.all(|entry| entry.is_ok_and(|entry| is(&entry.path()))))
@@ -223,8 +223,8 @@ fn is_unfinished(directory: &Path) -> bool {
     has_only(directory, |org| has_only(org, |file| file.extension().is_some_and(|end| end == "db" || end == "partial")))
 }
 
-/// Fetches, writes and checks one shard. A task that writes and checks no longer keeps the next from being fetched: with many small
-/// shards the time goes there.
+/// Fetches, writes and checks one shard. Syncing and checking do not delay the fetch of the next shard: with many small shards, they take
+/// most of the time.
 async fn fetch(
     client: &Client,
     directory: &Path,
@@ -264,7 +264,7 @@ async fn fetch(
     Ok(Entry { org, namespace, file, bytes, sha256: hash.finish(), keys, last_upd, flaw })
 }
 
-/// A copy that cannot be read is none.
+/// Checks that a copy is a readable database. Returns its key count and latest version.
 fn check(path: &Path) -> Result<(u64, outrigger::types::Ballot), Failure> {
     let failed =
         |why: &dyn std::fmt::Display| Failure::Other(format!("the copy {} is not sound: {why}", path.display()));

@@ -1,4 +1,4 @@
-//! Carrying a change of the cluster out: asked for, tried again as long as is wanted, waited for until it is in force.
+//! Carries out a change of the cluster for a command: requests it, retries for as long as the user allows, and waits until it is in force.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -13,16 +13,16 @@ use outrigger::types::NodeId;
 use super::failure::Failure;
 use super::output::tell;
 
-/// How often the node is asked how far it is.
+/// How often the node is polled for progress.
 const POLL: Duration = Duration::from_millis(200);
-/// How often before it is said what may stand in the way.
+/// After this many polls, possible obstacles are shown.
 const QUIET_POLLS: u64 = 25;
-/// How often it may not answer before this is given up: it may be restarting.
+/// How many polls may go unanswered before the command gives up. The node may be restarting.
 const UNANSWERED_MAX: u32 = 25;
-/// How long after a failure the next try is.
+/// The pause before a retry.
 const RETRY: Duration = Duration::from_secs(1);
-/// How long a majority may take to confirm that a node votes; then this node's word is taken for it. A node that was just
-/// started takes a moment to find the others.
+/// How long a majority may take to confirm that a node votes. After that, this node's own view is trusted. A node that was just started
+/// takes a moment to find the others.
 const CONFIRM_WITHIN: Duration = Duration::from_secs(5);
 
 /// How long the command waits for a change.
@@ -83,8 +83,8 @@ async fn attempt(client: &Client, change: &VoterChange, wait: &Wait) -> Result<C
     if wait.no_wait { Ok(begun) } else { wait_done(client, begun, |now| is_in_force(change, now, before)).await }
 }
 
-/// True where all is as `change` wants it, whichever node began that. A new disk of the same node is seen by nothing but the epoch, which
-/// was `before`.
+/// Whether the cluster is in the state that `change` asks for, whichever node started the change. Replacing a node's disk shows only in the
+/// epoch, which was `before`.
 fn is_in_force(change: &VoterChange, now: &ClusterStatus, before: u64) -> bool {
     match change {
         VoterChange::Add(node) => votes(now, node),
@@ -99,18 +99,18 @@ fn is_in_force(change: &VoterChange, now: &ClusterStatus, before: u64) -> bool {
     }
 }
 
-/// True where this node is a voter, and not by a disk that it has no longer.
+/// Whether `node` is a voter with its current disk, and not with one that it has lost.
 fn votes(now: &ClusterStatus, node: &NodeId) -> bool {
     let elsewhere = now.nodes.iter().any(|known| known.node == *node && known.live && known.role != Role::Voter);
     now.voters.contains(node) && !elsewhere
 }
 
-/// A voter that is away may have lost its disk.
+/// Whether `node` is live. A voter that is not may have lost its disk.
 fn is_live(now: &ClusterStatus, node: &NodeId) -> bool {
     now.nodes.iter().any(|known| known.node == *node && known.live)
 }
 
-/// Recovers, and shows the steps that `onlooker`, a second connection, learns of. The last one says what was given up.
+/// Runs a recovery, and shows its steps as seen through `onlooker`, a second connection. The last step says what was given up.
 pub(super) async fn recover(client: &Client, onlooker: &Client) -> Result<ClusterStatus, Failure> {
     let mut shown = onlooker.cluster().await?.change;
     let mut show = |now: &ClusterStatus| {
@@ -182,7 +182,7 @@ fn not_answered(error: client::Error) -> Failure {
     Failure::from(error).with(more)
 }
 
-/// On how many voters each shard is.
+/// Describes how many voters replicate each shard.
 pub(super) fn spread(now: &ClusterStatus) -> String {
     match now.replication_factor {
         None => "each shard on all voters".to_owned(),
@@ -191,7 +191,7 @@ pub(super) fn spread(now: &ClusterStatus) -> String {
     }
 }
 
-/// What to add where it goes on.
+/// A suffix for the output if a change is still in progress.
 pub(super) fn under_way(now: &ClusterStatus) -> &'static str {
     if now.joint { " (a change is under way)" } else { "" }
 }

@@ -1,4 +1,4 @@
-//! `cluster check`: whether the whole cluster is in order. It is what `helm test` runs.
+//! `outrigger cluster check`: checks that the whole cluster is healthy. `helm test` runs it.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use super::global::Global;
 use super::health::ask_port;
 use super::output::{self, tell};
 
-/// Of the key that is written, unless `--ns` names another.
+/// The namespace of the test key, unless `--ns` names another.
 const NAMESPACE: &str = "outrigger-check";
 const RETRY: Duration = Duration::from_secs(1);
 
@@ -56,7 +56,7 @@ impl Check {
         let report = client.cluster_report().await?;
         let status = &report.status;
         if let Some(port) = self.admin_port {
-            // They come first: without a quorum they know more of the cause than a node that could not join.
+            // Ask the voters first: without a quorum, they know more about the cause than a node that could not join.
             for voter in status.nodes.iter().filter(|node| status.voters.contains(&node.node)) {
                 ask_voter(voter, port).await?;
             }
@@ -71,7 +71,7 @@ impl Check {
 }
 
 async fn ask_voter(voter: &NodeStatus, port: u16) -> Result<(), Failure> {
-    // One without an address is not connected, which the asked node reports.
+    // A voter without an address is not connected, which the queried node reports itself.
     let Some(peer) = voter.address.as_ref().and_then(|address| address.parse::<SocketAddr>().ok()) else {
         return Ok(());
     };

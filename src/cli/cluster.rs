@@ -1,4 +1,4 @@
-//! `outrigger cluster`: who votes, and how many of them on each shard.
+//! `outrigger cluster`: changes which nodes are voters, and how many of them replicate each shard.
 
 use clap::{Args, Subcommand};
 use outrigger::client::Client;
@@ -144,7 +144,7 @@ impl Cluster {
     }
 }
 
-/// Takes their votes away from all voters that are named like `node` but for the number, where that is not lower.
+/// Removes all voters whose name has the same stem as `node`, and the same or a higher number.
 async fn remove_from(client: &Client, node: &NodeId, wait: &Wait) -> Result<ClusterStatus, Failure> {
     let Some((name, from)) = numbered(node) else {
         return Err(Failure::Usage(format!(
@@ -162,7 +162,7 @@ async fn remove_from(client: &Client, node: &NodeId, wait: &Wait) -> Result<Clus
     }
 }
 
-/// `app-` and 3 of `app-3`.
+/// Splits a name such as `app-3` into `app-` and 3.
 fn numbered(node: &NodeId) -> Option<(&str, u64)> {
     let name = node.as_str().trim_end_matches(|c: char| c.is_ascii_digit());
     Some((name, node.as_str().strip_prefix(name)?.parse().ok()?))

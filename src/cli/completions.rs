@@ -1,4 +1,4 @@
-//! `completions`: what a shell needs to complete a command line.
+//! `outrigger completions`: prints a shell completion script.
 
 use clap::{Args, CommandFactory as _};
 use clap_complete::{Shell, generate};
@@ -27,7 +27,7 @@ impl Completions {
 
 fn script(shell: Shell) -> String {
     let mut script = Vec::new();
-    // As declared: what `super::command` adds is there to be refused.
+    // Use the command as declared: the options that `super::command` adds exist only to be refused.
     generate(shell, &mut CommandLine::command(), "outrigger", &mut script);
     String::from_utf8_lossy(&script).into_owned()
 }

@@ -1,4 +1,4 @@
-//! `put`, `get`, `del`, `cas`, `list`.
+//! The commands on keys: `put`, `get`, `del`, `cas` and `list`.
 
 use std::io::{self, IsTerminal as _, Read as _, Write as _};
 use std::time::Duration;
@@ -141,7 +141,7 @@ impl Ttl {
     pub(super) async fn run(self, client: &Client, shard: &ShardId, json: bool) -> Result<(), Failure> {
         let Some(found) = client.describe(&self.key).await? else { return Err(no_value(&self.key, shard)) };
         let left = found.expires.map(|expires| expires.after(OsClock::shared().now().wall));
-        // Whole seconds are what people ask for; the last one is told in full.
+        // Show whole seconds, unless less than one is left.
         let left = left.map(|left| if left.as_secs() > 0 { Duration::from_secs(left.as_secs()) } else { left });
         let shown = left.map_or_else(|| "never".to_owned(), |left| humantime::format_duration(left).to_string());
         let line = if json { json_line(&json!({ "key": self.key, "expires": found.expires })) } else { shown };
@@ -158,7 +158,7 @@ impl Get {
             writeln!(out, "{}", typed_line(kind, json_item(&item)))?;
         } else {
             out.write_all(&found.value)?;
-            // A prompt at the end of the value's last line helps nobody; a file wants the bytes alone.
+            // On a terminal, keep the prompt off the value's last line. A file gets the exact bytes.
             if out.is_terminal() && !found.value.ends_with(b"\n") {
                 out.write_all(b"\n")?;
             }
@@ -270,7 +270,7 @@ fn json_item(item: &Item) -> serde_json::Value {
     object
 }
 
-/// The line of an item of a list or a watch. A large collection has its length in the place of a value.
+/// The JSON line for an item of a list or a watch. A large collection has its length instead of a value.
 pub(super) fn shaped_line(shape: Shape, mut object: serde_json::Value) -> String {
     if let Some((fields, length)) = object.as_object_mut().zip(shape.length) {
         fields.remove("value");
@@ -279,7 +279,7 @@ pub(super) fn shaped_line(shape: Shape, mut object: serde_json::Value) -> String
     typed_line(shape.value_type(), object)
 }
 
-/// The line of an object that has a value of this type.
+/// The JSON line for `object`, with its type added unless that is string.
 fn typed_line(kind: ValueType, mut object: serde_json::Value) -> String {
     if let Some(fields) = object.as_object_mut().filter(|_| !kind.is_string()) {
         fields.insert("type".to_owned(), kind.name().into());

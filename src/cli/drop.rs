@@ -1,4 +1,4 @@
-//! `drop`: all keys of a shard deleted.
+//! `outrigger drop`: deletes all keys of a shard.
 
 use clap::Args;
 use outrigger::client::Client;
@@ -25,7 +25,7 @@ pub(super) struct Drop {
 }
 
 impl Drop {
-    /// `shard` is none where the options do not name one.
+    /// `shard` is `None` if the options do not name one.
     pub(super) async fn run(self, client: &Client, shard: Option<ShardId>, json: bool) -> Result<(), Failure> {
         let Some(shard) = shard else {
             return Err(Failure::Usage("name the shard to drop with --ns, and --org where it has one".to_owned()));

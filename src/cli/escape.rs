@@ -1,14 +1,14 @@
-//! Keys and values are written by others. Here they become text that a terminal shows and does not obey.
+//! Escapes keys and values for display. They are untrusted, so a terminal must not interpret control characters in them.
 
 use std::fmt::{Display, Write as _};
 
-/// Control characters, line separators, and those that turn the direction of text (Unicode's `Bidi_Control`).
+/// Control characters, line separators, and characters that change the direction of text (Unicode's `Bidi_Control`).
 fn is_obeyed(c: char) -> bool {
     c.is_control()
         || matches!(c, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
-/// With escapes such as `\n` and `\u{202e}`.
+/// The text on one line, with escapes such as `\n` and `\u{202e}`.
 pub(super) fn one_line(text: &str) -> String {
     escaped(text, |out, c| out.extend(c.escape_default()))
 }
@@ -33,7 +33,7 @@ fn escaped(text: &str, escape: impl Fn(&mut String, char)) -> String {
 mod tests {
     use super::*;
 
-    /// A key with U+202E turned its row around, and JSON left DEL and U+009B as they were.
+    /// U+202E in a key would reverse its row, and JSON by itself leaves DEL and U+009B unescaped.
     #[test]
     fn nothing_is_left_that_a_terminal_obeys() {
         let key = "é\n\u{1b}\u{7f}\u{9b}\u{202e}\u{2067}";

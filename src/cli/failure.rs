@@ -1,4 +1,4 @@
-//! How a command fails: what is said, and the exit status.
+//! The errors of commands: their messages and exit statuses.
 
 use std::io::Write as _;
 use std::path::Path;
@@ -8,27 +8,27 @@ use outrigger::client;
 use outrigger::config::ConfigError;
 use outrigger::types::InvalidInput;
 
-/// Why a command did not succeed: what to say, and which exit status to say it with.
+/// Why a command failed. The variant determines the exit status.
 #[derive(Debug)]
 pub(crate) enum Failure {
-    /// 2
+    /// Exit status 2.
     Usage(String),
-    /// 64
+    /// Exit status 64.
     Configuration(String),
-    /// 69
+    /// Exit status 69.
     Unavailable(String),
-    /// 1
+    /// Exit status 1.
     Other(String),
-    /// 75: another has what was waited for, or a node's last writes were not shipped.
+    /// Exit status 75: another client holds what was waited for, or a node's last writes were not shipped.
     NotInTime(String),
-    /// The status of a command that was run, which has said itself what was wrong.
+    /// The exit status of a child command, which has printed its own error.
     Command(u8),
-    /// The reader of our output has seen enough, as `head` does: nobody is left to complain to.
+    /// The reader of our output closed the pipe, as `head` does. Nothing is printed.
     PipeClosed,
 }
 
 impl Failure {
-    /// With another message.
+    /// The same kind of failure, with its message transformed.
     pub(super) fn map(self, message: impl FnOnce(String) -> String) -> Self {
         match self {
             Self::Usage(text) => Self::Usage(message(text)),
@@ -56,7 +56,7 @@ impl Failure {
         }
     }
 
-    /// The same, with a word more.
+    /// The same failure, with `more` appended to its message.
     pub(super) fn with(self, more: &str) -> Self {
         self.map(|why| why + more)
     }
@@ -74,7 +74,7 @@ impl Failure {
             cause = error.source();
         }
         match failed {
-            // Files that the configuration names: where they cannot be used, it is at fault.
+            // If a file that the configuration names cannot be used, that is a configuration error.
             outrigger::node::Error::Transport(outrigger::transport::quic::Error::Identity(_)) => {
                 Self::identity(&message)
             }
@@ -90,7 +90,7 @@ impl Failure {
         Self::Configuration(format!("cluster.key_file or cluster.tls: {message}"))
     }
 
-    /// Says it on standard error.
+    /// Prints the message on standard error, and returns the exit status.
     pub(crate) fn report(self) -> ExitCode {
         let (code, message) = match self {
             Self::PipeClosed => return ExitCode::SUCCESS,
@@ -134,7 +134,7 @@ impl From<client::Error> for Failure {
     }
 }
 
-/// Where nobody answers at the socket.
+/// Advice for when connecting to the socket fails.
 fn what_to_do(socket: &Path, reason: &std::io::Error) -> &'static str {
     match reason.kind() {
         std::io::ErrorKind::PermissionDenied => {
@@ -143,13 +143,13 @@ fn what_to_do(socket: &Path, reason: &std::io::Error) -> &'static str {
         std::io::ErrorKind::InvalidInput if reason.get_ref().is_some() || socket.to_string_lossy().contains("://") => {
             "correct --socket or OUTRIGGER_SOCKET"
         }
-        // Rust's own check of the path, which never reaches the system.
+        // This comes from Rust's own check of the path, before any system call.
         std::io::ErrorKind::InvalidInput => "a socket's path has at most 107 bytes: name it by a shorter, relative one",
         _ => "is `outrigger serve` running, and is this its socket (--socket, OUTRIGGER_SOCKET)?",
     }
 }
 
-/// Of standard output.
+/// For errors in writing to standard output.
 impl From<std::io::Error> for Failure {
     fn from(error: std::io::Error) -> Self {
         if error.kind() == std::io::ErrorKind::BrokenPipe {
@@ -159,14 +159,14 @@ impl From<std::io::Error> for Failure {
     }
 }
 
-/// What could not be done to a file.
+/// The failure of an operation on a file.
 pub(super) fn cannot(doing: &str, path: &Path, why: impl std::fmt::Display) -> Failure {
     Failure::Other(format!("cannot {doing} {}: {why}", path.display()))
 }
 
-/// A line on standard error; where even that is closed there is nobody to tell.
+/// Prints an error on standard error. Does nothing if that is closed.
 pub(super) fn complain(message: &str) {
-    // What a node says may repeat what was in a request.
+    // Escape the message, as a node's error may echo part of a request.
     let lines: Vec<_> = message.split('\n').map(super::escape::one_line).collect();
     let _ = super::stderr::Lines.write_all(format!("outrigger: {}\n", lines.join("\n")).as_bytes());
 }

@@ -1,4 +1,4 @@
-//! The options that all commands take, and the client that they make.
+//! The options that all commands take, and the client that is built from them.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -56,7 +56,7 @@ enum Consistency {
     Quorum,
 }
 
-/// Refuses two mistakes by name. What else is no org is refused where it is used.
+/// Refuses two common mistakes with specific messages. Other invalid names are refused when the org is used.
 fn org(text: &str) -> Result<String, String> {
     if text.is_empty() {
         return Err(
@@ -86,7 +86,7 @@ impl Global {
         matches!(self.client.consistency, Some(Consistency::Local))
     }
 
-    /// The token to show; none where none is named.
+    /// The token to present, or `None` if no token file is given.
     pub(super) fn token(&self) -> Result<Option<Token>, Failure> {
         let environment =
             || std::env::var_os("OUTRIGGER_TOKEN_FILE").filter(|path| !path.is_empty()).map(PathBuf::from);

@@ -1,4 +1,4 @@
-//! `health`: for a program that asks often and shows the last line, such as a container's health check.
+//! `outrigger health`: a one-line health check for programs that poll it, such as a container runtime.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use tokio::net::TcpStream;
 use super::failure::Failure;
 use super::output;
 
-/// How long a node may take to say how it is. Shorter than what container runtimes leave a check.
+/// How long a node may take to answer. Shorter than the timeout that container runtimes give a check.
 const WITHIN: Duration = Duration::from_secs(3);
 /// The most that is read from the admin port, in bytes: the status of the largest cluster.
 const ANSWER_BYTES_MAX: usize = 4 << 20;
@@ -54,7 +54,7 @@ impl Health {
             }
         };
         let line = match said.split_once("degraded: ") {
-            // It serves, so this is no failure: to take a node out of service for it would make it worse.
+            // A degraded node still serves, so this is not a failure. Taking it out of service would make things worse.
             Some((_, why)) => format!("degraded: {why}\n"),
             None => format!("healthy: {said}\n"),
         };
@@ -72,12 +72,12 @@ pub(super) async fn ask_port(admin: &str, path: &str) -> Result<String, Failure>
     Err(Failure::Unavailable(why))
 }
 
-/// Whether a process takes connections at the socket and does something with them: an error is an answer, and so is the end that
-/// comes without a word where too many ask at once. A process that hangs says nothing.
+/// Checks that a process accepts connections on the socket and reacts to them. An error response counts, and so does a silent close because
+/// of too many clients. Only a hung process does not react.
 async fn is_there(socket: &str) -> Result<String, Failure> {
     let ask = async {
         let mut stream = client::connect(socket.as_ref()).await?;
-        // A node that turns clients away may close before it reads; what it did is seen below.
+        // A node that refuses clients may close before it reads. The read below shows how it reacted.
         let _ =
             stream.write_all(b"GET /v1/cluster/health HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n").await;
         let _ = stream.read(&mut [0; 16]).await;
@@ -96,7 +96,7 @@ async fn ask_socket(socket: client::Builder) -> Result<String, Failure> {
         Ok(client::Health::Degraded(why)) => Ok(format!("degraded: {why}")),
         Ok(client::Health::Unready(reason)) => Err(Failure::Unavailable(reason)),
         Err(error) if error.is_unavailable() => Err(error.into()),
-        // Whatever else answers at the socket, it serves nobody.
+        // Whatever else may be answering on the socket, it is not serving clients.
         Err(error) => Err(Failure::Unavailable(error.to_string())),
     }
 }

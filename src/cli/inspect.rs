@@ -1,4 +1,4 @@
-//! `status`, `shards`, `check-config`.
+//! The commands that inspect a node or its configuration: `status`, `shards` and `check-config`.
 
 use std::fmt::Write as _;
 use std::io::ErrorKind;
@@ -84,7 +84,7 @@ pub(super) fn render_heading(
     let live = status.nodes.iter().filter(voting).count();
     let needed = majority(status.voters.len());
     let (quorum, tone) = match live {
-        // Two majorities are needed then; whether they are there is said below.
+        // During a change of voters, two majorities are needed. The lines below say whether they are there.
         _ if status.joint => ("changing voters", Tone::Odd),
         _ if live < needed => ("no quorum", Tone::Bad),
         _ if live < status.voters.len() => ("quorum, degraded", Tone::Odd),
@@ -157,7 +157,7 @@ fn render_status(report @ ClusterReport { status, versions, .. }: &ClusterReport
     out
 }
 
-/// When this node's files were last read through, and what is wrong with them.
+/// When this node's files were last scrubbed, and what is wrong with them.
 fn render_scrub(scrub: &ScrubStatus) -> String {
     let last = scrub.last_pass.map_or_else(|| "not yet".to_owned(), |at| format!("all shards since {}", moment(at)));
     let progress =
@@ -171,7 +171,7 @@ fn moment(unix_seconds: i64) -> String {
     humantime::format_rfc3339_seconds(std::time::UNIX_EPOCH + since).to_string()
 }
 
-/// On how many voters each shard is, and which shards are on named ones; nothing where all are on all.
+/// The replication factor and the pinned shards. Empty if all voters replicate all shards.
 fn render_replicas(status: &ClusterStatus) -> String {
     let mut out = String::new();
     if status.replication_factor.is_some() {
@@ -197,7 +197,7 @@ fn node_row(node: &NodeStatus, version: Option<&String>, voters: &[NodeId]) -> (
     let name = if node.me { format!("{} (this)", node.node) } else { node.node.to_string() };
     let role = match node.role {
         Role::Voter => "voter",
-        // A voter by name, on a disk that has no vote yet.
+        // The node's name is among the voters, but its disk has no vote yet.
         Role::Observer if voters.contains(&node.node) => "joining",
         Role::Observer => "observer",
         Role::Barred => "barred",
@@ -278,14 +278,14 @@ impl CheckConfig {
     pub(super) fn run(&self) -> Result<(), Failure> {
         let setup = Setup::load(Some(&self.file), &Environment::of_process(), Overrides::default())?;
         let config = &setup.config;
-        // Alone, a node does not look at them either.
+        // A node without peers does not read these files either.
         if let Some(identity) = config.cluster.identity.as_ref().filter(|_| !config.is_alone()) {
             identity.check_permissions().map_err(|error| Failure::identity(&error.to_string()))?;
         }
         for file in config.access.iter().filter_map(|rule| rule.token_file.as_ref()) {
             match token::read_file(file) {
                 Ok(_) => {}
-                // A configuration is often checked where its secrets are not.
+                // A configuration is often checked on a machine that does not have its secrets.
                 Err(token::Error::Unreadable { source, .. })
                     if matches!(source.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied) => {}
                 Err(error) => return Err(Failure::Configuration(format!("access.rules: {error}"))),

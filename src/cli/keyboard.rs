@@ -1,4 +1,4 @@
-//! Single keys from the terminal, without Enter.
+//! Reads single key presses from the terminal, without waiting for Enter.
 
 use std::io;
 
@@ -9,27 +9,27 @@ use tokio::io::AsyncReadExt as _;
 use super::failure::Failure;
 use super::signals::Signals;
 
-/// Gives the terminal its modes back when it is dropped.
+/// Restores the terminal's modes when it is dropped.
 pub(super) struct Keyboard {
     before: Termios,
-    /// They would end the process without that.
+    /// These signals are caught, as they would otherwise end the process without restoring the modes.
     signals: Signals,
 }
 
 impl Keyboard {
-    /// None where standard input is no terminal, or this process is in the background, where a change of modes would stop it.
+    /// `None` if standard input is not a terminal, or if this process is in the background, where changing modes would stop it.
     pub(super) fn take() -> Option<Self> {
         let before = tcgetattr(io::stdin()).ok().filter(|_| tcgetpgrp(io::stdin()) == Ok(getpgrp()))?;
         let signals = Signals::of(&[Signal::INT, Signal::TERM, Signal::HUP, Signal::QUIT]).ok()?;
         let mut modes = before.clone();
         modes.local_modes.remove(LocalModes::ICANON | LocalModes::ECHO);
         modes.special_codes[SpecialCodeIndex::VMIN] = 1;
-        // Where this fails, keys still come with Enter.
+        // If this fails, keys still arrive after Enter.
         let _ = tcsetattr(io::stdin(), OptionalActions::Now, &modes);
         Some(Self { before, signals })
     }
 
-    /// Waits for `q`. A signal is a failure, with the status that a shell gives a process which it has ended.
+    /// Waits for `q`. A signal is returned as a failure, with the status that a shell reports for a process killed by it.
     pub(super) async fn quit(&mut self) -> Result<(), Failure> {
         let mut input = tokio::io::stdin();
         loop {
@@ -45,7 +45,7 @@ impl Keyboard {
 
 impl Drop for Keyboard {
     fn drop(&mut self) {
-        // A terminal that has gone needs no modes.
+        // If the terminal is gone, there is nothing to restore.
         let _ = tcsetattr(io::stdin(), OptionalActions::Now, &self.before);
     }
 }

@@ -1,4 +1,4 @@
-//! Where log lines go: standard error, as text or JSON.
+//! Sets up logging to standard error, as text or JSON.
 
 use std::io::IsTerminal as _;
 
@@ -28,7 +28,7 @@ enum LogFormat {
 }
 
 impl Options {
-    /// Starts logging, at `default` where no level was asked for.
+    /// Starts logging, at the level `default` unless another was requested.
     pub(super) fn install(&self, default: &str) -> Result<(), Failure> {
         let level = self.log_level.as_deref().unwrap_or(default);
         let wrong = |why: &dyn std::fmt::Display| {
@@ -61,7 +61,7 @@ impl Options {
     }
 }
 
-/// A word that stands where a level should. It would be taken for the name of a target and silence everything else.
+/// Finds a bare word that is not a valid level. The filter would take it for a target's name, and silence everything else.
 fn unknown_level(directives: &str) -> Option<&str> {
     let words = directives.split(',').map(str::trim);
     words.into_iter().find(|word| {
@@ -70,7 +70,7 @@ fn unknown_level(directives: &str) -> Option<&str> {
     })
 }
 
-/// A bare level is meant for this program; what it is built on stays quiet up to warnings.
+/// A bare level applies to this program. Its dependencies log only warnings and errors.
 fn directives(level: &str) -> String {
     match level {
         "off" | "error" | "warn" => level.to_owned(),

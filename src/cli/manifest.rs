@@ -1,12 +1,12 @@
-//! What a backup says of itself: `_manifest.json`, written last, so that a directory without one is no whole backup.
+//! The manifest of a plain backup directory: `_manifest.json`. It is written last, so a directory without one is an incomplete backup.
 //!
 //! ```text
 //!   DIR/_manifest.json           sizes, hashes, where from and when
-//!   DIR/manifest.json            the same, for scripts and earlier builds; not where an org has that name
+//!   DIR/manifest.json            the same, for scripts and earlier builds; omitted if an org has that name
 //!   DIR/<org>/<namespace>.db     one SQLite database per shard
 //! ```
 //!
-//! Beside the directories of orgs only names that no org can have are relied on: those that begin with `_` and go on.
+//! The directory also holds one directory per org. So only names that no org can have are relied on: `_` followed by more characters.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -25,29 +25,29 @@ use super::failure::{Failure, cannot};
 
 /// The file's name.
 pub(super) const MANIFEST: &str = "_manifest.json";
-/// Its second name, and its only one before 0.1. An org may have that name, so a directory says nothing.
+/// The manifest's second name, and its only one before 0.1. An org may have this name, so a directory of this name is not a manifest.
 const MANIFEST_BEFORE: &str = "manifest.json";
-/// The layout of a backup of strings.
+/// The format version of a backup that has only strings.
 const FORMAT: u32 = 1;
-/// What [`MANIFEST_BEFORE`] says of a backup with values that expire. Builds that would restore these to stay for ever read that file
-/// alone, and so refuse the backup. Builds that know expiry read [`MANIFEST`].
+/// The format in [`MANIFEST_BEFORE`] if the backup has values that expire. Builds without expiry would restore these as permanent. They
+/// read only that file, and so refuse the backup. Builds with expiry read [`MANIFEST`].
 const FORMAT_EXPIRING: u32 = 2;
-/// What both manifests say of a backup with a collection, which builds before would restore as a string.
+/// The format in both manifests if the backup has a collection, which older builds would restore as a string.
 const FORMAT_TYPED: u32 = 3;
-/// What both say of a backup with pages of large collections, which builds before cannot put together.
+/// The format in both manifests if the backup has pages of large collections, which older builds cannot assemble.
 const FORMAT_PAGES: u32 = 4;
-/// What both say of a backup with a stream. A higher one is refused.
+/// The format in both manifests if the backup has a stream. A higher format is refused.
 const FORMAT_STREAMS: u32 = 5;
 /// The rows of internal keys, which begin with a NUL.
 const INTERNAL_ROWS: &str = "kv WHERE key >= char(0) AND key < char(1)";
-/// No manifest is larger, in bytes: some hundred for each of a hundred thousand shards.
+/// The largest manifest, in bytes: a few hundred for each of a hundred thousand shards.
 const MANIFEST_BYTES_MAX: u64 = 64 * 1024 * 1024;
 /// How much of a file is read at once.
 const PIECE_BYTES: usize = 256 * 1024;
-/// What a path in a URI of SQLite's may hold as it is.
+/// The characters that are escaped in the path of a SQLite URI: all except letters, digits and these five.
 const IN_URI: &AsciiSet = &NON_ALPHANUMERIC.remove(b'/').remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 
-/// A whole backup.
+/// The manifest of a finished backup.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(super) struct Manifest {
     pub(super) format: u32,
@@ -55,18 +55,18 @@ pub(super) struct Manifest {
     pub(super) version: String,
     pub(super) cluster: String,
     pub(super) node: String,
-    /// RFC 3339. Every write acknowledged before is in it.
+    /// RFC 3339. The backup has every write that was acknowledged before this time.
     pub(super) began: String,
     pub(super) ended: String,
     /// `quorum`: with all that any node had acknowledged; `local`: that node's copy as it was.
     pub(super) consistency: String,
     pub(super) shards: Vec<Entry>,
-    /// Only a local backup leaves any out.
+    /// The shards that are missing. Only a local backup leaves any out.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) left_out: Vec<LeftOut>,
 }
 
-/// A shard that the node could not give.
+/// A shard that the node could not provide.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct LeftOut {
     pub(super) org: Org,
@@ -74,12 +74,12 @@ pub(super) struct LeftOut {
     pub(super) why: String,
 }
 
-/// One shard of it.
+/// One shard in the backup.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct Entry {
     pub(super) org: Org,
     pub(super) namespace: Namespace,
-    /// Below the manifest's directory.
+    /// The path relative to the manifest's directory.
     pub(super) file: String,
     pub(super) bytes: u64,
     pub(super) sha256: String,
@@ -99,7 +99,7 @@ impl Entry {
     }
 }
 
-/// Where in a backup the file of a shard lies.
+/// The path of a shard's file within a backup.
 pub(super) fn file_of(shard: &ShardId) -> String {
     format!("{}/{}.db", shard.org, shard.namespace)
 }
@@ -118,7 +118,7 @@ impl Manifest {
         self.shards.iter().filter_map(flawed).chain(self.left_out.iter().map(left_out)).collect()
     }
 
-    /// Makes a whole backup of the files in `directory`, durably; each of these is synced already.
+    /// Durably writes the manifest, which completes the backup. The shard files in `directory` must be synced already.
     pub(super) fn write(&self, directory: &Path) -> Result<(), Failure> {
         let orgs: BTreeSet<_> = self.shards.iter().map(|entry| directory.join(entry.org.as_str())).collect();
         for org in &orgs {
@@ -140,7 +140,7 @@ impl Manifest {
         Self::write_as(&manifest, directory, MANIFEST)
     }
 
-    /// As readers of [`MANIFEST_BEFORE`] know it: versions are numbers.
+    /// The manifest in the form that readers of [`MANIFEST_BEFORE`] expect, with versions as numbers.
     fn as_before(&self, directory: &Path) -> Result<serde_json::Value, Failure> {
         let format = if self.format == FORMAT && self.has_rows_in(directory, "outrigger_expiry", "true")? {
             FORMAT_EXPIRING
@@ -226,7 +226,7 @@ impl Manifest {
     }
 }
 
-/// Compares a file with what the manifest says of it; `read` is told how many bytes were.
+/// Checks a file against its manifest entry. `read` is called with the number of bytes read.
 pub(super) fn verify(directory: &Path, entry: &Entry, read: impl Fn(u64)) -> Result<(), Failure> {
     let path = entry.path(directory);
     let damaged = |what: String| {
@@ -275,7 +275,7 @@ impl Hash {
     }
 }
 
-/// Opens a file of a backup to read it, leaving nothing beside it.
+/// Opens a file of a backup read-only, without creating any file next to it.
 pub(super) fn open(path: &Path) -> rusqlite::Result<Connection> {
     let path = path.to_str().ok_or_else(|| rusqlite::Error::InvalidPath(path.to_owned()))?;
     // An absolute path that begins with two slashes would name a host.
@@ -284,12 +284,12 @@ pub(super) fn open(path: &Path) -> rusqlite::Result<Connection> {
     Connection::open_with_flags(uri, flags)
 }
 
-/// Files of earlier versions lack some.
+/// Whether the table exists. Files of earlier versions lack some tables.
 fn has_table(file: &Connection, table: &str) -> rusqlite::Result<bool> {
     file.prepare("SELECT 1 FROM sqlite_schema WHERE type = 'table' AND name = ?1")?.exists([table])
 }
 
-/// Reads all rows: key, value, when it expires, and its type.
+/// The SQL that selects all rows: key, value, expiry and type.
 pub(super) fn rows(file: &Connection) -> rusqlite::Result<String> {
     let beside = |table, column| {
         let select = format!("(SELECT {column} FROM {table} AS t WHERE t.key = kv.key AND t.upd = kv.upd)");
@@ -299,7 +299,7 @@ pub(super) fn rows(file: &Connection) -> rusqlite::Result<String> {
     Ok(format!("SELECT key, value, {expires}, {kind} FROM kv ORDER BY key"))
 }
 
-/// A value as nodes read it, whatever another program has stored where they store bytes.
+/// A value as nodes read it, even if another program has stored something other than a blob.
 pub(super) fn value(stored: ValueRef<'_>) -> Vec<u8> {
     match stored {
         ValueRef::Blob(bytes) | ValueRef::Text(bytes) => bytes.to_vec(),
@@ -309,7 +309,7 @@ pub(super) fn value(stored: ValueRef<'_>) -> Vec<u8> {
     }
 }
 
-/// Live keys of clients, and the latest version in it, deletions included.
+/// The number of live client keys in a file, and its latest version, deletions included.
 pub(super) fn count(file: &Connection) -> rusqlite::Result<(u64, Ballot)> {
     let one = |sql: &str| file.query_row(sql, [], |row| row.get::<_, i64>(0));
     let keys = one("SELECT count(*) FROM kv")? - one(&format!("SELECT count(*) FROM {INTERNAL_ROWS}"))?;

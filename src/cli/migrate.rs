@@ -1,4 +1,4 @@
-//! `outrigger migrate`: which voters replicate one shard.
+//! `outrigger migrate`: changes which voters replicate one shard.
 
 use clap::Args;
 use outrigger::client::Client;
@@ -47,7 +47,7 @@ struct MigrationTarget {
 
 impl Migrate {
     pub(super) async fn run(self, client: &Client, shard: ShardId, json: bool) -> Result<(), Failure> {
-        // Without a name it goes back.
+        // With no node named, the shard returns to its default replicas.
         let to = self.target.to;
         let is_now = match &*to {
             [] => "back where its name puts it".to_owned(),

@@ -1,21 +1,31 @@
 //! The command line: parse, call, print. One file per family of commands.
 //!
 //! ```text
-//!   serve     flags of a node          data      put get del cas list     watch
-//!   dev       a local cluster          inspect   status shards check-config      health
-//!   txn       several keys, all or nothing      top    load and resources of all nodes, live
-//!   lock      a command that runs once at a time
-//!   scrub     files read through        drop    all keys of a shard deleted
-//!   cluster   who votes, on how many replicas each shard is      migrate   on which one is      change    carries these out
-//!   check     whether the whole cluster is in order
-//!   backup    restore    manifest: what a backup says of itself
-//!   move_keys rows that Redis clients wrote before 0.1.0, into the clients' shard
-//!   transfer  import and export: keys from a Redis, and back
-//!   bench     load on the socket, and what came of it
-//!   completions    for a shell                   workers     on how many threads a node serves
-//!   output    tables, colours, closed pipes      progress    logging    signals    keyboard
-//!   stderr    for which a node never waits       variables   of the environment that have no effect
-//!   global    the options of all commands        failure     what is said where one fails, and the exit status
+//!   serve             the flags of a node
+//!   dev               a local cluster
+//!   data              put, get, del, cas, list
+//!   watch             prints changes as they happen
+//!   txn               a transaction over several keys
+//!   lock              runs a command while holding a lock
+//!   drop              deletes all keys of a shard
+//!   inspect           status, shards, check-config
+//!   health, check     health checks of one node, and of the whole cluster
+//!   top               load and resources of all nodes, live
+//!   scrub             reads and compares shard files
+//!   cluster, migrate  change the voters, the replication factor and a shard's replicas; `change` carries that out
+//!   backup, restore   backups; `manifest` describes a plain backup directory
+//!   move_keys         moves rows that Redis clients wrote before 0.1.0 into the clients' shard
+//!   transfer          imports keys from a Redis, and exports them back
+//!   bench             a load generator
+//!   completions       shell completion scripts
+//!
+//!   global            the options of all commands
+//!   failure           error messages and exit statuses
+//!   output            tables, colours, closed pipes
+//!   stderr            non-blocking standard error for a node's log
+//!   variables         warns about environment variables that have no effect
+//!   workers           the number of a node's worker threads
+//!   progress, logging, signals, keyboard
 //! ```
 
 mod backup;
@@ -64,8 +74,8 @@ pub(crate) use serve::parent_gone;
 pub(crate) use signals::Signals;
 pub(crate) use stderr::flush_log;
 
-/// Options of the client that mean nothing to the commands in [`NOT_CLIENTS`], by their ids.
-/// Beside each, the name that nobody types.
+/// The ids of the client options that do not apply to the commands in [`NOT_CLIENTS`]. Each comes with a placeholder name that nobody
+/// types.
 const CLIENT_OPTIONS: [(&str, &str); 6] = [
     ("org", "no-such-option-org"),
     ("ns", "no-such-option-ns"),
@@ -75,8 +85,8 @@ const CLIENT_OPTIONS: [(&str, &str); 6] = [
     ("json", "no-such-option-json"),
 ];
 const NOT_CLIENTS: [&str; 4] = ["serve", "dev", "check-config", "completions"];
-/// Options that change nothing about a command, by its name: taken, so that a script may pass the same ones to every
-/// command, but no part of its help.
+/// For each command, the options that have no effect on it. They are accepted, so that a script may pass the same options to every command,
+/// but are hidden from its help.
 const WITHOUT_EFFECT: [(&str, &[&str]); 16] = [
     ("txn", &["consistency", "json"]),
     ("lock", &["consistency", "timeout", "json"]),
@@ -96,7 +106,7 @@ const WITHOUT_EFFECT: [(&str, &[&str]); 16] = [
     ("export", &["consistency", "timeout"]),
 ];
 
-/// Commands, each with what Redis and other programs call it. Not aliases: their arguments differ.
+/// Commands with their names in Redis and other programs, for suggestions. They are not aliases, because their arguments differ.
 const SYNONYMS: [(&str, &[&str]); 7] = [
     ("put", &["set", "setex"]),
     ("list", &["keys", "scan", "ls"]),
@@ -181,7 +191,7 @@ impl ServeCommand<'_> {
         variables::warn_of_unknown(&self.global.client);
         let setup = self.flags.configuration(self.global.socket.clone())?;
         if let Some(backup) = &setup.backup {
-            // A node that could never make one should not start as if it did.
+            // A node that could never make a backup should not start as if it could.
             outrigger::backup::Repository::open(&backup.to, backup.key_file.as_deref(), backup.instance_credentials)?;
         }
         if setup.config.is_alone() && std::env::var_os("KUBERNETES_SERVICE_HOST").is_some() {
@@ -200,23 +210,23 @@ impl ServeCommand<'_> {
 }
 
 impl CommandLine {
-    /// The flags of `serve`, where that is the command.
+    /// The flags of `serve`, if that is the command.
     pub(crate) fn serve(&self) -> Option<ServeCommand<'_>> {
         let Command::Serve(flags) = &self.command else { return None };
         Some(ServeCommand { global: &self.global, flags, exit_with_parent: flags.exit_with_parent })
     }
 }
 
-/// Parses this process's arguments; shows help or what is wrong with them, and ends the process, where there is cause.
+/// Parses this process's arguments. For `--help` or invalid arguments, prints the help or the error and exits.
 pub(crate) fn parse() -> CommandLine {
     let matches: ArgMatches = command().try_get_matches().unwrap_or_else(|error| suggest_synonym(error).exit());
     CommandLine::from_arg_matches(&matches).unwrap_or_else(|error| error.exit())
 }
 
-/// By spelling alone, `set` would lead to `get`.
+/// Suggests our name for a command of another program. By spelling alone, clap would suggest `get` for `set`.
 fn suggest_synonym(mut error: clap::Error) -> clap::Error {
     let typed = error.get(ContextKind::InvalidSubcommand).map(|typed| typed.to_string().to_lowercase());
-    // What stands behind a command, as in `cluster set`, is another matter.
+    // This does not apply to subcommands, as in `cluster set`.
     let is_first = error.get(ContextKind::Usage).is_some_and(|usage| usage.to_string().contains("outrigger [OPTIONS]"));
     let synonym = SYNONYMS.iter().find(|(_, others)| typed.as_deref().is_some_and(|typed| others.contains(&typed)));
     if let Some((name, _)) = synonym.filter(|_| is_first) {
@@ -225,8 +235,8 @@ fn suggest_synonym(mut error: clap::Error) -> clap::Error {
     error
 }
 
-/// Global options may stand before or after the command. Where they mean nothing they are refused, and left out of the
-/// help: an option of the same id under a name nobody types takes their place.
+/// Builds the clap command. Global options may come before or after the subcommand. If they do not apply to it, they are refused and left
+/// out of its help: an option with the same id and a name that nobody types replaces them.
 fn command() -> clap::Command {
     let command = WITHOUT_EFFECT.into_iter().fold(CommandLine::command(), |command, (name, without_effect)| {
         let is_hidden = |arg: &&Arg| without_effect.contains(&arg.get_id().as_str());
@@ -248,9 +258,9 @@ fn command() -> clap::Command {
 pub(crate) fn run(command_line: CommandLine) -> Result<(), Failure> {
     let CommandLine { global, command } = command_line;
     match &command {
-        // These end their children first.
+        // These commands handle signals themselves, to end their children first.
         Command::Dev(_) | Command::Lock(_) => {}
-        // These end with a comparison.
+        // These commands handle signals themselves, to finish with a comparison.
         Command::Import(import) if import.follows() => {}
         Command::Export(export) if export.follows() => {}
         Command::Bench(_) => signals::exit_as_init(&[Signal::TERM])?,

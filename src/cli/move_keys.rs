@@ -1,7 +1,9 @@
-//! `move-keys`: rows that builds before 0.1.0 stored for Redis clients in the namespace that the key names.
+//! `outrigger move-keys`: builds before 0.1.0 stored a Redis client's row in the namespace that its key names. This command moves such rows
+//! into the client's shard.
 //!
-//! No transaction spans two shards. So a row is written where there is no value, and then deleted if it still has the version that
-//! was listed. A run that ends in between leaves the same value in both places, and the next one deletes the old row.
+//! No transaction spans two shards. So a row is written to the new shard if the key has no value there, and is then deleted from the old
+//! one if it still has the listed version. A run that is interrupted in between leaves the same value in both shards, and the next run
+//! deletes the old row.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -82,7 +84,7 @@ const EXPIRES: &str = "it expires, so a later version wrote it";
 const IS_COLLECTION: &str = "it is no string, so a later version wrote it";
 const HAS_CHANGED: &str = "it has changed since it was listed";
 
-/// Why `old` must stay, where the clients' shard has `new`.
+/// Why `old` cannot be moved, given that the clients' shard has `new`.
 fn obstacle(old: &Versioned, new: Option<&(Kind, Versioned)>) -> Option<&'static str> {
     match new {
         _ if old.expires.is_some() => Some(EXPIRES),
@@ -131,7 +133,7 @@ impl MoveKeys {
         self.prefixes.is_empty() || self.prefixes.iter().any(|prefix| key.starts_with(prefix))
     }
 
-    /// Whether it wants any key that begins so.
+    /// Whether any selected key may begin with `start`.
     fn wants_some_of(&self, start: &str) -> bool {
         self.wants(start) || self.prefixes.iter().any(|prefix| prefix.starts_with(start))
     }
@@ -249,7 +251,7 @@ impl Mover<'_> {
         }
         let is_done = self.options.copy
             || retried(|| source.del_if(&row.key, row.upd)).await?
-            // A try whose answer was lost may have deleted it.
+            // An attempt whose response was lost may have deleted the row.
             || retried(|| source.get(&row.key)).await?.is_none();
         Ok((!is_done).then_some(HAS_CHANGED))
     }
@@ -267,7 +269,7 @@ async fn read(client: &Client, key: &str) -> Result<Option<(Kind, Versioned)>, c
     }
 }
 
-/// Every step is a read or has a condition, so it may be repeated where its outcome is unknown.
+/// Retries a step. Every step is a read or has a condition, so it is safe to repeat if its outcome is unknown.
 async fn retried<T, F: Future<Output = Result<T, client::Error>>>(step: impl Fn() -> F) -> Result<T, client::Error> {
     for _ in 1..TRIES_MAX {
         match step().await {

@@ -1,4 +1,4 @@
-//! What goes to the terminal, or to a program that reads instead of one.
+//! Formatting and printing of the commands' output, for a terminal or for a program.
 
 use std::io::{self, IsTerminal as _, Write as _};
 
@@ -17,7 +17,7 @@ pub(super) enum Tone {
     Strong,
 }
 
-/// Wraps `text` in `tone`, where colours are wanted.
+/// Wraps `text` in the colour of `tone`, if `colours` is set.
 pub(super) fn paint(text: &str, tone: Tone, colours: bool) -> String {
     let code = match tone {
         _ if !colours => return text.to_owned(),
@@ -30,7 +30,7 @@ pub(super) fn paint(text: &str, tone: Tone, colours: bool) -> String {
     format!("\u{1b}[{code}m{text}\u{1b}[0m")
 }
 
-/// True where standard output is a terminal and nobody asked for no colours (<https://no-color.org>).
+/// True if standard output is a terminal and `NO_COLOR` is not set (<https://no-color.org>).
 pub(super) fn colours() -> bool {
     io::stdout().is_terminal() && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty())
 }
@@ -66,7 +66,7 @@ pub(super) fn print_line(line: &str) -> Result<(), Failure> {
     Ok(print(&format!("{line}\n"))?)
 }
 
-/// As one line.
+/// Prints a value as one line of JSON.
 pub(super) fn print_json(value: &impl serde::Serialize) -> Result<(), Failure> {
     print_line(&serde_json::to_string(value).map_err(Failure::other)?)
 }
@@ -87,7 +87,7 @@ pub(super) fn milliseconds(micros: f64) -> String {
     if millis.abs() < 10.0 { format!("{millis:.2} ms") } else { format!("{millis:.0} ms") }
 }
 
-/// One word of a shell's command line, quoted where it has to be.
+/// One word of a shell's command line, quoted if necessary.
 pub(super) fn shell_word(word: &str) -> String {
     let plain = |c: char| c.is_ascii_alphanumeric() || "/._-+:=@%,".contains(c);
     if !word.is_empty() && word.chars().all(plain) {
@@ -96,13 +96,13 @@ pub(super) fn shell_word(word: &str) -> String {
     format!("'{}'", word.replace('\'', r"'\''"))
 }
 
-/// Says something to who runs the command, apart from its output.
+/// Prints a message for the user on standard error, separate from the command's output.
 pub(super) fn tell(text: &str) {
-    // Where nobody reads it there is nobody to tell.
+    // If standard error is closed, there is no way to report that.
     let _ = io::stderr().write_all(text.as_bytes());
 }
 
-/// Asks whether to go on, unless that is said already; `what` is what does not happen otherwise.
+/// Asks for confirmation, unless `yes` is set. `what` names the action that is not taken otherwise.
 pub(super) fn confirm(yes: bool, what: &str) -> Result<(), Failure> {
     if yes {
         return Ok(());

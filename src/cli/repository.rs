@@ -1,4 +1,4 @@
-//! `backup` and `restore` where the place is a repository: in a bucket, or in a directory that `[backup]` or `file://` has filled.
+//! `backup` and `restore` for a backup repository: a bucket, or a directory that was written through `[backup]` or a `file://` URL.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -30,7 +30,7 @@ use super::selection::Selection;
 
 /// Manifests that a list reads at once.
 const READS_MAX: usize = 4;
-/// How long a store that has answered before is waited for.
+/// How long to wait for an unavailable store that has answered before.
 const STORE_AWAY_MAX: Duration = Duration::from_secs(15 * 60);
 
 #[derive(Debug, Args)]
@@ -57,7 +57,7 @@ impl From<BackupError> for Failure {
     }
 }
 
-/// The repository that `place` names as a URL. None where it is a path.
+/// The repository that `place` names as a URL, or `None` if it is a path.
 pub(super) fn named(place: &Path) -> Result<Option<Location>, Failure> {
     match place.to_str().and_then(slip_in_place) {
         Some(want) => {
@@ -74,10 +74,10 @@ fn of_url(place: &Path) -> Result<Option<Location>, Failure> {
         .ok_or_else(|| Failure::Usage(format!("that is no place: want {}", Location::WANTED)))
 }
 
-/// The same, or the repository that is found in that directory.
+/// Like `named`, but also recognizes a directory that holds a repository.
 pub(super) fn found(place: &Path) -> Result<Option<Location>, Failure> {
     let is_one = || !place.join(MANIFEST).exists() && Repository::is_at(place);
-    // What was once written to a misspelt place can be read.
+    // Skip the check for typos, so that backups that were once written to a misspelt location can be read.
     let url = if place.exists() {
         of_url(place)?
     } else {
@@ -118,7 +118,7 @@ fn date() -> i64 {
 }
 
 impl RepositoryOptions {
-    /// A plain directory is never encrypted, so a key must not be taken in silence.
+    /// Refuses the options of a repository. A plain directory is never encrypted, so a key must not be silently ignored.
     pub(super) fn refuse(&self) -> Result<(), Failure> {
         if self.key_file.is_none() && self.scratch.is_none() {
             return Ok(());
@@ -136,7 +136,7 @@ impl RepositoryOptions {
             .with_patience(retry_for.map_or_else(|| StorePatience::once_answered(STORE_AWAY_MAX), StorePatience::of)))
     }
 
-    /// In a pod only the volumes can be written, and the working directory is one.
+    /// The directory for scratch files. It falls back to the working directory: in a pod only volumes are writable, and that is one.
     fn scratch(&self) -> PathBuf {
         let is_writable = |path: &PathBuf| rustix::fs::access(path, rustix::fs::Access::WRITE_OK).is_ok();
         self.scratch.clone().or_else(|| Some(std::env::temp_dir()).filter(is_writable)).unwrap_or_else(|| ".".into())
@@ -216,18 +216,18 @@ pub(super) async fn verify(staged: Staged, about: &str, json: bool) -> Result<()
     ))
 }
 
-/// A file that goes with this.
+/// A scratch file that is deleted on drop.
 struct ScratchCopy(PathBuf);
 
 impl Drop for ScratchCopy {
     fn drop(&mut self) {
-        // It may never have been made.
+        // The file may never have been created.
         let _ = fs::remove_file(&self.0);
     }
 }
 
 async fn save(client: &Client, run: &BackupRun, shard: &ShardId, scratch: &Path) -> Result<(), Failure> {
-    // One that was dropped meanwhile has no rows to save.
+    // A shard that was dropped meanwhile has no rows to save.
     let Some(mut copy) = client.copy(shard).await? else { return Ok(()) };
     let path = ScratchCopy(scratch.join(format!("copy-{:016x}.backup", rand::random::<u64>())));
     let failed = |error| cannot("write", &path.0, error);
@@ -248,7 +248,7 @@ fn pack(path: &Path, mut packer: ChunkPacker) -> Result<ChunkPacker, Failure> {
     let mut rows = statement.query([]).map_err(failed)?;
     while let Some(row) = rows.next().map_err(failed)? {
         let column = |number: usize| row.get_ref(number).map_err(failed);
-        // Another program wrote it; no node shows it to clients.
+        // An invalid key was written by another program. No node shows it to clients.
         let Some(key) = column(0)?.as_str().ok().and_then(|key| Key::parse_stored(key).ok()) else { continue };
         let kind = column(3)?.as_str().map_or(Some(ValueType::String), |name| ValueType::named(name.as_bytes()));
         let kind =

@@ -1,4 +1,4 @@
-//! `outrigger scrub`: shards read through now, and how it goes on.
+//! `outrigger scrub`: starts a scrub (a full read and comparison of shards), and shows its progress.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use outrigger::cluster::status::ScrubStatus;
 use super::failure::Failure;
 use super::output;
 
-/// How often the node is asked how far it is.
+/// How often the node is polled for progress.
 const POLL: Duration = Duration::from_millis(500);
 
 /// Read this node's shards through now, and compare them with the other replicas', values included
@@ -39,7 +39,7 @@ impl Scrub {
         let before = client.scrubbing().await?;
         let mut now = client.scrub(everything).await?;
         let mut shown = None;
-        // The order may not have been taken up at once.
+        // The scrub may not start at once.
         let mut is_begun = now.running;
         while !self.no_wait && (now.running || !is_begun) {
             if now.running && shown != Some(now.done) {
@@ -74,7 +74,7 @@ impl Scrub {
     }
 }
 
-/// What is left to be seen to.
+/// Describes the problems that remain, if any.
 pub(super) fn wrong(now: &ScrubStatus, failed: u64) -> Option<String> {
     let mut wrong = Vec::new();
     if now.damaged > 0 {

@@ -1,18 +1,18 @@
-//! The shards that `--org` and `--ns` leave to `backup` and `restore`.
+//! The shards that `--org` and `--ns` select for `backup` and `restore`.
 
 use outrigger::types::{Namespace, Org, ShardId};
 
 use super::failure::Failure;
 use super::global::Global;
 
-/// Which shards are meant.
+/// A selection of shards.
 pub(super) struct Selection {
     org: Option<Org>,
     namespace: Option<Namespace>,
 }
 
 impl Selection {
-    /// All; those of an org; or one, whose org is `_` where none is named.
+    /// Selects all shards, those of an org, or a single shard. A single shard's org defaults to `_`.
     pub(super) fn of(global: &Global) -> Result<Self, Failure> {
         let namespace = global.client.ns.as_deref().map(Namespace::parse).transpose()?;
         let org = global.client.org.as_deref().map(Org::parse).transpose()?;
@@ -24,7 +24,7 @@ impl Selection {
         self.org.as_ref()
     }
 
-    /// None where all are meant.
+    /// The selection as text, or `None` if all shards are selected.
     pub(super) fn name(&self) -> Option<String> {
         let namespace = self.namespace.as_ref().map_or_else(String::new, |namespace| format!("/{namespace}"));
         Some(format!("{}{namespace}", self.org.as_ref()?))
@@ -35,13 +35,13 @@ impl Selection {
             && self.namespace.as_ref().is_none_or(|namespace| shard.namespace == *namespace)
     }
 
-    /// Those of `shards` that are meant. It is a failure where some are named and none is there.
+    /// The selected ones among `shards`. Fails if the options name some and none exists.
     pub(super) fn to_back_up(&self, mut shards: Vec<ShardId>) -> Result<Vec<ShardId>, Failure> {
         shards.retain(|shard| self.has(shard));
         self.not_found("to back up").filter(|_| shards.is_empty()).map_or(Ok(shards), Err)
     }
 
-    /// What is wrong where nothing was found.
+    /// The error for a selection that matches nothing.
     pub(super) fn not_found(&self, place: &str) -> Option<Failure> {
         Some(Failure::Other(format!("there is no shard {} {place}", self.name()?)))
     }

@@ -1,4 +1,4 @@
-//! `serve`: flags that name keys of the configuration.
+//! `outrigger serve`: its flags, which set keys of the configuration.
 
 use std::path::PathBuf;
 
@@ -83,13 +83,13 @@ impl Serve {
     }
 }
 
-/// Returns when standard input ends; never where nobody asked to `watch` it.
+/// Returns when standard input ends. Never returns unless `watch` is set.
 pub(crate) async fn parent_gone(watch: bool) {
     if !watch {
         return std::future::pending().await;
     }
     let (gone, heard) = oneshot::channel();
-    // A thread of its own: one of the runtime's would keep the process waiting for a read that nobody answers.
+    // Use a separate thread: a pending read on one of the runtime's threads would keep the process from exiting.
     std::thread::spawn(move || {
         let _ = std::io::copy(&mut std::io::stdin().lock(), &mut std::io::sink());
         let _ = gone.send(());

@@ -1,4 +1,4 @@
-//! Signals that this process catches: to stop in order, or because they are meant for the command under a lock.
+//! Signal handling: to shut down gracefully, or to forward signals to the command under a lock.
 
 use std::future::poll_fn;
 use std::task::Poll;
@@ -31,8 +31,8 @@ impl Signals {
         signals.iter().copied().map(catch).collect::<Result<_, _>>().map(Self).map_err(Failure::other)
     }
 
-    /// Catches [`CAUGHT`] before `start` starts the command, so that none ends this process alone. Those that this process ignores, as
-    /// under `nohup`, are caught only afterwards: the command is to inherit that.
+    /// Catches [`CAUGHT`] before `start` starts the command, so that no signal ends this process without the command. Signals that this
+    /// process ignores, as under `nohup`, are caught only afterwards, so that the command inherits their being ignored.
     pub(super) fn around<T>(start: impl FnOnce() -> Result<T, Failure>) -> Result<(T, Self), Failure> {
         let mask = ignored_mask().unwrap_or(0);
         let (ignored, fatal): (Vec<_>, _) =
@@ -57,13 +57,13 @@ fn catch(signal: Signal) -> std::io::Result<(Signal, unix::Signal)> {
     unix::signal(SignalKind::from_raw(signal.as_raw())).map(|stream| (signal, stream))
 }
 
-/// For process 1 of a container, waits for a signal that ends other processes by itself: see pid_namespaces(7). None for others.
+/// As process 1 of a container, waits for a signal that would end any other process by default: see pid_namespaces(7). Otherwise `None`.
 pub(super) async fn end_of_init() -> Option<Signal> {
     let caught = getpid().is_init().then(|| [Signal::TERM, Signal::INT].into_iter().flat_map(catch).collect())?;
     Some(Signals(caught).next().await)
 }
 
-/// Has `signals` end process 1 of a container as they end any other. A thread waits for them, as a command may be blocked in a read.
+/// Makes `signals` end process 1 of a container as they end any other. A thread waits for them, as a command may be blocked in a read.
 pub(super) fn exit_as_init(signals: &[Signal]) -> Result<(), Failure> {
     if !getpid().is_init() {
         return Ok(());
@@ -74,7 +74,7 @@ pub(super) fn exit_as_init(signals: &[Signal]) -> Result<(), Failure> {
     std::thread::Builder::new().name("signals".to_owned()).spawn(wait).map(drop).map_err(Failure::other)
 }
 
-/// Has none of them end or stop this process. A handler of tokio stays for the life of the process.
+/// Keeps the caught signals from ending or stopping this process. A tokio handler stays installed for the life of the process.
 pub(super) fn withstand() {
     if let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_io().build() {
         let _inside = runtime.enter();
@@ -82,7 +82,7 @@ pub(super) fn withstand() {
     }
 }
 
-/// Bit n − 1 is set where signal n is ignored: see proc_pid_status(5).
+/// Bit n − 1 is set if signal n is ignored: see proc_pid_status(5).
 fn ignored_mask() -> Option<u128> {
     let status = std::fs::read_to_string("/proc/self/status").ok()?;
     u128::from_str_radix(status.lines().find_map(|line| line.strip_prefix("SigIgn:"))?.trim(), 16).ok()

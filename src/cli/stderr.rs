@@ -1,7 +1,7 @@
-//! Standard error, for which a node never waits.
+//! A non-blocking standard error for a node's log.
 //!
-//! A write to a full pipe or a stopped terminal waits for the reader. So a node queues its lines for one thread that writes them, and
-//! drops those for which the queue has no room. Other commands, and a node that logs to a file, write at once.
+//! A write to a full pipe or a stopped terminal blocks. So a node queues its lines for a writer thread, and drops lines when the queue is
+//! full. Other commands, and a node that logs to a file, write directly.
 
 use std::io::{self, Write};
 use std::sync::OnceLock;
@@ -11,9 +11,9 @@ use outrigger::telemetry;
 use parking_lot::{Condvar, Mutex};
 use rustix::fs::{FileType, fstat};
 
-/// How much may wait, beside as much that is being written.
+/// The limit of the queue. As much again may be in the process of being written.
 const QUEUE_BYTES_MAX: usize = 1024 * 1024;
-/// How long a process that ends waits for the reader.
+/// How long an exiting process waits for the reader.
 const FLUSH_WITHIN: Duration = Duration::from_secs(2);
 
 static QUEUE: OnceLock<LogQueue> = OnceLock::new();
@@ -28,11 +28,11 @@ struct LogQueue {
 struct State {
     waiting: Vec<u8>,
     is_writing: bool,
-    /// Lines that the log has not yet told of.
+    /// Dropped lines that the log has not reported yet.
     dropped: u64,
 }
 
-/// Takes whole lines, one or more in each write.
+/// A writer that takes whole lines, one or more per write.
 pub(super) struct Lines;
 
 impl Write for Lines {
@@ -49,7 +49,7 @@ impl Write for Lines {
     }
 }
 
-/// From now on [`Lines`] waits for no reader.
+/// From now on, [`Lines`] never blocks on the reader.
 pub(super) fn detach() -> io::Result<()> {
     if fstat(io::stderr()).is_ok_and(|file| FileType::from_raw_mode(file.st_mode) == FileType::RegularFile) {
         return Ok(());
@@ -95,15 +95,15 @@ impl LogQueue {
             if dropped > 0 {
                 tracing::error!(dropped, "log lines were dropped, as standard error was not read in time");
             }
-            // One by one: a pipe that other processes share keeps only short writes in one piece.
+            // Write line by line: on a pipe shared with other processes, only short writes are atomic.
             for line in waiting.split_inclusive(|byte| *byte == b'\n') {
-                // Where standard error is closed there is no place to say so.
+                // If standard error is closed, there is no way to report that.
                 let _ = io::stderr().write_all(line);
             }
         }
     }
 
-    /// False where the reader did not take all in time.
+    /// Returns false if the reader did not take everything in time.
     fn flush(&self) -> bool {
         let is_busy = |state: &mut State| state.is_writing || !state.waiting.is_empty();
         !self.changed.wait_while_for(&mut self.state.lock(), is_busy, FLUSH_WITHIN).timed_out()

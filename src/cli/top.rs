@@ -13,9 +13,9 @@ use super::inspect::render_heading;
 use super::keyboard::Keyboard;
 use super::output::{self, Tone, colours, paint};
 
-/// As often as nodes measure themselves.
+/// The same interval at which nodes sample their figures.
 const REFRESH_EVERY: Duration = Duration::from_secs(2);
-/// A node that stands still must not leave its last figures on the screen.
+/// A hung node must not leave its last figures on the screen.
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
 const CLEAR_SCREEN: &str = "\u{1b}[H\u{1b}[J";
 const HEADS: [&str; 13] = [
@@ -68,7 +68,7 @@ async fn show(client: &Client, count: u64, json: bool, redraws: bool) -> Result<
         let text = match ask(client).await {
             Ok(report) if json => serde_json::to_string(&report).map_err(Failure::other)?,
             Ok(report) => render(&report, colours()),
-            // A restart of the node is among the things that are watched.
+            // Keep going, as the user may be watching the node restart.
             Err(failure) if redraws && turn > 1 && turn < count => paint(failure.message(), Tone::Bad, colours()),
             Err(failure) => return Err(failure),
         };
@@ -119,7 +119,7 @@ fn figures(vitals: &Vitals) -> [Option<String>; HEADS.len() - 2] {
     ]
 }
 
-/// In the largest unit of which there are two.
+/// Formats the time in the largest unit of which it has at least two.
 fn uptime(seconds: u64) -> String {
     let units = [(86_400, 'd'), (3_600, 'h'), (60, 'm')];
     let (size, unit) = units.into_iter().find(|(size, _)| seconds >= 2 * size).unwrap_or((1, 's'));

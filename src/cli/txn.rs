@@ -1,4 +1,4 @@
-//! `txn`: several keys at once, all or nothing.
+//! `outrigger txn`: a transaction over several keys, all or nothing.
 
 use std::fs::File;
 use std::io::{self, Read};

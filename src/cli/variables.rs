@@ -1,14 +1,14 @@
-//! Variables of the environment that look as if they were read, and are not.
+//! Warns about environment variables that look like settings of this program, but have no effect.
 
 use outrigger::config::KEYS;
 
 use super::global::ClientOptions;
 
 const PREFIX: &str = "OUTRIGGER_";
-/// Those that commands read, without the prefix.
+/// The variables that commands do read, without the prefix.
 const READ: [&str; 3] = ["SOCKET", "TOKEN_FILE", "LOG"];
 
-/// Logs each of them by its name. Its value may be a secret.
+/// Logs each such variable by name only, as its value may be a secret.
 pub(super) fn warn_of_unknown(options: &ClientOptions) {
     for (name, _) in std::env::vars_os() {
         let name = name.to_string_lossy();
@@ -18,9 +18,9 @@ pub(super) fn warn_of_unknown(options: &ClientOptions) {
     }
 }
 
-/// None where nothing is wrong with it.
+/// Advice on the variable, or `None` if nothing is wrong with it.
 fn advice(name: &str, options: &ClientOptions) -> Option<String> {
-    // The configuration checks its own, and `lock` sets some for its command.
+    // The configuration checks its own variables, and `lock` sets some for its command.
     if READ.contains(&name)
         || name == "STATEFUL_SET"
         || name.starts_with('_')
@@ -30,7 +30,7 @@ fn advice(name: &str, options: &ClientOptions) -> Option<String> {
         return None;
     }
     match name {
-        // A script may keep there what it passes as the flag.
+        // A script may keep a value in such a variable, and pass it as the flag.
         "ORG" => options.org.is_none().then(|| "use --org".to_owned()),
         "NS" | "NAMESPACE" => options.ns.is_none().then(|| "use --ns".to_owned()),
         _ => Some(match key_like(name) {
@@ -40,7 +40,7 @@ fn advice(name: &str, options: &ClientOptions) -> Option<String> {
     }
 }
 
-/// The key of the configuration that it spells with other underscores, or without its section.
+/// The configuration key that `name` resembles: with different underscores, or without its section.
 fn key_like(name: &str) -> Option<String> {
     let mut keys = KEYS.iter().map(|key| key.path.to_ascii_uppercase().replace('.', "__"));
     keys.find(|key| key.replace('_', "") == name.replace('_', "") || key.ends_with(&format!("__{name}")))

@@ -1,4 +1,4 @@
-//! `watch`.
+//! `outrigger watch`: prints the changes of a shard's keys as they happen.
 
 use std::future;
 use std::io::{self, Write as _};
@@ -19,7 +19,7 @@ use super::escape::one_line;
 use super::failure::Failure;
 use super::output;
 
-/// The pause before another try to connect, at first and at most.
+/// The initial and maximum back-off before reconnecting.
 const RECONNECT_AFTER_MIN: Duration = Duration::from_millis(100);
 const RECONNECT_AFTER_MAX: Duration = Duration::from_secs(5);
 
@@ -74,7 +74,7 @@ impl Watch {
             let next = match watch.next_shaped().now_or_never() {
                 Some(next) => next,
                 None => {
-                    // Nothing more is here now: what is has to be seen.
+                    // No further event is ready, so flush what has been written.
                     out.flush()?;
                     watch.next_shaped().await
                 }
@@ -97,11 +97,11 @@ impl Watch {
     }
 }
 
-/// Ends when nobody reads standard output any more: where nothing changes, no write would tell.
+/// Completes when the reader of standard output has gone. While nothing changes, no write would reveal that.
 async fn reader_gone() {
     let gone = async {
         let out = io::stdout().as_fd().try_clone_to_owned()?;
-        // Unchecked, as it may be a terminal or a socket. A file cannot be waited for, and has no reader who goes.
+        // Unchecked, as it may be a terminal or a socket. A file cannot be polled, and has no reader that could leave.
         pipe::Sender::from_owned_fd_unchecked(out)?.ready(Interest::ERROR).await
     };
     if gone.await.is_err() {
@@ -109,7 +109,7 @@ async fn reader_gone() {
     }
 }
 
-/// Connects again, with pauses that grow.
+/// Reconnects, with exponential back-off.
 async fn resume(watch: &mut client::Watch) -> Result<(), Failure> {
     let mut pause = RECONNECT_AFTER_MIN;
     loop {

@@ -1,4 +1,4 @@
-//! On how many threads a node serves.
+//! Decides how many worker threads a node uses.
 
 use std::ffi::OsStr;
 use std::num::NonZeroUsize;
@@ -7,7 +7,7 @@ use super::failure::Failure;
 
 const VARIABLE: &str = "TOKIO_WORKER_THREADS";
 
-/// As many as the environment names, or [`usual`].
+/// The number that the environment sets, or else [`usual`].
 pub(crate) fn workers() -> Result<usize, Failure> {
     if let Some(text) = std::env::var_os(VARIABLE) {
         return named(&text);
@@ -17,8 +17,8 @@ pub(crate) fn workers() -> Result<usize, Failure> {
     Ok(usual(cores, allowed))
 }
 
-/// One of the machine's `cores` is left to the journal, the shard files and the application. A worker that has to share its core
-/// with these holds up the tasks that it has taken. A container's limit may leave fewer `allowed`.
+/// One of the machine's `cores` is left to the journal, the shard files and the application, because a worker that shares its core with
+/// these delays the tasks that it has taken. A container's CPU limit may lower the number to `allowed`.
 fn usual(cores: usize, allowed: usize) -> usize {
     cores.saturating_sub(1).min(allowed).max(1)
 }

@@ -1,4 +1,4 @@
-//! One client's connection, in either dialect, and the kinds of what goes wrong on it.
+//! One benchmark client's connection, over HTTP or RESP.
 
 use std::path::PathBuf;
 
@@ -24,7 +24,7 @@ pub(super) struct Target {
 }
 
 impl Target {
-    /// Connects with its first request.
+    /// Creates a connection, which connects on its first request.
     pub(super) fn connection(&self) -> Connection {
         match self.protocol {
             // Boxed: it is far larger than the other.
@@ -36,14 +36,14 @@ impl Target {
     }
 }
 
-/// A connection, or one that is opened again with the next request.
+/// A connection. After it is closed, the next request reopens it.
 pub(super) enum Connection {
     Http(Box<Client>),
     Resp(Resp),
 }
 
 impl Connection {
-    /// False where the key has no value.
+    /// Returns false if the key has no value.
     pub(super) async fn get(&mut self, key: &str) -> Result<bool, Failed> {
         match self {
             Self::Http(client) => Ok(client.get(key).await?.is_some()),
@@ -58,7 +58,7 @@ impl Connection {
         }
     }
 
-    /// Gives up the connection; the client of HTTP does so itself when a request is given up.
+    /// Closes the connection. The HTTP client does that by itself when a request is cancelled.
     pub(super) fn close(&mut self) {
         if let Self::Resp(resp) = self {
             resp.close();
@@ -78,7 +78,7 @@ mod tests {
 
     use super::super::failed::FailureKind;
 
-    /// The node's own table of errors comes to the same kinds in both dialects.
+    /// Each error in the node's table maps to the same kind in both dialects.
     #[test]
     fn both_dialects_name_the_same_kinds() {
         let text = String::new;

@@ -1,4 +1,4 @@
-//! The kinds of what goes wrong with an operation.
+//! Classifies the failures of benchmark operations.
 
 use outrigger::client;
 
@@ -18,7 +18,7 @@ impl FailureKind {
     pub(super) const ALL: [Self; 7] =
         [Self::Busy, Self::NoQuorum, Self::Timeout, Self::Rejected, Self::DiskFull, Self::Connection, Self::Other];
 
-    /// Its name, for people and, with `_` for blanks, in JSON.
+    /// The kind's name for display. JSON uses it with `_` for spaces.
     pub(super) fn name(self) -> &'static str {
         match self {
             Self::Busy => "busy",
@@ -31,7 +31,7 @@ impl FailureKind {
         }
     }
 
-    /// True where the node or its quorum was out of reach.
+    /// True if the node or its quorum was unreachable.
     pub(super) fn is_unavailable(self) -> bool {
         match self {
             Self::Busy | Self::NoQuorum | Self::Timeout | Self::Connection => true,
@@ -39,7 +39,7 @@ impl FailureKind {
         }
     }
 
-    /// By the last part of a problem's type.
+    /// Classifies an HTTP error by the last part of its problem type.
     pub(super) fn of_problem(label: &str) -> Self {
         match label {
             "busy" => Self::Busy,
@@ -51,7 +51,7 @@ impl FailureKind {
         }
     }
 
-    /// By the first word of an error of RESP.
+    /// Classifies a RESP error by its first word.
     pub(super) fn of_resp(word: &str) -> Self {
         match word {
             "BUSY" => Self::Busy,

@@ -1,5 +1,5 @@
-//! The clients, on as many threads as there are cores. Threads share nothing but the node: each has its own runtime and
-//! its own tally, so that what is measured is the node and not this program.
+//! The load generator: clients on one thread per core. Each thread has its own runtime and its own statistics, so that the benchmark
+//! measures the node and not this program.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,12 +22,12 @@ const PAUSE_AFTER_FAILURE: Duration = Duration::from_millis(100);
 /// How many different values are drawn.
 const VALUES: usize = 64 * 1024;
 
-/// The `n`th key: the same name in every run, so that runs that delete their keys leave no more behind than one.
+/// The `n`th key. Every run uses the same names, so that many runs leave no more tombstones than one.
 pub(super) fn key(n: u32) -> String {
     format!("bench/{n:08}")
 }
 
-/// Values of one size: parts of one random block, so that making one costs nothing.
+/// Values of one size. They are slices of one random block, so that making one costs nothing.
 pub(super) struct Values {
     block: Bytes,
     size: usize,
@@ -50,7 +50,7 @@ impl Values {
     }
 }
 
-/// What every client knows.
+/// The settings and state that all clients share.
 pub(super) struct Load {
     pub(super) target: Target,
     pub(super) values: Values,
@@ -77,13 +77,13 @@ impl Load {
         cores.min(usize::from(self.clients))
     }
 
-    /// One for each thread.
+    /// Creates one set of statistics per thread.
     pub(super) fn tallies(&self) -> Result<Arc<Vec<Mutex<Tallies>>>, Failure> {
         let tallies = (0..self.threads()).map(|_| Tallies::new().map(Mutex::new));
         Ok(Arc::new(tallies.collect::<Result<_, _>>()?))
     }
 
-    /// Does what the clients will do, once, so that what cannot work at all is told before it is measured.
+    /// Tries each kind of operation once, so that a setup that cannot work is reported before the measurement.
     pub(super) async fn try_once(&self) -> Result<(), Failure> {
         let mut connection = self.target.connection();
         if self.reads > 0.0 {
@@ -95,7 +95,7 @@ impl Load {
         Ok(())
     }
 
-    /// Starts the threads; the future ends when all clients have.
+    /// Starts the threads. The future ends when all clients have ended.
     pub(super) fn start(
         self: &Arc<Self>,
         tallies: &Arc<Vec<Mutex<Tallies>>>,
@@ -139,7 +139,7 @@ impl Load {
     async fn run_client(&self, number: u64, tally: &Mutex<Tallies>) {
         let mut rng = StdRng::seed_from_u64(self.seed.wrapping_add(number));
         let mut connection = self.target.connection();
-        // Connects; where that fails, so does the first request that counts.
+        // This read only connects. If it fails, so will the first measured request.
         let _ = self.exchange(&mut connection, Op::Read(key(0))).await;
         while !self.stop.is_cancelled() {
             let key = key(rng.random_range(0..self.keys));
@@ -158,7 +158,7 @@ impl Load {
         }
     }
 
-    /// True where a read found a value, and for writes.
+    /// Runs one operation. Returns false only for a read that found no value.
     async fn exchange(&self, connection: &mut Connection, op: Op) -> Result<bool, Failed> {
         let exchange = async {
             match op {
@@ -168,7 +168,7 @@ impl Load {
         };
         let answered = tokio::time::timeout(self.within, exchange).await;
         answered.unwrap_or_else(|_| {
-            // What comes now would be taken for the answer to the next request.
+            // A late reply would be mistaken for the reply to the next request.
             connection.close();
             let within = humantime::format_duration(self.within);
             Err(Failed { kind: FailureKind::Timeout, reason: format!("no answer in {within}") })

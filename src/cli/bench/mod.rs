@@ -1,14 +1,14 @@
-//! `bench`: load on the socket, and what came of it.
+//! `outrigger bench`: puts load on the socket, and reports throughput and latency.
 //!
 //! ```text
-//!   mod     flags, and the story: write the keys, try once, measure, report, delete the keys
+//!   mod     flags, and the steps: write the keys, try once, measure, report, delete the keys
 //!   load    clients on threads: each sends one request at a time, and the next when it has its answer
-//!   connection    one client's connection, in either dialect      resp    the little of RESP that takes
-//!   report    what is counted while it runs, and how it is told
+//!   connection    one client's connection, in either dialect      resp    a minimal RESP client
+//!   report    the statistics, and their report
 //! ```
 //!
-//! The load is a closed loop: a node that answers slowly is asked less, so latencies are those of this many clients and
-//! no more. There is no warm-up but one read per client, and no rate to hold.
+//! The load is a closed loop: a node that answers slowly gets fewer requests, so the latencies hold only for this number of clients. There
+//! is no target rate, and no warm-up except one read per client.
 
 mod connection;
 mod failed;
@@ -34,16 +34,16 @@ use connection::Target;
 use load::{Load, Values, key};
 use report::{Report, Tallies};
 
-/// Half of the connections that a node takes, so that the application beside it keeps its own.
+/// Half of a node's connection limit, so that the application can still connect.
 const CLIENTS_MAX: u16 = 1024;
 const KEYS_MAX: u32 = 1_000_000;
 const KEYS_DEFAULT: u32 = 10_000;
 const SECONDS_MAX: u64 = 3600;
-/// What all values together may come to on each node's disk, in bytes.
+/// The limit on the total size of all values on each node's disk, in bytes.
 const STORED_BYTES_MAX: u64 = 16 * 1024 * 1024 * 1024;
-/// How many keys are written or deleted in one request, before and after.
+/// How many keys one request writes during setup, or deletes during cleanup.
 const BATCH_KEYS_MAX: u32 = 500;
-/// How long one request may wait for its answer where no --timeout was given; it is counted as a timeout then.
+/// How long a request waits for its reply if no --timeout was given. It then counts as a timeout.
 const ANSWER_WITHIN: Duration = Duration::from_secs(10);
 const PROGRESS_EVERY: Duration = Duration::from_secs(1);
 
@@ -179,7 +179,7 @@ impl Bench {
         }
     }
 
-    /// Lets the clients run; what they counted, and for how long.
+    /// Runs the clients. Returns their statistics and the duration.
     async fn measure(&self, load: &Arc<Load>) -> Result<(Tallies, Duration), Failure> {
         let shared = load.tallies()?;
         let seconds = Duration::from_secs(self.seconds);
@@ -193,7 +193,7 @@ impl Bench {
             tokio::select! {
                 () = tokio::time::sleep(seconds) => {}
                 _ = tokio::signal::ctrl_c() => {}
-                // The threads end before they are told to only where they could not start.
+                // The threads end early only if they could not start.
                 () = load.stop.cancelled() => {}
             }
             load.stop.cancel();
@@ -208,7 +208,7 @@ impl Bench {
     }
 }
 
-/// The keys of a run: written before it, so that reads find something and all writes are of one sort, deleted after it.
+/// The keys of a run. They are written beforehand, so that all reads find a value and all writes are overwrites, and deleted afterwards.
 struct Keys {
     client: Client,
     count: u32,
@@ -217,7 +217,7 @@ struct Keys {
 }
 
 impl Keys {
-    /// Over a client of their own, by quorum whatever is measured.
+    /// Uses a separate client with quorum consistency, whatever consistency is being measured.
     fn new(load: &Load, timeout: Option<Duration>) -> Result<Self, Failure> {
         let Target { socket, shard, token, .. } = &load.target;
         let mut builder = Client::builder(socket).shard(shard.org.as_str(), shard.namespace.as_str())?;
@@ -232,9 +232,9 @@ impl Keys {
         Ok(Self { client, count: load.keys, per_batch: fit.clamp(1, BATCH_KEYS_MAX), done: AtomicU64::new(0) })
     }
 
-    /// Writes the keys, or those that it comes to within `at_most`: how many there are then.
+    /// Writes the keys, or as many as fit into the time `at_most`. Returns how many were written.
     async fn write(&mut self, load: &Load, at_most: Option<Duration>) -> Result<u32, Failure> {
-        // A node that is gone, or would take no such value, is told from the first key alone.
+        // The first key alone shows whether the node is gone or refuses such a value.
         self.client.put(&key(0), load.values.at(0)).await?;
         let put = |n| BatchOp::Put { key: key(n), value: load.values.at(n as usize), expect: None, ttl: None };
         let line = || format!("bench: {} of {} keys written", self.done.load(Ordering::Relaxed), self.count);
@@ -258,7 +258,7 @@ impl Keys {
         deleted.map_err(|failure| failure.map(|why| format!("keys of the bench were left, under bench/: {why}")))
     }
 
-    /// For how many it was done, one batch after the other until all are or `is_over`.
+    /// Applies `op` to the keys batch by batch, until all are done or `is_over`. Returns how many were done.
     async fn each(&self, op: impl Fn(u32) -> BatchOp, is_over: impl Fn() -> bool) -> Result<u32, Failure> {
         let mut next = 0;
         while next < self.count && (next == 0 || !is_over()) {

@@ -1,4 +1,4 @@
-//! What is counted while a bench runs, and how it is told.
+//! The statistics of a benchmark run, and their report.
 
 use std::fmt::Write as _;
 use std::time::Duration;
@@ -13,19 +13,19 @@ use super::failed::{Failed, FailureKind};
 use crate::cli::failure::Failure;
 use crate::cli::output::{self, Tone, milliseconds};
 
-/// The longest latency that is told from a longer one: past an operation's bound, in microseconds.
+/// The largest latency that the histograms resolve, in microseconds. It is above any operation's timeout.
 const LATENCY_US_MAX: u64 = 120_000_000;
 /// Latencies are kept to three digits.
 const DIGITS: u8 = 3;
 
-/// What came of the operations of some clients.
+/// The statistics of some clients' operations.
 pub(super) struct Tallies {
-    /// Of those that succeeded, in microseconds.
+    /// The latencies of successful operations, in microseconds.
     reads: Histogram<u64>,
     writes: Histogram<u64>,
     /// Reads that succeeded and found no value.
     found_nothing: u64,
-    /// By kind, in the order of [`FailureKind::ALL`], with what the first one said.
+    /// The count and the first message of each kind of error, in the order of [`FailureKind::ALL`].
     errors: [(u64, Option<String>); FailureKind::ALL.len()],
     /// When the last success came, on the clients' clock.
     pub(super) last_success: Duration,
@@ -85,7 +85,7 @@ impl Tallies {
         self.errors.iter().map(|(count, _)| count).sum()
     }
 
-    /// The kinds that came up, how often, and what the first one said.
+    /// Each kind of error that occurred, with its count and its first message.
     fn kinds(&self) -> impl Iterator<Item = (FailureKind, u64, Option<&str>)> {
         let all = FailureKind::ALL.into_iter().zip(&self.errors);
         all.filter(|(_, (count, _))| *count > 0).map(|(kind, (count, first))| (kind, *count, first.as_deref()))
@@ -109,10 +109,10 @@ fn per_second(ops: u64, took: Duration) -> f64 {
     if took.is_zero() { 0.0 } else { ops as f64 / took.as_secs_f64() }
 }
 
-/// What a run came to.
+/// The result of a run.
 pub(super) struct Report<'a> {
     pub(super) bench: &'a Bench,
-    /// How many there were.
+    /// The number of keys.
     pub(super) keys: u32,
     pub(super) consistency: Option<Consistency>,
     pub(super) seed: u64,
@@ -178,7 +178,7 @@ impl Report<'_> {
         })
     }
 
-    /// Where operations failed: how many, and the exit status that the worst of them asks for.
+    /// If operations failed: an error with their number, and the exit status of the worst kind.
     pub(super) fn failure(&self) -> Option<Failure> {
         let failed = self.tallies.failures();
         if failed == 0 {
@@ -193,7 +193,7 @@ impl Report<'_> {
     }
 }
 
-/// The median, 99th and 99.9th percentile and longest, in microseconds; none where there were no operations.
+/// The median, 99th and 99.9th percentile and maximum, in microseconds. `None` if there were no operations.
 fn latencies(side: &Histogram<u64>) -> [Option<u64>; 4] {
     if side.is_empty() {
         return [None; 4];

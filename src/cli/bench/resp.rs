@@ -1,4 +1,4 @@
-//! As much of RESP2 as a bench speaks: AUTH, READONLY or READWRITE, GET and SET, one at a time.
+//! A minimal RESP2 client for the benchmark: AUTH, READONLY or READWRITE, GET and SET, one request at a time.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -47,7 +47,7 @@ impl Resp {
         }
     }
 
-    /// False where the key has no value.
+    /// Returns false if the key has no value.
     pub(super) async fn get(&mut self, key: &str) -> Result<bool, Failed> {
         match self.exchange(&[b"GET", key.as_bytes()]).await? {
             Reply::Bulk => Ok(true),
@@ -84,13 +84,13 @@ impl Resp {
         }
     }
 
-    /// Connects where there is no connection.
+    /// Sends a request and reads its reply, connecting first if necessary.
     async fn exchange(&mut self, request: &[&[u8]]) -> Result<Reply, Failed> {
         if self.stream.is_none() {
             let stream = connect(self.socket.as_ref()).await.map_err(|error| self.broken(&error))?;
             self.stream = Some(stream);
             let (shard, reads) = (self.shard.clone(), self.reads.as_bytes());
-            // Without a token something has to be sent all the same.
+            // AUTH needs a password even if there is no token.
             let token = self.token.clone();
             let password = token.as_ref().map_or("-", Token::reveal);
             for request in [&[b"AUTH", shard.as_bytes(), password.as_bytes()] as &[&[u8]], &[reads]] {
@@ -118,7 +118,7 @@ impl Resp {
         };
         out.clear();
         write(out, request);
-        // What did not get out is not the story: a node that refuses says why before it closes.
+        // Read even if the write failed: a node that refuses a connection sends the reason before it closes.
         let sent = stream.write_all(out).await;
         loop {
             if let Some((reply, used)) = read(unread)? {
@@ -146,7 +146,7 @@ fn write(out: &mut Vec<u8>, request: &[&[u8]]) {
     }
 }
 
-/// The answer at the start of `unread` and how many bytes it has; none where more have to come.
+/// Parses the reply at the start of `unread`, and returns it with its length. `None` if more input is needed.
 fn read(unread: &[u8]) -> io::Result<Option<(Reply, usize)>> {
     let Some(end) = unread.iter().take(LINE_BYTES_MAX).position(|byte| *byte == b'\r') else {
         return if unread.len() < LINE_BYTES_MAX { Ok(None) } else { Err(unreadable("a line without end")) };

@@ -1,4 +1,4 @@
-//! The nodes' processes.
+//! Starts, supervises and stops the node processes of a `dev` cluster.
 
 use std::fs::{self, OpenOptions};
 use std::io::{Read as _, Seek as _, SeekFrom};
@@ -15,9 +15,9 @@ use super::layout::NodePlace;
 use crate::cli::failure::Failure;
 use crate::cli::logging;
 
-/// How long a node may take to stop before it is killed: a little longer than it gives itself.
+/// How long a node may take to stop before it is killed: a little longer than its own shutdown timeouts.
 const STOP_WITHIN: Duration = Duration::from_secs(25);
-/// How much of a log is looked at, in bytes, and shown, in lines.
+/// How many bytes at the end of a log are read, and how many lines are shown.
 const TAIL_BYTES_MAX: u64 = 16 * 1024;
 const TAIL_LINES_MAX: usize = 15;
 
@@ -32,7 +32,7 @@ enum Order {
 /// How a node ended.
 #[derive(Debug)]
 pub(super) struct ChildExit {
-    /// Its place in the layout.
+    /// The node's index in the layout.
     pub(super) index: usize,
     pid: Option<u32>,
     status: std::io::Result<ExitStatus>,
@@ -74,7 +74,7 @@ impl Children {
         let err = out.try_clone().map_err(|error| cannot("open the log", error))?;
         let mut command = Command::new(program);
         command.arg("serve").arg("--config").arg(&place.config).arg("--exit-with-parent").args(log.as_flags());
-        // The file says what this node is; a variable that is meant for one node would make them all the same. Timeouts are for all.
+        // The node's file configures it. A variable meant for a single node would make all nodes the same, so only timeouts are inherited.
         let is_for_one = |name: &str| name.starts_with("OUTRIGGER__") && !name.starts_with("OUTRIGGER__TIMEOUTS__");
         for (name, _) in std::env::vars_os().filter(|(name, _)| is_for_one(&name.to_string_lossy())) {
             command.env_remove(name);
@@ -92,7 +92,7 @@ impl Children {
         self.pids.iter().find(|(of, _)| *of == index).and_then(|(_, pid)| *pid)
     }
 
-    /// Returns when a node ends; never where none runs.
+    /// Returns when a node exits. Never returns if none is running.
     pub(super) async fn next_ended(&mut self) -> ChildExit {
         loop {
             match self.tasks.join_next().await {
@@ -103,7 +103,7 @@ impl Children {
         }
     }
 
-    /// Lets all stop in their own time, bounded, and returns when none runs.
+    /// Stops all nodes gracefully, kills them after a timeout, and returns when none is running.
     pub(super) async fn stop(&mut self) {
         self.order.send_replace(Order::Stop);
         if tokio::time::timeout(STOP_WITHIN, self.all_ended()).await.is_err() {
@@ -122,11 +122,11 @@ impl Children {
     }
 }
 
-/// Waits for one process and passes orders on. Only here is its id used, and only before it was waited for: it cannot
-/// have become another's.
+/// Waits for one process, and forwards orders to it as signals. Its pid is signalled only here, and only before the process is reaped, so
+/// the pid cannot have been reused.
 async fn attend(index: usize, mut child: Child, mut orders: watch::Receiver<Order>) -> ChildExit {
     let pid = child.id();
-    // The node watches the other end: should this process die, whatever the cause, the node hears of it.
+    // The node watches the other end of this pipe, and so notices if this process dies for any reason.
     let _lifeline = child.stdin.take();
     loop {
         let order = *orders.borrow_and_update();

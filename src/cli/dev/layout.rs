@@ -1,7 +1,7 @@
 //! The directory of a `dev` cluster.
 //!
 //! ```text
-//!   <dir>/dev.toml       which nodes, on which ports: chosen once. Written last, so that it marks a whole directory
+//!   <dir>/dev.toml       which nodes, on which ports: chosen once. Written last, so that it marks a complete directory
 //!   <dir>/dev.lock       held while `dev` runs
 //!   <dir>/cluster.key    the secret they share, 0600
 //!   <dir>/a/             node.toml (written anew each time), outrigger.sock, data/, log
@@ -36,12 +36,12 @@ pub(super) struct Layout {
     _lock: File,
 }
 
-/// Where one node is; all paths absolute.
+/// One node's name, addresses and paths. All paths are absolute.
 #[derive(Debug, Clone)]
 pub(super) struct NodePlace {
     pub(super) name: String,
     pub(super) admin: SocketAddr,
-    /// For clients. It has the number of the peers' port, which is one of UDP.
+    /// The TCP address for clients. It has the same port number as the peers' UDP port.
     pub(super) tcp: SocketAddr,
     pub(super) config: PathBuf,
     pub(super) socket: PathBuf,
@@ -151,7 +151,7 @@ fn read_roster(path: &Path) -> Result<Option<Roster>, Failure> {
     Ok(Some(roster))
 }
 
-/// A secret and free ports for `count` nodes.
+/// Founds a new cluster: creates its secret, and picks free ports for `count` nodes.
 fn found(dir: &Path, count: u8) -> Result<Roster, Failure> {
     let key = dir.join("cluster.key");
     remove(&key)?;
@@ -170,7 +170,7 @@ fn found(dir: &Path, count: u8) -> Result<Roster, Failure> {
     Ok(roster)
 }
 
-/// What the nodes acknowledge survives a power failure, so what starts them again has to.
+/// Acknowledged writes survive a power failure, so the files that are needed to restart the nodes must too.
 fn write_durably(mut file: File, text: &str) -> io::Result<()> {
     file.write_all(text.as_bytes())?;
     file.sync_all()
@@ -180,8 +180,8 @@ fn names(count: usize) -> impl Iterator<Item = String> {
     ('a'..='z').take(count).map(String::from)
 }
 
-/// Ports that are free now; all are held until all are found, so that none is found twice. They lie below those that the system
-/// hands out for outgoing connections, or another program might have one of them while its node is stopped.
+/// Finds ports that are free now. Each is held until all are found, so that none is picked twice. They are below the ephemeral range, or
+/// another program might take one while its node is stopped.
 fn free_ports(count: usize) -> io::Result<Vec<Ports>> {
     const FIRST: u16 = 10_000;
     const COUNT: u16 = 10_000;
@@ -208,7 +208,7 @@ fn free_ports(count: usize) -> io::Result<Vec<Ports>> {
     Err(io::Error::other(format!("{count} free ports were not found from {FIRST} on")))
 }
 
-/// Writes a node's configuration, by the same checks that the node will make.
+/// Writes a node's configuration, and validates it as the node will.
 fn place(dir: &Path, roster: &Roster, ports: &Ports) -> Result<NodePlace, Failure> {
     let home = dir.join(&ports.name);
     fs::create_dir_all(&home).map_err(|error| cannot("create", &home, error))?;
@@ -250,7 +250,7 @@ fn answers(socket: &Path) -> bool {
     std::os::unix::net::UnixStream::connect(socket).is_ok()
 }
 
-/// Deletes a file or a whole directory; that there is none is fine.
+/// Deletes a file or a whole directory, if it exists.
 fn remove(path: &Path) -> Result<(), Failure> {
     let removed = match fs::symlink_metadata(path) {
         Ok(meta) if meta.is_dir() => fs::remove_dir_all(path),

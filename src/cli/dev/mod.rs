@@ -1,11 +1,11 @@
-//! `dev`: a cluster of real nodes on this machine.
+//! `outrigger dev`: runs a cluster of real nodes on this machine.
 //!
 //! ```text
-//!   layout    the directory: secret, ports, one configuration file per node     child   processes: start, attend, stop
+//!   layout    the directory: secret, ports, one configuration file per node     child   processes: start, supervise, stop
 //! ```
 //!
-//! Each node is an ordinary `serve` that happens to have a parent: what works here is what works elsewhere. Nothing is
-//! started again on its own, as killing nodes is what such a cluster is for.
+//! Each node is an ordinary `serve` process, so what works here also works in production. No node is restarted automatically, because such
+//! a cluster is meant for experiments with killing nodes.
 
 mod child;
 mod layout;
@@ -27,13 +27,13 @@ use super::signals::Signals;
 use child::{ChildExit, Children};
 use layout::{Layout, NODES_MAX, NodePlace};
 
-/// How long the nodes may take until they all agree.
+/// How long the nodes may take to become ready.
 const READY_WITHIN: Duration = Duration::from_secs(60);
-/// How often they are asked.
+/// How often the nodes are polled for readiness.
 const ASK_EVERY: Duration = Duration::from_millis(100);
-/// How much of what is waited for is shown meanwhile, in characters: a row of a terminal has to hold it.
+/// The most characters of the "waiting for" text that are shown. It must fit on one terminal line.
 const WAITING_CHARS_MAX: usize = 50;
-/// How long one of them may take to answer that.
+/// How long a node may take to answer a poll.
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 
 /// Run a cluster on this machine, to develop against and to break
@@ -121,7 +121,7 @@ async fn start(layout: &Layout, children: &mut Children, log: &logging::Options)
     })
 }
 
-/// Asks all nodes again and again until each serves and sees all others. Notes which do not, and why.
+/// Polls all nodes until each serves and sees all others. Records in `waiting` which do not yet, and why.
 async fn agree(layout: &Layout, waiting: &RefCell<Vec<String>>) {
     let clients: Vec<_> =
         layout.nodes.iter().map(|place| Client::builder(&place.socket).answer_within(ANSWER_WITHIN).build()).collect();
@@ -140,7 +140,7 @@ async fn agree(layout: &Layout, waiting: &RefCell<Vec<String>>) {
     }
 }
 
-/// Why a node is not part of the whole yet.
+/// Why a node is not ready yet, if it is not.
 async fn waits_for(client: &Client) -> Option<String> {
     match client.health().await {
         Err(error) if error.is_unavailable() => return Some("starting".to_owned()),
@@ -156,7 +156,7 @@ async fn waits_for(client: &Client) -> Option<String> {
     unseen.map(|node| format!("does not see {} yet", node.node))
 }
 
-/// Shows what there is, then says so whenever a node ends, until told to stop.
+/// Prints the cluster's description, then reports each node that exits, until a signal says to stop.
 async fn attend(layout: &Layout, children: &mut Children, stop: &mut Signals) -> Result<(), Failure> {
     output::print(&introduction(layout, children, output::colours()))?;
     loop {
@@ -206,7 +206,7 @@ fn introduction(layout: &Layout, children: &Children, colours: bool) -> String {
     text + "\nCtrl-C stops all nodes.\n"
 }
 
-/// Where a process answers at a node's socket: what to add on how to stop it.
+/// If a process answers on a node's socket, a hint on how to stop it.
 async fn who_listens(place: &NodePlace) -> Option<String> {
     let stream = UnixStream::connect(&place.socket).await.ok()?;
     let pid = stream.peer_cred().ok().and_then(|peer| peer.pid());
@@ -220,7 +220,7 @@ fn program() -> Result<String, Failure> {
 }
 
 impl Layout {
-    /// What to say when a node ended before all were ready; always something.
+    /// The error for a node that exited before all were ready. `None` only if its index is not in the layout.
     fn failed_start(&self, ended: &ChildExit) -> Option<Failure> {
         let place = self.nodes.get(ended.index)?;
         let mut message =

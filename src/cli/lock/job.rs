@@ -1,4 +1,4 @@
-//! The command that runs under a lock, and all that it starts: one process group.
+//! The command that runs under a lock. It and all its children form one process group.
 
 use std::ffi::OsString;
 use std::io;
@@ -13,21 +13,21 @@ use super::watchdog::Watchdog;
 use crate::cli::failure::Failure;
 use crate::cli::output;
 
-/// How long the rest of the group is waited for once a command has ended that was asked to.
+/// How long to wait for the rest of the group after a command that was asked to end has exited.
 const REST_ENDS_WITHIN: Duration = Duration::from_secs(30);
-/// No event tells that a group is empty.
+/// The polling interval. No event reports that a process group is empty.
 const LOOK_EVERY: Duration = Duration::from_millis(10);
 
 pub(super) struct LockedCommand {
     child: Child,
     group: Pid,
-    /// How long its group is still waited for; none unless it was asked to end.
+    /// How much longer to wait for the command's group. `None` unless the command was asked to end.
     patience: Option<Duration>,
 }
 
 impl LockedCommand {
-    /// For the main thread: the kernel kills the command when the thread ends that started it.
-    /// The watchdog lets it run for `time`.
+    /// Starts the command, which the watchdog lets run for `time`. Call it on the main thread: the kernel kills the command when the thread
+    /// that started it ends.
     pub(super) fn start(
         words: &[OsString],
         token: Ballot,
@@ -63,16 +63,16 @@ impl LockedCommand {
     pub(super) fn ask_to_end(&mut self, signal: Signal) {
         self.patience.get_or_insert(REST_ENDS_WITHIN);
         self.send(signal);
-        // One that tried to read the terminal is stopped, and would never get the signal.
+        // A command that tried to read the terminal is stopped, and would never handle the signal.
         self.send(Signal::CONT);
     }
 
-    /// Waits for the command, and for its group where it was asked to end: a shell ends at once, while what it started winds up.
+    /// Waits for the command. If it was asked to end, also waits for its group: a shell exits at once, while its children still clean up.
     pub(super) async fn wait(&mut self) -> Result<ExitStatus, Failure> {
         let ended = self.child.wait().await.map_err(Failure::other)?;
         while let Some(patience) = self.patience.filter(|_| test_kill_process_group(self.group).is_ok()) {
             tokio::time::sleep(LOOK_EVERY).await;
-            // Process 1 inherits the orphans, and they stay in the group until it has waited for them.
+            // As process 1, this process inherits the orphans, and they stay in the group until it reaps them.
             while let Ok(Some(_)) = waitpgid(self.group, WaitOptions::NOHANG) {}
             self.patience = patience.checked_sub(LOOK_EVERY);
             if self.patience.is_none() {
@@ -82,7 +82,7 @@ impl LockedCommand {
         Ok(ended)
     }
 
-    /// Asks it to end, and kills it once the time is over.
+    /// Sends SIGTERM, and SIGKILL once the time is over.
     pub(super) async fn end(mut self, within: Duration) -> Result<ExitStatus, Failure> {
         self.send(Signal::TERM);
         let _ = tokio::time::timeout(within, self.wait()).await;
@@ -92,7 +92,7 @@ impl LockedCommand {
     }
 }
 
-/// For a `kill` that hits the watchdog as well.
+/// Makes the kernel kill the command when this process dies. This covers a `kill` that hits the watchdog as well.
 #[cfg(target_os = "linux")]
 #[expect(unsafe_code, reason = "only the child itself can ask for it, between fork and exec")]
 fn die_with_this_process(command: &mut Command) {

@@ -1,4 +1,4 @@
-//! `lock`: a command that runs while a lock is held.
+//! `outrigger lock`: runs a command while holding a lock.
 
 mod job;
 pub(crate) mod watchdog;
@@ -17,7 +17,7 @@ use super::failure::Failure;
 use super::output;
 use super::signals::{self, Signals};
 
-/// How long before the lock could be another's a command is killed that has not ended by itself.
+/// A command that is still running is killed this long before another client could get the lock.
 const KILL_BEFORE: Duration = Duration::from_millis(50);
 
 /// Run a command while holding a lock, so that it runs once at a time in the whole cluster
@@ -118,7 +118,7 @@ impl Lock {
     }
 }
 
-/// Tells the command what this process is told.
+/// Forwards a signal to the command.
 fn pass_on(signal: Signal, job: &mut LockedCommand, held: &Held) {
     match signal {
         // Process 1 cannot stop itself.
@@ -134,7 +134,7 @@ fn pass_on(signal: Signal, job: &mut LockedCommand, held: &Held) {
     }
 }
 
-/// As a shell tells it.
+/// The exit status as a shell reports it.
 fn shell_status(ended: ExitStatus) -> u8 {
     let code = ended.code().or_else(|| ended.signal().map(|signal| 128 + signal));
     code.and_then(|code| u8::try_from(code).ok()).unwrap_or(1)

@@ -1,7 +1,7 @@
-//! A second process, which kills the command under a lock when `outrigger lock` cannot: it was killed, or stands still.
+//! The watchdog: a second process that kills the command under a lock if `outrigger lock` cannot, because it was killed or is paused.
 //!
-//! It is this program under another name. Each line of its input names a process group, and the milliseconds for which that may
-//! still run. It kills the group when they are over, or when its input ends.
+//! The watchdog is this program under another name. Each line of its input names a process group, and how many milliseconds that group may
+//! still run. It kills the group when the time is over, or when its input ends.
 
 use std::io::{self, Write as _};
 use std::os::fd::OwnedFd;
@@ -15,10 +15,10 @@ use rustix::process::{Pid, Signal, getpid, kill_process_group};
 
 use crate::cli::{output, signals};
 
-/// Without the program's own, so that `pkill outrigger` spares it.
+/// The watchdog's process name. It does not contain "outrigger", so that `pkill outrigger` spares it.
 const NAME: &str = "lock-watchdog";
 
-/// The process and its input; none where it could not be started.
+/// The watchdog process and its input. `None` if it could not be started.
 pub(super) struct Watchdog(Option<(Child, UnixStream)>);
 
 impl Watchdog {
@@ -42,7 +42,7 @@ impl Watchdog {
         Self(start().map_err(complain).ok())
     }
 
-    /// Has `command`, which leads a group of its own, announce itself before it runs: this process may stand still right after starting it.
+    /// Makes `command`, which leads its own group, announce itself before it runs, as this process may be paused right after starting it.
     #[expect(unsafe_code, reason = "only the child knows its id between fork and exec")]
     pub(super) fn watch(&self, command: &mut Command, time: Duration) -> io::Result<()> {
         let Some((_, input)) = &self.0 else { return Ok(()) };
@@ -56,14 +56,14 @@ impl Watchdog {
         Ok(())
     }
 
-    /// Lets `group` run for so long from now on.
+    /// Lets `group` run for `time` from now on.
     pub(super) fn allow(&mut self, group: Pid, time: Duration) {
         if let Some((_, input)) = &mut self.0 {
             tell(input, group, time);
         }
     }
 
-    /// Ends it before its input does. What a command leaves running when it ends by itself is its own affair.
+    /// Kills the watchdog before its input closes, so that processes left behind by a command that exited normally are not killed.
     pub(super) fn dismiss(self) {
         if let Some((mut child, _input)) = self.0 {
             let _ = child.kill().and_then(|()| child.wait());
@@ -71,7 +71,7 @@ impl Watchdog {
     }
 }
 
-/// Sends one line, in one piece and without allocating.
+/// Sends one line, in a single write and without allocating.
 fn tell(input: &mut UnixStream, group: Pid, time: Duration) {
     let mut line = io::Cursor::new([0; 64]);
     let _ = writeln!(line, "{} {}", group.as_raw_nonzero(), time.as_millis());
@@ -84,7 +84,7 @@ pub(crate) fn is_this_process() -> bool {
     std::env::args_os().next().is_some_and(|name| name == NAME)
 }
 
-/// All that such a process does.
+/// The main function of the watchdog process.
 pub(crate) fn run() {
     // Service managers signal all processes of a unit at once.
     signals::withstand();
@@ -117,7 +117,7 @@ mod tests {
     use super::*;
     use crate::cli::lock::job::LockedCommand;
 
-    /// `outrigger lock` stood still before it had told the watchdog of its command, which then ran on without the lock.
+    /// If `outrigger lock` is paused right after starting its command, the command must not keep running without the lock.
     #[tokio::test]
     async fn the_watchdog_knows_of_a_command_before_that_runs() {
         let (input, mut theirs) = UnixStream::pair().unwrap();

@@ -1,4 +1,4 @@
-//! One of the jobs of a restore: it reads what is there, and writes the rows that differ.
+//! One of the concurrent jobs of a restore. It reads the current values from the cluster, and writes the rows that differ.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -12,11 +12,11 @@ use outrigger::types::{Expiry, ShardId, ValueType};
 use super::{Counts, Row};
 use crate::cli::failure::Failure;
 
-/// The pause before a round is made again, at first and at most.
+/// The initial and maximum back-off before a round is retried.
 const PAUSE_MIN: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 
-/// What each of the jobs knows.
+/// The settings and counters that all jobs share.
 pub(super) struct RestoreJob {
     pub(super) builder: client::Builder,
     pub(super) if_absent: bool,
@@ -24,7 +24,7 @@ pub(super) struct RestoreJob {
     pub(super) counts: Arc<Counts>,
 }
 
-/// Pauses between the tries of one step.
+/// The back-off and timeout for the retries of one step.
 pub(super) struct Patience {
     /// Each clock counts from its own start.
     clock: Arc<dyn Clock>,
@@ -34,7 +34,7 @@ pub(super) struct Patience {
 }
 
 impl Patience {
-    /// Returns when the step is to be tried again after this error, or says why it is not.
+    /// Waits until the step may be retried after this error, or fails if it must not be.
     pub(super) async fn wait(&mut self, shard: &ShardId, error: client::Error) -> Result<(), Failure> {
         let of_shard = |message| format!("shard {shard}: {message}");
         if !error.is_unavailable() {
@@ -55,14 +55,14 @@ impl RestoreJob {
         Ok(self.builder.clone().shard(shard.org.as_str(), shard.namespace.as_str())?.build())
     }
 
-    /// From now on.
+    /// A new retry timeout that starts now.
     pub(super) fn patience(&self) -> Patience {
         let clock = OsClock::shared();
         Patience { pause: PAUSE_MIN, since: clock.monotonic(), retry_for: self.retry_for, clock }
     }
 
-    /// Restores all rows but those that no node can hold. As one of these has its whole batch refused, that is halved until it is
-    /// alone.
+    /// Restores all rows except those that no node can hold. One such row gets its whole batch refused, so the batch is halved until that
+    /// row is isolated.
     pub(super) async fn restore(&self, shard: &ShardId, rows: Vec<Row>) -> Result<(), Failure> {
         let (client, mut waiting) = (self.client(shard)?, vec![rows]);
         while let Some(mut rows) = waiting.pop() {
@@ -82,7 +82,7 @@ impl RestoreJob {
         Ok(())
     }
 
-    /// Makes rounds until every row is done, or one that is left is refused for what it is: then why.
+    /// Repeats rounds until every row is done. If a remaining row is refused for its key or value, returns the reason.
     async fn make_rounds(
         &self,
         client: &Client,
@@ -104,8 +104,8 @@ impl RestoreJob {
         Ok(None)
     }
 
-    /// Reads what is there and writes what is to be; takes the rows that are done away. An error is the first of those
-    /// that left some.
+    /// One round: reads the current values, writes the rows that need it, and removes the finished ones from `rows`. Returns the first
+    /// error that left rows unfinished.
     async fn round(&self, client: &Client, rows: &mut Vec<Row>) -> Result<(), client::Error> {
         let gets: Vec<_> = rows.iter().map(|row| BatchOp::Get(row.key.clone())).collect();
         let found = client.batch_any(&gets, &[]).await?;
@@ -135,7 +135,7 @@ impl RestoreJob {
                 Ok(PutResult::Written) => {
                     self.counts.written.fetch_add(1, Ordering::Relaxed);
                 }
-                // Another client was first: the next round tells with what.
+                // Another client wrote first. The next round reads its value.
                 Ok(PutResult::Mismatch) => left.push(row),
                 Err(error) => {
                     row.tried |= may_have_happened(&error);
@@ -149,7 +149,7 @@ impl RestoreJob {
     }
 }
 
-/// Whether a key or value is such that no other try would end otherwise.
+/// Whether the error is caused by a key or value, so that a retry would fail in the same way.
 fn is_about_a_row(error: &client::Error) -> bool {
     match error {
         client::Error::Problem(problem) => matches!(problem.status, 400 | 413),
@@ -158,7 +158,7 @@ fn is_about_a_row(error: &client::Error) -> bool {
     }
 }
 
-/// Whether both expire at the same time, but for what is lost on the way of a time to live.
+/// Whether both expire at the same time, within the error of passing an expiry as a time to live.
 fn is_alike(there: Option<Expiry>, here: Option<Expiry>) -> bool {
     const NANOS_LOST_MAX: u64 = 1_000_000_000;
     match (there, here) {
@@ -167,7 +167,7 @@ fn is_alike(there: Option<Expiry>, here: Option<Expiry>) -> bool {
     }
 }
 
-/// What a batch found at a key, and when it expires. A value that the answer had no room for is read alone.
+/// The value that a batch found at a key, with its expiry. A value that did not fit into the response is read separately.
 async fn value_of(
     client: &Client,
     key: &str,
@@ -181,7 +181,7 @@ async fn value_of(
         },
         Err(problem) => problem,
     };
-    // A collection that is too large to be read, or has lost a page, is to be replaced: no JSON is empty.
+    // A collection that is too large to read, or has lost a page, must be replaced. An empty value differs from any JSON.
     if matches!(problem.status, 413 | 500)
         && let Some(found) = client.describe(key).await?.filter(|found| !found.kind.is_string())
     {
@@ -199,7 +199,7 @@ enum PutResult {
     Mismatch,
 }
 
-/// Writes rows, as one batch where they fit; one result for each.
+/// Writes rows, as one batch if they fit. Returns one result per row.
 async fn put_all(client: &Client, rows: &[Row], expect: Option<Expect>) -> Vec<Result<PutResult, client::Error>> {
     let bytes: usize = rows.iter().map(|row| row.key.len() + row.value.len()).sum();
     if bytes > BATCH_BYTES_SOFT_MAX || rows.iter().any(|row| row.goes_alone) {
@@ -223,7 +223,7 @@ async fn put_all(client: &Client, rows: &[Row], expect: Option<Expect>) -> Vec<R
     match client.batch_any(&ops, &kinds).await {
         Ok(results) => results.into_iter().map(put_of).collect(),
         Err(error) => {
-            // None of them has a result. The error is told once; what holds for it holds for all.
+            // No row has its own result. The error is reported once, and applies to all rows.
             let unknown = may_have_happened(&error);
             let mut results: Vec<_> = rows.iter().skip(1).map(|_| Err(no_result(unknown))).collect();
             results.insert(0, Err(error));

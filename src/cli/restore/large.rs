@@ -1,6 +1,6 @@
-//! A collection of several portions: they are uploaded one by one, and take the key's place at one moment.
+//! Restores a large collection: its chunks are uploaded one by one, and then replace the key's value atomically.
 //!
-//! It is not compared with what is there, which would mean reading all of that.
+//! The collection is not compared with the key's current value, because that would mean reading all of it.
 
 use std::sync::atomic::Ordering;
 
@@ -15,14 +15,14 @@ use super::LargeRow;
 use super::job::{RestoreJob, may_have_happened};
 use crate::cli::failure::Failure;
 
-/// How often one collection is begun: an upload is gone once it has expired, or a last step whose answer was lost has used it up.
+/// How often the upload of one collection is started. An upload is gone once it has expired, or after a final step whose response was lost.
 const UPLOADS_MAX: usize = 3;
 
 /// Why an upload has not reached its key.
 enum Unsent {
-    /// Another may.
+    /// The upload is gone, but a new one may succeed.
     Gone(String),
-    /// None will, and other rows may.
+    /// No upload of this collection can succeed, but other rows may.
     LeftOut(String),
     Failed(Failure),
 }
@@ -33,7 +33,7 @@ impl From<Failure> for Unsent {
     }
 }
 
-/// The error, where it says nothing of this collection.
+/// Classifies an error. Returns it as `Ok` if it is not specific to this collection.
 fn sort_out(error: client::Error) -> Result<client::Error, Unsent> {
     match &error {
         client::Error::Problem(problem) if problem.status == 404 => Err(Unsent::Gone(error.to_string())),
@@ -66,7 +66,7 @@ impl RestoreJob {
         Ok(())
     }
 
-    /// False where the key has a value that is to be kept. `is_tried` is set once the key may have been written.
+    /// Returns false if the key has a value that must be kept. `is_tried` is set once the key may have been written.
     async fn upload(
         &self,
         client: &Client,
@@ -83,7 +83,7 @@ impl RestoreJob {
             Err(unsent) => Err(unsent),
         };
         if matches!(ended, Ok(false) | Err(Unsent::LeftOut(_))) {
-            // Where this fails, it expires.
+            // If this fails, the upload expires.
             let _ = upload.discard().await;
         }
         ended

@@ -1,12 +1,12 @@
-//! `restore`: the rows of a backup, written through the socket as any client would.
+//! `outrigger restore`: writes the rows of a backup through the socket, as any client would.
 //!
 //! ```text
 //!   manifest, every hash ──► say what will happen ──► a reader ──► chunks ──► jobs: get, compare, put what differs
 //! ```
 //!
-//! A chunk is done once every row of it is: each round of it reads what is there through a quorum and writes only what
-//! is still to be written, so that a round may fail in any way and simply be made again. A large collection goes alone, in
-//! portions (`large.rs`).
+//! Rows are restored in chunks, and a chunk in *rounds*, until all its rows are done. Each round reads the current values through a quorum,
+//! and writes only what still differs. So a round may fail in any way and simply be repeated. A large collection is restored separately, by
+//! an upload (`large.rs`).
 
 mod job;
 mod large;
@@ -37,7 +37,7 @@ use super::repository::{self, RepositoryOptions};
 use super::selection::Selection;
 use super::{output, progress};
 
-/// Rows left out that are named; of more only the number is told.
+/// How many skipped rows are listed by name. Further ones are only counted.
 const LEFT_OUT_NAMED_MAX: usize = 100;
 const RETRY_FOR: Duration = Duration::from_secs(60);
 
@@ -99,12 +99,12 @@ pub(super) struct Restore {
 
 /// What is about to be restored.
 struct Source<F> {
-    /// The first line of what is said before.
+    /// The first line of the summary that is shown before the restore.
     about: String,
     lacks: Vec<String>,
     /// No damaged object was skipped.
     is_whole: bool,
-    /// The date whose state it is; none for a plain directory.
+    /// The date of the backup's state. `None` for a plain directory.
     moment: Option<String>,
     shards: usize,
     rows: u64,
@@ -116,7 +116,7 @@ trait ReadRows: FnOnce(&mpsc::Sender<Chunk>, &Counts) -> Result<(), Failure> + S
 
 impl<F: FnOnce(&mpsc::Sender<Chunk>, &Counts) -> Result<(), Failure> + Send + 'static> ReadRows for F {}
 
-/// How many rows ended how.
+/// The number of rows with each outcome.
 #[derive(Debug, Default)]
 struct Counts {
     /// Written by this restore.
@@ -125,13 +125,13 @@ struct Counts {
     unchanged: AtomicU64,
     /// Another value was there, and was to be left alone.
     kept: AtomicU64,
-    /// It was a lock.
+    /// Skipped, because the row was a lock.
     locks: AtomicU64,
     /// Not rows: the elements of large collections that were sent.
     elements: AtomicU64,
-    /// No node can hold it, or it is damaged.
+    /// Skipped, because no node can hold the row, or it is damaged.
     left_out: AtomicU64,
-    /// The first of these: where, and why.
+    /// The first skipped rows, with the reasons.
     named: Mutex<Vec<SkippedRow>>,
 }
 
@@ -156,7 +156,7 @@ impl Counts {
         }
     }
 
-    /// Names what was left out, which is a failure.
+    /// Fails, naming the skipped rows, if there are any.
     fn check_complete(&self) -> Result<(), Failure> {
         let (count, named) = (self.left_out.load(Ordering::Relaxed), self.named.lock());
         if count == 0 {
@@ -177,13 +177,13 @@ impl Counts {
     }
 }
 
-/// What a job takes at once.
+/// The unit of work of a job.
 enum Chunk {
     Rows(ShardId, Vec<Row>),
     Large(ShardId, LargeRow),
 }
 
-/// A collection of several portions.
+/// A collection that is uploaded in several chunks.
 struct LargeRow {
     key: String,
     tree: SavedTree,
@@ -193,18 +193,18 @@ struct LargeRow {
 struct Row {
     key: String,
     kind: ValueType,
-    /// Of a collection its JSON.
+    /// The value. For a collection, its JSON.
     value: Bytes,
     expires: Option<Expiry>,
     /// A write of it may have happened.
     tried: bool,
-    /// A batch has refused it. A request of its own takes a larger collection.
+    /// A batch has refused the row. A separate request accepts a larger collection.
     goes_alone: bool,
 }
 
 impl Restore {
     pub(super) async fn run(self, global: &Global) -> Result<(), Failure> {
-        // It counts from when it is made.
+        // The clock counts from its creation.
         let stopwatch = &*OsClock::shared();
         if let Some(location) = repository::found(&self.dir)? {
             return Box::pin(self.run_on_repository(global, &location, stopwatch)).await;
@@ -259,7 +259,7 @@ impl Restore {
                 .await?;
         plan.passed_over.iter().for_each(|note| super::failure::complain(note));
         if !self.verify {
-            // Before all is downloaded.
+            // Check that the node answers before everything is downloaded.
             global.client()?.build().cluster().await?;
         }
         let staged = self.repository.stage(&repository, &plan).await?;
@@ -309,7 +309,7 @@ impl Restore {
         let ended = progress::show(line, self.write_all(global, read, &counts)).await;
         let took = stopwatch.now().monotonic;
         let summary = summary((shards, rows, moment), &counts, took, ended.is_ok() && is_whole, global.client.json);
-        // The figures matter most where not all is done.
+        // The figures matter most if the restore is incomplete.
         if ended.is_ok() || global.client.json {
             output::print(&summary)?;
         }
@@ -385,7 +385,7 @@ impl Restore {
         }
         drop(chunks);
         while let Some(ended) = working.join_next().await {
-            // The others end with the set, and the reader with their end of the channel.
+            // On error, dropping the set ends the other jobs, and the reader ends once their end of the channel is gone.
             ended.map_err(Failure::other)??;
         }
         reading.await.map_err(Failure::other)?

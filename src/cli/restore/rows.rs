@@ -1,4 +1,4 @@
-//! The rows of a backup, in chunks for the jobs that write them. All of it blocks.
+//! Reads the rows of a backup, and sends them in chunks to the jobs that write them. Every function here blocks.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -24,14 +24,14 @@ const CHUNK_ROWS_MAX: usize = 128;
 /// Bytes of values after which a chunk is full.
 const CHUNK_BYTES_SOFT_MAX: usize = 1024 * 1024;
 
-/// Sends the rows of one shard's file; ends early where nobody takes them.
+/// Sends the rows of one shard's file. Stops early if the jobs have ended.
 pub(super) fn of_file(dir: &Path, entry: &Entry, chunks: &mpsc::Sender<Chunk>, counts: &Counts) -> Result<(), Failure> {
     let path = entry.path(dir);
     let failed = |why: rusqlite::Error| cannot("read", &path, why);
     let file = manifest::open(&path).map_err(failed)?;
     let mut statement = manifest::rows(&file).and_then(|sql| file.prepare(&sql)).map_err(failed)?;
     let mut stored = statement.query([]).map_err(failed)?;
-    // A connection of its own, as jobs read pages while this one goes on.
+    // A separate connection, as jobs read pages while this scan continues.
     let pages = Arc::new(Mutex::new(manifest::open(&path).map_err(failed)?));
     let tree = |head| {
         let (pages, path) = (Arc::clone(&pages), path.clone());
@@ -49,7 +49,7 @@ pub(super) fn of_file(dir: &Path, entry: &Entry, chunks: &mpsc::Sender<Chunk>, c
             // Pages are found from their heads.
             Ok(key) if Key::parse_stored(&key).is_ok_and(|key| key.is_internal()) => continue,
             Ok(key) => key,
-            // Another program wrote it; no node shows it to clients.
+            // An unreadable key was written by another program. No node shows it to clients.
             Err(why) => {
                 counts.leave_out(&entry.shard(), "?".to_owned(), format!("the key cannot be read: {why}"));
                 continue;
@@ -69,7 +69,7 @@ fn page_in(file: &Connection, key: &Key) -> rusqlite::Result<Option<Bytes>> {
     statement.query_row([key.as_str()], |row| Ok(manifest::value(row.get_ref(0)?).into())).optional()
 }
 
-/// Sends the rows that were read from a repository; ends early where nobody takes them.
+/// Sends the rows that were read from a repository. Stops early if the jobs have ended.
 pub(super) fn of_staged(staged: &Staged, chunks: &mpsc::Sender<Chunk>, counts: &Counts) -> Result<(), Failure> {
     for (shard, _) in &staged.shards {
         let tree = |head| staged.tree(shard, head);
@@ -91,7 +91,7 @@ pub(super) fn of_staged(staged: &Staged, chunks: &mpsc::Sender<Chunk>, counts: &
 /// Gathers the rows of one shard that are to be restored.
 struct Chunker<'a> {
     shard: ShardId,
-    /// The collection of a head.
+    /// Opens the paged collection of a head.
     tree: &'a dyn Fn(Value) -> SavedTree,
     chunks: &'a mpsc::Sender<Chunk>,
     counts: &'a Counts,
@@ -110,7 +110,7 @@ impl<'a> Chunker<'a> {
         Self { shard, tree, chunks, counts, now: OsClock::shared().now().wall, rows: Vec::new(), bytes: 0 }
     }
 
-    /// False where nobody takes rows any more.
+    /// Adds a row. Returns false if the jobs have ended.
     fn add(&mut self, key: String, type_name: Option<&str>, value: Bytes, expires: Option<Expiry>) -> bool {
         if expires.is_some_and(|expires| expires.is_past(self.now)) {
             return true;
@@ -133,7 +133,7 @@ impl<'a> Chunker<'a> {
         (self.rows.len() < CHUNK_ROWS_MAX && self.bytes < CHUNK_BYTES_SOFT_MAX) || self.send()
     }
 
-    /// Nobody takes it where a job has failed, which tells why.
+    /// Sends the current chunk. Returns false if there is no receiver because a job has failed. That job reports the error.
     fn send(&mut self) -> bool {
         let rows = std::mem::take(&mut self.rows);
         self.bytes = 0;
