@@ -6,7 +6,7 @@
 //!
 //! ```text
 //!   first use ─► Follow to every peer ─► all that a majority of its replicas has ─► local reads
-//!                (they tell us from now on)
+//!                (peers announce commits from now on)
 //! ```
 //!
 //! A copy is dropped if it has not been used for a long time. The copy of a shard that this node no longer replicates is
@@ -57,7 +57,7 @@ pub(super) struct Copies {
     /// This node has become a replica of more shards and has not caught up since, so most of their rows may still be missing.
     /// This survives a restart, because the node header records the epoch since which the node is caught up.
     awaits_level: AtomicBool,
-    /// Held while a copy is being given up.
+    /// Held while a copy is being dropped.
     pub(super) giving_up: tokio::sync::Mutex<()>,
 }
 

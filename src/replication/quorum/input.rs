@@ -154,7 +154,7 @@ pub(super) enum Lost {
     TakenAsIs { done: oneshot::Sender<()> },
     /// The journal is not where the next start would look for it.
     Journal { why: String },
-    /// The operator has given up these old voters of this joint epoch.
+    /// The operator has declared these old voters of this joint epoch lost.
     Voters { epoch: u64, slots: BTreeSet<usize> },
 }
 

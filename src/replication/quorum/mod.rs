@@ -12,15 +12,15 @@
 //! Each module in this list uses only those below it:
 //!
 //! ```text
-//!   serve          answers what peers ask of any of these
-//!   voters         who votes: installed at the start, changed, and compared for
-//!   garbage        old deletions and expired values: asked of all replicas, and done here
-//!   room           looks how much room the disk has, and has files give some back
-//!   lead           writes down how far the cluster's time is from the date
-//!   scrub          reads all rows through for what was changed in the files
-//!   catch_up       rows that a peer has and this node missed; copies of shards, and keeping them level
-//!   core           the driver's own: rounds, journal, what waits for which peer
-//!   handles        what all of them share; beside it `input`, `copies`, `greeter`, `parcels`, `config`, `status`, `lag`, `idle` and `traced`
+//!   serve          answers peers' calls to any of these
+//!   voters         loads and changes the set of voters
+//!   garbage        collects old tombstones, expired values and orphaned pages
+//!   room           measures free disk space, and shrinks files
+//!   lead           saves the offset of the cluster's time from the date
+//!   scrub          reads all rows to find outside changes to the files
+//!   catch_up       fetches missed rows and first copies of shards from peers
+//!   core           the driver's state: rounds, journal, each peer's queue
+//!   handles        shared state; beside it `input`, `copies`, `greeter`, `parcels`, `config`, `status`, `lag`, `idle` and `traced`
 //! ```
 //!
 //! There is deliberately no leader, and no decision depends on gossip or on which nodes happen to be alive.

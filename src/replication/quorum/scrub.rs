@@ -4,8 +4,8 @@
 //!
 //! ```text
 //!   each shard held here, every so often:
-//!     SQLite's own check ─► the digest against the rows ─► portions of rows: Prints to each other replica ─► judge ─► mend
-//!                             └ wrong: rows fetched as ever      └ alike, or told one by one
+//!     SQLite's own check ─► the digest against the rows ─► chunks of rows: Prints to each other replica ─► judge ─► repair
+//!                             └ wrong: fetch the missed rows     └ equal, or listed one by one
 //! ```
 //!
 //! A shard's file records when its last scrub finished, so after a restart the shards that are due come next. An interrupted shard

@@ -1,7 +1,7 @@
 //! Restores a shard from its other replicas after its local file has failed (rule 13).
 //!
 //! ```text
-//!   it is written down that this disk does not vote on the shard ─► a new file ─► all that a quorum without this node has ─► votes again
+//!   durably stop voting on the shard ─► start a new file ─► fetch from a quorum without this node ─► vote again
 //! ```
 //!
 //! Every row in the file was chosen, so a majority had accepted it. Every quorum without this node therefore includes a replica that

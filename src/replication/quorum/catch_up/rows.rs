@@ -42,7 +42,7 @@ const TURN_MAX: Duration = Duration::from_secs(30);
 const NEWCOMER_FIRST: Duration = Duration::from_millis(300);
 /// Poll interval while fetching is paused because many committed rows wait to be applied. Clients' writes have priority.
 const APPLY_BACKLOG_POLL: Duration = Duration::from_millis(5);
-/// Rows of this node whose versions are kept in memory while a peer's are compared with them; 16 bytes each.
+/// The most local rows whose versions are kept in memory, at 16 bytes each, while a peer's are compared with them.
 const VERSIONS_MAX: usize = 2 << 20;
 /// Maximum number of local rows that may turn out to have been deleted while this node was behind.
 const FORGOTTEN_MAX: usize = 1 << 20;

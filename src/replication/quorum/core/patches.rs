@@ -107,7 +107,7 @@ impl Core {
         self.patcher.patch(|| AnyMessage::OfBundle(message.clone()), bases).map(Arc::new)
     }
 
-    /// The keys of a member's question, if its answer may go as a patch. Only replicas are sure to have the shard.
+    /// The keys of a member's request, if the answer may be sent as a patch. Only replicas are sure to have the shard.
     pub(super) fn keys_to_patch(&self, member: usize, question: &BundleMessage) -> Option<Vec<Key>> {
         let is_patched = matches!(question.body, BundleBody::Prepare { .. } | BundleBody::Read { .. })
             && question.cost() <= PATCHED_BYTES_MAX

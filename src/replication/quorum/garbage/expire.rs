@@ -35,7 +35,7 @@ use crate::store::update::{Change, Condition};
 use crate::telemetry;
 use crate::types::{Key, ShardId};
 
-/// How often this node looks for expired values.
+/// How often this node scans for expired values.
 pub(super) const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// A shard with at least this many expired values has a backlog.
 const BACKLOG_MIN: usize = 300;

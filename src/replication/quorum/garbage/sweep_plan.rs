@@ -76,7 +76,8 @@ mod tests {
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    /// The seconds at which one shard is looked at, which changes at those of `changes`. Also whether it is remembered in the end.
+    /// The seconds at which a shard is scanned if it changes at the seconds in `changes`, and whether the plan still has it in the
+    /// end.
     fn looks(changes: &[u32], look_took: Duration, again_after: Option<Duration>, seconds: u32) -> (Vec<u32>, bool) {
         let (mut plan, shard) = (SweepPlan::new(), ShardId::parse("acme", "a").unwrap());
         let is_looked_at = |second: &u32| {

@@ -69,7 +69,7 @@ impl Node {
 }
 
 impl Cluster {
-    /// Two observers that use the shard, and are not connected with each other.
+    /// Adds two observers that use the shard and are not connected to each other.
     pub(super) async fn join_apart(&mut self) -> (usize, usize) {
         let (d, e) = (self.join("d", &NAMES).await, self.join("e", &NAMES).await);
         self.cut("d", "e");
@@ -81,7 +81,7 @@ impl Cluster {
         (d, e)
     }
 
-    /// One more node, which knows the first three and is known to nobody yet.
+    /// Adds a node that knows the first three, but that no node knows yet.
     pub(super) async fn join(&mut self, name: &str, voters: &[&str]) -> usize {
         let dir = tempfile::tempdir().unwrap();
         let node = Node::start(&self.network, dir.path(), name, voters).await;
@@ -149,7 +149,7 @@ async fn an_observer_that_knows_nothing_but_the_way_reads_and_writes() {
     cluster.nodes[d].has("k", "x").await;
 }
 
-/// What one observer had chosen came to another, with which it is not connected, by the next comparison of rows alone.
+/// An observer's write reached another observer, to which it is not connected, only with the next comparison of rows.
 #[tokio::test(start_paused = true)]
 async fn observers_that_do_not_meet_are_told_of_each_other_s_writes() {
     let mut cluster = Cluster::start().await;
@@ -185,7 +185,7 @@ async fn a_lost_disk_is_replaced_without_anybody_asking_again_and_again() {
     load.ends_on(&cluster.nodes[2]).await;
 }
 
-/// A voter on an empty disk answered local reads from nothing as soon as it was to vote, which is before it has the rows.
+/// A voter on an empty disk served local reads as soon as it was given a vote, before it had the rows.
 #[tokio::test(start_paused = true)]
 async fn a_new_voter_s_local_reads_wait_for_its_rows() {
     const KEYS: usize = 64;
@@ -221,7 +221,7 @@ async fn a_new_voter_s_local_reads_wait_for_its_rows() {
     node.has("k0", &value).await;
 }
 
-/// Two processes of one name each had the other's disk replaced, again and again.
+/// Two processes with the same name kept replacing each other's disk.
 #[tokio::test(start_paused = true)]
 async fn a_second_process_of_a_name_waits_until_the_first_is_gone() {
     let mut cluster = Cluster::start().await;
@@ -237,7 +237,7 @@ async fn a_second_process_of_a_name_waits_until_the_first_is_gone() {
         known.iter().any(|refusal| refusal.node == Some(node(other)) && refusal.reason.contains("on another disk"))
     };
     until("it is told why", async || refused_by("a") && refused_by("b")).await;
-    // By the list that it was started with it would vote, and have every shard: it answered "not found".
+    // By its initial voter list it would vote and hold every shard. It used to answer "not found".
     assert!(!twin.replicator.has_copy(&shard()));
     cluster.nodes[0].accepted("k", put("w")).await;
     assert_eq!(cluster.nodes[0].replicator.status().reachable, 3);
@@ -248,7 +248,7 @@ async fn a_second_process_of_a_name_waits_until_the_first_is_gone() {
     twin.has("k", "w").await;
 }
 
-/// Two processes of one name that different nodes had met took turns: each had its disk put in the other's place.
+/// Two processes with the same name, connected to different nodes, kept replacing each other's disk.
 #[tokio::test(start_paused = true)]
 async fn a_second_process_of_a_name_gets_no_place_from_who_has_not_met_the_first() {
     let (network, dirs) = (Network::new(), [(); 4].map(|()| tempfile::tempdir().unwrap()));
@@ -269,8 +269,8 @@ async fn a_second_process_of_a_name_gets_no_place_from_who_has_not_met_the_first
     assert_ne!(disk(&a).await, first);
 }
 
-/// A rollout that replaces pods one by one goes on to the next as soon as this one is ready: with its vote still that of the lost disk,
-/// the next one's disk would have been one too many.
+/// A rollout replaces the next pod as soon as this one is ready. If this node's vote still belonged to the lost disk, losing the next
+/// disk would be one loss too many.
 #[tokio::test(start_paused = true)]
 async fn a_node_is_not_ready_before_its_new_disk_has_its_vote() {
     let mut cluster = Cluster::start().await;
@@ -317,8 +317,8 @@ pub(super) fn copy(from: &Path, to: &Path) {
     }
 }
 
-/// A cluster whose third node runs on yesterday's copy of its data directory, which has `k`, and has forgotten what was
-/// promised since for the key `since`.
+/// A cluster whose third node runs on yesterday's copy of its data directory. That has `k`, but lacks the later
+/// promises for the key `since`.
 async fn went_back(since: &str) -> Cluster {
     let mut cluster = Cluster::start().await;
     cluster.nodes[0].accepted("k", put("old")).await;
@@ -330,7 +330,7 @@ async fn went_back(since: &str) -> Cluster {
     for n in 0..20 {
         cluster.nodes[2].accepted(since, put(&format!("{n}"))).await;
     }
-    // The others hear how far it is when it connects, as there is no gossip here.
+    // There is no gossip here, so the others learn its journal position only when it reconnects.
     cluster.isolate(2);
     cluster.nodes[2].reaches(1).await;
     cluster.rejoin(2);
@@ -342,7 +342,7 @@ async fn went_back(since: &str) -> Cluster {
     cluster
 }
 
-/// What the others had seen of it was in their memory alone.
+/// The peers kept what they had seen of the disk only in memory.
 #[tokio::test(start_paused = true)]
 async fn a_disk_that_went_back_is_noticed_though_all_were_restarted() {
     let mut cluster = Cluster::start().await;
@@ -367,7 +367,7 @@ async fn a_disk_that_went_back_does_not_vote_and_starts_over_as_another() {
     let back = &cluster.nodes[2];
     let decision = back.update("k", put("x")).await;
     assert!(matches!(&decision, Decision::Reject(Rejection::NoQuorum(why)) if why.contains("vote")), "{decision:?}");
-    // What it had begun before it was barred may leave one of unknown fate.
+    // A round that it began before it was fenced may leave one write with an unknown outcome.
     until("written", async || matches!(cluster.nodes[0].update("k", put("new")).await, Decision::Accept(_))).await;
     // Its vote counts for nobody: with b gone as well, a is alone.
     cluster.cut("a", "b");
@@ -386,7 +386,7 @@ async fn with_two_of_three_disks_lost_the_last_one_decides_alone_when_it_is_told
     let mut cluster = Cluster::start().await;
     cluster.written("k", "v").await;
     cluster.isolate(0);
-    // Met by the one that remembers them, and only by that one, before they meet each other.
+    // Each connects only to the node that remembers its old disk, before the two connect to each other.
     cluster.cut("b", "c");
     cluster.wipe(1).await;
     cluster.wipe(2).await;
@@ -410,12 +410,12 @@ async fn with_two_of_three_disks_lost_the_last_one_decides_alone_when_it_is_told
     assert!(refused.contains("a majority of the voters is in reach"), "{refused}");
 }
 
-/// The last disk that is left is one that went back itself. Told to decide alone, it once made itself the only voter of a
-/// cluster, and could not vote.
+/// The last remaining disk was itself rolled back. Told to decide alone, it made itself the only voter, and then could
+/// not vote.
 #[tokio::test(start_paused = true)]
 async fn a_disk_that_must_not_vote_decides_alone_only_as_another() {
     let mut cluster = went_back("other").await;
-    // It has none before it has met them, either.
+    // It also has no quorum before it has connected to them.
     cluster.nodes[2].status_is("in reach", |status| status.no_quorum.is_none()).await;
     cluster.isolate(2);
     cluster.nodes[2].status_is("nobody there", |status| status.no_quorum.is_some()).await;
@@ -448,7 +448,7 @@ async fn a_change_whose_driver_is_gone_is_ended_by_another() {
     cluster.nodes[0].voters_are(&["a", "b", "c", "d"]).await;
 }
 
-/// Two of three that came back with empty disks took themselves for a new cluster, until they met the third.
+/// Two of three nodes that came back with empty disks took themselves for a new cluster, until they met the third.
 #[tokio::test(start_paused = true)]
 async fn a_majority_with_empty_disks_is_no_new_cluster_while_a_peer_may_know_better() {
     let mut cluster = Cluster::start().await;
@@ -470,7 +470,7 @@ async fn a_majority_with_empty_disks_is_no_new_cluster_while_a_peer_may_know_bet
 
     cluster.rejoin(2);
     for n in [0, 1] {
-        // No member of the cluster that there is.
+        // It is not a member of the existing cluster.
         cluster.nodes[n].is_no_member_as("registers").await;
     }
     cluster.nodes[2].replicator.recover().await.unwrap();

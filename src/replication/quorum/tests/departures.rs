@@ -1,9 +1,9 @@
-//! A home that leaves: peers that had handed it their updates propose them themselves.
+//! Tests of a home that leaves: peers that forwarded updates to it propose them themselves.
 
 use super::*;
 
-/// What a leaving home refused was told to the other node's client as that node's own refusal; what reached it once its
-/// driver had ended was unknown after two seconds, though nobody had done anything with it.
+/// A leaving home's refusal reached the other node's client as that node's own refusal. An update that reached the home
+/// after its driver had ended timed out as unknown after two seconds, though it was never started.
 #[tokio::test(start_paused = true)]
 async fn what_a_retired_home_refuses_is_proposed_where_its_client_is() {
     let cluster = Arc::new(Cluster::start_with_latency(15).await);

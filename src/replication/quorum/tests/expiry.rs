@@ -4,7 +4,7 @@ use super::*;
 use crate::store::feed::Taken;
 use crate::types::Expiry;
 
-/// A value that lives for so long by the time of `node`.
+/// A put of a value with this time to live, by the time of `node`.
 fn put_for(node: &Node, value: &'static str, life: Duration) -> Update {
     let expires = node.manager.time() + i64::try_from(life.as_nanos()).unwrap();
     Update::put(Value::from(value).expiring(Some(Expiry(expires))))
@@ -43,7 +43,7 @@ async fn expired_values_are_deleted_everywhere_and_watchers_are_told_why() {
     .await;
 }
 
-/// Shards were seen to one after the other, each to its end: one value of a quiet org waited for 50 s.
+/// Shards were expired one after the other, each to its end, so one value of a quiet org waited for 50 s.
 #[tokio::test(start_paused = true)]
 async fn a_quiet_shard_waits_for_no_backlog() {
     let cluster = Cluster::start().await;
@@ -71,7 +71,8 @@ async fn a_quiet_shard_waits_for_no_backlog() {
     assert!(left(&busy[0], 4_000).await > 1_000);
 }
 
-/// A node comes whose clock is seconds ahead: once it found a value expired, the others do not see it either.
+/// A node joins whose clock is seconds ahead. Once it has found a value expired, the others do not see the value
+/// either.
 #[tokio::test(start_paused = true)]
 async fn an_expired_value_is_not_seen_again_by_a_clock_that_is_behind() {
     let mut cluster = Cluster::start().await;

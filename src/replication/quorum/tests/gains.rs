@@ -1,4 +1,4 @@
-//! What a node answers to local reads that has just got its vote, its copies or its disk, and when it says that it is ready.
+//! Tests of local reads and readiness on a node that has just got its vote, its copies or a new disk.
 
 use std::collections::BTreeSet;
 
@@ -10,11 +10,11 @@ use super::*;
 use crate::replication::wire::Request;
 use crate::transport::memory::Words;
 
-/// For how long something must go on being as it is.
+/// How long a test checks that a state does not change.
 const LOOKS: usize = 30;
 const LOOK_EVERY: Duration = Duration::from_millis(20);
 
-/// Those of these names can compare rows with nobody: what they ask for to that end is not understood.
+/// Keeps the named nodes from comparing rows: their requests for that are not understood.
 #[derive(Debug, Default)]
 struct Deaf(Mutex<BTreeSet<NodeId>>);
 
@@ -41,7 +41,8 @@ async fn three() -> (Cluster, Arc<Deaf>) {
     (cluster, deaf)
 }
 
-/// It read "not found": that it was still waiting for its rows was kept in memory alone.
+/// A restarted new voter read "not found", because the fact that it was still waiting for its rows was kept only in
+/// memory.
 #[tokio::test(start_paused = true)]
 async fn a_new_voter_waits_for_its_rows_after_a_restart_too() {
     let (mut cluster, deaf) = three().await;
@@ -75,7 +76,7 @@ async fn an_empty_disk_waits_for_the_others_however_often_it_is_started() {
     cluster.nodes[2].has("k", "v").await;
 }
 
-/// A node that had everything goes on reading it alone, whatever it was that changed before it was restarted.
+/// A caught-up node keeps serving local reads without its peers, whatever changed before its restart.
 #[tokio::test(start_paused = true)]
 async fn a_level_voter_reads_its_rows_after_a_restart_without_anybody() {
     let (mut cluster, _) = three().await;
@@ -91,7 +92,7 @@ async fn a_level_voter_reads_its_rows_after_a_restart_without_anybody() {
     cluster.nodes[d].is_member().await;
     cluster.nodes[0].replicator.change(add("d")).await.unwrap();
     cluster.nodes[2].voters_are(&["a", "b", "c", "d"]).await;
-    // This does, and is level a moment later.
+    // This node does gain shards, and catches up a moment later.
     let gained = &cluster.nodes[d];
     until("level", async || gained.replicator.holds_every_shard()).await;
     for (n, name) in [(2, "c"), (d, "d")] {
@@ -105,8 +106,8 @@ async fn a_level_voter_reads_its_rows_after_a_restart_without_anybody() {
     }
 }
 
-/// A new disk that had compared rows with one of five called itself level, and read "not found" of what its own application had
-/// written before, where that one had missed it.
+/// A new disk that had compared rows with only one of five voters counted as caught up. It read "not found" for its
+/// application's earlier write if that voter had missed it.
 #[tokio::test(start_paused = true)]
 async fn a_new_disk_is_level_once_it_has_compared_with_a_majority() {
     let deaf = Arc::<Deaf>::default();
@@ -115,7 +116,7 @@ async fn a_new_disk_is_level_once_it_has_compared_with_a_majority() {
     cluster.nodes[4].reaches(4).await;
     cluster.nodes[4].accepted("k", put("v")).await;
     for n in 1..5 {
-        // What is open anywhere would be asked about, and come to a by that.
+        // An undecided vote on any node would be completed, and the row would reach a that way.
         cluster.nodes[n].has("k", "v").await;
     }
 
@@ -141,12 +142,12 @@ async fn a_new_disk_is_level_once_it_has_compared_with_a_majority() {
     assert_eq!(new.local("k").await.unwrap().value, Value::from("v"));
 }
 
-/// It said so from its vote on, as it had compared rows before it got that, and its local reads went on waiting: clients that sent it work
-/// when it was ready were kept waiting too.
+/// A new voter reported ready as soon as it had its vote, because it had compared rows earlier. Its local reads still waited, and so did
+/// the clients that sent it work.
 #[tokio::test(start_paused = true)]
 async fn a_new_voter_is_ready_when_its_reads_do_not_wait() {
     let (mut cluster, deaf) = three().await;
-    // Nobody else can say that the old epoch's rows are known: it stays a joint one.
+    // No other node can confirm that it has the old epoch's rows, so the epoch stays joint.
     deaf.are(&["a", "b"]);
     cluster.wipe(2).await;
     let waiting = &cluster.nodes[2];
@@ -164,8 +165,8 @@ async fn a_new_voter_is_ready_when_its_reads_do_not_wait() {
     assert_eq!(waiting.local("k").await.unwrap().value, Value::from("v"));
 }
 
-/// A node's copy of a shard that others replicate was read at once after it had started over as another disk, though the old one
-/// had lost what its own application was told.
+/// After a node started over with a new disk ID, it read its copy of another node's shard at once, although the old disk had
+/// lost writes that its application had seen acknowledged.
 #[tokio::test(start_paused = true)]
 async fn a_copy_is_fetched_anew_on_another_disk() {
     let mut cluster = Cluster::placed(Network::new(), how()).await;
@@ -173,11 +174,11 @@ async fn a_copy_is_fetched_anew_on_another_disk() {
     let n = others[0];
     cluster.nodes[replicas[0]].accepted("k", put("old")).await;
     cluster.nodes[n].has("k", "old").await;
-    // Marked as whole, and used after a restart without asking anybody.
+    // Marked as complete, and used after a restart without asking any peer.
     let yesterday = tempfile::tempdir().unwrap();
     super::changes::copy(cluster.dirs[n].path(), yesterday.path());
     cluster.nodes[n].accepted("k", put("new")).await;
-    // The others hear how far it is when it connects, as there is no gossip here.
+    // There is no gossip here, so the others learn its journal position only when it reconnects.
     cluster.isolate(n);
     cluster.nodes[n].reaches(1).await;
     cluster.rejoin(n);

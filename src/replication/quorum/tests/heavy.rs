@@ -16,7 +16,7 @@ fn large_keys(count: usize) -> impl Iterator<Item = Key> {
 }
 
 impl Cluster {
-    /// `a` is gone. It had these nodes accept a transaction that read so many megabytes, and set `written` to 1.
+    /// `a` is gone. It had these nodes accept a transaction that read this many megabytes, and set `written` to 1.
     async fn left_with_a_bundle(network: Arc<Network>, megabytes: usize, accepted_by: &[usize]) -> Self {
         let mut cluster = Self::start_on(network).await;
         cluster.stop_all().await;
@@ -50,7 +50,8 @@ impl Cluster {
     }
 }
 
-/// No promise would tell of such a bundle, and no message had room for one that did: its keys were blocked for good.
+/// No promise would report such a bundle, and one that did would not fit into a message, so its keys were blocked
+/// forever.
 #[tokio::test(start_paused = true)]
 #[ignore = "long"]
 async fn a_bundle_is_completed_though_no_message_holds_its_promise() {

@@ -13,11 +13,11 @@ use super::*;
 
 /// What a request has by default.
 const TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a side with a majority may take to go on, whatever happens to the rest.
+/// How long a side with a majority may take to make progress, whatever happens to the rest.
 const PROGRESS_WITHIN: Duration = Duration::from_secs(10);
 const ONE_WAY: Duration = Duration::from_millis(1);
 
-/// Loses what goes to one node, or comes from it, without a word.
+/// Silently drops all traffic to and from one node.
 struct Partition {
     node: NodeId,
     is_deaf: AtomicBool,
@@ -78,7 +78,7 @@ async fn ten_writes(node: &Node) {
     }
 }
 
-/// To its peers, a node that was killed or stopped is one that says nothing while it still counts as there.
+/// To its peers, a killed or stopped node is silent but still counts as connected.
 #[tokio::test(start_paused = true)]
 async fn a_peer_that_falls_silent_delays_no_write() {
     let (partition, cluster) = Partition::of("c").await;

@@ -1,10 +1,10 @@
-//! A copy that is to have everything acknowledged anywhere: what this node was not told of is fetched first.
+//! Tests of catching a copy up with every acknowledged write: what this node has missed is fetched first.
 
 use std::sync::atomic::AtomicI32;
 
 use super::*;
 
-/// Of what `a` says to the others in the protocol's lane only so much still arrives; all, below zero.
+/// Limits how many more protocol messages from `a` reach each peer. A negative number means no limit.
 #[derive(Debug)]
 struct Hoarse {
     to_b: AtomicI32,

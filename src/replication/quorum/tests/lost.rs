@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// Writes to another shard until these journals have given up all segments that they have now.
+/// Writes to another shard until these journals have removed all their current segments.
 async fn outlive_segments(node: &Node, dirs: &[&Path]) {
     let files =
         dirs.iter().flat_map(|dir| std::fs::read_dir(dir.join(crate::replication::journal::DIRECTORY)).unwrap());
@@ -20,7 +20,7 @@ fn break_file(node: &Node) {
     std::fs::write(&file, vec![0x5a; std::fs::metadata(&file).unwrap().len().try_into().unwrap()]).unwrap();
 }
 
-/// One file that could not be read took the node's vote on all shards, and the same fault on two nodes the cluster's.
+/// One unreadable file cost the node its vote on all shards, and the same fault on two nodes stopped the cluster.
 #[tokio::test(start_paused = true)]
 async fn a_broken_file_costs_its_shard_alone_and_comes_back_from_the_others() {
     let mut cluster = Cluster::start().await;
@@ -51,14 +51,14 @@ async fn a_broken_file_costs_its_shard_alone_and_comes_back_from_the_others() {
         }
         node.ready().await;
     }
-    // They vote again: without the one that always had it.
+    // They vote again: they form a quorum without the node that never lost its file.
     cluster.isolate(0);
     cluster.nodes[1].reaches(2).await;
     assert_eq!(cluster.nodes[1].accepted("k7", Update::read()).await.after.unwrap().value, Value::from("v"));
     cluster.nodes[2].accepted("k7", put("w")).await;
 }
 
-/// A vote that the lost file had taken with it was given again, to another: what had been acknowledged was gone.
+/// A node forgot a vote with its lost file and voted again for another value, so an acknowledged write was lost.
 #[tokio::test(start_paused = true)]
 async fn who_lost_a_file_does_not_vote_on_it_while_the_others_cannot_tell() {
     let mut cluster = Cluster::start().await;
@@ -85,7 +85,7 @@ async fn who_lost_a_file_does_not_vote_on_it_while_the_others_cannot_tell() {
     .await;
 }
 
-/// Where there is no other node, the other shards go on, also after a restart, and the operator decides.
+/// If there is no other node, the other shards go on, also after a restart, and the operator decides.
 #[tokio::test(start_paused = true)]
 async fn a_node_alone_goes_on_with_its_other_shards() {
     let dir = tempfile::tempdir().unwrap();
@@ -116,8 +116,8 @@ async fn a_node_alone_goes_on_with_its_other_shards() {
     only.stop().await;
 }
 
-/// A file that was deleted or emptied was taken for a new one: two such nodes agreed that nothing had ever been written. And where a
-/// majority had lost a file, nothing but stopping nodes led out of it.
+/// A deleted or emptied file was taken for a new one, so two such nodes agreed that nothing had ever been written. And if a majority
+/// had lost a file, only stopping nodes resolved it.
 #[tokio::test(start_paused = true)]
 async fn files_that_are_gone_are_missed_and_recover_takes_what_is_left() {
     let mut cluster = Cluster::start().await;

@@ -1,4 +1,4 @@
-//! Whole drivers over the in-memory network: real journals, real shard files; connections are cut by hand.
+//! Tests of complete drivers over the in-memory network, with real journals and shard files. Tests cut connections explicitly.
 //!
 //! Tests run on a paused clock (`paused.rs`). The few that ask for threads have real time and real syncs, and wait for events alone.
 
@@ -48,13 +48,13 @@ use crate::transport::memory::{Fate, MemoryTransport, Network, Weather};
 use crate::types::{Ballot, Key, Value};
 
 const NAMES: [&str; 3] = ["a", "b", "c"];
-/// Few, so that a test can fill it.
+/// Small bounds, so that a test can fill the outbox.
 const OUTBOX: OutboxBounds = OutboxBounds { entries_max: 100, bytes_max: 1 << 20 };
-/// How long anything may take before a test calls it lost.
+/// The timeout after which a test fails.
 const PATIENCE: Duration = Duration::from_secs(60);
 /// On the paused clock: many round trips and syncs, and less than any of a node's timeouts.
 const AT_ONCE: Duration = Duration::from_millis(100);
-/// For so long deletions are remembered, where a test does not say.
+/// The default grace period of tombstones in these tests.
 const GRACE: Duration = Duration::from_secs(60 * 60);
 
 fn node(name: &str) -> NodeId {
@@ -91,7 +91,7 @@ fn record(ballot: Ballot, value: impl Into<Value>) -> Record {
     Record { ballot, upd: ballot, op: Op::Put(value.into()), lineage: Lineage::default() }
 }
 
-/// A row for a store, past its driver.
+/// A frame to commit directly to a store, bypassing its driver.
 fn frame(name: &str, op: Op, upd: Ballot) -> Frame {
     Frame { shard: shard(), seq: 1, key: key(name), op, upd, ballot: upd }
 }
@@ -120,7 +120,7 @@ impl Clock for SettableClock {
     }
 }
 
-/// Every message and every packet is on its way for so long.
+/// Delays every message and every packet by this long.
 struct Latency(Duration);
 
 impl Weather for Latency {
@@ -133,7 +133,7 @@ impl Weather for Latency {
     }
 }
 
-/// A message takes the longer the larger it is.
+/// Delays each message in proportion to its size.
 struct Bandwidth {
     bytes_per_second: u32,
 }
@@ -147,7 +147,7 @@ impl Weather for Bandwidth {
 /// How a node is started.
 #[derive(Clone, Copy)]
 struct How<'a> {
-    /// Of epoch 1.
+    /// The voters of epoch 1.
     voters: &'a [&'a str],
     factor: Option<usize>,
     /// How long it remembers deletions.
@@ -156,7 +156,7 @@ struct How<'a> {
     unused_drop_after: Duration,
     /// How far its clock is off.
     seconds: i64,
-    /// Where its files are, for a test that holds it up.
+    /// The node's disk, for a test that stalls it.
     disk: Option<&'a Arc<dyn Disk>>,
     /// What its hello claims.
     versions: Versions,
@@ -205,7 +205,7 @@ impl Node {
         Self::start_behind(network, dir, name, how, |events| events).await
     }
 
-    /// One that hears of events through `events`.
+    /// Starts a node whose transport events pass through `events`.
     async fn start_behind(
         network: &Arc<Network>,
         dir: &Path,
@@ -282,7 +282,7 @@ impl Node {
     }
 
     async fn update_in(&self, shard: ShardId, name: &str, update: Update) -> Decision {
-        // A disk may stand still for seconds where many tests share it.
+        // A disk that many tests share may stall for seconds.
         let timeout = Some(PATIENCE);
         self.replicator.propose(Proposal { shard, key: key(name), update, timeout }).await
     }
@@ -322,7 +322,7 @@ impl Node {
         self.status_is("ready", |status| status.ready().is_ok()).await;
     }
 
-    /// Waits until so many voters are in reach.
+    /// Waits until this many voters are in reach.
     async fn reaches(&self, voters: usize) {
         self.status_is(&format!("{voters} in reach"), |status| status.reachable == voters).await;
     }
@@ -331,7 +331,7 @@ impl Node {
         self.status_is("in step", is_in_step).await;
     }
 
-    /// Waits until it goes by such a configuration.
+    /// Waits until the node has installed a matching configuration.
     async fn goes_by(&self, is: impl Fn(&Membership) -> bool) -> Membership {
         let mut membership = self.replicator.membership();
         if let Ok(Ok(seen)) = tokio::time::timeout(PATIENCE, membership.wait_for(is)).await {
@@ -359,7 +359,7 @@ fn is_in_step(status: &QuorumStatus) -> bool {
     status.peers.iter().all(|peer| peer.in_step)
 }
 
-/// Looks again and again until it is so.
+/// Polls until the condition holds.
 async fn until(what: &str, mut is: impl AsyncFnMut() -> bool) {
     let waited = tokio::time::timeout(PATIENCE, async {
         while !is().await {
@@ -385,7 +385,7 @@ impl Cluster {
         Self::start_apart(network, How::default()).await.connected().await
     }
 
-    /// One whose steps are far enough apart for a test to come between them.
+    /// Starts a cluster whose steps are far enough apart for a test to act between them.
     async fn start_with_latency(millis: u64) -> Self {
         Self::start_on(Network::under(Arc::new(Latency(Duration::from_millis(millis))))).await
     }
@@ -394,7 +394,7 @@ impl Cluster {
         Self::start_apart(Network::new(), How { grace, ..How::default() }).await.connected().await
     }
 
-    /// The first voters, which have not met.
+    /// Starts the initial voters without connecting them.
     async fn start_apart(network: Arc<Network>, how: How<'static>) -> Self {
         let dirs: Vec<_> = how.voters.iter().map(|_| tempfile::tempdir().unwrap()).collect();
         let mut nodes = Vec::new();
@@ -408,7 +408,7 @@ impl Cluster {
         self.dial();
         for node in &self.nodes {
             node.ready().await;
-            // Two are enough to be ready; what a test cuts must have been there.
+            // Two nodes are enough to be ready, but a connection must exist before a test cuts it.
             node.reaches(self.nodes.len()).await;
         }
         self
@@ -447,7 +447,7 @@ impl Cluster {
         }
     }
 
-    /// The first node writes it, and all come to have it.
+    /// Writes the value on the first node, and waits until all nodes have it.
     async fn written(&self, name: &str, value: &str) -> Row {
         let row = self.nodes[0].accepted(name, put(value)).await.after.unwrap();
         self.has_everywhere(name, value).await;
@@ -540,8 +540,8 @@ async fn increments_from_everywhere_count_once() {
     assert!((all - (a + b + c)..=all).contains(&sum), "{sum} of {all}, {a}+{b}+{c} unknown");
 }
 
-/// Waits for clients that add ones to `n`: it holds all that were accepted, and of the others only those of unknown fate.
-/// Returns how many there were of these two.
+/// Waits for clients that increment `n`. The counter must include all accepted increments, and otherwise only some with
+/// an unknown outcome. Returns the numbers of accepted and unknown ones.
 async fn count_once(clients: tokio::task::JoinSet<(usize, usize)>, reader: &Node) -> (usize, usize) {
     let (accepted, unknown) =
         clients.join_all().await.into_iter().fold((0, 0), |sum, one| (sum.0 + one.0, sum.1 + one.1));
@@ -551,8 +551,8 @@ async fn count_once(clients: tokio::task::JoinSet<(usize, usize)>, reader: &Node
     (accepted, unknown)
 }
 
-/// Many clients of every node on one key: sent to the key's home they queue and fold, where back-off alone had some of
-/// them lose so often that the lineage was too short to tell what became of their write.
+/// Many clients on every node write one key. Forwarded to the key's home, their updates queue and share rounds. With
+/// back-off alone, some lost so often that the lineage was too short to tell the outcome of their write.
 #[tokio::test(start_paused = true)]
 async fn a_contended_key_is_written_at_its_home() {
     const CLIENTS: usize = 16;

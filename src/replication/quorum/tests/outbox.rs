@@ -1,4 +1,4 @@
-//! Writes that need one node alone: kept without a quorum and through restarts, handed on, or overtaken.
+//! Tests of local writes: they are kept without a quorum and across restarts, and later proposed or superseded.
 
 use std::ops::ControlFlow;
 
@@ -122,7 +122,7 @@ async fn what_is_newer_by_the_clock_wins_on_either_side() {
     cluster.all_show("overtaken", Some("newer")).await;
     cluster.all_show("gone", None).await;
     cluster.all_show("wins", Some("newer")).await;
-    // What is shown lags behind: looked at once, it was that of a moment before.
+    // The published status lags, so a single check could see an earlier state.
     let counts = |status: &QuorumStatus| (status.outbox.counts.drained, status.outbox.counts.superseded);
     alone.status_is("counted", |status| counts(status) == (1, 2)).await;
 }
@@ -140,7 +140,8 @@ async fn a_local_deletion_is_remembered_against_older_local_writes() {
     cluster.all_show("k", None).await;
 }
 
-/// A direct round (rule 5) after it was numbered below it, and local reads went on showing what that had replaced.
+/// A later direct round (rule 5) got a lower version than the local write, so local reads kept showing the replaced
+/// value.
 #[tokio::test(start_paused = true)]
 async fn a_write_through_the_quorum_is_newer_than_a_local_one_before_it() {
     let cluster = Cluster::start().await;
@@ -206,7 +207,7 @@ async fn a_node_that_leaves_hands_its_outbox_on() {
     for n in 0..50 {
         leaving.own(&format!("k{n}"), Some("v")).await.unwrap();
     }
-    // Nobody to hand it to: it does not wait for that.
+    // There is no peer to propose to, so retiring does not wait for the outbox.
     tokio::time::timeout(PATIENCE, leaving.replicator.retire()).await.unwrap();
     leaving.status_is("still there", |status| status.outbox.entries == 50).await;
     assert!(matches!(leaving.own("late", Some("v")).await, Err(Error::Rejected(Rejection::Busy(_)))));
@@ -218,8 +219,8 @@ async fn a_node_that_leaves_hands_its_outbox_on() {
     }
 }
 
-/// It was chosen in a round numbered below it. Whatever was written afterwards had an earlier version, and gave way to the same local
-/// write when that was handed on again. Found by a simulated world, where a disk had started over that was ahead of time.
+/// A local write was chosen in a round with a ballot below its version. Later writes had lower versions, and lost to the same local
+/// write when it was proposed again. Found by the simulation, after a disk that was ahead of time had started over.
 #[tokio::test(start_paused = true)]
 async fn a_local_write_numbered_ahead_of_time_waits_until_a_round_can_be_above_it() {
     let mut cluster = Cluster::start().await;

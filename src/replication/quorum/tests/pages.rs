@@ -42,7 +42,8 @@ async fn an_abandoned_upload_goes_with_its_pages() {
     }
 }
 
-/// Each collection took one of a shard's 64 places. A transaction that got and deleted more was not told what they had held.
+/// Each collection took one of a shard's 64 slots. A transaction that read and deleted more collections did not get their
+/// contents.
 #[tokio::test(start_paused = true)]
 async fn one_reader_has_the_pages_of_many_collections_kept() {
     let (cluster, lives) = (Cluster::start().await, (0..100).map(Life));

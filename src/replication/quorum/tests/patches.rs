@@ -1,4 +1,4 @@
-//! What goes to a peer of a value that it has most of.
+//! Tests of patches: what is sent to a peer that already has most of a value.
 
 use std::sync::atomic::AtomicUsize;
 

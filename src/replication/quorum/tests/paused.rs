@@ -19,7 +19,7 @@ const SYNC: Duration = Duration::from_millis(2);
 /// How long a step takes that is held up.
 pub(super) const HELD_FOR: Duration = Duration::from_secs(1);
 
-/// True unless the test has asked for threads: then it has the operating system's clock and disk.
+/// True unless the test has asked for threads, in which case it has the operating system's clock and disk.
 fn is_paused() -> bool {
     let is_paused = Handle::current().runtime_flavor() == RuntimeFlavor::CurrentThread;
     if is_paused {
@@ -43,7 +43,7 @@ pub(crate) fn disk() -> Arc<dyn Disk> {
     if is_paused() { Arc::new(PausedDisk::default()) } else { OsDisk::shared() }
 }
 
-/// Lets the journal's writer end and give up its lock: where it is a task, a node that stops does not wait for that.
+/// Lets the journal's writer end and give up its lock: if it is a task, a node that stops does not wait for that.
 pub(super) async fn workers_end() {
     if is_paused() {
         tokio::time::sleep(10 * SYNC).await;

@@ -69,7 +69,7 @@ async fn a_shard_is_on_its_replicas_alone_until_others_use_it() {
     }
     let [first, second] = others[..] else { panic!("{others:?}") };
     assert!(!cluster.nodes[first].holds_file() && !cluster.nodes[second].holds_file());
-    // A question to the quorum needs no copy; the first local read gets one, and is told what changes from then on.
+    // A quorum read needs no copy. The first local read fetches one, and the node follows the shard from then on.
     let read = cluster.nodes[first].accepted("k", Update::read()).await;
     assert_eq!(read.before.unwrap().value, Value::from("v"));
     assert_eq!(cluster.nodes[first].local("k").await.unwrap().value, Value::from("v"), "all of it is there at once");
@@ -216,7 +216,7 @@ async fn a_copy_that_nobody_uses_is_given_up() {
     follower.has("k", "w").await;
 }
 
-/// What was written between the last use and the moment that the copy would have been given up was missing once it was used again.
+/// Writes between a copy's last use and the time at which it would have been dropped were missing when it was used again.
 #[tokio::test(start_paused = true)]
 async fn a_copy_that_was_unused_for_long_is_compared_before_it_is_read_again() {
     let cluster = Cluster::placed(Network::new(), how()).await;
@@ -225,7 +225,7 @@ async fn a_copy_that_was_unused_for_long_is_compared_before_it_is_read_again() {
     let follower = &cluster.nodes[others[0]];
     follower.has("k", "v").await;
     let copies = &follower.replicator.copies;
-    // What was used since the last look is kept once more.
+    // A copy that was used since the last check survives one more.
     (0..2).for_each(|_| copies.let_unused_go(|_| false));
     assert!(!copies.is_used(&shard()));
     for n in 0..20 {
@@ -234,7 +234,7 @@ async fn a_copy_that_was_unused_for_long_is_compared_before_it_is_read_again() {
     assert_eq!(follower.local("k").await.unwrap().value, Value::from("19"));
 }
 
-/// A watch that went on for longer than a copy is kept unused was told of nothing any more once peers had restarted.
+/// A watch that outlasted the timeout for unused copies got no more events once the peers had restarted.
 #[tokio::test(start_paused = true)]
 async fn to_watch_a_shard_is_to_use_it() {
     let cluster = Cluster::placed(Network::new(), How { unused_drop_after: Duration::from_secs(1), ..how() }).await;

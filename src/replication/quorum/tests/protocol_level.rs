@@ -89,7 +89,7 @@ async fn an_older_node_that_came_in_just_before_the_level_is_hung_up_on() {
     let (cluster, dir) = (Cluster::start().await, tempfile::tempdir().unwrap());
     let (a, older) = (&cluster.nodes[0], cluster.start_older(dir.path(), "d").await);
     a.sees("d", true).await;
-    // As a node writes it whose census was taken a moment earlier.
+    // Write it as a node would that had checked the members' versions a moment earlier.
     let update = Update::put(Value::from(a.replicator.membership().borrow().raised_to(LEVEL).encode()));
     let proposal = Proposal { shard: ShardId::system(), key: Key::configuration(), update, timeout: Some(PATIENCE) };
     assert!(matches!(a.replicator.propose(proposal).await, Decision::Accept(_)));

@@ -33,7 +33,7 @@ impl Cluster {
     }
 }
 
-/// A row that no peer told a node of, as when a queue was full: it had the old one until it connected again.
+/// A node missed a commit, as when a queue was full, and kept the old row until it reconnected.
 #[tokio::test(start_paused = true)]
 async fn what_nobody_told_is_found_by_the_roots() {
     let cluster = Cluster::start().await;
@@ -58,14 +58,14 @@ async fn what_nobody_told_is_found_by_the_roots() {
     .await;
 }
 
-/// "in step" was said of a peer whose rows had been compared, whatever came out.
+/// A peer was reported as "in step" once its rows had been compared, whatever the result.
 #[tokio::test(start_paused = true)]
 async fn a_peer_that_lacks_a_row_is_not_called_in_step() {
     let cluster = Cluster::start().await;
     cluster.all_in_step().await;
     let upd = Ballot(cluster.nodes[0].clock.now().wall);
     cluster.nodes[0].manager.on_commit(&frame("k", Op::Put(Value::from("here alone")), upd));
-    // Only this node looks, and so only it compares.
+    // Only this node checks the roots, so only it compares.
     let first = &cluster.nodes[0];
     let root = cluster.nodes[1].root();
     let theirs: Vec<_> = ["b", "c"].map(|name| (node(name), root)).into();

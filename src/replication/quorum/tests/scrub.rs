@@ -1,4 +1,4 @@
-//! Rows that another program, or the disk, has changed in a node's shard file behind its back: they are found and set right.
+//! Tests that rows which another program or the disk has changed in a shard file are found and repaired.
 
 use super::*;
 use crate::store::feed::Cut;
@@ -10,7 +10,7 @@ impl Node {
         let file = rusqlite::Connection::open(self.manager.shard_path(shard)).unwrap();
         file.busy_timeout(PATIENCE).unwrap();
         assert!(file.execute(sql, []).unwrap() > 0, "{sql} changes nothing");
-        // Until then it would answer with what it knows.
+        // Otherwise the node would answer from its cache.
         self.manager.forget_cached(shard);
     }
 
@@ -44,8 +44,8 @@ impl Cluster {
     }
 }
 
-/// A value that was changed in one node's file was answered there for good, by quorum reads too: it has the version that all
-/// have, and nobody compares values.
+/// A value that was changed in one node's file was served there forever, even by quorum reads: it has the same version as on
+/// all other nodes, and nothing compared values.
 #[tokio::test(start_paused = true)]
 async fn a_value_that_was_changed_is_set_right_by_the_others() {
     let cluster = Cluster::start().await;
@@ -70,7 +70,7 @@ async fn a_value_that_was_changed_is_set_right_by_the_others() {
     assert!(victim.scrubbed().rows >= 4);
 }
 
-/// Rows deleted, added and given other versions: the digest that is kept beside them told of none of it.
+/// Rows were deleted, added and given other versions in the file, and the maintained digest showed none of it.
 #[tokio::test(start_paused = true)]
 async fn rows_that_were_deleted_added_or_given_other_versions_are_found() {
     let cluster = Cluster::start().await;
@@ -99,8 +99,8 @@ async fn rows_that_were_deleted_added_or_given_other_versions_are_found() {
     assert_eq!(victim.scrubbed().mended, 1, "the others were brought by the comparison of versions");
 }
 
-/// Up to the floor absence means "deleted", so no comparison fetched what one node lacked, or took away what one had more: they
-/// differed for good, and tombstones were never forgotten again.
+/// Up to the floor, a missing row means "deleted". So no comparison fetched what one node lacked or removed its extra rows. The
+/// nodes differed forever, and tombstones were never collected again.
 #[tokio::test(start_paused = true)]
 async fn what_differs_below_the_floor_is_set_right_and_tombstones_go_again() {
     let cluster = Cluster::start_forgetting(Duration::from_millis(200)).await;

@@ -33,7 +33,7 @@ async fn a_clock_that_jumps_does_no_harm() {
     cluster.nodes[0].accepted("k", put("1")).await;
 }
 
-/// Of two nodes that start there is no telling whose clock is wrong: the one that is ahead is refused, and says so.
+/// If two nodes start, neither can tell whose clock is wrong. The one that is ahead is refused, and says so.
 #[tokio::test(start_paused = true)]
 async fn one_clock_against_one_is_refused() {
     let mut cluster = Cluster::start().await;
@@ -66,8 +66,8 @@ async fn a_node_that_starts_with_a_wrong_clock_takes_the_time_of_one_that_runs()
     }
 }
 
-/// With one peer in reach nobody contradicted a clock that was set while the node ran. What it issued meanwhile kept it
-/// out for as long as the jump was wide, also once the clock was right again.
+/// With only one peer in reach, no majority contradicted a clock that was set while the node ran. The ballots that it
+/// issued meanwhile locked it out for the length of the jump, even once the clock was right again.
 #[tokio::test(start_paused = true)]
 async fn a_clock_that_jumps_with_one_peer_in_reach_does_no_harm() {
     let cluster = Cluster::start().await;
@@ -79,8 +79,8 @@ async fn a_clock_that_jumps_with_one_peer_in_reach_does_no_harm() {
     }
 }
 
-/// A clock that was set right while the node ran was held back for as long as no majority said so. With the third node
-/// away nobody could, and two nodes with the right time refused each other's numbers until one was restarted.
+/// A clock that was set right while the node ran was not trusted until a majority confirmed it. With the third node
+/// away nobody could, and two nodes with the right time refused each other's ballots until one was restarted.
 #[tokio::test(start_paused = true)]
 async fn a_clock_set_right_is_believed_once_one_peer_agrees() {
     let mut cluster = Cluster::start().await;
@@ -99,7 +99,7 @@ async fn a_clock_set_right_is_believed_once_one_peer_agrees() {
 }
 
 /// Three nodes whose clocks were an hour ahead, all stopped and started with clocks that were right, refused every write until
-/// that hour had passed: each found the others' numbers, and its own, too far ahead of its clock.
+/// that hour had passed: each found the others' ballots, and its own, too far ahead of its clock.
 #[tokio::test(start_paused = true)]
 async fn a_cluster_whose_clocks_were_ahead_goes_on_from_there() {
     for seconds in [HOUR, 365 * 24 * HOUR] {
@@ -126,8 +126,8 @@ async fn a_cluster_whose_clocks_were_ahead_goes_on_from_there() {
     }
 }
 
-/// Clocks are set right one after the other: the first to have the right time was told by the others' clocks that it was wrong, and
-/// went on so for ever, as did the next.
+/// Clocks were corrected one after the other. The first right one was outvoted by the others and kept the wrong time forever, as
+/// did the next.
 #[tokio::test(start_paused = true)]
 async fn clocks_set_right_one_by_one_are_believed_once_most_are() {
     let mut cluster = Cluster::start().await;
@@ -168,8 +168,8 @@ async fn one_disk_that_is_ahead_is_served_by_the_others() {
     assert!(seconds_ahead(Ballot(cluster.nodes[0].manager.time())) < 60, "its values expire by the others' time");
 }
 
-/// Such a vote may be the last trace of an acknowledged write, if another disk has forgotten. It was written over, and a transaction's was
-/// never asked about, so that its node was not ready.
+/// Such a vote may be the last trace of an acknowledged write, if another disk has lost state. It used to be overwritten, and a
+/// transaction's vote was never completed, so that its node was not ready.
 #[tokio::test(start_paused = true)]
 async fn the_votes_on_a_disk_that_is_ahead_are_completed_by_the_others() {
     let mut cluster = Cluster::start().await;
@@ -224,8 +224,8 @@ async fn restart_ahead(cluster: &mut Cluster, mut entries: Vec<Entry>) {
     cluster.nodes[0].status_is("ahead", |status| status.overshoot.is_some()).await;
 }
 
-/// What a peer's clock showed was known from its last message, and an idle cluster has none. A host that had started with a wrong
-/// clock counted as wrong for hours, and with the next such host made a majority against the third.
+/// A peer's clock was known only from its last message, and an idle cluster sends none. A host that had started with a wrong
+/// clock counted as wrong for hours, and formed a majority with the next such host against the third.
 #[tokio::test(start_paused = true)]
 async fn an_idle_cluster_knows_how_far_its_clocks_are_apart() {
     let cluster = Cluster::start().await;
@@ -240,8 +240,8 @@ async fn an_idle_cluster_knows_how_far_its_clocks_are_apart() {
     until("it is right again", async || sees(-100_000..400_000)).await;
 }
 
-/// A clock that a majority contradicted was corrected once for each message that had come by then. Writes of that moment were
-/// numbered minutes ahead of time, and nobody took them before these were over. Found by a simulated world.
+/// A clock that a majority contradicted was corrected once for each queued message. Writes of that moment got ballots minutes
+/// ahead, which no node accepted until that time had come. Found by the simulation.
 #[tokio::test(start_paused = true)]
 async fn a_clock_is_corrected_once_however_many_say_that_it_is_wrong() {
     let dirs: [_; 3] = std::array::from_fn(|_| tempfile::tempdir().unwrap());

@@ -1,4 +1,4 @@
-//! Deletions are forgotten by all replicas or by none, and what was deleted stays so.
+//! Tests that tombstones are garbage-collected by all replicas or by none, and that deleted keys stay deleted.
 
 use super::*;
 use crate::store::feed::Cut;
@@ -99,7 +99,7 @@ async fn a_deletion_is_remembered_for_as_long_as_a_replica_is_away() {
     assert_eq!(read.before, None);
 }
 
-/// The node that had deletions forgotten died before it came to the last replica.
+/// The node that coordinated the collection died before it reached the last replica.
 #[tokio::test(start_paused = true)]
 async fn a_replica_that_was_not_come_to_adopts_the_floor() {
     let cluster = Cluster::start().await;
@@ -123,8 +123,8 @@ async fn a_replica_that_was_not_come_to_adopts_the_floor() {
     cluster.roots_agree().await;
 }
 
-/// A copy that was away for longer than any deletion is remembered, as a replica that is new again may hold it: its rows
-/// must not come back, nor stay.
+/// A copy was away for longer than tombstones are kept, as on a node that becomes a replica again. Its deleted rows must
+/// neither spread nor stay.
 #[tokio::test(start_paused = true)]
 async fn rows_from_before_a_floor_that_others_have_deleted_go() {
     let cluster = Cluster::start().await;
@@ -153,7 +153,7 @@ async fn rows_from_before_a_floor_that_others_have_deleted_go() {
     cluster.roots_agree().await;
 }
 
-/// A late message of an old round finds nothing, and must not make something of it; nor is anybody asked for it for ever.
+/// A single node garbage-collects its tombstones too, and the key can then be written again.
 #[tokio::test(start_paused = true)]
 async fn a_node_alone_forgets_too() {
     let dir = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! Several keys at once, by whole drivers.
+//! Tests of multi-key transactions on complete drivers.
 
 use super::*;
 
@@ -54,7 +54,7 @@ async fn a_transaction_is_everywhere_and_survives_a_restart() {
     }
 }
 
-/// Its proposer loses the others at any moment: they bring to its end what it left on them, as a whole or not at all.
+/// The proposer is cut off at an arbitrary moment. The others finish what it left with them, completely or not at all.
 #[tokio::test(start_paused = true)]
 async fn what_a_proposer_leaves_behind_is_whole_or_nothing() {
     let cluster = Cluster::start_with_latency(3).await;
@@ -99,8 +99,8 @@ async fn observers_hear_of_each_other_s_transactions() {
     told.await.expect("told at once");
 }
 
-/// Where memory knew the first key and only a closed file the second, a replica gave no answer. Told that the bundle was chosen, it
-/// went round in circles until its stack was full.
+/// If the first key was in memory and the second only in a closed file, a replica gave no answer. Told that the bundle was chosen,
+/// it recursed until its stack overflowed.
 #[tokio::test(start_paused = true)]
 async fn a_closed_file_is_opened_for_any_key_of_a_transaction() {
     let mut cluster = Cluster::start().await;

@@ -2,8 +2,8 @@
 
 use super::*;
 
-/// A commit that reached the shard file before its word reached the journal left the record pending after a restart:
-/// for good, and a few hundred of those kept every other open record from being settled.
+/// A commit that reached the shard file before its entry reached the journal left the record pending forever after a
+/// restart. A few hundred of those kept every other undecided record from being settled.
 #[tokio::test(start_paused = true)]
 async fn what_the_shard_file_holds_is_not_pending_after_a_restart() {
     let dir = tempfile::tempdir().unwrap();
@@ -23,7 +23,8 @@ async fn what_the_shard_file_holds_is_not_pending_after_a_restart() {
     node.stop().await;
 }
 
-/// The driver read them itself, and a write of a key in memory took eight times as long beside writes of many others.
+/// The driver read slow files itself, so a write of a cached key took eight times as long beside writes of many other
+/// keys.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn slow_files_are_read_ahead() {
     let cluster = Cluster::start().await;
@@ -76,7 +77,7 @@ async fn a_shard_file_locked_by_another_program_is_waited_for() {
     again.stop().await;
 }
 
-/// Is not ready, says why, and refuses what it could not keep.
+/// Checks that the node is not ready, says why, and refuses writes that it could not keep.
 async fn gives_up(node: &Node, why: &str) {
     node.status_is("given up", |status| status.barred.is_some()).await;
     let told = node.replicator.status().ready().unwrap_err();
@@ -109,7 +110,7 @@ async fn a_node_whose_journal_fails_is_not_ready_and_says_why() {
 struct SmallDisk(TempDir);
 
 impl SmallDisk {
-    /// None where this user may not mount.
+    /// `None` if this user may not mount.
     fn mount(size: &str) -> Option<Self> {
         let disk = Self(tempfile::tempdir().unwrap());
         let options = format!("size={size}");
@@ -133,8 +134,7 @@ impl Drop for SmallDisk {
     }
 }
 
-/// What the others chose meanwhile was fetched and kept in memory by a node whose disk was full, without end; and such
-/// a node could not be stopped.
+/// A node with a full disk kept fetching the others' commits into memory without bound, and could not be stopped.
 #[tokio::test(start_paused = true)]
 async fn a_full_disk_neither_fills_the_memory_nor_holds_up_the_end() {
     let Some(disk) = SmallDisk::mount("24m") else {
@@ -171,7 +171,7 @@ async fn a_full_disk_neither_fills_the_memory_nor_holds_up_the_end() {
         let name = format!("k{n}");
         until(&name, async || small.local(&name).await.is_some()).await;
     }
-    // What the journal gives up by and by, once its frames are in their files, makes room again.
+    // The journal gradually frees space as its frames reach their files.
     let mut n = 0;
     until("full again", async || {
         disk.fill();
@@ -184,7 +184,7 @@ async fn a_full_disk_neither_fills_the_memory_nor_holds_up_the_end() {
     assert!(closed.is_ok(), "a full disk holds up the end");
 }
 
-/// A thousand long keys at once made a request that was too large to send: the node never was in step again.
+/// A thousand long keys at once made a request that was too large to send: the node never got back in sync.
 #[tokio::test(start_paused = true)]
 async fn long_keys_are_fetched_in_parts() {
     let cluster = Cluster::start().await;
@@ -202,8 +202,8 @@ async fn long_keys_are_fetched_in_parts() {
     }
 }
 
-/// Rows were compared with a node that had not noticed its peer yet, and so told it nothing of what was chosen during
-/// that moment: the peer was "in step" without it, until it connected again.
+/// A peer compared rows with a node that had not yet noticed its connection, and so announced nothing to it. The peer
+/// counted as "in step" without the commits of that moment, until it reconnected.
 #[tokio::test(start_paused = true)]
 async fn rows_are_not_compared_with_who_has_not_noticed_us() {
     let network = Network::new();

@@ -2,7 +2,7 @@
 //! Any node can start a change, and any voter can finish it.
 //!
 //! ```text
-//!   add, remove, replace ─► new voter level ─► register: joint epoch ─► scan.rs, on every new voter ─► register: new epoch
+//!   add, remove, replace ─► catch-up ────────► register: joint epoch ─► scan.rs, on every new voter ─► register: new epoch
 //!                           (order here)      └──────────────── any voter goes on from here ─────────────────┘
 //! ```
 //!
@@ -34,7 +34,7 @@ use crate::types::{NodeId, ShardId, StorageId};
 
 /// Maximum number of queued requests.
 pub(in crate::replication::quorum) const ORDERS_MAX: usize = 4;
-/// How often a node looks whether there is something to do.
+/// How often a node checks whether there is something to do.
 const LOOK: Duration = Duration::from_millis(250);
 /// How long the losses of a recovery stay in the status at least, for its caller to read. The log keeps them.
 const RECOVERY_SHOWN: Duration = Duration::from_secs(2);

@@ -1,4 +1,5 @@
-//! Raising the protocol level, when the first request needs it (docs/protocol.md, *The protocol level*).
+//! Raises the *protocol level*, the oldest protocol version that a member may speak, when the first request needs it
+//! (docs/protocol.md, *The protocol level*).
 //!
 //! ```text
 //!   hellos seen here ─► those seen by the voters, if a member is away ─► all know the level ─► one write of the configuration

@@ -21,7 +21,7 @@ const PAUSE: Duration = Duration::from_secs(3);
 const BUSY_PAUSE: Duration = Duration::from_millis(500);
 /// The extra delay per rank with which a voter leaves a removal to the voters before it.
 const PRECEDENCE: Duration = Duration::from_secs(2);
-/// How long a pod whose vote was taken by hand, or by a hook, waits before it asks again: it may be about to go.
+/// How long a pod whose vote was removed by an operator or a hook waits before it asks again. It may be about to stop.
 const REMOVED_PAUSE: Duration = Duration::from_secs(20);
 /// After this many failed reads in a row, a stopping voter uses the number of replicas that it read last.
 const FAILED_READS_MAX: usize = 4;

@@ -79,7 +79,7 @@ enum WayOut {
 
 struct Recovery<'a> {
     handles: &'a Handles,
-    /// What was given up so far, in sentences.
+    /// The possible losses so far, as sentences for the operator.
     losses: Vec<String>,
 }
 

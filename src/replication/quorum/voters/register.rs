@@ -1,4 +1,4 @@
-//! Reading and writing the register that holds the configuration.
+//! Reads and writes the Paxos register that holds the cluster configuration.
 
 use std::time::Duration;
 

@@ -13,8 +13,8 @@ use crate::store::{self, StoredRow};
 use crate::types::ShardId;
 
 impl Files {
-    /// Hands the journal the acceptor's entries. `to_keep` yields what the other parts need of old segments; `now` is none while
-    /// the time is in doubt.
+    /// Submits the acceptor's entries to the journal. `to_keep` yields what the other parts still need from old segments. `now`
+    /// is `None` while the time is in doubt.
     pub(crate) fn append(&mut self, now: Option<Now>, acceptor: &mut Acceptor, to_keep: impl FnOnce() -> Vec<Entry>) {
         let mut kept = Vec::new();
         if self.disk.is_about_to_rotate() {

@@ -1,4 +1,4 @@
-//! Tasks that wait while other threads open a shard's file, or read a slow one.
+//! The queue of *parked* tasks, which wait while another thread opens a shard's file or reads a slow one.
 
 use std::time::Duration;
 
@@ -108,7 +108,8 @@ impl Files {
         None
     }
 
-    /// The task's file cannot be used just now: a chosen record waits for it, and a question is handed back with the reason.
+    /// Handles a task whose file is temporarily unusable. A chosen record waits for the file; a request is returned with the
+    /// reason.
     #[must_use]
     pub(crate) fn put_off(&mut self, task: Task, error: &store::Error) -> Option<(Task, Rejection)> {
         tracing::debug!(shard = %task.address().shard, %error, "a shard file cannot be used now");

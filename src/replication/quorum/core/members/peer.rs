@@ -540,7 +540,7 @@ mod tests {
         assert!(peer.outbox.is_empty(), "a lost connection ends with a comparison of rows");
     }
 
-    /// Chosen bundles piled up for a slow peer until no message had room for them. From then on no batch left for it, votes included.
+    /// Chosen bundles piled up for a slow peer until they no longer fit into a message. From then on it got no batch, not even votes.
     #[tokio::test]
     async fn what_is_kept_for_a_slow_peer_fits_into_a_message() {
         let (mut peer, transport) = connected();

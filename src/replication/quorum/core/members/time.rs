@@ -22,7 +22,7 @@ use crate::replication::wire;
 use crate::telemetry;
 use crate::types::{Ballot, NodeId};
 
-/// How often each peer is told the time, however idle the cluster is.
+/// How often each peer is sent this node's time, however idle the cluster is.
 const TELL_EVERY: Duration = Duration::from_secs(1);
 /// The same between a voter and an observer. Less than [`TIME_IS_GOOD_FOR`] even if it is done a tick late.
 const TELL_OBSERVERS_EVERY: Duration = Duration::from_millis(2_500);

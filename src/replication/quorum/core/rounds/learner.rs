@@ -1,4 +1,4 @@
-//! The learner: chosen records on their way to the journal, and to the peers that ask for them.
+//! The learner: commits chosen records through the journal, and serves them to peers that pull them.
 
 use super::Rounds;
 use crate::clock::Now;

@@ -29,7 +29,8 @@ pub(super) struct Rounds {
     proposer: Proposer,
     sealed: SealedQueue<Effect>,
     claims: Claims,
-    /// The peers that wait for a record that is chosen but not on this disk yet, and from which ballot on.
+    /// The peers that wait for a record that is chosen but not on this disk yet, each with the lowest ballot that it
+    /// needs.
     pulls: KeyMap<Address, BTreeMap<usize, Ballot>>,
     torn: TornCopies,
     /// The votes that were undecided when the joint epoch was installed, and still are.
@@ -84,7 +85,8 @@ impl Rounds {
         slot.is_some_and(|slot| self.proposer.electors(shard).replicas.contains(&slot))
     }
 
-    /// Whether a record chosen by others can be taken in, and will be on this disk before long, if it [fits](Files::fits).
+    /// Whether a record chosen by others can be accepted now and will soon be on this disk, provided that it
+    /// [fits](Files::fits).
     pub(crate) fn has_room(&self, files: &Files) -> bool {
         !files.is_journal_dead() && files.blocked().is_none() && !self.is_overloaded(files)
     }
@@ -111,7 +113,8 @@ impl Rounds {
         self.sealed.push(sealed)
     }
 
-    /// Seals an effect until a ballot that was issued here is under the durable ceiling: no replica may hear of it before.
+    /// Seals an effect until the durable ceiling covers a ballot that was issued here. No replica may hear of the ballot
+    /// before that.
     pub(crate) fn after_ceiling(&mut self, now: Now, ballot: Ballot, effect: Effect) -> Sealed<Effect> {
         self.acceptor.seal(ballot, now, effect)
     }

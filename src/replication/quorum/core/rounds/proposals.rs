@@ -83,7 +83,7 @@ impl Rounds {
         stale
     }
 
-    /// Begins the key's next round, above its row and above `local`, the version of its local write. Returns its first question.
+    /// Begins the key's next round, above its row and above `local`, the version of its local write. Returns its first request.
     pub(crate) fn start(
         &mut self,
         now: Now,

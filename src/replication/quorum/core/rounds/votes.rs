@@ -51,7 +51,7 @@ impl Rounds {
         })))
     }
 
-    /// Answers a question about several keys; `keys` are the message's, and `stored` has the row of each.
+    /// Answers a request about several keys; `keys` are the message's, and `stored` has the row of each.
     pub(crate) fn vote_on_bundle(
         &mut self,
         now: Now,
@@ -123,7 +123,8 @@ impl Rounds {
         (!is_ahead).then(|| self.acceptor.raise_floor(ballot, now, Effect::Done(done)))
     }
 
-    /// Refuses all of the shard up to `floor`, and signals `done` once that is durable and nothing up to there is open.
+    /// Refuses all ballots of the shard up to `floor`. Signals `done` once that is durable and no vote up to there is
+    /// undecided.
     pub(crate) fn refuse_upto(&mut self, now: Now, shard: &ShardId, floor: Ballot, done: oneshot::Sender<()>) {
         // A floor in the future would lock out every proposer until then.
         if self.acceptor.is_past(floor, now) && self.acceptor.refuse_upto(shard, floor) {

@@ -1,10 +1,11 @@
-//! What a node says that others rely on: that its votes are settled, that a floor may be raised, that a copy has everything.
+//! Tests of the guarantees that other nodes rely on: that a node's votes are settled, that a floor may be raised, that a
+//! copy is complete.
 
 use super::*;
 use crate::replication::register::Refusal;
 use crate::replication::wire::Collection;
 
-/// What an old voter had voted for was still open when it said that all of that was known: a change of voters ended without it.
+/// An old voter reported its votes as settled while one was still undecided, so a change of voters ended without that record.
 #[tokio::test(start_paused = true)]
 async fn an_old_voter_vouches_once_its_votes_are_settled_and_not_before() {
     for is_restarted in [false, true] {
@@ -91,8 +92,8 @@ async fn a_change_is_not_ended_before_the_new_voters_have_compared() {
     assert_eq!(b.hears("anything", first).await, at("k"));
 }
 
-/// A deletion that one replica had not heard of was forgotten by the others, or a write of a client that was yet to be handed on was
-/// taken for older than it.
+/// Tombstones were collected although one replica had missed a deletion, or a local write that was still in the outbox was taken for
+/// older than the floor.
 #[tokio::test(start_paused = true)]
 async fn a_floor_is_refused_up_to_vouched_for_and_raised_in_this_order() {
     let real = Real::start(first(), vec![Entry::Chosen(at("old"), record(Ballot(1 << 20), "v"))]).await;
@@ -135,7 +136,7 @@ async fn a_floor_is_refused_up_to_vouched_for_and_raised_in_this_order() {
     assert!(b.asks(Request::Refuse(collection(later, 1))).await.is_err(), "a local write waits");
 }
 
-/// A node took over a peer's floor while it was open what had become of its own votes below that: absence there was no answer yet.
+/// A node adopted a peer's floor while its own votes below that floor were undecided, so a missing row did not yet mean "deleted".
 #[tokio::test(start_paused = true)]
 async fn a_floor_is_adopted_once_the_votes_below_it_are_settled() {
     let [open, newer] = [(1, "open"), (3, "newer")].map(|(n, value)| record(Ballot(n << 20), value));
@@ -172,7 +173,8 @@ async fn deletions_are_forgotten_where_all_replicas_hold_the_same_and_not_elsewh
     assert_eq!(b.manner.was_asked(forgets), 0, "b has not heard of it");
 }
 
-/// A node that was about to copy a shard got it without what this node had accepted, and another node's client had been told of.
+/// A node copied a shard without a record that it had accepted itself, and that another node had already acknowledged to a
+/// client.
 #[tokio::test(start_paused = true)]
 async fn a_copy_is_level_once_what_was_accepted_here_is_settled() {
     let real = Real::start(first(), Vec::new()).await;
@@ -204,7 +206,7 @@ async fn all_shards_are_listed_where_a_majority_of_each_is_asked_and_not_where_o
     real.node.replicator.shards().await.unwrap();
 }
 
-/// A shard counted as read through though nobody had told what it holds, or while it was open which voters replicate it.
+/// A shard counted as scrubbed although no peer had reported its rows, or while its set of replicas was changing.
 #[tokio::test(start_paused = true)]
 async fn a_scrub_without_a_majority_is_not_done() {
     let real = Real::start(first(), vec![Entry::Chosen(at("k"), record(Ballot(1 << 20), "v"))]).await;
@@ -226,8 +228,8 @@ async fn a_scrub_without_a_majority_is_not_done() {
     assert!(!is_done().await, "a change is under way");
 }
 
-/// Empty disks made a new cluster of their own while one of them could not be asked whether it had heard of the old one; or was not,
-/// as it had connected while the others were asked.
+/// Empty disks founded a new cluster although one of them had not been asked whether it knew the old one: it was unreachable, or had
+/// connected while the others were being asked.
 #[tokio::test(start_paused = true)]
 async fn a_cluster_is_founded_once_everybody_has_said_that_he_knows_of_none() {
     let epoch_one = Membership::epoch_one(NAMES.map(node).to_vec()).unwrap();

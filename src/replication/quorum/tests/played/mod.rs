@@ -1,7 +1,8 @@
-//! One node whose peers are played by the test, word by word: what it says to whom, and what it makes of what it is told.
+//! Tests of one real node whose peers are scripted by the test, message by message. They check what the node sends to whom, and how
+//! it handles what it receives.
 //!
-//! Whole clusters hardly ever come to the moments that these tests are about, and forgive much: another node has it, or it is tried
-//! again. What must not happen *yet* is looked for after something later has been answered, not after a while.
+//! Whole clusters rarely reach the states that these tests cover, and hide many faults: another node has the data, or a retry
+//! succeeds. To check that something has not happened *yet*, a test waits for the answer to a later message, not for some time.
 
 mod assurances;
 mod torn;
@@ -25,7 +26,7 @@ use crate::replication::wire::{Answer, Refused, Request};
 use crate::store::digest::{Digest, Sum, bucket_of};
 use crate::types::{Slot, StorageId};
 
-/// Whom the configuration of epoch 1 means: the disks of `a`, `b` and `c`.
+/// The configuration of epoch 1, with the disks of `a`, `b` and `c`.
 fn first() -> Membership {
     let disk = |of: &NodeId| NAMES.iter().position(|name| *name == of.as_str()).map(|n| StorageId(n as u64 + 1));
     Membership::epoch_one(NAMES.map(node).to_vec()).unwrap().with_disks(disk)
@@ -37,7 +38,7 @@ fn second() -> Membership {
     four.begin(&VoterChange::Add(node("d"))).unwrap().unwrap()
 }
 
-/// The real one, `a`.
+/// The real node, `a`.
 struct Real {
     dir: TempDir,
     network: Arc<Network>,
@@ -78,7 +79,7 @@ impl Real {
     }
 }
 
-/// What a peer says of itself when it connects, and holds where it is asked for it.
+/// What a scripted peer reports when it connects, and the data that it serves.
 #[derive(Clone, Default)]
 struct Role {
     is_new: bool,
@@ -91,7 +92,7 @@ struct Role {
     remembers: Option<Remembered>,
     /// Rows of the one shard.
     rows: Vec<(Key, Record)>,
-    /// The GC floor of that.
+    /// The GC floor of that shard.
     floor: Ballot,
     /// It may have promised this much.
     ceiling: Ballot,
@@ -106,7 +107,7 @@ struct Played {
     events: mpsc::Receiver<Event>,
     heard: VecDeque<Message>,
     manner: Arc<Manner>,
-    /// What the real one said first.
+    /// The real node's hello.
     greeted: Arc<Mutex<Option<Hello>>>,
 }
 
@@ -117,7 +118,7 @@ struct Manner {
     asked: Mutex<Vec<Request>>,
     /// It cannot answer that now.
     is_mute: AtomicBool,
-    /// It takes its time, until this is over.
+    /// It delays its answers until this is cleared.
     is_slow: AtomicBool,
 }
 
@@ -250,7 +251,7 @@ impl Played {
         self.says(at(name), Body::Prepare { ballot: self.ballot(), holds: None });
     }
 
-    /// The next that it is told of this kind.
+    /// Waits for the next matching message from the real node.
     async fn hears<T>(&mut self, what: &str, is: impl Fn(&Message) -> Option<T>) -> T {
         let heard = tokio::time::timeout(PATIENCE, async {
             loop {
@@ -288,7 +289,7 @@ impl Played {
         record
     }
 
-    /// Tells that this is the configuration now, which it goes by itself.
+    /// Switches to this configuration, and sends it to the real node.
     async fn tells(&mut self, real: &Real, membership: &Membership) {
         self.epoch = membership.epoch();
         let record = record(self.ballot(), membership.encode());
@@ -296,7 +297,7 @@ impl Played {
         real.node.goes_by(|installed| installed == membership).await;
     }
 
-    /// Is answered, to a question that concerns nothing: whatever was asked before it had its time.
+    /// Waits for the answer to an unrelated request, so that all earlier requests have had time to be handled.
     async fn sees_time_pass(&self) {
         // Longer than a sync, and over only once all tasks have done what they can.
         tokio::time::sleep(Duration::from_millis(10)).await;
@@ -305,7 +306,7 @@ impl Played {
         }
     }
 
-    /// Asks as a peer does that compares rows; an error where it is refused.
+    /// Makes a request as a peer that compares rows would. Returns an error if it is refused.
     async fn asks(&self, request: Request) -> Result<Vec<Answer>, String> {
         let mut parts = self.transport.call(&node("a"), wire::encode(&request).unwrap()).await.unwrap();
         let mut answers = Vec::new();

@@ -33,7 +33,7 @@ impl Played {
 }
 
 impl Real {
-    /// Its keys; none where it is torn.
+    /// The listed keys, or `None` if the copy is inconsistent.
     async fn listed(&self) -> Option<String> {
         match self.node.open().await.page(&PageQuery::prefix("")) {
             Ok(page) => Some(page.items.iter().map(|item| item.key.as_str()).collect()),

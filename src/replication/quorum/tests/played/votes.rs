@@ -7,7 +7,8 @@ use crate::cluster::memory::Figures;
 use crate::replication::register::{Refusal, Vote};
 use crate::store;
 
-/// It voted on, answered and took in what came, and its next process would not have known that it must not.
+/// A node that was told that its disk had lost state kept voting, answering and committing, and its next process would
+/// not have known that it must not.
 #[tokio::test(start_paused = true)]
 async fn who_is_told_that_it_forgot_is_of_no_use_to_anybody_from_then_on() {
     let real = Real::start(second(), Vec::new()).await;
@@ -62,8 +63,8 @@ async fn votes_of_a_disk_that_forgot_do_not_count() {
     }
 }
 
-/// A disk that had forgotten passed for a new one with the next process of a peer, or with the same one where it went back by no more
-/// than its last vote.
+/// A disk that had lost state passed for a new one after a peer's restart, or even without a restart if it had lost only its last
+/// vote.
 #[tokio::test(start_paused = true)]
 async fn what_was_seen_of_a_disk_is_remembered_and_told() {
     let real = Real::start(first(), Vec::new()).await;
@@ -96,7 +97,7 @@ async fn what_was_seen_of_a_disk_is_remembered_and_told() {
     assert!(journal.header().peers().remembered(&node("b")).is_some());
 }
 
-/// A vote that was asked for by nodes that count others' votes made a majority that shared nobody with the next.
+/// A vote that was requested under another epoch made a majority that had no node in common with the next one.
 #[tokio::test(start_paused = true)]
 async fn a_vote_is_of_one_epoch_and_outlives_it() {
     let real = Real::start(first(), Vec::new()).await;
@@ -141,8 +142,8 @@ async fn a_question_that_waited_for_a_file_is_of_the_epoch_in_which_it_was_asked
     assert_eq!(b.is_answered().await.0, key("last"));
 }
 
-/// Votes of a voter that does not replicate the shard were as good as any, and what it had voted for before the shard left it kept it
-/// from being ready for good.
+/// Votes of a voter that does not replicate the shard were counted, and its votes from before it lost the shard kept it from ever
+/// being ready.
 #[tokio::test(start_paused = true)]
 async fn only_replicas_vote_and_their_votes_leave_with_the_shard() {
     let everywhere = first();

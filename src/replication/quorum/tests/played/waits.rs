@@ -1,10 +1,10 @@
-//! What must wait for the disk, and what has become of it when the disk answers.
+//! Tests of effects that must wait for the disk, and of what happens to them when the disk answers.
 
 use super::*;
 use crate::replication::patch::{self, AnyMessage, PatchBase, PatchLink, Patcher};
 use crate::replication::register::Refusal;
 
-/// A peer's vote counted before it was written down which disk it came from: after a crash, one that had forgotten passed for new.
+/// A peer's vote counted before its disk ID was saved, so after a crash a disk that had lost state passed for new.
 #[tokio::test(start_paused = true)]
 async fn a_peer_s_votes_count_once_its_disk_is_remembered() {
     let (real, disk) = Real::start_with_disk(Vec::new()).await;
@@ -35,7 +35,7 @@ async fn a_vote_that_waited_for_the_disk_does_not_leave_in_the_next_epoch() {
     assert_eq!(b.is_answered().await.0, key("after"));
 }
 
-/// A node whose disk stood still kept every version of the same few keys in memory. One that was paused restored all patches at once.
+/// A node whose disk stalled kept every version of the same few keys in memory. A paused node expanded all patches at once.
 #[tokio::test(start_paused = true)]
 async fn what_waits_for_the_journal_has_a_bound() {
     let (real, disk) = Real::start_with_disk(Vec::new()).await;
