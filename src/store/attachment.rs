@@ -1,6 +1,6 @@
 //! One value that a store keeps for the layers above it, until it is closed. The store never looks at it.
 //!
-//! An embedding program holds nothing but a store or a shard, so its writes have to find their way from there.
+//! An embedding program holds only a store or a shard, so the state that its writes need must be reachable from there.
 
 use std::any::Any;
 use std::sync::Arc;
@@ -20,7 +20,7 @@ impl Attachment {
 
     pub(super) fn clear(&self) {
         let value = self.0.lock().take();
-        // Outside of the lock: it may use the store as it ends.
+        // Drop it outside the lock, because its destructor may use the store.
         drop(value);
     }
 }

@@ -1,4 +1,4 @@
-//! How a store behaves.
+//! The store's settings and their defaults.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -13,7 +13,7 @@ pub const IDLE_EVICT_AFTER: Duration = Duration::from_secs(10 * 60);
 pub const KEY_BYTES_MAX: usize = 1024;
 /// The largest value, in bytes, by default.
 pub const VALUE_BYTES_MAX: usize = 1024 * 1024;
-/// The most shard files open at once, where nothing else is configured. The applier may exceed it by one per thread, so that it never stands still.
+/// The most shard files open at once, by default. The applier may exceed it by one per thread, so that it never stalls.
 pub const OPEN_SHARDS_MAX: usize = 128;
 
 /// How a store behaves.
@@ -29,9 +29,9 @@ pub struct StoreConfig {
     pub value_bytes_max: usize,
     /// The most shard files open at once.
     pub open_shards_max: usize,
-    /// How much of the rows that were used lately stays in memory, in bytes.
+    /// The size of the cache of recently used rows, in bytes.
     pub cache_bytes_max: usize,
-    /// Where the files are.
+    /// The file system that holds the files.
     pub disk: Arc<dyn Disk>,
 }
 

@@ -1,25 +1,25 @@
-//! What a shard holds, in a few bytes: sums by which two nodes find the rows in which they differ without showing each
-//! other all of them.
+//! Digests of a shard's rows, for anti-entropy: hash sums with which two nodes find the rows in which they differ, without
+//! exchanging all rows.
 //!
 //! ```text
 //!   row (key, upd, live or deleted) ──SHA-256──► a number, added to its key's bucket: one of 1024, by CRC-32C
 //!   buckets ──sum──► a shard's summary ──hashed with its name, sum──► the root over all shards
 //! ```
 //!
-//! A sum knows no order and takes rows out as well as in, so that it is kept up with every row written (AdHash: Bellare
-//! and Micciancio, "A New Paradigm for Collision-Free Hashing", 1997; 64 bits find every accident, and nobody is promised
-//! protection from a node that lies). Nothing in it depends on a machine or a process: nodes that hold the same rows have
-//! the same sums.
+//! A sum is independent of order, and rows can be subtracted as well as added, so it is updated with every write (AdHash:
+//! Bellare and Micciancio, "A New Paradigm for Collision-Free Hashing", 1997; 64 bits detect accidental differences, and
+//! there is no protection against a malicious node). Nothing in it depends on a machine or a process: nodes that hold the
+//! same rows have the same sums.
 //!
 //! **What counts as the same** is the key, its version and whether it is deleted: not the value, which follows from the
 //! version, nor the round that chose it, as a later round may have chosen the same again on some nodes only.
 //!
-//! **Deletions are summed apart from live rows**, and only those above the shard's GC floor: each node forgets those below
-//! it at a moment of its own, and some later than others. Between two floors the sums of deletions say nothing: they are
-//! compared only where floors are equal. Live rows always are. A deletion that one of two nodes missed shows all the same
-//! where there was something to delete, and is brought as soon as the floors agree where there was not.
+//! **Deletions are summed apart from live rows**, and only those above the shard's GC floor: each node forgets older
+//! tombstones at a different time. So the sums of deletions are compared only if the floors are equal, while those of live
+//! rows always are. A missed deletion still shows if there was a row to delete. Otherwise it is fetched as soon as the
+//! floors agree.
 //!
-//! Pure: what keeps it beside the rows is in `sqlite/writer/` and `shard/compare.rs`.
+//! Pure. The code that maintains digests along with the rows is in `sqlite/writer/` and `shard/compare.rs`.
 
 use serde::{Deserialize, Serialize};
 
@@ -27,14 +27,14 @@ use super::rows::StoredRow;
 use super::update::Op;
 use crate::types::{Ballot, Key, ShardId, Value};
 
-/// Parts into which the keys of a shard are spread. One differing key among a million costs all of these sums, and the
-/// keys of one bucket: a thousand of each.
+/// The number of buckets over which a shard's keys are spread. Finding one differing key among a million costs all
+/// bucket sums plus the keys of one bucket: about a thousand of each.
 pub const BUCKETS: usize = 1024;
 
-/// Which part a key belongs to.
+/// The bucket of a key.
 #[must_use]
 pub fn bucket_of(key: &str) -> u16 {
-    // Made for spreading, and some ten times faster than SHA-256: a scan for one bucket asks it of every key.
+    // CRC-32C spreads well and is about ten times faster than SHA-256. A scan for one bucket computes it for every key.
     u16::try_from(crc32c::crc32c(key.as_bytes()) as usize % BUCKETS).unwrap_or_default()
 }
 
@@ -44,27 +44,27 @@ pub struct Sum {
     /// Of live rows.
     #[serde(rename = "l")]
     pub live: u64,
-    /// Of deletions still remembered.
+    /// Of tombstones above the GC floor.
     #[serde(rename = "d")]
     pub dead: u64,
 }
 
 impl Sum {
-    /// That of one row.
+    /// The sum of one row.
     #[must_use]
     pub fn of(key: &str, upd: Ballot, is_live: bool) -> Self {
-        // No key holds a NUL, so no two rows read the same.
+        // No key holds a NUL after its first byte, so no two rows hash the same bytes.
         let number = hash(&[key.as_bytes(), &[0, u8::from(is_live)], &upd.0.to_le_bytes()]);
         if is_live { Self { live: number, dead: 0 } } else { Self { live: 0, dead: number } }
     }
 
-    /// That of one row in a shard with this GC floor: none where it is a deletion that is forgotten, or may be.
+    /// The sum of one row in a shard with this GC floor. Zero for a tombstone that is, or may be, garbage-collected.
     #[must_use]
     pub fn above(floor: Ballot, key: &str, upd: Ballot, is_live: bool) -> Self {
         if is_live || upd > floor { Self::of(key, upd, is_live) } else { Self::default() }
     }
 
-    /// That of what is stored of a key in a shard with this GC floor.
+    /// The sum of a key's stored row, if any, in a shard with this GC floor.
     #[must_use]
     pub fn of_stored(floor: Ballot, key: &str, stored: Option<&StoredRow>) -> Self {
         stored.map_or_else(Self::default, |row| Self::above(floor, key, row.upd, row.op != Op::Del))
@@ -97,20 +97,20 @@ fn sha256(parts: &[&[u8]]) -> ring::digest::Digest {
     context.finish()
 }
 
-/// What a live row holds, its value too, in 128 bits of SHA-256: what a scrub compares, where a [`Sum`] says nothing of values.
-/// Nobody finds two values with one fingerprint by chance, nor by trying. Those of some rows are summed like [`Sum`]s: a sum
-/// finds every accident, and is no match for an attacker that may choose many rows.
+/// 128 bits of the SHA-256 of a live row, including its value. A scrub compares these, because a [`Sum`] does not cover values.
+/// Collisions cannot be found by accident or on purpose. Fingerprints are added up like [`Sum`]s: such a sum detects accidental
+/// changes, but does not withstand an attacker who can choose many rows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct Fingerprint(u64, u64);
 
 impl Fingerprint {
-    /// That of one row.
+    /// The fingerprint of one row.
     #[must_use]
     pub fn of(key: &str, upd: Ballot, value: &Value) -> Self {
-        // No key holds a NUL, and a version is of one length: no two rows of one version read the same.
+        // A NUL ends the key and a version has a fixed length, so no two rows of one version hash the same bytes.
         let expires = value.expires().map(|expires| expires.0.to_le_bytes());
         let expires = expires.as_ref().map_or(&[][..], |expires| expires);
-        // Nor is a key empty: what begins with a NUL is a collection.
+        // A collection is marked by a leading NUL and the name of its type.
         let [mark, kind] =
             if value.is_collection() { ["\0", value.value_type().name()] } else { [""; 2] }.map(str::as_bytes);
         let bytes = sha256(&[mark, kind, key.as_bytes(), &[0], &upd.0.to_le_bytes(), value.as_bytes(), expires]);
@@ -125,7 +125,7 @@ impl Fingerprint {
     }
 }
 
-/// A shard's rows as one sum, with the floor below which it has forgotten deletions.
+/// The sum of all rows of a shard, with its GC floor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Summary {
     /// Of all rows.
@@ -137,13 +137,13 @@ pub struct Summary {
 }
 
 impl Summary {
-    /// Whether both are of the same rows, as far as can be told.
+    /// Whether both summaries describe the same rows. Tombstones count only if the GC floors are equal.
     #[must_use]
     pub fn agrees(&self, other: &Self) -> bool {
         agree(self.sum, other.sum, self.floor == other.floor)
     }
 
-    /// What it adds to the root. A shard without rows adds nothing, so that one that was merely opened does not count.
+    /// The shard's contribution to the root. An empty shard adds nothing, so one that was merely opened does not count.
     fn in_root(&self, shard: &ShardId) -> u64 {
         if self.sum == Sum::default() {
             return 0;
@@ -158,13 +158,13 @@ fn agree(one: Sum, other: Sum, floors_agree: bool) -> bool {
     one.live == other.live && (one.dead == other.dead || !floors_agree)
 }
 
-/// All shards of a node in one number. It says nothing of floors: between two of them roots differ, and a comparison that
-/// then finds nothing is all that comes of it.
+/// One hash sum over all shards of a node. It ignores GC floors: nodes with different floors have different roots, which
+/// only causes a comparison that finds nothing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Root(pub u64);
 
 impl Root {
-    /// A shard that held `before` holds `after` now.
+    /// Replaces a shard's summary `before` with `after`.
     pub fn exchange(&mut self, shard: &ShardId, before: Option<&Summary>, after: Option<&Summary>) {
         if before != after {
             let adds = |summary: Option<&Summary>| summary.map_or(0, |summary| summary.in_root(shard));
@@ -188,27 +188,27 @@ pub struct Digest {
 }
 
 impl Digest {
-    /// That of no rows.
+    /// The digest of an empty shard.
     #[must_use]
     pub fn new(floor: Ballot) -> Self {
         Self { floor, sums: vec![Sum::default(); BUCKETS] }
     }
 
-    /// Takes in a row, or what has changed of one.
+    /// Adds a row's sum, or the change in it, to a bucket.
     pub fn add(&mut self, bucket: u16, change: Sum) {
         if let Some(sum) = self.sums.get_mut(usize::from(bucket)) {
             *sum = sum.plus(change);
         }
     }
 
-    /// Takes in the rows of another.
+    /// Adds the rows of another digest.
     pub fn merge(&mut self, other: &Self) {
         for (sum, more) in self.sums.iter_mut().zip(&other.sums) {
             *sum = sum.plus(*more);
         }
     }
 
-    /// The floor is `floor` now, which takes out the rows of `gone`.
+    /// Raises the GC floor to `floor`, and subtracts the rows of `gone`.
     pub fn raise(&mut self, floor: Ballot, gone: &Self) {
         self.floor = floor;
         for (sum, less) in self.sums.iter_mut().zip(&gone.sums) {
@@ -216,22 +216,22 @@ impl Digest {
         }
     }
 
-    /// What was taken for `taken` turned out to be `found`: what has been added since stays.
+    /// Corrects the digest after its snapshot `taken` turned out to be `found`. Changes since the snapshot are kept.
     pub fn correct(&mut self, taken: &Self, found: &Self) {
         for (sum, (taken, found)) in self.sums.iter_mut().zip(taken.sums.iter().zip(&found.sums)) {
             *sum = sum.plus(found.minus(*taken));
         }
     }
 
-    /// All of it in one sum.
+    /// The sum over all buckets.
     #[must_use]
     pub fn summary(&self) -> Summary {
         Summary { sum: self.sums.iter().fold(Sum::default(), |all, sum| all.plus(*sum)), floor: self.floor }
     }
 
-    /// Whether it takes next to no room to write down.
+    /// Whether the digest is tiny when serialized.
     pub(super) fn is_small(&self) -> bool {
-        /// Buckets with rows in them.
+        /// The most non-empty buckets of a small digest.
         const SMALL_MAX: usize = 32;
         self.sums.iter().filter(|sum| **sum != Sum::default()).nth(SMALL_MAX).is_none()
     }
@@ -242,7 +242,7 @@ impl Digest {
         self.floor
     }
 
-    /// The buckets in which the other holds other rows, as far as can be told.
+    /// The buckets whose sums differ from those of the other digest.
     #[must_use]
     pub fn differing(&self, other: &Self) -> Buckets {
         let pairs = (0..).zip(self.sums.iter().zip(&other.sums));
@@ -288,14 +288,14 @@ const WORD_BITS: usize = u64::BITS as usize;
 pub struct Buckets([u64; BUCKETS / WORD_BITS]);
 
 impl Buckets {
-    /// Whether it is one of them.
+    /// Whether the bucket is in the set.
     #[must_use]
     pub fn contains(&self, bucket: u16) -> bool {
         let (word, bit) = place(bucket);
         self.0.get(word).is_some_and(|word| word & bit != 0)
     }
 
-    /// Whether there is none.
+    /// Whether the set is empty.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.iter().all(|word| *word == 0)
@@ -307,30 +307,30 @@ impl Buckets {
         self.iter().count()
     }
 
-    /// Each, from the lowest on.
+    /// The buckets in ascending order.
     pub fn iter(&self) -> impl Iterator<Item = u16> {
         (0..).take(BUCKETS).filter(|bucket| self.contains(*bucket))
     }
 
-    /// Those that are among the others, too.
+    /// The intersection.
     #[must_use]
     pub fn and(&self, others: &Self) -> Self {
         self.iter().filter(|bucket| others.contains(*bucket)).collect()
     }
 
-    /// Those that are among either.
+    /// The union.
     #[must_use]
     pub fn or(&self, others: &Self) -> Self {
         self.iter().chain(others.iter()).collect()
     }
 
-    /// All the others.
+    /// The complement.
     #[must_use]
     pub fn not(&self) -> Self {
         Self(self.0.map(|word| !word))
     }
 
-    /// All of them.
+    /// The set of all buckets.
     #[must_use]
     pub fn all() -> Self {
         Self::default().not()
@@ -342,7 +342,7 @@ impl Buckets {
         self.0.iter().flat_map(|word| word.to_le_bytes()).collect()
     }
 
-    /// Whether a key is in one of them.
+    /// Whether the key's bucket is in the set.
     #[must_use]
     pub fn hold(&self, key: &Key) -> bool {
         self.contains(bucket_of(key.as_str()))

@@ -9,7 +9,7 @@ use rusqlite::{ErrorCode, ffi};
 use super::Rejection;
 use crate::types::InvalidInput;
 
-/// What failed of a disk that can be relied on no more.
+/// The operation name that marks a failed sync, after which the disk cannot be trusted.
 pub(super) const SYNCING: &str = "syncing";
 
 /// An error of the store. Cheap to clone: a poisoned shard repeats its first one to every later caller.
@@ -37,7 +37,7 @@ pub enum Error {
         doing: &'static str,
         /// The file or directory.
         path: PathBuf,
-        /// What it said.
+        /// The operating system's error.
         source: Arc<std::io::Error>,
     },
     /// SQLite refused something.
@@ -47,7 +47,7 @@ pub enum Error {
         doing: &'static str,
         /// The database file.
         path: PathBuf,
-        /// What it said.
+        /// SQLite's error.
         source: Arc<rusqlite::Error>,
     },
     /// A row written by another program that this one cannot hold, such as a key that is not UTF-8.
@@ -69,7 +69,8 @@ pub enum Error {
     /// What the callback of a list returned to end it.
     #[error("list callback: {0}")]
     Callback(String),
-    /// A list's rows were not taken in time: for as long as it is open, its shard's log cannot start over.
+    /// The caller did not consume a list's rows in time. While a list is open, its shard's write-ahead log cannot be
+    /// reset.
     #[error(
         "the list ended before its last row, as its rows were not taken within {0:?}: read faster, or page by page"
     )]
@@ -82,8 +83,8 @@ impl Error {
         matches!(self, Self::Io { source, .. } if source.kind() == ErrorKind::NotFound)
     }
 
-    /// Whether it speaks for the whole disk, not for one file: after a sync that failed, memory holds as written what the disk does
-    /// not, of whichever file.
+    /// Whether the error concerns the whole disk, not one file. After a failed sync, the page cache may show data as written that
+    /// is not on disk, in any file.
     #[must_use]
     pub fn is_of_disk(&self) -> bool {
         match self {
@@ -112,7 +113,7 @@ impl Error {
         }
     }
 
-    /// What happened, without the file that it happened to: for callers that are told how a node is, but not whose data it has.
+    /// The error message without the file's path, for callers that may learn a node's state but not whose data it holds.
     #[must_use]
     pub fn without_path(&self) -> String {
         let (what, path) = match self {
@@ -120,7 +121,7 @@ impl Error {
             Self::UnreadableRow { path, .. } | Self::UnusableFile { path, .. } => (self.to_string(), path),
             other => return other.to_string(),
         };
-        // The source may repeat it.
+        // The source error may repeat the path.
         what.replace(&path.display().to_string(), "a shard's file")
     }
 }

@@ -1,4 +1,4 @@
-//! Committed mutations, as they reach the store. A row changes in no other way.
+//! *Frames*: committed mutations, as replication delivers them to the store. A row changes in no other way.
 
 use super::update::Op;
 use crate::types::{Ballot, Key, ShardId};

@@ -6,8 +6,8 @@ pub const CANONICAL_KINDS: [&str; 10] = ["ns", "wf", "wfh", "sc", "bt", "dp", "n
 /// The kinds whose bare `kind/` prefix lists every shard of the org.
 pub const CROSS_NAMESPACE_KINDS: [&str; 2] = ["ns", "nx"];
 
-/// Splits a key into kind, namespace and rest at its first two slashes. None without a slash or with a leading one;
-/// the rest is empty where there is no second slash (`wf/x` gives namespace `x`).
+/// Splits a key into kind, namespace and rest at its first two slashes. None without a slash or with a leading one; the
+/// rest is empty if there is no second slash (`wf/x` gives namespace `x`).
 #[must_use]
 pub fn ns_from_key(key: &str) -> Option<(&str, &str, &str)> {
     let (kind, tail) = key.split_once('/')?;
@@ -32,7 +32,7 @@ pub fn is_cross_namespace_prefix(prefix: &str) -> bool {
     prefix.strip_suffix('/').is_some_and(|kind| CROSS_NAMESPACE_KINDS.contains(&kind))
 }
 
-/// The first text after every text that begins with `prefix`, in the order of bytes; none where there is no such text.
+/// The first text after every text that begins with `prefix`, in the order of bytes; `None` if there is no such text.
 /// UTF-8 orders as code points do, so the last character that has a successor is replaced by it.
 pub(super) fn prefix_end(prefix: &str) -> Option<String> {
     let mut head = prefix.to_owned();

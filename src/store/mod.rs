@@ -1,13 +1,15 @@
-//! Per-(org, namespace) SQLite shards: a committed row's home, and every read's.
+//! The local storage engine: one SQLite file, a *shard*, per org and namespace. It holds all committed rows and serves all
+//! local reads.
 //!
 //! ```text
 //!  Frame --Store::on_commit--> overlay (memory) --applier--> <org>/<ns>.db
 //!                                  \________ reads ________/
 //! ```
 //!
-//! A row changes in one way only: a [`Frame`] was agreed on. The frame is in memory when `on_commit` returns, which every
-//! read looks through first, and in its file some seconds later. What makes it durable meanwhile is a journal, which may
-//! forget it after [`Store::sync_all`]; where there is none, every transaction is synced and a write waits for its own.
+//! A row changes in one way only: through a [`Frame`], a committed mutation. When `on_commit` returns, the frame is in the
+//! *overlay*, an in-memory table that every read checks first. An *applier* thread writes it to the file some seconds later.
+//! Until then the journal keeps it durable, and may drop it after [`Store::sync_all`]. Without a journal, every transaction is
+//! synced and a write waits for its own.
 //!
 //! | folder | what it holds |
 //! | --- | --- |
@@ -15,8 +17,8 @@
 //! | `shard` | a [`Shard`]: opens its file, takes frames, answers reads |
 //! | [`feed`] | recent changes, for watchers |
 //! | `sqlite` | tables, statements, connections |
-//! | `directory` | names of files, and room on the disk |
-//! | `memory` | the overlay, and what is remembered of files |
+//! | `directory` | names of files, and free disk space |
+//! | `memory` | the overlay, and caches of the files' contents |
 //!
 //! Not here: agreement, networks, and order across keys. [`Shard::put`] and the other writes of an embedded store are built on
 //! top of this module and of replication.

@@ -9,7 +9,7 @@ use crate::types::ShardId;
 /// Why nothing was written.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize, thiserror::Error)]
 pub enum Rejection {
-    /// The replicas would not have it.
+    /// The replicas refused the request.
     #[error("rejected: {0}")]
     Refused(String),
     /// No majority of the shard's replicas answers; known before any was asked to store anything.
@@ -24,7 +24,7 @@ pub enum Rejection {
 }
 
 impl Rejection {
-    /// Of a list, a snapshot or a backup of a copy that may hold a part of a transaction.
+    /// The rejection of a list, snapshot or backup of a copy that may hold only part of a transaction.
     pub(crate) fn torn(shard: &ShardId) -> Self {
         Self::Busy(format!(
             "this node is catching up on {shard}, and its copy may hold a part of a transaction; try again, or ask another node. It \
@@ -32,7 +32,8 @@ impl Rejection {
         ))
     }
 
-    /// Of a use of a shard whose first copy is still fetched: it goes on, whether or not a request waits for it.
+    /// The rejection of a request whose shard is still being fetched for the first time. The fetch continues without
+    /// the request.
     #[must_use]
     pub fn no_copy_within(shard: &ShardId, within: Duration) -> Self {
         Self::Busy(format!(

@@ -1,4 +1,4 @@
-//! The shapes in which rows leave the store, and the rules by which one is fetched or forgotten.
+//! The types in which the store returns rows, and the rules for whether a row is fetched from a peer or dropped.
 
 use super::update::{Op, Row};
 use crate::types::{Ballot, Key, Value};
@@ -33,29 +33,30 @@ impl StoredRow {
 /// All that a shard knows of one key.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Stored {
-    /// Its row, be it a deletion.
+    /// Its row, which may be a tombstone.
     pub row: Option<StoredRow>,
-    /// The shard's GC floor: where there is no row, all up to here was deleted, and the deletion has been forgotten.
+    /// The shard's GC floor. If there is no row, all versions up to the floor were deleted, and the tombstone was
+    /// garbage-collected.
     pub floor: Ballot,
 }
 
 impl Stored {
-    /// The round of what is known: absence counts as the floor.
+    /// The row's ballot, or the GC floor if there is no row.
     #[must_use]
     pub fn ballot(&self) -> Ballot {
         self.row.as_ref().map_or(self.floor, |row| row.ballot)
     }
 }
 
-/// Whether a row is to be fetched that a peer has in version `theirs`. Where there is none here, all versions up to the GC
-/// floor were deleted, and forgotten (rule 8).
+/// Whether to fetch a row that a peer has in version `theirs`. If there is no local row, all versions up to the GC floor
+/// count as deleted and garbage-collected (rule 8).
 #[must_use]
 pub fn is_missed(theirs: Ballot, mine: Option<Ballot>, gc_floor: Ballot) -> bool {
     mine.map_or(theirs > gc_floor, |mine| mine < theirs)
 }
 
-/// Whether a row that is here in the round `mine` was deleted and forgotten by a peer whose GC floor is above ours, and which
-/// has the key in version `theirs`: up to its floor it has everything that was chosen, or what came after that.
+/// Whether a local row with ballot `mine` was deleted and garbage-collected by a peer with a higher GC floor, which has the
+/// key in version `theirs`. Up to its floor, the peer has every chosen row or a later one.
 #[must_use]
 pub fn is_forgotten(mine: Ballot, theirs: Option<Ballot>, floor: Ballot) -> bool {
     theirs.is_none() && mine <= floor
@@ -64,11 +65,11 @@ pub fn is_forgotten(mine: Ballot, theirs: Option<Ballot>, floor: Ballot) -> bool
 /// Which rows a page holds.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PageQuery {
-    /// Only keys that begin with this; every key where it is empty.
+    /// Only keys that begin with this; every key if it is empty.
     pub prefix: String,
     /// Only keys after this one.
     pub after: Option<Key>,
-    /// The most items, 1 to [`PAGE_ITEMS_MAX`]; what is outside counts as the nearest of the two.
+    /// The most items, 1 to [`PAGE_ITEMS_MAX`]; other values are clamped.
     pub limit: usize,
     /// Leave values out.
     pub keys_only: bool,
@@ -89,7 +90,7 @@ impl PageQuery {
 pub struct Item {
     /// Its key.
     pub key: Key,
-    /// Its value; none where the query asked for keys only.
+    /// Its value; `None` if the query asked for keys only.
     pub value: Option<Value>,
     /// Its version.
     pub upd: Ballot,
@@ -110,7 +111,7 @@ pub struct Page {
     pub next: Option<Key>,
 }
 
-/// What a shard amounts to.
+/// Statistics of one shard.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ShardStats {
     /// Live keys.
@@ -119,7 +120,7 @@ pub struct ShardStats {
     pub bytes: u64,
     /// The highest version of any row, deletions included.
     pub last_upd: Ballot,
-    /// Deletions that its file remembers.
+    /// Tombstones in the shard's file.
     pub tombstones: u64,
 }
 
@@ -131,7 +132,7 @@ pub(crate) struct ShardFigures {
     pub(crate) scrubbed: i64,
 }
 
-/// The deletions that a shard's file remembers.
+/// The tombstones in a shard's file.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Tombstones {
     /// How many there are above the GC floor.

@@ -1,5 +1,5 @@
-//! Slows the writers of a shard to the pace of whoever makes room in it. That one holds a [`Throttle`], and grants *credit* in bytes.
-//! Writers spend it, and wait while there is none.
+//! Slows the writers of a shard to the pace of a task that frees space in it, such as eviction or expiry. That task holds a
+//! [`Throttle`] and grants *credit* in bytes. Writers spend the credit, and wait while there is none.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicUsize, Ordering};
@@ -9,13 +9,13 @@ use tokio::sync::Notify;
 
 use crate::types::{KeyMap, ShardId};
 
-/// What a row takes up beside its key and value, about: its version, and its places in the indexes.
+/// The approximate size of a row besides its key and value: its version and its index entries.
 pub(crate) const ROW_OVERHEAD_BYTES: u64 = 64;
 
 #[derive(Debug, Default)]
 pub(crate) struct Throttles {
     by_shard: Mutex<KeyMap<ShardId, Vec<Arc<Credit>>>>,
-    /// Of all throttles, so that no write takes the lock while there are none.
+    /// The total number of throttles, so that writes skip the lock while there are none.
     count: AtomicUsize,
 }
 
@@ -26,7 +26,7 @@ struct Credit {
     spent: Notify,
 }
 
-/// Dropping it lets the writers go.
+/// A throttle on one shard. Dropping it releases the writers.
 #[derive(Debug)]
 pub(crate) struct Throttle {
     all: Arc<Throttles>,
@@ -39,7 +39,7 @@ fn signed(bytes: u64) -> i64 {
 }
 
 impl Throttles {
-    /// It has no credit at first.
+    /// Starts a throttle, with no credit at first.
     pub(crate) fn begin(self: &Arc<Self>, shard: &ShardId) -> Throttle {
         let credit = Arc::<Credit>::default();
         self.by_shard.lock().entry(shard.clone()).or_default().push(Arc::clone(&credit));
@@ -68,7 +68,7 @@ impl Throttles {
         }
     }
 
-    /// A write of so many bytes of keys and values was let in.
+    /// Charges an admitted write with this many bytes of keys and values.
     pub(crate) fn spend(&self, shard: &ShardId, bytes: u64) {
         if self.count.load(Ordering::Relaxed) == 0 {
             return;
@@ -89,7 +89,7 @@ impl Credit {
 }
 
 impl Throttle {
-    /// In place of the credit or debt that there is.
+    /// Replaces the current credit or debt.
     pub(crate) fn set(&self, bytes: u64) {
         self.credit.bytes.store(signed(bytes), Ordering::SeqCst);
         self.credit.granted.notify_waiters();

@@ -1,7 +1,7 @@
-//! Several keys of one shard, all or nothing, as a pure function from the rows before to the rows after.
+//! Atomic transactions on several keys of one shard, as a pure function from the rows before to the rows after.
 //!
-//! A [`Transaction`] is to a few keys what an [`Update`] is to one: its proposer evaluates it on rows that are
-//! proved, all of the same moment.
+//! A [`Transaction`] is to several keys what an [`Update`] is to one: its proposer evaluates it on the rows that its
+//! round has read from a quorum, all as of one moment.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,24 +15,26 @@ use crate::types::{Ballot, Key};
 pub const TRANSACTION_KEYS_MAX: usize = 16_384;
 /// The most conditions, and the most changes of one branch.
 pub const TRANSACTION_PARTS_MAX: usize = 2 * TRANSACTION_KEYS_MAX;
-/// The most bytes that its keys and values have together.
+/// The most bytes of a transaction's keys and values together.
 pub const TRANSACTION_BYTES_MAX: usize = 64 * 1024 * 1024;
-/// The most bytes that its keys may hold when it begins. Every replica reads them, and sends them with its promise.
+/// The most bytes of stored values that a transaction's keys may hold when it begins. Every replica reads them, and
+/// sends them with its promise.
 pub(crate) const FOUND_BYTES_MAX: usize = 256 * 1024 * 1024;
 /// The most keys of a transaction that is not [large](Transaction::is_large).
 pub(crate) const SMALL_KEYS_MAX: usize = 128;
-/// The most bytes of one.
+/// The most bytes of a transaction that is not large.
 pub(crate) const SMALL_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// Agreeing on one key more takes about as long as on so many bytes more.
+/// Agreeing on one more key takes about as long as on this many more bytes.
 pub(crate) const KEY_COST_BYTES: usize = 1024;
 
 /// What to do with several keys of one shard at one moment.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
 pub struct Transaction {
-    /// What must hold, all of it, for `then` to be done.
+    /// The conditions that must all hold for `then` to be applied.
     #[serde(rename = "w", deserialize_with = "at_most::<_, _, TRANSACTION_PARTS_MAX>")]
     pub when: Vec<(Key, Condition)>,
-    /// The changes that are made then. Each is worked out from the row as it was before all of them.
+    /// The changes that are made if the conditions hold. Each is computed from the row as it was before the
+    /// transaction.
     #[serde(rename = "t", deserialize_with = "at_most::<_, _, TRANSACTION_PARTS_MAX>")]
     pub then: Vec<(Key, Change)>,
     /// The changes that are made otherwise.
@@ -40,22 +42,22 @@ pub struct Transaction {
     pub otherwise: Vec<(Key, Change)>,
 }
 
-/// What a [`Transaction`] came to.
+/// The result of a [`Transaction`].
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Transacted {
-    /// True where all that must hold did.
+    /// Whether all conditions held.
     #[serde(rename = "s")]
     pub succeeded: bool,
-    /// What each change came to, in the order of the branch that was taken. Where one of them is [`Verdict::Invalid`] nothing at all
-    /// was written.
+    /// The outcome of each change, in the order of the branch that was taken. If one is [`Verdict::Invalid`], nothing at all was
+    /// written.
     #[serde(rename = "o", deserialize_with = "at_most::<_, _, TRANSACTION_PARTS_MAX>")]
     pub outcomes: Vec<Outcome>,
 }
 
-/// Why a [`Transaction`] is none.
+/// Why a [`Transaction`] is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidTransaction {
-    /// It does nothing, whatever holds.
+    /// Both branches are empty.
     #[error("a transaction needs something to do: nothing is in `then` and nothing in `else`")]
     Empty,
     /// One key is written twice in a branch.
@@ -91,12 +93,12 @@ impl Transaction {
         self.mentions().map(|key| key.as_str().len()).sum::<usize>() + self.value_bytes()
     }
 
-    /// The work of taking it in, in bytes.
+    /// An estimate of the work of processing it, in bytes.
     pub(crate) fn cost(&self) -> usize {
         self.mentions().count() * KEY_COST_BYTES
     }
 
-    /// True where it needs protocol level 4.
+    /// Whether it needs protocol level 4.
     pub(crate) fn is_large(&self) -> bool {
         let exceeds = |(keys, bytes)| keys > SMALL_KEYS_MAX || bytes > SMALL_BYTES_MAX;
         exceeds((self.mentions().count(), self.weight())) && exceeds(self.size())
@@ -121,7 +123,7 @@ impl Transaction {
         self.then.iter().chain(&self.otherwise).map(|(_, change)| change.weight()).chain(compared).sum()
     }
 
-    /// True where it can never write.
+    /// Whether it can never write.
     #[must_use]
     pub fn is_read(&self) -> bool {
         self.then.iter().chain(&self.otherwise).all(|(_, change)| *change == Change::Read)
@@ -133,7 +135,7 @@ impl Transaction {
         self.then.iter().chain(&self.otherwise).map(|(_, change)| change.may_write()).max().unwrap_or(Writes::Nothing)
     }
 
-    /// Whether it can be done at all.
+    /// Checks that the transaction is well-formed and within the limits.
     pub fn check(&self) -> Result<(), InvalidTransaction> {
         if self.then.is_empty() && self.otherwise.is_empty() {
             return Err(InvalidTransaction::Empty);
@@ -153,8 +155,8 @@ impl Transaction {
         }
     }
 
-    /// Evaluates it in the round of `ballot` on the rows `before`, where a key that is not among them has no value. See
-    /// [`Update::evaluate`].
+    /// Evaluates the transaction on the rows `before`, in the round of `ballot`. A key that is not among them has no
+    /// value. See [`Update::evaluate`].
     #[must_use]
     pub fn evaluate(&self, before: &BTreeMap<Key, Before>, ballot: Ballot, value_bytes_max: usize) -> Transacted {
         let evaluate = |key: &Key, condition: &Condition, change: &Change| {
@@ -177,7 +179,7 @@ impl Transaction {
         Transacted { succeeded, outcomes }
     }
 
-    /// What it writes where it comes to `transacted`.
+    /// The writes that the result `transacted` calls for.
     pub fn writes<'a>(&'a self, transacted: &'a Transacted) -> impl Iterator<Item = (&'a Key, Op)> {
         let outcomes = self.branch(transacted.succeeded).iter().zip(&transacted.outcomes);
         let written = outcomes.filter(|(_, outcome)| outcome.verdict == Verdict::Written);

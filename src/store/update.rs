@@ -1,7 +1,8 @@
 //! What a client asks of one key, as a pure function from the row before to the row after.
 //!
-//! Every write, conditional write, read-modify-write and linearizable read is one [`Update`]: the register evaluates
-//! it on the row that its round proved, and the dialects read their answer off the [`Outcome`].
+//! Every write, conditional write, read-modify-write and linearizable read is one [`Update`]: the register evaluates it
+//! on the row that its round has read from a quorum, and the HTTP and Redis front ends build their reply from the
+//! [`Outcome`].
 
 use bytes::{Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
@@ -39,20 +40,21 @@ pub enum Condition {
         /// The versions to compare with.
         #[serde(deserialize_with = "at_most::<_, _, VERSIONS_MAX>")]
         upds: Vec<Ballot>,
-        /// Its version is none of these instead.
+        /// Inverts the test: the version must be none of these.
         except: bool,
-        /// Or the key has no value.
+        /// The condition also holds if the key has no value.
         or_absent: bool,
     },
-    /// The key has a string of exactly these bytes, whenever they expire.
+    /// The key has a string of exactly these bytes, whatever its expiry.
     ValueIs(Value),
     /// The key has a string of other bytes, or no value.
     ValueIsNot(Value),
-    /// The key has a value that expires so.
+    /// The key has a value whose expiry matches this.
     Expires(ExpiryIs),
-    /// The key's last change, a deletion included, is of a version below this one; what is written then has this version
-    /// instead of its round's number. So a write that was accepted earlier on one node alone takes its place by clock,
-    /// at most once, however often it is tried. The round's ballot must be above it: never said to another node.
+    /// The key's last change, even a deletion, has a version below this one. The write then gets this version instead of
+    /// its round's ballot. So a local write that one node accepted earlier is ordered by its timestamp, and applied at
+    /// most once however often it is retried. The round's ballot must be above this version. This condition is never
+    /// sent to another node.
     #[serde(skip)]
     Below(Ballot),
 }
@@ -111,17 +113,17 @@ impl Condition {
 pub enum Change {
     /// Nothing: a linearizable read.
     Read,
-    /// The value is replaced, and with it when it expires.
+    /// Replaces the value and its expiry.
     Put(Value),
-    /// The bytes are replaced; they expire when those before would have.
+    /// Replaces the value and keeps the old expiry.
     PutKeepingExpiry(Value),
-    /// The bytes stay, and expire then, or never. Nothing is written where there is no value, or one that expires then anyway.
+    /// Sets or removes the expiry. Nothing is written if there is no value, or if the value already has this expiry.
     Expire(Option<Expiry>),
     /// The key is deleted; nothing is written if it has no value.
     Del,
-    /// Bytes are added at the end; an absent value counts as empty. It expires when it would have.
+    /// Bytes are added at the end; an absent value counts as empty. The expiry is kept.
     Append(Value),
-    /// A decimal `i64` is added to the value read as one; an absent value counts as 0. It expires when it would have.
+    /// A decimal `i64` is added to the value read as one; an absent value counts as 0. The expiry is kept.
     Add(i64),
 }
 
@@ -132,7 +134,7 @@ pub enum Writes {
     Nothing,
     /// It reads or deletes.
     Deletions,
-    /// It may need room.
+    /// It may write values, which need disk space.
     Values,
 }
 
@@ -149,7 +151,7 @@ impl Change {
         }
     }
 
-    /// The value that it brings along.
+    /// The value that the change carries.
     #[must_use]
     pub fn value(&self) -> Option<&Value> {
         match self {
@@ -162,13 +164,13 @@ impl Change {
         self.value().is_some_and(Value::is_collection)
     }
 
-    /// When it has the value expire, if it says so.
+    /// The expiry that the change sets, if any.
     #[must_use]
     pub fn expires(&self) -> Option<Expiry> {
         if let Self::Expire(to) = self { *to } else { self.value()?.expires() }
     }
 
-    /// Its bytes.
+    /// The size of its value, in bytes.
     #[must_use]
     pub fn weight(&self) -> usize {
         self.value().map_or(0, |value| value.as_bytes().len())
@@ -186,7 +188,7 @@ pub struct Update {
     pub change: Change,
 }
 
-/// What an [`Update`] came to.
+/// How an [`Update`] ended.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Verdict {
     /// A new version was written (a deletion is one).
@@ -219,7 +221,7 @@ pub enum InvalidChange {
 /// The answer to an [`Update`], linearizable: the row that it saw and the row that it left.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Outcome {
-    /// What it came to.
+    /// How the update ended.
     #[serde(rename = "r")]
     pub verdict: Verdict,
     /// The row it saw.
@@ -249,14 +251,14 @@ impl Update {
         Self::always(Change::Del)
     }
 
-    /// Reads the row once something as new as `ballot` is chosen: an older record is chosen again for that. Nothing else reads on a
-    /// condition.
+    /// A read that completes only once a ballot at least as high as `ballot` is chosen. An older record is chosen again for that.
+    /// It is the only read with a condition.
     #[must_use]
     pub fn read_above(ballot: Ballot) -> Self {
         Self { condition: Condition::UpdIs(ballot), change: Change::Read }
     }
 
-    /// The ballot that the record has to reach on which this is answered.
+    /// The lowest ballot that the chosen record must have before this update is answered.
     #[must_use]
     pub fn least(&self) -> Ballot {
         match (&self.condition, &self.change) {
@@ -265,7 +267,7 @@ impl Update {
         }
     }
 
-    /// What it leaves the key with, whatever is there; none where that has to be known.
+    /// The operation of a blind write, which does not depend on the current row. `None` for any other update.
     #[must_use]
     pub fn blind(&self) -> Option<Op> {
         match (&self.condition, &self.change) {
@@ -281,13 +283,13 @@ impl Update {
         Self::always(Change::Read)
     }
 
-    /// True where the change itself can never write.
+    /// Whether the change itself can never write.
     #[must_use]
     pub fn is_read(&self) -> bool {
         self.change == Change::Read
     }
 
-    /// The version that it keeps whichever round writes it; none where the round gives it one.
+    /// The update's own fixed version, if it has one. Otherwise the round assigns the version.
     #[must_use]
     pub fn kept_version(&self) -> Option<Ballot> {
         match self.condition {
@@ -302,9 +304,9 @@ impl Update {
         self.kept_version().unwrap_or(ballot)
     }
 
-    /// Evaluates the update on `before`, where the key's last change, a deletion included, is of `version`. What it writes
-    /// in the round of `ballot` is of the version that [`Update::version`] tells; no value grows beyond `value_bytes_max`.
-    /// A value that has expired by the time of `ballot` counts as absent (rule 15).
+    /// Evaluates the update on `before`. `version` is that of the key's last change, even a deletion. A write in the round
+    /// of `ballot` gets the version that [`Update::version`] returns. No value grows beyond `value_bytes_max`. A value
+    /// that has expired by the time of `ballot` counts as absent (rule 15).
     #[must_use]
     pub fn evaluate(&self, before: Option<Row>, version: Ballot, ballot: Ballot, value_bytes_max: usize) -> Outcome {
         let before = before.filter(|row| !row.value.has_expired(ballot.nanos()));
@@ -317,7 +319,7 @@ impl Update {
         let expires = before.as_ref().and_then(|row| row.value.expires());
         let value = match &self.change {
             Change::Read => return unwritten(Verdict::Unchanged, before),
-            // One with a version of its own is remembered all the same: an older write may yet come.
+            // A deletion with its own version still leaves a tombstone, because an older write may yet arrive.
             Change::Del if before.is_none() && self.kept_version().is_none() => {
                 return unwritten(Verdict::Unchanged, before);
             }
@@ -375,7 +377,7 @@ pub enum Op {
     /// The key has this value from now on.
     #[serde(rename = "p")]
     Put(Value),
-    /// The key has no value from now on, and the deletion is remembered.
+    /// Deletes the key and leaves a tombstone.
     #[serde(rename = "d")]
     Del,
 }
@@ -449,7 +451,7 @@ mod tests {
         }
     }
 
-    /// A write that needs no quorum is made whatever is there: its condition would be forgotten.
+    /// A write that needs no quorum is applied whatever the key holds, so its condition would be ignored.
     #[test]
     fn what_has_a_condition_is_not_blind() {
         let put = Update::put(Value::from("v"));

@@ -1,4 +1,4 @@
-//! Where shard files lie, and how they are found, made durable and copied.
+//! File-system operations on shard files: their paths, and how they are listed, synced, removed and copied.
 
 use std::fs::{self, File};
 use std::io;
@@ -11,10 +11,10 @@ use crate::disk::{Disk, Kind};
 use crate::store::error::{Error, SYNCING};
 use crate::types::{Namespace, Org, ShardId};
 
-/// The directory inside the store's that names no org.
+/// The store's own subdirectory. It is not a valid org name.
 pub(crate) const OWN_DIRECTORY: &str = ".outrigger";
 const EXTENSION: &str = ".db";
-/// What the name of a shard file that cannot be used gets added.
+/// The suffix that is added to the name of an unusable shard file.
 const ASIDE: &str = ".lost";
 
 /// `<root>/<org>/<namespace>.db`.
@@ -27,12 +27,12 @@ pub(crate) fn wal_path(db: &Path) -> PathBuf {
     beside(db, "-wal")
 }
 
-/// Where a shard file lies once it has failed.
+/// The path to which a failed shard file is moved.
 pub(crate) fn aside_path(db: &Path) -> PathBuf {
     beside(db, ASIDE)
 }
 
-/// Whatever SQLite may keep beside it: logs, and the index of one.
+/// The files that SQLite may keep beside a shard file: its logs, and the write-ahead log's index.
 fn companions(db: &Path) -> [PathBuf; 3] {
     [wal_path(db), beside(db, "-journal"), beside(db, "-shm")]
 }
@@ -43,7 +43,7 @@ fn beside(db: &Path, suffix: &str) -> PathBuf {
     PathBuf::from(name)
 }
 
-/// An error where a shard file that was there is gone or empty. SQLite would begin a new database in it, and remove its log.
+/// Fails if a shard file that existed is gone or empty. SQLite would start a new database there, and remove its log.
 pub(crate) fn check_is_there(disk: &dyn Disk, db: &Path) -> Result<(), Error> {
     const PAGE_BYTES_MIN: u64 = 512;
     match disk.kind(db) {
@@ -54,26 +54,27 @@ pub(crate) fn check_is_there(disk: &dyn Disk, db: &Path) -> Result<(), Error> {
     }
 }
 
-/// Whether the file is all there is: nothing beside it holds what it lacks.
+/// Whether the shard file is complete by itself: all its companion files are absent or empty.
 pub(crate) fn is_alone(disk: &dyn Disk, db: &Path) -> bool {
     companions(db).iter().all(|path| matches!(disk.kind(path), Ok(None | Some(Kind::File(0)))))
 }
 
-/// Removes a shard file that [is alone](is_alone) and that nobody has open: first what is beside it, durably, so that
-/// there is never a log that the next file of this name would be taken to belong to.
+/// Removes a shard file that [is alone](is_alone) and is not open. Its companion files are durably removed first, so
+/// that a later file of this name never picks up a leftover log.
 pub(crate) fn remove(disk: &dyn Disk, db: &Path) -> Result<(), Error> {
     let directory = db.parent().unwrap_or(db);
     remove_companions(disk, db)?;
-    // SQLite does not sync what it removes as it closes.
+    // SQLite does not sync the directory after it removes files on close.
     sync_directory(disk, directory)?;
     disk.remove(db).map_err(|source| Error::io("removing", db, source))?;
     sync_directory(disk, directory)
 }
 
-/// Gives a shard file and its log another name, under which `sqlite3` still opens them. One that was set aside before goes.
+/// Renames a shard file and its log, so that `sqlite3` can still open them. This replaces a file that was set aside
+/// earlier.
 pub(crate) fn set_aside(disk: &dyn Disk, db: &Path) -> Result<(), Error> {
     let aside = aside_path(db);
-    // Never beside a file that it is not of, wherever this ends.
+    // Even after a crash here, an old log must never lie beside a file that it does not belong to.
     remove_companions(disk, &aside)?;
     for (from, to) in [(db.to_owned(), aside.clone()), (wal_path(db), wal_path(&aside))] {
         if !matches!(disk.kind(&from), Ok(None)) {
@@ -86,7 +87,7 @@ pub(crate) fn set_aside(disk: &dyn Disk, db: &Path) -> Result<(), Error> {
         .or_else(|error| if error.is_not_found() { Ok(()) } else { Err(error) })
 }
 
-/// Removes what is beside a shard file; true where something was.
+/// Removes a shard file's companion files. Returns whether there were any.
 pub(crate) fn remove_companions(disk: &dyn Disk, db: &Path) -> Result<bool, Error> {
     let companions = companions(db);
     let there: Vec<_> = companions.iter().filter(|path| !matches!(disk.kind(path), Ok(None))).collect();
@@ -109,7 +110,7 @@ pub(crate) fn orgs(disk: &dyn Disk, root: &Path) -> Result<Vec<Org>, Error> {
     Ok(orgs)
 }
 
-/// The shards of `org` that have a file under `root`, sorted; none where the org has no directory.
+/// The shards of `org` that have a file under `root`, sorted; empty if the org has no directory.
 pub(crate) fn shards_of(disk: &dyn Disk, root: &Path, org: &Org) -> Result<Vec<ShardId>, Error> {
     let directory = root.join(org.as_str());
     let mut shards: Vec<ShardId> = names_in(disk, &directory)?
@@ -123,8 +124,9 @@ pub(crate) fn shards_of(disk: &dyn Disk, root: &Path, org: &Org) -> Result<Vec<S
     Ok(shards)
 }
 
-/// Refuses a shard's file that is a symbolic link, or lies in a directory that is one: a user that could make a link in the data
-/// directory would have this program write wherever it may. The data directory itself may be one, of the operator's.
+/// Refuses a shard's file that is a symbolic link, or lies in a directory that is one: a user who can create links in the data
+/// directory could otherwise make this program write anywhere that it has access to. The data directory itself may be a link,
+/// because the operator chose it.
 pub(crate) fn refuse_links(disk: &dyn Disk, db: &Path) -> Result<(), Error> {
     for path in [db.parent().unwrap_or(db), db] {
         if disk.is_link(path).map_err(|source| Error::io("looking at", path, source))? {
@@ -163,7 +165,7 @@ pub(crate) fn bytes_on_disk(disk: &dyn Disk, db: &Path) -> u64 {
     bytes(disk, db) + bytes(disk, &wal_path(db))
 }
 
-/// The size of a file in bytes; 0 where there is none.
+/// The size of a file in bytes; 0 if there is none.
 pub(crate) fn bytes(disk: &dyn Disk, path: &Path) -> u64 {
     match disk.kind(path) {
         Ok(Some(Kind::File(bytes))) => bytes,
@@ -171,7 +173,7 @@ pub(crate) fn bytes(disk: &dyn Disk, path: &Path) -> u64 {
     }
 }
 
-/// True where the file system of `path` has next to no room beyond `bytes`.
+/// Whether the file system of `path` has too little free space to write `bytes`.
 pub(crate) fn is_out_of_room(disk: &dyn Disk, path: &Path, bytes: usize) -> bool {
     /// What a small transaction and its index pages may take.
     const ROOM_BYTES_MIN: u64 = 64 * 1024;
@@ -205,8 +207,9 @@ impl Error {
     }
 }
 
-/// SQLite says "full" only of a write that met `ENOSPC` (`unixWrite`). A quota is an I/O error to it, and so is a log's index that
-/// cannot grow. `errno` tells which it was: `sqlite3_system_errno` goes by the same.
+/// Turns an I/O error into "disk full" if `errno` says so. SQLite reports "full" only for a write that got `ENOSPC` (`unixWrite`).
+/// An exceeded quota is an I/O error to it, and so is a log index that cannot grow. `sqlite3_system_errno` relies on `errno` in
+/// the same way.
 fn with_cause(error: rusqlite::Error, errno: &io::Error) -> rusqlite::Error {
     match error.sqlite_error().map(|error| error.extended_code) {
         Some(

@@ -1,4 +1,4 @@
-//! The data directory: which files are in it, and how much room it has.
+//! The data directory: the files in it, and its free disk space.
 
 pub(super) mod files;
 pub(super) mod room;

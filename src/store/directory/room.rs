@@ -1,7 +1,8 @@
-//! How much room the disk has left, and which writes may use it.
+//! Tracks the free disk space, and decides which writes may use it.
 //!
-//! A value is refused while there is still room for all that was acknowledged, and a *margin* for deletions. As much again is held
-//! back in a file (`spare.rs`), for what no count foresees: another program that fills the disk, or a quota.
+//! Values are refused early enough to leave space for all acknowledged writes, plus a *margin* for deletions. A second margin is
+//! reserved in a *spare* file (`spare.rs`), for what the accounting cannot foresee: another program that fills the disk, or a
+//! quota.
 //!
 //! | [`Room`] | free, less what frames in memory will take | from here on |
 //! | --- | --- | --- |
@@ -20,7 +21,7 @@ use crate::store::Rejection;
 use crate::store::config::StoreConfig;
 use crate::store::memory::overlay::ApplyBacklog;
 
-/// What clients are told.
+/// The error message for clients.
 pub(crate) const NO_ROOM: &str = "disk full: no room for more values. Deletions still work, and what they free can be used \
     within seconds; or enlarge the volume";
 
@@ -30,11 +31,11 @@ const MARGINS_PER_DISK: u64 = 16;
 const COPIES: u64 = 3;
 /// What a row takes beside its value, roughly.
 pub(in crate::store) const ROW_BYTES: u64 = 256;
-/// Before a write that takes so much the disk is always asked: that costs little beside it.
+/// Before a write of this size, the free space is always measured: that is cheap compared with the write.
 const LARGE_BYTES: u64 = 256 * 1024;
 
-/// The spare file goes after so many looks, or so many where a request waits for its room. A program that fills the disk quickly
-/// has failed by then, and does not take that room too.
+/// The spare file is released after this many checks that found the disk exhausted, or after the minimum if a request waits for
+/// the space. By then a program that fills the disk quickly has failed, and does not take that space too.
 const SPARE_KEPT_LOOKS: u64 = 10;
 const SPARE_KEPT_LOOKS_MIN: u64 = 2;
 
@@ -47,7 +48,7 @@ pub(crate) enum Room {
     Exhausted,
 }
 
-/// Keeps the count. Until [`DiskBudget::begin`] there is always plenty.
+/// The accounting of free disk space. Until [`DiskBudget::begin`] it always reports plenty.
 #[derive(Debug)]
 pub(crate) struct DiskBudget {
     disk: Arc<dyn Disk>,
@@ -55,22 +56,22 @@ pub(crate) struct DiskBudget {
     backlog: Arc<ApplyBacklog>,
     margin_bytes: AtomicU64,
     room: AtomicU8,
-    /// As of the last look.
+    /// As of the last measurement.
     free_bytes: AtomicU64,
-    /// What may be admitted before the disk is asked again.
+    /// The bytes that may be admitted before the free space is measured again.
     unasked_bytes: AtomicU64,
-    /// Of writes that were admitted and have not ended.
+    /// The bytes of admitted writes that are still in flight.
     admitted_bytes: AtomicU64,
     has_spare: AtomicBool,
-    /// A write found no room since the last look.
+    /// A write has found the disk full since the last check.
     has_failed: AtomicBool,
     /// A client or a peer waits for that write.
     is_waited_for: AtomicBool,
-    /// Looks in a row that found the room exhausted.
+    /// The number of consecutive checks that found the disk exhausted.
     exhausted_looks: AtomicU64,
 }
 
-/// Room for one write, for as long as it is under way.
+/// A reservation of disk space for one write in flight.
 pub(crate) struct Admitted<'a> {
     budget: &'a DiskBudget,
     bytes: u64,
@@ -127,7 +128,7 @@ impl DiskBudget {
         self.has_failed.store(true, Ordering::Relaxed);
     }
 
-    /// Counts in a client's write of values of `bytes`, to a file with free pages of `reusable_bytes`.
+    /// Reserves space for a client's write of `bytes` of values, to a file that has `reusable_bytes` of free pages.
     pub(crate) fn admit(&self, bytes: usize, reusable_bytes: u64) -> Result<Admitted<'_>, Rejection> {
         let bytes = (bytes as u64 + ROW_BYTES) * COPIES;
         let all = self.admitted_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
@@ -142,12 +143,13 @@ impl DiskBudget {
         if fits { Ok(admitted) } else { Err(Rejection::DiskFull(NO_ROOM.to_owned())) }
     }
 
-    /// What goes into a file's free pages only passes through the margin, so it may use most of it.
+    /// The bytes that must stay free. A write that ends up in a file's free pages needs new space only briefly, so it
+    /// may use most of the margin.
     fn kept_free(&self, reusable_bytes: u64) -> u64 {
         self.margin_bytes().saturating_sub(reusable_bytes).max(self.margin_bytes() / 4)
     }
 
-    /// Asks the disk; returns what is free once the frames in memory are in their files.
+    /// Measures the free space. Returns what will be left once the frames in memory are in their files.
     fn measure(&self) -> u64 {
         // In this order: a frame that is applied in between counts twice, rather than not at all.
         let owed = self.backlog.bytes.load(Ordering::Relaxed);
@@ -159,27 +161,28 @@ impl DiskBudget {
         left
     }
 
-    /// Whether committed values of `bytes` may go into a log and its file, and leave to deletions what these need. Blocking.
+    /// Whether `bytes` of committed values fit into a log and its file, and leave enough space for deletions. Blocking.
     pub(crate) fn may_apply(&self, bytes: u64) -> bool {
         self.room() != Room::Exhausted || self.fits(2 * bytes + self.margin_bytes() / 2)
     }
 
-    /// Whether next to nothing is free beyond the margin, which the short logs of many shards would use up together.
+    /// Whether almost nothing is free beyond the margin. Even the short logs of many shards could then use the margin
+    /// up.
     pub(crate) fn is_near_margin(&self) -> bool {
         self.room() >= Room::Short || self.free_bytes() < 2 * self.margin_bytes()
     }
 
-    /// Whether so much fits on the disk now. Blocking.
+    /// Whether this many bytes fit on the disk now. Blocking.
     pub(crate) fn fits(&self, bytes: u64) -> bool {
         spare::fits(&*self.disk, &self.root, bytes)
     }
 
-    /// Finds out how much room there is, and gives the spare file back or makes it anew. `is_stuck`: frames wait for room.
-    /// `reusable_bytes`: the most free pages that one file has. Blocking, and for one caller at a time.
+    /// Measures the free space, and releases or recreates the spare file. `is_stuck`: frames wait for space.
+    /// `reusable_bytes`: the most free pages that any one file has. Blocking, and for one caller at a time.
     pub(crate) fn look(&self, is_stuck: bool, reusable_bytes: u64) {
         let (margin, left, before) = (self.margin_bytes(), self.measure(), self.room());
         let is_out = self.has_failed.swap(false, Ordering::Relaxed) || is_stuck || left < margin / 8;
-        // Later on the way out than on the way in: each time that room gets tight, all files are looked at.
+        // Hysteresis, because each time that space gets tight, all files are checked.
         let tight_below = margin * if before == Room::Plenty { 5 } else { 8 };
         let room = if is_out || !self.hold_spare(left) {
             Room::Exhausted
@@ -190,7 +193,7 @@ impl DiskBudget {
         } else {
             Room::Plenty
         };
-        // Before the spare file goes, so that no applier takes its room for values.
+        // Publish the state before the spare file is released, so that no applier uses its space for values.
         self.room.store(room as u8, Ordering::Relaxed);
         if room == Room::Exhausted {
             let looks = self.exhausted_looks.fetch_add(1, Ordering::Relaxed);
@@ -205,7 +208,7 @@ impl DiskBudget {
         self.on_change(before, room);
     }
 
-    /// False where there is no room for it.
+    /// Creates the spare file if it is missing. Returns false if there is no space for it.
     fn hold_spare(&self, left: u64) -> bool {
         if self.has_spare.load(Ordering::Relaxed) {
             return true;
@@ -216,7 +219,7 @@ impl DiskBudget {
         }
         match spare::hold(&*self.disk, &self.root, self.margin_bytes()) {
             Err(error) if disk::is_full(&error) => return false,
-            // A precaution is no reason to refuse writes.
+            // A failed precaution is no reason to refuse writes.
             Err(error) => tracing::warn!(%error, "no room is held back for deletions on a full disk"),
             Ok(()) => {}
         }
@@ -225,7 +228,8 @@ impl DiskBudget {
     }
 
     fn on_change(&self, before: Room, room: Room) {
-        // What waits in memory frees nothing, and what it will take is only estimated.
+        // Apply frames at once while space is tight: deletions in memory free nothing, and the size of values is only
+        // an estimate.
         if before == Room::Plenty && room != Room::Plenty {
             self.backlog.waited_for.fetch_add(1, Ordering::SeqCst);
             self.backlog.hurried.notify_waiters();

@@ -1,8 +1,8 @@
-//! Which shards have a file, so that one that was deleted or emptied is missed. To SQLite that is a new database, and its node
-//! would vote as if it had never accepted anything (rule 13).
+//! The *roster*: a durable list of the shards that have a file, to detect a file that was deleted or emptied. SQLite would treat that
+//! as a new database, and the node would vote as if it had never accepted anything (rule 13).
 //!
-//! Each is an empty file, `.outrigger/shards/<org>/<namespace>.db.kept`. It is made before the journal forgets anything of the shard,
-//! and removed before the shard's file is given up.
+//! Each entry is an empty file, `.outrigger/shards/<org>/<namespace>.db.kept`. It is created before the journal drops anything of the
+//! shard, and removed before the shard's file is discarded.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -24,7 +24,8 @@ const EXTENSION: &str = ".db.kept";
 pub(crate) struct FileRoster {
     disk: Arc<dyn Disk>,
     directory: PathBuf,
-    /// With whether it is on the disk. None until it is read: a store without a journal keeps no roster.
+    /// Each shard, and whether its entry is on disk yet. `None` until the roster is read: a store without a journal
+    /// keeps none.
     shards: Mutex<Option<BTreeMap<ShardId, bool>>>,
     /// Held while its files change.
     writing: Mutex<()>,
@@ -36,7 +37,7 @@ impl FileRoster {
         Self { disk: Arc::clone(&config.disk), directory, shards: Mutex::default(), writing: Mutex::default() }
     }
 
-    /// Reads it from the disk, and keeps it from now on. Returns the shards on it.
+    /// Reads the roster from disk and maintains it from now on. Returns the shards on it.
     pub(crate) fn read(&self) -> Result<Vec<ShardId>, Error> {
         let mut shards = Vec::new();
         for org in files::names_in(&*self.disk, &self.directory)? {
@@ -51,12 +52,12 @@ impl FileRoster {
         self.shards.lock().as_ref().is_some_and(|shards| shards.contains_key(shard))
     }
 
-    /// An error where the shard is on it, and its file `db` is gone.
+    /// Fails if the shard is on the roster and its file `db` is gone.
     pub(crate) fn check(&self, shard: &ShardId, db: &Path) -> Result<(), Error> {
         if self.has(shard) { files::check_is_there(&*self.disk, db) } else { Ok(()) }
     }
 
-    /// Notes that the shard has a file. The cluster's own is left out: rule 13 does not bring that one back.
+    /// Notes that the shard has a file. The cluster's own shard is left out, because rule 13 cannot restore it.
     pub(crate) fn add(&self, shard: &ShardId) {
         if let Some(shards) = self.shards.lock().as_mut().filter(|_| !shard.is_system()) {
             shards.entry(shard.clone()).or_insert(false);
@@ -75,7 +76,7 @@ impl FileRoster {
             let create = |shard| self.disk.create(&self.path(shard)).map(drop);
             let created = self.disk.create_directories(&directory).and_then(|()| of_org.iter().try_for_each(create));
             match created {
-                // What the journal gives up makes room for the next try.
+                // Compacting the journal frees space for the next try.
                 Err(error) if crate::disk::is_full(&error) => return Ok(()),
                 created => created.map_err(|source| Error::io("noting shards in", &directory, source))?,
             }
@@ -90,7 +91,7 @@ impl FileRoster {
         Ok(())
     }
 
-    /// Takes the shard off, durably.
+    /// Durably removes the shard from the roster.
     pub(crate) fn remove(&self, shard: &ShardId) -> Result<(), Error> {
         let _writing = self.writing.lock();
         if !self.has(shard) {

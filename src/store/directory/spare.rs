@@ -1,4 +1,4 @@
-//! Files that hold nothing but room, so that there is some to give back when another program fills the disk.
+//! Ballast files. They only occupy disk space, which can be released if another program fills the disk.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -6,12 +6,12 @@ use std::path::{Path, PathBuf};
 use super::files;
 use crate::disk::{self, Disk};
 
-/// Given back to deletions.
+/// Released for deletions.
 const FOR_DELETIONS: &str = "spare";
-/// Given back to a start, which writes the node header and opens files with their logs.
+/// Released for a start, which writes the node header and opens files with their logs.
 const FOR_A_START: &str = "spare-start";
 const START_BYTES: u64 = 512 * 1024;
-/// There for a moment, to see whether it fits.
+/// A temporary file that tests whether a size fits.
 const PROBE: &str = "spare-probe";
 /// No file system compresses more than this as one block, by default.
 const BLOCK_BYTES: u64 = 256 * 1024;
@@ -20,30 +20,31 @@ fn path(root: &Path, name: &str) -> PathBuf {
     root.join(files::OWN_DIRECTORY).join(name)
 }
 
-/// Whether an earlier process left `bytes` held back.
+/// Whether an earlier process left `bytes` reserved.
 pub(crate) fn is_held(disk: &dyn Disk, root: &Path, bytes: u64) -> bool {
     files::bytes(disk, &path(root, FOR_DELETIONS)) == bytes && files::bytes(disk, &path(root, FOR_A_START)) > 0
 }
 
-/// Holds back `bytes` for deletions, and some for a start.
+/// Reserves `bytes` for deletions, and some more for a start.
 pub(crate) fn hold(disk: &dyn Disk, root: &Path, bytes: u64) -> io::Result<()> {
     fill(disk, &path(root, FOR_A_START), START_BYTES.min(bytes))?;
     fill(disk, &path(root, FOR_DELETIONS), bytes).inspect_err(|_| release(disk, root))
 }
 
-/// With random bytes: ZFS reserves nothing for `fallocate`, and stores no zeros. Not synced, as nothing in it is needed.
+/// Fills a file with random bytes, because ZFS reserves nothing for `fallocate` and stores no zeros. It is not synced,
+/// as its contents do not matter.
 fn fill(disk: &dyn Disk, path: &Path, bytes: u64) -> io::Result<()> {
     let mut block = vec![0_u8; usize::try_from(BLOCK_BYTES.min(bytes)).unwrap_or_default()];
     rand::fill(block.as_mut_slice());
     disk::repeat(&*disk.create(path)?, &block, 0..bytes)
 }
 
-/// Gives back what was held for deletions.
+/// Releases the space that was reserved for deletions.
 pub(crate) fn release(disk: &dyn Disk, root: &Path) {
     remove(disk, &path(root, FOR_DELETIONS));
 }
 
-/// Gives back all that was held in the data directory `root`, if a node could not start there otherwise.
+/// Releases all reserved space in the data directory `root`, if a node could not start there otherwise.
 pub(crate) fn make_room_to_start(disk: &dyn Disk, root: &Path) {
     let is_ours = matches!(disk.is_link(&root.join(files::OWN_DIRECTORY)), Ok(false));
     if is_ours && !fits(disk, root, START_BYTES) {
@@ -51,7 +52,7 @@ pub(crate) fn make_room_to_start(disk: &dyn Disk, root: &Path) {
     }
 }
 
-/// Whether `bytes` more fit on the disk. It is tried, since `statvfs` knows nothing of a user's quota.
+/// Whether `bytes` more fit on the disk. This reserves a real file, since `statvfs` knows nothing of a user's quota.
 pub(crate) fn fits(disk: &dyn Disk, root: &Path, bytes: u64) -> bool {
     if disk.free_bytes(root).is_ok_and(|free| free < bytes) {
         return false;

@@ -1,4 +1,5 @@
-//! Bells that ring when one key changes: pure. Unlike a watcher, an alarm has no place among the events and reads none.
+//! Watches on single keys (*alarms*): each holds a notification (*bell*) that fires when its key changes. Unlike a
+//! watcher, an alarm has no position among the events and reads none. Pure.
 
 use std::collections::{BTreeMap, HashMap};
 

@@ -1,5 +1,5 @@
-//! What changed, for watchers: the latest changes of the shards that are watched, in memory, and every watcher's
-//! place among them.
+//! The change feed behind watches: an in-memory ring buffer of the latest changes to the watched shards, and each watcher's
+//! position in it. A *bell* is the notification that wakes a watcher.
 //!
 //! ```text
 //!   on_commit ─► overlay (reads see it) ─► Feed::push ─► Ring ─► bells of those it concerns
@@ -10,11 +10,12 @@
 //! A frame enters the ring under the lock of its shard's overlay, and so does the mark at which a snapshot is taken
 //! ([`Watch::begin_now`]): each change is in the snapshot or comes after it, never in both, never in neither.
 //!
-//! The ring is bounded. A watcher that it has run past is told so, and begins again with a snapshot; nothing is kept for it.
-//! A shard is recorded from its first watcher on until [`KEPT_FOR`] after its last: a node that nobody watches pays nothing.
+//! The ring is bounded. A watcher that falls too far behind gets an error and starts over with a snapshot; no events are
+//! kept for it. A shard is recorded from its first watcher on until [`KEPT_FOR`] after its last: a node that nobody watches
+//! pays nothing.
 //!
-//! Absent on purpose: what happened before a restart. The ring is memory, and numbers begin anywhere, so that an
-//! [`EventId`] of another life of this process is never taken for one of this one's.
+//! Changes from before a restart are deliberately not kept. Event numbers start at a random value, so that an [`EventId`] of
+//! an earlier process is never taken for a current one.
 
 mod alarms;
 mod ring;
@@ -46,9 +47,9 @@ use crate::types::{Ballot, Key, ShardId, StorageId};
 pub const FEED_EVENTS_MAX: usize = 65_536;
 /// Their size in memory, in bytes, at most.
 pub const FEED_BYTES_MAX: usize = 64 * 1024 * 1024;
-/// The most watchers at once. Fewer than the socket has places, so that requests find some.
+/// The most watchers at once. It is below the socket's connection limit, so that connections are left for requests.
 pub const WATCHERS_MAX: usize = 1_536;
-/// The most [alarms](Feed::alarm) at once: 32 keys for each place of the socket.
+/// The most [alarms](Feed::alarm) at once: 32 keys for each connection that the socket allows.
 const ALARMS_MAX: usize = 65_536;
 /// The most prefixes that all watchers watch together.
 pub const WATCHED_PREFIXES_MAX: usize = 16_384;
@@ -67,10 +68,10 @@ const BOUNDS: Bounds = Bounds {
     kept_for: KEPT_FOR,
 };
 
-/// Names a place in a node's feed: `<storage id>.<number>`. Only that node, as long as it runs, can go on from there.
+/// A position in a node's feed: `<storage id>.<number>`. Only that node can resume from it, and only until it restarts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct EventId {
-    /// Of the node's disk.
+    /// The ID of the node's disk.
     pub storage_id: StorageId,
     /// Everything up to this event was seen.
     pub number: u64,
@@ -82,7 +83,7 @@ impl fmt::Display for EventId {
     }
 }
 
-/// What was given is no [`EventId`].
+/// The text is not a valid [`EventId`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("want an id as events have it, such as 00f3a1b2c4d5e6f7.4611686018427387904")]
 pub struct InvalidEventId;
@@ -122,7 +123,7 @@ impl fmt::Debug for Feed {
 
 impl Feed {
     pub(super) fn new(clock: Arc<dyn Clock>, bytes_max: usize) -> Arc<Self> {
-        // Half of all numbers are left to count.
+        // Start in the lower half, so that the counter cannot overflow.
         let first = rand::random::<u64>() >> 1;
         Arc::new(Self {
             ring: Mutex::new(Ring::new(Bounds { bytes_max, ..BOUNDS }, first)),
@@ -134,7 +135,7 @@ impl Feed {
         })
     }
 
-    /// Whose disk this is, which ids begin with; chance where nobody says.
+    /// Sets the disk ID with which event IDs begin. It is random until this is called.
     pub fn set_storage_id(&self, id: StorageId) {
         self.storage_id.store(id.0, Ordering::Relaxed);
     }
@@ -145,16 +146,16 @@ impl Feed {
         bells.iter().for_each(|bell| bell.notify_one());
     }
 
-    /// The id of the place after event `number`.
+    /// The id of the position after event `number`.
     #[must_use]
     pub fn id(&self, number: u64) -> EventId {
         EventId { storage_id: StorageId(self.storage_id.load(Ordering::Relaxed)), number }
     }
 
-    /// Adds a watcher of the keys of `shard` under any of `prefixes`: one that goes on after `since`, where all that
-    /// happened since is still here, or that begins now. `bell` rings whenever there is something new to take.
+    /// Adds a watcher of the keys of `shard` under any of `prefixes`. It resumes after `since` if all later events are
+    /// still here, and otherwise starts now. `bell` is notified whenever there are new events.
     ///
-    /// [`Rejection::Busy`] where there are too many.
+    /// [`Rejection::Busy`] if there are too many watchers.
     pub fn watch(
         self: &Arc<Self>,
         shard: &ShardId,
@@ -171,9 +172,10 @@ impl Feed {
         Ok(Watch { feed: Arc::clone(self), id, resumed, bell })
     }
 
-    /// Rings `bell` whenever the key may have changed, and when the node stops. The shard counts as watched meanwhile.
+    /// Adds a watch on one key: notifies `bell` whenever the key may have changed, and when the node stops. The shard
+    /// counts as watched meanwhile.
     ///
-    /// [`Rejection::Busy`] where there are too many. They take no watcher's place.
+    /// [`Rejection::Busy`] if there are too many key watches. They do not count toward the limit on watchers.
     pub(crate) fn alarm(self: &Arc<Self>, shard: &ShardId, key: &Key, bell: Arc<Notify>) -> Result<KeyAlarm, Error> {
         let mut ring = self.ring.lock();
         let id = ring.set_alarm(shard, key, bell).map_err(busy)?;
@@ -181,13 +183,13 @@ impl Feed {
         Ok(KeyAlarm { feed: Arc::clone(self), shard: shard.clone(), key: key.clone(), id })
     }
 
-    /// Whether [`Feed::push`] has to be told what the key showed before this frame.
+    /// Whether [`Feed::push`] needs the key's previous version for this frame.
     pub(super) fn has_to_be_told(&self, frame: &Frame) -> bool {
         self.is_recording.load(Ordering::Acquire) && self.ring.lock().has_to_be_told(frame)
     }
 
-    /// Takes in frames that were committed together, under the lock of their shard's overlay. No watcher gets the first before
-    /// what is returned is dropped.
+    /// Returns a function that records frames that were committed together. Call it under the lock of their shard's overlay.
+    /// No watcher gets any of them until the function is dropped.
     pub(super) fn push(&self) -> impl FnMut(&Frame, Previous) {
         let mut ring = None;
         move |frame, before| {
@@ -198,13 +200,13 @@ impl Feed {
         }
     }
 
-    /// Keeps what happens in the shard from now on from its watchers, or lets them have it.
+    /// Withholds the shard's events from its watchers from now on, or releases them.
     pub(super) fn hold(&self, shard: &ShardId, is_held: bool) {
         let bells = self.ring.lock().hold(shard, is_held);
         bells.iter().for_each(|bell| bell.notify_one());
     }
 
-    /// Takes in what this node accepted on its own and shows from now on, under the lock of its shard's overlay.
+    /// Records a local write that has just become visible. Call it under the lock of its shard's overlay.
     pub(super) fn push_own(&self, shard: &ShardId, key: &Key, op: &Op, upd: Ballot) {
         if self.is_recording.load(Ordering::Acquire) {
             let bells = self.ring.lock().push_own(shard, key, op, upd);
@@ -212,7 +214,8 @@ impl Feed {
         }
     }
 
-    /// Watchers of the key begin again: it shows something else, and what is not known. Under the same lock.
+    /// Makes the key's watchers start over, because the key has changed to an unknown value. Call it under the lock of
+    /// the shard's overlay.
     pub(super) fn lose_track(&self, shard: &ShardId, key: &Key) {
         if self.is_recording.load(Ordering::Acquire) {
             let bells = self.ring.lock().lose_track(shard, key);
@@ -232,13 +235,13 @@ impl Feed {
         self.ring.lock().watched()
     }
 
-    /// Rows went that nobody told of: the watchers of the shard begin again.
+    /// Makes the shard's watchers start over, because rows have changed without events.
     pub(super) fn lose_shard(&self, shard: &ShardId) {
         let bells = self.ring.lock().lose_shard(shard);
         bells.iter().for_each(|bell| bell.notify_one());
     }
 
-    /// Forgets what nobody has watched for long.
+    /// Drops the events of shards that have not been watched for a long time.
     pub(super) fn expire(&self) {
         let mut ring = self.ring.lock();
         ring.expire(self.clock.monotonic());
@@ -267,7 +270,7 @@ impl Drop for KeyAlarm {
     }
 }
 
-/// One watcher's place in the feed. Dropping it ends the watch.
+/// One watcher's position in the feed. Dropping it ends the watch.
 #[derive(Debug)]
 pub struct Watch {
     feed: Arc<Feed>,
@@ -277,13 +280,14 @@ pub struct Watch {
 }
 
 impl Watch {
-    /// Whether it goes on where it was asked to. Otherwise it began now, and wants a snapshot first.
+    /// Whether the watch resumed at the requested position. Otherwise it started now, and needs a snapshot first.
     #[must_use]
     pub fn is_resumed(&self) -> bool {
         self.resumed
     }
 
-    /// Begins at this moment, whatever was missed until now. For a snapshot: called where its moment is.
+    /// Restarts the watch at this moment, skipping all earlier events. Call it at the moment at which a snapshot is
+    /// taken.
     pub fn begin_now(&self) -> EventId {
         let number = self.feed.ring.lock().begin_now(self.id);
         self.feed.id(number)
@@ -296,13 +300,13 @@ impl Watch {
 
     /// Waits until there is something to take.
     pub async fn changed(&self) {
-        // A bell that rang before it was listened to is heard all the same.
+        // A notification that came before this wait is not lost.
         while !self.feed.ring.lock().is_pending(self.id) {
             self.bell.notified().await;
         }
     }
 
-    /// Whether the node ends all watches: said without taking anything.
+    /// Fails if the node is ending all watches. Takes no events.
     pub fn check_open(&self) -> Result<(), Cut> {
         if self.feed.ring.lock().is_closed() { Err(Cut::Stopping) } else { Ok(()) }
     }
@@ -318,7 +322,7 @@ impl Watch {
         taken
     }
 
-    /// The id of the place after event `number`.
+    /// The id of the position after event `number`.
     #[must_use]
     pub fn event_id(&self, number: u64) -> EventId {
         self.feed.id(number)

@@ -1,17 +1,18 @@
-//! The latest changes of the shards that are watched, and how far each watcher has read: pure.
+//! The feed's ring buffer: the latest changes of the watched shards, and how far each watcher has read. Each shard has a
+//! *channel* of events. A *bell* is what wakes a watcher. Pure.
 //!
 //! ```text
-//!   push ──► order (all shards, oldest first: what goes first when room is short)
+//!   push ──► order (all shards, oldest first: the order of eviction)
 //!        └─► channel of the shard: [17 put a][19 del b][20 put a]   floor 16: an id from there on can go on here
 //!                                              ▲ next of a watcher      index: prefix ──► watchers
 //! ```
 //!
-//! A watcher is a place in its shard's channel and nothing more. One that has read all that concerns it is in no place:
-//! changes under other prefixes cost it nothing, and cannot overrun it.
+//! A watcher is only a position in its shard's channel. A watcher that has read all its events has no position: changes
+//! under other prefixes cost it nothing, and cannot overrun it.
 //!
-//! Whether a frame is a change is decided here: a version above the one that its key showed before. The channel knows that
-//! of every key it holds an event of; of any other it is told ([`Previous`]). Where nobody can tell, what the channel holds
-//! is no whole story any more, and its watchers begin again with a snapshot.
+//! A frame counts as a change if its version is above the key's previous visible version. The channel knows that version
+//! for every key that it has an event for. For other keys the caller supplies it ([`Previous`]). If it is unknown, the
+//! channel's history is incomplete, and its watchers start over with a snapshot.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::time::Duration;
@@ -36,7 +37,7 @@ pub(super) struct Bounds {
     /// Shards whose events are kept.
     pub(super) shards_max: usize,
     pub(super) watchers_max: usize,
-    /// One org gets half of them.
+    /// The limit on key watches. One org may have half of them.
     pub(super) alarms_max: usize,
     /// Prefixes of all watchers together.
     pub(super) prefixes_max: usize,
@@ -74,9 +75,9 @@ impl Event {
 /// The version that a key showed before a frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::store) enum Previous {
-    /// This one, zero where it had none; and when its value expires.
+    /// The key's ballot and version (zero if it had none), and its value's expiry.
     Shown { ballot: Ballot, upd: Ballot, expires: Option<Expiry> },
-    /// Nobody could tell.
+    /// The previous version could not be determined.
     Unknown,
 }
 
@@ -87,10 +88,10 @@ pub(super) struct WatcherId(u64);
 /// Why a watcher is given no further event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Cut {
-    /// Events went before it had read them.
+    /// Events were evicted before the watcher had read them.
     #[error("this watcher was overrun: it reads more slowly than its keys change, and what it had not read is gone")]
     Overrun,
-    /// What changed cannot be told in full.
+    /// The history of changes is incomplete.
     #[error("this node lost track of what changed in the shard")]
     Lost,
     /// The node stops.
@@ -98,7 +99,7 @@ pub enum Cut {
     Stopping,
 }
 
-/// Why nobody more can watch.
+/// The limit that a new watch would exceed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Full {
     pub(super) what: &'static str,
@@ -108,7 +109,7 @@ pub(super) struct Full {
 /// Some events, in order.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Taken {
-    /// At most as many as asked for; none where nothing concerns the watcher.
+    /// At most as many as asked for; empty if nothing concerns the watcher.
     pub events: Vec<Event>,
     /// Everything up to this number has been read.
     pub upto: u64,
@@ -116,7 +117,7 @@ pub struct Taken {
     pub more: bool,
 }
 
-/// What of a key's latest event in a channel.
+/// A key's latest event in a channel.
 #[derive(Debug, Clone, Copy)]
 struct Latest {
     number: u64,
@@ -133,13 +134,13 @@ struct Channel {
     /// Every change after this number is in `events`.
     floor: u64,
     index: Index,
-    /// Alarms count too.
+    /// The number of watchers, including key watches.
     watchers: usize,
     /// Since when nobody watches.
     idle_since: Duration,
 }
 
-/// Which watchers have to be told of a change: watchers by prefix, prefixes by their length.
+/// Finds the watchers to notify of a change: watchers by prefix, and prefixes by their length.
 #[derive(Debug, Default)]
 struct Index(BTreeMap<usize, HashMap<String, Vec<WatcherId>>>);
 
@@ -173,7 +174,7 @@ impl Index {
 struct Watcher<B> {
     shard: ShardId,
     prefixes: Vec<String>,
-    /// The first event that it has not looked at; none where nothing is left that concerns it.
+    /// The watcher's first unread event. `None` if no event that concerns it is left.
     next: Option<u64>,
     is_lost: bool,
     bell: B,
@@ -190,7 +191,7 @@ pub(super) struct Ring<B> {
     alarms: Alarms<B>,
     /// Events of these shards after this number are not given out yet: they may be a part of a transaction.
     held_after: HashMap<ShardId, u64>,
-    /// Which channel's first event is the oldest of all.
+    /// The shard of each event, oldest first. This is the order of eviction.
     order: VecDeque<ShardId>,
     bytes: usize,
     prefixes: usize,
@@ -199,7 +200,7 @@ pub(super) struct Ring<B> {
 }
 
 impl<B: Clone> Ring<B> {
-    /// One that holds nothing, and counts from `last` on.
+    /// An empty ring whose event numbers start after `last`.
     pub(super) fn new(bounds: Bounds, last: u64) -> Self {
         Self {
             bounds,
@@ -236,17 +237,17 @@ impl<B: Clone> Ring<B> {
     pub(super) fn watched(&self) -> Vec<ShardId> {
         let watched = self.channels.iter().filter(|(_, channel)| channel.watchers > 0);
         let mut shards: Vec<_> = watched.map(|(shard, _)| shard.clone()).collect();
-        // In an order that is the same each time, as a simulated world has to be.
+        // Sorted, because the simulation needs a deterministic order.
         shards.sort_unstable();
         shards
     }
 
-    /// Whether [`Ring::push`] has to be told what the key showed before this frame.
+    /// Whether [`Ring::push`] needs the key's previous version for this frame.
     pub(super) fn has_to_be_told(&self, frame: &Frame) -> bool {
         self.channels.get(&frame.shard).is_some_and(|channel| !channel.latest.contains_key(&frame.key))
     }
 
-    /// Takes in a committed frame; hands back the bells of the waiting watchers that it concerns.
+    /// Records a committed frame. Returns the notifications of the waiting watchers that it concerns.
     pub(super) fn push(&mut self, frame: &Frame, before: Previous) -> Vec<B> {
         let Some(channel) = self.channels.get_mut(&frame.shard) else { return Vec::new() };
         let known = channel.latest.get_mut(&frame.key);
@@ -254,7 +255,7 @@ impl<B: Clone> Ring<B> {
         let before = known.as_ref().map_or(before, shown);
         let Previous::Shown { ballot, upd, expires } = before else { return self.lose_track(&frame.shard, &frame.key) };
         if frame.ballot <= ballot || frame.upd <= upd {
-            // Late, or chosen again: nothing that a client would see.
+            // The frame is late, or was chosen again: a client would see no change.
             if let Some(latest) = known.filter(|_| frame.upd == upd) {
                 latest.ballot = latest.ballot.max(frame.ballot);
             }
@@ -263,15 +264,16 @@ impl<B: Clone> Ring<B> {
         self.add(&frame.shard, &frame.key, &frame.op, (frame.ballot, frame.upd), expires)
     }
 
-    /// Takes in what this node accepted on its own: it is above whatever the key showed before. When it is committed it is no
-    /// change any more, nor is what is committed before it.
+    /// Records a local write, whose version is above the key's previous one. Its later commit is not a change, nor are older
+    /// commits of the key.
     pub(super) fn push_own(&mut self, shard: &ShardId, key: &Key, op: &Op, upd: Ballot) -> Vec<B> {
         let latest = self.channels.get(shard).and_then(|channel| channel.latest.get(key));
         let (ballot, expires) = latest.map_or((Ballot::ZERO, None), |latest| (latest.ballot, latest.expires));
         self.add(shard, key, op, (ballot, upd), expires)
     }
 
-    /// Adds the event of a key that now shows `upd`, as of `ballot`, and whose value before would have expired then.
+    /// Adds the event of a key that now has version `upd`, as of `ballot`. The last argument is the expiry of its
+    /// previous value.
     fn add(
         &mut self,
         shard: &ShardId,
@@ -305,7 +307,8 @@ impl<B: Clone> Ring<B> {
         bells
     }
 
-    /// Holds back the shard's events from now on, or gives them out; hands back the bells of the watchers that may have waited for that.
+    /// Withholds the shard's events from now on, or releases them. Returns the notifications of the watchers that may have waited for
+    /// that.
     pub(super) fn hold(&mut self, shard: &ShardId, is_held: bool) -> Vec<B> {
         match is_held {
             true => self.held_after.insert(shard.clone(), self.last),
@@ -328,7 +331,8 @@ impl<B: Clone> Ring<B> {
         }
     }
 
-    /// What may be a change or not: the watchers of its key begin again, and so do those with unread events here.
+    /// Handles a possible, unknown change of a key: its watchers start over, and so do those with unread events in this
+    /// shard.
     pub(super) fn lose_track(&mut self, shard: &ShardId, key: &Key) -> Vec<B> {
         self.forget_story(shard);
         let Some(channel) = self.channels.get(shard) else { return Vec::new() };
@@ -344,7 +348,7 @@ impl<B: Clone> Ring<B> {
         self.lose(ids).into_iter().chain(self.alarms.of_shard(shard)).collect()
     }
 
-    /// What was kept of a shard is no whole story any more: nobody goes on in it.
+    /// Drops a shard's events because its history is incomplete. No watcher can resume from an earlier position.
     fn forget_story(&mut self, shard: &ShardId) {
         self.last += 1;
         self.forget_events(shard);
@@ -367,7 +371,7 @@ impl<B: Clone> Ring<B> {
     fn forget_events(&mut self, shard: &ShardId) {
         let Some(channel) = self.channels.get_mut(shard) else { return };
         channel.latest.clear();
-        // The order of all shards' events is long, and this may happen with every frame.
+        // Skip the pass over all shards' events: it is long, and this may run for every frame.
         if channel.events.is_empty() {
             return;
         }
@@ -375,8 +379,8 @@ impl<B: Clone> Ring<B> {
         self.order.retain(|other| other != shard);
     }
 
-    /// Adds a watcher of the keys of `shard` under any of `prefixes`. True where it goes on after `since`; else it begins
-    /// now, and has missed what was before. Its shard's events are kept from now on.
+    /// Adds a watcher of the keys of `shard` under any of `prefixes`. Returns true if it resumes after `since`. Otherwise
+    /// it starts now, and has missed earlier events. Its shard's events are kept from now on.
     pub(super) fn watch(
         &mut self,
         shard: &ShardId,
@@ -403,7 +407,7 @@ impl<B: Clone> Ring<B> {
         Ok((id, resumed.is_some()))
     }
 
-    /// Has `bell` handed back with every change of the key.
+    /// Adds a key watch: `bell` is returned with every change of the key.
     pub(super) fn set_alarm(&mut self, shard: &ShardId, key: &Key, bell: B) -> Result<AlarmId, Full> {
         if self.alarms.len_of(&shard.org) >= self.bounds.alarms_max / 2 {
             return Err(Full { what: "keys with blocked clients of one org", max: self.bounds.alarms_max / 2 });
@@ -420,13 +424,13 @@ impl<B: Clone> Ring<B> {
         self.leave_channel(shard, now);
     }
 
-    /// Counts one more who wants the shard's events kept. Returns the channel's floor.
+    /// Counts one more watcher or key watch of the shard. Returns the channel's floor.
     fn enter_channel(&mut self, shard: &ShardId) -> Result<u64, Full> {
         if !self.channels.contains_key(shard) {
             if self.channels.len() >= self.bounds.shards_max {
                 self.drop_longest_idle()?;
             }
-            // An id from before cannot be as high: what happened since nobody wrote down.
+            // Put the new floor above every earlier ID, because changes since then were not recorded.
             self.last += 1;
         }
         let channel =
@@ -449,7 +453,7 @@ impl<B: Clone> Ring<B> {
         watcher.next = channel.events.get(missed).map(|event| event.number);
     }
 
-    /// Has a watcher look at other prefixes from now on.
+    /// Replaces a watcher's prefixes.
     pub(super) fn set_prefixes(&mut self, id: WatcherId, prefixes: Vec<String>) -> Result<(), Full> {
         let Some(watcher) = self.watchers.get_mut(&id) else { return Ok(()) };
         let Some(channel) = self.channels.get_mut(&watcher.shard) else { return Ok(()) };
@@ -458,7 +462,7 @@ impl<B: Clone> Ring<B> {
             return Err(Full { what: "watched prefixes", max: self.bounds.prefixes_max });
         }
         self.prefixes = wanted;
-        // Mostly one of many comes or goes: the others stay in the index.
+        // Usually only one of many prefixes is added or removed, so the others stay in the index.
         let is_same = |(old, new): &(&String, &String)| old == new;
         let head = watcher.prefixes.iter().zip(&prefixes).take_while(is_same).count();
         let (old, new) = (watcher.prefixes.iter().skip(head).rev(), prefixes.iter().skip(head).rev());
@@ -469,7 +473,7 @@ impl<B: Clone> Ring<B> {
         Ok(())
     }
 
-    /// Has a watcher begin now, whatever it has missed; the number of the latest event.
+    /// Restarts a watcher at this moment, skipping what it has missed. Returns the number of the latest event.
     pub(super) fn begin_now(&mut self, id: WatcherId) -> u64 {
         if let Some(watcher) = self.watchers.get_mut(&id) {
             watcher.next = None;
@@ -478,7 +482,7 @@ impl<B: Clone> Ring<B> {
         self.last
     }
 
-    /// Whether [`Ring::take`] has something to say.
+    /// Whether [`Ring::take`] has events or an error to return.
     pub(super) fn is_pending(&self, id: WatcherId) -> bool {
         let has_next = |watcher: &Watcher<B>| {
             watcher.next.is_some_and(|next| self.held_after.get(&watcher.shard).is_none_or(|last| next <= *last))
@@ -523,7 +527,7 @@ impl<B: Clone> Ring<B> {
         Ok(Taken { events, upto: if watcher.next.is_some() { upto } else { self.last }, more })
     }
 
-    /// A watcher goes, at `now`.
+    /// Removes a watcher at `now`.
     pub(super) fn leave(&mut self, id: WatcherId, now: Duration) {
         // Giving prefixes back never fails.
         let _ = self.set_prefixes(id, Vec::new());
@@ -555,7 +559,7 @@ impl<B: Clone> Ring<B> {
         self.channels.remove(shard);
     }
 
-    /// Ends every watch, now and from now on; hands back all bells.
+    /// Ends all current and future watches. Returns all their notifications.
     pub(super) fn close(&mut self) -> Vec<B> {
         self.is_closed = true;
         self.watchers.values().map(|watcher| watcher.bell.clone()).chain(self.alarms.all()).collect()
@@ -564,7 +568,7 @@ impl<B: Clone> Ring<B> {
 
 #[cfg(test)]
 impl<B> Ring<B> {
-    /// How many events there are, and their cost, counted anew and as it is kept.
+    /// The number of events and their cost. Asserts that a recount matches the running totals.
     pub(super) fn audit(&self) -> (usize, usize) {
         let events = || self.channels.values().flat_map(|channel| &channel.events);
         let cost = events().map(Event::cost).sum();

@@ -1,4 +1,4 @@
-//! The ring against a list of everything that ever happened; and the feed of a real store.
+//! Tests of the ring against a model that keeps every event, and of the feed of a real store.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -68,7 +68,7 @@ fn alarms_ring_for_their_key_alone_and_have_a_bound_of_their_own() {
     assert!(!ring.is_watched(&shard) && ring.close().is_empty());
 }
 
-/// One org's blocked clients left no alarm for any other org.
+/// One org's blocked clients used up the key watches of all orgs.
 #[test]
 fn an_org_gets_half_of_the_alarms() {
     let (mut ring, key) = (Ring::new(bounds(), 100), Key::parse("k").unwrap());
@@ -84,7 +84,7 @@ fn what_is_chosen_again_or_late_is_no_change() {
     let mut ring = Ring::new(bounds(), 100);
     let id = watch(&mut ring, 0, "");
     let shown = |ballot, upd| Previous::Shown { ballot: Ballot(ballot), upd: Ballot(upd), expires: None };
-    // The first are told what the key showed; the ring knows it of the others.
+    // The first pushes supply the key's previous version. For the others the ring knows it.
     ring.push(&frame((0, 0), Op::Del, 5, 9), shown(5, 5));
     ring.push(&put((0, 0), 4), shown(9, 5));
     assert_eq!(versions(&mut ring, id), Ok(vec![]));
@@ -176,7 +176,7 @@ fn every_bound_is_kept_and_room_is_given_back() {
     }
 }
 
-/// A shard that nobody watches is not written down, so an id from before is good for nothing once it is forgotten.
+/// An unwatched shard's changes are not recorded, so an old event ID is useless once its events are dropped.
 #[test]
 fn an_id_outlives_its_watcher_for_a_while_only() {
     let mut ring = Ring::new(bounds(), 0);

@@ -1,4 +1,5 @@
-//! Which orgs and shards there are, and their figures. A closed file is counted once, unless its values expire.
+//! Lists the orgs and shards of the store, and their statistics. Those of a closed file are cached, unless its values
+//! expire.
 
 use std::sync::Arc;
 
@@ -73,21 +74,22 @@ impl Store {
         }
     }
 
-    /// The shards of an org that have a key with a value, sorted. Of others their files stay, as these remember as of when nothing
-    /// is there. What cannot be read counts as there. Blocking: it opens those of which nothing is known since the start.
+    /// The shards of an org that have a key with a value, sorted. Empty shards keep their files, which record up to when
+    /// everything was deleted. An unreadable shard counts as filled. Blocking: it opens the shards of which nothing is known since
+    /// the start.
     pub fn filled_shards_of(&self, org: &Org) -> Result<Vec<ShardId>, Error> {
         let mut shards = self.shards_of(org)?;
         shards.retain(|id| self.is_filled(id));
         Ok(shards)
     }
 
-    /// Whether there are any.
+    /// Whether any shard of the org has a key with a value.
     pub fn has_filled_shards(&self, org: &Org) -> Result<bool, Error> {
         Ok(self.shards_of(org)?.iter().any(|id| self.is_filled(id)))
     }
 
-    /// What the shards of an org take up on disk, in bytes, about. Blocking, and cheap: of an open shard the pages in use are
-    /// counted, of another its file. Logs that are not yet written back are left out.
+    /// The approximate bytes on disk of an org's shards. Blocking but cheap: it counts the used pages of an open shard, and
+    /// the file size of a closed one. Logs that are not yet written back are left out.
     pub fn stored_bytes(&self, org: &Org) -> Result<u64, Error> {
         files::shards_of(&*self.context.config.disk, self.root_dir(), org)?.iter().map(|id| self.shard_bytes(id)).sum()
     }
@@ -98,12 +100,13 @@ impl Store {
         used.unwrap_or_else(|| Ok(files::bytes_on_disk(&*self.context.config.disk, &self.shard_path(id))))
     }
 
-    /// Those whose file is behind what was committed.
+    /// The shards with committed frames that are not in their file yet.
     pub(crate) fn shards_being_written(&self) -> Vec<ShardId> {
         self.shards.read().values().filter(|shard| shard.has_pending()).map(|shard| shard.id().clone()).collect()
     }
 
-    /// None where the shard is not stored here, or its file cannot be read: that must not cost the list of all others. Blocking.
+    /// A shard's statistics. `None` if it is not stored here, or if its file is unreadable, which must not fail a list of all
+    /// shards. Blocking.
     pub(crate) fn figures(&self, id: &ShardId) -> Result<Option<ShardFigures>, Error> {
         match self.count(id) {
             Err(error @ (Error::Sqlite { .. } | Error::Io { .. } | Error::UnusableFile { .. })) => {
@@ -114,7 +117,8 @@ impl Store {
         }
     }
 
-    /// One that was closed is left closed, so that a list of many shards does not take the places of those in use.
+    /// Counts a shard. A closed file is closed again afterwards, so that listing many shards does not evict those in
+    /// use.
     fn count(&self, id: &ShardId) -> Result<Option<ShardFigures>, Error> {
         self.context.check_open()?;
         let summaries = &self.context.summaries;
@@ -123,7 +127,7 @@ impl Store {
         if let Some(kept) =
             summaries.figures(id).filter(|_| !was_open && was_all_filed && !self.context.may_hold_expired(id))
         {
-            // The log of a closed file may have been brought in since.
+            // The log of a closed file may have been checkpointed since.
             let bytes = files::bytes_on_disk(&*self.context.config.disk, &self.shard_path(id));
             return Ok(Some(ShardFigures { stats: ShardStats { bytes, ..kept.stats }, ..kept }));
         }

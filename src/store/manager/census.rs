@@ -1,4 +1,5 @@
-//! Keys and bytes in the shard files, for metrics. Writes keep no count: a file is counted again once its digest has changed.
+//! Counts the keys and bytes in the shard files, for metrics. Writes maintain no count, so a file is recounted when its
+//! digest has changed.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -15,7 +16,7 @@ pub(crate) struct Holdings {
     pub(crate) bytes: u64,
 }
 
-/// Changes with a file's rows.
+/// A value that changes whenever a file's rows do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum RowsMark {
     LiveSum(u64),
@@ -35,7 +36,7 @@ impl Census {
             store.context.check_open()?;
             let bytes = files::bytes_on_disk(&*store.context.config.disk, &store.shard_path(&id));
             let (last_mark, last_keys) = self.0.get(&id).copied().unwrap_or_default();
-            // Before the count, so that a change during it is seen the next time.
+            // Take the mark before counting, so that a change during the count is seen the next time.
             let mark = store.live_sum(&id).or((!store.context.open.has(&id)).then_some(RowsMark::FileBytes(bytes)));
             let (mark, keys) = if bytes == 0 {
                 (None, 0)
@@ -58,7 +59,8 @@ impl Store {
         self.context.summaries.get(id).map(|summary| RowsMark::LiveSum(summary.sum.live))
     }
 
-    /// An open file does not count as used by this, and a closed one is closed again.
+    /// Counts the keys in a shard's file. This does not count as a use of an open file, and a closed file is closed
+    /// again.
     fn count_filed(&self, id: &ShardId) -> Result<(Option<RowsMark>, u64), Error> {
         if let Some(open) = self.context.open.get(id) {
             return Ok((self.live_sum(id), open.filed_keys()?));

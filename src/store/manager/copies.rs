@@ -1,16 +1,16 @@
-//! A copy of a shard that this node gives up, and the mark of one that is whole.
+//! Discards this node's copy of a shard, and marks a copy as complete (*whole*). Discarding takes these steps:
 //!
 //! ```text
 //!   nobody uses it ─► closed: its log is in the file ─► the log's name goes, synced ─► the file's goes, synced ─► forgotten
 //! ```
 //!
-//! What a crash leaves is the whole file, or nothing: the file goes last, and holds everything by then. A log that stayed
-//! behind would be taken for that of the next file of its name, and bring back its rows.
+//! A crash leaves either the complete file or nothing, because the file is removed last and holds everything by then. A
+//! leftover log would be applied to the next file of that name, and resurrect its rows.
 //!
-//! All of it happens under the shard's `changing` lock, without which nobody opens a file. A frame that is committed
-//! meanwhile waits in memory as ever, and the applier for the lock; what it opens then is a file that begins empty.
+//! All of it happens under the shard's `changing` lock, which is also needed to open the file. A frame that is committed
+//! meanwhile waits in memory as usual. The applier waits for the lock, and then creates a new, empty file.
 //!
-//! The mark is a row of the file, so that it goes with it.
+//! The "complete" mark is a row in the file, so it is removed with the file.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -22,12 +22,12 @@ use crate::store::sqlite::writer::Writer;
 use crate::types::{ShardId, StorageId};
 
 impl Store {
-    /// Gives up this node's copy of a shard: its file goes, durably on return, and with it all that was known of it. True
-    /// where there is no copy any more, or was none; false, and nothing changed, where `may` says no, or it is in use: held by
-    /// a caller, watched, or with something in memory that is not in the file or not settled, or committed since `may` was
-    /// asked. A frame that is committed later is not lost: it begins a new file, of which it is all. Blocking.
+    /// Durably removes this node's copy of a shard, and everything cached about it. Returns true if there is no copy
+    /// afterwards. Returns false and changes nothing if `may` says no, or if the shard is in use: a caller holds it, it is
+    /// watched, it has unapplied or unsettled data in memory, or a frame was committed after `may` was asked. A frame that is
+    /// committed later is not lost: it starts a new file, as its only content. Blocking.
     ///
-    /// Busy where another program reads the file, so that its log cannot be brought into it.
+    /// Fails as busy if another program is reading the file, so that its log cannot be checkpointed.
     pub fn discard(&self, id: &ShardId, may: impl FnOnce() -> bool) -> Result<bool, Error> {
         self.context.check_open()?;
         let shard = self.shard(id);
@@ -37,12 +37,12 @@ impl Store {
         }
         let _changing = shard.state.changing.lock();
         shard.poisoned()?;
-        // Whatever has come since `may` was asked is not given up, though it be in the file by now.
+        // Frames that arrived after `may` was asked must not be discarded, even if they are in the file by now.
         let is_wanted =
             || shard.state.overlay.last() != last || shard.has_pending() || self.context.feed.is_watched(id);
         let has_one_file = || Arc::strong_count(&shard.state.handles) == 2;
         shard.close_file(false, |open| !open.is_held() && has_one_file() && !is_wanted())?;
-        // A closed shard may have readers still, and SQLite minds if a file goes from under them.
+        // A closed shard may still have readers, and SQLite does not tolerate a file being removed under them.
         let is_free = !self.context.open.has(id) && !shard.has_open_file();
         if !is_free || is_wanted() {
             return Ok(false);
@@ -57,24 +57,25 @@ impl Store {
         }
         self.context.summaries.forget(id);
         self.context.expiries.forget(id);
-        // A watch that has begun meanwhile, or goes on where it left off, begins again.
+        // A watch that has started in the meantime, or that resumes later, has to start over.
         self.context.feed.lose_shard(id);
         Ok(true)
     }
 
-    /// Whether this node's copy of a shard was [marked](Store::mark_whole) as whole on this disk; false where there is no file.
+    /// Whether this node's copy of a shard was [marked](Store::mark_whole) as complete on this disk; false if there is no file.
     /// Blocking, and creates nothing.
     pub fn is_whole(&self, id: &ShardId, on: StorageId) -> Result<bool, Error> {
         self.at_file(id, |writer| writer.is_whole(on)).map(|whole| whole.unwrap_or(false))
     }
 
-    /// Marks this node's copy of a shard as whole, in its file: durably on return, and after everything committed before the
-    /// call. Nothing happens where there is no file. Blocking.
+    /// Durably marks this node's copy of a shard as complete, in its file, after everything committed before the call. Does
+    /// nothing if there is no file. Blocking.
     ///
-    /// It is so on one disk: a node that has to start over as another one may keep its files, and have lost what was in them.
+    /// The mark is valid for one disk ID only: a node that has to start over with a new ID may keep its files, yet have lost
+    /// data in them.
     ///
-    /// The caller holds the shard from before it looked whether it is whole: so that what is marked is no file begun anew
-    /// after a [`Store::discard`], which has no mark.
+    /// The caller must hold the shard from before it checked that the copy is complete. Otherwise it might mark a new file
+    /// that was created after a [`Store::discard`].
     pub fn mark_whole(&self, id: &ShardId, on: StorageId) -> Result<(), Error> {
         self.apply_inline();
         if let Some(shard) = self.resident(id) {
@@ -83,7 +84,8 @@ impl Store {
         self.at_file(id, |writer| writer.mark_whole(on)).map(drop)
     }
 
-    /// Does `work` with the writer of an open shard, or else with one opened for that; none where there is no file.
+    /// Runs `work` with the shard's writer, which is opened just for that if the shard is closed. Returns `None` if
+    /// there is no file.
     pub(super) fn at_file<T>(
         &self,
         id: &ShardId,

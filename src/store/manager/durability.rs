@@ -1,4 +1,4 @@
-//! Syncs all files: before a journal forgets their frames, and as the store closes.
+//! Syncs all shard files: before the journal drops their frames, and when the store closes.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -14,17 +14,18 @@ use crate::types::ShardId;
 
 impl Store {
     /// Blocks until every frame committed before the call is in its shard file, and synced. After that a journal may
-    /// forget them. An error says that it may not: the disk is full, or a shard was spoilt by a failed write or sync.
+    /// drop them. After an error it must not: the disk is full, or a shard was poisoned by a failed write or sync.
     pub fn sync_all(&self) -> Result<(), Error> {
         self.sync_all_but(&BTreeSet::new())
     }
 
-    /// [`Store::sync_all`] for a journal that has `carried` along what waits for the files of these shards.
+    /// Like [`Store::sync_all`], but does not wait for the frames of the shards that the journal has `carried` over
+    /// into its new segment.
     pub(crate) fn sync_all_but(&self, carried: &BTreeSet<ShardId>) -> Result<(), Error> {
         self.context.check_open()?;
         self.apply_inline();
         let number = self.context.backlog.arrived.load(Ordering::SeqCst);
-        // What a file that failed should have held is fetched from others.
+        // The rows of a failed file are fetched from other replicas instead.
         let is_kept =
             |shard: &&Shard| !shard.state.is_given_up.load(Ordering::Acquire) && !carried.contains(shard.id());
         for shard in self.residents().iter().filter(is_kept) {
@@ -33,7 +34,7 @@ impl Store {
         self.sync_files(carried)
     }
 
-    /// Makes all files durable as they are, open or closed; but none of `carried` that is lost. Blocking.
+    /// Syncs all files as they are, open or closed, except the lost ones among `carried`. Blocking.
     fn sync_files(&self, carried: &BTreeSet<ShardId>) -> Result<(), Error> {
         let _syncing = self.syncing.lock();
         let mut left = Vec::new();
@@ -58,9 +59,10 @@ impl Store {
         })
     }
 
-    /// Makes one durable; but where it is closed and has `left` a log, that log's entry.
+    /// Syncs one shard's file. A closed file with a log is added to `left`, because the log's directory entry still has
+    /// to be synced.
     fn sync_file(&self, shard: &Shard, left: &mut Vec<Shard>) -> Result<(), Error> {
-        // A shard on its way out is synced as it is closed, or leaves its log: wait for that.
+        // A shard that is being closed either syncs or leaves its log, so wait for that to finish.
         let changing = shard.state.changing.lock();
         if shard.state.is_given_up.load(Ordering::Acquire) {
             return Ok(());
@@ -78,12 +80,12 @@ impl Store {
             }
         }
         drop(changing);
-        // Nobody closes it while it is held here.
+        // The file cannot be closed while it is held here.
         open.map_or(Ok(()), |open| open.sync())?;
         shard.poisoned()
     }
 
-    /// Makes the entries of these shards' files durable.
+    /// Syncs the directory entries of these shards' files.
     fn sync_entries(&self, shards: &[Shard]) -> Result<(), Error> {
         let directories: BTreeSet<_> =
             shards.iter().flat_map(|shard| shard.path().ancestors().skip(1).take(2)).collect();
@@ -127,7 +129,7 @@ impl Drop for Store {
         {
             tracing::warn!(%error, "a store that was dropped without being closed did not write everything out");
         }
-        // A shard that was left in either would keep it alive, and be kept alive by it.
+        // A shard left in the queue or among the open files would form a reference cycle with the context.
         self.context.queue.clear();
         self.context.open.clear();
     }

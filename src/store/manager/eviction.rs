@@ -1,4 +1,4 @@
-//! Idle shards give up their files, then their memory.
+//! Evicts idle shards: first their files are closed, then their state is dropped from memory.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -12,20 +12,20 @@ use crate::store::shard::Shard;
 use crate::store::shard::context::StoreContext;
 use crate::store::sqlite::writer::LeftLog;
 
-/// Above so many, shards that are closed are forgotten though they were used lately.
+/// With more shards than this in memory, closed ones are dropped even if they were used recently.
 const CLOSED_SHARDS_KNOWN_MAX: usize = 32_768;
 
-/// How many logs of closed shards are brought into their files by one look for idle ones.
+/// How many logs of closed shards one eviction pass checkpoints.
 const LOGS_BROUGHT_IN_AT_ONCE: usize = 32;
 
-/// The evictor looks ten times within `idle_evict_after`, but within these bounds.
+/// The evictor runs ten times per `idle_evict_after`, with an interval within these bounds.
 const EVICT_EVERY_MIN: Duration = Duration::from_millis(10);
 const EVICT_EVERY_MAX: Duration = Duration::from_secs(60);
 
 impl Store {
     /// Closes the shards that are not held, and were not used for [`idle_evict_after`](crate::store::StoreConfig::idle_evict_after).
-    /// The store does that by itself, within a tenth of that time more, or a minute if that is less; this does it now.
-    /// Blocking: it syncs what it closes.
+    /// The store also does that by itself, at most a tenth of that time or a minute late, whichever is less. Blocking: it syncs what
+    /// it closes.
     pub fn evict_idle(&self) {
         evict_idle(&self.context, &self.shards);
     }
@@ -35,7 +35,7 @@ impl Store {
         if blocking::is_inline() {
             return Ok(());
         }
-        // Not the store itself: whoever drops that must be the one that closes it, and waits for this thread.
+        // The thread must not hold the store: the owner that drops the store has to close it and join this thread.
         let (context, shards) = (Arc::clone(&self.context), Arc::clone(&self.shards));
         let every = (context.config.idle_evict_after / 10).clamp(EVICT_EVERY_MIN, EVICT_EVERY_MAX);
         let evictor = Worker::start("evict", async move {
@@ -59,7 +59,7 @@ fn evict_idle(context: &StoreContext, residents: &Residents) {
     context.cache.shrink_if_due(now);
     let is_unused = |shard: &Shard| now.saturating_sub(shard.last_used()) >= context.config.idle_evict_after;
     let shards = handles(residents);
-    // The cluster's configuration is looked at all the time.
+    // Ignore the cluster's own shard: its configuration is read all the time.
     if shards.iter().all(|shard| shard.id().is_system() || is_unused(shard)) {
         context.cache.clear();
     }
@@ -79,7 +79,7 @@ fn evict_idle(context: &StoreContext, residents: &Residents) {
     let are_many = shards.len() > CLOSED_SHARDS_KNOWN_MAX;
     drop(shards);
     context.open.trim();
-    // What is known of a closed shard saves a look into its file.
+    // Keeping a closed shard's state saves reads of its file.
     let is_worth_it = |shard: &Shard| {
         let has_room = context.budget.room() != Room::Plenty && shard.state.reusable_bytes.load(Ordering::Relaxed) > 0;
         !shard.is_idle() || !(are_many || (is_unused(shard) && !has_room))

@@ -1,6 +1,7 @@
-//! Looks after the disk's room (`room.rs`), and has shard files give back what they do not need.
+//! Monitors the free disk space (`room.rs`), and shrinks shard files.
 //!
-//! With plenty of room that is what large deletions left free in open files. Otherwise it is every free page and every log.
+//! With plenty of space, only the pages that large deletions left free in open files are released. Otherwise every free
+//! page and every log is.
 
 use std::sync::atomic::Ordering;
 
@@ -12,13 +13,14 @@ use crate::store::shard::Shard;
 use crate::store::sqlite::writer::Shrunk;
 use crate::types::ShardId;
 
-/// A closed file that is smaller, with its log, is not opened for what it may give back.
+/// A closed file that is smaller than this, log included, is not opened to shrink it.
 const CLOSED_BYTES_MIN: u64 = 128 * 1024;
-/// Steps of one file before it is the next one's turn.
+/// Shrink steps on one file before moving to the next.
 const STEPS_MAX: usize = 32;
 
 impl Store {
-    /// From now on a margin of the disk is left to deletions; the caller keeps calling [`Store::look_at_room`]. Blocking.
+    /// Reserves a margin of the disk for deletions from now on. The caller must keep calling [`Store::look_at_room`].
+    /// Blocking.
     pub(crate) fn keep_margin(&self, bytes_max: u64) {
         self.context.budget.begin(bytes_max);
     }
@@ -28,36 +30,36 @@ impl Store {
         if self.context.is_closed() {
             return;
         }
-        // A write that fails tells so itself, so with plenty of room nobody has to be asked.
+        // A failed write reports that itself, so with plenty of space the shards need not be checked.
         let shards = if self.room() == Room::Plenty { Vec::new() } else { self.residents() };
         let is_stuck = shards.iter().any(|shard| shard.lacks_room());
         let reusable = shards.iter().map(|shard| shard.state.reusable_bytes.load(Ordering::Relaxed)).max();
         self.context.budget.look(is_stuck, reusable.unwrap_or(0));
     }
 
-    /// As of the last look.
+    /// The state of the disk space at the last check.
     pub(crate) fn room(&self) -> Room {
         self.context.budget.room()
     }
 
-    /// As of the last look.
+    /// The free bytes at the last check.
     pub(crate) fn free_bytes(&self) -> u64 {
         self.context.budget.free_bytes()
     }
 
-    /// Learns that the journal found no room on this disk.
+    /// Records that the journal found the disk full.
     pub(crate) fn on_no_room(&self) {
         self.context.budget.on_no_room(true);
     }
 
-    /// Has [`Store::shrink`] look at every file, written lately or not. Blocking.
+    /// Makes [`Store::shrink`] check every file, recently written or not. Blocking.
     pub(crate) fn shrink_all_next(&self) -> Result<(), Error> {
         let shards = self.all_shards()?;
         self.context.shrinkable.lock().extend(shards);
         Ok(())
     }
 
-    /// Has the files that were written since the last call give back some room; true where there is more at once. Blocking.
+    /// Shrinks the files that were written since the last call. Returns true if more can be freed right away. Blocking.
     pub(crate) fn shrink(&self) -> bool {
         let mut has_more = false;
         let shards = std::mem::take(&mut *self.context.shrinkable.lock());

@@ -1,8 +1,8 @@
-//! Whether the files keep up with their frames, and why not.
+//! Health checks: whether the shard files keep up with the committed frames, and if not, why.
 //!
-//! A shard is *stalled* while its file takes no frames: another program has locked it, or this user may not open it.
-//! That must cost no other shard. So such a shard gets only a part of the memory for frames, and the journal repeats its frames
-//! in a new segment rather than keep all old ones.
+//! A shard is *stalled* while its file takes no frames: another program has locked it, or this user may not open it. That must
+//! not affect other shards. So such a shard gets only a part of the memory for frames, and the journal repeats its frames in a
+//! new segment rather than keep all old ones.
 
 use std::sync::atomic::Ordering;
 
@@ -22,7 +22,7 @@ impl Store {
         self.context.backlog.frames.load(Ordering::Relaxed)
     }
 
-    /// Whether so much waits that nothing more should be agreed on for now.
+    /// Whether the backlog is so large that no more writes should be accepted for now.
     #[must_use]
     pub fn is_overloaded(&self) -> bool {
         self.context.is_overloaded()
@@ -34,29 +34,28 @@ impl Store {
             && self.room() == Room::Plenty
     }
 
-    /// What is wrong, such as a disk too full to apply; none when all is well. Says nothing of whose shard it is, which is in
-    /// the log: it is shown at the admin port, and to other clients.
+    /// A description of what is wrong, such as a disk that is too full to apply frames, or `None` if all is well. It is shown
+    /// at the admin port and to other clients, so it does not name the shard. The log does.
     #[must_use]
     pub fn trouble(&self) -> Option<String> {
         let poisoned = self.failure().map(|error| error.without_path());
         poisoned.or_else(|| self.first(|shard| shard.stuck().map(|stuck| stuck.why)))
     }
 
-    /// Why committed frames find no room in their files, if so.
+    /// Why committed frames do not fit into their files, if they do not.
     #[must_use]
     pub fn full(&self) -> Option<String> {
         self.first(|shard| shard.stuck().filter(|stuck| stuck.is_full).map(|stuck| stuck.why))
     }
 
-    /// The first error of a shard that was given up: a write or sync failed, or its file cannot be read. Nothing but
-    /// a new start cures it, as what is on the disk is not known any more.
+    /// The first error of a poisoned shard: a write or sync failed, or its file cannot be read. The contents of the
+    /// file are no longer known, so only a restart or a replacement file clears the error.
     #[must_use]
     pub fn failure(&self) -> Option<Error> {
         self.first(|shard| shard.poisoned().err())
     }
 
-    /// True where nothing is broken and the same may succeed later: no room, too much at once, or another program's
-    /// lock.
+    /// Whether the error is transient, so that a retry may succeed: a full disk, overload, or another program's lock.
     #[must_use]
     pub fn is_passing(&self, error: &Error) -> bool {
         FileFault::of(&*self.context.config.disk, error) != FileFault::Fatal
@@ -82,7 +81,7 @@ impl Store {
         frames.into_iter().map(|(key, pending)| (key, pending.to_stored())).collect()
     }
 
-    /// What `look` finds at any shard in memory. It must neither wait nor use a file.
+    /// The first result of `look` on the shards in memory. The closure must neither wait nor use a file.
     fn first<T>(&self, look: impl Fn(&Shard) -> Option<T>) -> Option<T> {
         self.shards.read().values().find_map(look)
     }

@@ -1,4 +1,4 @@
-//! Files that cannot be used any more, and the new ones that take their place.
+//! Detects shard files that have become unusable, and replaces them with new ones.
 //!
 //! ```text
 //!   a file fails ─► nothing is read from it or written to it ─► set aside as <namespace>.db.lost ─► a new one begins, empty
@@ -18,7 +18,8 @@ use crate::store::{Error, Rejection};
 use crate::types::ShardId;
 
 impl Store {
-    /// From now on a file that is deleted or emptied has failed, and so has each that was before this start.
+    /// Starts using the roster of shard files. From now on a deleted or emptied file counts as failed, even if that
+    /// happened before this start.
     pub(crate) async fn keep_roster(self: &Arc<Self>) -> Result<(), Error> {
         let this = Arc::clone(self);
         let read = move || {
@@ -28,7 +29,8 @@ impl Store {
                     this.shard(&id).poison(&error);
                 }
             }
-            // Those of an earlier version. What cannot be listed now is added when it is opened.
+            // Add the files that an earlier version created. Those that cannot be listed now are added when they are
+            // opened.
             this.all_shards().iter().flatten().filter(|id| this.has_file(id)).for_each(|id| roster.add(id));
             Ok(())
         };
@@ -42,7 +44,7 @@ impl Store {
         self.residents().iter().filter_map(failed).collect()
     }
 
-    /// Nothing is read from the file of a shard any more, nor written to it: it is damaged.
+    /// Marks a shard's file as damaged, so that it is no longer read or written.
     pub fn give_up(&self, id: &ShardId, damage: String) {
         let source = io::Error::new(io::ErrorKind::InvalidData, damage);
         self.shard(id).poison(&Error::io("checking", &self.shard_path(id), source));
@@ -53,17 +55,18 @@ impl Store {
         self.shard(id).set_lacking(true);
     }
 
-    /// All that the file held is here again.
+    /// Records that all rows of the lost file have been restored.
     pub fn has_all_again(&self, id: &ShardId) {
         if let Some(shard) = self.resident(id) {
             shard.set_lacking(false);
         }
     }
 
-    /// Sets the file of a shard aside if it cannot be used, so that a new one begins: true where that was so. What it should have
-    /// held counts as lost from now on: [`Store::sync_all`] waits for none of it, be there room for a new file or not. Blocking.
+    /// Sets a shard's file aside if it is unusable, so that a new one is started. Returns whether it did. The old file's rows
+    /// count as lost from now on: [`Store::sync_all`] waits for none of them, whether or not there is space for a new file.
+    /// Blocking.
     ///
-    /// Busy where the old one is still read.
+    /// Fails as busy if the old file is still in use.
     pub fn renew(&self, id: &ShardId) -> Result<bool, Error> {
         self.context.check_open()?;
         let shard = self.shard(id);
@@ -83,7 +86,7 @@ impl Store {
         shard.file_gone();
         self.context.summaries.forget(id);
         self.context.expiries.forget(id);
-        // Its watchers begin again, once all of it is here.
+        // The shard's watchers start over once all rows are restored.
         self.context.feed.lose_shard(id);
         shard.begin_anew();
         if !shard.state.overlay.is_empty() {
@@ -92,8 +95,8 @@ impl Store {
         Ok(true)
     }
 
-    /// Whether the file is open, can be opened, or is not there. One that cannot is spoilt from then on. The caller holds the state's
-    /// `changing` lock.
+    /// Whether the file is open, can be opened, or is not there. If it cannot be opened, the shard is poisoned. The caller holds the
+    /// state's `changing` lock.
     fn is_usable(&self, shard: &Shard) -> Result<bool, Error> {
         if shard.is_open() || !self.has_file(shard.id()) {
             return Ok(true);
@@ -107,7 +110,7 @@ impl Store {
         }
     }
 
-    /// [`Store::renew`] after a look at all its pages: a file that failed before a restart may well open again.
+    /// [`Store::renew`] after a check of all pages, because a file that failed before a restart may well open again.
     pub(crate) fn renew_if_damaged(&self, id: &ShardId) -> Result<bool, Error> {
         self.give_up_if_damaged(id);
         self.renew(id)
@@ -120,7 +123,7 @@ impl Store {
     }
 
     fn give_up_if_damaged(&self, id: &ShardId) {
-        // An error has either spoilt the shard by now, or says nothing of the file.
+        // An error has either poisoned the shard already, or says nothing about the file.
         let checked = self.shard(id).damage_on_disk();
         if let Ok(Some(damage)) = checked {
             self.give_up(id, damage);

@@ -54,14 +54,14 @@ pub struct Store {
     itself: Weak<Self>,
     /// The appliers, and the evictor.
     workers: Mutex<Vec<Worker>>,
-    /// Held while closed files are made durable.
+    /// Held while closed files are being synced.
     syncing: Mutex<()>,
     closing: tokio::sync::Mutex<()>,
     removed: Removed,
     throttles: Arc<Throttles>,
 }
 
-/// How many keys this node has had deleted of its own accord.
+/// How many keys this node has deleted through expiry or eviction.
 #[derive(Debug, Default)]
 pub(crate) struct Removed {
     pub(crate) expired: AtomicU64,
@@ -80,15 +80,15 @@ impl Store {
         Self::with_config(StoreConfig::at(root_dir), OsClock::shared())
     }
 
-    /// Opens a store. How long a shard has been idle goes by `clock`.
+    /// Opens a store. Idle times are measured with `clock`.
     pub fn with_config(config: StoreConfig, clock: Arc<dyn Clock>) -> Result<Arc<Self>, Error> {
         let store = Self::without_evictor(config, clock, MemoryBounds::UNLIMITED)?;
         store.start_evictor()?;
         Ok(store)
     }
 
-    /// For a node, which calls [`Store::evict_idle`] itself, in a simulation too.
-    /// All that is built on the store goes by `memory`.
+    /// Opens a store without an evictor thread, for a node, which calls [`Store::evict_idle`] itself (in a simulation
+    /// too). `memory` holds the bounds for everything that is built on the store.
     #[doc(hidden)]
     pub fn without_evictor(
         config: StoreConfig,
@@ -158,7 +158,7 @@ impl Store {
     /// Whether anything was ever stored for this shard: a file, or frames on their way into one.
     #[must_use]
     pub fn exists(&self, id: &ShardId) -> bool {
-        // What cannot be told counts as there: opening it then says what is wrong, where "absent" would be a lie.
+        // If in doubt, the shard exists: opening it then reports the problem, whereas "absent" could be wrong.
         self.context.open.has(id) || self.resident(id).is_some_and(|shard| shard.is_owed()) || self.has_file(id)
     }
 
@@ -178,7 +178,7 @@ impl Store {
         self.context.open.count()
     }
 
-    /// What changes, for watchers.
+    /// The change feed, for watchers.
     #[must_use]
     pub fn feed(&self) -> &Arc<Feed> {
         &self.context.feed
@@ -216,7 +216,8 @@ impl Store {
         &self.context.attachment
     }
 
-    /// Says whether frames are durable by the time they are committed. Otherwise files are written at once, and synced.
+    /// Sets whether a journal makes frames durable before they are committed. If not, files are written and synced at
+    /// once.
     pub(crate) fn set_journalled(&self, is_journalled: bool) {
         self.context.is_journalled.store(is_journalled, Ordering::Release);
     }

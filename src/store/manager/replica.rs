@@ -1,4 +1,5 @@
-//! The store as the driver of agreement uses it: looks rows up, and takes frames in. No file is opened on the caller's thread.
+//! The store's interface for the replication driver: it looks up rows and receives committed frames. No file is opened on the
+//! caller's thread.
 
 use std::sync::{Arc, Weak};
 
@@ -10,13 +11,14 @@ use crate::store::{Error, Frame, Subscriber};
 use crate::types::{Ballot, Key, ShardId};
 
 impl Store {
-    /// All that this node knows of a key, deletions included, where that takes no file to be opened; none where it does.
+    /// The key's committed row, which may be a tombstone, and the GC floor. Returns `None` if a file would have to be
+    /// opened for that.
     pub fn known(&self, id: &ShardId, key: &Key) -> Result<Option<Stored>, Error> {
         if self.context.is_closed() {
             return Ok(None);
         }
         let Some(shard) = self.resident(id) else {
-            // What cannot be told counts as there: opening it then says what is wrong.
+            // If in doubt, the file exists: opening it then reports the problem.
             return Ok((!self.has_file(id)).then(Stored::default));
         };
         shard.poisoned()?;
@@ -24,18 +26,18 @@ impl Store {
         shard.known_at_once(key)
     }
 
-    /// The bytes of the committed value, expired or not; 0 without one. None where only a closed or a slow file can tell.
+    /// The bytes of the committed value, expired or not; 0 without one. `None` if only a closed or a slow file can tell.
     pub(crate) fn value_bytes(&self, id: &ShardId, key: &Key) -> Option<usize> {
         self.resident(id).map_or_else(|| (!self.has_file(id)).then_some(0), |shard| shard.value_bytes_at_once(key))
     }
 
-    /// Whether files are slow just now, and only the shard's can tell what it holds of one of the keys.
+    /// Whether file reads are slow at the moment, and one of the keys would have to be read from the file.
     pub fn has_to_wait(&self, id: &ShardId, keys: impl FnOnce() -> Vec<Key>) -> bool {
         self.context.pace.is_slow()
             && self.resident(id).is_some_and(|shard| keys().iter().any(|key| shard.recall(key).is_none()))
     }
 
-    /// Makes room in memory, for a while, for the rows of a transaction of very many keys.
+    /// Enlarges the row cache for a while, for a transaction with very many keys.
     pub(crate) fn expect_many_rows(&self) {
         self.context.cache.enlarge(self.memory().cache_extra, self.context.clock.monotonic());
     }
@@ -63,32 +65,32 @@ impl Store {
         }
     }
 
-    /// Shows clients and watchers what this node accepted on its own with this version: until that or a higher one is
+    /// Makes a local write with this version visible to clients and watchers, until this or a higher version is
     /// committed. The file must hold nothing as new. Opens no file.
     pub fn show(&self, id: &ShardId, key: &Key, op: &Op, upd: Ballot) {
         let shard = self.shard(id);
         shard.state.overlay.show(key, op.clone(), upd, || self.context.feed.push_own(id, key, op, upd));
     }
 
-    /// Shows it no more, as it was overtaken by something that is no row here.
+    /// Hides a local write that was superseded by something for which this node has no row.
     pub fn hide(&self, id: &ShardId, key: &Key, upd: Ballot) {
         if let Some(shard) = self.resident(id) {
             shard.state.overlay.hide(key, upd, || self.context.feed.lose_track(id, key));
         }
     }
 
-    /// Takes frames into this store, and does not keep it alive.
+    /// A subscriber that passes frames to this store without keeping it alive.
     pub(crate) fn subscription(&self) -> Arc<dyn Subscriber> {
         Arc::new(Subscription(self.itself.clone()))
     }
 
-    /// Has the rows of a shard read from its file again, as after other rows have taken their room in memory.
+    /// Invalidates the shard's cached rows, as if they had been evicted.
     #[cfg(test)]
     pub(crate) fn forget_cached(&self, id: &ShardId) {
         self.shard(id).state.overlay.file_changed();
     }
 
-    /// Has files count as slow, until as many quick reads say otherwise.
+    /// Makes files count as slow until enough quick reads show otherwise.
     #[cfg(test)]
     pub(crate) fn slow_down(&self) {
         self.context.pace.slow_down();

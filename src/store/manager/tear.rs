@@ -1,5 +1,6 @@
-//! A copy that may hold a part of a transaction is *torn*. Its replicator says when: before the frame that tears it, and after the one
-//! that mends it. Meanwhile no list or copy of it is taken, and its watchers wait. Single keys are read and written as ever.
+//! The flag for an inconsistent (*torn*) copy, which may hold only part of a transaction. The replicator sets it before the frame that
+//! opens the gap, and clears it after the frame that closes it. While it is set, the shard is not listed or backed up, and its
+//! watchers wait. Single keys are read and written as usual.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,7 +11,7 @@ use crate::store::feed::Feed;
 use crate::store::shard::Shard;
 use crate::types::ShardId;
 
-/// The replicator's way to say so of one shard. What it said is remembered for as long as this lives.
+/// The replicator's handle on one shard's flag. The flag is kept for as long as this handle lives.
 #[derive(Debug)]
 pub(crate) struct Tear {
     shard: Shard,
@@ -38,7 +39,7 @@ impl Store {
         self.resident(id).is_some_and(|shard| shard.state.torn.is_set())
     }
 
-    /// Waits while the copy is torn, for so long at most.
+    /// Waits until the copy is consistent, at most for the given time.
     pub(crate) async fn mended(&self, id: &ShardId, within: Duration) -> Result<(), Rejection> {
         let Some(shard) = self.resident(id) else { return Ok(()) };
         tokio::time::timeout(within, shard.state.torn.fallen()).await.map_err(|_| Rejection::torn(id))

@@ -1,7 +1,7 @@
 //! The time by which values expire.
 //!
-//! `.outrigger/lead`: by how many seconds the times in the shards' files are ahead of dates. A number as text. The file is there only
-//! once clocks were set.
+//! `.outrigger/lead`: the clock offset, as a number in text: by how many seconds the times in the shard files are ahead of the date.
+//! The file exists only once clocks have been stepped.
 
 use std::io;
 use std::path::PathBuf;
@@ -15,7 +15,7 @@ use crate::store::Error;
 use crate::store::directory::files::OWN_DIRECTORY;
 use crate::types::{Ballot, ShardId};
 
-/// No clock is wrong by more: 150 years.
+/// The largest plausible clock offset: 150 years.
 const LEAD_SECONDS_MAX: u64 = 150 * 365 * 24 * 3600;
 
 impl Store {
@@ -41,13 +41,13 @@ impl Store {
         *self.context.expiries.clock.write() = Some(clock);
     }
 
-    /// Learns what sets the system's clock right, in nanoseconds, and how far ballots have come.
+    /// Sets the correction of the system clock, in nanoseconds, and the highest known ballot.
     pub fn set_time(&self, correction: i64, reached: Ballot) {
         self.context.expiries.correction.store(correction, Ordering::Relaxed);
         self.context.expiries.reached.store(reached.nanos(), Ordering::Relaxed);
     }
 
-    /// The shards with pages that have changed since they were last asked for their orphans.
+    /// Takes the shards with pages that have changed since their last scan for orphaned pages.
     pub(crate) fn take_shards_to_sweep(&self) -> std::collections::BTreeSet<ShardId> {
         std::mem::take(&mut *self.context.sweeps.lock())
     }
@@ -59,7 +59,7 @@ impl Store {
         let first = self.context.expiries.first.lock();
         let mut shards: Vec<_> =
             first.iter().filter(|(_, e)| e.is_past(time)).map(|(shard, _)| shard.clone()).collect();
-        // In an order that is the same each time, as a simulated world has to be.
+        // Sorted, because the simulation needs a deterministic order.
         shards.sort_unstable();
         shards
     }
@@ -69,7 +69,8 @@ impl Store {
         self.context.expiries.has_met_any.load(Ordering::Relaxed)
     }
 
-    /// What was saved last. Without it a node still starts: it learns the lead from its peers, or from its journal. Blocking.
+    /// The last saved clock offset. A node also starts without it, and learns the offset from its peers or its journal.
+    /// Blocking.
     pub(crate) fn saved_lead(&self) -> Lead {
         let path = self.lead_path();
         let read = || {
@@ -86,7 +87,7 @@ impl Store {
         })
     }
 
-    /// Replaces the file, durably. Blocking.
+    /// Durably saves the clock offset. Blocking.
     pub(crate) fn save_lead(&self, lead: Lead) -> Result<(), Error> {
         let (config, path) = (&self.context.config, self.lead_path());
         let draft = path.with_extension("new");

@@ -1,4 +1,4 @@
-//! What shard files are known to hold of the keys that were used lately: votes and reads need not ask SQLite again.
+//! The row cache: recently used rows of the shard files, so that votes and reads need not query SQLite again.
 //!
 //! ```text
 //!   read ─► overlay ─► cache ─► file          a batch gets into the file ─► cache ─► its frames leave the overlay
@@ -6,11 +6,11 @@
 //!                        └────────┘ unless a batch has left for the file meanwhile
 //! ```
 //!
-//! One cache serves all shards, so one bound covers all of them. Absence is remembered too: a key that was never written is
-//! asked for by each step of its first write.
+//! One cache serves all shards, so one bound covers all of them. Absence is cached too, because each step of a key's first write
+//! looks the key up.
 //!
-//! Each shard has an *edition*, which is part of every place in the cache. Whatever changes a file other than by applying frames
-//! takes a new edition, and leaves the entries of the old one to be evicted.
+//! Each shard has an *edition*, a generation number that is part of every cache key. Any change to a file other than applying
+//! frames starts a new edition, and leaves the entries of the old one to be evicted.
 
 use std::hash::{Hash, Hasher};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -25,32 +25,34 @@ use crate::store::rows::StoredRow;
 use crate::store::update::Op;
 use crate::types::{Key, Seeded, Value};
 
-/// How much of the latest rows is kept in memory, by default.
+/// The default size of the row cache.
 pub(crate) const CACHE_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// What an entry costs beside its key and value, roughly.
 const ENTRY_OVERHEAD_BYTES: usize = 192;
 /// Sizes the tables; only an estimate.
 const ENTRY_BYTES_USUAL: usize = 512;
-/// So a row of a quarter of the cache is never kept: it would push out too many others.
+/// The minimum number of partitions. A row of a quarter of the cache is thus never cached: it would evict too many
+/// others.
 const PARTS_MIN: usize = 4;
 
-/// For how long more is kept after a transaction of very many keys has begun. Each of its steps looks at all its rows.
+/// How long the cache stays enlarged after a transaction with very many keys has begun. Each of its steps reads all its
+/// rows.
 const EXTRA_FOR: Duration = Duration::from_secs(60);
 
-/// So little stays when the cache is cleared: an idle node looks at a few rows of its own all the time.
+/// A cache that holds less than this is not cleared: an idle node reads a few rows of its own all the time.
 const WEIGHT_KEPT: u64 = 64 * 1024;
 
 /// What memory knows of a key's row in a file.
 #[derive(Debug)]
 pub(crate) enum InFile {
-    /// Only the file can tell.
+    /// Not cached: the file has to be read.
     Unknown,
     Absent,
     Row(StoredRow),
 }
 
 impl InFile {
-    /// The row, which `read` gets from the file where it is unknown.
+    /// The row, which `read` gets from the file if it is unknown.
     pub(crate) fn or_read<E>(
         self,
         read: impl FnOnce() -> Result<Option<StoredRow>, E>,
@@ -68,7 +70,7 @@ impl InFile {
     }
 }
 
-/// Names the state of a file's rows between two changes that did not come through the overlay.
+/// The generation of a file's rows. It changes whenever they change other than through the overlay.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) struct Edition(u64);
 
@@ -81,7 +83,7 @@ impl Hash for CacheKey {
     }
 }
 
-/// A [`CacheKey`] without a key of its own.
+/// A [`CacheKey`] that borrows its key.
 #[derive(Hash)]
 struct CacheKeyRef<'a>(Edition, &'a Key);
 
@@ -104,7 +106,7 @@ impl Weighter<CacheKey, Option<StoredRow>> for RowWeigher {
 /// The cache of all shards of a store.
 #[derive(Debug)]
 pub(crate) struct RowCache {
-    /// Changed only to put an empty one in its place: it keeps its tables when it is cleared, and they are nearly half of it.
+    /// Write-locked only to swap in an empty cache. Clearing would keep the tables, which are nearly half of its memory.
     rows: RwLock<Entries>,
     bytes_max: usize,
     parts: usize,
@@ -115,7 +117,7 @@ pub(crate) struct RowCache {
 type Entries = Cache<CacheKey, Option<StoredRow>, RowWeigher, Seeded, DefaultLifecycle<CacheKey, Option<StoredRow>>>;
 
 impl RowCache {
-    /// One that holds about so many bytes, of rows whose key and value have up to `row_bytes_max`.
+    /// A cache of about the given size, for rows whose key and value have up to `row_bytes_max`.
     pub(crate) fn new(bytes_max: usize, row_bytes_max: usize) -> Self {
         let parts = parts(bytes_max, row_bytes_max, std::thread::available_parallelism().map_or(1, usize::from));
         Self {
@@ -138,7 +140,7 @@ impl RowCache {
         }
     }
 
-    /// One that no entry has yet.
+    /// Returns an unused edition.
     pub(crate) fn new_edition(&self) -> Edition {
         Edition(self.editions.fetch_add(1, Ordering::Relaxed))
     }
@@ -159,20 +161,20 @@ impl RowCache {
         self.rows.read().remove(&CacheKeyRef(edition, key));
     }
 
-    /// Gives its memory back, where that is worth it.
+    /// Releases the cache's memory, unless it holds very little.
     pub(crate) fn clear(&self) {
         if self.rows.read().weight() < WEIGHT_KEPT {
             return;
         }
         let new = empty(self.bytes_max, self.parts);
         let old = std::mem::replace(&mut *self.rows.write(), new);
-        // Takes its time: nobody waits for it.
+        // Dropping is slow, so it happens outside the lock.
         drop(old);
     }
 }
 
-/// Into how many parts the cache is cut, each with a lock of its own: a power of two. A part takes no row that would fill more than
-/// 97 % of it, so there are four for each core only where that leaves room for the largest.
+/// The number of cache partitions, each with its own lock: a power of two. A partition takes no row that would fill more than 97 %
+/// of it, so there are four per core only if the largest row still fits.
 fn parts(bytes_max: usize, row_bytes_max: usize, cores: usize) -> usize {
     let fitting = bytes_max / 100 * 96 / row_bytes_max.saturating_add(ENTRY_OVERHEAD_BYTES);
     (4 * cores).next_power_of_two().min(1 << fitting.max(PARTS_MIN).ilog2())
@@ -188,7 +190,8 @@ fn empty(bytes_max: usize, parts: usize) -> Entries {
     }
 }
 
-/// A value that came over a socket may be a part of what was read there, and would keep all of it.
+/// Copies the row's value. A value that came over a socket may be a slice of the read buffer, and would keep all of
+/// that alive.
 fn on_its_own(row: StoredRow) -> StoredRow {
     match row.op {
         Op::Put(value) => {
@@ -199,15 +202,15 @@ fn on_its_own(row: StoredRow) -> StoredRow {
     }
 }
 
-/// A copy of a value. A short one lies in one piece of memory with the count of its users, so that a read looks at one place
-/// less: sixteen reads in a pipeline take a seventh less time.
+/// Copies a value. A short one shares one allocation with its reference count, which saves a read one memory access: sixteen
+/// pipelined reads take a seventh less time.
 fn copy(value: &[u8]) -> Bytes {
     let short = || inline::<32>(value).or_else(|| inline::<96>(value)).or_else(|| inline::<160>(value));
     let longer = || inline::<288>(value).or_else(|| inline::<480>(value));
     short().or_else(longer).unwrap_or_else(|| Bytes::copy_from_slice(value))
 }
 
-/// None where the value has more than `N` bytes.
+/// `None` if the value has more than `N` bytes.
 fn inline<const N: usize>(value: &[u8]) -> Option<Bytes> {
     let mut bytes = [0; N];
     bytes.get_mut(..value.len())?.copy_from_slice(value);
@@ -242,7 +245,7 @@ mod tests {
         assert!(table_bytes() > new);
         cache.clear();
         assert_eq!(table_bytes(), new);
-        // An idle node made a new cache at each look for idle shards, and read its own few rows from the file again.
+        // An idle node made a new cache at each check for idle shards, and read its own few rows from the file again.
         let key = Key::parse("own").unwrap();
         cache.insert(edition, &key, None);
         cache.clear();

@@ -1,4 +1,5 @@
-//! What the store holds in memory: frames on their way into files, and what is remembered of files.
+//! The store's in-memory state: committed frames that are not in their files yet, and caches of the files' rows and
+//! digests.
 
 pub(super) mod cache;
 pub(super) mod overlay;

@@ -1,4 +1,5 @@
-//! Committed frames on their way into a shard file: one overlay per shard, read before the file by every read.
+//! The *overlay*, a shard's write buffer: committed frames that are not in the shard file yet. Every read checks it before
+//! the file.
 //!
 //! ```text
 //!  on_commit --insert--> slots (by key, newest frame) --take, first come first served--> applier --COMMIT--> file
@@ -10,10 +11,11 @@
 //! yet, so that "everything committed up to number n is in the file" is one comparison, however often keys are
 //! rewritten meanwhile.
 //!
-//! What leaves for the file is remembered in the [`RowCache`], which reads ask before the file.
+//! Frames that have been written move to the [`RowCache`], which reads check next.
 //!
-//! Beside them are the mutations that this node accepted on its own: shown to its clients above everything committed until
-//! their version or a higher one is committed, never applied, and unknown to the protocol.
+//! The overlay also holds *own* mutations: local writes that this node accepted without a quorum. Its clients see them
+//! until their version or a higher one is committed. They are never applied to the file, and the protocol does not see
+//! them.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
@@ -34,14 +36,14 @@ use crate::types::{Ballot, Key, KeyMap};
 /// What a frame costs in memory beside its key and value, roughly.
 const FRAME_OVERHEAD_BYTES: u64 = 160;
 
-/// Frames gather no longer once they are so many, or of so many bytes.
+/// With this many waiting frames, or this many bytes, frames are applied without further delay.
 pub const GATHERED_FRAMES_MAX: u64 = 32_768;
 const GATHERED_BYTES_MAX: u64 = 16 * 1024 * 1024;
 
-/// What all overlays of a manager hold together.
+/// The totals of all overlays of a store.
 #[derive(Debug, Default)]
 pub(crate) struct ApplyBacklog {
-    /// Takes the place of [`GATHERED_BYTES_MAX`] where memory is short.
+    /// Replaces [`GATHERED_BYTES_MAX`] if memory is limited.
     gathered_bytes_max: Option<u64>,
     /// Frames that ever arrived; the number of the latest.
     pub(crate) arrived: AtomicU64,
@@ -49,14 +51,15 @@ pub(crate) struct ApplyBacklog {
     pub(crate) frames: AtomicU64,
     /// Their size in memory, in bytes.
     pub(crate) bytes: AtomicU64,
-    /// How many wait at this moment until frames are in their file.
+    /// The number of callers that are waiting for frames to be applied.
     pub(crate) waited_for: AtomicUsize,
-    /// Tells when they are to be applied at once.
+    /// Notified when frames are to be applied at once.
     pub(crate) hurried: Notify,
 }
 
 impl ApplyBacklog {
-    /// For overlays that may hold so many bytes. Frames stop gathering before a quarter of that slows writers down.
+    /// A backlog for overlays that may hold this many bytes. Frames are applied well before a quarter of that, which
+    /// would slow writers.
     pub(crate) fn within(bytes_max: u64) -> Self {
         Self { gathered_bytes_max: Some(GATHERED_BYTES_MAX.min(bytes_max / 8)), ..Self::default() }
     }
@@ -84,7 +87,7 @@ impl ApplyBacklog {
     }
 }
 
-/// Has frames applied at once for as long as this lives.
+/// A guard that makes the appliers write frames without delay.
 struct Hurry<'a>(&'a ApplyBacklog);
 
 impl<'a> Hurry<'a> {
@@ -107,7 +110,7 @@ pub(crate) struct PendingFrame {
     pub(crate) op: Op,
     pub(crate) upd: Ballot,
     pub(crate) ballot: Ballot,
-    /// Set once it is known that the file holds nothing newer, which stays true for as long as this is in its slot.
+    /// Set once the file is known to hold nothing newer. That stays true for as long as this frame is in its slot.
     pub(crate) tops_file: AtomicBool,
 }
 
@@ -116,8 +119,8 @@ impl PendingFrame {
         StoredRow { op: self.op.clone(), upd: self.upd, ballot: self.ballot }
     }
 
-    /// Whether it replaces what is stored: only a later round does, a version never sinks, and where nothing is stored
-    /// everything up to the GC floor was a deletion since forgotten.
+    /// Whether this frame replaces the stored row: it needs a higher ballot, and a version that is not lower. If no row
+    /// is stored, everything up to the GC floor counts as deleted.
     pub(crate) fn supersedes(&self, stored: Option<&StoredRow>, gc_floor: Ballot) -> bool {
         match stored {
             Some(row) => self.ballot > row.ballot && self.upd >= row.upd,
@@ -125,7 +128,7 @@ impl PendingFrame {
         }
     }
 
-    /// What it changes of the digest; none where it does not replace what is stored.
+    /// The frame's change to the digest. `None` if it does not replace the stored row.
     pub(crate) fn digest_change(&self, key: &Key, stored: Option<&StoredRow>, gc_floor: Ballot) -> Option<Sum> {
         let sum = || Sum::above(gc_floor, key.as_str(), self.upd, self.op != Op::Del);
         self.supersedes(stored, gc_floor).then(|| sum().minus(Sum::of_stored(gc_floor, key.as_str(), stored)))
@@ -153,7 +156,7 @@ struct Slots {
     by_key: KeyMap<Key, KeySlot>,
     /// The keys of `by_key`, for lists.
     in_order: BTreeSet<Key>,
-    /// Slots not in flight by `since`; an entry whose number is no longer its slot's is void.
+    /// The slots that are not in flight, ordered by `since`. An entry whose number no longer matches its slot is void.
     waiting: VecDeque<(u64, Key)>,
     /// The lowest `since` of the batch in flight.
     in_flight: Option<u64>,
@@ -162,14 +165,14 @@ struct Slots {
     /// Number of the last frame that arrived here.
     last: u64,
     moment: Moment,
-    /// Accepted here and not committed, each of a version above everything committed of its key.
+    /// Uncommitted local writes. Each has a version above everything committed for its key.
     own: BTreeMap<Key, Arc<PendingFrame>>,
 }
 
-/// Of what state of the file a look at the overlay was.
+/// Identifies the state of the file at the time of an overlay lookup.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Moment {
-    /// Batches that have left for the file. What was in the overlay when this was the same is in the file, or in the overlay still.
+    /// The number of batches written to the file. While this is unchanged, no frame has left the overlay.
     departed: u64,
     edition: Edition,
     /// The file held no rows, or there was none.
@@ -190,7 +193,7 @@ impl Slots {
         }
     }
 
-    /// What is remembered of the file may not be so any more.
+    /// Invalidates what is cached of the file.
     fn forget_file(&mut self, cache: &RowCache) {
         (self.moment.edition, self.moment.is_empty) = (cache.new_edition(), false);
     }
@@ -222,12 +225,12 @@ pub(crate) struct FrameBatch {
     edition: Edition,
 }
 
-/// Whose view of the rows a read takes.
+/// Which rows a read can see.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Eyes {
-    /// A client: sees what this node accepted on its own, too.
+    /// A client's view, which includes uncommitted local writes.
     Client,
-    /// The protocol: sees what is committed.
+    /// The protocol's view: committed rows only.
     Protocol,
 }
 
@@ -235,9 +238,9 @@ pub(crate) enum Eyes {
 #[derive(Debug)]
 pub(crate) struct Excerpt {
     pub(crate) frames: Vec<(Key, Arc<PendingFrame>)>,
-    /// False where the range goes on after the last frame.
+    /// False if the range continues after the last frame.
     pub(crate) complete: bool,
-    /// No batch after this one had been taken: a file snapshot that holds none either is of the same moment.
+    /// The last batch taken so far. A snapshot of the file that holds no later batch is consistent with this excerpt.
     pub(crate) batch: u64,
 }
 
@@ -262,8 +265,8 @@ impl Overlay {
         Self { slots, moved: Condvar::new(), moved_async: Notify::new(), backlog, cache }
     }
 
-    /// Takes frames that were committed together, each unless one as new is here. Reads see all of them from one moment on; that
-    /// is when `also` is done for each that was taken, with its place among them. True where the applier has something new to do.
+    /// Atomically inserts frames that were committed together, skipping those for which one as new is here. Calls `also` under
+    /// the lock for each inserted frame, with its index. Returns true if the applier has new work.
     pub(crate) fn insert(&self, frames: &[Frame], mut also: impl FnMut(usize, &Frame)) -> bool {
         let mut slots = self.slots.lock();
         let mut has_taken = false;
@@ -315,8 +318,8 @@ impl Overlay {
         true
     }
 
-    /// Shows clients a mutation that this node accepted on its own, which is above everything committed in the file, and does
-    /// `also` at that very moment. False where something as new is here.
+    /// Makes a local write visible to clients, and calls `also` under the lock. Its version must be above everything in the
+    /// file. Returns false if the overlay has something as new.
     pub(crate) fn show(&self, key: &Key, op: Op, upd: Ballot, also: impl FnOnce()) -> bool {
         let mut slots = self.slots.lock();
         let committed = slots.by_key.get(key).map(|slot| slot.pending.upd);
@@ -329,7 +332,7 @@ impl Overlay {
         true
     }
 
-    /// Shows it no more, where it is still the one of `upd`, and does `also` at that very moment.
+    /// Hides the key's local write if it still has version `upd`, and calls `also` under the lock.
     pub(crate) fn hide(&self, key: &Key, upd: Ballot, also: impl FnOnce()) {
         let mut slots = self.slots.lock();
         if slots.own.get(key).is_some_and(|own| own.upd == upd) {
@@ -338,12 +341,12 @@ impl Overlay {
         }
     }
 
-    /// The version of what this node accepted on its own, where that is shown.
+    /// The version of the key's visible local write, if there is one.
     pub(crate) fn own_version(&self, key: &Key) -> Option<Ballot> {
         self.slots.lock().own.get(key).map(|own| own.upd)
     }
 
-    /// Whether something accepted here is shown.
+    /// Whether any local write is visible.
     pub(crate) fn has_own(&self) -> bool {
         !self.slots.lock().own.is_empty()
     }
@@ -356,7 +359,7 @@ impl Overlay {
         self.slots.lock().moment
     }
 
-    /// The key's frame, and the moment of this look.
+    /// The key's frame, and the file's state at the time of this lookup.
     pub(crate) fn look(&self, eyes: Eyes, key: &Key) -> (Option<Arc<PendingFrame>>, Moment) {
         let slots = self.slots.lock();
         let own = slots.own.get(key).filter(|_| eyes == Eyes::Client);
@@ -364,7 +367,7 @@ impl Overlay {
         (shown.map(Arc::clone), slots.moment)
     }
 
-    /// What the file held of the key at this moment or later. Needs no lock.
+    /// The cached row of the key, as the file held it at this moment or later. Does not need the overlay's lock.
     pub(crate) fn in_file(&self, moment: Moment, key: &Key) -> InFile {
         if moment.is_empty { InFile::Absent } else { self.cache.get(moment.edition, key) }
     }
@@ -376,18 +379,18 @@ impl Overlay {
         move |key| if is_same_file { self.in_file(moment, key) } else { InFile::Unknown }
     }
 
-    /// What the file holds now. The caller holds the writer. Between the moment that a batch is in the file and the moment that this is
-    /// known here, only the file can tell.
+    /// A lookup of the file's current rows in the cache. The caller holds the writer. While a batch is in flight, it may already be in
+    /// the file, so every row is unknown.
     pub(crate) fn in_file_under_writer(&self) -> impl Fn(&Key) -> InFile {
         let slots = self.slots.lock();
         let moment = slots.in_flight.is_none().then_some(slots.moment);
         move |key| moment.map_or(InFile::Unknown, |moment| self.in_file(moment, key))
     }
 
-    /// Remembers what the file was found to hold of the key after this moment.
+    /// Caches a row that was read from the file after this moment.
     pub(crate) fn remember(&self, moment: Moment, key: &Key, row: &Option<StoredRow>) {
         let slots = self.slots.lock();
-        // A batch that has left since may have changed it.
+        // A batch that was written since then may have changed the row.
         if slots.moment == moment {
             self.cache.insert(moment.edition, key, row.clone());
         }
@@ -419,7 +422,7 @@ impl Overlay {
         self.slots.lock().in_flight.is_some()
     }
 
-    /// At most `limit` frames from `start` on and before `end`, in key order; does `also` at the moment that they are of.
+    /// At most `limit` frames from `start` on and before `end`, in key order; calls `also` under the same lock.
     pub(crate) fn excerpt(
         &self,
         eyes: Eyes,
@@ -457,7 +460,7 @@ impl Overlay {
         slots.batch = slots.batch.max(batch);
     }
 
-    /// Takes the oldest frames for one transaction; none where nothing waits. One batch is in flight at a time.
+    /// Takes the oldest frames for one transaction; `None` if nothing waits. One batch is in flight at a time.
     pub(crate) fn take(&self, frames_max: usize, bytes_max: u64) -> Option<FrameBatch> {
         let mut slots = self.slots.lock();
         let slots = &mut *slots;
@@ -481,13 +484,15 @@ impl Overlay {
 
     /// The batch is in the file: its frames leave, except those replaced by a newer one meanwhile.
     pub(crate) fn finish(&self, batch: &FrameBatch) {
-        // From here on nobody remembers what the file held before. The frames are still seen above what is remembered.
+        // From here on no reader can cache a row from before this batch. The frames still take precedence over the
+        // cache.
         let mut slots = self.slots.lock();
         slots.moment.departed += 1;
         slots.moment.is_empty = false;
         let is_same_file = slots.moment.edition == batch.edition;
         if !is_same_file {
-            // Opened anew for this batch, say: what was read of it meanwhile may be from before the batch.
+            // The file may have been reopened for this batch. Rows that were cached since then may be from before the
+            // batch.
             slots.moment.edition = self.cache.new_edition();
         }
         drop(slots);
@@ -515,7 +520,7 @@ impl Overlay {
         self.wake();
     }
 
-    /// The batch did not get into the file, or perhaps it did: its frames wait again, before all others.
+    /// Requeues a failed batch ahead of all other frames. It may or may not have reached the file.
     pub(crate) fn put_back(&self, batch: &FrameBatch) {
         let mut slots = self.slots.lock();
         let slots = &mut *slots;
@@ -530,7 +535,7 @@ impl Overlay {
         slots.in_flight = None;
     }
 
-    /// Makes waiting threads and tasks look at the shard's state again.
+    /// Wakes waiting threads and tasks, so that they recheck the shard's state.
     pub(crate) fn wake(&self) {
         drop(self.slots.lock());
         self.moved.notify_all();
@@ -656,7 +661,7 @@ mod tests {
         overlay.file_changed();
         assert_eq!(filed(), None);
 
-        // The file of a shard that was given up was opened anew for a batch; a read between the two found nothing there, and its
+        // A discarded shard's file was reopened for a batch. A read between the open and the write found no row, and that cached
         // answer outlived the batch.
         overlay.insert(&[frame("k", 2)], |_, _| ());
         let batch = overlay.take(9, 999).unwrap();
@@ -675,8 +680,8 @@ mod tests {
     }
 
     proptest! {
-        /// Frames into a file that is a map, with batches that fail: "past" is said of what the file holds, and only
-        /// of that, and file and overlay together always hold the newest.
+        /// Applies frames to a map that stands for the file, with batches that fail. Exactly the frames in the file are
+        /// reported as "past", and file and overlay together always hold the newest rows.
         #[test]
         fn past_means_in_the_file(steps in prop::collection::vec((0..6_u8, 0..5_usize), 1..120)) {
             let overlay = overlay();

@@ -1,4 +1,4 @@
-//! What is known of the digests and figures of shards without a look at their rows.
+//! Caches the digests, summaries and statistics of shards, so that they are known without reading the rows.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -16,9 +16,9 @@ pub(crate) enum Tracked {
     /// It has to be built from the rows.
     #[default]
     Unknown,
-    /// What has changed since the snapshot from which it is being built.
+    /// The digest is being built from a snapshot. This holds the changes since that snapshot.
     Building(Digest),
-    /// All of it.
+    /// The complete digest.
     Known(Digest),
 }
 
@@ -30,14 +30,15 @@ impl Tracked {
         }
     }
 
-    /// Rows were written that changed these buckets by so much.
+    /// Applies the changes that written rows made to these buckets.
     pub(crate) fn change(&mut self, changes: &[(u16, Sum)]) {
         if let Self::Building(digest) | Self::Known(digest) = self {
             changes.iter().for_each(|(bucket, change)| digest.add(*bucket, *change));
         }
     }
 
-    /// The floor rose, which takes out the rows of `gone`. What is being built begins anew: it is counted by another floor.
+    /// Raises the GC floor and subtracts the rows of `gone`. A build in progress has to start over, because it used the old
+    /// floor.
     pub(crate) fn raise(&mut self, floor: Ballot, gone: &Digest) {
         match self {
             Self::Known(digest) => digest.raise(floor, gone),
@@ -45,14 +46,15 @@ impl Tracked {
         }
     }
 
-    /// What was known at some moment was not what the rows were at that moment.
+    /// Corrects the digest after an earlier snapshot of it turned out not to match the rows.
     pub(crate) fn correct(&mut self, taken: &Digest, found: &Digest) {
         if let Self::Known(digest) = self {
             digest.correct(taken, found);
         }
     }
 
-    /// Learns what was in the snapshot. Whatever came in between, such as a failed write, has made it worthless.
+    /// Completes a build with the digest of the snapshot. Does nothing if the build was invalidated meanwhile, as by a
+    /// failed write.
     pub(crate) fn complete(&mut self, mut built: Digest) {
         if let Self::Building(changes) = self {
             built.merge(changes);
@@ -61,23 +63,24 @@ impl Tracked {
     }
 }
 
-/// The summaries of all shards, open or not, as their files are; none where it is not known.
+/// The summaries of all shard files, open or not. `None` for those that are not known.
 #[derive(Debug, Default)]
 pub(crate) struct Summaries {
     all: Mutex<All>,
-    /// Of the files that were counted, until they are opened or changed.
+    /// The statistics of counted files, kept until the file is opened or changed.
     figures: Mutex<HashMap<ShardId, Arc<Mutex<Option<ShardFigures>>>>>,
-    /// Every shard with a file is in it: looked for once, as later ones come through [`Summaries::set`].
+    /// Every shard with a file is listed. Files are searched for only once, as later ones come through
+    /// [`Summaries::set`].
     pub(crate) is_complete: AtomicBool,
 }
 
-/// Of these the root follows; it is kept up with each, as it is asked for every second.
+/// The summaries and their root. The root is updated incrementally, because it is requested every second.
 #[derive(Debug, Default)]
 pub(crate) struct All {
     by_shard: HashMap<ShardId, Option<Summary>>,
-    /// How many of them are none.
+    /// The number of unknown summaries.
     unknown: usize,
-    /// Of the others.
+    /// The root of the known summaries.
     root: Root,
 }
 
@@ -115,7 +118,8 @@ impl Summaries {
         *self.figures.lock().get(shard)?.lock()
     }
 
-    /// Where to put figures, taken before they are counted: a change meanwhile forgets the slot, and so what is put there.
+    /// A slot for a shard's statistics. Take it before counting: a change in the meantime drops the slot, and with it the
+    /// stale result.
     pub(crate) fn slot_for_figures(&self, shard: &ShardId) -> Arc<Mutex<Option<ShardFigures>>> {
         Arc::clone(self.figures.lock().entry(shard.clone()).or_default())
     }
@@ -124,7 +128,7 @@ impl Summaries {
         self.figures.lock().remove(shard);
     }
 
-    /// Those of the shards that remember deletions, where that is known.
+    /// The known summaries of the shards that hold tombstones.
     pub(crate) fn remembering(&self) -> BTreeMap<ShardId, Summary> {
         let all = self.all.lock();
         let known = all.by_shard.iter().filter_map(|(shard, summary)| Some((shard, (*summary)?)));

@@ -1,4 +1,4 @@
-//! Whether the store can take a write, asked before it is proposed: a committed frame cannot be refused.
+//! Admission checks for writes. They run before a write is proposed, because a committed frame cannot be refused.
 
 use std::sync::atomic::Ordering;
 
@@ -11,14 +11,14 @@ use crate::store::{Error, Rejection};
 use crate::types::{InvalidInput, Key};
 
 impl Shard {
-    /// Checks an update, and reserves room for it on the disk. Opens no file.
+    /// Checks an update, and reserves disk space for it. Opens no file.
     pub(crate) fn admit_update(&self, key: &Key, change: &Change) -> Result<Option<Admitted<'_>>, Error> {
         self.check()?;
         self.check_sizes(key, change)?;
         Ok(self.reserve_room(change.may_write(), change.weight())?)
     }
 
-    /// Checks a transaction, and reserves room for it on the disk. Opens no file.
+    /// Checks a transaction, and reserves disk space for it. Opens no file.
     pub(crate) fn admit_transaction(&self, transaction: &Transaction) -> Result<Option<Admitted<'_>>, Error> {
         self.check()?;
         transaction.check().map_err(|why| Rejection::Refused(why.to_string()))?;
@@ -53,7 +53,8 @@ impl Shard {
         Ok(())
     }
 
-    /// Refuses a write of `bytes` that could only wait: behind a full disk, or for a locked file.
+    /// Reserves disk space for a write of `bytes`. Refuses a write that would only get stuck, on a full disk or a
+    /// locked file.
     fn reserve_room(&self, writes: Writes, bytes: usize) -> Result<Option<Admitted<'_>>, Rejection> {
         if writes == Writes::Nothing {
             return Ok(None);
@@ -71,7 +72,7 @@ impl Shard {
             Some(_) if needs_room => return Err(Rejection::DiskFull(NO_ROOM.to_owned())),
             _ => {}
         }
-        // Where this file is all there is, better refuse now than leave the write in memory, its outcome unknown.
+        // Without a journal, it is better to refuse now than to leave the write in memory with an unknown outcome.
         if self.context().files_carry_durability() {
             let path = self.path();
             if files::is_out_of_room(&*self.config().disk, path, bytes) {

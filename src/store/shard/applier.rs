@@ -1,7 +1,7 @@
-//! The threads that carry committed frames from memory into shard files.
+//! The applier threads, which write committed frames from memory into the shard files.
 //!
-//! Where the journal keeps them durable nobody waits for that, so they gather for a moment: many rows in one transaction cost
-//! far less than one in each. As long as a caller does wait for a file, nothing gathers.
+//! If the journal keeps frames durable, no client waits for this. So frames first gather for a moment: many rows in one
+//! transaction cost far less than one transaction each. While a caller does wait for a file, they are applied without delay.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,7 +32,8 @@ pub(in crate::store) fn start(context: &Arc<StoreContext>) -> Result<Vec<Worker>
     Ok(threads)
 }
 
-/// Where there are no threads, applies all that waits, here: for a caller that is about to wait for it.
+/// In a simulation, which has no threads, applies all waiting frames on the caller's thread. For a caller that is about
+/// to wait for them.
 pub(in crate::store) fn run_inline(context: &Arc<StoreContext>, shards: impl FnOnce() -> Vec<Shard>) {
     if blocking::is_inline() {
         let applier = Applier::new(context);
@@ -52,7 +53,7 @@ impl Applier {
         Self { context: Arc::clone(context), seconds: metrics::histogram!(telemetry::APPLY_SECONDS) }
     }
 
-    /// Shards whose batch failed wait here for their next try, so that all others go on meanwhile.
+    /// The applier's loop. Shards whose batch failed are set aside for a retry, so that the others continue meanwhile.
     async fn run(self) {
         let context = &self.context;
         let (mut failed, mut retry_after, mut retry_at) = (Vec::new(), RETRY_AFTER_MIN, Duration::ZERO);
@@ -80,7 +81,7 @@ impl Applier {
             }
             if is_first || is_retry {
                 retry_after = if is_first { RETRY_AFTER_MIN } else { (retry_after * 2).min(RETRY_AFTER_MAX) };
-                // To open a locked file takes seconds: half of the time at least is for other shards.
+                // Opening a locked file takes seconds, so leave at least half of the time to other shards.
                 let now = context.clock.monotonic();
                 retry_at = now + retry_after.max(now.saturating_sub(began));
             }
@@ -89,7 +90,8 @@ impl Applier {
 
     /// Applies one batch.
     fn serve(&self, shard: &Shard) -> AfterBatch {
-        // First, so that the batch is numbered after the file's last: that is how a log that was removed is missed.
+        // Open the file first, so that the batch is numbered after the file's last one. That is how a removed log is
+        // detected.
         let opened = (!shard.state.overlay.is_empty()).then(|| shard.open(OpenedBy::Applier)).transpose();
         shard.apply(|batch| {
             let _held = opened?;

@@ -1,13 +1,13 @@
-//! A copy of a shard, of one moment, to be read away.
+//! Takes a point-in-time copy of a shard, for backups.
 //!
 //! ```text
 //!   overlay ─► file ─► one read transaction: SQLite's backup API ─► a file of its own, without a name ─► its reader
 //!      └─ what came since, as of the moment of that transaction ──────────┘
 //! ```
 //!
-//! The copy is made on this node's disk first, at the disk's pace, so that a slow reader keeps nothing of the shard: no
-//! transaction, no log that grows. Its name is taken away before it is read, so that whatever becomes of the reader the
-//! room comes back; a name left by a process that died is taken away at the next start.
+//! The copy is made on this node's disk first, at the disk's pace, so that a slow reader holds no transaction open and
+//! does not make the log grow. The file is unlinked before it is read, so its space is freed whatever happens to the
+//! reader. A file left by a crashed process is removed at the next start.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -26,18 +26,18 @@ use crate::store::sqlite::schema;
 use crate::store::sqlite::upserts::lay_over;
 use crate::store::{Error, Rejection};
 
-/// A copy is not begun where it would leave less than this free on the disk, in bytes: the shards need room to grow.
+/// A copy is not begun if it would leave less than this free on the disk, in bytes: the shards need space to grow.
 pub const COPY_ROOM_KEPT_BYTES: u64 = 64 * 1024 * 1024;
-/// How many pages are copied before the copier looks whether the copy is still wanted.
+/// How many pages are copied before the copier checks whether the copy is still wanted.
 const PAGES_AT_ONCE: i32 = 256;
-/// Where copies under way lie.
+/// The directory of copies in progress.
 const DIRECTORY: &str = files::OWN_DIRECTORY;
 const PREFIX: &str = "copy-";
 
 /// Numbers the copies of this process.
 static NUMBER: AtomicU64 = AtomicU64::new(0);
 
-/// A shard as it was at one moment: an SQLite database that needs no log, to be read. Dropping it gives its room back.
+/// A point-in-time copy of a shard: an SQLite database that needs no log. Dropping it frees its disk space.
 #[derive(Debug)]
 pub struct ShardCopy {
     file: Box<dyn File>,
@@ -63,7 +63,7 @@ impl ShardCopy {
     }
 }
 
-/// Takes away what copies of a former process left.
+/// Removes the unfinished copies of an earlier process.
 pub(in crate::store) fn clear(disk: &dyn Disk, root: &Path) {
     let directory = root.join(DIRECTORY);
     if disk.is_link(&directory).unwrap_or(true) {
@@ -91,7 +91,7 @@ impl Shard {
             );
             return Err(Rejection::Busy(why).into());
         }
-        // What is left in memory then is little, and the copy has to hold on to it.
+        // Flush first, because the copy has to hold on to all frames that are still in memory.
         self.flush()?;
         copy(self, is_wanted)
     }
@@ -100,14 +100,14 @@ impl Shard {
 /// Copies `shard` as it is now. Ends with [`Error::Closed`] once `is_wanted` says no.
 pub(in crate::store) fn copy(shard: &Shard, is_wanted: &dyn Fn() -> bool) -> Result<ShardCopy, Error> {
     let made = Named::beside(shard.config(), &[shard.path()])?;
-    // A connection of its own: those that are lent belong to reads that take microseconds.
+    // Use a separate connection: the pooled ones are for reads that take microseconds.
     let from = schema::open_reader(made.disk, shard.path())?;
     let untorn = || snapshot(shard, &from).map(|(snapshot, was_torn)| (!was_torn).then_some(snapshot));
     let format = fill(&shard.untorn(untorn)?, &made, shard.context().lead(), is_wanted).map_err(or_full)?;
     made.into_copy(format)
 }
 
-/// Copies `shard`, also where it stays torn; true where it did.
+/// Copies `shard` even if it stays inconsistent. The flag says whether it was.
 pub(super) fn copy_even_if_torn(
     shard: &Shard,
     can_mend: bool,
@@ -123,7 +123,7 @@ pub(super) fn copy_even_if_torn(
     Ok((made.into_copy(format)?, was_torn))
 }
 
-/// All of the shard at one moment, and whether it was torn then.
+/// A snapshot of the whole shard, and whether the shard was inconsistent at that moment.
 fn snapshot<'a>(shard: &'a Shard, from: &'a Connection) -> Result<(Snapshot<'a>, bool), Error> {
     let (everything, state, mut was_torn) = (KeyRange::new("", None), &shard.state, false);
     let excerpt = || everything.of(Eyes::Protocol, &state.overlay, usize::MAX, || was_torn = state.torn.is_set());
@@ -160,7 +160,7 @@ fn fill(from: &Snapshot<'_>, to: &Named<'_>, lead: Lead, is_wanted: &dyn Fn() ->
     let failed = || Error::sqlite("copying a shard to", &to.path);
     let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_CREATE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
     let mut conn = schema::open_on(to.disk, &to.path, flags).map_err(failed())?;
-    // Nobody needs half a copy after a crash.
+    // No journal and no syncs: a partial copy is useless after a crash anyway.
     conn.execute_batch("PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF; PRAGMA cache_size = -1024;")
         .map_err(failed())?;
     let (file, overlay, gc_floor) = from.parts();
@@ -177,7 +177,7 @@ fn fill(from: &Snapshot<'_>, to: &Named<'_>, lead: Lead, is_wanted: &dyn Fn() ->
     lay_over(&mut conn, overlay, gc_floor).map_err(failed())?;
     tell_dates(&conn, lead).map_err(failed())?;
     let format = queries::format_of_rows(&conn).map_err(failed())?;
-    // That was true of this node's copy, among its peers; a node that restores it has to compare anew.
+    // The "complete" mark applied to this node's copy. A node that restores the backup has to compare rows again.
     schema::unmark_whole(&conn).map_err(failed())?;
     let mode: String = conn.query_row("PRAGMA journal_mode = DELETE", [], |row| row.get(0)).map_err(failed())?;
     if mode != "delete" {
@@ -187,7 +187,7 @@ fn fill(from: &Snapshot<'_>, to: &Named<'_>, lead: Lead, is_wanted: &dyn Fn() ->
     conn.close().map(|()| format).map_err(|(_, error)| failed()(error))
 }
 
-/// A backup tells the dates at which values expire.
+/// Converts the expiry times in the copy from the cluster's time to dates.
 pub(super) fn tell_dates(copy: &Connection, lead: Lead) -> rusqlite::Result<()> {
     if lead != Lead::NONE {
         // A difference that overflows is a real number, which the cast brings back into range.
@@ -196,19 +196,20 @@ pub(super) fn tell_dates(copy: &Connection, lead: Lead) -> rusqlite::Result<()> 
     Ok(())
 }
 
-/// A file whose name goes with this.
+/// A temporary file that is unlinked on drop.
 pub(super) struct Named<'a> {
     disk: &'a dyn Disk,
     pub(super) path: PathBuf,
 }
 
 impl<'a> Named<'a> {
-    /// The name for a copy of these files, where there is room for one.
+    /// Picks the path for a copy of these files, if there is enough disk space.
     pub(super) fn beside(config: &'a StoreConfig, files: &[&Path]) -> Result<Self, Error> {
         let (disk, root) = (&*config.disk, &*config.root_dir);
         files.iter().try_for_each(|path| check_room(disk, root, path))?;
         let directory = root.join(DIRECTORY);
-        // Nothing in it has to outlive the process: where it is there nothing is synced, which would cost more than a small copy.
+        // Nothing in the directory has to outlive the process. So if it exists, skip the sync, which would cost more than a small
+        // copy.
         if disk.kind(&directory).ok() != Some(Some(Kind::Directory)) {
             disk::create_directory(disk, &directory).map_err(|source| Error::io("creating", &directory, source))?;
         }
@@ -225,7 +226,7 @@ impl<'a> Named<'a> {
 
 impl Drop for Named<'_> {
     fn drop(&mut self) {
-        // Where it was never made there is nothing to take away.
+        // The file may never have been created.
         let _ = self.disk.remove(&self.path);
     }
 }

@@ -1,14 +1,14 @@
-//! Work on a file that stays closed, and on the log that it left.
+//! Operations on a closed shard file, and on the write-ahead log that it left.
 //!
 //! ```text
-//!   open ──others need its place──► closed, its log beside it ──a while unused──► closed, and all in the one file
+//!   open ──evicted for another────► closed, its log beside it ──a while unused──► closed, and all in the one file
 //!                                     └── synced with all other files, before the journal forgets what is in it
 //! ```
 //!
-//! Any other program may open such a file at any moment. The last one that closes it brings in the log and removes it.
+//! Any other program may open such a file at any moment. The last one that closes it checkpoints the log and removes it.
 //!
-//! To bring a log into its file takes several syncs and removes two files, which is most of what a shard costs that is used once. So
-//! that is put off until nobody waits for it. A short log costs next to nothing when the file is opened again.
+//! A checkpoint on close takes several syncs and removes two files, which is most of the cost of a shard that is used once. So it is
+//! put off until no request waits for it. A short log costs next to nothing when the file is opened again.
 
 use std::sync::Arc;
 
@@ -38,7 +38,7 @@ impl Shard {
         Ok(done)
     }
 
-    /// Brings the log of a closed file into it. The caller holds the `changing` lock.
+    /// Checkpoints the log of a closed file. The caller holds the `changing` lock.
     pub(in crate::store) fn bring_in_left_log(&self) {
         if let Err(error) = self.at_closed(|_| Ok(())) {
             tracing::debug!(shard = %self.id(), %error, "the log of a closed shard stays beside its file for now");
@@ -46,7 +46,7 @@ impl Shard {
         }
     }
 
-    /// Makes a closed file durable whose log another program has brought in. The caller holds the `changing` lock.
+    /// Syncs a closed file whose log another program has checkpointed. The caller holds the `changing` lock.
     pub(in crate::store) fn sync_without_log(&self) -> Result<(), Error> {
         let synced = self.at_closed(|writer| {
             writer.distrust();
@@ -55,7 +55,7 @@ impl Shard {
         synced.inspect_err(|error| self.spoil(error))
     }
 
-    /// Has the closed file hold all there is, though a crash or another program left a log beside it.
+    /// Checkpoints a log that a crash or another program left, so that the closed file is complete by itself.
     pub(in crate::store) fn empty_log(&self) -> Result<(), Error> {
         let path = self.path();
         files::refuse_links(&*self.config().disk, path)?;

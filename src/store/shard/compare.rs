@@ -1,17 +1,17 @@
-//! A shard's digest beside its file, and what two nodes tell each other of it.
+//! Maintains a shard's digest, and lists the *pairs* (key and version) that two nodes exchange to compare rows.
 //!
 //! ```text
 //!   apply: the digest in memory changes with the rows; one in the file is taken out in the same transaction
 //!   sync, close: the digest goes into the file
-//!   open: taken from there; where there is none (a crash came before the end) built from the rows when first asked for
+//!   open: the digest is read from the file; if there is none (after a crash) it is built from the rows on first use
 //! ```
 //!
-//! It is built while the shard goes on: from a snapshot, with what is applied meanwhile added to it in the end. What is
-//! shown to a peer includes the frames in memory that the file has not got yet, so that nodes on which reads see the same
-//! rows agree, however far their files are behind.
+//! The digest is built while the shard stays in use: from a snapshot, plus the changes that are applied meanwhile. The
+//! digest that a peer gets includes the frames in memory that the file has not got yet, so that nodes on which reads see
+//! the same rows agree, however far their files are behind.
 //!
-//! A program that changes rows of a file behind our back makes its digest wrong, as nothing tells of it: `scrub.rs` finds
-//! that out, and corrects it.
+//! A program that changes rows of a file directly makes its digest wrong without notice. `scrub.rs` detects and corrects
+//! that.
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::ops::ControlFlow;
@@ -27,17 +27,17 @@ use crate::store::{Error, Rejection};
 use crate::telemetry;
 use crate::types::{Ballot, Key};
 
-/// From so many buckets on, all rows are read as they lie in the file: to read the versions of a few keys in key order
-/// means to jump to another page for each, which costs as much as forty rows read on the way.
+/// From this many buckets on, all rows are read in file order. Reading versions in key order means a jump to another
+/// page for each key, which costs as much as forty sequential rows.
 const MANY_BUCKETS: usize = BUCKETS / 32;
-/// Pairs found by one scan of a shard: each has a snapshot of its own.
+/// The most pairs that one scan of a shard returns. Each scan has its own snapshot.
 pub const PAIRS_PER_SCAN_MAX: usize = 32_768;
 const BUCKET_BITS: u64 = BUCKETS as u64 - 1;
 
-/// How often a digest is begun anew because a write failed meanwhile.
+/// How often building a digest is tried if writes fail meanwhile.
 const BUILDS_MAX: usize = 3;
 
-/// How far a shard's pairs have been listed.
+/// A cursor for listing a shard's pairs.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum Place {
     /// Not begun.
@@ -45,31 +45,31 @@ pub enum Place {
     Start,
     /// In key order, up to this key.
     Key(Option<Key>),
-    /// As the rows of this table lie in the file, from this one on.
+    /// In the file order of this table, from this row on.
     Row(Table, i64),
-    /// All of them.
+    /// Finished.
     End,
 }
 
-/// The versions of many keys in 16 bytes each. Of a key only a hash is kept, which is another each time, so that what two
-/// keys with the same one hide in one comparison is found in the next.
+/// The versions of many keys, in 16 bytes each. Only a hash of each key is kept. The hash is seeded anew each time, so a
+/// difference that a collision hides in one comparison is found in the next.
 #[derive(Debug, Default)]
 pub struct Versions {
     hasher: RandomState,
     /// The buckets whose rows are all here.
     pub buckets: Buckets,
-    /// By hash, whose last bits are the bucket, then by version.
+    /// Sorted by hash, whose lowest bits are the bucket, then by version.
     rows: Vec<(u64, Ballot)>,
 }
 
 impl Versions {
-    /// Of no rows yet, out of these buckets.
+    /// An empty table for these buckets.
     #[must_use]
     pub fn out_of(buckets: Buckets) -> Self {
         Self { buckets, ..Self::default() }
     }
 
-    /// Adds some rows, and leaves out whole buckets where that makes too many. Once all are added they are to be sorted.
+    /// Adds rows, and drops whole buckets if there are too many. Sort the table after the last call.
     pub fn add(&mut self, pairs: &[(Key, Ballot)], rows_max: usize) {
         let rows = pairs.iter().map(|(key, upd)| (self.hash(key), *upd));
         let rows: Vec<_> = rows.filter(|(hash, _)| self.buckets.contains(bucket_in(*hash))).collect();
@@ -82,7 +82,7 @@ impl Versions {
         }
     }
 
-    /// All rows are here.
+    /// Call this once all rows are added.
     pub fn sort(&mut self) {
         self.rows.sort_unstable();
     }
@@ -91,7 +91,8 @@ impl Versions {
         (self.hasher.hash_one(key.as_str()) & !BUCKET_BITS) | u64::from(bucket_of(key.as_str()))
     }
 
-    /// The version of `key`, `None` within where there is none; `None` outside where its bucket was left out.
+    /// The version of `key`. The inner `None` means that there is no row, the outer `None` that the key's bucket was
+    /// dropped.
     #[must_use]
     pub fn of(&self, key: &Key) -> Option<Option<Ballot>> {
         let hash = self.hash(key);
@@ -107,9 +108,9 @@ fn bucket_in(hash: u64) -> u16 {
 }
 
 impl Shard {
-    /// The pairs of these buckets, deletions included, from `place` on, which moves: about `limit` at a time, and first of
-    /// all what waits in memory. What is written after the first call may be missing; a key may come twice, once in an
-    /// older version. Blocking.
+    /// Returns about `limit` pairs of these buckets, tombstones included, and advances `place`. Frames in memory come
+    /// first. Rows written after the first call may be missing, and a key may appear twice, once with an older version.
+    /// Blocking.
     pub fn next_pairs(&self, buckets: &Buckets, place: &mut Place, limit: usize) -> Result<Vec<(Key, Ballot)>, Error> {
         match place {
             Place::Start if buckets.len() >= MANY_BUCKETS && self.has_rowids()? => {
@@ -145,8 +146,8 @@ impl Shard {
         }
     }
 
-    /// The versions of all rows of these buckets, of as many buckets as have no more than `rows_max`; of none where there
-    /// are so few that keys are better looked up one by one. Blocking.
+    /// Loads the versions of all rows of these buckets, or of as many buckets as fit into `rows_max`. Loads none if there
+    /// are so few buckets that single lookups are cheaper. Blocking.
     pub fn versions(&self, buckets: &Buckets, rows_max: usize) -> Result<Versions, Error> {
         let mut versions = Versions::default();
         if buckets.len() < MANY_BUCKETS {
@@ -181,9 +182,9 @@ impl Shard {
         Ok(pairs)
     }
 
-    /// Up to `limit` keys after `after`, in key order, whose record was voted for again since its version was first written,
-    /// with the ballot of the latest of those votes: what the digest does not show. The first call, without `after`, waits
-    /// for all that was committed before it. Blocking.
+    /// Up to `limit` keys after `after`, in key order, whose record was chosen again after its version was first written,
+    /// each with its latest ballot. The digest does not cover that. The first call, without `after`, waits until all earlier
+    /// commits are in the file. Blocking.
     pub fn raised(&self, after: Option<&Key>, limit: usize) -> Result<Vec<(Key, Ballot)>, Error> {
         if after.is_none() {
             self.flush()?;
@@ -204,22 +205,22 @@ impl Shard {
         Err(Rejection::Busy(format!("{}: writes fail while it is being compared", self.path().display())).into())
     }
 
-    /// Another program may have made the tables without: they lie in key order.
+    /// Another program may have created the tables without rowids. Their rows are then stored in key order.
     pub(super) fn has_rowids(&self) -> Result<bool, Error> {
         self.query("looking at", queries::has_rowids)
     }
 
-    /// None where it has to be built.
+    /// The maintained digest, including the overlay. `None` if it has to be built first.
     fn kept_digest(&self) -> Result<Option<Digest>, Error> {
         let writer = self.file()?.writer()?;
-        // While this lock is held no frame gets from memory into the file, so the two belong together.
+        // While the writer is locked, no frame moves from the overlay to the file, so the two are consistent.
         let excerpt = KeyRange::new("", None).of(Eyes::Protocol, &self.state.overlay, usize::MAX, || ());
         let digest = writer.digest_above(&excerpt, self.state.overlay.in_file_under_writer());
         drop(writer);
         self.noticed(digest)
     }
 
-    /// Builds it from the rows, one builder at a time.
+    /// Builds the digest from the rows, one builder at a time.
     fn build_digest(&self) -> Result<(), Error> {
         let _one = self.file()?.comparing.lock();
         let reader = self.file()?.scanner()?;
@@ -231,7 +232,7 @@ impl Shard {
             if digest.known().is_some() {
                 return Ok(());
             }
-            // The first read is the snapshot's moment; from then on changes are counted.
+            // The first read fixes the snapshot. Changes are tracked from then on.
             schema::meta(&snapshot, "batch").map_err(failed())?;
             let gc_floor = self.gc_floor();
             *digest = Tracked::Building(Digest::new(gc_floor));

@@ -29,10 +29,10 @@ use crate::types::{Expiry, ShardId, Value};
 
 /// Frames waiting for their shard files above which the store is overloaded.
 pub const APPLY_BACKLOG_FRAMES_MAX: u64 = 65_536;
-/// Their size in memory, in bytes, above which it is so, too. Less under a limit of memory.
+/// The same limit in bytes of memory. It is lower under a memory limit.
 pub const APPLY_BACKLOG_BYTES_MAX: u64 = 256 * 1024 * 1024;
 
-/// How long after expired values were named it is looked whether they are gone.
+/// How long after expired values were reported the shard is checked again, to see whether they are gone.
 pub(super) const LOOK_AGAIN_NANOS: i64 = 5_000_000_000;
 
 #[derive(Debug)]
@@ -44,7 +44,7 @@ pub(in crate::store) struct StoreContext {
     backlog_gauge: Gauge,
     pub(in crate::store) budget: DiskBudget,
     pub(in crate::store) roster: FileRoster,
-    /// Shards whose files may have room to give back.
+    /// Shards whose files may be able to shrink.
     pub(in crate::store) shrinkable: Mutex<BTreeSet<ShardId>>,
     pub(in crate::store) queue: ApplyQueue,
     pub(in crate::store) feed: Arc<Feed>,
@@ -52,7 +52,7 @@ pub(in crate::store) struct StoreContext {
     pub(in crate::store) expiries: Expiries,
     /// The shards that may have pages without a key.
     pub(in crate::store) sweeps: Mutex<BTreeSet<ShardId>>,
-    /// Of the reads of single rows.
+    /// Measures how slow the reads of single rows are.
     pub(in crate::store) pace: Pace,
     pub(in crate::store) cache: Arc<RowCache>,
     pub(in crate::store) open: OpenFiles,
@@ -97,7 +97,7 @@ impl StoreContext {
         self.is_closed.load(Ordering::Acquire)
     }
 
-    /// Ends the clients' side. True for the first caller.
+    /// Closes the store to clients. Returns true for the first caller.
     pub(in crate::store) fn set_closed(&self) -> bool {
         let is_first = !self.is_closed.swap(true, Ordering::AcqRel);
         self.is_journalled.store(false, Ordering::Release);
@@ -115,19 +115,21 @@ impl StoreContext {
     }
 
     pub(in crate::store) fn is_overloaded(&self) -> bool {
-        // Values that wait for room must not keep out the deletions that make it. No further values come then.
+        // Values that wait for disk space must not block the deletions that would free it. No further values arrive in
+        // that state.
         let times = if self.budget.room() == Room::Exhausted { 2 } else { 1 };
         self.backlog.frames.load(Ordering::Relaxed) >= times * APPLY_BACKLOG_FRAMES_MAX
             || self.backlog.bytes.load(Ordering::Relaxed) >= times * self.memory.overlay as u64
     }
 
-    /// Whether what memory is left for frames is for the shards whose files take them: see `health.rs`.
+    /// Whether the backlog is so long that the remaining memory is reserved for shards that are not stalled. See
+    /// `health.rs`.
     pub(in crate::store) fn is_backlog_long(&self) -> bool {
         self.backlog.frames.load(Ordering::Relaxed) >= APPLY_BACKLOG_FRAMES_MAX / 4
             || self.backlog.bytes.load(Ordering::Relaxed) >= self.memory.overlay as u64 / 8
     }
 
-    /// Notes that the file of a shard was written, where a margin of the disk is kept.
+    /// Marks a written shard as a candidate for shrinking, if a disk margin is kept.
     pub(super) fn may_shrink(&self, shard: &ShardId) {
         if self.budget.margin_bytes() > 0 {
             self.shrinkable.lock().insert(shard.clone());
@@ -140,19 +142,19 @@ impl StoreContext {
         next.is_some_and(|next| next.is_past(self.time().saturating_add(LOOK_AGAIN_NANOS)))
     }
 
-    /// Has the metrics tell how many frames wait.
+    /// Updates the metric of waiting frames.
     pub(super) fn show_backlog(&self) {
         let frames = self.backlog.frames.load(Ordering::Relaxed);
         self.backlog_gauge.set(u32::try_from(frames).unwrap_or(u32::MAX));
     }
 
-    /// Until when frames that arrive now may gather: not where an answered write is durable only in its file.
+    /// When frames that arrive now are due to be applied. Without a journal that is at once.
     pub(in crate::store) fn gathered_at(&self) -> Duration {
         let now = self.clock.monotonic();
         if self.files_carry_durability() { now } else { now + GATHER_FOR }
     }
 
-    /// The time by which values expire here, in Unix nanoseconds: it follows the time that ballots tell.
+    /// The time by which values expire here, in Unix nanoseconds. It never lags behind the latest ballot.
     pub(in crate::store) fn time(&self) -> i64 {
         let now = self.expiries.clock.read().as_ref().map_or_else(|| self.clock.now(), |steady| steady.now());
         let wall = now.wall.saturating_add(self.expiries.correction.load(Ordering::Relaxed));
@@ -171,15 +173,15 @@ impl StoreContext {
 /// Which shards hold values that expire, and the time.
 #[derive(Debug, Default)]
 pub(in crate::store) struct Expiries {
-    /// No value of the shard expires earlier.
+    /// For each shard, a lower bound on the expiry of its values.
     pub(in crate::store) first: Mutex<HashMap<ShardId, Expiry>>,
-    /// The cluster's time. A store without a cluster goes by the system's clock.
+    /// The cluster's time. A store without a cluster uses the system's clock.
     pub(in crate::store) clock: RwLock<Option<Arc<SteadyClock>>>,
     /// How far the clock is off, in nanoseconds.
     pub(in crate::store) correction: AtomicI64,
-    /// The time that the latest ballot told, in Unix nanoseconds.
+    /// The time of the latest ballot, in Unix nanoseconds.
     pub(in crate::store) reached: AtomicI64,
-    /// One was noted since the start.
+    /// A value that expires was seen since the start.
     pub(in crate::store) has_met_any: AtomicBool,
 }
 
@@ -193,7 +195,7 @@ impl Expiries {
         }
     }
 
-    /// There is no such shard here any more, or it is looked at anew.
+    /// Removes the shard's entry, because the shard is gone or is about to be rescanned.
     pub(in crate::store) fn forget(&self, shard: &ShardId) -> Option<Expiry> {
         self.first.lock().remove(shard)
     }

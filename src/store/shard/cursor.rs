@@ -1,15 +1,14 @@
-//! Walking through the keys of a shard by a number, and no state on this side: what `SCAN` of Redis is made of.
+//! Stateless cursors over the keys of a shard, the basis of the Redis `SCAN`.
 //!
-//! A cursor is the number of a row in the shard's file, the `rowid` of SQLite. A row keeps its number for as long as it is there,
-//! over changes of its value and restarts, and a new row gets a number above all others. So a client that asks again and again for what
-//! lies below the last number gets every key that was there from the beginning to the end, whatever else changes meanwhile, and
-//! comes to an end, however fast others write. A key that came or went meanwhile may be told, and one may come twice. That is
-//! what Redis promises.
+//! A cursor is the number of a row in the shard's file, SQLite's `rowid`. A row keeps its number for as long as it exists, across
+//! changes of its value and restarts, and a new row gets a number above all others. The walk goes downward. So a client gets every key
+//! that existed from the start of the walk to its end, and the walk ends however fast others write. A key that was added or deleted
+//! meanwhile may be returned, and a key may be returned twice. Redis promises the same.
 //!
-//! A key that is in memory still has no number, and will have one above where the walk is by then. So those are told first.
+//! A key that is still only in memory has no number yet, and will get one above the walk's position. So those keys are returned first.
 //!
-//! Absent on purpose: an order that means anything, and one moment's state. For both there is a list. A row's number means nothing in
-//! another file: `portable_scan.rs` makes the cursors that clients get.
+//! There is deliberately no meaningful order and no snapshot; a list has both. A row's number means nothing in another file, so
+//! `portable_scan.rs` makes the cursors that clients get.
 
 use std::collections::HashSet;
 
@@ -21,9 +20,9 @@ use crate::store::sqlite::queries::{self, KeyRange};
 use crate::store::update::Op;
 use crate::types::{Key, ValueType};
 
-/// How many keys one is picked from.
+/// The size of the sample from which a random key is picked.
 const SAMPLE_KEYS: usize = 16;
-/// How many are looked at in one step where those had no value.
+/// How many keys each further step checks if no key of the sample had a value.
 const SEARCH_KEYS: usize = 1_024;
 
 /// Some keys of a shard.
@@ -36,12 +35,12 @@ pub struct Walked {
 }
 
 impl Shard {
-    /// About `limit` keys from `cursor` on, which is zero at the beginning; fewer or none where values have expired. Blocking.
+    /// About `limit` keys from `cursor` on, which is zero at the beginning; fewer or none if values have expired. Blocking.
     pub fn walk_keys(&self, cursor: u64, limit: usize) -> Result<Walked, Error> {
         self.walk_keys_of(None, cursor, limit)
     }
 
-    /// [`Shard::walk_keys`] without the keys of another type than `only`.
+    /// [`Shard::walk_keys`], limited to keys of the type `only`.
     pub(super) fn walk_keys_of(&self, only: Option<ValueType>, cursor: u64, limit: usize) -> Result<Walked, Error> {
         let time = self.check()?.time();
         let is_wanted = |kind| only.is_none_or(|only| only == kind);
@@ -50,10 +49,10 @@ impl Shard {
         let limit = limit.max(1);
         self.check_settled(&KeyRange::for_clients("", None), None)?;
         if !self.has_rowids()? {
-            // A file that another program made so.
+            // Another program created this file without rowids.
             return self.all_keys(only);
         }
-        // In this order: what leaves memory meanwhile is in the file by then.
+        // Read the overlay first: a frame that leaves it meanwhile is in the file by then.
         let overlay = &self.state.overlay;
         let mut keys: HashSet<Key> = HashSet::new();
         if cursor == 0 {
@@ -69,7 +68,8 @@ impl Shard {
             let is_there = match overlay.get(Eyes::Client, &key) {
                 Some(pending) if is_live_in_file && is_live(&pending.op) => true,
                 None if is_live_in_file || overlay.moment() == moment => is_live_in_file,
-                // A frame that waits may be older than the file's row. One that gave the value more time may just have left.
+                // A waiting frame may be older than the file's row, or a frame that extended the expiry may just have been
+                // applied.
                 _ => self.row(Eyes::Client, &key)?.is_some_and(|row| is_live(&row.op)),
             };
             if is_there {
@@ -79,8 +79,8 @@ impl Shard {
         Ok(Walked { keys: keys.into_iter().collect(), cursor: next.map_or(0, self::cursor) })
     }
 
-    /// Some key that has a value; `random` says which. Each has about the same chance, but for those behind gaps that deletions
-    /// left. Blocking.
+    /// A random key that has a value, chosen by `random`. The choice is about uniform, except for keys next to gaps that
+    /// deletions left in the row numbers. Blocking.
     pub fn any_key(&self, random: u64) -> Result<Option<Key>, Error> {
         let newest = self.walk_keys(0, SAMPLE_KEYS)?;
         let older = number(newest.cursor).max(0).unsigned_abs();
@@ -96,7 +96,7 @@ impl Shard {
                     return Ok(Some(key.clone()));
                 }
             }
-            // None of these has a value any more. Once around is enough.
+            // None of these keys has a value any more. Wrap around only once.
             if walked.cursor == 0 && std::mem::replace(&mut is_again, true) {
                 return Ok(None);
             }
@@ -117,7 +117,8 @@ impl Shard {
     }
 }
 
-/// The number of a row as a cursor: small where it is, as some clients read cursors as floating-point numbers, and never zero.
+/// Encodes a row number as a cursor, which is never zero. Small numbers stay small, because some clients parse cursors as
+/// floats.
 fn cursor(number: i64) -> u64 {
     let magnitude = number.unsigned_abs();
     if number > 0 { magnitude.saturating_mul(2) } else { magnitude.saturating_mul(2).saturating_add(1) }
@@ -169,7 +170,7 @@ mod tests {
             *cursor = walked.cursor;
         };
         walks.iter_mut().for_each(step);
-        // The last row goes, and its number with it, for another to have.
+        // The last row is deleted, so that another row can reuse its number.
         for n in (0..60).rev() {
             shard.del(&format!("goes {n}")).await.unwrap();
             shard.put(&format!("stays {n}"), "changed").await.unwrap();
@@ -198,7 +199,7 @@ mod tests {
         assert_eq!(shard.walk_keys(u64::MAX, 10).unwrap(), Walked::default(), "below all of them");
     }
 
-    /// A walk that went upwards never ended where others wrote new keys faster than it read.
+    /// A walk that went upwards never ended if others wrote new keys faster than it read.
     #[tokio::test]
     async fn a_walk_ends_however_fast_others_write() {
         let (_dir, _manager, shard) = opened();

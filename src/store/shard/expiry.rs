@@ -1,10 +1,10 @@
 //! Values that expire (rule 15).
 //!
 //! Clients' reads leave out what has expired. The protocol sees it until its deletion is agreed on. The task that deletes expired values
-//! asks [`Store::shards_with_expired`](crate::Store::shards_with_expired) where to look, and [`Shard::expired`] what there is.
+//! asks [`Store::shards_with_expired`](crate::Store::shards_with_expired) where to look, and [`Shard::expired`] for the values.
 //!
-//! A shard counts here from the moment it is opened, or a value that expires is committed to it. The expired values of a shard
-//! that nobody has used since the start are deleted once it is used.
+//! A shard is tracked from the moment it is opened, or a value that expires is committed to it. The expired values of a shard that
+//! nobody has used since the start are deleted once it is used.
 
 use super::Shard;
 use super::context::LOOK_AGAIN_NANOS;
@@ -19,7 +19,7 @@ impl Shard {
     pub fn expired(&self, limit: usize) -> Result<Vec<Expired>, Error> {
         let context = self.check()?;
         let time = context.time();
-        // What is committed from here on is noted anew.
+        // Values that are committed from here on register their expiry again.
         context.expiries.forget(self.id());
         let found = self.expired_at(time, limit);
         let next = found.as_ref().map_or(Some(again(time)), |(_, next)| *next);
@@ -35,14 +35,15 @@ impl Shard {
         self.query("counting the expired values of", |conn| queries::expired_size(conn, time, limit))
     }
 
-    /// Whether a value with a time to live was committed so recently.
+    /// Whether a value with a time to live was committed within this period.
     pub(crate) fn has_got_expiring_within(&self, period: std::time::Duration) -> bool {
         self.state.got_expiring.lock().is_some_and(|at| self.clock().monotonic() < at + period)
     }
 
-    /// What has expired by `time`, and when to look next. It does not wait for the appliers, which may be busy with other shards.
+    /// What has expired by `time`, and when to check next. It does not wait for the appliers, which may be busy with other
+    /// shards.
     fn expired_at(&self, time: i64, limit: usize) -> Result<(Vec<Expired>, Option<Expiry>), Error> {
-        // In this order: what leaves memory meanwhile is in the file by then.
+        // Read the overlay first: a frame that leaves it meanwhile is in the file by then.
         let waiting = self.state.overlay.excerpt(Eyes::Protocol, "", None, usize::MAX, || ()).frames;
         let mut has_filed = false;
         let is_unchanged = |key: &str| {
@@ -69,7 +70,7 @@ impl Shard {
         if expired.len() >= limit {
             look_at(Expiry(time));
         } else if has_filed || !expired.is_empty() {
-            // Another node may delete them, or none can just now.
+            // Check again later: another node may delete them, or no node can at the moment.
             look_at(again(time));
         }
         expired.sort_by_key(|value| value.expires);

@@ -1,4 +1,4 @@
-//! The connections to a shard's file.
+//! The SQLite connections to one open shard file: one writer and a pool of readers.
 
 use std::sync::{Arc, OnceLock};
 
@@ -16,16 +16,16 @@ use crate::store::{Error, Rejection};
 pub(in crate::store) struct ShardFile {
     readers: Readers,
     writer: Mutex<Option<Writer>>,
-    /// Held during a scan that compares all rows with a peer's: other reads need the connections, too.
+    /// Held during a scan that compares all rows with a peer's, so that connections stay free for other reads.
     pub(super) comparing: Mutex<()>,
     /// Once it is closed: the error for handles that still hold it.
     closed: OnceLock<Error>,
-    /// Goes last, when no connection is open any more.
+    /// Dropped last, after all connections are closed.
     _handle: Arc<()>,
 }
 
 impl ShardFile {
-    /// Opens the file, creating it where there is none. The caller holds the shard's `changing` lock.
+    /// Opens the file, creating it if there is none. The caller holds the shard's `changing` lock.
     pub(in crate::store) fn open(shard: &Shard) -> Result<Self, Error> {
         let (context, id, path) = (shard.context(), shard.id(), shard.path());
         let disk = &context.config.disk;
@@ -117,12 +117,13 @@ impl Shard {
         self.noticed(reader.run(|conn| read(conn).map_err(Error::sqlite(doing, self.path()))))
     }
 
-    /// The bytes of the file's pages in use. Blocking, and cheap: what deletions left free is not among them.
+    /// The bytes of the file's pages in use, not counting free pages. Blocking, but cheap.
     pub(crate) fn used_bytes(&self) -> Result<u64, Error> {
         self.query("sizing", queries::used_bytes)
     }
 
-    /// The rows with a value in the file. Blocking: it reads the index of keys. A failure does not give the file up, as no client needs this.
+    /// The number of rows with a value in the file. Blocking: it reads the key index. A failure does not poison the shard, as no client
+    /// needs this.
     pub(in crate::store) fn filed_keys(&self) -> Result<u64, Error> {
         self.file()?.scanner()?.run(|conn| queries::key_count(conn).map_err(Error::sqlite("counting", self.path())))
     }
@@ -138,7 +139,7 @@ impl Shard {
         let _ = self.with_writer(|writer| self.context().summaries.set(self.id(), writer.summary()));
     }
 
-    /// Makes every applied frame durable; a failure spoils the shard.
+    /// Makes every applied frame durable; a failure poisons the shard.
     pub(in crate::store) fn sync(&self) -> Result<(), Error> {
         // A file that was closed meanwhile was synced then.
         self.noticed(self.file()?.writer().map_or(Ok(()), |mut writer| writer.sync()))

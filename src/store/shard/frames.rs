@@ -1,4 +1,4 @@
-//! The way of committed frames: into memory, and from there into their shard file.
+//! The write path of committed frames: into the overlay, and from there into their shard file.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -17,11 +17,11 @@ use crate::types::{Ballot, Key, Value};
 /// The most frames that are written together.
 pub const APPLY_BATCH_FRAMES_MAX: usize = 32_768;
 
-/// No further frame joins so many bytes.
+/// A batch takes no further frames once it has this many bytes.
 pub const APPLY_BATCH_BYTES_SOFT_MAX: u64 = 16 * 1024 * 1024;
 
-/// How long a write waits for its shard file where the replicator leaves durability to it and the caller names no limit.
-/// Unit tests write like that throughout, and must outlast a disk that stands still.
+/// The default timeout for a write to reach its shard file, if the replicator has no journal. Unit tests all write that
+/// way, and must outlast a stalled disk.
 const DURABLE_TIMEOUT_DEFAULT: Duration = Duration::from_secs(if cfg!(test) { 60 } else { 5 });
 
 /// How long an applier waits for another program's lock, the first time. Other shards wait for the applier.
@@ -32,11 +32,11 @@ const LOCK_WAIT_MAX: Duration = Duration::from_secs(1);
 pub(super) enum AfterBatch {
     /// It may have more frames, which may gather.
     More,
-    /// It has more than went into one transaction.
+    /// It has more frames than fit into one batch.
     MoreAtOnce,
-    /// It has more, and needs time.
+    /// It has more, but the batch failed and is retried later.
     Later,
-    /// It has no more, or is given up.
+    /// It has no more frames, or it has failed.
     Nothing,
 }
 
@@ -60,7 +60,8 @@ impl Shard {
         if state.overlay.insert(frames, tell_watchers) {
             context.queue.push(self, || context.gathered_at());
         }
-        // Only now: a look for expired values forgets what was noted, and has to find these frames then.
+        // Note expiries only after the insert: a concurrent scan for expired values clears the note, and must then find
+        // these frames.
         for expires in frames.iter().filter_map(|frame| frame.op.value()?.expires()) {
             context.expiries.note(self.id(), expires);
             *state.got_expiring.lock() = Some(context.clock.monotonic());
@@ -69,7 +70,8 @@ impl Shard {
         context.show_backlog();
     }
 
-    /// What the frames replace, by their index, where the feed needs to know. Read first, as the overlay is locked afterwards.
+    /// The previous versions that the feed needs, by frame index. They are read first, because the overlay is locked
+    /// afterwards.
     fn previous_versions(&self, frames: &[Frame]) -> Vec<(usize, Previous)> {
         let watched = frames
             .iter()
@@ -98,7 +100,8 @@ impl Shard {
         if self.poisoned().is_err() {
             return self.leave();
         }
-        // Deletions that make room may wait behind any number of values. Without a journal, no batch may end within a transaction.
+        // Take all frames if space is short, as deletions that free it may be queued behind any number of values. Also without a
+        // journal, where a batch must not end within a transaction.
         let (frames_max, bytes_max) = if self.lacks_room() || self.context().files_carry_durability() {
             (usize::MAX, u64::MAX)
         } else {
@@ -128,21 +131,21 @@ impl Shard {
             tracing::warn!(shard = %self.id(), %error, is_full, "committed frames wait in memory for their shard file");
         }
         self.set_stuck(Some(Stuck { is_full, why }));
-        // Where it stops nobody will try again; what is in the journal is applied after the next start.
+        // There is no retry during shutdown. What is in the journal is applied after the next start.
         if self.context().queue.stopping.is_cancelled() { AfterBatch::Nothing } else { AfterBatch::Later }
     }
 
-    /// There is nothing to write for this shard now.
+    /// Takes the shard out of the apply queue, as there is nothing to write now.
     fn leave(&self) -> AfterBatch {
         self.state.is_queued.store(false, Ordering::Release);
-        // A frame that came between the look and the flag found the flag still up, and so did a new file.
+        // Check again: a frame or a new file that came just before the flag was cleared did not queue the shard.
         if !self.state.overlay.is_empty() && self.poisoned().is_ok() {
             self.context().queue.push(self, || self.context().gathered_at());
         }
         AfterBatch::Nothing
     }
 
-    /// Writes a batch of committed frames into the file that this handle holds. None where it was closed meanwhile.
+    /// Writes a batch of committed frames into the file that this handle holds. `None` if it was closed meanwhile.
     pub(in crate::store) fn write(&self, batch: &FrameBatch) -> Option<Result<(), Error>> {
         let durable = self.context().files_carry_durability();
         let mut writer = self.file.get()?.writer().ok()?;
@@ -152,7 +155,7 @@ impl Shard {
             Room::Plenty => writer.apply(batch, filed, durable),
             _ => writer.apply_sparingly(batch, filed, budget, self.id().is_system()),
         };
-        // SQLite goes on writing to a file that has lost its name.
+        // SQLite would keep writing to a file that has been unlinked.
         let is_there = self.context().roster.check(self.id(), self.path());
         let written = is_there.and_then(|()| writer.within(patience, apply));
         self.context().may_shrink(self.id());
@@ -171,7 +174,7 @@ impl Shard {
         self.state.overlay.wait_past(self.state.overlay.last(), || self.check_applies())
     }
 
-    /// Where there are no threads and thus no applier to wait for, applies what waits here.
+    /// In a simulation, which has no applier threads, applies the waiting frames on the caller's thread.
     pub(in crate::store) fn apply_inline(&self) -> Result<(), Error> {
         if blocking::is_inline() {
             self.check()?;
@@ -182,7 +185,7 @@ impl Shard {
         Ok(())
     }
 
-    /// Waits until everything committed before the call is in the file, and durable there where nothing else is.
+    /// Waits until everything committed before the call is in the file, and, without a journal, synced.
     pub(crate) async fn applied(&self, timeout: Option<Duration>) -> Result<(), Error> {
         let applied = self.state.overlay.wait_past_async(self.state.overlay.last(), || self.poisoned());
         tokio::time::timeout(timeout.unwrap_or(DURABLE_TIMEOUT_DEFAULT), applied).await.unwrap_or(Err(Error::Timeout))

@@ -1,4 +1,4 @@
-//! A flag whose fall both threads and tasks can wait for.
+//! A flag that both threads and async tasks can wait on until it is cleared.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ impl Latch {
         *self.is_set.lock()
     }
 
-    /// True where that changes it.
+    /// Returns whether the flag changed.
     pub(in crate::store) fn set(&self, is_set: bool) -> bool {
         let was_set = std::mem::replace(&mut *self.is_set.lock(), is_set);
         if was_set && !is_set {
@@ -27,7 +27,7 @@ impl Latch {
         was_set != is_set
     }
 
-    /// Waits until it falls. It may be set again by the time this returns.
+    /// Waits until the flag is cleared. It may be set again by the time this returns.
     pub(in crate::store) async fn fallen(&self) {
         let mut falls = self.tasks.subscribe();
         if self.is_set() {
@@ -41,7 +41,7 @@ impl Latch {
         self.tasks.receiver_count() > 0
     }
 
-    /// Blocks while it is set, for so long at most.
+    /// Blocks while the flag is set, at most for the given time.
     pub(super) fn block(&self, within: Duration) {
         self.threads.wait_while_for(&mut self.is_set.lock(), |is_set| *is_set, within);
     }

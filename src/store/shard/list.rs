@@ -1,11 +1,11 @@
-//! A whole list, which is one moment's state however slowly it is read.
+//! Streams a list of rows in chunks (*portions*). The list is one consistent snapshot, however slowly it is read.
 //!
 //! ```text
 //!   a thread: one read transaction ──► portion ──► portion ──► a channel of one ──► Rows::next
 //! ```
 //!
-//! For as long as the transaction is open, the write-ahead log cannot start over, and grows with every write. So a
-//! receiver has a bounded time: for each portion, and for all of them together.
+//! For as long as the transaction is open, the write-ahead log cannot be reset, and grows with every write. So a
+//! receiver has a time limit for each chunk, and one for the whole list.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,22 +20,22 @@ use crate::store::error::Error;
 use crate::store::rows::Item;
 use crate::types::Key;
 
-/// How long a receiver may take over one portion.
+/// How long a receiver may take for one chunk.
 pub const LIST_STALL_MAX: Duration = Duration::from_secs(30);
 /// How long one list may wait for its receiver altogether.
 pub const LIST_WAIT_MAX: Duration = Duration::from_secs(10 * 60);
-/// About the size of a portion, in bytes of keys and values.
+/// About the size of a chunk, in bytes of keys and values.
 pub(super) const LIST_PORTION_BYTES: usize = 256 * 1024;
-/// The most rows of a portion.
+/// The most rows of a chunk.
 pub(super) const LIST_PORTION_ITEMS: usize = 4_096;
 
-/// How many portions a list in a simulation may have.
+/// How many chunks a list in a simulation may have.
 const INLINE_PORTIONS_MAX: usize = 1_024;
 
 /// Which rows a list has.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ListQuery {
-    /// Only keys that begin with this; every key where it is empty.
+    /// Only keys that begin with this; every key if it is empty.
     pub prefix: String,
     /// Only keys after this one.
     pub after: Option<Key>,
@@ -59,12 +59,13 @@ pub struct Rows {
 }
 
 impl Rows {
-    /// Runs `walk` on a thread of its own; what it is given sends one portion on, and fails where nobody takes it.
+    /// Runs `walk` on its own thread. The function that it is given sends one chunk, and fails if the receiver does not
+    /// take it.
     pub(in crate::store) fn begin(
         clock: Arc<dyn Clock>,
         walk: impl FnOnce(&mut dyn FnMut(Vec<Item>) -> Result<(), Error>) -> Result<(), Error> + Send + 'static,
     ) -> Self {
-        // Without a thread that could wait there is room for all that a simulation lists.
+        // A simulation has no thread that could wait, so its channel holds the whole list.
         let (sender, portions) = mpsc::channel(if blocking::is_inline() { INLINE_PORTIONS_MAX } else { 1 });
         let runtime = tokio::runtime::Handle::current();
         let walk = blocking::spawn(move || {
@@ -79,7 +80,7 @@ impl Rows {
     }
 
     /// The next rows in key order, at least one; none at the end. After an error the list is over, and incomplete:
-    /// [`Error::Stalled`] where the rows so far were not taken in time.
+    /// [`Error::Stalled`] if the rows so far were not taken in time.
     pub async fn next(&mut self) -> Result<Option<Vec<Item>>, Error> {
         if let Some(portion) = self.portions.recv().await {
             return Ok(Some(portion));
@@ -99,7 +100,7 @@ struct PortionSender {
 }
 
 impl PortionSender {
-    /// Waits until the receiver has room for `portion`, within its time.
+    /// Waits until the receiver can take `portion`, within the time limits.
     async fn send(&mut self, portion: Vec<Item>) -> Result<(), Error> {
         let began = self.clock.monotonic();
         let within = LIST_STALL_MAX.min(self.left);
@@ -120,7 +121,7 @@ mod tests {
     use crate::clock::OsClock;
     use crate::types::Ballot;
 
-    /// Lists as many portions of one row as `walk` sends, numbered.
+    /// Lists as many chunks of one row as `walk` sends, numbered.
     fn begin(portions: i64) -> Rows {
         Rows::begin(OsClock::shared(), move |send| {
             let item = |n| Item { key: Key::parse("k").unwrap(), value: None, upd: Ballot(n) };

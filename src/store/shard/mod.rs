@@ -9,10 +9,10 @@
 //! | --- | --- |
 //! | `state`, `file`, `context` | the two parts above, and what all shards of a store have in common |
 //! | `open_files`, `closed_file` | open and close files within their bound; work on a file that stays closed |
-//! | `admission`, `frames`, `queue`, `applier` | a write: room for it, its frame in memory, its row in the file |
+//! | `admission`, `frames`, `queue`, `applier` | a write: disk space for it, its frame in memory, its row in the file |
 //! | `reads`, `weight`, `scans`, `list`, `cursor` | read keys and ranges |
 //! | `compare`, `scrub`, `tombstones`, `expiry` | serve repair and garbage collection |
-//! | `pages` | serve collections that lie in pages |
+//! | `pages` | serve collections that are stored in pages |
 //! | `backup`, `salvage` | copy it |
 
 mod admission;
@@ -59,7 +59,8 @@ use crate::types::{Namespace, Org, ShardId};
 /// [`Error::Closed`], and [`Store::get`](super::Store::get) opens the file anew.
 pub struct Shard {
     pub(super) state: Arc<ShardState>,
-    /// Set once. A scan must not go on in the empty file that has replaced a failed one, and take that for all rows.
+    /// Set only once. A scan must not continue in the empty file that has replaced a failed one, and take its result
+    /// for complete.
     file: OnceLock<Arc<ShardFile>>,
 }
 
@@ -116,7 +117,7 @@ impl Shard {
         &*self.context().clock
     }
 
-    /// Its store's.
+    /// The store's attachment.
     pub(crate) fn attachment(&self) -> &Attachment {
         &self.context().attachment
     }
@@ -125,7 +126,7 @@ impl Shard {
         &self.state.context
     }
 
-    /// Counts as a use; fails where the shard is closed or has failed. Opens no file.
+    /// Counts as a use; fails if the shard is closed or has failed. Opens no file.
     fn check(&self) -> Result<&StoreContext, Error> {
         self.context().check_open()?;
         self.file.get().map_or(Ok(()), |file| file.check_open())?;

@@ -1,4 +1,4 @@
-//! Opens and closes shard files, of which only so many may be open.
+//! Opens and closes shard files, within the limit on open files. The least recently used file is evicted first.
 //!
 //! Eviction closes only files that no handle holds, so no caller notices it. A held file is closed by [`Shard::close`], with the
 //! store, or after it has failed.
@@ -16,7 +16,7 @@ use crate::store::{Error, Rejection};
 use crate::types::{KeyMap, ShardId};
 use crate::{blocking, telemetry};
 
-/// How often an opener has another file applied and closed to get its place: another opener may be quicker.
+/// How often an opener flushes and closes another file to get its slot. A concurrent opener may take the slot first.
 const TRIES_FOR_A_PLACE_MAX: usize = 32;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -30,7 +30,7 @@ pub(in crate::store) enum OpenedBy {
 pub(in crate::store) struct OpenFiles {
     /// The handle that opened each. It alone does not count as holding the file.
     shards: RwLock<KeyMap<ShardId, Arc<Shard>>>,
-    /// Those, and places taken for some that are being opened.
+    /// The number of open files, plus the slots reserved for files that are being opened.
     count: AtomicUsize,
     count_max: usize,
     gauge: Gauge,
@@ -68,7 +68,8 @@ impl OpenFiles {
         self.shards.write().clear();
     }
 
-    /// Takes a place, if need be that of the least recently used file that is not held. False if none can be had.
+    /// Reserves a slot, evicting the least recently used file that is not held if need be. Returns false if there is
+    /// none.
     fn reserve(&self, opener: OpenedBy) -> bool {
         self.try_reserve(self.count_max)
             || self.close_least_used(|| self.try_reserve(self.count_max))
@@ -94,7 +95,7 @@ impl OpenFiles {
     /// The least recently used first.
     fn by_last_use(&self) -> Vec<Shard> {
         let mut shards: Vec<_> = self.shards.read().values().map(|shard| shard.handle()).collect();
-        // Those of the same moment in an order that is the same each time, as a simulated world has to be.
+        // Ties are broken by ID, because the simulation needs a deterministic order.
         shards.sort_by_cached_key(|shard| (shard.last_used(), shard.id().clone()));
         shards
     }
@@ -110,11 +111,11 @@ impl OpenFiles {
         })
     }
 
-    /// Waits until a file that is not held has the frames that gather for it, so that it can be closed. False if there is none.
-    /// The caller holds no lock, as appliers need them.
+    /// Waits until some file that is not held has all its pending frames applied, so that it can be closed. Returns false if
+    /// there is no such file. The caller must hold no lock, as the appliers need them.
     fn apply_least_used(&self) -> bool {
         let is_free = |shard: &Shard| self.shards.read().get(shard.id()).is_some_and(|open| !open.is_held());
-        // Not held while waiting, or it could not be closed then.
+        // Do not hold the file while waiting, or it could not be closed afterwards.
         let apply_inline = |shard: &Shard| shard.if_open().map_or(Ok(()), |open| open.apply_inline());
         let apply = |shard: &Shard| apply_inline(shard).and_then(|()| shard.wait_for_applier()).is_ok();
         self.by_last_use().iter().any(|shard| is_free(shard) && apply(shard))
@@ -122,7 +123,7 @@ impl OpenFiles {
 }
 
 impl Shard {
-    /// Its file, which stays open for as long as this handle lives. Blocking where it has to be opened.
+    /// Its file, which stays open for as long as this handle lives. Blocking if it has to be opened.
     pub(in crate::store) fn file(&self) -> Result<&Arc<ShardFile>, Error> {
         match self.file.get() {
             Some(file) => Ok(file),
@@ -151,15 +152,16 @@ impl Shard {
         self.context().open.has(self.id())
     }
 
-    /// Whether the file that this handle holds was closed all the same.
+    /// Whether the file that this handle holds has been closed anyway.
     pub(in crate::store) fn is_closed(&self) -> bool {
         self.context().is_closed() || self.file.get().is_some_and(|file| file.check_open().is_err())
     }
 
-    /// Whether a file among the [`OpenFiles`] is held elsewhere. While those are locked for writing, a no stays true.
+    /// Whether a file among the [`OpenFiles`] is held elsewhere. While those are write-locked, a false result stays
+    /// valid.
     pub(in crate::store) fn is_held(self: &Arc<Self>) -> bool {
         let is_shared = Arc::strong_count(self) > 1;
-        // In this order: another handle takes the file while it holds this one.
+        // Check in this order: another handle clones the file while it holds this handle.
         fence(Ordering::Acquire);
         is_shared || self.file.get().is_some_and(|file| Arc::strong_count(file) > 1)
     }
@@ -178,7 +180,7 @@ impl Shard {
         Err(Rejection::Busy(format!("all {max} shards that may be open are in use; try again")).into())
     }
 
-    /// None where no more files may be open and none of them can be closed.
+    /// `None` if no more files may be open and none of them can be closed.
     fn try_open(&self, opener: OpenedBy) -> Result<Option<Arc<Self>>, Error> {
         let context = self.context();
         if opener == OpenedBy::Client {
@@ -216,7 +218,7 @@ impl Shard {
                 self.context().budget.on_no_room(true);
                 Rejection::DiskFull(error.to_string()).into()
             }
-            // Or reads would fail until a round comes across it.
+            // Poison the shard now. Otherwise reads would fail until a round detects the failure.
             FileFault::Fatal if self.context().roster.has(self.id()) => {
                 self.poison(&error);
                 error
@@ -225,7 +227,8 @@ impl Shard {
         }
     }
 
-    /// Takes this very shard off the list, syncs and closes it. Blocking.
+    /// Flushes the shard, removes it from the open files, and syncs and closes its file. The work runs on a blocking
+    /// thread.
     pub async fn close(&self) -> Result<(), Error> {
         if self.is_closed() {
             return Ok(());
@@ -246,8 +249,8 @@ impl Shard {
         }
     }
 
-    /// Closes the file if `may` says so while no handle can get hold of it. It is synced unless it `may_leave_log`. The caller
-    /// holds the `changing` lock.
+    /// Closes the file if `may` allows it, which is checked while no handle can acquire the file. The file is synced unless it
+    /// `may_leave_log`. The caller holds the `changing` lock.
     pub(in crate::store) fn close_file(
         &self,
         may_leave_log: bool,

@@ -1,4 +1,8 @@
-//! What a shard does for collections that lie in pages: it keeps replaced pages for long reads, and finds those that lost their key.
+//! A shard's support for large collections that are stored in pages. It keeps replaced pages for long reads, and finds orphaned
+//! pages, whose key is gone.
+//!
+//! A collection's *head* is its key's row, a *life* is one generation of its pages, and an *anchor* is a row that names the key that
+//! owns a generation.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -16,20 +20,21 @@ use crate::store::rows::{Item, StoredRow};
 use crate::store::sqlite::queries::{KeyRange, ScanFor};
 use crate::types::{Key, Value};
 
-/// How many requests of one shard have rows kept for them.
+/// The most requests per shard for which replaced pages are kept.
 const KEEPERS_MAX: usize = 64;
 
-/// A reader's head is of about the time at which it began, so later versions of a page are of no use to it.
+/// The most versions kept of one page. A reader's head dates from about its start, so later versions are of no use to
+/// it.
 const VERSIONS_MAX: usize = 3;
 const ROWS_PER_SCAN: usize = 1_024;
 
 #[derive(Debug, Default)]
 pub(in crate::store) struct PageState {
     has_pages: AtomicBool,
-    /// It has changed since its anchors were last looked at.
+    /// The shard has changed since its anchors were last scanned.
     is_due: AtomicBool,
     keepers: Mutex<Vec<Weak<ReplacedRows>>>,
-    /// How many deletions were committed since it came into memory: of clients' keys, and of pages.
+    /// The deletions committed since the shard was loaded: of clients' keys, and of pages.
     deletions: [AtomicU64; 2],
 }
 
@@ -39,13 +44,13 @@ impl PageState {
         if of_pages { pages } else { keys }
     }
 
-    /// The shard's file is gone. A sweep that was due may have ended without a look.
+    /// Called when the shard's file is gone. A sweep that was due may have ended without a scan.
     pub(super) fn reset(&self) {
         self.is_due.store(false, Ordering::SeqCst);
     }
 }
 
-/// The values that the pages of some lives had before they were written.
+/// The previous values of overwritten pages, for the generations that one reader needs.
 #[derive(Debug, Default)]
 pub(crate) struct ReplacedRows(Mutex<KeptPages>);
 
@@ -57,15 +62,15 @@ struct KeptPages {
 }
 
 impl ReplacedRows {
-    /// No further page is kept beside so many bytes.
+    /// No further pages are kept beyond this many bytes.
     pub(crate) const BYTES_MAX: usize = 64 * 1024 * 1024;
 
-    /// Keeps what frames replace of this life from now on.
+    /// Keeps the replaced pages of this generation from now on.
     pub(crate) fn cover(&self, life: Life) {
         self.0.lock().lives.insert(life);
     }
 
-    /// Forgets the pages so far, and goes on for the same lives.
+    /// Drops the pages kept so far, and continues for the same generations.
     pub(crate) fn clear(&self) {
         let kept = &mut *self.0.lock();
         (kept.rows, kept.bytes) = (BTreeMap::new(), 0);
@@ -89,7 +94,7 @@ impl ReplacedRows {
 }
 
 impl Shard {
-    /// Keeps replaced pages for as long as the result is held. None where too many ask for that.
+    /// Keeps replaced pages for as long as the result is held. `None` if too many readers do so already.
     pub(crate) fn keep_replaced(&self) -> Option<Arc<ReplacedRows>> {
         let mut keepers = self.state.pages.keepers.lock();
         keepers.retain(|keeper| keeper.strong_count() > 0);
@@ -103,7 +108,7 @@ impl Shard {
         self.state.pages.deletions(of_pages).load(Ordering::Relaxed)
     }
 
-    /// Before reads see these frames.
+    /// Counts deletions and saves replaced pages. Call it before these frames become visible.
     pub(super) fn before_pages_change(&self, frames: &[Frame]) {
         for deleted in frames.iter().filter(|frame| frame.op.value().is_none()) {
             self.state.pages.deletions(deleted.key.is_internal()).fetch_add(1, Ordering::Relaxed);
@@ -122,14 +127,14 @@ impl Shard {
         }
     }
 
-    /// Its file was opened, and has anchors.
+    /// Records that the file was opened and has anchors.
     pub(super) fn found_pages(&self) {
         if !self.state.pages.has_pages.swap(true, Ordering::Relaxed) {
             self.may_have_orphans();
         }
     }
 
-    /// Any write may have taken a collection from its key.
+    /// Schedules a sweep, because any write may have removed a collection from its key.
     pub(super) fn may_have_orphans(&self) {
         let PageState { has_pages, is_due, .. } = &self.state.pages;
         if has_pages.load(Ordering::Relaxed) && !is_due.swap(true, Ordering::SeqCst) {
@@ -137,8 +142,8 @@ impl Shard {
         }
     }
 
-    /// The anchors whose keys have another life or none, as far as this copy knows, and the notes on pages that were cut off:
-    /// `limit` of those that are `is_wanted` at most, and whether there are others. Blocking.
+    /// Finds the anchors whose key, in this copy, has another generation or none, and the notes about trimmed pages. Returns
+    /// at most `limit` of those that are `is_wanted`, and whether there are others. Blocking.
     pub(crate) fn orphans(&self, limit: usize, is_wanted: impl Fn(&Key) -> bool) -> Result<(Vec<Item>, bool), Error> {
         self.state.pages.is_due.store(false, Ordering::SeqCst);
         let (mut orphans, mut has_others, mut after) = (Vec::new(), false, None);
@@ -165,7 +170,7 @@ impl Shard {
         }
     }
 
-    /// Some keys of the pages that a life has here. Blocking.
+    /// Some keys of the pages that a generation has here. Blocking.
     pub(crate) fn some_pages_of(&self, life: Life) -> Result<Vec<Key>, Error> {
         let mut keys = Vec::new();
         self.scan(&KeyRange::new(&life.pages_prefix(), None), ScanFor::Agreed, usize::MAX, |page| {

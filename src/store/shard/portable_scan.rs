@@ -1,8 +1,8 @@
-//! The cursors that clients get. They hold on every node.
+//! The scan cursors that clients get, which are valid on every node.
 //!
 //! A [row's number](super::cursor) means something in one file only, so such a cursor carries that file's *tag*. A scan that comes with
 //! another tag begins again, in the order of the keys' hashes. That order is the same everywhere, so the scan ends however often its
-//! client changes nodes. No index has it: each page reads all keys, and is large for that.
+//! client changes nodes. No index has that order, so each page of results reads all keys. Such pages are large to make up for it.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -17,11 +17,11 @@ use crate::types::{Key, ValueType};
 const TAG_BITS: u32 = u16::BITS;
 /// The tag of cursors that stand for a hash.
 const BY_HASH: u16 = 0;
-/// What a page by hash takes up in memory, about.
+/// The approximate memory limit of a page in hash order.
 const PAGE_BYTES_SOFT_MAX: usize = 8 * 1024 * 1024;
 const KEY_OVERHEAD_BYTES: usize = 96;
 
-/// Tells the numbers of one file's rows from those of any other.
+/// A random tag that distinguishes this file's row numbers from those of other files.
 #[derive(Debug)]
 pub(super) struct FileTag(AtomicU16);
 
@@ -30,7 +30,7 @@ impl FileTag {
         Self(AtomicU16::new(rand::random_range(1..=u16::MAX)))
     }
 
-    /// Another file comes in its place.
+    /// Changes the tag when the file is replaced.
     pub(super) fn renew(&self) {
         self.0.store(self.get().checked_add(1).unwrap_or(1), Ordering::Relaxed);
     }
@@ -49,7 +49,7 @@ fn join(place: u64, tag: u16) -> Option<u64> {
 }
 
 impl Shard {
-    /// Whether the cursor goes on with a scan of this very file.
+    /// Whether the cursor continues a scan of this file.
     pub(crate) fn has_issued(&self, cursor: u64) -> bool {
         split(cursor).1 == self.state.file_tag.get()
     }
@@ -65,7 +65,7 @@ impl Shard {
         match join(walked.cursor, own) {
             _ if walked.cursor == 0 => Ok(walked),
             Some(cursor) => Ok(Walked { cursor, ..walked }),
-            // Another program has numbered the rows.
+            // The row number is too large for a cursor, so another program has numbered the rows.
             None => self.page_by_hash(only, 0, PAGE_BYTES_SOFT_MAX),
         }
     }

@@ -1,4 +1,4 @@
-//! The shards whose files lack committed frames, in the order in which appliers take them.
+//! The appliers' work queue: the shards with committed frames that are not in their files yet, ordered by due time.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -12,14 +12,14 @@ use super::Shard;
 use crate::clock::Clock;
 use crate::store::memory::overlay::ApplyBacklog;
 
-/// How long frames gather before they are applied. Of a key that is written again meanwhile only the last is written to the
-/// file, and a closed file is opened once for all of them. With one second a write took a tenth more of the processor.
+/// How long frames gather before they are applied. If a key is rewritten meanwhile, only its last frame reaches the file,
+/// and a closed file is opened once for all frames. With one second, a write took a tenth more CPU time.
 pub(super) const GATHER_FOR: Duration = Duration::from_secs(5);
 
 /// Shards with frames to apply, each at most once.
 #[derive(Debug, Default)]
 struct DueShards {
-    /// By the time from which on each may be served, and by when it came.
+    /// Ordered by due time, then by arrival.
     by_due: BTreeMap<(Duration, u64), Shard>,
     came: u64,
     /// The store is gone. A shard in its queue would keep both alive.
@@ -35,7 +35,8 @@ pub(in crate::store) struct ApplyQueue {
 }
 
 impl ApplyQueue {
-    /// Adds a shard unless it is in the queue or in an applier's hands, which looks again before letting go.
+    /// Adds a shard, unless it is queued already or being served. An applier checks for new frames before it releases a
+    /// shard.
     pub(in crate::store) fn push(&self, shard: &Shard, due: impl FnOnce() -> Duration) {
         if !shard.state.is_queued.swap(true, Ordering::AcqRel) {
             self.push_again(shard.handle(), due());
@@ -57,7 +58,7 @@ impl ApplyQueue {
     /// The next shard to serve; none once there is nothing left to finish.
     pub(super) async fn pop(&self, clock: &dyn Clock, backlog: &ApplyBacklog) -> Option<Shard> {
         loop {
-            // Before the look, so that what comes after it is not missed.
+            // Subscribe before checking, so that no later notification is missed.
             let (changed, hurried) = (self.changed.notified(), backlog.hurried.notified());
             let at_once = self.stopping.is_cancelled() || backlog.is_urgent();
             let due = match self.take_due(clock.monotonic(), at_once) {
@@ -107,7 +108,7 @@ impl ApplyQueue {
         if pause.is_zero() {
             return;
         }
-        // Either will do.
+        // Either the timeout or the stop ends the wait.
         let _ = tokio::time::timeout(pause, self.stopping.cancelled()).await;
     }
 }

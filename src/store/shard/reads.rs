@@ -3,9 +3,9 @@
 //! [`Reads`] does many in a row at the cost of little more than one: what memory does not know is read on one connection, in one
 //! read transaction.
 //!
-//! A transaction shows the file as it was at its first read, and the overlay loses what the file has got since. So
-//! a reader that goes on in an old transaction must know that the overlay has lost nothing meanwhile, and that nothing else changed the
-//! file: a transaction of another [`Moment`] is begun anew. A read is thus never older than its call.
+//! A transaction shows the file as it was at its first read, and the overlay drops the frames that reach the file after that. So a
+//! transaction can be reused only if no frame has left the overlay since, and nothing else has changed the file. If the [`Moment`] has
+//! changed, a new transaction begins. A read is thus never older than its call.
 
 use std::sync::Arc;
 
@@ -19,19 +19,19 @@ use crate::store::sqlite::readers::LentReader;
 use crate::store::update::Row;
 use crate::types::{Ballot, Key, Value};
 
-/// Where a row is shown: its value and its version.
+/// A visible row's value and version, if there is one.
 pub type Shown<'a> = Option<(&'a Value, Ballot)>;
 
 /// A way to read many keys of one shard; see [`super::Shard::reading`].
 pub struct Reads<'a> {
     shard: &'a Shard,
-    /// Lent once the file has to be asked.
+    /// Taken from the pool at the first read of the file.
     reader: Option<LentReader<'a>>,
     began: Began,
     file_reads: usize,
 }
 
-/// What of the file later reads may rely on.
+/// The state of the read transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Began {
     /// Nothing was read yet: a transaction is not worth while for one read.
@@ -48,13 +48,13 @@ impl Shard {
         self.read(&self.parse_key(key)?)
     }
 
-    /// True where this node itself accepted a mutation of `key` that is not agreed on yet: [`Shard::read`] shows that.
+    /// Whether `key` has a local write that is not agreed on yet. [`Shard::read`] returns such a write.
     #[must_use]
     pub fn has_own(&self, key: &Key) -> bool {
         self.state.overlay.own_version(key).is_some()
     }
 
-    /// Whether that holds of any key.
+    /// Whether any key has such a local write.
     pub(crate) fn has_any_own(&self) -> bool {
         self.state.overlay.has_own()
     }
@@ -69,14 +69,15 @@ impl Shard {
         Ok(row.filter(|row| !context.has_expired(&row.value)))
     }
 
-    /// What [`Shard::read`] would return, where memory alone tells it. Opens no file.
+    /// What [`Shard::read`] would return, if the row is in memory. Opens no file.
     pub(crate) fn read_from_memory(&self, key: &Key) -> Option<Row> {
         let context = self.check().ok().filter(|_| self.is_settled(key))?;
         let row = self.row_by(Eyes::Client, key, |_| Err(Error::Closed)).ok()??.into_row();
         row.filter(|row| !context.has_expired(&row.value))
     }
 
-    /// Reads `key` as [`Shard::read`] does. Where that has to wait for a slow disk, other tasks of this thread go on meanwhile.
+    /// Reads `key` as [`Shard::read`] does. If the disk is slow, the read runs on another thread, so that other tasks can
+    /// continue.
     pub async fn read_elsewhere(self: &Arc<Self>, key: &Key) -> Result<Option<Row>, Error> {
         if !self.has_to_wait(key) {
             return self.read(key);
@@ -91,14 +92,14 @@ impl Shard {
         self.row(Eyes::Protocol, key)
     }
 
-    /// The committed row of `key`, and the GC floor, which says what it means where there is none.
+    /// The committed row of `key`, and the GC floor, which gives meaning to a missing row.
     pub fn known(&self, key: &Key) -> Result<Stored, Error> {
-        // In this order: a row that was gone was gone because of a floor that is there by then.
+        // Read the row first: if it was garbage-collected, the floor that removed it is visible by then.
         let row = self.stored(key)?;
         Ok(Stored { row, floor: self.gc_floor() })
     }
 
-    /// [`Shard::known`] without opening the file: none where only a closed one knows.
+    /// [`Shard::known`] without opening the file. Returns `None` if the row is only in a closed file.
     pub(in crate::store) fn known_at_once(&self, key: &Key) -> Result<Option<Stored>, Error> {
         if let Some(known) = self.recall(key) {
             return Ok(Some(known));
@@ -114,7 +115,7 @@ impl Shard {
         Ok(Key::parse_bytes(key.as_bytes(), self.config().key_bytes_max)?)
     }
 
-    /// Whether files are slow just now, and only this one can tell what it holds of the key.
+    /// Whether file reads are slow at the moment, and the key would have to be read from the file.
     pub(crate) fn has_to_wait(&self, key: &Key) -> bool {
         self.context().pace.is_slow() && self.recall(key).is_none()
     }
@@ -124,7 +125,7 @@ impl Shard {
         self.row_by(eyes, key, |_| self.context().pace.read(|| self.query("reading", |conn| queries::point(conn, key))))
     }
 
-    /// The row of `key`, where `read` asks the file, for an answer that is not older than the moment.
+    /// The row of `key`. If it is not in memory, `read` must get it from the file, as of the given moment or later.
     pub(super) fn row_by(
         &self,
         eyes: Eyes,
@@ -142,7 +143,7 @@ impl Shard {
     }
 
     /// Lends `work` a way to read many keys, as [`Shard::read`] would one by one, at the cost of little more than one.
-    /// May hold one of a few reading connections for as long: for work that takes microseconds.
+    /// It may hold one of the few read connections meanwhile, so use it only for work that takes microseconds.
     pub fn reading<T>(&self, work: impl FnOnce(&mut Reads<'_>) -> T) -> Result<T, Error> {
         self.check()?;
         Ok(work(&mut Reads::new(self)))
@@ -154,7 +155,7 @@ impl<'a> Reads<'a> {
         Self { shard, reader: None, began: Began::Nothing, file_reads: 0 }
     }
 
-    /// Whether [`Reads::get`] would wait for a slow disk. Then [`Shard::read_elsewhere`] has nobody else wait.
+    /// Whether [`Reads::get`] would wait for a slow disk. If so, [`Shard::read_elsewhere`] avoids blocking other tasks.
     #[must_use]
     pub fn would_wait(&self, key: &Key) -> bool {
         self.shard.has_to_wait(key)
@@ -170,7 +171,7 @@ impl<'a> Reads<'a> {
         Ok(show(shown.filter(|(value, _)| !self.shard.context().has_expired(value))))
     }
 
-    /// How often the file was asked since the last call.
+    /// The number of file reads since the last call.
     pub(crate) fn take_file_reads(&mut self) -> usize {
         std::mem::take(&mut self.file_reads)
     }
@@ -213,7 +214,7 @@ impl Began {
 impl Drop for Reads<'_> {
     fn drop(&mut self) {
         if let (Some(reader), Began::Transaction(_)) = (&self.reader, self.began) {
-            // A connection whose transaction does not end is not lent again.
+            // On failure, the connection is not reused, as its transaction is still open.
             let _ = reader.run(|conn| {
                 let end = || conn.prepare_cached("COMMIT")?.execute([]).map(drop);
                 end().map_err(Error::sqlite("reading", self.shard.path()))

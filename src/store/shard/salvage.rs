@@ -1,4 +1,5 @@
-//! A copy of whatever this node still has of a shard, for a backup that cannot wait for other nodes.
+//! Salvages whatever this node still has of a shard, even if its file is damaged or its copy is inconsistent (*torn*),
+//! for a backup that cannot wait for other nodes.
 //!
 //! ```text
 //!   a sound file ───► page by page, as in backup.rs, torn or not
@@ -31,13 +32,13 @@ const TABLES: [&str; 2] = [
 const EXPIRES: &str = "SELECT expires FROM outrigger_expiry WHERE key = ?1 AND upd = ?2";
 const TYPE: &str = "SELECT type FROM outrigger_type WHERE key = ?1 AND upd = ?2";
 
-/// Behind damage so many row numbers are tried one by one, which is more than a page holds. Then the steps grow with the distance,
-/// so that about 40,000 tries reach the last number there is.
+/// After a damaged row, this many row numbers are tried one by one, which is more than a page holds. Then the steps grow with the
+/// distance, so that about 40,000 tries reach the highest possible number.
 const TRIED_ONE_BY_ONE: i64 = 1024;
 
 impl Shard {
-    /// Copies what can be read of a shard now, and says what is wrong with that. Where other replicas `can_mend` a tear, it
-    /// waits a moment for that. Blocking.
+    /// Copies what can be read of a shard now, and reports any flaw of the result. If other replicas `can_mend` an
+    /// inconsistent copy, it waits briefly for that. Blocking.
     pub(crate) fn salvage(
         &self,
         can_mend: bool,
@@ -60,7 +61,7 @@ impl Shard {
         Ok((self.rebuild(is_wanted).map_err(or_full)?, Some(Flaw::Damaged)))
     }
 
-    /// The first thing that is wrong with a shard's file, by a connection that remembers no page from before. Blocking.
+    /// The first problem in a shard's file, checked through a new connection that has no cached pages. Blocking.
     pub(in crate::store) fn damage_on_disk(&self) -> Result<Option<String>, Error> {
         let checked = self.file().and_then(|_| {
             let conn = schema::open_reader(&*self.config().disk, self.path())?;
@@ -82,12 +83,13 @@ impl Shard {
         let (config, path) = (self.config(), self.path());
         let aside = files::aside_path(path);
         let changing = self.state.changing.lock();
-        // The file is not set aside while this is held. Until it is, one that lies there is of an earlier failure.
+        // The file cannot be set aside while this is held. Until it is, an existing set-aside file is from an earlier
+        // failure.
         let _in_use = Arc::clone(&self.state.handles);
         let is_aside = self.is_lacking() && self.poisoned().is_ok();
         drop(changing);
         let sources: &[&Path] = if is_aside { &[path, &aside] } else { &[path] };
-        // Before the file: a frame leaves the overlay once it is in there.
+        // Read the overlay before the file: a frame leaves the overlay once it is in the file.
         let overlay = self.state.overlay.excerpt(Eyes::Protocol, "", None, usize::MAX, || ());
         let made = Named::beside(config, sources)?;
         let (mut to, _) = schema::open_writer(&*config.disk, &config.root_dir, &made.path)?;
@@ -107,17 +109,17 @@ impl Shard {
     }
 }
 
-/// None where nothing can be read of it.
+/// Opens a damaged file for reading. `None` if nothing can be read.
 fn open_damaged(disk: &dyn Disk, path: &Path) -> Option<Connection> {
     files::refuse_links(disk, path).and_then(|()| files::check_is_there(disk, path)).ok()?;
     let flags = OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_NO_MUTEX;
     let conn = schema::open_on(disk, path, flags).ok()?;
-    // Without the first, SQLite reads nothing of a file that is shorter than its header says.
+    // Without the first pragma, SQLite reads nothing of a file that is shorter than its header says.
     conn.execute_batch("PRAGMA writable_schema = ON; PRAGMA cell_size_check = ON; BEGIN").ok()?;
     Some(conn)
 }
 
-/// Goes by the numbers of the rows, which needs no index, and on behind each that cannot be read. Errors are those of `to`.
+/// Copies a table by row number, which needs no index, and skips unreadable rows. Only errors of `to` are returned.
 fn copy_table(from: &Connection, sql: &str, to: &Connection, is_wanted: &dyn Fn() -> bool) -> rusqlite::Result<()> {
     let Ok(mut statement) = from.prepare(sql) else { return Ok(()) };
     let (mut last_read, mut next) = (0_i64, 1_i64);

@@ -50,8 +50,8 @@ impl Shard {
     }
 
     /// Hands every live row under `prefix` to `f` in key order, all as they were when it began. `f` may use this same
-    /// shard; an error of its ends the list as [`Error::Callback`]. Rows come in portions, so memory stays bounded;
-    /// an `f` that takes longer than 30 s over one ends the list as [`Error::Stalled`].
+    /// shard; an error from it ends the list as [`Error::Callback`]. Rows come in chunks, so memory stays bounded; an
+    /// `f` that takes longer than 30 s for one chunk ends the list as [`Error::Stalled`].
     pub async fn list<E: fmt::Display>(
         &self,
         prefix: &str,
@@ -69,13 +69,13 @@ impl Shard {
 
     /// Begins a list of what `query` names, for a receiver that takes it at its own pace: see [`Rows`].
     ///
-    /// At most two of a shard are under way; a third waits for 5 s, and is refused as busy then.
+    /// At most two lists per shard run at once. A third waits for 5 s, and is then refused as busy.
     pub async fn rows(&self, query: ListQuery) -> Result<Rows, Error> {
         self.rows_as_of(query, || ()).await
     }
 
-    /// Begins a list as [`Shard::rows`] does, and does `mark` at the very moment that the rows are of: no frame is committed to this shard meanwhile.
-    /// `mark` may be done more than once; the last time counts.
+    /// Begins a list as [`Shard::rows`] does, and calls `mark` at the moment of its snapshot, while no frame can be committed to this
+    /// shard. `mark` may be called more than once; the last call counts.
     pub async fn rows_as_of(&self, query: ListQuery, mut mark: impl FnMut() + Send + 'static) -> Result<Rows, Error> {
         let clock = Arc::clone(&self.check()?.clock);
         let turn = tokio::time::timeout(LIST_TURN_TIMEOUT, self.file()?.list_turns().acquire_owned()).await;
@@ -90,12 +90,12 @@ impl Shard {
     }
 
     /// Hands every live row of `query` to `each` in key order, all as they were when it began, until `each` breaks it
-    /// off. Blocking: for receivers that wait for nobody, as it keeps the log from being emptied meanwhile.
+    /// off. Blocking. The callback should not wait for anything, because the log cannot be emptied meanwhile.
     pub fn walk(&self, query: &ListQuery, each: impl FnMut(Item) -> ControlFlow<()>) -> Result<(), Error> {
         self.walk_as_of(query, &mut || (), each)
     }
 
-    /// Counts this shard. Blocking, and reads all of it.
+    /// Computes the shard's statistics. Blocking, and reads all of it.
     pub fn stats(&self) -> Result<ShardStats, Error> {
         let range = KeyRange::for_clients("", None);
         let (keys, last_upd) =
@@ -140,7 +140,7 @@ impl Shard {
         self.scan_as_of(range, want, frames_max, &mut || (), emit)
     }
 
-    /// Scans, and does `mark` at the moment that the rows are of. For clients that is one at which the copy is not torn.
+    /// Scans, and calls `mark` at the moment of the snapshot. A client's snapshot is taken while the copy is consistent.
     fn scan_as_of(
         &self,
         range: &KeyRange,
@@ -188,7 +188,7 @@ impl Shard {
         self.scan_as_of(&range, ScanFor::Rows, usize::MAX, mark, each).map(drop)
     }
 
-    /// Sends all rows of `query` in portions, until `send` fails.
+    /// Sends all rows of `query` in chunks, until `send` fails.
     pub(in crate::store) fn stream(
         &self,
         query: &ListQuery,

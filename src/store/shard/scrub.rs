@@ -1,16 +1,16 @@
-//! Reading a shard through, for what another program or the disk has changed in its file behind our back.
+//! The store's part of a scrub: reads a whole shard to find changes that another program or the disk has made to its file.
 //!
 //! ```text
 //!   damage ──────► what SQLite finds wrong with pages and indexes
-//!   verify ──────► the digest kept beside the rows, against the rows; corrected where it is wrong
-//!   agreed ──────► the rows by portions, each with a fingerprint of its value, for others to compare theirs with
-//!   mend ────────► one row set right, by what a majority of the other replicas holds
+//!   verify ──────► the digest kept beside the rows, against the rows; corrected if it is wrong
+//!   agreed ──────► the rows in chunks, each with a fingerprint of its value, for others to compare theirs with
+//!   mend ────────► repairs one row to what a majority of the other replicas holds
 //! ```
 //!
-//! **Mending is no write.** A version stands for one value for ever, and the caller names what a majority of the replicas has
-//! committed. So a row is only ever made what this node must have had. It happens if the file still holds what was compared,
-//! and the floor is the same; if nothing of the key waits in memory; and never so that a version sinks. Whatever is committed
-//! meanwhile or later goes on top of it by its ballot, as ever.
+//! **A repair is not a write.** A version stands for one value for ever, and the caller names what a majority of the replicas
+//! has committed. So a repair only restores what this node must have had. It is made only if the file still holds the
+//! compared row, the floor is the same, and no frame of the key waits in memory. It never lowers a version. Concurrent and
+//! later commits supersede the row by their ballots, as usual.
 
 use std::ops::ControlFlow;
 
@@ -25,14 +25,14 @@ use crate::store::sqlite::writer::Mend;
 use crate::store::update::Op;
 use crate::types::{Ballot, Key};
 
-/// One live row, as replicas tell it each other.
+/// One live row with its fingerprint, as replicas exchange it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Printed {
     /// Its key.
     pub key: Key,
     /// Its version.
     pub upd: Ballot,
-    /// Of all of it.
+    /// The fingerprint of key, version and value.
     pub print: Fingerprint,
 }
 
@@ -43,12 +43,12 @@ pub struct Agreed {
     pub rows: Vec<Printed>,
     /// Bytes of their keys and values.
     pub bytes: u64,
-    /// The last key that was looked at, where the range goes on after it.
+    /// The last key that was read, if the range continues after it.
     pub next: Option<Key>,
 }
 
 impl Agreed {
-    /// All of them in one sum.
+    /// The sum of the rows' fingerprints.
     #[must_use]
     pub fn sum(&self) -> Fingerprint {
         self.rows.iter().fold(Fingerprint::default(), |sum, row| sum.plus(row.print))
@@ -60,7 +60,7 @@ impl Shard {
     pub fn damage(&self) -> Result<Option<String>, Error> {
         self.check()?;
         let reader = self.file()?.scanner()?;
-        // Said, and not the end of the shard: what can be read goes on being read.
+        // Report the damage without poisoning the shard, so that readable rows stay readable.
         reader.run(|conn| match queries::damage(conn) {
             Err(error) if error.sqlite_error_code() == Some(rusqlite::ErrorCode::DatabaseCorrupt) => {
                 Ok(Some(error.to_string()))
@@ -69,18 +69,18 @@ impl Shard {
         })
     }
 
-    /// The buckets in which the digest was not that of the file's rows: it is from now on. Blocking: it reads all versions,
-    /// as they are at one moment.
+    /// Checks the digest against the file's rows and corrects it. Returns the buckets that were wrong. Blocking: it reads
+    /// all versions from one snapshot.
     pub fn verify_digest(&self) -> Result<Buckets, Error> {
         self.check()?;
-        // There is one from now on, unless writes fail.
+        // Builds the digest if there is none yet.
         self.digest()?;
         let wrong = self.correct_digest()?;
         self.note_summary();
         Ok(wrong)
     }
 
-    /// Live rows after `after`, and up to `upto`, that were agreed on: about so many at most, or so many bytes. Blocking.
+    /// The committed live rows after `after` and up to `upto`, roughly within the limits on rows and bytes. Blocking.
     pub fn agreed(
         &self,
         after: Option<&Key>,
@@ -112,7 +112,7 @@ impl Shard {
         self.file()?;
         let (mut deleted, mut after, floor) = (Vec::new(), after.cloned(), self.gc_floor());
         while deleted.len() < limit {
-            // Pairs do not tell deletions from values, so they are looked up a portion at a time.
+            // Pairs do not distinguish tombstones from values, so the rows are looked up, one chunk at a time.
             let (range, mut pairs) = (KeyRange::between(after.as_ref(), upto), Vec::new());
             self.scan(&range, ScanFor::Pairs(&Buckets::all()), usize::MAX, |item| {
                 if item.upd > floor {
@@ -133,12 +133,12 @@ impl Shard {
         Ok(deleted)
     }
 
-    /// Sets one row right. False, and nothing changed, where it is not what it was when it was compared. Watchers of the
-    /// shard begin again, as what they saw was never written. Blocking.
+    /// Repairs one row. Returns false and changes nothing if the row has changed since it was compared. The shard's
+    /// watchers start over, because what they saw was never written. Blocking.
     pub fn mend(&self, mend: &Mend) -> Result<bool, Error> {
         let context = self.check()?;
         let overlay = &self.state.overlay;
-        // While the writer is held nothing gets from memory into the file.
+        // While the writer is held, no frame moves from the overlay to the file.
         let mended = self.with_writer(|writer| match overlay.get(Eyes::Protocol, &mend.key) {
             Some(_) => Ok(false),
             None => {
@@ -155,12 +155,12 @@ impl Shard {
         Ok(mended)
     }
 
-    /// When the shard was last scrubbed through, in Unix seconds; 0 for never. Blocking.
+    /// When the shard was last fully scrubbed, in Unix seconds; 0 for never. Blocking.
     pub fn scrubbed(&self) -> Result<i64, Error> {
         self.with_writer(|writer| writer.scrubbed())?
     }
 
-    /// Notes that in the file. Blocking.
+    /// Records the time of the last scrub in the file. Blocking.
     pub fn set_scrubbed(&self, at: i64) -> Result<(), Error> {
         self.with_writer(|writer| writer.set_scrubbed(at))??;
         self.context().summaries.forget_figures(self.id());
@@ -181,13 +181,13 @@ impl Shard {
             let snapshot = conn.unchecked_transaction().map_err(failed())?;
             let mut writer = self.file()?.writer()?;
             let Some(taken) = writer.digest().known().cloned() else { return Ok(Buckets::default()) };
-            // The first read is the snapshot's moment: nothing is written before the writer is let go.
+            // The first read fixes the snapshot. Nothing is written until the writer is released.
             schema::meta(&snapshot, "batch").map_err(failed())?;
             drop(writer);
             let found = queries::digest(&snapshot, taken.floor()).map_err(failed())?;
             let wrong = taken.differing(&found);
             if !wrong.is_empty() {
-                // Nor may what memory knows of its rows be what the file holds.
+                // The cached rows may not match the file either.
                 self.state.overlay.file_changed();
                 self.file()?.writer()?.correct_digest(&taken, &found);
             }

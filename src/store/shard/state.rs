@@ -1,4 +1,5 @@
-//! What is remembered of a shard whether or not its file is open.
+//! A shard's in-memory state, which is kept whether or not its file is open: its overlay, GC floor, unsettled keys and
+//! failures.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -22,7 +23,7 @@ use crate::store::sqlite::writer::{FileFault, LeftLog};
 use crate::store::{Error, Rejection};
 use crate::types::{Ballot, Key, ShardId};
 
-/// How often a reader looks for a moment at which the copy is not torn, and how long it waits for each.
+/// How often a reader tries to find a moment at which the copy is consistent, and how long each try waits.
 const UNTORN_TRIES_MAX: usize = 20;
 const UNTORN_WITHIN: Duration = Duration::from_millis(50);
 
@@ -31,31 +32,32 @@ pub(in crate::store) struct ShardState {
     pub(super) path: PathBuf,
     pub(in crate::store) context: Arc<StoreContext>,
     pub(in crate::store) overlay: Overlay,
-    /// What is absent and not above this was deleted, and the deletion has been forgotten. It rises before anything that it makes
-    /// up for is gone from the file. Zero where that was never looked into.
+    /// The GC floor: a missing row counts as deleted at this ballot. It is raised before the rows that it covers leave the file.
+    /// Zero if the file has never been opened.
     gc_floor: AtomicI64,
     unsettled: Mutex<Unsettled>,
-    /// How many reasons there are to ask it.
+    /// The number of entries in `unsettled`, so that reads can skip its lock while there are none.
     unsettled_count: AtomicUsize,
-    /// It may hold a part of a transaction: see `tear.rs`.
+    /// Set while the copy may hold only part of a transaction. See `tear.rs`.
     pub(in crate::store) torn: Latch,
     pub(super) pages: PageState,
     pub(super) file_tag: FileTag,
     /// When a value with a time to live was last committed, by the monotonic clock.
     pub(super) got_expiring: Mutex<Option<Duration>>,
-    /// One more for each handle of the file that is alive: of the open shard, and of closed ones that are still read.
+    /// Each live handle of the file holds a reference: the open file, and closed ones that are still being read.
     pub(in crate::store) handles: Arc<()>,
-    /// How often the file was given up.
+    /// How often the file was discarded.
     pub(in crate::store) discards: AtomicU64,
-    /// Its frames are kept no more: the file failed, and what it held is fetched from others once there is a new one.
+    /// New frames are dropped: the file has failed, and its rows are fetched from other replicas once there is a new
+    /// one.
     pub(in crate::store) is_given_up: AtomicBool,
-    /// What it left beside the file when it was closed. Changes under the next lock alone.
+    /// The log that was left beside the file when it was closed. Changed only under the `changing` lock.
     pub(in crate::store) log: Mutex<LeftLog>,
-    /// Held while the file is being opened, closed or given up, so that none overtakes the other.
+    /// Serializes opening, closing and discarding the file.
     pub(in crate::store) changing: Mutex<()>,
-    /// In the applier's queue or hands.
+    /// The shard is in the apply queue, or an applier is serving it.
     pub(in crate::store) is_queued: AtomicBool,
-    /// Of free pages that its file cannot give back, as last seen.
+    /// The bytes of free pages that the file cannot release, as last seen.
     pub(in crate::store) reusable_bytes: AtomicU64,
     last_used: AtomicU64,
     is_poisoned: AtomicBool,
@@ -68,7 +70,7 @@ pub(in crate::store) struct ShardState {
 #[derive(Debug, Default)]
 struct Unsettled {
     keys: BTreeSet<Key>,
-    /// All keys: see `lost_files.rs`.
+    /// Reads of all keys have to wait. See `lost_files.rs`.
     is_lacking: bool,
 }
 
@@ -115,7 +117,7 @@ impl ShardState {
 }
 
 impl Shard {
-    /// Has `read` tried until it finds a moment at which the copy is not torn; it returns none where it did not. Blocking.
+    /// Retries `read` until it runs while the copy is consistent. `read` returns `None` if the copy was not. Blocking.
     pub(super) fn untorn<T>(&self, mut read: impl FnMut() -> Result<Option<T>, Error>) -> Result<T, Error> {
         for _ in 0..UNTORN_TRIES_MAX {
             if !crate::blocking::is_inline() {
@@ -145,7 +147,7 @@ impl Shard {
         Duration::from_nanos(self.state.last_used.load(Ordering::Relaxed))
     }
 
-    /// What is absent and not above this was deleted, and the deletion has been forgotten.
+    /// The GC floor: a missing row counts as deleted at this ballot, and tombstones up to it may be gone.
     #[must_use]
     pub fn gc_floor(&self) -> Ballot {
         Ballot(self.state.gc_floor.load(Ordering::SeqCst))
@@ -161,7 +163,7 @@ impl Shard {
         self.state.overlay.file_opened(is_empty);
     }
 
-    /// The file was given up. One that comes after it begins anew.
+    /// Resets the state after the file was discarded, so that the next file starts fresh.
     pub(in crate::store) fn file_gone(&self) {
         self.state.gc_floor.store(0, Ordering::SeqCst);
         *self.state.log.lock() = LeftLog::None;
@@ -171,8 +173,8 @@ impl Shard {
         self.state.overlay.file_gone();
     }
 
-    /// Looks at the number of the last batch in a file that is opened again: an error where the log that was left beside it has gone,
-    /// and what was in it is not in the file.
+    /// Checks the number of the last batch in a reopened file. Fails if the log that was left beside it is gone and its contents are
+    /// not in the file.
     pub(super) fn check_log(&self, batch: u64) -> Result<(), Error> {
         match *self.state.log.lock() {
             LeftLog::Synced(left) | LeftLog::Unsynced(left) if batch < left => {
@@ -183,7 +185,7 @@ impl Shard {
         }
     }
 
-    /// All that this node knows of the key, where memory can tell it: the file may be closed.
+    /// The key's committed row and the GC floor, if they are in memory. The file may be closed.
     pub(crate) fn recall(&self, key: &Key) -> Option<Stored> {
         let (pending, moment) = self.state.overlay.look(Eyes::Protocol, key);
         let filed = || self.state.overlay.in_file(moment, key).or_read(|| Err(()));
@@ -191,11 +193,11 @@ impl Shard {
             Some(pending) => self.newest_of(&pending, filed),
             None => filed(),
         };
-        // In this order: a row that was gone was gone because of a floor that is there by then.
+        // Read the row first: if it was garbage-collected, the floor that removed it is visible by then.
         row.ok().map(|row| Stored { row, floor: self.gc_floor() })
     }
 
-    /// The newer of a pending frame and what the file holds, which `filed` tells.
+    /// The newer of a pending frame and the file's row, which `filed` returns.
     pub(super) fn newest_of<E>(
         &self,
         pending: &PendingFrame,
@@ -212,7 +214,7 @@ impl Shard {
         Ok(filed)
     }
 
-    /// Keeps the first error for good, and wakes the callers that wait for the shard.
+    /// Marks the shard as failed. Keeps the first error, and wakes the callers that wait for the shard.
     pub(in crate::store) fn poison(&self, error: &Error) {
         let mut poison = self.state.poison.lock();
         if poison.is_none() {
@@ -224,14 +226,15 @@ impl Shard {
         self.state.overlay.wake();
     }
 
-    /// Gives the shard up after an error that leaves unknown what is on the disk.
+    /// Poisons the shard if the error leaves the contents of the disk unknown.
     pub(in crate::store) fn spoil(&self, error: &Error) {
         if FileFault::of(&*self.config().disk, error) == FileFault::Fatal {
             self.poison(error);
         }
     }
 
-    /// Passes on the result of work on the file. A disk that cannot be read is not asked again.
+    /// Passes on the result of an operation on the file. A fatal error poisons the shard, so that the file is not used
+    /// again.
     pub(super) fn noticed<T>(&self, result: Result<T, Error>) -> Result<T, Error> {
         if let Err(error @ (Error::Sqlite { .. } | Error::Io { .. })) = &result {
             self.spoil(error);
@@ -247,7 +250,7 @@ impl Shard {
         self.state.is_given_up.store(false, Ordering::Release);
     }
 
-    /// The first error that spoilt this shard.
+    /// Fails with the first error that poisoned this shard, if any.
     pub(in crate::store) fn poisoned(&self) -> Result<(), Error> {
         if !self.state.is_poisoned.load(Ordering::Acquire) {
             return Ok(());
@@ -267,23 +270,23 @@ impl Shard {
         self.state.stuck.lock().clone()
     }
 
-    /// An error where its frames cannot get into the file now, so that nobody should wait for that.
+    /// Fails if the shard's frames cannot reach the file now, so that callers do not wait for that.
     pub(in crate::store) fn check_applies(&self) -> Result<(), Error> {
         self.poisoned()?;
         self.stuck().map_or(Ok(()), |stuck| Err(stuck.into()))
     }
 
-    /// Whether its frames wait for anything else than room: see `health.rs`.
+    /// Whether the shard's frames are stuck for another reason than a full disk. See `health.rs`.
     pub(in crate::store) fn is_stalled(&self) -> bool {
         self.state.stuck.lock().as_ref().is_some_and(|stuck| !stuck.is_full)
     }
 
-    /// Whether all that it should hold is being fetched from others.
+    /// Whether the shard's rows are being refetched from other replicas after its file failed.
     pub(in crate::store) fn is_lacking(&self) -> bool {
         self.state.unsettled.lock().is_lacking
     }
 
-    /// Whether its frames wait for room.
+    /// Whether the shard's frames wait for disk space.
     pub(in crate::store) fn lacks_room(&self) -> bool {
         self.state.stuck.lock().as_ref().is_some_and(|stuck| stuck.is_full)
             && !self.state.is_poisoned.load(Ordering::Acquire)
@@ -294,7 +297,7 @@ impl Shard {
         self.change_unsettled(|unsettled| unsettled.keys.extend(keys));
     }
 
-    /// Whether what the file held is not all here, as it failed.
+    /// Sets whether rows are missing because the file failed.
     pub(in crate::store) fn set_lacking(&self, is_lacking: bool) {
         self.change_unsettled(|unsettled| unsettled.is_lacking = is_lacking);
     }
@@ -323,7 +326,7 @@ impl Shard {
         }
     }
 
-    /// Whether no key of `range`, up to `last` where it is given, is unsettled.
+    /// Whether no key of `range`, up to `last` if that is given, is unsettled.
     pub(super) fn is_range_settled(&self, range: &KeyRange, last: Option<&Key>) -> bool {
         if self.state.unsettled_count.load(Ordering::Acquire) == 0 {
             return true;
@@ -344,12 +347,12 @@ impl Shard {
         !self.state.overlay.is_empty() || self.state.overlay.has_own()
     }
 
-    /// True where memory holds a row that the file does not, or knows of a key that is not settled.
+    /// Whether memory holds a row that the file does not, or a key is unsettled.
     pub(in crate::store) fn has_pending(&self) -> bool {
         self.is_owed() || self.state.unsettled_count.load(Ordering::Acquire) > 0
     }
 
-    /// True where forgetting this state of a closed shard would lose nothing.
+    /// Whether this state of a closed shard can be dropped without losing anything.
     pub(in crate::store) fn is_idle(&self) -> bool {
         !self.has_pending()
             && !self.state.is_poisoned.load(Ordering::Acquire)

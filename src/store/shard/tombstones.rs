@@ -1,11 +1,12 @@
-//! Deletions that are remembered, and how they are forgotten.
+//! Tombstones and their garbage collection.
 //!
-//! A deletion is remembered as a row of `tombstone`, for an older write of its key that arrives late must not bring the key
-//! back. It may be forgotten once the shard's GC floor is at or above its ballot: from then on absence itself says "deleted,
-//! as of the floor". When the floor may rise is for the replicator to decide; here it is raised, and in the same transaction
-//! the first deletions go. The rest follows in transactions of bounded size: nobody counts what lies below the floor.
+//! A deletion is stored as a row of `tombstone`, so that an older write that arrives late cannot bring the key back. The
+//! tombstone may be dropped once the shard's GC floor is at or above its ballot: from then on, a missing row means "deleted,
+//! as of the floor". The replicator decides when the floor may rise. This file raises it, and drops the first tombstones in
+//! the same transaction. The rest follow in transactions of bounded size, which is safe because tombstones below the floor
+//! are never counted.
 //!
-//! A deletion that a later round chose again stays: it counts as that round, which is above the floor.
+//! A tombstone that a later round chose again stays: it has that round's ballot, which is above the floor.
 
 use super::Shard;
 use crate::store::Error;
@@ -17,7 +18,7 @@ use crate::store::sqlite::writer::Writer;
 use crate::types::{Ballot, Key};
 
 impl Shard {
-    /// The deletions that the file remembers. Blocking: it looks at each.
+    /// Counts the tombstones in the file. Blocking: it reads each one.
     pub fn tombstones(&self) -> Result<Tombstones, Error> {
         self.check()?;
         self.query("counting the deletions of", |conn| {
@@ -31,8 +32,9 @@ impl Shard {
         })
     }
 
-    /// The digest of the live rows of versions up to `upto`, and of the deletions above `above` and up to there: with
-    /// everything committed before the call, and in part what is committed meanwhile. Blocking: it reads all rows.
+    /// The digest of the live rows with versions up to `upto`, and of the tombstones in that range that are above
+    /// `above`. It includes everything committed before the call, and possibly some later commits. Blocking: it reads
+    /// all rows.
     pub fn digest_of_old(&self, above: Ballot, upto: Ballot) -> Result<Digest, Error> {
         self.check()?;
         self.flush()?;
@@ -45,9 +47,10 @@ impl Shard {
         })
     }
 
-    /// Raises the GC floor to `floor`, and forgets the deletions up to there; returns how many. The caller knows that
-    /// everything chosen up to there is in this shard, but for live rows that were deleted since: these it names in
-    /// `forgotten`, and they go too, if they are not newer. Nothing happens where the floor is as high already. Blocking.
+    /// Raises the GC floor to `floor`, drops the tombstones up to it, and returns their number. The caller must know that
+    /// this shard has everything chosen up to the floor, except for the deletions of the live rows that it names in
+    /// `forgotten`. Those rows are removed too, unless they are newer. Does nothing if the floor is already that high.
+    /// Blocking.
     pub fn raise_floor(&self, floor: Ballot, forgotten: &[Key]) -> Result<u64, Error> {
         let context = self.check()?;
         self.flush()?;
@@ -70,8 +73,8 @@ impl Shard {
         Ok(rows)
     }
 
-    /// None where the floor is as high already. A reader that finds nothing where there was a row knows the floor by then: so it
-    /// is shown before the row is gone. That is true, too, where the file then cannot be written.
+    /// Returns `None` if the floor is already that high. The floor is published before any row is removed, so a reader that
+    /// misses a row sees the new floor. That holds even if writing the file then fails.
     fn raise(&self, writer: &mut Writer, floor: Ballot, forgotten: &[Key]) -> Result<Option<Dropped>, Error> {
         if floor <= writer.gc_floor() {
             return Ok(None);

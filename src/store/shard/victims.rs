@@ -1,7 +1,8 @@
-//! What a cache's file takes up, and which of its keys go first.
+//! Eviction for shards that are used as caches: measures the file, and picks the keys to evict (the *victims*).
 //!
-//! Keys with a time to live and keys without give up the same share of their bytes. Of the former those go that expire soonest, of the
-//! latter those that were written longest ago. No index has that order, so one choice reads the whole file, and names many keys.
+//! Keys with a time to live and keys without one lose the same share of their bytes. Among the former, those that expire soonest go
+//! first; among the latter, those that were written longest ago. No index has that order, so one selection reads the whole file and
+//! picks many keys.
 
 use std::collections::{BTreeMap, BinaryHeap};
 
@@ -14,14 +15,14 @@ use crate::store::sqlite::queries;
 use crate::store::{Error, ROW_OVERHEAD_BYTES};
 use crate::types::{Ballot, Key, Value};
 
-/// What the candidates of each kind take up in memory.
+/// The memory limit for the candidates of each kind.
 const CANDIDATES_BYTES_MAX: u64 = 8 * 1024 * 1024;
-/// What a tombstone takes up beside its key, which stands in the table and in its index.
+/// The size of a tombstone besides its key, which is stored in both the table and its index.
 const TOMBSTONE_OVERHEAD_BYTES: u64 = 32;
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Footprint {
-    /// Of the file's pages in use.
+    /// The bytes of the file's pages in use.
     pub(crate) used_bytes: u64,
     /// The part of them that tombstones take up, about.
     pub(crate) tombstone_bytes: u64,
@@ -36,13 +37,13 @@ pub(crate) struct Victim {
     pub(crate) bytes: u64,
 }
 
-/// The first to go of one kind of keys.
+/// The best candidates for eviction among one kind of keys: those with a time to live, or those without.
 #[derive(Default)]
 struct Candidates {
-    /// By their time.
+    /// Ordered by expiry or by time of writing.
     first: BinaryHeap<(i64, Victim)>,
     memory_bytes: u64,
-    /// Of all keys of the kind.
+    /// The bytes of all keys of this kind.
     total_bytes: u64,
 }
 
@@ -64,7 +65,7 @@ impl Candidates {
         }
     }
 
-    /// Those that make up this share of the kind's bytes, and `at_least` so many.
+    /// The candidates that make up this share of the kind's bytes, and `at_least` this many of them.
     fn take(self, share: f64, at_least: usize) -> impl Iterator<Item = Victim> {
         let mut left = self.total_bytes as f64 * share;
         let sorted = self.first.into_sorted_vec().into_iter().map(|(_, victim)| victim).enumerate();
@@ -77,13 +78,13 @@ impl Candidates {
 }
 
 impl Shard {
-    /// Of the file, without what waits in memory. Blocking: it looks at each tombstone.
+    /// Measures the file, without the frames in memory. Blocking: it reads each tombstone.
     pub(crate) fn footprint(&self) -> Result<Footprint, Error> {
         self.query("sizing", footprint)
     }
 
-    /// The keys that have to go for the file to be left with so many bytes, tombstones aside. None if there is no need: what is too
-    /// much is about to be swept. `is_exempt` is told whether the key expires. Blocking.
+    /// The keys to evict so that the file has at most this many bytes, not counting tombstones. `None` if no eviction is needed,
+    /// because any excess is about to be swept. `is_exempt` gets the key and whether it expires. Blocking.
     pub(crate) fn victims(
         &self,
         bytes_max: u64,
@@ -127,7 +128,7 @@ fn choose(
         if !is_exempt(key, expires.is_some()) {
             let bytes = ROW_OVERHEAD_BYTES + key.len() as u64 + value_bytes + pages.get(key).unwrap_or(&0);
             if let Some(key) = (bytes > bytes_max && bytes_max > 0).then(|| Key::parse_stored(key).ok()).flatten() {
-                // It would drive out all others, and then go too.
+                // This key alone exceeds the limit. It would evict all others and then be evicted too.
                 return Ok(Some(vec![Victim { key, version: Ballot(version), bytes }]));
             }
             let kind = if expires.is_some() { &mut expiring } else { &mut lasting };

@@ -1,6 +1,7 @@
-//! How large a key's value is, found out without reading a large one.
+//! Finds the size of a key's value without reading a large value, for admission control.
 //!
-//! A small row is read whole and stays in the cache, where the round that follows finds it. So the file is asked once for both.
+//! A small row is read whole and stays in the cache, where the round that follows finds it. So one read of the file serves
+//! both.
 
 use super::Shard;
 use crate::store::Error;
@@ -9,11 +10,11 @@ use crate::store::sqlite::queries::{self, Weighed};
 use crate::store::update::Op;
 use crate::types::Key;
 
-/// The largest value that is read to be weighed.
+/// The largest value that is read in full when its size is requested.
 const READ_BYTES_MAX: u32 = 4 * 1024;
 
 impl Shard {
-    /// [`Shard::value_bytes`] without waiting: none where only a closed or a slow file can tell.
+    /// [`Shard::value_bytes`] without waiting. `None` if only a closed or a slow file can tell.
     pub(crate) fn value_bytes_at_once(&self, key: &Key) -> Option<usize> {
         match self.recall(key) {
             Some(known) => Some(known.row.map_or(0, |row| bytes_of(&row.op))),
@@ -22,7 +23,8 @@ impl Shard {
         }
     }
 
-    /// The bytes of the committed value. Blocking. A row that cannot be read weighs nothing: its round meets the fault.
+    /// The bytes of the committed value. Blocking. An unreadable row counts as 0, and the round that follows reports
+    /// the error.
     pub(crate) fn value_bytes(&self, key: &Key) -> usize {
         let (pending, moment) = self.state.overlay.look(Eyes::Protocol, key);
         let weigh = |conn: &_| queries::weigh(conn, key, READ_BYTES_MAX).map_err(Error::sqlite("reading", self.path()));

@@ -1,5 +1,5 @@
-//! Whether shard files answer slowly just now, as those do whose pages are not in memory. A task that has others waiting does not read such
-//! a file itself.
+//! Detects whether reads of shard files are slow at the moment, as they are if the pages are not in memory. A task that others wait for
+//! then leaves such reads to another thread.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -8,12 +8,12 @@ use std::time::Duration;
 use crate::blocking;
 use crate::clock::Clock;
 
-/// A read that takes longer waited: for the disk, or for its turn on a busy processor.
+/// A read that takes longer than this has waited for the disk or for a busy CPU.
 const QUICK_MAX: Duration = Duration::from_micros(200);
 /// A read that takes longer found the disk stalled, and so would the next.
 const SLOW_MAX: Duration = Duration::from_millis(100);
-/// One slow read counts as much as so many quick ones: files are slow where more than one read in nine is. Turns on a processor are
-/// waited for less often.
+/// One slow read outweighs this many quick ones, so files count as slow if more than one read in nine is. Waits for the CPU are
+/// rarer than that.
 const SLOW_WEIGHT: u32 = 8;
 const SCORE_SLOW: u32 = 4 * SLOW_WEIGHT;
 const SCORE_MAX: u32 = 2 * SCORE_SLOW;
@@ -21,7 +21,7 @@ const SCORE_MAX: u32 = 2 * SCORE_SLOW;
 #[derive(Debug)]
 pub(crate) struct Pace {
     clock: Arc<dyn Clock>,
-    /// Rises with slow reads and sinks with quick ones. Two at the same moment may count as one.
+    /// Rises with slow reads and falls with quick ones. Two concurrent reads may count as one.
     score: AtomicU32,
 }
 
@@ -64,12 +64,13 @@ mod tests {
     use super::*;
     use crate::clock::ManualClock;
 
-    /// Where one slow read was enough, a busy processor made the files of an idle disk slow, and reads cost a fifth more.
+    /// When one slow read was enough, a busy CPU made the files of an idle disk count as slow, and reads cost a fifth
+    /// more.
     #[test]
     fn files_are_slow_where_many_reads_are() {
         let clock = ManualClock::new(0);
         let pace = Pace::new(clock.clone());
-        // One in so many is slow.
+        // One in this many is slow.
         let read = |one_in: u32| {
             for n in 0..1_000 {
                 pace.read(|| clock.advance(if n % one_in == 0 { QUICK_MAX * 50 } else { QUICK_MAX }));

@@ -1,8 +1,8 @@
-//! What is read from a shard: a point, or a range merged with the overlay.
+//! Reads of a shard file: point lookups, and range scans merged with the overlay.
 //!
-//! A range is one moment's state. The overlay's excerpt is copied first, then the file's snapshot is opened; a batch
-//! that was both begun and committed in between would show in the snapshot without its contemporaries in the excerpt,
-//! so the snapshot tells the number of its last batch, and one too new is opened again.
+//! A scan first copies an *excerpt* of the overlay, then opens a snapshot of the file. A batch that began and committed
+//! in between would be in the snapshot, while other frames of its time are missing from the excerpt. So the file
+//! records the number of its last batch, and if the snapshot is too new, the scan starts over.
 
 use std::cmp::Ordering;
 use std::ops::ControlFlow;
@@ -25,7 +25,7 @@ use crate::types::{Ballot, Expiry, Key, Value, ValueType};
 /// How often a snapshot is opened again before the shard counts as too busy.
 const SNAPSHOT_TRIES_MAX: usize = 64;
 
-/// How many rows that are no client's one step of a walk passes over.
+/// The most rows without a client's key that one step of a cursor walk skips.
 const PASSED_ROWS_MAX: usize = 4_096;
 
 const POINT: &str = "\
@@ -36,7 +36,7 @@ const POINT: &str = "\
     SELECT 0, NULL, upd, (SELECT ballot FROM outrigger_ballot AS b WHERE b.key = ?1), NULL, NULL \
         FROM tombstone WHERE key = ?1 \
     LIMIT 1";
-/// A row with its value's length, which is in the row's header. Neither a large value is read, nor `upd`, which lies behind it.
+/// Reads a row with its value's length, which is in the row's header. Skips a large value, and `upd` behind it.
 const WEIGH: &str = "\
     SELECT 1, iif(octet_length(value) > ?2, NULL, value), iif(octet_length(value) > ?2, NULL, upd), \
         (SELECT ballot FROM outrigger_ballot AS b WHERE b.key = ?1), \
@@ -62,22 +62,22 @@ const ROWS: &str = "\
 const KEYS: &str = "\
     SELECT key, upd, (SELECT expires FROM outrigger_expiry AS e WHERE e.key = kv.key AND e.upd = kv.upd) \
     FROM kv WHERE key >= ?1 AND key < ?2 ORDER BY key";
-/// The function looks at keys alone, which are in the index: rows of other buckets are not touched.
+/// The bucket filter needs only the keys, which are in the index, so rows of other buckets are not read.
 const PAIRS: &str = "\
     SELECT key, upd, NULL FROM kv WHERE key >= ?1 AND key < ?2 AND outrigger_in(key, ?3) \
     UNION ALL \
     SELECT key, upd, NULL FROM tombstone WHERE key >= ?1 AND key < ?2 AND outrigger_in(key, ?3) ORDER BY key";
 
-/// What of each row a scan returns.
+/// What a scan returns.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ScanFor<'a> {
     /// Live rows with values.
     Rows,
-    /// Those that were agreed on: without what this node accepted on its own.
+    /// Committed live rows with values, without this node's uncommitted local writes.
     Agreed,
     /// Live rows without values.
     Keys,
-    /// Those of these buckets, deletions too, without values.
+    /// The keys and versions in these buckets, including tombstones.
     Pairs(&'a Buckets),
 }
 
@@ -107,7 +107,7 @@ pub(crate) fn digest(conn: &Connection, gc_floor: Ballot) -> rusqlite::Result<Di
     Ok(digest)
 }
 
-/// That of the live rows of versions up to `upto`.
+/// The digest of the live rows with versions up to `upto`.
 pub(crate) fn digest_of_live(conn: &Connection, gc_floor: Ballot, upto: Ballot) -> rusqlite::Result<Digest> {
     let mut digest = Digest::new(gc_floor);
     let mut statement = conn.prepare_cached("SELECT key, upd FROM kv WHERE upd <= ?1")?;
@@ -115,14 +115,14 @@ pub(crate) fn digest_of_live(conn: &Connection, gc_floor: Ballot, upto: Ballot) 
     Ok(digest)
 }
 
-/// Adds the `sum` of each of these rows of a key and its version.
+/// Adds the `sum` of each result row, a key and its version, to the digest.
 pub(super) fn add_rows(
     digest: &mut Digest,
     mut rows: Rows<'_>,
     sum: impl Fn(&str, Ballot) -> Sum,
 ) -> rusqlite::Result<()> {
     while let Some(row) = rows.next()? {
-        // What is no key can be read by nobody, so it is not compared either.
+        // A row without a valid key cannot be read by any client, so it is not compared either.
         let Ok(key) = row.get_ref(0)?.as_str() else { continue };
         digest.add(bucket_of(key), sum(key, version(row.get_ref(1)?)));
     }
@@ -145,7 +145,7 @@ pub(crate) fn has_internal_keys(conn: &Connection) -> rusqlite::Result<bool> {
     conn.prepare("SELECT 1 FROM kv WHERE key >= char(0) AND key < char(1)")?.exists([])
 }
 
-/// The format of shard files that it takes to back up all rows, if that is a later one than that of small collections.
+/// The file format that a backup of these rows needs, if it is later than the format for small collections.
 pub(crate) fn format_of_rows(conn: &Connection) -> rusqlite::Result<Option<i64>> {
     if conn.prepare("SELECT 1 FROM outrigger_type CROSS JOIN kv USING (key, upd) WHERE type = 'stream'")?.exists([])? {
         return Ok(Some(super::schema::FORMAT_STREAMS));
@@ -158,7 +158,7 @@ pub(crate) fn key_count(conn: &Connection) -> rusqlite::Result<u64> {
     conn.query_row(KEY_COUNT, [], |row| row.get(0).map(i64::unsigned_abs))
 }
 
-/// Whether both tables of rows have numbers for them.
+/// Whether both row tables have rowids.
 pub(crate) fn has_rowids(conn: &Connection) -> rusqlite::Result<bool> {
     let count = "SELECT count(*) FROM pragma_table_list \
         WHERE schema = 'main' AND name COLLATE NOCASE IN ('kv', 'tombstone') AND type = 'table' AND wr = 0";
@@ -168,8 +168,7 @@ pub(crate) fn has_rowids(conn: &Connection) -> rusqlite::Result<bool> {
 /// Keys, when their values expire, and their types.
 type Lives = Vec<(Key, Option<Expiry>, ValueType)>;
 
-/// Up to `limit` keys as they lie in the file, from the row numbered `from` downwards, and where to go on; none where the file
-/// ends with them.
+/// Up to `limit` keys in file order, from rowid `from` downwards, and the rowid to continue at (`None` at the end).
 pub(crate) fn keys_lying(conn: &Connection, from: i64, limit: usize) -> rusqlite::Result<(Lives, Option<i64>)> {
     let mut statement = conn.prepare_cached(
         "SELECT rowid, key, (SELECT expires FROM outrigger_expiry AS e WHERE e.key = kv.key AND e.upd = kv.upd), \
@@ -194,7 +193,7 @@ pub(crate) fn keys_lying(conn: &Connection, from: i64, limit: usize) -> rusqlite
 
 type Pairs = Vec<(Key, Ballot)>;
 
-/// The pairs of these buckets among `limit` rows as they lie in the file, from the row `from` on; and where to go on.
+/// The pairs of these buckets among `limit` rows in file order, from rowid `from` on, and the rowid to continue at.
 pub(crate) fn lying(
     conn: &Connection,
     table: Table,
@@ -210,7 +209,7 @@ pub(crate) fn lying(
     let (mut pairs, mut seen, mut last) = (Vec::new(), 0, i64::MIN);
     while let Some(row) = rows.next()? {
         (seen, last) = (seen + 1, row.get(0)?);
-        // What is no key can be read by nobody, so it is not compared either.
+        // A row without a valid key cannot be read by any client, so it is not compared either.
         let Ok(key) = row.get_ref(1)?.as_str() else { continue };
         if buckets.contains(bucket_of(key))
             && let Ok(key) = Key::parse_stored(key)
@@ -238,7 +237,7 @@ pub(crate) fn raised(conn: &Connection, after: Option<&Key>, limit: usize) -> ru
     Ok(raised)
 }
 
-/// What the deletion of `key` that is remembered adds to the digest.
+/// What the tombstone of `key`, if there is one, adds to the digest.
 pub(crate) fn tombstone(conn: &Connection, key: &Key, gc_floor: Ballot) -> rusqlite::Result<Sum> {
     let mut get = conn.prepare_cached("SELECT upd FROM tombstone WHERE key = ?1")?;
     let upd = get.query_row([key.as_str()], |row| Ok(version(row.get_ref(0)?))).optional()?;
@@ -261,7 +260,7 @@ pub(crate) fn point(conn: &Connection, key: &Key) -> rusqlite::Result<Option<Sto
 /// What [`weigh`] found.
 pub(crate) enum Weighed {
     Small(Option<StoredRow>),
-    /// A value of so many bytes.
+    /// A value of this many bytes.
     Large(usize),
 }
 
@@ -275,12 +274,12 @@ pub(crate) fn weigh(conn: &Connection, key: &Key, bytes_max: u32) -> rusqlite::R
     Ok(found.unwrap_or(Weighed::Small(None)))
 }
 
-/// The number of the live row of `key`. Only the index is read.
+/// The rowid of the live row of `key`. Only the index is read.
 pub(crate) fn place(conn: &Connection, key: &Key) -> rusqlite::Result<Option<i64>> {
     conn.prepare_cached("SELECT rowid FROM kv WHERE key = ?1")?.query_row([key.as_str()], |row| row.get(0)).optional()
 }
 
-/// Reads a live row by its number; none where another program has renumbered the rows since.
+/// Reads a live row by its rowid. Returns `None` if another program has renumbered the rows since.
 pub(crate) fn point_at(conn: &Connection, key: &Key, place: i64) -> rusqlite::Result<Option<StoredRow>> {
     conn.prepare_cached(POINT_AT)?.query_row((key.as_str(), place), stored_row).optional()
 }
@@ -358,7 +357,7 @@ pub(crate) fn kind(stored: ValueRef<'_>) -> ValueType {
     stored.as_bytes().ok().and_then(ValueType::named).unwrap_or_default()
 }
 
-/// When a value expires, where the table of that knows it.
+/// A value's expiry, if the expiry table has one.
 fn expires(stored: ValueRef<'_>) -> Option<Expiry> {
     stored.as_i64().ok().map(Expiry)
 }
@@ -376,7 +375,7 @@ pub(crate) struct KeyRange {
 }
 
 impl KeyRange {
-    /// What the overlay shows of these keys, at most `frames_max`; does `also` at the moment that it is of.
+    /// The overlay's excerpt of this range, with at most `frames_max` frames. Calls `also` under the overlay's lock.
     pub(crate) fn of(&self, eyes: Eyes, overlay: &Overlay, frames_max: usize, also: impl FnOnce()) -> Excerpt {
         overlay.excerpt(eyes, &self.start, self.end.as_deref(), frames_max, also)
     }
@@ -384,7 +383,7 @@ impl KeyRange {
     /// The keys under `prefix` and after `after`.
     pub(crate) fn new(prefix: &str, after: Option<&Key>) -> Self {
         let start = match after {
-            // No key holds a NUL: this is the least text above `after`.
+            // No key holds a NUL after its first byte, so this is the least text above `after`.
             Some(after) if after.as_str() >= prefix => format!("{after}\0"),
             _ => prefix.to_owned(),
         };
@@ -403,7 +402,7 @@ impl KeyRange {
         Self { end: upto.map(|upto| format!("{upto}\0")), ..Self::new("", after) }
     }
 
-    /// In SQLite every text is below every blob: the empty one bounds what has no upper bound.
+    /// The SQL parameters of this range. All text sorts below all blobs, so an empty blob means "no upper bound".
     fn parameters(&self, want: ScanFor<'_>) -> Vec<SqlValue> {
         let end = self.end.clone().map_or(SqlValue::Blob(Vec::new()), SqlValue::Text);
         let mut parameters = vec![SqlValue::Text(self.start.clone()), end];
@@ -414,7 +413,7 @@ impl KeyRange {
     }
 }
 
-/// Where a scan ended by itself.
+/// How a scan ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum End {
     /// At the end of the range, or where the receiver broke it off.
@@ -434,7 +433,7 @@ pub(crate) struct Snapshot<'a> {
 }
 
 impl<'a> Snapshot<'a> {
-    /// Opens one that shows what `excerpt` copies from the overlay, and the file as it was at that very moment.
+    /// Opens a snapshot of the overlay, as `excerpt` copies it, and of the file at that same moment.
     pub(crate) fn open(
         conn: &'a Connection,
         path: &'a Path,
@@ -457,12 +456,12 @@ impl<'a> Snapshot<'a> {
         Err(Rejection::Busy(format!("{}: no steady snapshot in {SNAPSHOT_TRIES_MAX} tries", path.display())).into())
     }
 
-    /// The file, what lies above it, and up to where absence means a deletion.
+    /// The file's connection, the overlay's excerpt, and the GC floor.
     pub(crate) fn parts(&self) -> (&Connection, &Excerpt, Ballot) {
         (&self.conn, &self.excerpt, self.gc_floor)
     }
 
-    /// Hands the rows of `range`, which the excerpt must be of, to `emit` in key order until it breaks off.
+    /// Passes the rows of `range` to `emit` in key order, until it breaks off. The excerpt must cover the same range.
     pub(crate) fn scan(
         &self,
         range: &KeyRange,
@@ -508,7 +507,7 @@ impl<'a> Snapshot<'a> {
                 if stored.is_some() {
                     file = next()?;
                 }
-                // Without its tombstone a row of the file is gone from a scan for pairs: one key, one item.
+                // A scan for pairs may find both a row and a tombstone of this key. Skip both: one item per key.
                 while matches!(want, ScanFor::Pairs(_)) && file.as_ref().is_some_and(|found| found.item.key == *key) {
                     file = next()?;
                 }
@@ -573,7 +572,7 @@ impl<'a> Snapshot<'a> {
         Ok((u64::try_from(keys).unwrap_or(0), Ballot(last)))
     }
 
-    /// Of the clients' keys with a value that has not expired.
+    /// Counts the clients' keys with a value that has not expired.
     pub(crate) fn key_counts(&self) -> Result<KeyCounts, Error> {
         let failed = || Error::sqlite("counting the rows of", self.path);
         let timed = "SELECT count(*), count(*) FILTER (WHERE e.expires > ?1), total(max(e.expires / 1000000 - ?1 / 1000000, 0)) \
@@ -643,6 +642,6 @@ pub struct Expired {
     pub key: Key,
     /// When it expired.
     pub expires: Expiry,
-    /// The key's and the value's.
+    /// The bytes of its key and value.
     pub bytes: usize,
 }

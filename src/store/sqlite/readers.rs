@@ -1,4 +1,4 @@
-//! A shard's reading connections: opened as needed, bounded, kept for the next reader.
+//! A shard's bounded pool of read connections, which are opened on demand.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -13,10 +13,10 @@ use crate::store::error::Error;
 
 /// The most connections that read one shard at a time; further readers wait for one.
 pub(crate) const READERS_MAX: usize = 4;
-/// The most files that are open for one shard: SQLite holds a file and a log for each connection, of those that read and the one
-/// that writes, and an index of the log for all of them.
+/// The most file descriptors of one shard. Each connection, the readers and the writer, holds the file and its log, and all
+/// share one log index.
 pub const FILES_PER_SHARD_MAX: usize = 2 * (READERS_MAX + 1) + 1;
-/// How many of the readers scans may hold, lists among them. Reads of one key run on the threads that serve, and must not wait for a scan.
+/// How many readers may be used by scans, including lists. Single-key reads run on the serving threads, and must not wait for a scan.
 pub(crate) const SCAN_READERS_MAX: usize = READERS_MAX - 1;
 /// How many of the readers lists may hold: the rest stays free for what a list's callback reads.
 pub(crate) const LIST_READERS_MAX: usize = 2;
@@ -41,14 +41,14 @@ struct ReaderPool {
     closed: bool,
 }
 
-/// A connection on loan.
+/// A connection that is checked out of the pool.
 pub(crate) struct LentReader<'a> {
     readers: &'a Readers,
     conn: Option<Connection>,
     scan: Option<ScanPlace<'a>>,
 }
 
-/// One of the places for scans.
+/// A permit for one scan.
 struct ScanPlace<'a>(&'a Readers);
 
 impl Drop for ScanPlace<'_> {
@@ -108,7 +108,7 @@ impl Readers {
         Ok(reader)
     }
 
-    /// How many scans wait for a place just now. They wake, and go on waiting.
+    /// How many scans wait for a permit. They are woken to be counted, and go back to waiting.
     #[cfg(test)]
     pub(crate) fn waiting_scans(&self) -> usize {
         self.scan_ended.notify_all()

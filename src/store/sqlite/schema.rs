@@ -1,4 +1,4 @@
-//! How a shard file is opened and what it holds beside the rows.
+//! The schema of a shard file, its format versions and its metadata, and how connections to it are opened.
 
 use std::path::Path;
 use std::sync::OnceLock;
@@ -20,17 +20,17 @@ use crate::types::{Ballot, StorageId};
 pub(crate) const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
 /// The format of a new file.
 const FORMAT_STRINGS: i64 = 1;
-/// The format of a file that has held a collection, which builds before would serve as a string.
+/// The format of a file that has held a collection, which earlier builds would serve as a string.
 pub(crate) const FORMAT_COLLECTIONS: i64 = 2;
 /// The format of a file that has held internal keys.
 pub(crate) const FORMAT_PAGES: i64 = 3;
 /// The format of a file that has held a stream. A higher one is refused.
 pub(crate) const FORMAT_STREAMS: i64 = 4;
-/// A log that is used anew is cut to this size, in bytes.
+/// The size to which a write-ahead log is truncated when it is reset, in bytes.
 const WAL_BYTES_KEPT: i64 = 4 * 1024 * 1024;
 /// Prepared statements that a connection keeps.
 const STATEMENTS_MAX: usize = 32;
-/// How much of its file a connection keeps in memory. What a transaction changes beyond that is written to the log early.
+/// The size of a connection's page cache. What a transaction changes beyond that spills to the log early.
 const CACHE_BYTES: usize = 1024 * 1024;
 
 const TABLES: [(&str, &str); 6] = [
@@ -38,54 +38,54 @@ const TABLES: [(&str, &str); 6] = [
     ("tombstone", "CREATE TABLE tombstone(key TEXT PRIMARY KEY, upd INTEGER NOT NULL)"),
     ("outrigger_meta", "CREATE TABLE outrigger_meta(key TEXT PRIMARY KEY, value NOT NULL)"),
     ("outrigger_ballot", "CREATE TABLE outrigger_ballot(key TEXT PRIMARY KEY, ballot INTEGER NOT NULL)"),
-    // When the value of this version expires. One of another version than the row's says nothing.
+    // The expiry of a value. An entry whose version differs from the row's is ignored.
     (
         "outrigger_expiry",
         "CREATE TABLE outrigger_expiry(key TEXT PRIMARY KEY, upd INTEGER NOT NULL, expires INTEGER NOT NULL);
          CREATE INDEX outrigger_expiry_due ON outrigger_expiry(expires)",
     ),
-    // The type of the value of this version. Any other is a string.
+    // The type of a value. Without an entry for the row's version, the value is a string.
     (
         "outrigger_type",
         "CREATE TABLE outrigger_type(key TEXT PRIMARY KEY, upd INTEGER NOT NULL, type TEXT NOT NULL) WITHOUT ROWID",
     ),
 ];
 
-/// In the meta table of a file that holds all of its shard, as far as its node was told of it: on which disk, as a node that
-/// starts over as another one may have lost what it was told.
+/// The meta key that marks the file as a complete copy of its shard, as far as its node has been sent it. The value is the
+/// disk ID, because a node that starts over with a new ID may have lost rows that it was sent.
 const WHOLE: &str = "whole";
 
 /// The facts that a shard file keeps about itself.
 #[derive(Debug)]
 pub(crate) struct FileMeta {
-    /// Everything up to here that is absent was deleted and has been forgotten.
+    /// The GC floor: a missing row counts as deleted at this ballot.
     pub(crate) gc_floor: Ballot,
     /// The number of the last batch of frames applied: tells a reader which batches its snapshot holds.
     pub(crate) batch: u64,
-    /// The digest of the rows; none where it has to be built from them.
+    /// The digest of the rows. `None` if it has to be rebuilt from them.
     pub(crate) digest: Option<Digest>,
-    /// It was found in the file.
+    /// The digest was read from the file.
     pub(crate) is_digest_saved: bool,
     /// The file was synced and closed with all that it holds, and nothing was written to it since.
     pub(crate) is_synced: bool,
-    /// The log that was found beside it, in bytes.
+    /// The size of the log that was found beside the file, in bytes.
     pub(crate) log_bytes: u64,
 }
 
-/// The digest as the meta table keeps it. The first transaction that changes rows takes it out: so one that is there is of
-/// the file's rows, whatever a crash left of the file.
+/// The digest as it is stored in the meta table. The first transaction that changes rows removes it, so a stored digest
+/// always matches the file's rows, even after a crash.
 #[derive(Debug, Serialize, Deserialize)]
 struct SavedDigest<D> {
-    /// Of [`Digest`]'s numbers: another version may count otherwise.
+    /// The version of the algorithm behind [`Digest`]. Another build may compute it differently.
     format: u8,
     digest: D,
 }
 
-/// Another than this is passed over.
+/// A stored digest of any other format is ignored.
 const DIGEST_FORMAT: u8 = 2;
 
-/// Opens the one connection that writes, creating file, directories and tables as needed. Tables that are there, be
-/// they another program's, stay as they are.
+/// Opens the one connection that writes, creating file, directories and tables as needed. Existing tables, even another
+/// program's, are left as they are.
 pub(crate) fn open_writer(disk: &dyn Disk, root: &Path, path: &Path) -> Result<(Connection, FileMeta), Error> {
     let fresh = matches!(disk.kind(path), Ok(None));
     let is_alone = !fresh && files::is_alone(disk, path);
@@ -109,8 +109,8 @@ pub(crate) fn open_writer(disk: &dyn Disk, root: &Path, path: &Path) -> Result<(
     Ok((conn, meta))
 }
 
-/// Makes a file without rows. SQLite takes some twenty statements, two more files and three syncs for one; so it makes a single
-/// one in memory, and the others are copies of it.
+/// Creates an empty shard file. SQLite would need about twenty statements, two more files and three syncs for that, so one
+/// template is built in memory and copied.
 fn create(disk: &dyn Disk, path: &Path) -> Result<(), Error> {
     static EMPTY: OnceLock<Vec<u8>> = OnceLock::new();
     let empty = match EMPTY.get() {
@@ -121,27 +121,27 @@ fn create(disk: &dyn Disk, path: &Path) -> Result<(), Error> {
         }
     };
     files::refuse_links(disk, path)?;
-    // The log of a file that was taken away is not this one's.
+    // A leftover log of a removed file must not be applied to this one.
     if files::remove_companions(disk, path)? {
         files::sync_directory(disk, path.parent().unwrap_or(path))?;
     }
-    // Never seen half-written, whenever the power fails.
+    // Write and rename, so that a power failure never leaves a half-written file.
     let new = path.with_extension("new");
     let written = disk.create(&new).and_then(|file| file.write_at(empty, 0).and_then(|()| file.sync()));
     written.and_then(|()| disk.rename(&new, path)).map_err(|source| {
-        // It takes up room, which may be what was missing. The next try would replace it.
+        // Remove the partial file, as disk space may be what was missing. If that fails, the next try replaces it.
         let _ = disk.remove(&new);
         Error::io("creating", path, source)
     })
 }
 
 fn empty_file() -> rusqlite::Result<Vec<u8>> {
-    /// Where the versions of the format lie that it takes to write and to read the file, and the one that has a write-ahead log:
+    /// The offsets of the write and read format versions in the file header, and the version that means WAL mode:
     /// <https://www.sqlite.org/fileformat.html#file_format_version_numbers>.
     const VERSIONS: std::ops::Range<usize> = 18..20;
     const WITH_LOG: u8 = 2;
     let mut conn = Connection::open_in_memory()?;
-    // So that it can give free pages back one by one, for which it needs next to no room.
+    // Incremental vacuum lets the file release free pages one by one, which needs almost no disk space.
     conn.pragma_update(None, "auto_vacuum", "INCREMENTAL")?;
     create_tables(&mut conn)?;
     let mut bytes = conn.serialize("main")?.to_vec();
@@ -149,16 +149,16 @@ fn empty_file() -> rusqlite::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Writes a file anew without its free pages, as one that can give them back one by one from now on.
+/// Rewrites a file without its free pages, and enables incremental vacuum on it.
 pub(crate) fn rewrite(conn: &Connection) -> rusqlite::Result<()> {
-    // There may be no other place for the copy that can be written to.
+    // Keep the temporary copy in memory: there may be no other writable place for it.
     conn.execute_batch(
         "PRAGMA temp_store = MEMORY; PRAGMA auto_vacuum = INCREMENTAL; VACUUM; PRAGMA temp_store = DEFAULT;",
     )
 }
 
-/// Opens a connection that only reads. It never checkpoints, so it never waits for the writer nor makes it wait: not even as the
-/// last one that closes the file, which brings in the log and removes it unless told otherwise, `query_only` or not.
+/// Opens a read-only connection. It never checkpoints, so it neither waits for the writer nor blocks it. That includes closing:
+/// by default, the last connection checkpoints and removes the log, even with `query_only`.
 pub(crate) fn open_reader(disk: &dyn Disk, path: &Path) -> Result<Connection, Error> {
     files::check_is_there(disk, path)?;
     let conn = connect(disk, path, OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX)?;
@@ -185,12 +185,12 @@ fn saved_digest(conn: &Connection, gc_floor: Ballot) -> rusqlite::Result<Option<
     Ok(saved.map(|saved| saved.digest).filter(|digest| digest.summary().floor == gc_floor))
 }
 
-/// Takes the digest out, as the rows change.
+/// Removes the stored digest, because the rows are changing.
 pub(crate) fn drop_digest(conn: &Connection) -> rusqlite::Result<()> {
     conn.execute("DELETE FROM outrigger_meta WHERE key = 'digest'", []).map(drop)
 }
 
-/// Keeps the digest of the rows as they are.
+/// Stores the digest of the current rows.
 pub(crate) fn save_digest(conn: &Connection, digest: &Digest) -> rusqlite::Result<()> {
     let saved = SavedDigest { format: DIGEST_FORMAT, digest };
     let bytes =
@@ -198,25 +198,25 @@ pub(crate) fn save_digest(conn: &Connection, digest: &Digest) -> rusqlite::Resul
     conn.execute("INSERT OR REPLACE INTO outrigger_meta(key, value) VALUES('digest', ?1)", [bytes]).map(drop)
 }
 
-/// Whether the file says that it holds all of its shard, on this disk.
+/// Whether the file is marked as a complete copy of its shard, for this disk ID.
 pub(crate) fn is_whole(conn: &Connection, on: StorageId) -> rusqlite::Result<bool> {
     let mut get = conn.prepare_cached("SELECT 1 FROM outrigger_meta WHERE key = ?1 AND value = ?2")?;
     get.exists((WHOLE, on.to_string()))
 }
 
-/// Has it say so.
+/// Marks the file as a complete copy.
 pub(crate) fn mark_whole(conn: &Connection, on: StorageId) -> rusqlite::Result<()> {
     set_meta(conn, WHOLE, on.to_string())
 }
 
-/// Has it say so no more.
+/// Removes the mark of a complete copy.
 pub(crate) fn unmark_whole(conn: &Connection) -> rusqlite::Result<()> {
     conn.execute("DELETE FROM outrigger_meta WHERE key = ?1", [WHOLE]).map(drop)
 }
 
-/// Has the connection keep so much of its file in memory.
+/// Sets the size of the connection's page cache.
 pub(crate) fn set_cache(conn: &Connection, bytes: usize) -> rusqlite::Result<()> {
-    // In KiB; SQLite takes a positive number for one of pages.
+    // A negative number means KiB. A positive one would mean pages.
     conn.pragma_update(None, "cache_size", -i64::try_from(bytes / 1024).unwrap_or(i64::MAX))
 }
 
@@ -282,12 +282,12 @@ fn check_format(conn: &Connection, path: &Path) -> Result<(), Error> {
     Ok(())
 }
 
-/// Keeps builds before `format` off the file, in the transaction that writes what they cannot read.
+/// Locks out builds that do not know `format`. Call it in the transaction that writes what they cannot read.
 pub(crate) fn raise_format(conn: &Connection, format: i64) -> rusqlite::Result<()> {
     if meta(conn, "format")? < format { set_meta(conn, "format", format) } else { Ok(()) }
 }
 
-/// A number of the meta table; 0 where it was never set.
+/// A number of the meta table; 0 if it was never set.
 pub(crate) fn meta(conn: &Connection, key: &str) -> rusqlite::Result<i64> {
     let mut get = conn.prepare_cached("SELECT value FROM outrigger_meta WHERE key = ?1")?;
     Ok(get.query_row([key], |row| row.get(0)).optional()?.unwrap_or(0))
@@ -299,7 +299,7 @@ pub(crate) fn set_meta(conn: &Connection, key: &str, value: impl ToSql) -> rusql
         .map(drop)
 }
 
-/// Adds what the statements of this file call.
+/// Registers the custom SQL function that the queries call.
 pub(crate) fn add_functions(conn: &Connection) -> rusqlite::Result<()> {
     let flags = FunctionFlags::SQLITE_UTF8 | FunctionFlags::SQLITE_DETERMINISTIC | FunctionFlags::SQLITE_DIRECTONLY;
     conn.create_scalar_function("outrigger_in", 2, flags, |context| {

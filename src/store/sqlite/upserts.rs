@@ -1,4 +1,4 @@
-//! Committed frames as they enter the tables of a shard file.
+//! The SQL that writes committed frames into the tables of a shard file.
 
 use std::sync::Arc;
 
@@ -11,7 +11,8 @@ use crate::store::rows::StoredRow;
 use crate::store::update::Op;
 use crate::types::{Ballot, Expiry, Key, Value, ValueType};
 
-/// A `VACUUM` of another program may number the rows anew at any time (<https://www.sqlite.org/lang_vacuum.html>).
+/// Checks the key as well as the rowid, because another program's `VACUUM` may renumber the rows at any time
+/// (<https://www.sqlite.org/lang_vacuum.html>).
 const UPDATE: &str = "UPDATE kv SET value = ?2, upd = ?3 WHERE rowid = ?1 AND key = ?4";
 pub(crate) const UPSERT: &str = "INSERT INTO kv(key, value, upd) VALUES(?1, ?2, ?3) \
     ON CONFLICT(key) DO UPDATE SET value = excluded.value, upd = excluded.upd";
@@ -22,7 +23,7 @@ const SET_TYPE: &str = "INSERT OR REPLACE INTO outrigger_type(key, upd, type) VA
 pub(crate) const DROP_TYPE: &str = "DELETE FROM outrigger_type WHERE key = ?1";
 pub(crate) const RAISE: &str = "INSERT OR REPLACE INTO outrigger_ballot(key, ballot) VALUES(?1, ?2)";
 
-/// A frame, and the number of the row that it writes over, where that is known.
+/// A frame, and the rowid of the row that it overwrites, if that is known.
 #[derive(Clone, Copy)]
 pub(crate) struct PlacedFrame<'a> {
     pub(crate) key: &'a Key,
@@ -30,8 +31,8 @@ pub(crate) struct PlacedFrame<'a> {
     pub(crate) place: Option<i64>,
 }
 
-/// What is to be written over, in the order in which it lies in the file, if its rows have numbers: rows that share a page are
-/// written together, and the page once. Then new rows and deletions, in that of their keys, as the indexes have them.
+/// Sorts frames for writing. Overwrites come first, in rowid order if the table has rowids, so that each page is written only
+/// once. New rows and deletions follow in key order, which is the order of the indexes.
 pub(crate) fn in_file_order<'a>(
     conn: &mut Connection,
     frames: &'a [(Key, Arc<PendingFrame>)],
@@ -49,7 +50,7 @@ pub(crate) fn in_file_order<'a>(
     Ok(frames)
 }
 
-/// Writes what the overlay showed over the rows of a copy.
+/// Applies an excerpt of the overlay to a backup copy.
 pub(crate) fn lay_over(conn: &mut Connection, overlay: &Excerpt, gc_floor: Ballot) -> rusqlite::Result<()> {
     if overlay.frames.is_empty() {
         return Ok(());
@@ -63,7 +64,7 @@ pub(crate) fn lay_over(conn: &mut Connection, overlay: &Excerpt, gc_floor: Ballo
     tx.commit()
 }
 
-/// Applies one frame; returns what that changes of the digest, or none where what is `stored` is newer.
+/// Applies one frame. Returns its change to the digest, or `None` if the `stored` row is newer.
 pub(crate) fn apply_one(
     conn: &Connection,
     PlacedFrame { key, pending, place }: PlacedFrame<'_>,
@@ -108,7 +109,7 @@ pub(crate) fn apply_one(
     Ok(Some(change))
 }
 
-/// Notes the type of what the key has from now on, and when that expires.
+/// Writes the type and the expiry of the key's new value.
 pub(crate) fn set_attributes(
     conn: &Connection,
     key: &Key,

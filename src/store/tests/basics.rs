@@ -70,7 +70,7 @@ async fn links_inside_the_data_directory_are_not_followed_and_the_directory_may_
     assert_eq!(orgs, ["own"]);
     assert_eq!(manager.shards_of(&Org::parse("own").unwrap()).unwrap(), [id("own", "a")]);
     manager.close().await.unwrap();
-    // What this store made, its owner alone may look into.
+    // Only the owner may read a directory that this store has created.
     let mode = std::os::unix::fs::PermissionsExt::mode(&fs::metadata(root.join("own")).unwrap().permissions());
     assert_eq!(mode & 0o777, 0o700);
 }
@@ -161,7 +161,7 @@ async fn increments_from_many_tasks_all_count() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_list_is_one_snapshot_while_its_callback_writes_to_the_shard() {
     let (_dir, manager, shard) = opened();
-    // Several portions: what is written while the first is looked at must not show in the last.
+    // Several chunks: what is written while the first is read must not show in the last.
     for n in 0..1_000_i64 {
         let op = Op::Put(Value::from(vec![b'x'; 1_000]));
         commit(&manager, &frame(&a(), &format!("k{n:04}"), op, n + 1, n + 1));
@@ -299,7 +299,7 @@ async fn a_file_of_another_program_opens_and_keeps_its_tables() {
     assert_eq!(rows, 4);
 }
 
-/// Many rows at once are written in the order in which they lie in the file, where they have one.
+/// Large batches are written in rowid order, if the table has rowids.
 #[test]
 fn many_rows_at_once_reach_tables_with_and_without_row_numbers() {
     for without in ["", " WITHOUT ROWID"] {

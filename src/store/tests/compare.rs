@@ -1,4 +1,4 @@
-//! Digests beside the rows that they are of.
+//! Tests that digests match the rows that they cover.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -42,9 +42,9 @@ fn a_digest_that_is_in_the_file_is_not_written_again() {
     assert!(bytes.iter().all(|later| *later == bytes[0]));
 }
 
-/// A digest was told from a stale one by the number of the file's last batch. But a batch that was taken before the file
-/// was open counted from one again, so that after two restarts a stale digest was trusted, and hid from the peers for good
-/// what had been written since. Found by the simulated world.
+/// A stale digest was recognized by the number of the file's last batch. But a batch that was taken before the file was
+/// open was numbered from one again. So after two restarts a stale digest was trusted, and hid later writes from the peers
+/// forever. Found by the simulation.
 #[test]
 fn a_digest_of_earlier_rows_is_not_trusted_though_batches_count_anew() {
     let (dir, mut left) = (tempfile::tempdir().unwrap(), Image::new());
@@ -245,7 +245,7 @@ fn a_digest_that_is_being_built_takes_in_what_comes_meanwhile() {
     assert_eq!(tracked.known(), None, "it begins anew");
 }
 
-/// A summary that was kept said nothing of what waited for its file, and one that had to be built was not kept.
+/// A cached summary ignored frames that waited for their file, and a rebuilt summary was not cached.
 #[test]
 fn a_summary_is_of_what_reads_see_and_is_kept() {
     let (_dir, manager, shard) = opened();
@@ -259,7 +259,7 @@ fn a_summary_is_of_what_reads_see_and_is_kept() {
     assert_eq!(manager.root(), None);
     let summaries = manager.summaries().unwrap();
     assert_eq!(manager.root(), Some(summaries.iter().collect()));
-    // One that was given up since it was listed came back empty.
+    // A shard that was discarded after it was listed came back empty.
     let gone = manager.summarize_all(vec![id("", "gone")]).unwrap();
     assert!(gone.is_empty() && !manager.exists(&id("", "gone")));
 }
@@ -279,7 +279,7 @@ fn a_shard_is_filled_where_clients_see_a_row_be_it_in_memory() {
     drop(hold);
 }
 
-/// Where many rows of other buckets waited in memory, those that were asked for seemed not to be there.
+/// If many rows of other buckets waited in memory, those that were asked for seemed not to be there.
 #[test]
 fn pairs_are_found_behind_many_that_are_not_asked_for() {
     let (_dir, manager, shard) = opened();
@@ -292,6 +292,6 @@ fn pairs_are_found_behind_many_that_are_not_asked_for() {
     let first = names.iter().find(|name| bucket.hold(&key(name))).unwrap();
     assert_eq!(shard.pairs(&bucket, None, 1).unwrap()[0].0, key(first));
     drop(hold);
-    // What was voted for again is told from the file: all that came before has to be there.
+    // Raised ballots are read from the file, so all earlier commits have to be there.
     assert_eq!(shard.raised(None, 1_000).unwrap().len(), names.len());
 }

@@ -1,4 +1,4 @@
-//! Copies for backups.
+//! Tests of the shard copies that backups are made from.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -10,7 +10,7 @@ fn connect(copy: &ShardCopy, path: &Path) -> rusqlite::Connection {
     rusqlite::Connection::open(path).unwrap()
 }
 
-/// A backup of a busy shard held a part of a transaction: many rows at once reach the file in several portions.
+/// A backup of a busy shard held a part of a transaction: many rows at once reach the file in several chunks.
 #[test]
 fn a_copy_holds_all_of_a_transaction_or_nothing() {
     copy_beside_transactions(8);
@@ -27,7 +27,7 @@ fn copy_beside_transactions(copies: usize) {
     let (manager, shard) = (Store::new(dir.path().join("data")).unwrap(), a());
     let is_over = AtomicBool::new(false);
     let write = |n| {
-        // Between the first and the last in the file lie more rows than one portion takes.
+        // Between the first and the last in the file lie more rows than one chunk takes.
         (0..3_000).for_each(|row| commit(&manager, &put(&shard, &format!("m{row}"), "v", n)));
         let balances = [("alice", 1_000 - n), ("zoe", n)].map(|(name, balance)| {
             let value = Value::from(balance.to_string().into_bytes());

@@ -1,11 +1,11 @@
-//! What a crash leaves of a shard. Whatever becomes of the writes after `sync_all` returned, every frame committed before
-//! is there, the file is sound, and what came later is there in order or not at all.
+//! Crash-consistency tests of a shard. Whatever happens to the writes after `sync_all` returned, every frame committed
+//! before is there, the file is sound, and what came later is there in order or not at all.
 //!
 //! The files are taken as they are before and after some more commits; the difference, in blocks of 512 bytes, are the
 //! writes that were never synced. Each prefix of them, each one missing, each one half written and some random choices
 //! make the disks of a crash. The index of the log (`-shm`) is memory, and never there.
 //!
-//! Another program is in the file before syncs, and in every other disk of a crash before the store is.
+//! Another program uses the file before each sync, and opens every second crash image before the store does.
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -16,7 +16,7 @@ use crate::clock::OsClock;
 
 const BLOCK: usize = 512;
 const KEYS: i64 = 8;
-/// The short tests open one image in so many, the long ones all.
+/// The short tests open one image in this many, the long ones all.
 const SAMPLE_ONE_IN: usize = 7;
 
 /// A store and the ballot of its last commit. Each commit writes `ballot` under one of a few keys.
@@ -79,7 +79,7 @@ enum Kept {
     Torn,
 }
 
-/// The earlier image with what of the later one got there.
+/// The earlier image, with the surviving blocks of the later one applied.
 fn laid(before: &Image, after: &Image, blocks: &[(PathBuf, usize)], kept: impl Fn(usize) -> Kept) -> Image {
     let mut image = before.clone();
     for (n, (path, at)) in blocks.iter().enumerate() {

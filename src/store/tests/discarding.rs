@@ -1,4 +1,4 @@
-//! A copy that is given up, and the mark of a whole one.
+//! Tests of discarding a copy, and of the mark of a complete copy.
 
 use std::io;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
@@ -75,8 +75,8 @@ fn an_org_without_shards_is_not_named() {
 #[tokio::test(flavor = "multi_thread")]
 async fn what_is_in_use_stays() {
     let (dir, clock) = (fast_dir(), ManualClock::new(NOON));
-    // A list under way counts its waiting by this clock: one moved on by IDLE_EVICT_AFTER once used up all of that, and the
-    // list ended as too slow wherever its thread had to wait again.
+    // A running list measures its waits by this clock. Advancing it by IDLE_EVICT_AFTER once used up the list's whole time
+    // limit, so the list ended as stalled whenever its thread had to wait again.
     let idle_evict_after = Duration::from_secs(1);
     let config = StoreConfig { idle_evict_after, ..StoreConfig::at(dir.path()) };
     let manager = Store::with_config(config, clock.clone()).unwrap();
@@ -100,7 +100,7 @@ async fn what_is_in_use_stays() {
     manager.settle(&a(), &key("other"));
 
     assert!(!manager.discard(&a(), || false).unwrap(), "it may not go");
-    // What came after that was asked was lost where it was in the file by the time that the file went.
+    // A frame that arrived after the check was lost if it had reached the file before the file was removed.
     let comes_meanwhile = || {
         commit(&manager, &put(&a(), "meanwhile", "w", 9));
         manager.sync_all().unwrap();
@@ -137,12 +137,12 @@ async fn what_is_in_use_stays() {
 
     // The list's thread is perhaps not gone yet.
     eventually("nobody uses it any more", || manager.discard(&a(), || true).unwrap()).await;
-    // What was kept of its changes is no story to go on in.
+    // A watch cannot resume from the events of the discarded copy.
     let watch = manager.feed().watch(&a(), vec![String::new()], Some(seen), Arc::default()).unwrap();
     assert!(!watch.is_resumed());
 }
 
-/// A file that has room for nothing: frames wait in memory.
+/// The file has no space to grow, so frames wait in memory.
 #[test]
 fn frames_on_their_way_keep_a_shard() {
     let dir = fast_dir();
@@ -259,7 +259,7 @@ fn crashes(first: &Image, steps: &[Step], last: &Image) -> Vec<Image> {
 
 const ROWS: i64 = 40;
 
-/// Starts on what a crash left: all of the shard, or nothing; and a frame that comes then is beside that alone.
+/// Starts on a crash image, which must hold all of the shard or nothing. A new frame must add only its own row.
 fn check(image: &Image) -> bool {
     let dir = left_with(image);
     let is_there = image.contains_key(Path::new("a.db"));
@@ -316,7 +316,7 @@ fn a_crash_at_any_step_leaves_all_or_nothing() {
     }
 }
 
-/// A log that another program holds cannot be brought into the file, and must not go before that.
+/// A log that another program holds cannot be checkpointed, and must not be removed before it is.
 #[test]
 fn a_file_that_another_program_reads_stays_whole() {
     let (dir, manager) = fast_store();
@@ -434,7 +434,8 @@ fn discard_beside_frames(wanted: usize) {
     assert_eq!(integrity(&dir.path().join("_/a.db")), "ok");
 }
 
-/// After a loss of power a floor was gone by which others had forgotten deletions, and so was the mark of a copy that was read by it.
+/// A power failure lost a GC floor on which other nodes had relied to drop tombstones, and the mark of a complete copy that reads had
+/// relied on.
 #[test]
 fn a_floor_and_a_mark_are_synced_when_it_is_said_that_they_are_there() {
     let dir = fast_dir();
@@ -449,7 +450,7 @@ fn a_floor_and_a_mark_are_synced_when_it_is_said_that_they_are_there() {
     assert!(synced());
 }
 
-/// Where nothing but its file keeps a write, the file's name has to be there after a loss of power, too.
+/// If only its file keeps a write, the file's directory entry has to survive a power failure too.
 #[tokio::test]
 async fn a_write_that_its_file_alone_keeps_is_in_a_directory_that_was_synced() {
     let dir = fast_dir();

@@ -76,7 +76,7 @@ async fn an_expired_value_is_not_shown_and_found_again_after_a_restart() {
     assert_eq!(shard.expired(10).unwrap(), []);
 }
 
-/// `SCAN` and `DBSIZE` showed expired values. And after each look, a shard's next value waited for five seconds.
+/// `SCAN` and `DBSIZE` showed expired values. And after each scan, a shard's next value waited for five seconds.
 #[test]
 fn frames_in_memory_decide_what_has_expired() {
     let (_dir, clock, manager) = store_at_noon();
@@ -117,7 +117,7 @@ async fn lists_of_shards_leave_out_what_expired_in_a_closed_file() {
     assert_eq!(listed(), (0, false));
 }
 
-/// Rounds go by the row that weighing leaves in the cache.
+/// Rounds rely on the row that the size lookup leaves in the cache.
 #[tokio::test]
 async fn weighing_remembers_a_small_row_as_it_is_and_reads_no_large_one() {
     let (_dir, manager, shard) = opened();
@@ -135,8 +135,8 @@ async fn weighing_remembers_a_small_row_as_it_is_and_reads_no_large_one() {
     }
 }
 
-/// Values live by the time that ballots tell: that may be ahead of the machine's clock, and a value of ten seconds would have
-/// been dead at birth.
+/// Values expire by the ballots' time, which may be ahead of the machine's clock. By that clock, a value of ten seconds would
+/// have expired at once.
 #[tokio::test]
 async fn time_follows_the_cluster() {
     let (_dir, _clock, manager) = store_at_noon();

@@ -1,4 +1,4 @@
-//! Counting shards, and what that costs others.
+//! Tests of shard statistics, and that computing them does not disturb other work.
 
 use std::ops::ControlFlow;
 

@@ -1,4 +1,4 @@
-//! Opening, closing, evicting.
+//! Tests of opening, closing and evicting shards.
 
 use super::*;
 use crate::blocking;
@@ -79,7 +79,7 @@ async fn idle_shards_are_closed_and_others_are_not() {
     assert_eq!(manager.open_shard_count(), 2);
     assert!(manager.cached(&id("", "idle")).is_none());
     assert!(!dir.path().join("_/idle.db-wal").exists());
-    // Who held one across the eviction goes on with it.
+    // A caller that held a shard across the eviction keeps using it.
     assert_eq!(value_of(&held, "k").unwrap(), b"v");
     assert!(Arc::ptr_eq(&held, &manager.get(&id("", "held")).await.unwrap()));
     // What was unsettled stays so.
@@ -151,7 +151,8 @@ async fn open_files_are_bounded() {
     assert_eq!(manager.open_shard_count(), OPEN_SHARDS_MAX);
 }
 
-/// Who wrote to more shards than may be open was told that all are in use, for as long as the frames gathered.
+/// A client that wrote to more shards than may be open was told that all are in use, for as long as the frames
+/// gathered.
 #[tokio::test]
 async fn a_shard_whose_frames_gather_gives_up_its_place() {
     let dir = tempfile::tempdir().unwrap();
@@ -168,7 +169,7 @@ async fn a_shard_whose_frames_gather_gives_up_its_place() {
     }
 }
 
-/// Many small ones reached the number at which clients are refused before they were due.
+/// Many small frames reached the limit at which clients are refused before they were due to be applied.
 #[tokio::test(start_paused = true)]
 async fn frames_do_not_gather_once_there_are_many() {
     blocking::run_inline();
@@ -190,7 +191,7 @@ async fn frames_do_not_gather_once_there_are_many() {
     }
 }
 
-/// It was told as frames were applied: of those that gather it knew nothing, for up to five seconds.
+/// The metric was updated only when frames were applied, so it missed waiting frames for up to five seconds.
 #[tokio::test]
 async fn the_metrics_count_frames_as_they_come() {
     let recorder = metrics_exporter_prometheus::PrometheusBuilder::new().build_recorder();
@@ -286,7 +287,7 @@ async fn a_dropped_store_leaves_no_shard_in_memory() {
     assert!(state.upgrade().is_none());
 }
 
-/// To close a file whole takes several syncs, for which the next one to be opened waited.
+/// Closing a file with a checkpoint takes several syncs, which the next file to be opened had to wait for.
 #[test]
 fn a_file_that_others_need_the_room_of_leaves_its_log_until_it_is_idle() {
     let (dir, clock, manager) = store_at_noon();

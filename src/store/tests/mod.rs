@@ -1,4 +1,4 @@
-//! The store's behaviour, through its public face where it can be.
+//! Tests of the store's behaviour, through its public interface where possible.
 
 mod basics;
 mod compare;
@@ -65,7 +65,7 @@ fn open_others(manager: &Store) {
     (0..OPEN_SHARDS_MAX).for_each(|n| drop(manager.open(&id("other", &format!("n{n}"))).unwrap()));
 }
 
-/// In memory where that is to be had: hundreds of disks are made and synced.
+/// A directory in memory, if there is one: these tests create and sync hundreds of disks.
 fn fast_dir() -> TempDir {
     tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap()
 }
@@ -137,7 +137,7 @@ fn commit(manager: &Arc<Store>, frame: &Frame) {
     Subscriber::on_commit(&**manager, frame);
 }
 
-/// Commits so many rows that their digest is written only as the file is closed or synced.
+/// Commits enough rows that their digest is written only as the file is closed or synced.
 fn commit_many(manager: &Arc<Store>, shard: &ShardId) {
     (0..64).for_each(|n| commit(manager, &put(shard, &format!("one of many {n}"), "v", 1)));
 }
@@ -183,7 +183,7 @@ impl Shard {
     }
 }
 
-/// Says that it keeps what it accepted; never asked here.
+/// A stub replicator that claims to be durable. These tests never propose to it.
 struct Durable;
 
 #[async_trait::async_trait]

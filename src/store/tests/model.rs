@@ -1,4 +1,4 @@
-//! The store against the simplest thing that could be right, whatever is in memory and whatever in the file.
+//! Tests of the store against a simple reference model, however the rows are split between memory and the file.
 
 use proptest::prelude::*;
 
@@ -35,7 +35,7 @@ enum Step {
     Hold,
     Apply,
     Reopen,
-    /// Closes the file, as another shard needs its place.
+    /// Closes the file, as another shard needs its slot.
     Evict,
     Check(String, usize),
 }
@@ -234,7 +234,7 @@ fn a_page_is_of_one_moment_while_frames_arrive_and_are_applied() {
                 }
             }
         });
-        // However seldom the writer gets the processor, so many pages are read while it is at work.
+        // However seldom the writer gets the processor, this many pages are read while it is at work.
         let (mut last, mut pages, mut changes) = (0, 0, 0);
         while pages < 2_000 || changes < 100 {
             let page = shard.page(&PageQuery { keys_only: true, ..PageQuery::prefix("") }).unwrap();

@@ -1,4 +1,4 @@
-//! Other programs in the shard files: they open, read, bring in logs, write the file anew, and close, at any moment.
+//! Tests with other programs in the shard files, which may open, read, checkpoint, vacuum and close them at any moment.
 
 use rusqlite::Connection;
 
@@ -13,7 +13,7 @@ pub(super) const DEEDS: [&str; 6] = [
     "VACUUM",
     "PRAGMA synchronous = OFF; PRAGMA wal_checkpoint(FULL)",
     "REINDEX; ANALYZE",
-    // Works where nobody else has it open.
+    // Works only if no other connection has the file open.
     "PRAGMA journal_mode = DELETE",
 ];
 
@@ -52,7 +52,7 @@ impl Visited {
         self.manager.open(&a()).unwrap().flush().unwrap();
     }
 
-    /// Closes the file to make room for others, its log beside it.
+    /// Closes the file by opening many others, which leaves its log beside it.
     fn close(&self) {
         open_others(&self.manager);
         assert!(self.manager.cached(&a()).is_none());
@@ -69,8 +69,8 @@ impl Visited {
     }
 }
 
-/// The last program to close a file brought in its log and removed it, and the node took its disk for broken: three SELECTs ended a
-/// cluster.
+/// The last program to close a file checkpointed and removed its log, and the node took its disk for broken: three SELECTs stopped
+/// a cluster.
 #[test]
 fn closed_files_may_be_opened_by_anybody() {
     let mut store = Visited::new();
@@ -80,7 +80,7 @@ fn closed_files_may_be_opened_by_anybody() {
         assert!(files::bytes(&crate::disk::OsDisk, &files::wal_path(&store.file)) > 0, "{deed}");
         visit(&store.file, deed);
         store.check();
-        // Nor does it matter where the log is known to be synced.
+        // Nor does it matter if the log is known to be synced.
         store.write();
         store.close();
         store.manager.sync_all().unwrap();
@@ -135,7 +135,7 @@ async fn a_reader_that_ends_last_leaves_the_log() {
     store.check();
 }
 
-/// A log that is not brought in but removed takes rows along. That is this shard's loss, and no other's.
+/// A log that is removed without a checkpoint loses rows. That must affect only this shard.
 #[test]
 fn a_log_that_was_removed_is_missed() {
     let mut store = Visited::new();
@@ -148,7 +148,8 @@ fn a_log_that_was_removed_is_missed() {
     assert_eq!(failed.iter().map(|(shard, _)| shard.clone()).collect::<Vec<_>>(), [a()]);
 }
 
-/// What failed is set aside with its log, and the shard goes on with a new file, to which comes what waited in memory.
+/// A failed file is set aside with its log. The shard continues with a new file, which gets the frames that waited in
+/// memory.
 #[test]
 fn a_file_that_cannot_be_used_makes_room_for_a_new_one() {
     let mut store = Visited::new();

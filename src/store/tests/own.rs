@@ -1,4 +1,4 @@
-//! What this node accepted on its own: shown to its clients above what is committed.
+//! Tests of local writes, which this node's clients see in place of the committed rows.
 
 use super::*;
 use crate::store::PageQuery;
@@ -37,7 +37,7 @@ fn clients_see_it_until_something_as_new_is_committed_and_others_never() {
     drop(hold);
 }
 
-/// What was overtaken took a newer write of the same key along, or those who watched went on believing in it.
+/// Hiding a superseded local write also hid a newer write of the same key, or watchers were not told that it was gone.
 #[test]
 fn it_is_hidden_where_it_is_still_what_was_overtaken() {
     let (_dir, manager, shard) = opened();

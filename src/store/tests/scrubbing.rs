@@ -1,4 +1,4 @@
-//! What is read through, verified and mended in one shard's file.
+//! Tests of scrubbing one shard's file: reading, verifying and repairing it.
 
 use super::*;
 use crate::store::{Mend, Seen, StoredRow};
@@ -7,7 +7,7 @@ fn tamper(shard: &Shard, sql: &str) {
     shard.wait_applied();
     let file = rusqlite::Connection::open(shard.path()).unwrap();
     assert!(file.execute(sql, []).unwrap() > 0, "{sql} changes nothing");
-    // Until then it would answer with what it knows.
+    // Otherwise the shard would answer from its cache.
     shard.overlay().file_changed();
 }
 

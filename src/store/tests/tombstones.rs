@@ -1,4 +1,4 @@
-//! Deletions that are remembered, and how they are forgotten.
+//! Tests of tombstones and their garbage collection.
 
 use super::*;
 use crate::store::digest::Summary;
@@ -172,7 +172,7 @@ fn a_file_without_rows_gives_its_room_back() {
     assert!(bytes() > 100 * 64 * 1024, "deletions are remembered in it");
     assert_eq!(shard.raise_floor(Ballot(100), &[]).unwrap(), 100);
     assert!(bytes() < 256 * 1024, "{} bytes", bytes());
-    // The floor is what the file stays for.
+    // The file is kept for its GC floor.
     commit(&manager, &put(&a(), "k1", "late", 99));
     commit(&manager, &put(&a(), "k2", "new", 101));
     manager.sync_all().unwrap();

@@ -11,7 +11,7 @@ use crate::store::{Error, Rejection};
 struct SmallDisk(TempDir);
 
 impl SmallDisk {
-    /// None, with the reason printed, where this process may not mount.
+    /// `None`, with the reason printed, if this process may not mount.
     fn mount(size: &str) -> Option<Self> {
         let dir = tempfile::tempdir().unwrap();
         let mut mount = Command::new("mount");
@@ -172,7 +172,7 @@ async fn a_failed_sync_spoils_the_shard() {
     assert_eq!(manager.get(&id("acme", "a")).await.unwrap_err().to_string(), first);
 }
 
-/// NFS tells of a full disk at the sync, which was tried again then, and succeeded without the pages.
+/// NFS reports a full disk at the sync. The sync was then retried, and succeeded without writing the pages.
 #[test]
 fn a_sync_that_found_no_room_is_not_tried_again() {
     let (dir, manager) = store();
@@ -192,7 +192,7 @@ fn errno_tells_a_full_disk_from_a_broken_one() {
     }
 }
 
-/// A step of shrinking needed half a megabyte, failed for ever with less, and kept what there was in its log.
+/// A step of shrinking needed half a megabyte. With less it failed forever, and its log kept the remaining space.
 #[test]
 fn a_file_shrinks_with_next_to_no_room() {
     let Some(disk) = SmallDisk::mount("16m") else { return };

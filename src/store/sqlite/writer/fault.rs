@@ -1,4 +1,4 @@
-//! Which errors pass, and which cost a shard its file.
+//! Classifies a shard file's errors as disk full, transient or fatal.
 
 use std::path::Path;
 
@@ -11,9 +11,9 @@ use crate::store::error::Error;
 /// What a failed write means for its shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum FileFault {
-    /// No room: the frames wait until there is some.
+    /// The disk is full: the frames wait until there is space.
     Full,
-    /// Something that passes, such as another program's lock: try again.
+    /// A transient error, such as another program's lock: try again.
     Passing,
     /// The handle can no longer be trusted.
     Fatal,
@@ -32,7 +32,7 @@ impl FileFault {
                 _ if files::is_out_of_room(disk, path, 0) => Self::Full,
                 _ => Self::Fatal,
             },
-            // One that is not ours to use, such as a newer version's: until an operator sees to it.
+            // A file that this build may not use, such as a newer version's, waits for an operator.
             Error::Rejected(_) | Error::UnusableFile { .. } => Self::Passing,
             _ => Self::Fatal,
         }
@@ -46,7 +46,8 @@ impl FileFault {
             (ErrorCode::SystemIoFailure | ErrorCode::CannotOpen, _) if files::is_out_of_room(disk, path, 0) => {
                 Self::Full
             }
-            // The last two: another program won a race for the log's locks, or changed the schema, too often in a row.
+            // The last two codes mean that another program repeatedly won a race for the log's locks, or changed the
+            // schema.
             (ErrorCode::CannotOpen | ErrorCode::FileLockingProtocolFailed | ErrorCode::SchemaChanged, _) => {
                 Self::Passing
             }

@@ -1,7 +1,7 @@
-//! How a file is written where room is tight, and how it gives room back.
+//! Writes a shard file while disk space is tight, and shrinks it.
 //!
-//! Whatever changes a file is written to its log first, deletions too. So all is done in small steps, and the log is emptied
-//! between them.
+//! Every change, even a deletion, is first written to the write-ahead log. So the work is done in small steps, and the log
+//! is emptied between them.
 
 use std::io;
 use std::time::Duration;
@@ -21,29 +21,32 @@ use crate::types::Key;
 const STEP_FRAMES_MAX: usize = 64;
 /// About the most bytes that one step writes, unless a single value has more.
 const STEP_BYTES: u64 = 512 * 1024;
-/// With plenty of room a file keeps free pages for its next rows: of so many bytes, or this share of what it uses.
+/// With plenty of space, a file keeps free pages for future rows: this many bytes, or this share of its used size if
+/// that is more.
 const FREE_BYTES_KEPT: u64 = 4 * 1024 * 1024;
 const FREE_SHARE_KEPT: u64 = 8;
-/// A file that can only shrink as a whole is written anew if it uses no more than this, which is held in memory meanwhile.
+/// A file without incremental vacuum is rewritten only if it uses at most this many bytes, which are held in memory
+/// meanwhile.
 const REWRITTEN_BYTES_MAX: u64 = 64 * 1024 * 1024;
 
 const PAGES: &str = "\
     SELECT page_size, page_count - freelist_count, freelist_count, auto_vacuum = 2 \
     FROM pragma_page_size, pragma_page_count, pragma_freelist_count, pragma_auto_vacuum";
 
-/// What one step of shrinking came to.
+/// The result of one step of shrinking.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Shrunk {
     /// There is no more to give back.
     Fully,
     /// There may be more.
     Partly,
-    /// A reader holds on to the log, or there is no room to work in.
+    /// A reader blocks the checkpoint, or there is no disk space to work in.
     NotNow,
 }
 
 impl Writer {
-    /// As [`Writer::apply`], for frames that a journal keeps: first the deletions, then the values for which there is room.
+    /// As [`Writer::apply`], for frames that a journal keeps: first the deletions, then the values for which there is
+    /// space.
     pub(crate) fn apply_sparingly(
         &mut self,
         batch: &FrameBatch,
@@ -61,7 +64,7 @@ impl Writer {
                 && bytes < STEP_BYTES
                 && let Some(frame) = frames.next_if(|frame| (frame.pending.op == Op::Del) == deletes)
             {
-                // What an earlier try wrote, or an earlier process, needs no room.
+                // Skip frames that an earlier try or process has already written.
                 if self.lacks(frame, &filed)? {
                     bytes += frame.pending.op.weight() as u64;
                     step.push(frame);
@@ -85,7 +88,8 @@ impl Writer {
         Ok(())
     }
 
-    /// A step that found no room has left the log as long as there was any. Other files may get by with that much.
+    /// Empties the log after a step that hit a full disk. The log has taken all remaining space, which may be enough
+    /// for other files.
     fn end_step(&mut self, step: Result<(), Error>) -> Result<(), Error> {
         if step.as_ref().is_err_and(|error| FileFault::of(&*self.disk, error) == FileFault::Full) {
             self.empty_log()?;
@@ -101,7 +105,7 @@ impl Writer {
         Ok(lacks)
     }
 
-    /// Gives some room back to the disk. Also returns the bytes of the free pages that only this file can use.
+    /// Releases some free pages to the disk. Also returns the bytes of the free pages that only this file can use.
     pub(crate) fn shrink(&mut self, budget: &DiskBudget) -> Result<(Shrunk, u64), Error> {
         let pages = self.conn.query_row(PAGES, [], |row| <(u32, u32, u32, bool)>::try_from(row));
         let (page, used, free, is_incremental) = pages.map_err(Error::sqlite("sizing", &self.path))?;
@@ -113,7 +117,8 @@ impl Writer {
         }
         let is_emptied = match self.empty_log() {
             Ok(false) => return Ok((Shrunk::NotNow, reusable)),
-            // The file cannot grow by what is in the log. Without its free pages it may not have to.
+            // The file has no space to grow by the log's contents. Once its free pages are dropped, it may not have to
+            // grow.
             Err(error) if is_incremental && free > 0 && FileFault::of(&*self.disk, &error) == FileFault::Full => false,
             emptied => emptied?,
         };
@@ -145,7 +150,7 @@ impl Writer {
         files::bytes(&*self.disk, &files::wal_path(&self.path))
     }
 
-    /// Brings the log into the file and cuts it to nothing. False, at once, where a reader holds on to it.
+    /// Checkpoints and truncates the log. Returns false at once if a reader blocks that.
     fn empty_log(&mut self) -> Result<bool, Error> {
         if self.log_file_bytes() == 0 {
             return Ok(true);

@@ -1,4 +1,5 @@
-//! The one connection that writes a shard file: frames in, all checkpoints.
+//! The single write connection of a shard file. It applies frames, raises the GC floor, repairs rows, and runs all
+//! checkpoints.
 
 mod fault;
 mod low_space;
@@ -27,32 +28,32 @@ use crate::store::rows::StoredRow;
 use crate::store::update::Op;
 use crate::types::{Ballot, Key, StorageId};
 
-/// The most frames in one transaction. What is written together may be more, so that more of it shares pages, but to sync all of
-/// that at once would hold up the journal on the same disk.
+/// The most frames in one transaction. A batch may be larger, so that more of its rows share pages, but syncing all of it at
+/// once would delay the journal on the same disk.
 const TRANSACTION_FRAMES_MAX: usize = 1_024;
-/// After about this many bytes of log it is copied back into the file. Its length would not tell: it is used anew from
-/// its beginning without shrinking.
+/// The log is checkpointed after about this many bytes. Its file size is no guide, because it is reused from the start
+/// without shrinking.
 const WAL_BYTES_SOFT_MAX: u64 = 4 * 1024 * 1024;
-/// A file that others need the room of is closed with a log of this size beside it, rather than wait for the disk.
+/// A file that is evicted to open another keeps a log of up to this size, rather than wait for a checkpoint.
 const WAL_BYTES_LEFT_MAX: u64 = 256 * 1024;
-/// Unless the file is another program's.
+/// The page size, unless another program created the file.
 const PAGE_BYTES: u64 = 4096;
 /// What a frame or a commit adds to the log beside its value, roughly: a page of the table and one of its index.
 const WAL_BYTES_PER_FRAME: u64 = 8 * 1024;
 
-/// In the meta table of a file that was scrubbed: when that was.
+/// The meta key for the time of the last scrub.
 const SCRUBBED: &str = "scrubbed";
-/// In the same table, where another program brought in the log: written so that there is something to sync.
+/// A meta key that is written after another program has checkpointed the log, so that there is something to sync.
 const BROUGHT_IN: &str = "brought_in";
 
-/// What is beside the file of a closed shard.
+/// The write-ahead log that was left beside a closed shard file.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) enum LeftLog {
     /// Nothing, as far as is known.
     #[default]
     None,
-    /// A log with what the file lacks, up to this batch, durable. Another program that opens the file and closes it last brings it
-    /// in and removes it (<https://www.sqlite.org/wal.html>).
+    /// A durable log with the batches up to this one. Another program that is the last to close the file checkpoints and removes
+    /// the log (<https://www.sqlite.org/wal.html>).
     Synced(u64),
     /// A log up to this batch, perhaps not durable yet.
     Unsynced(u64),
@@ -63,12 +64,12 @@ pub(crate) struct Writer {
     conn: Connection,
     disk: Arc<dyn Disk>,
     path: PathBuf,
-    /// How long it waits for another program's lock.
+    /// The busy timeout: how long to wait for another program's lock.
     patience: Duration,
     syncs_commits: bool,
     /// Something was written since the last [`Writer::sync`].
     is_unsynced: bool,
-    /// The entries of file and log are durable.
+    /// The directory entries of the file and its log are durable.
     is_entered: bool,
     /// Log written since the last checkpoint, in bytes, roughly.
     logged: u64,
@@ -76,11 +77,11 @@ pub(crate) struct Writer {
     /// The number of the last batch in the file.
     batch: u64,
     digest: Tracked,
-    /// The file holds it.
+    /// The file holds the current digest.
     is_digest_saved: bool,
-    /// The file may hold one, which the next change of its rows takes out.
+    /// The file may hold a digest, which the next change of its rows has to remove.
     may_hold_digest: bool,
-    /// Whether the file's rows have numbers; looked up when that first matters.
+    /// Whether the file's tables have rowids. Looked up on first use.
     has_rowids: Option<bool>,
 }
 
@@ -92,8 +93,8 @@ impl Writer {
             path,
             patience: schema::BUSY_TIMEOUT,
             syncs_commits: false,
-            // What an earlier process left in the log was perhaps never synced. Without one, to sync it again would make each use
-            // of a shard cost as much as a write.
+            // A log that an earlier process left may never have been synced. If there is none, skip the sync, which would make
+            // each use of a shard cost as much as a write.
             is_unsynced: !meta.is_synced,
             is_entered: false,
             logged: meta.log_bytes,
@@ -106,8 +107,7 @@ impl Writer {
         }
     }
 
-    /// Applies a batch; durable on return if `durable`. `filed` tells what the file holds of a key where that is
-    /// known without asking it.
+    /// Applies a batch; durable on return if `durable`. `filed` looks up a key's row in the cache.
     pub(crate) fn apply(
         &mut self,
         batch: &FrameBatch,
@@ -115,7 +115,7 @@ impl Writer {
         durable: bool,
     ) -> Result<(), Error> {
         let frames = self.in_file_order(batch).map_err(Error::sqlite("reading", &self.path))?;
-        // Without a journal nobody completes what a crash leaves in part.
+        // Without a journal, nothing would complete a partly applied batch after a crash, so use one transaction.
         let frames_max = if durable { frames.len().max(1) } else { TRANSACTION_FRAMES_MAX };
         frames.chunks(frames_max).try_for_each(|frames| self.apply_together(batch.number, frames, &filed, durable))
     }
@@ -139,7 +139,8 @@ impl Writer {
         self.note_logged(frames)
     }
 
-    /// Passes on the result of a change of rows. After a fatal error it is not known whether that is in the file.
+    /// Passes on the result of a change of rows. After a fatal error the change may or may not be in the file, so the
+    /// digest is unknown.
     fn rows_written<T>(&mut self, result: rusqlite::Result<T>) -> Result<T, Error> {
         result.map_err(Error::sqlite("writing", &self.path)).inspect_err(|error| {
             if FileFault::of(&*self.disk, error) == FileFault::Fatal {
@@ -148,7 +149,7 @@ impl Writer {
         })
     }
 
-    /// Passes on the result of work that can be left undone: none where it failed for a reason that passes.
+    /// Passes on the result of optional work. Returns `None` after a transient failure.
     fn if_possible<T>(&self, doing: &'static str, result: rusqlite::Result<T>) -> Result<Option<T>, Error> {
         match result.map_err(Error::sqlite(doing, &self.path)) {
             Err(error) if FileFault::of(&*self.disk, &error) == FileFault::Fatal => Err(error),
@@ -156,13 +157,13 @@ impl Writer {
         }
     }
 
-    /// Counts what these frames added to the log, and brings that into the file once it is long.
+    /// Counts what these frames added to the log, and checkpoints it once it is long.
     fn note_logged(&mut self, frames: &[PlacedFrame<'_>]) -> Result<(), Error> {
         let values: usize = frames.iter().map(|frame| frame.pending.op.weight()).sum();
         let commits = u64::try_from(frames.len() + 1).unwrap_or(u64::MAX / WAL_BYTES_PER_FRAME);
         self.logged += commits * WAL_BYTES_PER_FRAME + u64::try_from(values).unwrap_or(0);
         if self.logged > WAL_BYTES_SOFT_MAX {
-            // That counted a page for each row, and many rows may share one.
+            // The estimate counts a page per row, but many rows may share one. Measure the real size.
             self.logged = self.log_bytes().unwrap_or(self.logged);
         }
         if self.logged > WAL_BYTES_SOFT_MAX {
@@ -195,7 +196,7 @@ impl Writer {
             frame.pending.set_above_file(change.is_some());
             changes.push((bucket_of(key.as_str()), change.unwrap_or_default()));
         }
-        // A small one costs less along with the rows than by itself as the file is closed.
+        // A small digest is cheaper to save with the rows than separately when the file is closed.
         let small = self.digest.known().filter(|digest| digest.is_small()).cloned();
         if let Some(mut digest) = small.clone() {
             changes.iter().for_each(|(bucket, change)| digest.add(*bucket, *change));
@@ -219,7 +220,7 @@ impl Writer {
         })
     }
 
-    /// Does `work`, and waits for another program's lock no longer than this.
+    /// Runs `work` with this busy timeout for other programs' locks.
     pub(crate) fn within<T>(
         &mut self,
         patience: Duration,
@@ -242,14 +243,14 @@ impl Writer {
         self.batch
     }
 
-    /// Learns that another program brought the log into the file: nobody knows whether it synced anything.
+    /// Records that another program has checkpointed the log, possibly without syncing.
     pub(crate) fn distrust(&mut self) {
         (self.is_unsynced, self.logged) = (true, self.logged.max(1));
     }
 
-    /// From now on absence means `floor`. In the same transaction the live rows of `forgotten` go that are not newer than
-    /// that, and the first of the deletions that need not be remembered any more; [`Writer::drop_tombstones`] goes on after
-    /// the returned key. Durable on return.
+    /// Durably raises the GC floor to `floor`. The same transaction removes the live rows of `forgotten` that are not newer
+    /// than the floor, and the first of the tombstones that it covers. [`Writer::drop_tombstones`] continues after the
+    /// returned key.
     pub(crate) fn raise_floor(&mut self, floor: Ballot, forgotten: &[Key]) -> Result<Dropped, Error> {
         self.is_unsynced = true;
         let raised = self.try_raise_floor(floor, forgotten);
@@ -283,7 +284,7 @@ impl Writer {
         tx.commit().map(|()| (gone, dropped))
     }
 
-    /// Drops some more of the deletions that need not be remembered, after this key.
+    /// Drops more of the tombstones that the GC floor covers, after this key.
     pub(crate) fn drop_tombstones(&mut self, after: &str) -> Result<Dropped, Error> {
         self.is_unsynced = true;
         let mut run = || {
@@ -299,15 +300,14 @@ impl Writer {
         Ok(dropped)
     }
 
-    /// Gives the room of all that was deleted back to the disk, where no row is left. A file that cannot be made smaller now is
-    /// another time.
+    /// Releases the file's free pages if no row is left. A transient failure is ignored: the file is shrunk another time.
     pub(crate) fn shrink_if_empty(&mut self) -> Result<(), Error> {
         self.is_unsynced = true;
         let is_shrunk = self.if_possible("making smaller", deletions::shrink_if_empty(&self.conn))?;
         if is_shrunk == Some(true) { self.checkpoint_passive() } else { Ok(()) }
     }
 
-    /// The digest of the file's rows, where it is known, in one sum.
+    /// The summary of the file's digest, if that is known.
     pub(crate) fn summary(&self) -> Option<Summary> {
         self.digest.known().map(Digest::summary)
     }
@@ -316,13 +316,13 @@ impl Writer {
         &mut self.digest
     }
 
-    /// The digest of the file's rows was not `taken` at some moment but `found`. One in the file is written anew.
+    /// Corrects the digest after its snapshot `taken` turned out to be `found`. The stored digest will be rewritten.
     pub(crate) fn correct_digest(&mut self, taken: &Digest, found: &Digest) {
         self.digest.correct(taken, found);
         (self.is_digest_saved, self.is_unsynced) = (false, true);
     }
 
-    /// Has one row be what it must have been, if the file still holds what was `seen`. See `scrub.rs`.
+    /// Repairs one row, if the file still holds what was `seen`. See `scrub.rs`.
     pub(crate) fn mend(&mut self, mend: &Mend) -> Result<bool, Error> {
         if mend.floor != self.gc_floor {
             return Ok(false);
@@ -358,7 +358,7 @@ impl Writer {
             }
         }
         set_attributes(&tx, key, to.as_ref(), stored.as_ref())?;
-        // A ballot never sinks, be it that of what was changed.
+        // Never lower the ballot, even that of the corrupted row.
         let ballot = to.as_ref().map(|row| row.ballot).max(stored.as_ref().map(|row| row.ballot));
         match (to, ballot) {
             (Some(row), Some(ballot)) if ballot > row.upd => {
@@ -374,19 +374,19 @@ impl Writer {
         tx.commit().map(|()| Some(change))
     }
 
-    /// When the shard was last scrubbed through, in Unix seconds; 0 for never.
+    /// When the shard was last fully scrubbed, in Unix seconds; 0 for never.
     pub(crate) fn scrubbed(&self) -> Result<i64, Error> {
         schema::meta(&self.conn, SCRUBBED).map_err(Error::sqlite("reading", &self.path))
     }
 
-    /// Notes that in the file.
+    /// Records the time of the last scrub in the file.
     pub(crate) fn set_scrubbed(&mut self, at: i64) -> Result<(), Error> {
         self.is_unsynced = true;
         schema::set_meta(&self.conn, SCRUBBED, at).map_err(Error::sqlite("writing", &self.path))
     }
 
     /// The digest of the rows as reads see them: the file's, with `excerpt` of the overlay above it. None while the
-    /// file's is not known. `filed` tells what the file holds of a key, where memory knows.
+    /// file's is not known. `filed` looks up a key's row in the cache.
     pub(crate) fn digest_above(
         &self,
         excerpt: &Excerpt,
@@ -403,22 +403,22 @@ impl Writer {
         Ok(Some(digest))
     }
 
-    /// Keeps the digest in the file, where the next process finds it, unless rows change before.
+    /// Saves the digest in the file for the next process. A later change of rows removes it again.
     fn save_digest(&mut self) -> Result<(), Error> {
         let Some(digest) = self.digest.known().filter(|_| !self.is_digest_saved) else { return Ok(()) };
         let saved = schema::save_digest(&self.conn, digest);
         self.may_hold_digest = true;
-        // No room: it is built anew where it is needed.
+        // If the disk is full, the digest is rebuilt when it is needed.
         self.is_digest_saved = self.if_possible("writing", saved)?.is_some();
         Ok(())
     }
 
-    /// Whether the file is marked as holding all of its shard, on this disk.
+    /// Whether the file is marked as a complete copy of its shard, for this disk ID.
     pub(crate) fn is_whole(&self, on: StorageId) -> Result<bool, Error> {
         schema::is_whole(&self.conn, on).map_err(Error::sqlite("reading", &self.path))
     }
 
-    /// Marks it as such. Durable on return.
+    /// Durably marks the file as a complete copy.
     pub(crate) fn mark_whole(&mut self, on: StorageId) -> Result<(), Error> {
         if self.is_whole(on)? {
             return Ok(());
@@ -443,7 +443,7 @@ impl Writer {
         self.if_possible("checkpointing", done).map(drop)
     }
 
-    /// Empties the log into the file, waiting up to the busy timeout for readers. False where one held on.
+    /// Empties the log into the file, waiting up to the busy timeout for readers. Returns false if a reader blocked it.
     pub(crate) fn checkpoint_truncate(&mut self) -> Result<bool, Error> {
         let busy = self.conn.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |row| row.get::<_, i64>(0));
         busy.map(|busy| busy == 0).map_err(Error::sqlite("checkpointing", &self.path))
@@ -451,8 +451,8 @@ impl Writer {
 
     /// Makes every batch applied so far survive the loss of power.
     ///
-    /// SQLite's checkpoint syncs the log before it copies from it, and the file before the log is used anew; so what
-    /// the file lacks is in the log, and a synced log is enough.
+    /// SQLite's checkpoint syncs the log before it copies from it, and the file before the log is reused; so what the
+    /// file lacks is in the log, and a synced log is enough.
     pub(crate) fn sync(&mut self) -> Result<(), Error> {
         if !self.is_unsynced {
             return Ok(());
@@ -466,8 +466,8 @@ impl Writer {
         Ok(())
     }
 
-    /// Another program's checkpoint may have synced nothing (`PRAGMA synchronous = OFF`). Where it left nothing to copy, one more row
-    /// is written, with which our next one syncs the whole file.
+    /// Another program's checkpoint may have synced nothing (`PRAGMA synchronous = OFF`). If it left nothing to copy, this writes one
+    /// more row, so that our next checkpoint syncs the whole file.
     fn mind_other_checkpoints(&self) -> Result<(), Error> {
         let to_copy = self.log_bytes().map_err(Error::sqlite("checkpointing", &self.path))?;
         if self.logged > 0 && to_copy == 0 {
@@ -476,7 +476,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Closes the file, and leaves the log beside it where that is short: to bring it in takes several syncs.
+    /// Closes the file. A short log is left beside it, because a checkpoint takes several syncs.
     pub(crate) fn close_leaving_log(mut self) -> Result<LeftLog, Error> {
         let is_short = (1..=WAL_BYTES_LEFT_MAX).contains(&self.logged);
         if !is_short {
@@ -490,11 +490,12 @@ impl Writer {
 
     /// Closes a file that failed: nothing more is written to it.
     pub(crate) fn abandon(self) {
-        // Where SQLite does not take that either, it tries to bring in the log: it is no file of ours any more.
+        // If this fails too, SQLite tries to checkpoint on close. That does not matter, as the file is abandoned.
         let _ = self.conn.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true);
     }
 
-    /// Makes the entries of file and log durable, once: a process that died may have made them and not come to this.
+    /// Syncs the directory entries of the file and its log, once. A crashed process may have created them without
+    /// syncing.
     fn enter(&mut self) -> Result<(), Error> {
         if !self.is_entered {
             for directory in self.path.ancestors().skip(1).take(2) {
@@ -506,17 +507,17 @@ impl Writer {
     }
 }
 
-/// What is stored of a key, as replicas tell it each other. Deletions that need not be remembered are nothing.
+/// The state of a key that replicas compare in a scrub. A tombstone that the GC floor covers counts as no row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Seen {
     /// Its version.
     pub upd: Ballot,
-    /// Of the live row; none of a deletion.
+    /// The fingerprint of a live row. `None` for a tombstone.
     pub print: Option<Fingerprint>,
 }
 
 impl Seen {
-    /// That of what a file with this GC floor holds.
+    /// The state of a stored row in a file with this GC floor.
     #[must_use]
     pub fn of(key: &Key, stored: Option<&StoredRow>, floor: Ballot) -> Option<Self> {
         let StoredRow { op, upd, .. } = stored?;
@@ -525,7 +526,7 @@ impl Seen {
     }
 }
 
-/// One row that is to be set right.
+/// The repair of one row.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Mend {
     /// Its key.
@@ -534,12 +535,12 @@ pub struct Mend {
     pub floor: Ballot,
     /// What was here.
     pub seen: Option<Seen>,
-    /// What a majority of the replicas holds; none where it holds nothing, as of the floor.
+    /// The row that a majority of the replicas holds. `None` if they have no row, as of the floor.
     pub to: Option<StoredRow>,
 }
 
-/// Whether what is stored may be made `to`: not where that would lower a version, or undo what is above the floor, nor where a
-/// newer row is simply on its way here.
+/// Whether the stored row may be replaced with `to`. It may not if that would lower a version or undo a write above the floor,
+/// or if a newer row is simply still on its way here.
 pub(crate) fn is_mendable(stored: Option<&StoredRow>, to: Option<&StoredRow>, floor: Ballot) -> bool {
     match (stored, to) {
         (Some(row), None) => row.ballot <= floor,
