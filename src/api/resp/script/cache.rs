@@ -1,4 +1,4 @@
-//! Scripts that were sent before, for `EVALSHA`.
+//! The cache of scripts that clients have sent, for `EVALSHA`.
 
 use std::sync::Arc;
 
@@ -16,7 +16,7 @@ use crate::types::Org;
 /// What a script costs beside its text and code, roughly.
 const ENTRY_OVERHEAD_BYTES: usize = 256;
 
-/// Each org has scripts of its own, so that no tenant learns of another's, or has it forget them.
+/// Scripts are cached per org, so that a tenant can neither see nor flush another tenant's scripts.
 type Name = (Org, ScriptDigest);
 
 #[derive(Debug, Clone)]
@@ -31,7 +31,7 @@ impl Weighter<Name, Arc<Script>> for Weigh {
 /// The scripts of a node.
 #[derive(Debug)]
 pub(in super::super) struct Scripts {
-    /// In one part. The cache for many threads has four for each core, and takes no script that is larger than one of them.
+    /// Not sharded. The concurrent variant of this cache has four shards for each core, and rejects a script that is larger than one.
     known: Mutex<Cache<Name, Arc<Script>, Weigh>>,
     /// The longest script that is kept. The cache takes nothing that would nearly fill it.
     script_bytes_max: usize,
@@ -44,7 +44,7 @@ impl Scripts {
         Self { known, script_bytes_max: bytes_max.saturating_sub(1024 * 1024) }
     }
 
-    /// Keeps a script, and says what it is called.
+    /// Caches a script, and returns its digest.
     pub(in super::super) fn keep(&self, org: &Org, text: Bytes) -> Result<String, Refusal> {
         let max = self.script_bytes_max;
         if text.len() > max {
@@ -56,7 +56,7 @@ impl Scripts {
         Ok(String::from_utf8_lossy(&self.learn(org, text).digest).into_owned())
     }
 
-    /// The script of a text. One that is known has its code already; one that is too long is not kept.
+    /// The script for a text. A cached script already has its compiled code. A script that is too long is not cached.
     fn learn(&self, org: &Org, text: Bytes) -> Arc<Script> {
         let name = (org.clone(), digest_of(&text));
         if let Some(known) = self.known.lock().get(&name) {
@@ -79,12 +79,12 @@ impl Scripts {
         self.script(org, digest).map(|script| script.text.clone())
     }
 
-    /// Forgets all scripts of an org.
+    /// Removes all scripts of an org.
     pub(in super::super) fn forget(&self, org: &Org) {
         self.known.lock().retain(|(of, _), _| of != org);
     }
 
-    /// Finds the script of a call, and keeps one that is sent along.
+    /// Finds the script of a call. If the call carries the script's text, caches it.
     pub(in super::super) fn resolve(&self, org: &Org, call: ScriptCall) -> Result<ScriptCall, Refusal> {
         let script = if call.is_digest {
             self.script(org, &call.script).ok_or_else(no_script)?
@@ -122,7 +122,7 @@ mod tests {
             scripts.keep(&a, Bytes::from(vec![n; 256 * 1024])).unwrap();
         }
         assert!(scripts.known.lock().weight() <= BYTES_MAX as u64);
-        // With 64 cores, a script of 70 KiB was given its digest and not kept.
+        // Regression: with 64 cores, a script of 70 KiB got its digest but was not cached.
         let digest = scripts.keep(&a, Bytes::from(vec![0; SCRIPT_BYTES_MAX])).unwrap();
         assert!(scripts.find(&a, digest.as_bytes()).is_some());
         assert!(scripts.keep(&a, Bytes::from(vec![0; SCRIPT_BYTES_MAX + 1])).is_err());
