@@ -14,7 +14,7 @@ use crate::api::admission::backlog::{REPLIES_BYTES_MAX, REPLIES_TOTAL_BYTES_MAX,
 use crate::api::execution::service::Service;
 use crate::api::resp::{self, Shared};
 
-/// What the connections of one node share. No rule of access holds for them.
+/// The state that one node's in-memory connections share. No access rules apply to them.
 #[derive(Clone)]
 pub struct RespInMemory {
     service: Arc<Service>,
