@@ -218,7 +218,7 @@ sidecar:
   # For a volume of `extraVolumes` that backups go to.
   volumeMounts: []
 
-# Kubernetes refuses to change these in a StatefulSet that exists: docs/operations.md, "Upgrade and downgrade", has the way.
+# Kubernetes refuses to change these in a StatefulSet that exists: docs/kubernetes.md says how to enlarge the volumes.
 persistence:
   # false: an emptyDir, which a pod loses with its place. Its node comes back with another disk, which the others put in the place of
   # the lost one as long as a majority of them is there; it is ready when that is done. Should a majority go at once, all is lost.
@@ -290,5 +290,5 @@ monitoring:
   dashboard: { enabled: false, labels: { grafana_dashboard: "1" } }
   # The label `job` that Prometheus gives the voters. Empty: what the PodMonitor makes it. Observers have it with `-observers`.
   job: ""
-  # Where docs/operations.md can be read in a browser. Each alert gets a runbook_url that leads to its section. Empty: none.
+  # Where docs/alerts.md can be read in a browser. Each alert gets a runbook_url that leads to its section. Empty: none.
   runbookUrl: ""

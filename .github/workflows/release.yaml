@@ -49,7 +49,7 @@ jobs:
       - run: echo "IMAGE=ghcr.io/${GITHUB_REPOSITORY,,}" >> "$GITHUB_ENV"
       - run: .ci/release/finish target/dist
         env:
-          RUNBOOK_URL: ${{ github.server_url }}/${{ github.repository }}/blob/${{ github.ref_name }}/docs/operations.md
+          RUNBOOK_URL: ${{ github.server_url }}/${{ github.repository }}/blob/${{ github.ref_name }}/docs/alerts.md
       - name: Push one image for both processors, and draft the release
         env:
           GH_TOKEN: ${{ github.token }}

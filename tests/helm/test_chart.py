@@ -307,7 +307,7 @@ def test_what_is_wrong_is_refused_by_name(values, word):
 
 
 def test_commands_in_the_documents_are_there(program):
-    text = (ROOT / "docs/operations.md").read_text()
+    text = "\n".join((ROOT / f"docs/{page}.md").read_text() for page in ("operations", "kubernetes", "upgrading", "alerts"))
     commands = [line for block in re.findall(r"```sh\n(.*?)```", text, re.S) for line in block.splitlines() if re.match(r"o \d ", line)]
     commands += re.findall(r"`(o \d [^`]*)`", text)
     assert len(commands) > 4

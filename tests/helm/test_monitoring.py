@@ -90,12 +90,19 @@ def test_alerts_fire_when_they_should_and_not_before(tmp_path):
 
 
 def test_every_alert_is_explained_where_it_says():
-    text = (ROOT / "docs/operations.md").read_text()
+    text = (ROOT / "docs/alerts.md").read_text()
     for rule in alerts():
-        assert rule["annotations"]["runbook"] == f"docs/operations.md#{rule['alert'].lower()}"
+        assert rule["annotations"]["runbook"] == f"docs/alerts.md#{rule['alert'].lower()}"
         assert f"\n### {rule['alert']}\n" in text, f"{rule['alert']} is not explained"
     explained = re.findall(r"^### (Outrigger\w+)$", text, re.MULTILINE)
     assert sorted(explained) == sorted(rule["alert"] for rule in alerts()), "an alert is explained that is not there"
+
+
+def test_links_to_the_former_runbook_lead_on_to_the_alert() -> None:
+    """The released chart links to docs/operations.md, and so does a `runbookUrl` that was kept in an upgrade."""
+    text = (ROOT / "docs/operations.md").read_text()
+    for name in (rule["alert"] for rule in alerts()):
+        assert f'<a id="{name.lower()}"></a>[{name}](alerts.md#{name.lower()})' in text
 
 
 def dashboard():

@@ -96,7 +96,7 @@ def test_the_charts_rule_fits_the_sidecar_and_not_the_application(values: Values
         ({**OPEN, **rules({"token_file": "/t", **READ}, {"anyone": True, **READ})}, "anyone"),
         ({"backup": {"to": "s3:/bucket"}}, "to"),
         ({"backup": {"restoreIfNew": True}}, "backup.to"),
-        ({"monitoring": {"runbookUrl": "docs/operations.md"}}, "runbookUrl"),
+        ({"monitoring": {"runbookUrl": "docs/alerts.md"}}, "runbookUrl"),
     ],
 )
 def test_what_would_fail_later_is_refused_by_name(values: Values, word: str) -> None:
@@ -149,7 +149,7 @@ def test_pods_can_spread_without_zones() -> None:
 
 
 def test_every_alert_links_to_its_section() -> None:
-    [group] = render(merged(MONITORED, {"monitoring": {"runbookUrl": "https://git.example/docs/operations.md"}})).alerts()["groups"]
+    [group] = render(merged(MONITORED, {"monitoring": {"runbookUrl": "https://git.example/docs/alerts.md"}})).alerts()["groups"]
     for rule in group["rules"]:
         assert rule["annotations"]["runbook_url"] == "https://git.example/" + rule["annotations"]["runbook"]
     assert "runbookUrl" in render(MONITORED).notes

@@ -1,4 +1,4 @@
-//! The table of metrics in docs/operations.md is the one in the code.
+//! The table of metrics in docs/metrics.md is the one in the code.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -35,7 +35,7 @@ fn table() -> String {
 
 #[test]
 fn the_documented_metrics_are_those_of_the_code() {
-    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/operations.md");
+    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/metrics.md");
     let text = fs::read_to_string(&file).unwrap();
     let (before, rest) = text.split_once(BEGIN).expect("the mark before the table is there");
     let (found, after) = rest.split_once(END).expect("the mark after the table is there");

@@ -1,4 +1,4 @@
-//! docs/operations.md is true: its procedures work as typed, on real processes, and its metrics are those of the code.
+//! The operator's pages are true: their procedures work as typed, on real processes, and the metrics are the code's.
 
 mod files;
 mod metrics;

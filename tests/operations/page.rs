@@ -7,8 +7,11 @@ use std::process::{Command, Output};
 use crate::common::{Cluster, PATIENCE};
 use crate::operator::done;
 
+/// The pages that have procedures. A procedure is found by its heading, so no two of their headings may be the same.
+const PAGES: [&str; 4] = ["docs/operations.md", "docs/kubernetes.md", "docs/upgrading.md", "docs/alerts.md"];
+
 /// Procedures that need Kubernetes, and the tests of tests/helm and tests/kubernetes that do what they say.
-const BY_THE_CHART: [(&str, &[&str]); 5] = [
+const BY_THE_CHART: [(&str, &[&str]); 6] = [
     (
         "Install",
         &["test_pods_find_each_other_by_name_wherever_they_are_started", "test_a_chart_of_ones_own_adds_the_sidecar"],
@@ -27,12 +30,17 @@ const BY_THE_CHART: [(&str, &[&str]); 5] = [
             "test_a_rollback_takes_votes_away_too",
         ],
     ),
+    ("Change the configuration or the volumes", &["test_an_upgrade_keeps_the_key_and_the_voters"]),
     ("Uninstall", &["test_uninstall_and_start_over_from_rendered_manifests"]),
     ("Replace a node", &["test_pods_that_lose_their_emptydir_one_after_the_other_lose_nothing"]),
 ];
 
 pub(crate) fn read(file: &str) -> String {
     fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(file)).unwrap()
+}
+
+fn manual() -> String {
+    PAGES.map(read).join("\n")
 }
 
 /// Each heading, with the lines of the blocks and the spans of code below it.
@@ -68,7 +76,7 @@ pub(crate) struct Procedure(std::vec::IntoIter<String>);
 
 impl Procedure {
     pub(crate) fn of(heading: &str) -> Self {
-        let mut sections = sections(&read("docs/operations.md")).into_iter();
+        let mut sections = sections(&manual()).into_iter();
         let (_, mut code) = sections.find(|(found, _)| found == heading).expect(heading);
         code.retain(|code| runs_here(code));
         Self(code.into_iter())
@@ -134,7 +142,7 @@ fn untried(page: &str) -> Vec<String> {
 
 #[test]
 fn every_procedure_has_a_test() {
-    assert_eq!(untried(&read("docs/operations.md")), [""; 0]);
+    assert_eq!(untried(&manual()), [""; 0]);
     let new = "# A\n\nRun `o 0\nscrub`.\n\n## B\n\n```sh\nhelm uninstall app\n```\n\n## C\n\nSee `status`.\n";
     assert_eq!(untried(new), ["A", "B"]);
 }

@@ -338,7 +338,7 @@ impl Scrubber {
             }
             findings.wrong.is_damaged = true;
             counter!(telemetry::SCRUB_FOUND, "kind" => "damage").increment(1);
-            tracing::error!(%shard, damage, "the file of this shard is damaged; see docs/operations.md on OutriggerShardDamaged");
+            tracing::error!(%shard, damage, "the file of this shard is damaged; see docs/alerts.md on OutriggerShardDamaged");
         }
         let is_wrong = verify(&open).await?;
         self.changed.0.fetch_add(u64::from(is_wrong), Ordering::Relaxed);
@@ -472,7 +472,7 @@ impl Scrubber {
             counter!(telemetry::SCRUB_FOUND, "kind" => "unclear").increment(unclear);
             tracing::error!(
                 %shard, rows = unclear,
-                "replicas hold different values of one version, and no majority the same: see docs/operations.md on OutriggerRowsUnclear"
+                "replicas hold different values of one version, and no majority the same: see docs/alerts.md on OutriggerRowsUnclear"
             );
         }
     }

@@ -193,7 +193,7 @@ spec:
     - alert: OutriggerNoQuorum
       annotations:
         description: Only {{ $value }} nodes are ready. Writes and quorum reads are refused; local reads go on.
-        runbook: docs/operations.md#outriggernoquorum
+        runbook: docs/alerts.md#outriggernoquorum
         summary: Most nodes of prod/shop do not serve
       expr: (sum(outrigger_ready{job="prod/shop"}) or vector(0)) < floor((count(up{job="prod/shop"}) or vector(0)) / 2) + 1
       for: 1m
@@ -202,7 +202,7 @@ spec:
     - alert: OutriggerNodeDown
       annotations:
         description: The cluster goes on without it as long as a majority is there.
-        runbook: docs/operations.md#outriggernodedown
+        runbook: docs/alerts.md#outriggernodedown
         summary: Node {{ $labels.pod }} cannot be scraped
       expr: up{job="prod/shop"} == 0
       for: 5m
@@ -211,7 +211,7 @@ spec:
     - alert: OutriggerNodeNotReady
       annotations:
         description: Its /readyz says what it waits for. One whose disk was lost waits until the others have put the new one in its place.
-        runbook: docs/operations.md#outriggernodenotready
+        runbook: docs/alerts.md#outriggernodenotready
         summary: Node {{ $labels.pod }} runs and does not serve
       expr: outrigger_ready{job="prod/shop"} == 0
       for: 5m
@@ -220,7 +220,7 @@ spec:
     - alert: OutriggerNoVote
       annotations:
         description: Its disk was lost and is not replaced, or it is new and was not made a voter. The cluster can lose one node less.
-        runbook: docs/operations.md#outriggernovote
+        runbook: docs/alerts.md#outriggernovote
         summary: Node {{ $labels.pod }} has no vote
       expr: outrigger_votes{job="prod/shop"} == 0
       for: 15m
@@ -229,7 +229,7 @@ spec:
     - alert: OutriggerVoterGone
       annotations:
         description: Pods went without their votes being taken away. The cluster can lose fewer nodes than it seems.
-        runbook: docs/operations.md#outriggervotergone
+        runbook: docs/alerts.md#outriggervotergone
         summary: '{{ $value }} nodes of prod/shop vote, and fewer are there'
       expr: max(outrigger_voters{job="prod/shop"}) > count(up{job="prod/shop"})
       for: 15m
@@ -238,7 +238,7 @@ spec:
     - alert: OutriggerVotersMismatch
       annotations:
         description: Or a node cannot read the StatefulSet. `outrigger status` says which. The cluster may survive less than it seems.
-        runbook: docs/operations.md#outriggervotersmismatch
+        runbook: docs/alerts.md#outriggervotersmismatch
         summary: The voters of prod/shop are not its pods
       expr: max(outrigger_voters_mismatch{job="prod/shop"}) == 1
       for: 5m
@@ -247,7 +247,7 @@ spec:
     - alert: OutriggerObserversNotReady
       annotations:
         description: Their applications cannot write. No vote is missing for it.
-        runbook: docs/operations.md#outriggerobserversnotready
+        runbook: docs/alerts.md#outriggerobserversnotready
         summary: '{{ $value }} observers of prod/shop do not serve'
       expr: count(max_over_time(outrigger_ready{job="prod/shop-observers"}[5m]) == 0 and outrigger_ready offset 5m)
       for: 1m
@@ -256,7 +256,7 @@ spec:
     - alert: OutriggerChangeStuck
       annotations:
         description: Until it does, every write needs a majority of the old voters and one of the new.
-        runbook: docs/operations.md#outriggerchangestuck
+        runbook: docs/alerts.md#outriggerchangestuck
         summary: A change of the voters of prod/shop does not end
       expr: max(outrigger_joint{job="prod/shop"}) == 1
       for: 15m
@@ -265,7 +265,7 @@ spec:
     - alert: OutriggerNotScraped
       annotations:
         description: All pods are gone, or Prometheus does not find them.
-        runbook: docs/operations.md#outriggernotscraped
+        runbook: docs/alerts.md#outriggernotscraped
         summary: Nobody scrapes prod/shop
       expr: absent(up{job="prod/shop"})
       for: 10m
@@ -274,7 +274,7 @@ spec:
     - alert: OutriggerPeersMissing
       annotations:
         description: More nodes than that run. The network between them is cut, or they refuse each other.
-        runbook: docs/operations.md#outriggerpeersmissing
+        runbook: docs/alerts.md#outriggerpeersmissing
         summary: Node {{ $labels.pod }} is connected to {{ $value }} peers only
       expr: outrigger_peers_live{job="prod/shop"} < scalar(count(up{job="prod/shop"} == 1)) - 1 or outrigger_voters_live{job="prod/shop"} - 1 < scalar(sum(outrigger_votes{job="prod/shop"})) - 1
       for: 5m
@@ -283,7 +283,7 @@ spec:
     - alert: OutriggerPeersRefused
       annotations:
         description: Another key or CA, another cluster id, or another list of voters. `outrigger status` and the log name the peer.
-        runbook: docs/operations.md#outriggerpeersrefused
+        runbook: docs/alerts.md#outriggerpeersrefused
         summary: Node {{ $labels.pod }} refuses connections ({{ $labels.reason }})
       expr: increase(outrigger_peer_connections_refused_total{job="prod/shop"}[10m]) > 0
       for: 10m
@@ -292,7 +292,7 @@ spec:
     - alert: OutriggerTimeouts
       annotations:
         description: Clients do not know whether those writes took effect.
-        runbook: docs/operations.md#outriggertimeouts
+        runbook: docs/alerts.md#outriggertimeouts
         summary: '{{ $value | humanizePercentage }} of the proposals of prod/shop time out'
       expr: sum(rate(outrigger_decisions_total{job="prod/shop", decision="timeout"}[5m])) / sum(rate(outrigger_decisions_total{job="prod/shop"}[5m])) > 0.01
       for: 5m
@@ -301,7 +301,7 @@ spec:
     - alert: OutriggerSlowWrites
       annotations:
         description: By default a write gives up after 2 s.
-        runbook: docs/operations.md#outriggerslowwrites
+        runbook: docs/alerts.md#outriggerslowwrites
         summary: One in a hundred writes on {{ $labels.pod }} takes {{ $value | humanizeDuration }}
       expr: histogram_quantile(0.99, sum by (pod, le) (rate(outrigger_propose_seconds_bucket{job="prod/shop", kind="write"}[5m]))) > 0.5
       for: 10m
@@ -310,7 +310,7 @@ spec:
     - alert: OutriggerSlowDisk
       annotations:
         description: Every write waits for the disks of a majority.
-        runbook: docs/operations.md#outriggerslowdisk
+        runbook: docs/alerts.md#outriggerslowdisk
         summary: The disk of {{ $labels.pod }} takes {{ $value | humanizeDuration }} to sync
       expr: histogram_quantile(0.99, sum by (pod, le) (rate(outrigger_journal_fsync_seconds_bucket{job="prod/shop"}[5m]))) > 0.2
       for: 10m
@@ -319,7 +319,7 @@ spec:
     - alert: OutriggerBacklog
       annotations:
         description: At 65,536 the node answers BUSY.
-        runbook: docs/operations.md#outriggerbacklog
+        runbook: docs/alerts.md#outriggerbacklog
         summary: '{{ $value }} committed frames wait for their files on {{ $labels.pod }}'
       expr: outrigger_apply_backlog_frames{job="prod/shop"} > 32768
       for: 5m
@@ -328,7 +328,7 @@ spec:
     - alert: OutriggerErrors
       annotations:
         description: '{{ $value | humanize }} requests a second.'
-        runbook: docs/operations.md#outriggererrors
+        runbook: docs/alerts.md#outriggererrors
         summary: Node {{ $labels.pod }} answers {{ $labels.error }}
       expr: sum by (pod, error) (rate(outrigger_request_errors_total{job=~"prod/shop(-observers)?", error=~"busy|disk-full|internal|no-quorum|unhealthy"}[5m])) > 0.1
       for: 5m
@@ -337,7 +337,7 @@ spec:
     - alert: OutriggerClockSkew
       annotations:
         description: From max_skew (10 s) on, messages are refused.
-        runbook: docs/operations.md#outriggerclockskew
+        runbook: docs/alerts.md#outriggerclockskew
         summary: The clocks of {{ $labels.pod }} and {{ $labels.peer }} are {{ $value | humanizeDuration }} apart
       expr: max by (pod, peer) (abs(outrigger_peer_clock_skew_seconds{job="prod/shop"})) > 2
       for: 5m
@@ -346,7 +346,7 @@ spec:
     - alert: OutriggerClockRefused
       annotations:
         description: A clock is wrong by more than max_skew. Writes through that node fail until it is set.
-        runbook: docs/operations.md#outriggerclockrefused
+        runbook: docs/alerts.md#outriggerclockrefused
         summary: Node {{ $labels.pod }} refuses messages whose time is too far ahead
       expr: increase(outrigger_clock_refused_total{job="prod/shop"}[5m]) > 0
       for: 2m
@@ -355,7 +355,7 @@ spec:
     - alert: OutriggerAheadOfTime
       annotations:
         description: The clocks of a majority were ahead once. The cluster serves; versions are not to be read as dates.
-        runbook: docs/operations.md#outriggeraheadoftime
+        runbook: docs/alerts.md#outriggeraheadoftime
         summary: Versions on {{ $labels.pod }} are {{ $value | humanizeDuration }} ahead of time
       expr: outrigger_ahead_of_time_seconds{job="prod/shop"} > 0 unless on (job) outrigger_ahead_of_time_seconds{job="prod/shop"} offset 1d > 0
       for: 5m
@@ -364,7 +364,7 @@ spec:
     - alert: OutriggerCertificateEnds
       annotations:
         description: It has not been renewed. Without a valid one a node makes no new connections.
-        runbook: docs/operations.md#outriggercertificateends
+        runbook: docs/alerts.md#outriggercertificateends
         summary: The certificate of node {{ $labels.pod }} ends in {{ $value | humanizeDuration }}
       expr: outrigger_certificate_expiry_timestamp_seconds{job=~"prod/shop(-observers)?"} - time() < 3 * 86400
       for: 5m
@@ -373,7 +373,7 @@ spec:
     - alert: OutriggerIdentityOutdated
       annotations:
         description: It goes on with the former ones, and would not start with those that are there. Its log says why.
-        runbook: docs/operations.md#outriggeridentityoutdated
+        runbook: docs/alerts.md#outriggeridentityoutdated
         summary: Node {{ $labels.pod }} cannot use its changed key or certificate files
       expr: outrigger_identity_outdated{job=~"prod/shop(-observers)?"} == 1
       for: 5m
@@ -382,7 +382,7 @@ spec:
     - alert: OutriggerAccessOutdated
       annotations:
         description: The former rules of access and limits still count. Its log says why.
-        runbook: docs/operations.md#outriggeraccessoutdated
+        runbook: docs/alerts.md#outriggeraccessoutdated
         summary: Node {{ $labels.pod }} cannot use its changed configuration
       expr: outrigger_access_outdated{job=~"prod/shop(-observers)?"} == 1
       for: 10m
@@ -391,7 +391,7 @@ spec:
     - alert: OutriggerOutboxStuck
       annotations:
         description: It is on that node's disk alone. A full outbox refuses further local writes.
-        runbook: docs/operations.md#outriggeroutboxstuck
+        runbook: docs/alerts.md#outriggeroutboxstuck
         summary: A local write has waited on {{ $labels.pod }} for {{ $value | humanizeDuration }}
       expr: outrigger_outbox_oldest_seconds{job=~"prod/shop(-observers)?"} > 60
       for: 5m
@@ -400,7 +400,7 @@ spec:
     - alert: OutriggerBackupOld
       annotations:
         description: Backups fail, or take longer than their interval. `outrigger status` on any node says why.
-        runbook: docs/operations.md#outriggerbackupold
+        runbook: docs/alerts.md#outriggerbackupold
         summary: The last good backup of {{ $labels.job }} is too old, or there is none
       expr: time() - max by (job) (outrigger_backup_last_success_timestamp_seconds{job="prod/shop"}) > 2 * max by (job) (outrigger_backup_interval_seconds{job="prod/shop"})
       for: 30m
@@ -409,7 +409,7 @@ spec:
     - alert: OutriggerChangesNotShipped
       annotations:
         description: These writes would be lost with the cluster. `outrigger status` on any node says why.
-        runbook: docs/operations.md#outriggerchangesnotshipped
+        runbook: docs/alerts.md#outriggerchangesnotshipped
         summary: The backups of {{ $labels.job }} lack the changes of the last {{ $value | humanizeDuration }}
       expr: time() - max by (job) (outrigger_backup_shipped_timestamp_seconds{job="prod/shop"} > 0) > 120
       for: 10m
@@ -418,7 +418,7 @@ spec:
     - alert: OutriggerBackupNotVerified
       annotations:
         description: It may not restore. `outrigger status` on any node says why.
-        runbook: docs/operations.md#outriggerbackupnotverified
+        runbook: docs/alerts.md#outriggerbackupnotverified
         summary: The latest backup of {{ $labels.job }} has not been read back whole for too long
       expr: time() - max by (job) (outrigger_backup_verified_timestamp_seconds{job="prod/shop"}) > 2 * max by (job) (outrigger_backup_verify_interval_seconds{job="prod/shop"})
       for: 30m
@@ -427,7 +427,7 @@ spec:
     - alert: OutriggerMessagesMalformed
       annotations:
         description: Nodes of versions that do not go together, or a broken network device.
-        runbook: docs/operations.md#outriggermessagesmalformed
+        runbook: docs/alerts.md#outriggermessagesmalformed
         summary: Node {{ $labels.pod }} gets messages that it cannot read
       expr: increase(outrigger_peer_messages_malformed_total{job="prod/shop"}[10m]) > 0
       labels:
@@ -435,7 +435,7 @@ spec:
     - alert: OutriggerShardDamaged
       annotations:
         description: SQLite finds pages or indexes that are not in order. Its log names the shards. The other nodes have the rows.
-        runbook: docs/operations.md#outriggersharddamaged
+        runbook: docs/alerts.md#outriggersharddamaged
         summary: Files of {{ $value }} shards of node {{ $labels.pod }} are damaged
       expr: outrigger_scrub_damaged_shards{job="prod/shop"} > 0
       labels:
@@ -443,7 +443,7 @@ spec:
     - alert: OutriggerRowsUnclear
       annotations:
         description: Files were changed by another program or a disk, and nobody can tell which value was written.
-        runbook: docs/operations.md#outriggerrowsunclear
+        runbook: docs/alerts.md#outriggerrowsunclear
         summary: '{{ $value }} rows of node {{ $labels.pod }} differ from other replicas without a majority for one value'
       expr: outrigger_scrub_unclear_rows{job="prod/shop"} > 0
       labels:
@@ -451,7 +451,7 @@ spec:
     - alert: OutriggerFilesChanged
       annotations:
         description: Another program writes to them, or the disk fails. What a majority of the replicas has was put back.
-        runbook: docs/operations.md#outriggerfileschanged
+        runbook: docs/alerts.md#outriggerfileschanged
         summary: Rows in files of node {{ $labels.pod }} were changed behind its back
       expr: increase(outrigger_scrub_found_total{job="prod/shop", kind=~"digest|row"}[1h]) > 0
       labels:
@@ -459,7 +459,7 @@ spec:
     - alert: OutriggerLimitNear
       annotations:
         description: At its bound an org or a shard refuses writes that add something. A cache that is so large cannot make room.
-        runbook: docs/operations.md#outriggerlimitnear
+        runbook: docs/alerts.md#outriggerlimitnear
         summary: Node {{ $labels.pod }} has used {{ $value | humanizePercentage }} of the limit of {{ $labels.kind }} {{ $labels.limit }}
       expr: outrigger_limit_use_ratio{job="prod/shop", kind!="cache"} > 0.9 or outrigger_limit_use_ratio{job="prod/shop", kind="cache"} > 2
       for: 5m
@@ -468,7 +468,7 @@ spec:
     - alert: OutriggerVolumeFilling
       annotations:
         description: A node with a full disk refuses all writes but deletions.
-        runbook: docs/operations.md#outriggervolumefilling
+        runbook: docs/alerts.md#outriggervolumefilling
         summary: '{{ $labels.persistentvolumeclaim }} has {{ $value | humanizePercentage }} left'
       expr: kubelet_volume_stats_available_bytes{namespace="prod", persistentvolumeclaim=~"outrigger-data-shop-[0-9]+"} / kubelet_volume_stats_capacity_bytes < 0.15
       for: 10m
