@@ -1,0 +1,312 @@
+#!/usr/bin/env python3
+"""Writes docs/limits.md from the constants in the Rust sources. With --check, fails if that page is out of date.
+
+The page's text is PAGE, at the end of this file. In it, `{size batch::BODY_BYTES_MAX}` stands for the value of that constant in a file
+`batch.rs` or `batch/mod.rs`, in whichever folder. The first word is the format: `count`, `size` or `time`. Arithmetic may follow the name.
+"""
+
+import argparse
+import ast
+import difflib
+import operator
+import re
+import sys
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parent.parent
+OUTPUT = ROOT / "docs" / "limits.md"
+SOURCE_FOLDERS = ("src", "client/src")
+
+# Only a constant at the start of a line counts: those of functions, types and inline tests are indented.
+DEFINITION = re.compile(r"^(?:pub(?:\([^)]*\))? )?const ([A-Z][A-Z0-9_]*): [\w:]+ =\s+([^;]+);", re.MULTILINE)
+REFERENCE = re.compile(r"\b(?:(\w+)::)*([A-Z][A-Z0-9_]+)\b")
+PLACEHOLDER = re.compile(r"\{(\w+) ([^}]+)\}")
+
+# A Duration is evaluated to milliseconds.
+DURATIONS = {"from_millis": 1, "from_secs": 1000, "from_mins": 60_000, "from_hours": 3_600_000}
+OPERATORS: dict[type[ast.operator], Callable[[int, int], int]] = {
+    ast.Add: operator.add,
+    ast.Sub: operator.sub,
+    ast.Mult: operator.mul,
+    ast.Div: operator.floordiv,
+    ast.LShift: operator.lshift,
+}
+
+
+class LimitError(Exception):
+    """A number of the page cannot be read from the sources."""
+
+
+@dataclass(frozen=True)
+class Constant:
+    path: Path
+    expression: str
+
+    @property
+    def module(self) -> str:
+        return self.path.parent.name if self.path.name == "mod.rs" else self.path.stem
+
+
+Constants = dict[str, list[Constant]]
+
+
+def read_constants() -> Constants:
+    constants: Constants = {}
+    for folder in SOURCE_FOLDERS:
+        for path in sorted((ROOT / folder).rglob("*.rs")):
+            relative = path.relative_to(ROOT)
+            if {"tests", "tests.rs"}.isdisjoint(relative.parts):
+                for name, expression in DEFINITION.findall(path.read_text(encoding="utf-8")):
+                    constants.setdefault(name, []).append(Constant(relative, expression))
+    return constants
+
+
+def find(constants: Constants, module: str | None, name: str, used_in: Path | None) -> Constant:
+    """A name without a module means the constant in the file that uses it, or else the only one of that name."""
+    named = constants.get(name, [])
+    if module:
+        found = [constant for constant in named if constant.module == module]
+    else:
+        found = [constant for constant in named if constant.path == used_in] or named
+    if len(found) == 1:
+        return found[0]
+    wanted = f"{module}::{name}" if module else name
+    paths = ", ".join(str(constant.path) for constant in found or named)
+    if found:
+        raise LimitError(f"{wanted} is ambiguous: it is defined in {paths}")
+    raise LimitError(f"{wanted} is gone" + (f"; that name is defined in {paths}" if named else ""))
+
+
+def calculate(node: ast.expr) -> int:
+    match node:
+        case ast.Constant(value=int(number)):
+            return number
+        case ast.BinOp(left, operation, right) if type(operation) in OPERATORS:
+            return OPERATORS[type(operation)](calculate(left), calculate(right))
+        case ast.Call(ast.Name(function), [argument]) if function in DURATIONS:
+            return DURATIONS[function] * calculate(argument)
+    raise SyntaxError
+
+
+def evaluate(constants: Constants, expression: str, used_in: Path | None = None) -> int:
+    """The value of a Rust expression of integers, Durations and other constants."""
+
+    def value_of(reference: re.Match[str]) -> str:
+        constant = find(constants, reference[1], reference[2], used_in)
+        return str(evaluate(constants, constant.expression, constant.path))
+
+    text = re.sub(r" as [ui](?:\d+|size)\b|Duration::", "", " ".join(expression.split()))
+    text = re.sub(r"\bu(\d+)::MAX\b", r"((1 << \1) - 1)", text)
+    try:
+        return calculate(ast.parse(REFERENCE.sub(value_of, text), mode="eval").body)
+    except SyntaxError:
+        raise LimitError(f"cannot evaluate `{expression}` in {used_in or 'the page'}") from None
+
+
+def count(number: int) -> str:
+    return f"{number // 10**6:,} million" if number >= 10**6 and number % 10**6 == 0 else f"{number:,}"
+
+
+def size(byte_count: int) -> str:
+    for unit, factor in (("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)):
+        if byte_count % factor == 0:
+            return f"{byte_count // factor:,} {unit}"
+    return f"{byte_count:,} bytes"
+
+
+def time(millis: int) -> str:
+    for unit, factor in (("h", 3_600_000), ("min", 60_000), ("s", 1000)):
+        if millis % factor == 0:
+            return f"{millis // factor:,} {unit}"
+    return f"{millis:,} ms"
+
+
+FORMATS = {"count": count, "size": size, "time": time}
+
+
+def render(constants: Constants) -> str:
+    """The page. Reports all numbers that cannot be read at once, since one moved file usually takes several."""
+    errors: list[str] = []
+
+    def fill(placeholder: re.Match[str]) -> str:
+        try:
+            if placeholder[1] not in FORMATS:
+                raise LimitError(f"the format is none of {', '.join(FORMATS)}")
+            return FORMATS[placeholder[1]](evaluate(constants, placeholder[2]))
+        except LimitError as error:
+            errors.append(f"{placeholder[0]}: {error}")
+            return ""
+
+    page = PLACEHOLDER.sub(fill, PAGE)
+    if errors:
+        raise LimitError("\n".join(dict.fromkeys(errors)))
+    return page
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description="Writes docs/limits.md from the constants in the Rust sources.")
+    parser.add_argument("--check", action="store_true", help="write nothing, and fail if the page is out of date")
+    check = parser.parse_args().check
+    try:
+        page = render(read_constants())
+    except LimitError as error:
+        sys.exit(f"{error}\nCorrect PAGE in docs/limits.py, then run it.")
+    if not check:
+        OUTPUT.write_text(page, encoding="utf-8")
+        return
+    written = OUTPUT.read_text(encoding="utf-8") if OUTPUT.exists() else ""
+    if written != page:
+        changes = difflib.unified_diff(written.splitlines(), page.splitlines(), "written", "wanted", n=0, lineterm="")
+        sys.exit("\n".join([*changes, "docs/limits.md is out of date: run docs/limits.py"]))
+
+
+PAGE = """\
+<!-- Written by docs/limits.py from the constants in the source. Edit that script, and run it. -->
+
+# Limits
+
+A limit is fixed unless its row names a setting. Unless this page says otherwise, a request past a limit gets an error that names the limit, and writes nothing.
+
+Sizes are those of a node without a memory limit. [Memory](guide/memory.md) has the smaller ones, and the bounds of all buffers.
+See also [quotas that you set](guide/limits.md) and [known shortcomings](known-limits.md).
+
+## Keys and values
+
+| what | at most |
+| --- | --- |
+| name of an org or namespace | {count types::NAME_BYTES_MAX} characters of `A-Z a-z 0-9 . _ @ -`, beginning with a letter or digit |
+| key | {size config::KEY_BYTES_MAX}; `store.key_size_max` raises it up to {size types::KEY_BYTES_LIMIT} |
+| string, element, stream entry or published message | {size config::VALUE_BYTES_MAX}; `store.value_size_max` raises it up to {size types::VALUE_BYTES_LIMIT} |
+| elements of a collection | {count convert::ELEMENTS_MAX} |
+| fields of a stream entry | {count records::STREAM_FIELDS_MAX} |
+| name of a consumer or its group | {size records::STREAM_NAME_BYTES_MAX} |
+
+## Transactions
+
+These also apply to `MULTI`, scripts and other atomic commands on several keys. Each page that a command writes of a large collection counts as a key.
+
+| what | at most |
+| --- | --- |
+| keys, also of `WATCH` | {count transaction::TRANSACTION_KEYS_MAX}, all in one shard |
+| keys and the values written or compared | {size transaction::TRANSACTION_BYTES_MAX}; {size heavy::BUNDLE_BYTES_MAX} with the values that are only read |
+| what the keys hold beforehand | {size transaction::FOUND_BYTES_MAX} |
+| entries in each of `if`, `then` and `else` | {count transaction::TRANSACTION_PARTS_MAX} |
+| commands between `MULTI` and `EXEC` | {count admission::QUEUE_MAX}, of {size admission::QUEUE_BYTES_MAX} together |
+| time, unless you set a timeout | a second per {count transact::KEYS_PER_SECOND} keys and per {size transact::BYTES_PER_SECOND} for a large one, up to {time member::TIMEOUT_MAX} |
+| messages that it publishes | {size scratch::MESSAGES_BYTES_MAX} |
+| pending stream entries that one command changes | about 500,000; 16,000 with the longest names |
+
+## Redis commands
+
+| what | at most |
+| --- | --- |
+| databases | {count args::DATABASES} |
+| all arguments of a command | {size connection::COMMAND_BYTES_MAX}, or twice the largest value if that is more |
+| a reply, `DUMP` included | {size reply::REPLY_BYTES_MAX} |
+| pattern or channel | 4 × `store.key_size_max` + 64 bytes |
+| keys that one `SCAN` looks at | {count rows::PAGE_ITEMS_MAX} |
+| elements in a page of `HSCAN`, `SSCAN` or `ZSCAN` | {count scans::COUNT_MAX} |
+| keys of a blocking pop, or streams of one read | {count operation::WAITED_KEYS_MAX} |
+| time for `KEYS`, matching in `SCAN`, or `LCS` | {time member::TIMEOUT_MAX} |
+| `LCS` | {count lcs::PAIRS_MAX} pairs of bytes, as in Redis |
+| a number in `INCRBYFLOAT` | {count float::TEXT_BYTES_MAX} characters, as in Redis |
+| names in `COMMAND`, `CONFIG GET` or `INFO` | {count args::TOPICS_MAX}, of {size args::TOPICS_BYTES_MAX} together |
+| `CLIENT SETNAME`, `CLIENT SETINFO` | {size client::CLIENT_NAME_BYTES_MAX} |
+| `CLIENT TRACKING` | {count tracking::PREFIXES_MAX} prefixes and {count tracking::SHARDS_MAX} namespaces per connection; {count tracker::PREFIXES_MAX} prefixes per namespace |
+
+`SLOWLOG` keeps the last {count slow_log::ENTRIES_MAX} commands that took {time slow_log::SLOW_FROM} or more.
+A tracking client is told to drop its whole cache once {size invalidations::BYTES_MAX} of invalidations wait for it, or after one read of more than {count tracking::KEYS_MAX} keys.
+
+The node closes a connection that exceeds one of these:
+
+| what | at most |
+| --- | --- |
+| a command, as in Redis | {count parse::ARGS_MAX} arguments of {size parse::BULK_BYTES_LIMIT} each, or a line of {size parse::INLINE_BYTES_MAX} |
+| time to send the rest of a command | {time serve::HALF_SENT_TIMEOUT} |
+| unread replies | {size backlog::REPLIES_BYTES_MAX} (`socket.replies_size_max`); {size backlog::REPLIES_TOTAL_BYTES_MAX} for all clients (`socket.replies_total_size_max`) |
+| matching a key against a subscribed pattern | {count notifications::MATCH_STEPS_MAX} steps |
+
+## Scripts
+
+| what | at most |
+| --- | --- |
+| one run | {count meter::INSTRUCTIONS_MAX} instructions, within `timeouts.propose` and its [memory](guide/memory.md#large-commands) |
+| nesting of a reply | {count values::DEPTH_MAX} levels |
+| values from `unpack` or a library | {count native::RESULTS_MAX} |
+| elements that `table.insert` or `table.remove` moves | about 4 million |
+| Lua patterns | {count patterns::CAPTURES_MAX} captures, {count patterns::DEPTH_MAX} levels |
+| `cjson`, `cmsgpack`, `struct` | {size native::TEXT_BYTES_MAX} of output, {count native::DEPTH_MAX} levels. As in Redis, `cmsgpack.pack` writes nil below {count cmsgpack::PACKED_DEPTH_MAX} levels |
+| a line of `redis.log` | cut at {size tools::LOG_BYTES_MAX} |
+
+## Messages and watches
+
+| what | at most |
+| --- | --- |
+| subscriptions of a node | as [memory](guide/memory.md) allows |
+| subscriptions of a connection | {count pubsub::SUBSCRIPTIONS_MAX}. Of these, {count notifications::SUBSCRIPTIONS_MAX} may match keyspace notifications, as any pattern with a leading wildcard does |
+| patterns of a namespace that are equal up to their first wildcard | {count hub::PATTERNS_ALIKE_MAX} |
+| matching all patterns against one message | {count routes::MATCH_STEPS_MAX} steps, about one per byte |
+| messages that wait for another node before their publishers pause | {size outlet::CROWDED_BYTES}, or {count outlet::CROWDED_DELIVERIES} deliveries |
+| watchers on a node | {count feed::WATCHERS_MAX} |
+| changes kept for resuming a watch | {count feed::FEED_EVENTS_MAX} or {size feed::FEED_BYTES_MAX}, until {time feed::KEPT_FOR} after a shard's last watcher |
+
+## HTTP
+
+| what | at most |
+| --- | --- |
+| request head | {size http::HEAD_BYTES_MAX}, {count http::HEADERS_MAX} headers, a target of {size http::TARGET_BYTES_MAX}, {count update::VERSIONS_MAX} versions in a condition |
+| idle connection | {time http::HEAD_TIMEOUT} |
+| time to send a body | {time request::BODY_WITHIN}, with no pause of {time request::BODY_TIMEOUT} |
+| `?timeout=` | {time member::TIMEOUT_MAX} |
+| batch | {count batch::OPS_MAX} operations, a body of {size batch::BODY_BYTES_MAX} |
+| body of a transaction | {size txn::BODY_BYTES_MAX} |
+| values that a batch or transaction returns | {size batch::BATCH_REPLY_BYTES_MAX}; further gets have 413 as their result |
+| a collection as JSON | {size assemble::ASSEMBLED_BYTES_MAX}; {count typed::STRINGS_MAX} strings in a `PUT` |
+| idle upload | {time upload::UPLOAD_IDLE_MAX} |
+| page of a list | {count list::PAGE_KEYS_MAX} keys, {size list::PAGE_BYTES_MAX} |
+| whole list of an org | {size list::ORG_LIST_BYTES_MAX} |
+| time to read a whole list | {time list::LIST_WAIT_MAX}, with no pause of {time list::LIST_STALL_MAX} |
+| lock | a `wait` of {time locks::WAIT_MAX}, a `ttl` from {time locks::TTL_MIN} to {time locks::TTL_MAX}, a holder's name of {size locks::HOLDER_BYTES_MAX} |
+
+## Load on one node
+
+Past these a request waits, or gets `BUSY` (503). A retry can succeed.
+
+| what | at most |
+| --- | --- |
+| connections | {count listener::CONNECTIONS_MAX}, half of them for clients that need a token |
+| shards in use at one moment | {count config::OPEN_SHARDS_MAX} |
+| writes and quorum reads in flight | {count clients::CLIENTS_MAX}, of which {count quorum::INPUTS_MAX} may be queued |
+| committed changes that wait for their files | {count context::APPLY_BACKLOG_FRAMES_MAX} |
+| commands in flight on a Redis connection | {count flight::COMMANDS_MAX}; far fewer while its org has {count crowd::ORG_COMMANDS_MAX} in flight, or the node {count crowd::NODE_COMMANDS_MAX} |
+| scripts and long transactions; other long computations; changes of thousands of elements | {count service::COMPUTATIONS_MAX} of each kind at once, half for one org |
+| reads of many keys, such as `KEYS` | {count service::BLOCKING_JOBS_MAX} at once, half for one org |
+| keys that blocked clients wait for | {count feed::ALARMS_MAX}, half for one org |
+| whole lists of shards, and snapshots of watches | {count config::OPEN_SHARDS_MAX} at once, half for one org, {count readers::LIST_READERS_MAX} of one shard. Another waits {time list::SNAPSHOT_TURN_TIMEOUT} |
+| whole lists of orgs | {count service::ORG_LISTS_MAX} at once |
+| shards being copied for backups | {count service::COPIES_MAX} at once. Another waits {time backup::COPY_TURN_TIMEOUT} |
+
+A low limit of open files lowers the first two.
+
+## Cluster and configuration
+
+| what | at most |
+| --- | --- |
+| voters | {count membership::VOTERS_MAX} |
+| observers | {count membership::OBSERVERS_MAX} |
+| seeds | {count settings::SEEDS_MAX} |
+| pinned shards | {count quorums::PINS_MAX} |
+| keys in the cluster's key file | {count identity::KEYS_MAX} |
+| configuration file | {size config::FILE_BYTES_MAX} |
+| access rules | {count access::RULES_MAX}, each with {count access::RULE_ITEMS_MAX} uids, gids, orgs or namespaces |
+| tokens in a file | {count token::FILE_TOKENS_MAX}, of {count token::TOKEN_BYTES_MIN} to {count token::TOKEN_BYTES_MAX} characters |
+| quotas | {count limits::LIMITS_MAX} entries for orgs, and as many for shards |
+| shards in a scheduled backup | {count format::SAVED_SHARDS_MAX} |
+| log lines that wait for a reader | {size stderr::QUEUE_BYTES_MAX}; more are dropped |
+| traces | {count span::QUEUED_SPANS_MAX} queued spans, {count traced::UPDATES_MAX} writes followed at once, a `tracestate` of {size context::STATE_BYTES_MAX}, {size settings::RESOURCE_BYTES_MAX} of resource attributes |
+"""
+
+if __name__ == "__main__":
+    main()
