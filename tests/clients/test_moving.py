@@ -254,6 +254,9 @@ def test_what_does_not_fit_is_listed_with_the_way_out(server, shard):
     wanted = {"long value": "store.value_size_max", "long element": "5000000", "k" * 2000: "key_size_max", "far": "16 databases"}
     server("XADD", "long entry", "*", "a", "x" * 600_000, "b", "x" * 600_000)
     wanted["long entry"] = "1200002"
+    server("XGROUP", "CREATE", "long name", "g" * 1025, "$", "MKSTREAM")
+    server("XADD", "wide entry", "*", *["", ""] * 65_537)
+    wanted |= {"long name": "1024 bytes", "wide entry": "65536 fields"}
     if server.has("XNACK"):
         fill_stream(server, "released", 9, "v")
         server("XNACK", "released", "a", "FAIL", "IDS", 1, "1-3")
@@ -311,6 +314,23 @@ def test_following_outlasts_what_sends_no_notification(server, shard):
         assert finish(process).startswith("both sides are equal: 2 keys compared")
     assert shard.contents() == server.contents()
     assert server("CONFIG", "GET", "notify-keyspace-events")[1] == b""
+
+
+def test_notifications_are_turned_on_again_when_another_follower_ends(server, node):
+    one, other = Shard(node), Shard(node)
+    with one.following("import", server.url) as first, other.following("import", server.url) as second:
+        finish(first)
+        server("SET", "late", 1)
+        until(lambda: other("EXISTS", "late"))
+        finish(second)
+    assert server("CONFIG", "GET", "notify-keyspace-events")[1] == b""
+
+
+def test_a_full_server_gives_its_large_values(server, shard):
+    server("RPUSH", "list", *[b"x" * 50_000] * 100)
+    server("CONFIG", "SET", "maxmemory", 1)
+    shard.run("import", server.url)
+    assert shard("LLEN", "list") == 100
 
 
 def test_keys_that_are_written_during_the_first_pass_arrive(server, shard):
@@ -396,6 +416,92 @@ def test_a_run_that_was_killed_is_resumed(server, shard):
     assert shard.report("import", server.url)[1]["copied"] < 700
     assert shard("MGET", *range(1101)) == server("MGET", *range(1101))
     assert (shard("DBSIZE"), shard("GET", "last", db=1)) == (1100, b"never delivered")
+
+
+@contextlib.contextmanager
+def failing_over(first, second, word):
+    """A URL of the first server until a client sends this word. Then all connections break, and it leads to the second."""
+    path, lock, connections, servers = first.file.with_name("proxy"), threading.Lock(), [], [first]
+
+    def forward(source, target):
+        with contextlib.suppress(OSError):
+            while data := source.recv(1 << 16):
+                with lock:
+                    if word in data and second not in servers:
+                        servers.append(second)
+                        for connection in connections:
+                            connection.shutdown(socket.SHUT_RDWR)
+                target.sendall(data)
+
+    def accept():
+        with contextlib.suppress(OSError):
+            while True:
+                near, far = listener.accept()[0], socket.socket(socket.AF_UNIX)
+                with lock:
+                    far.connect(servers[-1].path)
+                    connections.extend([near, far])
+                for pair in [(near, far), (far, near)]:
+                    threading.Thread(target=forward, args=pair, daemon=True).start()
+
+    with socket.create_server(str(path), family=socket.AF_UNIX) as listener:
+        threading.Thread(target=accept, daemon=True).start()
+        yield f"unix://{path}"
+        listener.shutdown(socket.SHUT_RDWR)
+
+
+@pytest.fixture
+def empty(tmp_path_factory):
+    with serving(tmp_path_factory.mktemp("r")) as server:
+        yield server
+
+
+@pytest.mark.parametrize(("arguments", "word"), [(["import", "--delete"], b"DUMP"), (["export"], b"\nSET\r")])
+def test_a_restart_during_a_copy_is_a_failure(server, empty, shard, arguments, word):
+    server("SET", "theirs", 1)
+    shard("SET", "ours", 1)
+    with failing_over(server, empty, word) as url:
+        assert "has restarted" in shard.run(*arguments, url, status=1).stderr
+    assert shard("GET", "ours") == b"1"
+
+
+def test_a_source_that_comes_back_empty_during_a_comparison_deletes_nothing(server, empty, shard):
+    server("SET", "key", 1)
+    if not server.has("PEXPIRETIME"):
+        pytest.skip("before Redis 7 a copy sends PTTL too, not only the search for keys to delete")
+    with failing_over(server, empty, b"\nPTTL\r") as url, shard.following("import", url) as process:
+        assert "only the target has it" in finish(process, status=1)
+    assert shard("GET", "key") == b"1"
+
+
+def test_a_replica_that_loads_an_empty_primary_deletes_nothing(server, tmp_path_factory, shard):
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        port = str(probe.getsockname()[1])
+    server("SET", "key", 1)
+    options = ["--bind", "127.0.0.1", "--port", port, "--repl-diskless-sync-delay", "0"]
+    with serving(tmp_path_factory.mktemp("r"), *options), shard.following("import", server.url) as process:
+        server("REPLICAOF", "127.0.0.1", port)
+        until(lambda: b"master_link_status:up" in server("INFO", "replication"))
+        assert "only the target has it" in finish(process, status=1)
+    assert shard("GET", "key") == b"1"
+
+
+def test_a_user_who_may_not_write_checkpoints_can_export(server, shard):
+    server("ACL", "SETUSER", "app", "on", ">s3cret", "~[0-9]*", "+@all")
+    shard("MSET", *itertools.chain(*((n, n) for n in range(1100))))
+    # A node's first page of SCAN has all keys that are new, and a checkpoint needs a second page.
+    until(lambda: len(shard("SCAN", 0, "COUNT", 500)[1]) < 1100)
+    assert "no checkpoint can be written" in shard.run("export", f"unix://app:s3cret@{server.path}").stderr
+    assert server("DBSIZE") == 1100
+
+
+def test_expiring_fields_are_found_though_the_probe_for_them_is_refused(server, shard):
+    """A cluster refuses the probe with MOVED, and this user gets NOPERM. A large hash then lost its fields' times to live."""
+    if not server.has("HEXPIRE"):
+        pytest.skip("needs Redis 7.4")
+    server("ACL", "SETUSER", "app", "on", ">s3cret", "~hash", "+@all")
+    server("HSET", "hash", *itertools.chain(*((n, "v" * 900_000) for n in range(6))))
+    server("HEXPIRE", "hash", 9999, "FIELDS", 1, 3)
+    assert "HPERSIST" in shard.run("import", f"unix://app:s3cret@{server.path}", status=1).stdout
 
 
 def test_tls_and_passwords(tmp_path_factory, shard):

@@ -52,6 +52,8 @@ impl<'a> Checkpoints<'a> {
         moved: impl Fn(u64) -> bool,
         resumes: bool,
     ) -> Result<Self, Failure> {
+        // A target that restarts can lose keys and then be given a checkpoint that counts them as done.
+        let source = source.map(|source| format!("{source} to {}", to.server.identity.as_deref().unwrap_or_default()));
         let mut occupied: BTreeSet<_> = to.server.key_counts().await?.into_keys().filter(|n| moved(*n)).collect();
         let (is_target_empty, mut link) = (occupied.is_empty(), to.server.listing_link());
         let (mut earlier, mut written) = (BTreeMap::new(), BTreeSet::new());
@@ -68,7 +70,7 @@ impl<'a> Checkpoints<'a> {
             }
         }
         if !earlier.is_empty() {
-            to.tally.remark("going on from where an earlier run stopped; --restart reads all keys again");
+            to.tally.remark("going on from where an earlier run stopped; use --restart if keys have changed since");
         }
         let (written, under_way) = (RefCell::new(written), RefCell::default());
         Ok(Self { to, source, earlier, occupied, is_target_empty, written, under_way })
@@ -95,10 +97,11 @@ impl<'a> Checkpoints<'a> {
         let has_problems = self.to.tally.problems.get() > 0 || self.had_problems();
         let checkpoint = Checkpoint { source, position, was_empty: !self.occupied.contains(&database), has_problems };
         let checkpoint = serde_json::to_vec(&checkpoint).map_err(Failure::other)?;
-        self.written.borrow_mut().insert(database);
         link.database = database;
         if let Some(line) = link.ask(&[b"SET", &name(), &checkpoint, b"EX", LIFE_SECONDS]).await?.error() {
             self.to.tally.remark(&format!("no checkpoint can be written, so another run would begin anew: {line}"));
+        } else {
+            self.written.borrow_mut().insert(database);
         }
         Ok(())
     }

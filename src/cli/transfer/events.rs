@@ -1,13 +1,13 @@
 //! The source's keyspace notifications: turned on, tried, and listened to.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::io;
 use std::time::Duration;
 
 use super::backlog::Backlog;
-use super::link::{Backoff, Setback, within};
+use super::link::{Backoff, Link, Setback, within};
 use super::server::{NODE_DATABASES, OWN_PREFIX, Server};
 use super::wire::{Frame, FrameReader, Pipeline, PipelineWriter, Wire, word};
 use super::worker::Ends;
@@ -45,12 +45,40 @@ pub(super) struct Subscription<'a> {
     wire: Wire,
 }
 
-/// The source's setting, if it had to be changed.
-pub(super) struct FormerSetting(Option<Vec<u8>>);
+/// The source's `notify-keyspace-events`.
+#[derive(Default)]
+pub(super) struct NotifySetting {
+    /// The value to restore, if this command has changed it.
+    former: RefCell<Option<Vec<u8>>>,
+    /// The source does not allow `CONFIG GET`.
+    is_hidden: Cell<bool>,
+}
 
-impl FormerSetting {
-    pub(super) async fn restore(self, source: &Server) {
-        let Some(flags) = self.0 else { return };
+impl NotifySetting {
+    /// Returns true if notifications were off. A restart turns them off again, and so does another follower when it ends.
+    pub(super) async fn turn_on(&self, source: &Server, link: &mut Link<'_>) -> Result<bool, Failure> {
+        if source.is_node || self.is_hidden.get() {
+            return Ok(false);
+        }
+        let reply = link.ask(&[b"CONFIG", b"GET", SETTING]).await?;
+        let Some(flags) = reply.field("notify-keyspace-events").and_then(Frame::text) else {
+            self.is_hidden.set(true);
+            return Ok(false);
+        };
+        let has = |wanted: &[u8]| wanted.iter().all(|flag| flags.contains(flag));
+        if has(b"EA") || has(b"Eg$lshzxet") {
+            return Ok(false);
+        }
+        if link.ask(&[b"CONFIG", b"SET", SETTING, &[flags, b"EA"].concat()]).await?.error().is_some() {
+            return Err(not_on(source));
+        }
+        complain(&format!("added EA to notify-keyspace-events on {} until this ends", source.name()));
+        *self.former.borrow_mut() = Some(flags.to_vec());
+        Ok(true)
+    }
+
+    pub(super) async fn restore(&self, source: &Server) {
+        let Some(flags) = self.former.take() else { return };
         let command = Pipeline::of(&[b"CONFIG", b"SET", SETTING, &flags]);
         if !matches!(Box::pin(source.link().exchange(&command, 0)).await.as_deref(), Ok([Frame::Text(_)])) {
             let flags = flags.escape_ascii();
@@ -59,40 +87,23 @@ impl FormerSetting {
     }
 }
 
-/// None where it is unknown whether they are on.
-async fn turn_on(source: &Server) -> Result<Option<FormerSetting>, Failure> {
-    if source.is_node {
-        return Ok(Some(FormerSetting(None)));
-    }
-    let mut link = source.link();
-    let told = link.ask(&[b"CONFIG", b"GET", SETTING]).await?;
-    let Some(flags) = told.field("notify-keyspace-events").and_then(Frame::text) else { return Ok(None) };
-    let has = |wanted: &[u8]| wanted.iter().all(|flag| flags.contains(flag));
-    if has(b"EA") || has(b"Eg$lshzxet") {
-        return Ok(Some(FormerSetting(None)));
-    }
-    if link.ask(&[b"CONFIG", b"SET", SETTING, &[flags, b"EA"].concat()]).await?.error().is_some() {
-        return Err(not_on(source));
-    }
-    complain(&format!("added EA to notify-keyspace-events on {} until this ends", source.name()));
-    Ok(Some(FormerSetting(Some(flags.to_vec()))))
-}
-
 fn not_on(source: &Server) -> Failure {
     Failure::Other(format!(
         "--follow needs keyspace notifications. {} does not send them all, and does not allow CONFIG SET. Set \
-         notify-keyspace-events to EA where its settings are kept, such as a parameter group. Nothing was copied",
+         notify-keyspace-events to EA where its settings are kept, such as a parameter group",
         source.name()
     ))
 }
 
 impl<'a> Subscription<'a> {
-    pub(super) async fn open(ends: &'a Ends) -> Result<(Self, FormerSetting), Failure> {
+    pub(super) async fn open(ends: &'a Ends, setting: &NotifySetting) -> Result<Self, Failure> {
         let mut this = Self { ends, wire: subscribe(ends).await.map_err(Setback::into_failure)? };
-        match turn_on(&ends.source).await? {
-            Some(former) => Ok((this, former)),
-            None => Box::pin(this.probe()).await.map(|()| (this, FormerSetting(None))),
+        let mut link = ends.source.link();
+        setting.turn_on(&ends.source, &mut link).await?;
+        if setting.is_hidden.get() {
+            Box::pin(this.probe()).await?;
         }
+        Ok(this)
     }
 
     /// Where the setting cannot be read: makes and deletes a key of each type in one transaction, and listens for that.
@@ -144,8 +155,6 @@ impl<'a> Subscription<'a> {
                     Err(other) => return Err(other.into_failure()),
                 }
             };
-            // A server that has restarted has its old setting again.
-            turn_on(&ends.source).await?;
             // Only now: a comparison must not begin before changes are heard of again.
             let since = backlog.borrow().heard_until;
             backlog.borrow_mut().note_gap(since, "notifications were missed");

@@ -14,7 +14,7 @@ use tokio::time::sleep;
 
 use super::backlog::Backlog;
 use super::checkpoint::Checkpoints;
-use super::events::Subscription;
+use super::events::{NotifySetting, Subscription};
 use super::link::Link;
 use super::pass::{self, Task};
 use super::server::Info;
@@ -68,7 +68,7 @@ pub(super) struct Follow<'a> {
     checkpoints: &'a Checkpoints<'a>,
     /// Keys that only the target has are deleted, whoever wrote them.
     deletes: bool,
-    has_source_restarted: Cell<bool>,
+    setting: NotifySetting,
     phase: Cell<Phase>,
     is_told_to_end: Cell<bool>,
     /// Later changes are left to the last comparison.
@@ -82,8 +82,8 @@ impl<'a> Follow<'a> {
         checkpoints: &'a Checkpoints<'a>,
         deletes: bool,
     ) -> Self {
-        let (has_source_restarted, phase, is_told_to_end, ends_at) = Default::default();
-        Self { ends, backlog, checkpoints, deletes, has_source_restarted, phase, is_told_to_end, ends_at }
+        let (setting, phase, is_told_to_end, ends_at) = Default::default();
+        Self { ends, backlog, checkpoints, deletes, setting, phase, is_told_to_end, ends_at }
     }
 
     /// `first_pass` is what to say of that.
@@ -107,13 +107,13 @@ impl<'a> Follow<'a> {
 
     pub(super) async fn run(&self) -> Result<(), Failure> {
         let signals = Signals::of(&[Signal::INT, Signal::TERM])?;
-        let (subscription, former_setting) = Box::pin(Subscription::open(self.ends)).await?;
+        let subscription = Box::pin(Subscription::open(self.ends, &self.setting)).await?;
         let ended = tokio::select! {
             ended = Box::pin(self.transfer()) => ended,
             Err(failure) = Box::pin(subscription.listen(self.backlog)) => Err(failure),
             Err(failure) = self.obey(signals) => Err(failure),
         };
-        former_setting.restore(&self.ends.source).await;
+        self.setting.restore(&self.ends.source).await;
         ended
     }
 
@@ -135,7 +135,7 @@ impl<'a> Follow<'a> {
             self.backlog.borrow_mut().gap = None;
             self.ends.to.tally.begin_comparison();
             pass::run(self.ends, Task::Verify, None).await?;
-            self.sweep(&mut link, &mut marks, true).await?;
+            self.sweep(true).await?;
             self.hear_all().await;
             self.look(&mut link, &mut marks).await?;
             if self.backlog.borrow().gap.is_none() {
@@ -168,7 +168,7 @@ impl<'a> Follow<'a> {
             pass::run(self.ends, Task::Copy, Some(self.checkpoints)).await?;
         } else {
             pass::run(self.ends, Task::Reconcile, Some(self.checkpoints)).await?;
-            self.sweep(link, marks, false).await?;
+            self.sweep(false).await?;
         }
         self.checkpoints.remove().await?;
         self.phase.set(Phase::Following);
@@ -182,7 +182,7 @@ impl<'a> Follow<'a> {
                 self.phase.set(Phase::Mending(since));
                 self.ends.to.tally.begin_comparison();
                 pass::run(self.ends, Task::Reconcile, None).await?;
-                self.sweep(link, marks, false).await?;
+                self.sweep(false).await?;
             }
             self.phase.set(Phase::Following);
             sleep(LOOK_EVERY).await;
@@ -199,7 +199,6 @@ impl<'a> Follow<'a> {
         }
         let before = std::mem::replace(marks, Marks::read(link).await?);
         let why = if before.run_id != marks.run_id {
-            self.has_source_restarted.set(true);
             "the source has restarted, or another server has taken its place"
         } else if before.calls != marks.calls {
             "a database of the source was flushed or swapped"
@@ -209,19 +208,16 @@ impl<'a> Follow<'a> {
         if before != *marks {
             self.backlog.borrow_mut().note_gap(self.now(), why);
         }
+        if Box::pin(self.setting.turn_on(&self.ends.source, link)).await? {
+            self.backlog.borrow_mut().note_gap(self.now(), "notifications were turned off");
+        }
         Ok(())
     }
 
-    /// Deletes the keys that only the target has, where all its keys are known to be from the source. A source that has restarted may
-    /// have lost its data, and the target then has the only copy.
-    async fn sweep(&self, link: &mut Link<'_>, marks: &mut Marks, lists: bool) -> Result<(), Failure> {
-        self.look(link, marks).await?;
-        let kept = match (self.deletes, self.has_source_restarted.get()) {
-            (true, _) => BTreeSet::new(),
-            (false, true) => self.ends.to.server.key_counts().await?.into_keys().collect(),
-            (false, false) => self.checkpoints.occupied.clone(),
-        };
-        pass::run(self.ends, Task::Sweep { kept: &kept, lists }, None).await
+    /// Deletes the keys that only the target has. Without `--delete`, only in databases whose keys all came from the source.
+    async fn sweep(&self, lists: bool) -> Result<(), Failure> {
+        let kept = if self.deletes { BTreeSet::new() } else { self.checkpoints.occupied.clone() };
+        pass::run(self.ends, Task::Sweep { kept: &kept, lists, is_forced: self.deletes }, None).await
     }
 
     /// Waits until every change up to now is in the backlog.

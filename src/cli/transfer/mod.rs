@@ -190,11 +190,12 @@ impl TransferOptions {
         } else {
             progress::show(line, Box::pin(pass::run(ends, Task::Copy, Some(checkpoints)))).await?;
             if self.delete {
-                let sweep = Task::Sweep { kept: &BTreeSet::new(), lists: false };
+                let sweep = Task::Sweep { kept: &BTreeSet::new(), lists: false, is_forced: false };
                 let line = || format!("{} deleted", count(ends.to.tally.deleted.get(), "key"));
                 progress::show(line, Box::pin(pass::run(ends, sweep, None))).await?;
             }
             checkpoints.remove().await?;
+            Box::pin(fail_if_restarted(ends)).await?;
         }
         self.conclude(&ends.to, checkpoints, ends.clock.monotonic(), global)
     }
@@ -280,6 +281,20 @@ impl TransferOptions {
         }
         line
     }
+}
+
+/// A cursor of `SCAN` skips keys on any other Redis process, and a target that has restarted may have lost what was written.
+async fn fail_if_restarted(ends: &Ends) -> Result<(), Failure> {
+    for server in [&ends.source, &ends.to.server] {
+        let mut link = server.link();
+        if server.has_restarted(&mut link).await? {
+            return Err(Failure::Other(format!(
+                "{} has restarted, or another server has taken its place, so keys may be missing; run this again",
+                server.name()
+            )));
+        }
+    }
+    Ok(())
 }
 
 /// As in `12 keys copied, 1.2 KiB, in 3.0 s`.

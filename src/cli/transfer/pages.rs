@@ -38,7 +38,10 @@ pub(super) async fn read(
     let Pager { link, omission, .. } = pager;
     let (mut questions, mut unchanged) = (Pipeline::default(), Pipeline::of(&[b"MULTI"]));
     ask_expiry(server, key, &mut questions);
-    unchanged.push(&[b"EXISTS", key]);
+    // A Redis that is at its `maxmemory` can refuse every command in a transaction, so its transaction stays empty.
+    if server.is_node {
+        unchanged.push(&[b"EXISTS", key]);
+    }
     unchanged.push(&[b"EXEC"]);
     let replies = link.ask_all(&questions, 0).await?;
     // It is not repeated: whatever it answers, the `WATCH` is over.
@@ -115,6 +118,7 @@ impl Pager<'_, '_> {
         if parts.is_empty() {
             return Ok(());
         }
+        self.omission = self.omission.take().max(parts.iter().filter_map(ValuePart::exceeded_limit).max());
         self.count = fitting.clamp(1, PORTION_PARTS_MAX.min(4 * self.count));
         self.portions.send(parts).await.map_err(|_| Setback::OfKey("its portions were not taken".to_owned()))
     }

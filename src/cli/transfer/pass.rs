@@ -25,10 +25,14 @@ pub(super) enum Task<'a> {
     Reconcile,
     /// Copies it if it differs, and lists it if it differs still.
     Verify,
-    /// For a key of the target that the source does not have. It is deleted, unless its database is `kept`. Then it may be listed.
+    /// Deletes a key of the target if the source does not have it.
     Sweep {
+        /// The databases in which nothing is deleted.
         kept: &'a BTreeSet<u64>,
+        /// Whether a key that is not deleted is listed as a problem.
         lists: bool,
+        /// Whether it deletes after the source has restarted. The target may have the only copy then.
+        is_forced: bool,
     },
 }
 
@@ -73,7 +77,7 @@ pub(super) async fn run(ends: &Ends, task: Task<'_>, checkpoints: Option<&Checkp
     let server = if matches!(task, Task::Sweep { .. }) { &ends.to.server } else { &ends.source };
     let mut databases = VecDeque::new();
     for database in server.key_counts().await?.into_keys() {
-        let is_idle = matches!(task, Task::Sweep { kept, lists: false } if kept.contains(&database));
+        let is_idle = matches!(task, Task::Sweep { kept, lists: false, .. } if kept.contains(&database));
         if ends.moves(database) && !is_idle && ends.source.has_database(database) {
             databases.push_back((database, checkpoints.map_or(0, |checkpoints| checkpoints.position(database))));
         }
@@ -127,15 +131,20 @@ async fn carry_out(
             }
             tally.compared.add(count);
         }
-        Task::Sweep { kept, .. } => {
+        Task::Sweep { kept, lists, is_forced } => {
             let extra = worker.only_on_target(keys).await?;
-            if kept.contains(&database) {
-                extra
-                    .iter()
-                    .for_each(|key| tally.problem(database, key, "only the target has it; --delete removes it"));
-            } else {
-                // By a copy, as the source may have it again by now.
+            if extra.is_empty() {
+                return Ok(());
+            }
+            // Asked for each batch, and after the keys were found missing: the source can restart at any moment.
+            let is_kept = kept.contains(&database) || !is_forced && Box::pin(worker.has_source_restarted()).await?;
+            if !is_kept {
+                // A copy deletes the key only if the source still lacks it.
                 worker.copy(extra).await?;
+            } else if lists {
+                for key in &extra {
+                    tally.problem(database, key, "only the target has it; --delete removes it");
+                }
             }
         }
     }

@@ -14,6 +14,7 @@ pub(super) const OWN_PREFIX: &str = "outrigger-transfer:";
 pub(super) const NODE_DATABASES: u64 = 16;
 
 /// The lines of `INFO`.
+#[derive(Default)]
 pub(super) struct Info(BTreeMap<String, String>);
 
 impl Info {
@@ -25,7 +26,7 @@ impl Info {
 
     /// Empty where the server does not tell.
     pub(super) async fn ask(link: &mut Link<'_>, section: &str) -> Result<Self, Failure> {
-        Ok(Self::of(&link.ask(&[b"INFO", section.as_bytes()]).await?).unwrap_or(Self(BTreeMap::new())))
+        Ok(Self::of(&link.ask(&[b"INFO", section.as_bytes()]).await?).unwrap_or_default())
     }
 
     pub(super) fn get(&self, name: &str) -> Option<&str> {
@@ -45,7 +46,7 @@ pub(super) struct Server {
     /// It has `PEXPIRETIME` and the counters of streams.
     pub(super) is_version_7: bool,
     pub(super) has_expiring_fields: bool,
-    /// The same for as long as its cursors stay good.
+    /// It stays the same for as long as the server keeps its keys and its cursors are valid.
     pub(super) identity: Option<String>,
     pub(super) databases: Option<u64>,
     pub(super) element_bytes_max: Option<usize>,
@@ -58,19 +59,20 @@ impl Server {
     pub(super) async fn open(address: Address) -> Result<Self, Failure> {
         let mut questions = Pipeline::of(&[b"INFO", b"server"]);
         questions.push(&[b"INFO", b"cluster"]);
+        questions.push(&[b"INFO", b"replication"]);
         questions.push(&[b"CONFIG", b"GET", b"databases"]);
         questions.push(&[b"CONFIG", b"GET", b"proto-max-bulk-len"]);
         questions.push(&[b"HPTTL", OWN_PREFIX.as_bytes(), b"FIELDS", b"1", b"-"]);
         questions.push(&[b"TIME"]);
         let mut link = Link::new(&address);
         let replies = Box::pin(link.exchange(&questions, 1024 * 1024)).await.map_err(Setback::into_failure)?;
-        let [server, cluster, databases, bulk, field_times, time] = &*replies else {
+        let [server, cluster, replication, databases, bulk, field_times, time] = &*replies else {
             return Err(link.unexpected("INFO", &Frame::Nil).into_failure());
         };
         let server = Info::of(server).ok_or_else(|| link.unexpected("INFO", server).into_failure())?;
         let millis = time.millis().ok_or_else(|| link.unexpected("TIME", time).into_failure())?;
         drop(link);
-        let cluster = Info::of(cluster).unwrap_or(Info(BTreeMap::new()));
+        let [cluster, replication] = [cluster, replication].map(|reply| Info::of(reply).unwrap_or_default());
         let is_node = server.get("outrigger_version").is_some();
         let major = server.get("redis_version").and_then(|version| version.split('.').next()?.parse::<u32>().ok());
         let shard = address.login.first().filter(|_| address.login.len() > 1).map(|user| user.escape_ascii());
@@ -79,8 +81,9 @@ impl Server {
             is_node,
             is_in_cluster: cluster.get("cluster_enabled") == Some("1"),
             is_version_7: major >= Some(7),
-            has_expiring_fields: field_times.error().is_none(),
-            identity: server.get("run_id").map(str::to_owned).or(of_node),
+            // `MOVED` and `NOPERM` come from a server that has the command.
+            has_expiring_fields: !is_node && field_times.error().is_none_or(|line| !line.starts_with("ERR")),
+            identity: generation(&server, &replication).or(of_node),
             databases: databases.field("databases").and_then(Frame::number).or(is_node.then_some(NODE_DATABASES)),
             element_bytes_max: bulk.field("proto-max-bulk-len").and_then(Frame::number),
             lead_millis: millis - local_millis(),
@@ -107,6 +110,16 @@ impl Server {
         self.databases.is_none_or(|count| database < count)
     }
 
+    /// Whether it may have lost keys and cursors since it was opened. A node keeps both through a restart.
+    pub(super) async fn has_restarted(&self, link: &mut Link<'_>) -> Result<bool, Failure> {
+        if self.is_node {
+            return Ok(false);
+        }
+        let server = Info::ask(link, "server").await?;
+        let replication = Info::ask(link, "replication").await?;
+        Ok(generation(&server, &replication) != self.identity)
+    }
+
     pub(super) async fn evicts(&self) -> Result<bool, Failure> {
         let memory = Info::ask(&mut self.link(), "memory").await?;
         let has_bound = self.is_node || memory.get("maxmemory") != Some("0");
@@ -122,6 +135,12 @@ impl Server {
             info.0.keys().filter_map(|name| name.strip_prefix("db")?.parse().ok().zip(info.first_number(name)));
         Ok(counts.filter(|(_, keys)| *keys > 0).collect())
     }
+}
+
+/// It changes when a Redis restarts or fails over, and when the primary of a replica does.
+fn generation(server: &Info, replication: &Info) -> Option<String> {
+    let history = replication.get("master_replid").filter(|_| replication.get("role") == Some("slave"));
+    server.get("run_id").map(|run| format!("{run}{}", history.unwrap_or_default()))
 }
 
 pub(super) fn local_millis() -> i64 {

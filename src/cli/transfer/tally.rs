@@ -113,6 +113,8 @@ fn reason(omission: &Omission) -> String {
         Omission::HugeElement(bytes) => format!("it has an element of {bytes} bytes, more than any setting allows"),
         Omission::UnownedPending => "it has pending entries without a consumer (XNACK); XCLAIM or XACK them".to_owned(),
         Omission::ManyPending(max) => format!("a group has more than {max} pending entries; read it from a server"),
+        Omission::LongName(max) => format!("a group or consumer has a name of more than {max} bytes; remove it"),
+        Omission::ManyFields(max) => format!("an entry has more than {max} fields; XDEL it"),
         Omission::ProducerIds | Omission::KeyMetadata => String::new(),
     }
 }

@@ -138,6 +138,10 @@ impl<'a> Worker<'a> {
         Ok(keys.into_iter().zip(are_same).filter_map(|(key, is_same)| (!is_same).then_some(key)).collect())
     }
 
+    pub(super) async fn has_source_restarted(&mut self) -> Result<bool, Failure> {
+        self.ends.source.has_restarted(&mut self.source).await
+    }
+
     /// Those of the keys that the source does not have, and the target still has.
     pub(super) async fn only_on_target(&mut self, keys: Vec<Vec<u8>>) -> Result<Vec<Vec<u8>>, Failure> {
         let keys = keys_where(&mut self.source, keys, false).await?;

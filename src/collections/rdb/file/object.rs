@@ -29,6 +29,9 @@ pub(super) struct ObjectReader<'a, R> {
 
 impl<R: Read> ObjectReader<'_, R> {
     pub(super) fn emit(&mut self, part: ValuePart) -> Result<(), DecodeError> {
+        if let Some(omission) = part.exceeded_limit() {
+            self.omit(omission);
+        }
         (self.sink)(part).continue_value().ok_or(DecodeError::Abandoned)
     }
 

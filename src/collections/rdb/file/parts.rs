@@ -2,6 +2,8 @@
 
 use std::fmt;
 
+use crate::collections::stream::{STREAM_FIELDS_MAX, STREAM_NAME_BYTES_MAX};
+
 /// The id of a stream's entry: milliseconds, and a number within them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct PartId(pub u64, pub u64);
@@ -74,12 +76,25 @@ impl ValuePart {
         size_of::<Self>() + self.strings().map(|string| size_of::<Vec<u8>>() + string.len()).sum::<usize>()
     }
 
+    /// The fixed limit of a node's streams that this part exceeds, if any.
+    pub fn exceeded_limit(&self) -> Option<Omission> {
+        match self {
+            Self::Entry(_, fields) if fields.len() > 2 * STREAM_FIELDS_MAX => {
+                Some(Omission::ManyFields(STREAM_FIELDS_MAX))
+            }
+            Self::Group { name, .. } | Self::Consumer(name) if name.len() > STREAM_NAME_BYTES_MAX => {
+                Some(Omission::LongName(STREAM_NAME_BYTES_MAX))
+            }
+            _ => None,
+        }
+    }
+
     pub fn is_of_group(&self) -> bool {
         matches!(self, Self::Group { .. } | Self::Consumer(_) | Self::Pending { .. })
     }
 }
 
-/// What a value has that its parts cannot tell. Later ones weigh more.
+/// What a value has that a node cannot store. Later variants are more serious.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Omission {
     /// What a stream remembers of idempotent producers (`XADD … IDMP`).
@@ -90,6 +105,10 @@ pub enum Omission {
     UnownedPending,
     /// More pending entries in one group than this.
     ManyPending(usize),
+    /// A group or a consumer whose name has more bytes than this.
+    LongName(usize),
+    /// An entry with more fields than this.
+    ManyFields(usize),
     ExpiringFields,
     /// An element of so many bytes, which no node can be set to take.
     HugeElement(u64),
