@@ -55,7 +55,7 @@ impl TlsFiles {
 }
 
 enum Route {
-    /// As `--socket` names it.
+    /// The value of `--socket`.
     Node(String),
     Unix(String),
     Tcp {
@@ -73,7 +73,7 @@ pub(super) struct Address {
     pub(super) login_advice: &'static str,
     /// The one database that the URL names.
     pub(super) database: Option<u64>,
-    /// For messages.
+    /// The server's name in messages. It has no password.
     pub(super) name: String,
 }
 

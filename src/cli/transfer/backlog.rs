@@ -6,9 +6,9 @@ use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::rc::Rc;
 use std::time::Duration;
 
-/// Past this the keys are forgotten, and all are compared instead.
+/// Past this size the queue is dropped, and all keys are compared instead.
 const WAITING_BYTES_MAX: usize = 64 * 1024 * 1024;
-/// What a key takes beside its name.
+/// The memory that a queued key takes beside its name.
 const KEY_OVERHEAD_BYTES: usize = 112;
 
 /// A database, and a key in it.
@@ -20,9 +20,9 @@ pub(super) struct Backlog {
     queue: VecDeque<(Rc<DatabaseKey>, Duration)>,
     waiting: HashSet<Rc<DatabaseKey>>,
     waiting_bytes: usize,
-    /// Each with the time of its change, if it was taken from the queue.
+    /// The keys that are being copied. Those that came from the queue have the time of their change.
     claimed: HashMap<DatabaseKey, Option<Duration>>,
-    /// Every change before this has been heard of.
+    /// The notifications of all changes before this time have been received.
     pub(super) heard_until: Duration,
     /// Since when changes may be missing from the queue, and why.
     pub(super) gap: Option<(Duration, &'static str)>,
@@ -65,7 +65,7 @@ impl Backlog {
         taken
     }
 
-    /// Leaves the keys that could be claimed. The others are queued.
+    /// Claims `keys`. Those that another worker has claimed are moved from `keys` to the queue.
     pub(super) fn claim(&mut self, database: u64, keys: &mut Vec<Vec<u8>>, now: Duration) {
         keys.retain(|key| {
             let key = (database, key.clone());

@@ -1,6 +1,6 @@
 //! How far a transfer has come, so that the next one goes on from there.
 //!
-//! A checkpoint is a key in each database of the target. So it is lost together with the keys that it speaks of, and a job that starts
+//! A checkpoint is a key in each database of the target. So it is lost together with the keys that it covers, and a job that starts
 //! again on another machine finds it.
 
 use std::cell::RefCell;
@@ -13,7 +13,7 @@ use super::server::OWN_PREFIX;
 use super::writer::Destination;
 use crate::cli::failure::Failure;
 
-/// An older one speaks of a source that has changed too much.
+/// A checkpoint expires after this, as the source will have changed too much.
 const LIFE_SECONDS: &[u8] = b"86400";
 
 #[derive(Serialize, Deserialize)]
@@ -29,7 +29,7 @@ struct Checkpoint {
 
 pub(super) struct Checkpoints<'a> {
     to: &'a Destination,
-    /// None if it could not be known again.
+    /// Identifies the source and the target. None if a later run could not recognize the source.
     source: Option<String>,
     earlier: BTreeMap<u64, Checkpoint>,
     /// The databases with keys that may not be from the source.
@@ -45,7 +45,7 @@ fn name() -> Vec<u8> {
 }
 
 impl<'a> Checkpoints<'a> {
-    /// Reads those of the databases that are `moved`. Their positions count only if it `resumes`.
+    /// Reads the checkpoints of the databases that are `moved`. Their positions are used only if `resumes` is set.
     pub(super) async fn load(
         to: &'a Destination,
         source: Option<String>,
@@ -85,7 +85,7 @@ impl<'a> Checkpoints<'a> {
         self.earlier.values().any(|checkpoint| checkpoint.has_problems)
     }
 
-    /// Notes a batch that comes from `position` on. Batches begin in their order, and end in any. Returns its number.
+    /// Registers a batch that starts at `position`, and returns its number. Batches begin in order, and may end in any order.
     pub(super) fn begin(&self, database: u64, position: u64) -> u64 {
         self.under_way.borrow_mut().begin(database, position)
     }
@@ -106,7 +106,7 @@ impl<'a> Checkpoints<'a> {
         Ok(())
     }
 
-    /// When all keys are done.
+    /// Deletes the checkpoints, once all keys are done.
     pub(super) async fn remove(&self) -> Result<(), Failure> {
         let mut link = self.to.server.link();
         for database in self.written.take() {
@@ -121,9 +121,9 @@ impl<'a> Checkpoints<'a> {
 
 #[derive(Default)]
 struct BatchesUnderWay {
-    /// Their databases and positions, by their numbers.
+    /// The database and position of each batch, by its number.
     batches: BTreeMap<u64, (u64, u64)>,
-    /// For each database, the position of the last one that began.
+    /// For each database, the position of the last batch that began.
     latest: BTreeMap<u64, u64>,
     begun: u64,
 }
@@ -136,7 +136,7 @@ impl BatchesUnderWay {
         self.begun
     }
 
-    /// Its database and the position before which all is done there, if that has moved.
+    /// Returns the batch's database and the position before which all keys are done, if that position has advanced.
     fn end(&mut self, batch: u64) -> Option<(u64, u64)> {
         let (database, position) = self.batches.remove(&batch)?;
         let reached = match self.batches.iter().find(|(_, (other, _))| *other == database) {

@@ -1,4 +1,4 @@
-//! The source's keyspace notifications: turned on, tried, and listened to.
+//! The source's keyspace notifications: turning them on, testing them, and listening to them.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -14,11 +14,11 @@ use super::worker::Ends;
 use crate::cli::failure::{Failure, complain};
 
 const SETTING: &[u8] = b"notify-keyspace-events";
-/// Each answer says up to when all changes have been heard of.
+/// The reply to a `PING` shows that the notifications of all earlier changes have been received.
 const PING_EVERY: Duration = Duration::from_millis(100);
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 const MESSAGE_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// A command of each class of events, with the arguments behind its key. Its event has its name.
+/// A command for each class of events, with the arguments after its key. The event has the name of the command.
 const PROBES: [(&str, &[&[u8]]); 6] = [
     ("set", &[b"-"]),
     ("hset", &[b"-", b"-"]),
@@ -34,7 +34,7 @@ enum Heard {
         event: String,
         key: Vec<u8>,
     },
-    /// With the time at which it was asked for.
+    /// With the time at which the `PING` was sent.
     Pong(Duration),
     /// A change whose key is not known.
     Other,
@@ -106,7 +106,7 @@ impl<'a> Subscription<'a> {
         Ok(this)
     }
 
-    /// Where the setting cannot be read: makes and deletes a key of each type in one transaction, and listens for that.
+    /// Tests a setting that cannot be read: creates and deletes a key of each type in one transaction, and expects the events.
     async fn probe(&mut self) -> Result<(), Failure> {
         let (source, key) = (&self.ends.source, format!("{OWN_PREFIX}probe").into_bytes());
         let mut commands = Pipeline::of(&[b"MULTI"]);
@@ -140,7 +140,7 @@ impl<'a> Subscription<'a> {
         if missing.is_empty() { Ok(()) } else { Err(not_on(source)) }
     }
 
-    /// Notes changes in the backlog, and subscribes again when the connection breaks. It ends only where that fails.
+    /// Notes changes in the backlog, and subscribes again when the connection breaks. Returns only if that fails.
     pub(super) async fn listen(mut self, backlog: &RefCell<Backlog>) -> Result<Infallible, Failure> {
         let ends = self.ends;
         loop {
@@ -155,7 +155,7 @@ impl<'a> Subscription<'a> {
                     Err(other) => return Err(other.into_failure()),
                 }
             };
-            // Only now: a comparison must not begin before changes are heard of again.
+            // The gap starts a comparison, which must not begin before the new subscription is in place.
             let since = backlog.borrow().heard_until;
             backlog.borrow_mut().note_gap(since, "notifications were missed");
         }
@@ -165,7 +165,7 @@ impl<'a> Subscription<'a> {
 async fn subscribe(ends: &Ends) -> Result<Wire, Setback> {
     let databases = match ends.database {
         Some(only) => vec![only.to_string()],
-        // There, a pattern tells of one database.
+        // On a node, a pattern covers only one database.
         None if ends.source.is_node => (0..NODE_DATABASES).map(|database| database.to_string()).collect(),
         None => vec!["*".to_owned()],
     };
@@ -175,7 +175,7 @@ async fn subscribe(ends: &Ends) -> Result<Wire, Setback> {
     for (place, database) in databases.iter().enumerate() {
         let command = Pipeline::of(&[b"PSUBSCRIBE", format!("__keyevent@{database}__:*").as_bytes()]);
         wire.commands.send(&command).await.map_err(broken)?;
-        // Changes that come before the answer are from before the pass that follows.
+        // Notifications that come before the reply can be dropped: the pass that follows sees those changes.
         let reply = loop {
             let reply = next_frame(&mut wire.replies).await.map_err(broken)?;
             if reply.items().first().and_then(Frame::text) != Some(b"pmessage") {

@@ -5,7 +5,7 @@ use super::server::Server;
 use super::wire::{Frame, Pipeline};
 use crate::cli::failure::Failure;
 
-/// What the keys of one pipeline take on their server. A key that takes more goes in portions: its `DUMP` would hold up that server.
+/// The total `MEMORY USAGE` of the keys in one pipeline. A larger key is read in chunks, as its `DUMP` would block the server.
 pub(super) const DUMPS_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 pub(super) enum Fetched {
@@ -15,7 +15,7 @@ pub(super) enum Fetched {
         dump: Vec<u8>,
         expires_at: Option<i64>,
     },
-    /// It has to be read in portions.
+    /// It has to be read in chunks.
     Large,
     Refused(String),
 }
@@ -27,7 +27,7 @@ pub(super) struct Fetcher<'a> {
 }
 
 impl<'a> Fetcher<'a> {
-    /// Where `MEMORY USAGE` is not allowed, a large value shows by its reply, which is not kept.
+    /// If `MEMORY USAGE` is not allowed, a large value is recognized by the size of its dump, which is discarded.
     pub(super) async fn new(link: &mut Link<'_>, keys: &'a [Vec<u8>]) -> Result<Self, Failure> {
         let mut questions = Pipeline::default();
         keys.iter().for_each(|key| questions.push(&[b"MEMORY", b"USAGE", key]));
@@ -76,7 +76,7 @@ impl<'a> Fetcher<'a> {
     }
 }
 
-/// The moment is carried over, not the time that is left, so that no key lives longer for its time on the way.
+/// Asks for the absolute expiry time. A relative one would grow by the time that the copy takes.
 pub(super) fn ask_expiry(server: &Server, key: &[u8], questions: &mut Pipeline) {
     if server.is_version_7 {
         questions.push(&[b"PEXPIRETIME", key]);

@@ -26,12 +26,12 @@ pub(super) const FUNCTIONS_STAY: &str =
 
 pub(super) struct RdbFile {
     path: PathBuf,
-    /// It is opened once, as Redis puts its next snapshot in the place of this one.
+    /// It is opened once, as Redis may replace the file with its next snapshot.
     file: Arc<File>,
     pub(super) bytes: u64,
-    /// The same for as long as the file is.
+    /// It stays the same until the file changes.
     pub(super) identity: String,
-    /// Up to here it has been handed to workers.
+    /// The records before this offset have been handed to workers.
     pub(super) offset: Cell<u64>,
 }
 
@@ -43,12 +43,12 @@ struct RecordBatch {
     end: u64,
     records: Vec<Record>,
     weight: usize,
-    /// Something that the file has beside keys.
+    /// A warning about data in the file that is not a key.
     remark: Option<&'static str>,
 }
 
 impl RdbFile {
-    /// Reads all of it for its checksum, so that nothing of a damaged one is written. Blocking.
+    /// Verifies the file's checksum first, so that nothing is imported from a damaged file. Blocking.
     pub(super) fn open(path: &Path) -> Result<Self, Failure> {
         let unreadable = |why: io::Error| cannot("read", path, why);
         let metadata = std::fs::metadata(path).map_err(unreadable)?;
@@ -105,7 +105,7 @@ impl RdbFile {
     }
 }
 
-/// A server that was told to leave out checksums writes zeros.
+/// Whether the file is complete. A server with `rdbchecksum no` writes zeros as the checksum.
 fn is_whole(file: &Arc<File>, bytes: u64) -> io::Result<bool> {
     let mut tail = [0; 9];
     file.read_exact_at(&mut tail, bytes.saturating_sub(9))?;
@@ -122,7 +122,7 @@ fn is_whole(file: &Arc<File>, bytes: u64) -> io::Result<bool> {
     Ok(digest.finalize() == u64::from_le_bytes(sum))
 }
 
-/// An error comes with its offset.
+/// Sends the file's records in batches. An error comes with its offset in the file.
 fn read(file: &Arc<File>, batches: &Sender<RecordBatch>) -> Result<(), (u64, DecodeError)> {
     let mut reader = RdbReader::of_file(FileFrom::buffered(file, 0)).ok_or((0, DecodeError::Malformed))?;
     let mut batch = RecordBatch::default();

@@ -1,4 +1,4 @@
-//! What a key holds, in a few bytes that do not depend on how its server keeps it.
+//! A hash of a key's value that does not depend on how the server encodes it.
 
 use std::ops::ControlFlow;
 
@@ -12,7 +12,7 @@ use super::server::Server;
 use super::tally::hash_of;
 use crate::cli::failure::Failure;
 
-/// Redis 6 tells only the time that is left, and a node's time can be a little off its clock.
+/// Redis 6 reports only the remaining time, and a node's time can be a little off its clock.
 const EXPIRY_TOLERANCE_MILLIS: u64 = 1000;
 /// A node's times end in 2262.
 const EXPIRY_MILLIS_MAX: i64 = 9_200_000_000_000;
@@ -49,13 +49,13 @@ impl Fingerprint {
     }
 }
 
-/// The sum of the parts' hashes, so that only the order of a list counts. When entries were delivered is left out: `XPENDING` does not tell.
+/// The sum of the parts' hashes, so that order matters only in a list. Delivery times are left out, as `XPENDING` gives only idle times.
 #[derive(Default)]
 struct PartSum {
     /// Whether both ends have the counters of streams.
     has_counters: bool,
     sum: u64,
-    /// Of the items so far, or of the group's name.
+    /// The number of list items so far, or the hash of the current group's name.
     context: u64,
 }
 

@@ -1,6 +1,6 @@
 //! `--follow`: a first pass beside workers that copy what changes, until a signal comes. Then a comparison of all keys.
 //!
-//! Notifications name keys, and a copy takes what the key holds by then, so neither their order nor their number matters. Where some
+//! Notifications name keys, and a copy takes what the key holds by then, so neither their order nor their number matters. If some
 //! may be missing, all keys are compared. Some commands send none at all, such as `XACK`: the last comparison finds their effects.
 
 use std::cell::{Cell, RefCell};
@@ -25,11 +25,11 @@ use crate::cli::output::count;
 use crate::cli::signals::Signals;
 
 const FOLLOWERS: usize = 4;
-/// A worker that finds no full batch rests, so that a key that is written all the time is not copied all the time.
+/// A worker that finds no full batch sleeps this long, so that a key that is written all the time is not copied all the time.
 const REST: Duration = Duration::from_millis(20);
 /// How often the source is asked whether it has done something that sends no notification.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
-/// How often the last comparison begins, where changes are missed while it runs.
+/// How many times the last comparison is tried, if notifications are missed while it runs.
 const LAST_COMPARISONS_MAX: usize = 3;
 
 #[derive(Clone, Copy, Default)]
@@ -37,12 +37,12 @@ enum Phase {
     #[default]
     FirstPass,
     Following,
-    /// After a gap that began at this time.
+    /// Comparing all keys after a gap in the notifications that began at this time.
     Mending(Duration),
     LastComparison,
 }
 
-/// What shows that keys have changed without notifications.
+/// Values from `INFO` that change when keys change without notifications.
 #[derive(PartialEq, Eq)]
 struct Marks {
     run_id: Option<String>,
@@ -71,7 +71,7 @@ pub(super) struct Follow<'a> {
     setting: NotifySetting,
     phase: Cell<Phase>,
     is_told_to_end: Cell<bool>,
-    /// Later changes are left to the last comparison.
+    /// The workers copy the changes up to this time, and leave later ones to the last comparison.
     ends_at: Cell<Option<Duration>>,
 }
 
@@ -86,7 +86,7 @@ impl<'a> Follow<'a> {
         Self { ends, backlog, checkpoints, deletes, setting, phase, is_told_to_end, ends_at }
     }
 
-    /// `first_pass` is what to say of that.
+    /// The progress line. `first_pass` describes the progress of the first pass.
     pub(super) fn status(&self, first_pass: impl Fn() -> String) -> String {
         let (backlog, compared) = (self.backlog.borrow(), count(self.ends.to.tally.compared.get(), "key"));
         let known = [backlog.oldest(), backlog.gap.map(|(since, _)| since)].into_iter().flatten();
@@ -192,7 +192,7 @@ impl<'a> Follow<'a> {
         Ok(())
     }
 
-    /// Notes a gap if the source has done something that sends no notification. A node sends them for all that it does.
+    /// Notes a gap if the source has done something that sends no notification. A node sends notifications for those things too.
     async fn look(&self, link: &mut Link<'_>, marks: &mut Marks) -> Result<(), Failure> {
         if self.ends.source.is_node {
             return Ok(());
@@ -228,7 +228,7 @@ impl<'a> Follow<'a> {
         }
     }
 
-    /// A key that was written behind the comparison shows that the source is still in use.
+    /// A key that was written after it was compared shows that the source is still in use.
     async fn list_late_changes(&self) -> Result<(), Failure> {
         let (mut worker, until) = (Worker::new(self.ends), self.now());
         loop {

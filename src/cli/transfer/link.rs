@@ -1,4 +1,4 @@
-//! A connection that is made again when it breaks, and what an error means for the transfer.
+//! A connection that reconnects when it breaks, and what an error means for the transfer.
 
 use std::io;
 use std::time::Duration;
@@ -9,9 +9,9 @@ use super::address::Address;
 use super::wire::{Frame, Pipeline, Wire, word};
 use crate::cli::failure::{Failure, complain};
 
-/// What the replies to a pipeline of many keys may hold.
+/// The limit on all replies to a pipeline of many keys.
 pub(super) const BATCH_REPLY_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// What the reply to one command may hold: two elements of the largest size that a node can be set to take.
+/// The limit on the reply to one command: two elements of the largest size that a node can be set to take.
 pub(super) const REPLY_BYTES_MAX: usize = 2 * outrigger::types::VALUE_BYTES_LIMIT;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
@@ -19,7 +19,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(180);
 const PAUSE_MIN: Duration = Duration::from_millis(20);
 const PAUSE_MAX: Duration = Duration::from_secs(2);
-/// The pauses of one outage together. It outlasts a restart or a failover.
+/// The total back-off in one outage. It is longer than a restart or a failover takes.
 const PAUSES_MAX: Duration = Duration::from_secs(120);
 
 /// Why a step was not done.
@@ -78,13 +78,13 @@ impl Backoff {
 
 pub(super) struct Link<'a> {
     pub(super) address: &'a Address,
-    /// With the database that it has selected.
+    /// The open connection, and the database that it has selected.
     wire: Option<(Wire, u64)>,
     /// The database of the next commands.
     pub(super) database: u64,
     /// Only for a node: lists and counts then include what other nodes have acknowledged.
     pub(super) reads_quorum: bool,
-    /// How many connections it has made. A `WATCH` ends with its own.
+    /// How many connections it has made. A `WATCH` is lost when its connection breaks.
     pub(super) connections: u64,
 }
 
@@ -94,7 +94,7 @@ impl<'a> Link<'a> {
         Self { address, wire: None, database: 0, reads_quorum: false, connections: 0 }
     }
 
-    /// What an error of the server means.
+    /// Classifies an error reply.
     pub(super) fn setback(&self, line: &str) -> Setback {
         let Address { name, login_advice, .. } = self.address;
         let said = format!("{name} answers: {line}");
@@ -132,7 +132,7 @@ impl<'a> Link<'a> {
         let (wire, replies) = Box::pin(dialled).await.map_err(|why| self.broken(&why))?;
         match replies.iter().enumerate().find_map(|(place, reply)| Some((place, reply.error()?))) {
             None => Ok(wire),
-            // The rest of the line may repeat the arguments.
+            // Only the first word is shown: the rest of the line may repeat the password.
             Some((0, line)) if !login.is_empty() => {
                 let said = format!("{} refuses the login ({})", self.address.name, first_word(line));
                 Err(match is_passing(line) || line.starts_with("ERR max number of clients") {
@@ -153,7 +153,7 @@ impl<'a> Link<'a> {
                 (self.dial().await?, 0)
             }
         };
-        // By itself: behind a refused one, commands would go to the database before.
+        // `SELECT` is not pipelined: if it were refused, the commands after it would go to the previous database.
         if selected != self.database {
             let select = Pipeline::of(&[b"SELECT", &word(&self.database)]);
             let replies = within(EXCHANGE_TIMEOUT, wire.exchange(&select, 0)).await.map_err(|why| self.broken(&why))?;
@@ -167,7 +167,7 @@ impl<'a> Link<'a> {
         Ok(replies)
     }
 
-    /// For commands that may be repeated, in any order. Errors that do not pass are among the replies.
+    /// For commands that may be repeated, in any order. Transient errors are retried, and others are returned as replies.
     pub(super) async fn ask_all(&mut self, pipeline: &Pipeline, bytes_max: usize) -> Result<Vec<Frame>, Failure> {
         let mut replies: Vec<_> = std::iter::repeat_with(Frame::default).take(pipeline.len()).collect();
         let (mut open, mut again, mut backoff) = (Vec::from_iter(0..pipeline.len()), None, Backoff::default());
@@ -206,7 +206,7 @@ impl<'a> Link<'a> {
         Ok(self.ask_all(&Pipeline::of(words), REPLY_BYTES_MAX).await?.pop().unwrap_or_default())
     }
 
-    /// For a pipeline from `MULTI` to `EXEC`, which is repeated only where it has had no effect. Returns the reply to `EXEC`.
+    /// For a pipeline from `MULTI` to `EXEC`, which is retried only if it is known to have had no effect. Returns the reply to `EXEC`.
     pub(super) async fn transact(&mut self, pipeline: &Pipeline) -> Result<Frame, Setback> {
         let mut backoff = Backoff::default();
         loop {

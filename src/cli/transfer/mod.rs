@@ -7,8 +7,8 @@
 //!                                                   file ─► record ───┘
 //! ```
 //!
-//! `follow` keeps passes and backlog going, `fingerprint` compares, `checkpoint` resumes, and `tally` counts and lists. Beneath them a `server`
-//! has an `address`, and `link`s over a `wire`. All of it runs on one task.
+//! `follow` schedules passes and drains the backlog, `fingerprint` compares values, `checkpoint` resumes a run, and `tally` counts keys and lists
+//! problems. A `server` has an `address`, a `link` is a connection to it, and `wire` speaks RESP. All of it runs on one task.
 
 mod address;
 mod backlog;
@@ -52,7 +52,7 @@ use super::global::Global;
 use super::output::{self, count};
 use super::progress;
 
-/// Clocks that differ by more are worth a word.
+/// If the clocks of the two ends differ by more, the user is warned.
 const CLOCKS_APART_MILLIS_MAX: u64 = 2000;
 
 /// Copy the keys of a Redis, a Valkey or an RDB file into a shard
@@ -106,7 +106,7 @@ struct TransferOptions {
     restart: bool,
     #[command(flatten)]
     tls: TlsFiles,
-    /// Taken, as the parser's complaint would show a password in them.
+    /// Extra arguments are accepted here and refused later: the parser's own error would print them, and they may hold a password.
     #[arg(hide = true)]
     surplus: Vec<String>,
 }
@@ -118,7 +118,7 @@ impl Import {
 
     pub(super) async fn run(self, global: &Global) -> Result<(), Failure> {
         let (path, options) = (PathBuf::from(&self.source), self.options.checked()?);
-        // A URL with a slip in it must not be shown as the name of a file.
+        // A mistyped URL may hold a password, so it must not be printed as the name of a file.
         if self.source.contains("://") || self.source.contains([':', '@']) && !path.exists() {
             let source = Address::of_url(&self.source, &options.tls)?;
             return options.between(source, Address::of_node(global)?, global).await;
@@ -180,7 +180,7 @@ impl TransferOptions {
         let ends =
             &Ends { source, to, database, backlog: self.follow.then(RefCell::default), clock: OsClock::shared() };
         let keys = self.survey(ends).await?;
-        // A follower has missed the changes since, so it compares all keys.
+        // `--follow` does not resume: it has missed the changes since the earlier run, so it compares all keys.
         let (source, resumes) = (ends.source.identity.clone(), !self.restart && !self.follow);
         let checkpoints = &Checkpoints::load(&ends.to, source, |database| ends.moves(database), resumes).await?;
         let line = || format!("{}; the source has {keys}", done(&ends.to, ends.clock.monotonic()));
@@ -200,7 +200,7 @@ impl TransferOptions {
         self.conclude(&ends.to, checkpoints, ends.clock.monotonic(), global)
     }
 
-    /// Says beforehand what will not arrive as it is. Returns how many keys there are to move.
+    /// Warns of what will not be copied as it is. Returns how many keys there are to move.
     async fn survey(&self, ends: &Ends) -> Result<u64, Failure> {
         let Ends { source, to: Destination { server: target, tally, .. }, .. } = ends;
         if source.is_in_cluster {
@@ -249,7 +249,7 @@ impl TransferOptions {
         } else {
             output::print_line(&self.summary(to, took))
         }
-        // The exit status has to tell the outcome.
+        // A closed pipe must not hide a failure from the exit status.
         .or_else(|failure| if matches!(failure, Failure::PipeClosed) { Ok(()) } else { Err(failure) })?;
         let keys = count(problems.get(), "key");
         match problems.get() {
@@ -305,8 +305,8 @@ fn done(Destination { tally, is_check, .. }: &Destination, took: Duration) -> St
     if tally.compared.get() > 0 {
         line += &format!("; {} compared", tally.compared.get());
     }
-    if tally.portions.get() > 0 {
-        line += &format!("; large values in {}", count(tally.portions.get(), "portion"));
+    if tally.chunks.get() > 0 {
+        line += &format!("; large values in {}", count(tally.chunks.get(), "chunk"));
     }
     line
 }

@@ -1,4 +1,4 @@
-//! One value of any size, read from a server in portions by the commands of its type.
+//! One value of any size, read from a server in chunks by the commands of its type.
 
 use outrigger::collections::rdb::file::{Omission, PartId, ValuePart};
 use tokio::sync::mpsc::Sender;
@@ -8,17 +8,17 @@ use super::link::{Link, Setback};
 use super::server::Server;
 use super::wire::{Frame, Pipeline, word};
 
-/// What a portion should have at most.
-pub(super) const PORTION_PARTS_MAX: usize = 1024;
-pub(super) const PORTION_BYTES_SOFT_MAX: usize = 1024 * 1024;
+/// The limits of one chunk.
+pub(super) const CHUNK_PARTS_MAX: usize = 1024;
+pub(super) const CHUNK_BYTES_SOFT_MAX: usize = 1024 * 1024;
 
-/// What is known of a value once all its portions are read.
+/// What is known of a value once all its chunks are read.
 #[derive(Default)]
 pub(super) struct Ending {
     /// In Unix milliseconds.
     pub(super) expires_at: Option<i64>,
     pub(super) is_absent: bool,
-    /// It was written meanwhile, so its portions may not fit together.
+    /// It was written meanwhile, so its chunks may not fit together.
     pub(super) has_changed: bool,
     pub(super) omission: Option<Omission>,
 }
@@ -28,10 +28,10 @@ pub(super) async fn read(
     server: &Server,
     link: &mut Link<'_>,
     key: &[u8],
-    portions: Sender<Vec<ValuePart>>,
+    chunks: Sender<Vec<ValuePart>>,
 ) -> Result<Ending, Setback> {
     link.ask(&[b"UNWATCH"]).await?;
-    let mut pager = Pager { server, link, key, portions, count: 8, omission: None };
+    let mut pager = Pager { server, link, key, chunks, count: 8, omission: None };
     pager.ask(&[b"WATCH", key]).await?;
     let connection = pager.link.connections;
     let read = pager.value().await;
@@ -44,14 +44,14 @@ pub(super) async fn read(
     }
     unchanged.push(&[b"EXEC"]);
     let replies = link.ask_all(&questions, 0).await?;
-    // It is not repeated: whatever it answers, the `WATCH` is over.
+    // `EXEC` is not retried: whatever its reply, it ends the `WATCH`.
     let executed = Box::pin(link.exchange(&unchanged, 0)).await?.pop().unwrap_or_default();
     if let Some(line) = executed.error() {
         return Err(link.setback(line));
     }
     let has_changed = executed == Frame::Nil || link.connections != connection;
     match read {
-        // Such as a key that is of another type by now.
+        // The change may have caused the error, for example by giving the key another type.
         Err(Setback::OfKey(why)) if has_changed => return Err(Setback::Passing(why)),
         read => read?,
     }
@@ -63,8 +63,8 @@ struct Pager<'a, 'b> {
     server: &'a Server,
     link: &'a mut Link<'b>,
     key: &'a [u8],
-    portions: Sender<Vec<ValuePart>>,
-    /// How many elements to ask for. It follows their size.
+    chunks: Sender<Vec<ValuePart>>,
+    /// How many elements to ask for. It adapts to their size.
     count: usize,
     omission: Option<Omission>,
 }
@@ -114,13 +114,13 @@ impl Pager<'_, '_> {
 
     async fn send(&mut self, parts: Vec<ValuePart>) -> Result<(), Setback> {
         let weight: usize = parts.iter().map(ValuePart::weight).sum();
-        let fitting = PORTION_BYTES_SOFT_MAX * parts.len() / weight.max(1);
+        let fitting = CHUNK_BYTES_SOFT_MAX * parts.len() / weight.max(1);
         if parts.is_empty() {
             return Ok(());
         }
         self.omission = self.omission.take().max(parts.iter().filter_map(ValuePart::exceeded_limit).max());
-        self.count = fitting.clamp(1, PORTION_PARTS_MAX.min(4 * self.count));
-        self.portions.send(parts).await.map_err(|_| Setback::OfKey("its portions were not taken".to_owned()))
+        self.count = fitting.clamp(1, CHUNK_PARTS_MAX.min(4 * self.count));
+        self.chunks.send(parts).await.map_err(|_| Setback::OfKey("its chunks were not taken".to_owned()))
     }
 
     fn understood<T>(&self, command: &str, parsed: Option<T>) -> Result<T, Setback> {
@@ -137,7 +137,7 @@ impl Pager<'_, '_> {
         self.send(text.map(ValuePart::Text).into_iter().collect()).await
     }
 
-    /// Up to the length that it had at the beginning, so that writers cannot keep it from ending.
+    /// Reads only up to the list's initial length, so that writers cannot keep the read from ending.
     async fn list(&mut self) -> Result<(), Setback> {
         let (key, mut start) = (self.key, 0);
         let length = self.ask(&[b"LLEN", key]).await?.number().unwrap_or(0_usize);
@@ -214,7 +214,7 @@ impl Pager<'_, '_> {
         let (name, last_id) = self.understood("XINFO", name_in(info).zip(id_in(info, "last-delivered-id")))?;
         let (key, entries_read) = (self.key, info.field("entries-read").and_then(Frame::number));
         self.send(vec![ValuePart::Group { name: name.clone(), last_id, entries_read }]).await?;
-        for consumers in self.ask(&[b"XINFO", b"CONSUMERS", key, &name]).await?.items().chunks(PORTION_PARTS_MAX) {
+        for consumers in self.ask(&[b"XINFO", b"CONSUMERS", key, &name]).await?.items().chunks(CHUNK_PARTS_MAX) {
             let consumers = consumers.iter().map(|info| name_in(info).map(ValuePart::Consumer)).collect();
             self.send(self.understood("XINFO", consumers)?).await?;
         }
@@ -240,7 +240,7 @@ fn texts(array: Frame) -> Option<Vec<Vec<u8>>> {
     array.into_items()?.into_iter().map(Frame::into_text).collect()
 }
 
-/// The reply to `SCAN` and its kin. An entry of a stream has the same shape.
+/// Parses the reply to `SCAN`, `HSCAN`, `SSCAN` or `ZSCAN`. An entry of a stream has the same shape.
 pub(super) fn cursor_and_texts(reply: Frame) -> Option<(Vec<u8>, Vec<Vec<u8>>)> {
     let [cursor, items] = <[Frame; 2]>::try_from(reply.into_items()?).ok()?;
     cursor.into_text().zip(texts(items))

@@ -45,7 +45,7 @@ struct KeyBatch {
 
 struct Scanner<'a> {
     link: Link<'a>,
-    /// Those with pages left, and their cursors.
+    /// The databases that have pages left, with their cursors.
     databases: VecDeque<(u64, u64)>,
     page: KeyBatch,
 }

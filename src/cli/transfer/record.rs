@@ -1,4 +1,4 @@
-//! A key on its way, with a value that has been looked through once.
+//! A key in transit, with a value that has been decoded once to check and measure it.
 
 use std::fs::File;
 use std::io::{self, BufReader, Read};
@@ -13,7 +13,7 @@ use tokio::sync::mpsc::Sender;
 
 use super::fetch::DUMPS_BYTES_MAX;
 use super::link::Setback;
-use super::pages::{PORTION_BYTES_SOFT_MAX, PORTION_PARTS_MAX};
+use super::pages::{CHUNK_BYTES_SOFT_MAX, CHUNK_PARTS_MAX};
 
 pub(super) type PartSink<'a> = &'a mut dyn FnMut(ValuePart) -> ControlFlow<()>;
 
@@ -29,7 +29,7 @@ pub(super) enum Payload {
     Text(Vec<u8>),
     /// It goes by `RESTORE`.
     Whole(Arc<Vec<u8>>),
-    /// It goes in portions.
+    /// It goes in chunks.
     Large(Encoded),
 }
 
@@ -38,14 +38,14 @@ pub(super) struct Record {
     /// In Unix milliseconds.
     pub(super) expires_at: Option<i64>,
     pub(super) payload: Payload,
-    /// Of all its elements, and of the longest.
+    /// The total length of its elements, and the length of the longest.
     pub(super) bytes: usize,
     pub(super) longest: usize,
     pub(super) omission: Option<Omission>,
 }
 
 impl Record {
-    /// `read` goes through the value, and keeps a dump of up to the length that it is given. `again` is where a longer one is found.
+    /// `read` decodes the value, and returns its dump unless that is longer than the given limit. A longer value is read from `again` later.
     pub(super) fn new(
         key: Vec<u8>,
         expires_at: Option<i64>,
@@ -70,7 +70,7 @@ impl Record {
         Ok(Self { key, expires_at, payload, bytes, longest, omission })
     }
 
-    /// About the memory that it takes.
+    /// An estimate of the memory that it takes.
     pub(super) fn weight(&self) -> usize {
         self.key.len()
             + match &self.payload {
@@ -83,35 +83,35 @@ impl Record {
 
 impl Encoded {
     /// Sends a stream's groups first, then its entries, then its end.
-    pub(super) async fn read(self, portions: Sender<Vec<ValuePart>>) -> Result<(), Setback> {
-        let read = tokio::task::spawn_blocking(move || self.send(&portions)).await;
+    pub(super) async fn read(self, chunks: Sender<Vec<ValuePart>>) -> Result<(), Setback> {
+        let read = tokio::task::spawn_blocking(move || self.send(&chunks)).await;
         let read = read.map_err(|why| why.to_string()).and_then(|read| read.map_err(|why| why.to_string()));
         read.map_err(|why| Setback::OfKey(format!("its value cannot be read: {why}")))
     }
 
-    fn send(&self, portions: &Sender<Vec<ValuePart>>) -> Result<(), DecodeError> {
-        let (mut portion, mut weight) = (Vec::new(), 0);
+    fn send(&self, chunks: &Sender<Vec<ValuePart>>) -> Result<(), DecodeError> {
+        let (mut chunk, mut weight) = (Vec::new(), 0);
         let mut add = |part: ValuePart| {
             weight += part.weight();
-            portion.push(part);
-            if weight < PORTION_BYTES_SOFT_MAX && portion.len() < PORTION_PARTS_MAX {
+            chunk.push(part);
+            if weight < CHUNK_BYTES_SOFT_MAX && chunk.len() < CHUNK_PARTS_MAX {
                 return ControlFlow::Continue(());
             }
             weight = 0;
-            portions.blocking_send(std::mem::take(&mut portion)).map_or(ControlFlow::Break(()), ControlFlow::Continue)
+            chunks.blocking_send(std::mem::take(&mut chunk)).map_or(ControlFlow::Break(()), ControlFlow::Continue)
         };
-        // The groups lie behind the entries. A value of another type ends this first reading with its first part.
+        // A stream's groups are encoded after its entries, so a first pass sends the groups. For other types it stops at the first part.
         let groups = self.decode(&mut |part| match part {
             ValuePart::Entry(..) | ValuePart::StreamEnd { .. } => ControlFlow::Continue(()),
             part if part.is_of_group() => add(part),
             _ => ControlFlow::Break(()),
         });
         match groups {
-            Ok(()) | Err(DecodeError::Abandoned) if !portions.is_closed() => {}
+            Ok(()) | Err(DecodeError::Abandoned) if !chunks.is_closed() => {}
             other => return other,
         }
         self.decode(&mut |part| if part.is_of_group() { ControlFlow::Continue(()) } else { add(part) })?;
-        if portion.is_empty() { Ok(()) } else { portions.blocking_send(portion).map_err(|_| DecodeError::Abandoned) }
+        if chunk.is_empty() { Ok(()) } else { chunks.blocking_send(chunk).map_err(|_| DecodeError::Abandoned) }
     }
 
     fn decode(&self, sink: PartSink<'_>) -> Result<(), DecodeError> {
@@ -124,7 +124,7 @@ impl Encoded {
     }
 }
 
-/// Reads a file from an offset on, beside others who read it.
+/// Reads a file from an offset of its own, so that several readers can share the file.
 pub(super) struct FileFrom<'a>(&'a File, u64);
 
 impl<'a> FileFrom<'a> {

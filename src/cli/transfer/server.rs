@@ -1,4 +1,4 @@
-//! One end of a transfer, a Redis or a node: what it can do, and what it tells of itself.
+//! One end of a transfer, a Redis or a node: what it can do, and what it reports about itself.
 
 use std::collections::BTreeMap;
 
@@ -24,7 +24,7 @@ impl Info {
         Some(Self(pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect()))
     }
 
-    /// Empty where the server does not tell.
+    /// Empty if the server refuses.
     pub(super) async fn ask(link: &mut Link<'_>, section: &str) -> Result<Self, Failure> {
         Ok(Self::of(&link.ask(&[b"INFO", section.as_bytes()]).await?).unwrap_or_default())
     }
@@ -99,7 +99,7 @@ impl Server {
         Link::new(&self.address)
     }
 
-    /// For `SCAN` and `INFO keyspace`. On a node they bring its copy up to date, which plain reads then find.
+    /// For `SCAN` and `INFO keyspace`. On a node these bring its copy up to date, so later local reads are current too.
     pub(super) fn listing_link(&self) -> Link<'_> {
         let mut link = self.link();
         link.reads_quorum = self.is_node;
@@ -126,7 +126,7 @@ impl Server {
         Ok(has_bound && memory.get("maxmemory_policy").is_some_and(|policy| policy != "noeviction"))
     }
 
-    /// How many keys each database has that has any.
+    /// The number of keys in each database that is not empty.
     pub(super) async fn key_counts(&self) -> Result<BTreeMap<u64, u64>, Failure> {
         let mut link = self.listing_link();
         let reply = link.ask(&[b"INFO", b"keyspace"]).await?;

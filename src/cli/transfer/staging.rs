@@ -1,7 +1,7 @@
-//! One value of any size, written in portions by the commands of its type.
+//! One value of any size, written in chunks by the commands of its type.
 //!
-//! It grows under a name of its own, and takes the key's place by `RENAME`, so nobody sees a part of it. That name expires soon after
-//! the last portion, so a transfer that is killed leaves nothing for long.
+//! It is built under a temporary key and then renamed, so no client sees a partial value. The temporary key expires soon after
+//! the last chunk, so a transfer that is killed leaves nothing for long.
 
 use outrigger::collections::rdb::file::{PartId, ValuePart};
 
@@ -13,7 +13,7 @@ use crate::cli::failure::Failure;
 const LIFE_MILLIS: &[u8] = b"600000";
 
 pub(super) struct Staging {
-    /// A new one for each attempt: a portion whose outcome is unknown may yet arrive.
+    /// The temporary key. Each attempt has a new one, as a chunk of an earlier attempt may still arrive.
     name: Vec<u8>,
     pub(super) is_begun: bool,
     stream: StreamBuilder,
@@ -35,11 +35,11 @@ impl Staging {
         let was_begun = std::mem::replace(&mut self.is_begun, true);
         match link.transact(&commands).await?.items() {
             [Frame::Integer(found), ..] if *found == i64::from(was_begun) => Ok(()),
-            _ => Err(Setback::Passing(format!("{} has lost the portions of a large value", link.address.name))),
+            _ => Err(Setback::Passing(format!("{} has lost the chunks of a large value", link.address.name))),
         }
     }
 
-    /// The parts of a portion are of one value.
+    /// All `parts` belong to one value.
     fn commands(&mut self, parts: &[ValuePart], out: &mut Pipeline) {
         let command: &[u8] = match parts.first() {
             Some(ValuePart::Text(_)) => b"SET",
@@ -141,10 +141,10 @@ impl StreamBuilder {
             return out.push(&[b"XSETID", key, &word(&last_id)]);
         }
         let (added, deleted) = counters.unwrap_or((self.entries, PartId::default()));
-        // One that was written while it was read may have more entries than it had counted.
+        // A stream that was written while it was read may have more entries than it had counted.
         let added = word(&added.max(self.entries));
         out.push(&[b"XSETID", key, &word(&last_id), b"ENTRIESADDED", &added, b"MAXDELETEDID", &word(&deleted)]);
-        // Only now, as newer servers let no group have read more than was added.
+        // This comes after `XSETID`, as newer servers cap a group's entries-read at the stream's entries-added.
         for (name, last_id, entries_read) in &self.groups {
             if let Some(read) = entries_read {
                 out.push(&[b"XGROUP", b"SETID", key, name, &word(last_id), b"ENTRIESREAD", &word(read)]);

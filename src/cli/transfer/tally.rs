@@ -11,7 +11,7 @@ use crate::cli::escape::json_line;
 use crate::cli::failure::complain;
 use crate::cli::output;
 
-/// So many problems are remembered. One beyond them may be listed and counted again.
+/// This many problems are remembered. Further ones may be listed and counted twice.
 const REMEMBERED_MAX: usize = 1024 * 1024;
 const SHOWN_KEY_BYTES_MAX: usize = 256;
 
@@ -35,13 +35,13 @@ impl Counter {
 #[derive(Default)]
 pub(super) struct Tally {
     is_json: bool,
-    /// Or found to fit.
+    /// With `--check`, the keys that would be copied.
     pub(super) copied: Counter,
     pub(super) bytes: Counter,
-    /// Of large values.
-    pub(super) portions: Counter,
+    /// The chunks of large values that were written.
+    pub(super) chunks: Counter,
     pub(super) deleted: Counter,
-    /// Keys of a file whose time was over.
+    /// Keys of a file that had already expired.
     pub(super) expired: Counter,
     /// Keys that a check has found on both sides.
     pub(super) existing: Counter,
@@ -70,7 +70,7 @@ impl Tally {
         } else {
             format!("{}: {}", named(database, key), crate::cli::escape::one_line(why))
         };
-        // A reader that has left must not end the transfer as if all were done.
+        // A closed pipe must not end the transfer with a status of success.
         let _ = output::print_line(&line);
     }
 
@@ -78,14 +78,14 @@ impl Tally {
         self.counted.borrow().contains(&hash_of((database, key)))
     }
 
-    /// Says something once that does not make the transfer fail.
+    /// Prints a warning once. It does not make the transfer fail.
     pub(super) fn remark(&self, text: &str) {
         if is_new(&self.shown, text) {
             complain(text);
         }
     }
 
-    /// An error if the key is to be left out for that.
+    /// Fails if the omission keeps the key from being copied, and warns if the key is copied without it.
     pub(super) fn weigh(&self, database: u64, key: &[u8], omission: Option<&Omission>) -> Result<(), String> {
         let lost = match omission {
             None => return Ok(()),
@@ -97,7 +97,7 @@ impl Tally {
         Ok(())
     }
 
-    /// A comparison of all keys finds again what is still wrong.
+    /// Resets the problems, as a comparison of all keys finds those that remain.
     pub(super) fn begin_comparison(&self) {
         self.counted.borrow_mut().clear();
         [&self.problems, &self.compared].into_iter().for_each(Counter::reset);

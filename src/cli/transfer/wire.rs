@@ -9,9 +9,9 @@ use super::address::Duplex;
 const BUFFER_BYTES: usize = 64 * 1024;
 const LINE_BYTES_MAX: u64 = 64 * 1024;
 const DEPTH_MAX: usize = 8;
-/// The most that the replies to one pipeline have together.
+/// The limit on the frames in all replies to one pipeline.
 const FRAMES_MAX: usize = 8 * 1024 * 1024;
-/// A string up to this length is always kept, so that cursors and names outlast a neighbour that took all room.
+/// A string up to this length is always kept, so that cursors and names survive when another string has used up the memory budget.
 const SHORT_BYTES_MAX: usize = 32;
 
 /// Commands that are sent together.
@@ -43,7 +43,7 @@ impl Pipeline {
         self.ends.len()
     }
 
-    /// The commands at these places.
+    /// The commands at these indexes.
     pub(super) fn only(&self, places: &[usize]) -> Self {
         let mut only = Self::default();
         for &place in places {
@@ -67,7 +67,7 @@ pub(super) enum Frame {
     Nil,
     /// A simple or a bulk string.
     Text(Vec<u8>),
-    /// A string of so many bytes, for which there was no room.
+    /// A string of this many bytes that did not fit in the memory budget.
     Dropped(usize),
     Integer(i64),
     Error(String),
@@ -103,7 +103,7 @@ impl Frame {
         if let Self::Array(items) = self { Some(items) } else { None }
     }
 
-    /// Of an array of names and values.
+    /// Looks a name up in an array of alternating names and values.
     pub(super) fn field(&self, name: &str) -> Option<&Self> {
         let mut pairs = self.items().as_chunks().0.iter();
         pairs.find_map(|[found, value]| (found.text() == Some(name.as_bytes())).then_some(value))
@@ -155,7 +155,7 @@ pub(super) struct FrameReader {
 }
 
 impl FrameReader {
-    /// So many replies. Strings that would take more than `bytes_max` together are dropped.
+    /// Reads `count` replies. Strings that would take more than `bytes_max` together are dropped.
     pub(super) async fn read(&mut self, count: usize, mut bytes_max: usize) -> io::Result<Vec<Frame>> {
         // The arrays around `items`, each with the length that it is to have.
         let (mut outer, mut items, mut wanted) = (Vec::new(), Vec::with_capacity(count), count);

@@ -16,7 +16,7 @@ use super::writer::{Destination, Writer};
 use super::{fingerprint, pages};
 use crate::cli::failure::Failure;
 
-/// How often a large value is read that changes meanwhile, where no notification brings it back.
+/// How many times a large value is read if it keeps changing. With `--follow`, a notification queues it again instead.
 const LARGE_READS_MAX: usize = 3;
 
 /// A transfer between two servers.
@@ -51,7 +51,7 @@ impl<'a> Worker<'a> {
         (self.source.database, self.writer.link.database) = (database, database);
     }
 
-    /// Makes the keys on the target what they are on the source. Those that another worker has are left to the backlog.
+    /// Makes the keys on the target what they are on the source. Those that another worker has claimed are left to the backlog.
     pub(super) async fn copy(&mut self, mut keys: Vec<Vec<u8>>) -> Result<(), Failure> {
         if let Some(backlog) = &self.ends.backlog {
             backlog.borrow_mut().claim(self.source.database, &mut keys, self.ends.clock.monotonic());
@@ -75,7 +75,7 @@ impl<'a> Worker<'a> {
         }
     }
 
-    /// Returns the keys that have to be read in portions.
+    /// Returns the keys that have to be read in chunks.
     async fn copy_small(&mut self, keys: &[Vec<u8>]) -> Result<Vec<Vec<u8>>, Failure> {
         let (mut fetcher, mut large) = (Fetcher::new(&mut self.source, keys).await?, Vec::new());
         while let Some(fetched) = fetcher.next(&self.ends.source, &mut self.source).await? {
@@ -113,8 +113,8 @@ impl<'a> Worker<'a> {
     async fn copy_large(&mut self, key: &[u8]) -> Result<(), Failure> {
         let Self { ends, source, writer } = self;
         for _ in 0..LARGE_READS_MAX {
-            let read = async |portions| pages::read(&ends.source, source, key, portions).await;
-            let has_changed = writer.write_portions(key, read).await?;
+            let read = async |chunks| pages::read(&ends.source, source, key, chunks).await;
+            let has_changed = writer.write_chunks(key, read).await?;
             if !has_changed || ends.backlog.is_some() || ends.to.is_check {
                 return Ok(());
             }

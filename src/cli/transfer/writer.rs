@@ -17,7 +17,7 @@ pub(super) const WORKERS: usize = 8;
 /// The keys of one pipeline.
 pub(super) const BATCH_KEYS_MAX: usize = 512;
 
-/// What all writers of a transfer share.
+/// The state that all writers of a transfer share.
 pub(super) struct Destination {
     pub(super) server: Server,
     pub(super) tally: Tally,
@@ -94,7 +94,7 @@ impl<'a> Writer<'a> {
 
     /// `TYPE` shows whether the target takes the key's name.
     fn command(&self, Record { key, expires_at, payload, .. }: &Record, out: &mut Pipeline) {
-        // To `RESTORE`, 0 is never.
+        // For `RESTORE`, 0 means no expiry.
         let at = expires_at.map(|millis| word(&millis.max(1)));
         match (payload, at.as_deref()) {
             _ if self.to.is_check => out.push(&[b"TYPE", key]),
@@ -128,13 +128,12 @@ impl<'a> Writer<'a> {
     }
 
     async fn write_encoded(&mut self, key: &[u8], expires_at: Option<i64>, value: Encoded) -> Result<(), Failure> {
-        let read =
-            async |portions| value.clone().read(portions).await.map(|()| Ending { expires_at, ..Ending::default() });
-        self.write_portions(key, read).await.map(drop)
+        let read = async |chunks| value.clone().read(chunks).await.map(|()| Ending { expires_at, ..Ending::default() });
+        self.write_chunks(key, read).await.map(drop)
     }
 
     /// Writes the value that `read` sends, and begins anew after an outage. True if it changed while it was read.
-    pub(super) async fn write_portions(
+    pub(super) async fn write_chunks(
         &mut self,
         key: &[u8],
         mut read: impl AsyncFnMut(Sender<Vec<ValuePart>>) -> Result<Ending, Setback>,
@@ -168,15 +167,15 @@ impl<'a> Writer<'a> {
         }
     }
 
-    /// Returns the bytes of the elements. Past one that is too long it reads on, so that the longest is named.
-    async fn stage(&mut self, staging: &mut Staging, mut portions: Receiver<Vec<ValuePart>>) -> Result<usize, Setback> {
+    /// Returns the bytes of the elements. After an element that is too long it reads on without writing, so that the error names the longest.
+    async fn stage(&mut self, staging: &mut Staging, mut chunks: Receiver<Vec<ValuePart>>) -> Result<usize, Setback> {
         let (mut bytes, mut longest) = (0, 0);
-        while let Some(parts) = portions.recv().await {
+        while let Some(parts) = chunks.recv().await {
             bytes += parts.iter().flat_map(ValuePart::strings).map(<[u8]>::len).sum::<usize>();
             longest = parts.iter().map(ValuePart::element_bytes).fold(longest, usize::max);
             if !self.to.is_check && self.admit(longest).is_ok() {
                 staging.add(&mut self.link, &parts).await?;
-                self.to.tally.portions.add(1);
+                self.to.tally.chunks.add(1);
             }
         }
         self.admit(longest).map(|()| bytes).map_err(Setback::OfKey)
