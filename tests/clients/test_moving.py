@@ -238,6 +238,9 @@ def test_large_values_go_in_portions(server, shard):
 def test_streams_keep_their_groups(server, shard):
     fill_stream(server, "small", 250, "v")
     fill_stream(server, "large", 170, "x" * 40_000)
+    # More pending entries than one transaction takes.
+    server("XGROUP", "CREATE", "large", "all", 0)
+    server("XREADGROUP", "GROUP", "all", "x", "STREAMS", "large", ">")
     server("XGROUP", "CREATE", "empty", "group", "$", "MKSTREAM")
     if server.has("XIDMPRECORD"):
         server("XADD", "idempotent", "IDMP", "producer", "message", "*", "a", "b")

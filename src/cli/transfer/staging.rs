@@ -11,6 +11,8 @@ use super::wire::{Frame, Pipeline, word};
 use crate::cli::failure::Failure;
 
 const LIFE_MILLIS: &[u8] = b"600000";
+/// The pending entries of one transaction. Each takes two costly commands, and a node stops a transaction that runs too long.
+const PENDING_PARTS_MAX: usize = 128;
 
 pub(super) struct Staging {
     /// The temporary key. Each attempt has a new one, as a chunk of an earlier attempt may still arrive.
@@ -27,6 +29,15 @@ impl Staging {
     }
 
     pub(super) async fn add(&mut self, link: &mut Link<'_>, parts: &[ValuePart]) -> Result<(), Setback> {
+        let has_pending = parts.iter().any(|part| matches!(part, ValuePart::Pending { .. }));
+        let size = if has_pending { PENDING_PARTS_MAX } else { parts.len().max(1) };
+        for parts in parts.chunks(size) {
+            self.add_at_once(link, parts).await?;
+        }
+        Ok(())
+    }
+
+    async fn add_at_once(&mut self, link: &mut Link<'_>, parts: &[ValuePart]) -> Result<(), Setback> {
         let mut commands = Pipeline::of(&[b"MULTI"]);
         commands.push(&[b"EXISTS", &self.name]);
         self.commands(parts, &mut commands);
