@@ -1,6 +1,6 @@
 //! How far a transfer has come, so that the next one goes on from there.
 //!
-//! A checkpoint is a key in each database of the target. So it is lost together with the keys that it speaks of, and a job that starts
+//! A checkpoint is a key in each database of the target. So it is lost together with the keys that it covers, and a job that starts
 //! again on another machine finds it.
 
 use std::cell::RefCell;
@@ -13,7 +13,7 @@ use super::server::OWN_PREFIX;
 use super::writer::Destination;
 use crate::cli::failure::Failure;
 
-/// An older one speaks of a source that has changed too much.
+/// A checkpoint expires after this, as the source will have changed too much.
 const LIFE_SECONDS: &[u8] = b"86400";
 
 #[derive(Serialize, Deserialize)]
@@ -29,7 +29,7 @@ struct Checkpoint {
 
 pub(super) struct Checkpoints<'a> {
     to: &'a Destination,
-    /// None if it could not be known again.
+    /// Identifies the source and the target. None if a later run could not recognize the source.
     source: Option<String>,
     earlier: BTreeMap<u64, Checkpoint>,
     /// The databases with keys that may not be from the source.
@@ -45,13 +45,15 @@ fn name() -> Vec<u8> {
 }
 
 impl<'a> Checkpoints<'a> {
-    /// Reads those of the databases that are `moved`. Their positions count only if it `resumes`.
+    /// Reads the checkpoints of the databases that are `moved`. Their positions are used only if `resumes` is set.
     pub(super) async fn load(
         to: &'a Destination,
         source: Option<String>,
         moved: impl Fn(u64) -> bool,
         resumes: bool,
     ) -> Result<Self, Failure> {
+        // A target that restarts can lose keys and then be given a checkpoint that counts them as done.
+        let source = source.map(|source| format!("{source} to {}", to.server.identity.as_deref().unwrap_or_default()));
         let mut occupied: BTreeSet<_> = to.server.key_counts().await?.into_keys().filter(|n| moved(*n)).collect();
         let (is_target_empty, mut link) = (occupied.is_empty(), to.server.listing_link());
         let (mut earlier, mut written) = (BTreeMap::new(), BTreeSet::new());
@@ -68,7 +70,7 @@ impl<'a> Checkpoints<'a> {
             }
         }
         if !earlier.is_empty() {
-            to.tally.remark("going on from where an earlier run stopped; --restart reads all keys again");
+            to.tally.remark("going on from where an earlier run stopped; use --restart if keys have changed since");
         }
         let (written, under_way) = (RefCell::new(written), RefCell::default());
         Ok(Self { to, source, earlier, occupied, is_target_empty, written, under_way })
@@ -83,7 +85,7 @@ impl<'a> Checkpoints<'a> {
         self.earlier.values().any(|checkpoint| checkpoint.has_problems)
     }
 
-    /// Notes a batch that comes from `position` on. Batches begin in their order, and end in any. Returns its number.
+    /// Registers a batch that starts at `position`, and returns its number. Batches begin in order, and may end in any order.
     pub(super) fn begin(&self, database: u64, position: u64) -> u64 {
         self.under_way.borrow_mut().begin(database, position)
     }
@@ -95,15 +97,16 @@ impl<'a> Checkpoints<'a> {
         let has_problems = self.to.tally.problems.get() > 0 || self.had_problems();
         let checkpoint = Checkpoint { source, position, was_empty: !self.occupied.contains(&database), has_problems };
         let checkpoint = serde_json::to_vec(&checkpoint).map_err(Failure::other)?;
-        self.written.borrow_mut().insert(database);
         link.database = database;
         if let Some(line) = link.ask(&[b"SET", &name(), &checkpoint, b"EX", LIFE_SECONDS]).await?.error() {
             self.to.tally.remark(&format!("no checkpoint can be written, so another run would begin anew: {line}"));
+        } else {
+            self.written.borrow_mut().insert(database);
         }
         Ok(())
     }
 
-    /// When all keys are done.
+    /// Deletes the checkpoints, once all keys are done.
     pub(super) async fn remove(&self) -> Result<(), Failure> {
         let mut link = self.to.server.link();
         for database in self.written.take() {
@@ -118,9 +121,9 @@ impl<'a> Checkpoints<'a> {
 
 #[derive(Default)]
 struct BatchesUnderWay {
-    /// Their databases and positions, by their numbers.
+    /// The database and position of each batch, by its number.
     batches: BTreeMap<u64, (u64, u64)>,
-    /// For each database, the position of the last one that began.
+    /// For each database, the position of the last batch that began.
     latest: BTreeMap<u64, u64>,
     begun: u64,
 }
@@ -133,7 +136,7 @@ impl BatchesUnderWay {
         self.begun
     }
 
-    /// Its database and the position before which all is done there, if that has moved.
+    /// Returns the batch's database and the position before which all keys are done, if that position has advanced.
     fn end(&mut self, batch: u64) -> Option<(u64, u64)> {
         let (database, position) = self.batches.remove(&batch)?;
         let reached = match self.batches.iter().find(|(_, (other, _))| *other == database) {

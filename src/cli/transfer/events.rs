@@ -1,24 +1,24 @@
-//! The source's keyspace notifications: turned on, tried, and listened to.
+//! The source's keyspace notifications: turning them on, testing them, and listening to them.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::io;
 use std::time::Duration;
 
 use super::backlog::Backlog;
-use super::link::{Backoff, Setback, within};
+use super::link::{Backoff, Link, Setback, within};
 use super::server::{NODE_DATABASES, OWN_PREFIX, Server};
 use super::wire::{Frame, FrameReader, Pipeline, PipelineWriter, Wire, word};
 use super::worker::Ends;
 use crate::cli::failure::{Failure, complain};
 
 const SETTING: &[u8] = b"notify-keyspace-events";
-/// Each answer says up to when all changes have been heard of.
+/// The reply to a `PING` shows that the notifications of all earlier changes have been received.
 const PING_EVERY: Duration = Duration::from_millis(100);
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 const MESSAGE_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// A command of each class of events, with the arguments behind its key. Its event has its name.
+/// A command for each class of events, with the arguments after its key. The event has the name of the command.
 const PROBES: [(&str, &[&[u8]]); 6] = [
     ("set", &[b"-"]),
     ("hset", &[b"-", b"-"]),
@@ -34,7 +34,7 @@ enum Heard {
         event: String,
         key: Vec<u8>,
     },
-    /// With the time at which it was asked for.
+    /// With the time at which the `PING` was sent.
     Pong(Duration),
     /// A change whose key is not known.
     Other,
@@ -45,12 +45,40 @@ pub(super) struct Subscription<'a> {
     wire: Wire,
 }
 
-/// The source's setting, if it had to be changed.
-pub(super) struct FormerSetting(Option<Vec<u8>>);
+/// The source's `notify-keyspace-events`.
+#[derive(Default)]
+pub(super) struct NotifySetting {
+    /// The value to restore, if this command has changed it.
+    former: RefCell<Option<Vec<u8>>>,
+    /// The source does not allow `CONFIG GET`.
+    is_hidden: Cell<bool>,
+}
 
-impl FormerSetting {
-    pub(super) async fn restore(self, source: &Server) {
-        let Some(flags) = self.0 else { return };
+impl NotifySetting {
+    /// Returns true if notifications were off. A restart turns them off again, and so does another follower when it ends.
+    pub(super) async fn turn_on(&self, source: &Server, link: &mut Link<'_>) -> Result<bool, Failure> {
+        if source.is_node || self.is_hidden.get() {
+            return Ok(false);
+        }
+        let reply = link.ask(&[b"CONFIG", b"GET", SETTING]).await?;
+        let Some(flags) = reply.field("notify-keyspace-events").and_then(Frame::text) else {
+            self.is_hidden.set(true);
+            return Ok(false);
+        };
+        let has = |wanted: &[u8]| wanted.iter().all(|flag| flags.contains(flag));
+        if has(b"EA") || has(b"Eg$lshzxet") {
+            return Ok(false);
+        }
+        if link.ask(&[b"CONFIG", b"SET", SETTING, &[flags, b"EA"].concat()]).await?.error().is_some() {
+            return Err(not_on(source));
+        }
+        complain(&format!("added EA to notify-keyspace-events on {} until this ends", source.name()));
+        *self.former.borrow_mut() = Some(flags.to_vec());
+        Ok(true)
+    }
+
+    pub(super) async fn restore(&self, source: &Server) {
+        let Some(flags) = self.former.take() else { return };
         let command = Pipeline::of(&[b"CONFIG", b"SET", SETTING, &flags]);
         if !matches!(Box::pin(source.link().exchange(&command, 0)).await.as_deref(), Ok([Frame::Text(_)])) {
             let flags = flags.escape_ascii();
@@ -59,43 +87,26 @@ impl FormerSetting {
     }
 }
 
-/// None where it is unknown whether they are on.
-async fn turn_on(source: &Server) -> Result<Option<FormerSetting>, Failure> {
-    if source.is_node {
-        return Ok(Some(FormerSetting(None)));
-    }
-    let mut link = source.link();
-    let told = link.ask(&[b"CONFIG", b"GET", SETTING]).await?;
-    let Some(flags) = told.field("notify-keyspace-events").and_then(Frame::text) else { return Ok(None) };
-    let has = |wanted: &[u8]| wanted.iter().all(|flag| flags.contains(flag));
-    if has(b"EA") || has(b"Eg$lshzxet") {
-        return Ok(Some(FormerSetting(None)));
-    }
-    if link.ask(&[b"CONFIG", b"SET", SETTING, &[flags, b"EA"].concat()]).await?.error().is_some() {
-        return Err(not_on(source));
-    }
-    complain(&format!("added EA to notify-keyspace-events on {} until this ends", source.name()));
-    Ok(Some(FormerSetting(Some(flags.to_vec()))))
-}
-
 fn not_on(source: &Server) -> Failure {
     Failure::Other(format!(
         "--follow needs keyspace notifications. {} does not send them all, and does not allow CONFIG SET. Set \
-         notify-keyspace-events to EA where its settings are kept, such as a parameter group. Nothing was copied",
+         notify-keyspace-events to EA where its settings are kept, such as a parameter group",
         source.name()
     ))
 }
 
 impl<'a> Subscription<'a> {
-    pub(super) async fn open(ends: &'a Ends) -> Result<(Self, FormerSetting), Failure> {
+    pub(super) async fn open(ends: &'a Ends, setting: &NotifySetting) -> Result<Self, Failure> {
         let mut this = Self { ends, wire: subscribe(ends).await.map_err(Setback::into_failure)? };
-        match turn_on(&ends.source).await? {
-            Some(former) => Ok((this, former)),
-            None => Box::pin(this.probe()).await.map(|()| (this, FormerSetting(None))),
+        let mut link = ends.source.link();
+        setting.turn_on(&ends.source, &mut link).await?;
+        if setting.is_hidden.get() {
+            Box::pin(this.probe()).await?;
         }
+        Ok(this)
     }
 
-    /// Where the setting cannot be read: makes and deletes a key of each type in one transaction, and listens for that.
+    /// Tests a setting that cannot be read: creates and deletes a key of each type in one transaction, and expects the events.
     async fn probe(&mut self) -> Result<(), Failure> {
         let (source, key) = (&self.ends.source, format!("{OWN_PREFIX}probe").into_bytes());
         let mut commands = Pipeline::of(&[b"MULTI"]);
@@ -129,7 +140,7 @@ impl<'a> Subscription<'a> {
         if missing.is_empty() { Ok(()) } else { Err(not_on(source)) }
     }
 
-    /// Notes changes in the backlog, and subscribes again when the connection breaks. It ends only where that fails.
+    /// Notes changes in the backlog, and subscribes again when the connection breaks. Returns only if that fails.
     pub(super) async fn listen(mut self, backlog: &RefCell<Backlog>) -> Result<Infallible, Failure> {
         let ends = self.ends;
         loop {
@@ -144,9 +155,7 @@ impl<'a> Subscription<'a> {
                     Err(other) => return Err(other.into_failure()),
                 }
             };
-            // A server that has restarted has its old setting again.
-            turn_on(&ends.source).await?;
-            // Only now: a comparison must not begin before changes are heard of again.
+            // The gap starts a comparison, which must not begin before the new subscription is in place.
             let since = backlog.borrow().heard_until;
             backlog.borrow_mut().note_gap(since, "notifications were missed");
         }
@@ -156,7 +165,7 @@ impl<'a> Subscription<'a> {
 async fn subscribe(ends: &Ends) -> Result<Wire, Setback> {
     let databases = match ends.database {
         Some(only) => vec![only.to_string()],
-        // There, a pattern tells of one database.
+        // On a node, a pattern covers only one database.
         None if ends.source.is_node => (0..NODE_DATABASES).map(|database| database.to_string()).collect(),
         None => vec!["*".to_owned()],
     };
@@ -166,7 +175,7 @@ async fn subscribe(ends: &Ends) -> Result<Wire, Setback> {
     for (place, database) in databases.iter().enumerate() {
         let command = Pipeline::of(&[b"PSUBSCRIBE", format!("__keyevent@{database}__:*").as_bytes()]);
         wire.commands.send(&command).await.map_err(broken)?;
-        // Changes that come before the answer are from before the pass that follows.
+        // Notifications that come before the reply can be dropped: the pass that follows sees those changes.
         let reply = loop {
             let reply = next_frame(&mut wire.replies).await.map_err(broken)?;
             if reply.items().first().and_then(Frame::text) != Some(b"pmessage") {

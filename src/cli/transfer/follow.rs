@@ -1,6 +1,6 @@
 //! `--follow`: a first pass beside workers that copy what changes, until a signal comes. Then a comparison of all keys.
 //!
-//! Notifications name keys, and a copy takes what the key holds by then, so neither their order nor their number matters. Where some
+//! Notifications name keys, and a copy takes what the key holds by then, so neither their order nor their number matters. If some
 //! may be missing, all keys are compared. Some commands send none at all, such as `XACK`: the last comparison finds their effects.
 
 use std::cell::{Cell, RefCell};
@@ -14,7 +14,7 @@ use tokio::time::sleep;
 
 use super::backlog::Backlog;
 use super::checkpoint::Checkpoints;
-use super::events::Subscription;
+use super::events::{NotifySetting, Subscription};
 use super::link::Link;
 use super::pass::{self, Task};
 use super::server::Info;
@@ -25,11 +25,11 @@ use crate::cli::output::count;
 use crate::cli::signals::Signals;
 
 const FOLLOWERS: usize = 4;
-/// A worker that finds no full batch rests, so that a key that is written all the time is not copied all the time.
+/// A worker that finds no full batch sleeps this long, so that a key that is written all the time is not copied all the time.
 const REST: Duration = Duration::from_millis(20);
 /// How often the source is asked whether it has done something that sends no notification.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
-/// How often the last comparison begins, where changes are missed while it runs.
+/// How many times the last comparison is tried, if notifications are missed while it runs.
 const LAST_COMPARISONS_MAX: usize = 3;
 
 #[derive(Clone, Copy, Default)]
@@ -37,12 +37,12 @@ enum Phase {
     #[default]
     FirstPass,
     Following,
-    /// After a gap that began at this time.
+    /// Comparing all keys after a gap in the notifications that began at this time.
     Mending(Duration),
     LastComparison,
 }
 
-/// What shows that keys have changed without notifications.
+/// Values from `INFO` that change when keys change without notifications.
 #[derive(PartialEq, Eq)]
 struct Marks {
     run_id: Option<String>,
@@ -68,10 +68,10 @@ pub(super) struct Follow<'a> {
     checkpoints: &'a Checkpoints<'a>,
     /// Keys that only the target has are deleted, whoever wrote them.
     deletes: bool,
-    has_source_restarted: Cell<bool>,
+    setting: NotifySetting,
     phase: Cell<Phase>,
     is_told_to_end: Cell<bool>,
-    /// Later changes are left to the last comparison.
+    /// The workers copy the changes up to this time, and leave later ones to the last comparison.
     ends_at: Cell<Option<Duration>>,
 }
 
@@ -82,11 +82,11 @@ impl<'a> Follow<'a> {
         checkpoints: &'a Checkpoints<'a>,
         deletes: bool,
     ) -> Self {
-        let (has_source_restarted, phase, is_told_to_end, ends_at) = Default::default();
-        Self { ends, backlog, checkpoints, deletes, has_source_restarted, phase, is_told_to_end, ends_at }
+        let (setting, phase, is_told_to_end, ends_at) = Default::default();
+        Self { ends, backlog, checkpoints, deletes, setting, phase, is_told_to_end, ends_at }
     }
 
-    /// `first_pass` is what to say of that.
+    /// The progress line. `first_pass` describes the progress of the first pass.
     pub(super) fn status(&self, first_pass: impl Fn() -> String) -> String {
         let (backlog, compared) = (self.backlog.borrow(), count(self.ends.to.tally.compared.get(), "key"));
         let known = [backlog.oldest(), backlog.gap.map(|(since, _)| since)].into_iter().flatten();
@@ -107,13 +107,13 @@ impl<'a> Follow<'a> {
 
     pub(super) async fn run(&self) -> Result<(), Failure> {
         let signals = Signals::of(&[Signal::INT, Signal::TERM])?;
-        let (subscription, former_setting) = Box::pin(Subscription::open(self.ends)).await?;
+        let subscription = Box::pin(Subscription::open(self.ends, &self.setting)).await?;
         let ended = tokio::select! {
             ended = Box::pin(self.transfer()) => ended,
             Err(failure) = Box::pin(subscription.listen(self.backlog)) => Err(failure),
             Err(failure) = self.obey(signals) => Err(failure),
         };
-        former_setting.restore(&self.ends.source).await;
+        self.setting.restore(&self.ends.source).await;
         ended
     }
 
@@ -135,7 +135,7 @@ impl<'a> Follow<'a> {
             self.backlog.borrow_mut().gap = None;
             self.ends.to.tally.begin_comparison();
             pass::run(self.ends, Task::Verify, None).await?;
-            self.sweep(&mut link, &mut marks, true).await?;
+            self.sweep(true).await?;
             self.hear_all().await;
             self.look(&mut link, &mut marks).await?;
             if self.backlog.borrow().gap.is_none() {
@@ -168,7 +168,7 @@ impl<'a> Follow<'a> {
             pass::run(self.ends, Task::Copy, Some(self.checkpoints)).await?;
         } else {
             pass::run(self.ends, Task::Reconcile, Some(self.checkpoints)).await?;
-            self.sweep(link, marks, false).await?;
+            self.sweep(false).await?;
         }
         self.checkpoints.remove().await?;
         self.phase.set(Phase::Following);
@@ -182,7 +182,7 @@ impl<'a> Follow<'a> {
                 self.phase.set(Phase::Mending(since));
                 self.ends.to.tally.begin_comparison();
                 pass::run(self.ends, Task::Reconcile, None).await?;
-                self.sweep(link, marks, false).await?;
+                self.sweep(false).await?;
             }
             self.phase.set(Phase::Following);
             sleep(LOOK_EVERY).await;
@@ -192,14 +192,13 @@ impl<'a> Follow<'a> {
         Ok(())
     }
 
-    /// Notes a gap if the source has done something that sends no notification. A node sends them for all that it does.
+    /// Notes a gap if the source has done something that sends no notification. A node sends notifications for those things too.
     async fn look(&self, link: &mut Link<'_>, marks: &mut Marks) -> Result<(), Failure> {
         if self.ends.source.is_node {
             return Ok(());
         }
         let before = std::mem::replace(marks, Marks::read(link).await?);
         let why = if before.run_id != marks.run_id {
-            self.has_source_restarted.set(true);
             "the source has restarted, or another server has taken its place"
         } else if before.calls != marks.calls {
             "a database of the source was flushed or swapped"
@@ -209,19 +208,16 @@ impl<'a> Follow<'a> {
         if before != *marks {
             self.backlog.borrow_mut().note_gap(self.now(), why);
         }
+        if Box::pin(self.setting.turn_on(&self.ends.source, link)).await? {
+            self.backlog.borrow_mut().note_gap(self.now(), "notifications were turned off");
+        }
         Ok(())
     }
 
-    /// Deletes the keys that only the target has, where all its keys are known to be from the source. A source that has restarted may
-    /// have lost its data, and the target then has the only copy.
-    async fn sweep(&self, link: &mut Link<'_>, marks: &mut Marks, lists: bool) -> Result<(), Failure> {
-        self.look(link, marks).await?;
-        let kept = match (self.deletes, self.has_source_restarted.get()) {
-            (true, _) => BTreeSet::new(),
-            (false, true) => self.ends.to.server.key_counts().await?.into_keys().collect(),
-            (false, false) => self.checkpoints.occupied.clone(),
-        };
-        pass::run(self.ends, Task::Sweep { kept: &kept, lists }, None).await
+    /// Deletes the keys that only the target has. Without `--delete`, only in databases whose keys all came from the source.
+    async fn sweep(&self, lists: bool) -> Result<(), Failure> {
+        let kept = if self.deletes { BTreeSet::new() } else { self.checkpoints.occupied.clone() };
+        pass::run(self.ends, Task::Sweep { kept: &kept, lists, is_forced: self.deletes }, None).await
     }
 
     /// Waits until every change up to now is in the backlog.
@@ -232,7 +228,7 @@ impl<'a> Follow<'a> {
         }
     }
 
-    /// A key that was written behind the comparison shows that the source is still in use.
+    /// A key that was written after it was compared shows that the source is still in use.
     async fn list_late_changes(&self) -> Result<(), Failure> {
         let (mut worker, until) = (Worker::new(self.ends), self.now());
         loop {
