@@ -17,17 +17,21 @@
 //! makes several clients. A connection that the node closed is opened again. A request is sent twice only where the
 //! node cannot have seen it the first time, or where it only reads.
 //!
-//! This crate brings no SQLite, Lua or allocator, so an application may have its own.
+//! This crate brings no SQLite, Lua or allocator, so an application may have its own. Without the default feature `client` it has
+//! only the types, and brings no tokio either.
 
 #![forbid(unsafe_code)]
 
+#[cfg(feature = "client")]
 mod client;
 #[doc(hidden)]
 pub mod messagepack;
 pub mod status;
 #[doc(hidden)]
 pub mod text;
+#[cfg(feature = "client")]
 pub mod token;
 pub mod types;
 
+#[cfg(feature = "client")]
 pub use client::*;

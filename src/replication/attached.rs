@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use parking_lot::{Mutex, RwLock};
 
-use super::replicator::Replicator;
+use super::Replicator;
 use crate::clock::HybridClock;
 use crate::store::{Shard, Store};
 

@@ -9,7 +9,7 @@ use async_trait::async_trait;
 use parking_lot::RwLock;
 
 use super::attached::{Attached, Counters};
-use super::replicator::{Decision, Proposal, Replicator};
+use super::{Decision, Proposal, Replicator};
 use crate::clock::{Clock, HybridClock};
 use crate::store::transaction::{Transacted, Transaction};
 use crate::store::update::{Op, Outcome, Row, Verdict};

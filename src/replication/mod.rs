@@ -10,21 +10,20 @@
 //!   collection PURE: which deletions to forget
 //!   scrub      PURE: which one is right where replicas differ that should not
 //! ```
+//!
+//! `replicator`, `wire` and the pure modules, except `patch`, come from the crate `outrigger-protocol`.
 
 mod attached;
-pub mod collection;
 pub mod journal;
 pub mod local;
-pub mod outbox;
 mod patch;
 pub mod quorum;
-pub mod register;
-pub mod repair;
-mod replicator;
-pub mod scrub;
-pub mod wire;
 pub(crate) mod writes;
 
 pub use local::LocalReplicator;
+pub use outrigger_protocol::replication::{
+    Decision, Proposal, Replicator, collection, outbox, register, repair, scrub, wire,
+};
 pub use quorum::QuorumReplicator;
-pub use replicator::{Decision, Proposal, Replicator};
+
+const _: () = assert!(repair::KEY_BYTES_PER_REQUEST <= crate::transport::REQUEST_BYTES_MAX / 2);

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use super::replicator::{Decision, Proposal, Replicator};
+use super::{Decision, Proposal, Replicator};
 use crate::replication::register::OnLoss;
 use crate::store::transaction::{Transacted, Transaction};
 use crate::store::update::{Outcome, Verdict, Writes};

@@ -23,21 +23,15 @@
 
 mod attachment;
 mod config;
-pub mod digest;
 mod directory;
 pub mod error;
 pub mod feed;
-mod frame;
 mod keys;
 mod manager;
 mod memory;
-mod rejection;
-mod rows;
 mod shard;
 mod sqlite;
 mod throttle;
-pub mod transaction;
-pub mod update;
 
 #[cfg(test)]
 mod tests;
@@ -48,15 +42,14 @@ pub use directory::files::copy_file;
 pub(crate) use directory::room::{NO_ROOM, Room};
 pub(crate) use directory::spare::make_room_to_start;
 pub use error::Error;
-pub use frame::{Frame, Subscriber};
 pub use keys::{CANONICAL_KINDS, CROSS_NAMESPACE_KINDS, is_cross_namespace_prefix, ns_from_key, split_prefix};
 pub(crate) use manager::census::{Census, Holdings};
 pub(crate) use manager::tear::Tear;
 pub use manager::{Store, Store as Manager};
 pub use memory::overlay::GATHERED_FRAMES_MAX;
-pub use rejection::Rejection;
-pub(crate) use rows::ShardFigures;
-pub use rows::{
+pub(crate) use outrigger_protocol::store::ShardFigures;
+pub use outrigger_protocol::store::{Frame, Rejection, Seen, Subscriber, digest, transaction, update};
+pub use outrigger_protocol::store::{
     Item, PAGE_BYTES_MAX, PAGE_ITEMS_MAX, Page, PageQuery, ShardStats, Stored, StoredRow, Tombstones, is_forgotten,
     is_missed,
 };
@@ -73,7 +66,7 @@ pub(crate) use shard::victims::{Footprint, Victim};
 pub use shard::{Shard, compare, expiry};
 pub(crate) use sqlite::queries::KeyCounts;
 pub use sqlite::readers::FILES_PER_SHARD_MAX;
-pub use sqlite::writer::{Mend, Seen};
+pub use sqlite::writer::Mend;
 pub(crate) use throttle::{ROW_OVERHEAD_BYTES, Throttle};
 
 pub use crate::released::replicator;

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::{Source, is_word, source, sources};
 
 /// Folders of tests alone.
-const TESTS: &[&str] = &["src/replication/register/model/"];
+const TESTS: &[&str] = &["src/protocol/replication/register/model/"];
 
 /// One name that a `use` brings in.
 struct Import<'a> {
@@ -166,7 +166,10 @@ fn circles(sources: &[Source]) -> BTreeSet<Vec<String>> {
 fn imports_between_files_run_one_way() {
     let mut sources = sources();
     sources.retain(|source| !TESTS.iter().any(|folder| source.path.starts_with(folder)));
-    let found = circles(&sources);
+    // The two crates have modules of the same names, and the compiler lets no import run from the protocol to the rest.
+    let (protocol, rest): (Vec<_>, Vec<_>) =
+        sources.into_iter().partition(|source| source.path.starts_with("src/protocol/"));
+    let found = &circles(&protocol) | &circles(&rest);
     assert!(found.is_empty(), "these import each other; what both need belongs into a file below them: {found:#?}");
 }
 

@@ -37,14 +37,13 @@ const STOREYS: &[&[&str]] = &[
 ];
 /// The map of the house: it names every room.
 const MAP: &str = "lib";
-/// Files and folders that decide, and so are pure.
+/// Files and folders that decide, and so are pure. Those of `src/protocol` need no entry: that crate has nothing impure to call.
 const PURE: &[&str] = &[
     "src/api/access.rs",
     "src/api/http/conditions.rs",
     "src/api/http/browsers.rs",
     "src/api/limits.rs",
     "src/api/messages/table.rs",
-    "src/cluster/timekeeping/mod.rs",
     "src/api/resp/commands",
     "src/replication/journal/blocks.rs",
     "src/api/admission/crowd.rs",
@@ -64,29 +63,11 @@ const PURE: &[&str] = &[
     "src/memory.rs",
     "src/replication/quorum/garbage/rota.rs",
     "src/replication/quorum/garbage/sweep_plan.rs",
-    "src/replication/register",
-    "src/replication/collection.rs",
     "src/replication/patch",
-    "src/replication/repair.rs",
-    "src/replication/scrub.rs",
-    "src/replication/outbox.rs",
-    "src/cluster/membership.rs",
-    "src/cluster/member_list.rs",
-    "src/cluster/observers.rs",
     "src/cluster/gossip/star.rs",
     "src/api/messages/duplicates.rs",
-    "src/cluster/founding.rs",
-    "src/cluster/hello.rs",
-    "src/cluster/horizon.rs",
-    "src/cluster/memory.rs",
-    "src/cluster/protocol.rs",
-    "src/cluster/quorums.rs",
-    "src/cluster/recovery.rs",
-    "src/cluster/wanted.rs",
     "src/store/feed/alarms.rs",
     "src/store/feed/ring.rs",
-    "src/store/digest.rs",
-    "src/store/update.rs",
     "src/traces/context.rs",
     "src/traces/otlp.rs",
     "src/web/retry_after.rs",
@@ -114,7 +95,11 @@ struct Source {
 impl Source {
     /// Its path within its crate's sources.
     fn inside(&self) -> &str {
-        self.path.trim_start_matches("client/").trim_start_matches("src/").trim_end_matches(".rs")
+        self.path
+            .trim_start_matches("client/")
+            .trim_start_matches("src/")
+            .trim_start_matches("protocol/")
+            .trim_end_matches(".rs")
     }
 
     /// The room that it belongs to.
@@ -244,7 +229,7 @@ fn upward(source: &Source) -> Vec<String> {
     let room = source.room();
     let own = storey(room).unwrap_or_else(|| panic!("{}: no storey; give {room} its place in tests/tidy", source.path));
     // The program names the library's rooms through the library.
-    let roots = [vec!["crate"], vec!["super"; source.depth()], vec!["outrigger"]];
+    let roots = [vec!["crate"], vec!["super"; source.depth()], vec!["outrigger"], vec!["outrigger_protocol"]];
     let paths = circles::paths(source);
     let named =
         paths.iter().filter_map(|path| roots.iter().find_map(|root| path.strip_prefix(&root[..])?.first().copied()));
@@ -457,6 +442,12 @@ mod checked {
         assert_eq!(upward(&source("src/main.rs", "use outrigger::node;")), Vec::<String>::new());
         assert_eq!(upward(&source("src/cli/dev.rs", "use outrigger::main;")), ["src/cli/dev.rs imports main"]);
         assert_eq!(upward(&source("src/clock.rs", "use crate::telemetry;")), ["src/clock.rs imports telemetry"]);
+        for (path, text) in [
+            ("src/store/mod.rs", "use outrigger_protocol::cluster::hello;"),
+            ("src/protocol/store/rows.rs", "use super::super::cluster::hello;"),
+        ] {
+            assert_eq!(upward(&source(path, text)), [format!("{path} imports cluster")]);
+        }
     }
 
     #[test]

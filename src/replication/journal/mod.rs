@@ -26,7 +26,6 @@
 mod blocks;
 mod header;
 pub(super) mod mark;
-mod replay;
 mod segment;
 mod writer;
 
@@ -37,8 +36,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 pub use header::Header;
-pub use replay::Recovered;
-pub(super) use replay::Replay;
+pub use outrigger_protocol::replication::journal::Recovered;
+pub(super) use outrigger_protocol::replication::journal::Replay;
 pub use writer::{JournalWriter, Submission, WriterEvent};
 
 use super::register::{Durable, Entry, Lsn};
@@ -295,6 +294,7 @@ impl Journal {
             }
         })?;
         self.next_number += 1;
+        #[expect(clippy::disallowed_methods, reason = "the one place where a sync has returned")]
         Ok(Durable::synced(lsn))
     }
 

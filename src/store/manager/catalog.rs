@@ -5,8 +5,8 @@ use std::sync::Arc;
 use super::Store;
 use crate::store::Error;
 use crate::store::directory::files;
-use crate::store::rows::{Page, PageQuery, ShardFigures, ShardStats};
 use crate::store::shard::Shard;
+use crate::store::{Page, PageQuery, ShardFigures, ShardStats};
 use crate::types::{Org, ShardId};
 
 impl Store {

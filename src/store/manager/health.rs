@@ -8,9 +8,9 @@ use std::sync::atomic::Ordering;
 
 use super::Store;
 use crate::store::Error;
+use crate::store::StoredRow;
 use crate::store::directory::room::Room;
 use crate::store::memory::overlay::Eyes;
-use crate::store::rows::StoredRow;
 use crate::store::shard::Shard;
 use crate::store::sqlite::writer::FileFault;
 use crate::types::{Key, ShardId};

@@ -4,7 +4,7 @@ use std::sync::{Arc, Weak};
 
 use super::Store;
 use crate::blocking;
-use crate::store::rows::Stored;
+use crate::store::Stored;
 use crate::store::update::Op;
 use crate::store::{Error, Frame, Subscriber};
 use crate::types::{Ballot, Key, ShardId};

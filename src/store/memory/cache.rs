@@ -21,7 +21,7 @@ use parking_lot::{Mutex, RwLock};
 use quick_cache::sync::{Cache, DefaultLifecycle};
 use quick_cache::{Equivalent, OptionsBuilder, Weighter};
 
-use crate::store::rows::StoredRow;
+use crate::store::StoredRow;
 use crate::store::update::Op;
 use crate::types::{Key, Seeded, Value};
 

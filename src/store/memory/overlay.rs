@@ -26,8 +26,8 @@ use tokio::sync::Notify;
 
 use super::cache::{Edition, InFile, RowCache};
 use crate::store::Frame;
+use crate::store::StoredRow;
 use crate::store::digest::Sum;
-use crate::store::rows::StoredRow;
 use crate::store::update::Op;
 use crate::types::{Ballot, Key, KeyMap};
 

@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
 
+use crate::store::ShardFigures;
 use crate::store::digest::{Digest, Root, Sum, Summary};
-use crate::store::rows::ShardFigures;
 use crate::types::{Ballot, ShardId};
 
 /// What the writer of a file knows of its digest.

@@ -9,9 +9,9 @@ use crate::blocking;
 use crate::store::directory::room::Room;
 use crate::store::feed::Previous;
 use crate::store::memory::overlay::FrameBatch;
-use crate::store::rows::{Stored, StoredRow};
 use crate::store::sqlite::writer::{FileFault, Writer};
 use crate::store::{Error, Frame};
+use crate::store::{Stored, StoredRow};
 use crate::types::{Ballot, Key, Value};
 
 /// The most frames that are written together.

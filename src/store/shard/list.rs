@@ -16,8 +16,8 @@ use tokio::task::JoinHandle;
 
 use crate::blocking;
 use crate::clock::Clock;
+use crate::store::Item;
 use crate::store::error::Error;
-use crate::store::rows::Item;
 use crate::types::Key;
 
 /// How long a receiver may take over one portion.

@@ -10,10 +10,10 @@ use parking_lot::Mutex;
 
 use super::Shard;
 use crate::collections::paged::{ANCHORS_PREFIX, Life, life_of};
+use crate::store::Frame;
 use crate::store::error::Error;
-use crate::store::frame::Frame;
-use crate::store::rows::{Item, StoredRow};
 use crate::store::sqlite::queries::{KeyRange, ScanFor};
+use crate::store::{Item, StoredRow};
 use crate::types::{Key, Value};
 
 /// How many requests of one shard have rows kept for them.

@@ -13,10 +13,10 @@ use super::Shard;
 use crate::blocking;
 use crate::store::Error;
 use crate::store::memory::overlay::{Eyes, Moment};
-use crate::store::rows::{Stored, StoredRow};
 use crate::store::sqlite::queries;
 use crate::store::sqlite::readers::LentReader;
 use crate::store::update::Row;
+use crate::store::{Stored, StoredRow};
 use crate::types::{Ballot, Key, Value};
 
 /// Where a row is shown: its value and its version.

@@ -10,10 +10,10 @@ use super::Shard;
 use super::list::{LIST_PORTION_BYTES, LIST_PORTION_ITEMS, ListQuery, Rows};
 use crate::store::directory::files;
 use crate::store::memory::overlay::Eyes;
-use crate::store::rows::{Item, PAGE_ITEMS_MAX, Page, PageQuery, ShardStats};
 use crate::store::sqlite::queries::{End, KeyRange, ScanFor, Snapshot};
 use crate::store::update::Row;
 use crate::store::{Error, Rejection};
+use crate::store::{Item, PAGE_ITEMS_MAX, Page, PageQuery, ShardStats};
 use crate::types::Key;
 
 /// How long a list waits for one of the connections that lists may hold.

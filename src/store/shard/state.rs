@@ -16,10 +16,10 @@ use super::latch::Latch;
 use super::pages::PageState;
 use super::portable_scan::FileTag;
 use crate::store::memory::overlay::{Eyes, Overlay, PendingFrame};
-use crate::store::rows::{Stored, StoredRow};
 use crate::store::sqlite::queries::KeyRange;
 use crate::store::sqlite::writer::{FileFault, LeftLog};
 use crate::store::{Error, Rejection};
+use crate::store::{Stored, StoredRow};
 use crate::types::{Ballot, Key, ShardId};
 
 /// How often a reader looks for a moment at which the copy is not torn, and how long it waits for each.

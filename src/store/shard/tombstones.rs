@@ -9,8 +9,8 @@
 
 use super::Shard;
 use crate::store::Error;
+use crate::store::Tombstones;
 use crate::store::digest::Digest;
-use crate::store::rows::Tombstones;
 use crate::store::sqlite::deletions::{Dropped, sum};
 use crate::store::sqlite::queries;
 use crate::store::sqlite::writer::Writer;

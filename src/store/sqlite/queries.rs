@@ -17,8 +17,8 @@ use crate::collections::paged::ANCHORS_PREFIX;
 use crate::store::digest::{Buckets, Digest, Sum, bucket_of};
 use crate::store::error::Error;
 use crate::store::memory::overlay::{Excerpt, Eyes, Overlay, PendingFrame};
-use crate::store::rows::{Item, StoredRow};
 use crate::store::update::Op;
+use crate::store::{Item, StoredRow};
 use crate::store::{Rejection, keys};
 use crate::types::{Ballot, Expiry, Key, Value, ValueType};
 

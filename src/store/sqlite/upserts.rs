@@ -5,9 +5,9 @@ use std::sync::Arc;
 use rusqlite::Connection;
 
 use super::{queries, schema};
+use crate::store::StoredRow;
 use crate::store::digest::Sum;
 use crate::store::memory::overlay::{Excerpt, PendingFrame};
-use crate::store::rows::StoredRow;
 use crate::store::update::Op;
 use crate::types::{Ballot, Expiry, Key, Value, ValueType};
 

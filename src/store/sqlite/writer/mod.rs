@@ -17,14 +17,14 @@ use super::queries;
 use super::schema::{self, FileMeta};
 use super::upserts::{self, BURY, DROP_EXPIRY, DROP_TYPE, PlacedFrame, RAISE, UPSERT, apply_one, set_attributes};
 use crate::disk::Disk;
-use crate::store::digest::{Digest, Fingerprint, Sum, Summary, bucket_of};
+use crate::store::digest::{Digest, Sum, Summary, bucket_of};
 use crate::store::directory::files;
 use crate::store::error::Error;
 use crate::store::memory::cache::InFile;
 use crate::store::memory::overlay::{Excerpt, FrameBatch};
 use crate::store::memory::summaries::Tracked;
-use crate::store::rows::StoredRow;
 use crate::store::update::Op;
+use crate::store::{Seen, StoredRow};
 use crate::types::{Ballot, Key, StorageId};
 
 /// The most frames in one transaction. What is written together may be more, so that more of it shares pages, but to sync all of
@@ -503,25 +503,6 @@ impl Writer {
             self.is_entered = true;
         }
         Ok(())
-    }
-}
-
-/// What is stored of a key, as replicas tell it each other. Deletions that need not be remembered are nothing.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Seen {
-    /// Its version.
-    pub upd: Ballot,
-    /// Of the live row; none of a deletion.
-    pub print: Option<Fingerprint>,
-}
-
-impl Seen {
-    /// That of what a file with this GC floor holds.
-    #[must_use]
-    pub fn of(key: &Key, stored: Option<&StoredRow>, floor: Ballot) -> Option<Self> {
-        let StoredRow { op, upd, .. } = stored?;
-        let print = op.value().map(|value| Fingerprint::of(key.as_str(), *upd, value));
-        (print.is_some() || *upd > floor).then_some(Self { upd: *upd, print })
     }
 }
 

@@ -1,0 +1,32 @@
+//! Which nodes are in the cluster, which of them vote, and how that changes.
+//!
+//! ```text
+//!   quorums      what a majority is, and which voters have which shards
+//!   membership   the voters of an epoch, and their slots
+//!   change       from one epoch to the next
+//!   observers    members without a vote that come and go
+//!   recovery     the same without disks that are lost for good
+//!   founding     whether first voters on new disks are a new cluster
+//!   wanted       from the voters that there are to the pods of a StatefulSet
+//!   placement    which voters replicate which shard
+//!   hello        what two nodes say first, and whether they may go on
+//!   protocol     which version of the protocol all members speak
+//!   memory       what a node remembers of its peers' disks, to notice one that forgot
+//!   horizon      how far the voters' numbers have come, where that is ahead of time
+//!   timekeeping  the cluster's time, which runs on when clocks are set
+//! ```
+
+pub mod change;
+pub mod founding;
+pub mod hello;
+pub mod horizon;
+mod member_list;
+pub mod membership;
+pub mod memory;
+pub mod observers;
+pub mod placement;
+pub mod protocol;
+mod quorums;
+pub mod recovery;
+pub mod timekeeping;
+pub mod wanted;

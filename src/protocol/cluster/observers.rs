@@ -1,0 +1,119 @@
+//! Observers that join, leave and vanish. No vote changes, so the epoch stays, and many go into one write. Pure.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use super::membership::{MEMBERS_MAX, Member, Membership};
+use crate::types::{NodeId, StorageId};
+
+/// An observer that is away for so long is struck off the list. It registers anew if it comes back.
+const ABSENT_FOR: Duration = Duration::from_secs(600);
+
+/// What a node asks for its own disk.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum MemberChange {
+    Join(NodeId, StorageId),
+    Leave(NodeId, StorageId),
+}
+
+impl MemberChange {
+    pub fn is_done_in(&self, membership: &Membership) -> bool {
+        match self {
+            Self::Join(node, disk) => {
+                membership.members_named(node).iter().any(|member| member.storage_id == Some(*disk))
+            }
+            Self::Leave(node, disk) => !membership.members_named(node).iter().any(|member| member.is(node, *disk)),
+        }
+    }
+}
+
+impl Membership {
+    /// This configuration without those observers that are `gone`. A voter stays, and so does the disk that is to take its place.
+    pub fn without_observers(&self, gone: impl Fn(&Member) -> bool) -> Self {
+        let mut next = self.clone();
+        next.members.retain(|member| !gone(member) || self.has_vote(&member.node));
+        next
+    }
+
+    /// This configuration after the changes, as far as there is room. A full list loses its `absent` observers, and no other.
+    pub fn with_changes(&self, changes: &[MemberChange], absent: &[Member]) -> Self {
+        let leaves = |member: &Member| {
+            changes.iter().any(|change| matches!(change, MemberChange::Leave(node, disk) if member.is(node, *disk)))
+        };
+        let mut next = self.without_observers(leaves);
+        for change in changes {
+            let MemberChange::Join(node, disk) = change else { continue };
+            if !next.has_room_for(node) {
+                next = next.without_observers(|member| absent.contains(member));
+            }
+            if next.has_room_for(node)
+                && let Ok(Some(joined)) = next.register(node, *disk)
+            {
+                next = joined;
+            }
+        }
+        next
+    }
+
+    fn has_room_for(&self, node: &NodeId) -> bool {
+        self.members.len() < MEMBERS_MAX || self.observer_of(node).is_some()
+    }
+}
+
+/// Since when each observer has not been seen, by its slot.
+#[derive(Debug, Default)]
+pub struct Absences(BTreeMap<usize, Duration>);
+
+impl Absences {
+    /// Notes who is away `now`, and returns those that have been for too long.
+    pub fn overdue(&mut self, now: Duration, membership: &Membership, present: &BTreeSet<usize>) -> Vec<Member> {
+        let absent = membership.observers().map(Member::replica).filter(|slot| !present.contains(slot));
+        self.0 = absent.map(|slot| (slot, self.0.get(&slot).copied().unwrap_or(now))).collect();
+        let overdue = self.0.iter().filter(|(_, since)| now >= **since + ABSENT_FOR);
+        overdue.filter_map(|(slot, _)| membership.member(*slot)).cloned().collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cluster::membership::fixtures::{cluster, node};
+
+    fn join(n: usize) -> MemberChange {
+        MemberChange::Join(node(&format!("o{n:04}")), StorageId(n as u64))
+    }
+
+    fn fleet(members: usize) -> Membership {
+        cluster(3, None).with_changes(&(3..members).map(join).collect::<Vec<_>>(), &[])
+    }
+
+    /// A full list lost its first observer, which ran, and kept hundreds that were dead.
+    #[test]
+    fn a_full_list_loses_absent_observers_alone() {
+        let full = fleet(MEMBERS_MAX);
+        assert_eq!(full.with_changes(&[join(5_000)], &[]), full);
+        let absent = [0, 700, 701].map(|slot| full.member(slot).unwrap().clone());
+        let next = full.with_changes(&[join(5_000)], &absent);
+        assert_eq!([3, 700, 701, 5_000].map(|n| join(n).is_done_in(&next)), [true, false, false, true]);
+        assert_eq!((next.members().len(), next.voter_names()), (MEMBERS_MAX - 1, full.voter_names()));
+    }
+
+    #[test]
+    fn only_an_observer_leaves_and_only_with_its_own_disk() {
+        let before = fleet(5).with_changes(&[MemberChange::Join(node("a"), StorageId(7))], &[]);
+        let leave = |name, disk| MemberChange::Leave(node(name), StorageId(disk));
+        assert_eq!(before.with_changes(&[leave("a", 97), leave("a", 7), leave("o0003", 4)], &[]), before);
+        let after = before.with_changes(&[leave("o0003", 3), join(9)], &[]);
+        assert_eq!(([3, 4, 9].map(|n| join(n).is_done_in(&after)), after.epoch()), ([false, true, true], 1));
+    }
+
+    /// One went every ten minutes.
+    #[test]
+    fn those_that_vanished_together_are_overdue_together() {
+        let (fleet, mut absences) = (fleet(100), Absences::default());
+        let mut overdue = |seconds, present: &[usize]| {
+            absences.overdue(Duration::from_secs(seconds), &fleet, &present.iter().copied().collect()).len()
+        };
+        assert_eq!([overdue(0, &[]), overdue(599, &[3]), overdue(600, &[]), overdue(1_200, &[])], [0, 0, 96, 97]);
+    }
+}

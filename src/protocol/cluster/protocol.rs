@@ -1,0 +1,104 @@
+//! The cluster's protocol level: the oldest version of the peers' protocol that a member may speak, and so the newest whose
+//! messages and formats may be used (docs/protocol.md, *The protocol level*). Pure: no tokio, no I/O, no clocks.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use crate::types::NodeId;
+
+/// A version of the peers' protocol that every member speaks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct ProtocolLevel(pub u16);
+
+impl ProtocolLevel {
+    /// Where every cluster begins. Versions 2, 3 and 7 to 9 need no level: each pair of nodes agrees on them.
+    pub const BASE: Self = Self(1);
+    /// Transactions of more than 128 keys or 4 MiB.
+    pub const LARGE_TRANSACTIONS: Self = Self(4);
+    /// Values that are hashes, lists, sets or sorted sets.
+    pub const TYPED_VALUES: Self = Self(5);
+    /// Collections that lie in pages, and the internal keys of these.
+    pub const PAGED_VALUES: Self = Self(6);
+    /// Values that are streams.
+    pub const STREAMS: Self = Self(10);
+    /// The newest that this build knows. The next is above every version that was ever spoken, or builds without it would seem to know it.
+    pub const NEWEST: Self = Self::STREAMS;
+
+    /// None for the base, which is never written down: builds before levels refuse what names one.
+    pub fn if_raised(self) -> Option<Self> {
+        (self > Self::BASE).then_some(self)
+    }
+}
+
+impl Default for ProtocolLevel {
+    fn default() -> Self {
+        Self::BASE
+    }
+}
+
+impl fmt::Display for ProtocolLevel {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+/// What a node's hello showed: the boot counter of its disk, then its newest version. Of two, the greater is the later.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Spoken(pub u64, pub u16);
+
+impl Spoken {
+    pub fn version(self) -> u16 {
+        self.1
+    }
+
+    pub fn knows(self, level: ProtocolLevel) -> bool {
+        self.version() >= level.0
+    }
+}
+
+/// The latest hello of each node that any of the nodes asked has seen.
+#[derive(Debug, Default)]
+pub struct VersionCensus(BTreeMap<NodeId, Spoken>);
+
+impl VersionCensus {
+    pub fn add(&mut self, node: NodeId, spoken: Spoken) {
+        self.0.entry(node).and_modify(|known| *known = spoken.max(*known)).or_insert(spoken);
+    }
+
+    pub fn has(&self, node: &NodeId) -> bool {
+        self.0.contains_key(node)
+    }
+
+    /// Why this member keeps the cluster below `level`, if it does.
+    pub fn obstacle(&self, node: &NodeId, level: ProtocolLevel) -> Option<String> {
+        match self.0.get(node) {
+            Some(spoken) if spoken.knows(level) => None,
+            Some(spoken) => Some(format!("{node} speaks version {}", spoken.version())),
+            None => Some(format!("{node} has not been seen since the upgrade")),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_latest_start_of_a_node_counts_in_whatever_order_it_is_told() {
+        let c = NodeId::parse("c").unwrap();
+        let obstacle = |told: &[Spoken]| {
+            let mut census = VersionCensus::default();
+            for spoken in told {
+                census.add(c.clone(), *spoken);
+            }
+            census.obstacle(&c, ProtocolLevel(4))
+        };
+        let (old, upgraded, rolled_back) = (Spoken(1, 1), Spoken(2, 4), Spoken(3, 3));
+        assert_eq!([obstacle(&[old, upgraded]), obstacle(&[upgraded, old])], [None, None]);
+        assert_eq!(obstacle(&[rolled_back, upgraded]).unwrap(), "c speaks version 3");
+        assert_eq!(obstacle(&[]).unwrap(), "c has not been seen since the upgrade");
+    }
+}

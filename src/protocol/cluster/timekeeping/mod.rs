@@ -1,0 +1,207 @@
+//! The cluster's time, by which ballots are numbered and values expire (rule 11). Pure: no clocks, no I/O.
+//!
+//! It begins as the date, and goes on steadily when clocks are set. The *lead* is what it is ahead of the date from then on:
+//!
+//! ```text
+//!   date   11:00:00  11:00:01  │ set right │  10:00:02  10:00:03
+//!   lead          0         0                     +1 h      +1 h
+//!   time   11:00:00  11:00:01                 11:00:02  11:00:03
+//! ```
+//!
+//! A reading that was slow to arrive looks like a clock that is behind. So a running node never makes a lead from readings. It
+//! only chooses among the leads that voters have, and where no clock was set these are all zero.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::clock::{Lead, Now, nanos};
+
+/// Another lead has to bring this node so much nearer to the others, in nanoseconds. Less may be the delay of a reading.
+const GAIN_NANOS_MIN: u64 = 250_000_000;
+/// A node that is a little ahead of where it should be loses one part in so many of the time that passes.
+const SLOWER_BY_ONE_IN: i64 = 32;
+
+/// What a node tells of its time.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Reading {
+    /// Its date plus its lead, in nanoseconds.
+    pub time: i64,
+    /// How far it is past that, as it follows a faster clock, or did. It fades wherever it is counted on, or nodes would hold each
+    /// other ahead for good.
+    pub past: i64,
+    pub lead: Lead,
+    /// Whether it has found the cluster's time since it started.
+    pub is_agreed: bool,
+}
+
+impl Reading {
+    /// What it has become after so long.
+    pub fn after(self, passed: Duration) -> Self {
+        let passed = nanos(passed);
+        Self {
+            time: self.time.saturating_add(passed),
+            past: self.past.saturating_sub(passed / SLOWER_BY_ONE_IN).max(0),
+            ..self
+        }
+    }
+}
+
+/// What a node knows of the cluster at one moment.
+#[derive(Debug, Default)]
+pub struct TimeEvidence {
+    /// The other voters in reach.
+    pub voters: Vec<Reading>,
+    /// The nodes in reach that have no vote.
+    pub observers: Vec<Reading>,
+    pub is_voter: bool,
+    /// How many voters are a majority.
+    pub majority: usize,
+    /// The voters' disks have come this far, in nanoseconds: see `horizon.rs`.
+    pub horizon: i64,
+    /// A node is connected that numbers its ballots by the date.
+    pub has_older: bool,
+}
+
+impl TimeEvidence {
+    /// The nodes that have the cluster's time. A voter takes none from an observer, which may have stood still unnoticed.
+    fn running(&self) -> impl Iterator<Item = &Reading> {
+        self.voters.iter().chain(self.observers.iter().filter(|_| !self.is_voter)).filter(|other| other.is_agreed)
+    }
+}
+
+/// One node's part in the cluster's time. Each `Now` that it is given tells the date.
+#[derive(Debug)]
+pub struct Timekeeper {
+    max_skew: i64,
+    lead: Lead,
+    is_agreed: bool,
+    /// The cluster's time at the last look.
+    last: Now,
+}
+
+impl Timekeeper {
+    /// For a node that starts, and had `lead` before.
+    pub fn new(date: Now, lead: Lead, max_skew: Duration) -> Self {
+        Self { max_skew: nanos(max_skew), lead, is_agreed: false, last: Now { wall: lead.time_at(date.wall), ..date } }
+    }
+
+    pub fn reading(&self, date: Now) -> Reading {
+        let time = self.lead.time_at(date.wall);
+        let passed = self.passed(date);
+        let past = self.last.wall.saturating_add(passed - passed / SLOWER_BY_ONE_IN).saturating_sub(time).max(0);
+        Reading { time, past, lead: self.lead, is_agreed: self.is_agreed }
+    }
+
+    /// Nanoseconds since the last look.
+    fn passed(&self, now: Now) -> i64 {
+        nanos(now.monotonic.saturating_sub(self.last.monotonic))
+    }
+
+    /// The date was set ahead by so many nanoseconds. The time goes along only as long as nothing was agreed on by it.
+    pub fn on_date_set(&mut self, by: i64) {
+        if self.is_agreed {
+            self.lead = Lead::nearest(self.lead.nanos().saturating_sub(by));
+        }
+    }
+
+    /// Returns the cluster's time.
+    pub fn look(&mut self, date: Now, seen: &TimeEvidence) -> Now {
+        let passed = self.passed(date);
+        let mut time = self.last.wall.saturating_add(passed);
+        if seen.has_older {
+            (self.lead, self.is_agreed, time) = (Lead::NONE, false, date.wall);
+        } else if !self.is_agreed {
+            if let Some(lead) = self.lead_of_running(date.wall, seen).or_else(|| self.lead_of_starting(date, seen)) {
+                (self.lead, self.is_agreed) = (lead, true);
+            }
+            time = self.lead.time_at(date.wall);
+        }
+        if let Some(middle) = self.middle(date, seen) {
+            self.choose_lead(date.wall, middle, time, seen);
+            let fastest = self.fastest(date.wall, middle, seen);
+            let faded = (time - passed / SLOWER_BY_ONE_IN).min(middle.saturating_add(self.max_skew));
+            time = if self.is_near(time, fastest) { fastest.max(faded) } else { fastest };
+        }
+        self.last = Now { wall: time, ..date };
+        self.last
+    }
+
+    /// Whether this node has not found the cluster's time, and is so far ahead of voters in reach that no majority takes its ballots.
+    /// They would only put its own disk ahead.
+    pub fn is_too_far_ahead(&self, date: Now, seen: &TimeEvidence) -> bool {
+        let earliest = self.lead.time_at(date.wall).saturating_sub(self.max_skew);
+        let (all, taking) =
+            (self.voters(date, seen).count(), self.voters(date, seen).filter(|one| one.time >= earliest));
+        !self.is_agreed && !seen.has_older && all >= seen.majority && taking.count() < seen.majority
+    }
+
+    /// A node that starts takes the time of those that run, whatever its own clock shows.
+    fn lead_of_running(&self, date: i64, seen: &TimeEvidence) -> Option<Lead> {
+        let time = nth_lowest(seen.running().map(|other| other.time), seen.running().count() / 2 + 1)?;
+        let known = nearest(seen.running().map(|other| other.lead).chain([self.lead, Lead::NONE]), date, time);
+        let known = known.filter(|lead| self.is_near(lead.time_at(date), time));
+        Some(known.unwrap_or_else(|| Lead::nearest(time.saturating_sub(date))))
+    }
+
+    /// Where none runs, it takes a majority that agrees on the date. Of two leads the lower counts: it ends no lock early.
+    fn lead_of_starting(&self, date: Now, seen: &TimeEvidence) -> Option<Lead> {
+        let agreeing = || self.voters(date, seen).filter(|one| self.is_near(one.lead.date_at(one.time), date.wall));
+        let count = agreeing().count();
+        nth_lowest(agreeing().map(|one| one.lead), count.div_ceil(2)).filter(|_| count >= seen.majority)
+    }
+
+    fn voters<'a>(&self, date: Now, seen: &'a TimeEvidence) -> impl Iterator<Item = Reading> + use<'a> {
+        seen.voters.iter().copied().chain(seen.is_voter.then(|| self.reading(date)))
+    }
+
+    /// The earliest time that no voter of some majority is past. Of two it is the later: a machine that stood still is behind.
+    fn middle(&self, date: Now, seen: &TimeEvidence) -> Option<i64> {
+        let times = self.voters(date, seen).filter(|one| one.is_agreed).map(|one| one.time);
+        nth_lowest(times, seen.majority).filter(|_| self.is_agreed)
+    }
+
+    /// Takes the lead that brings this node nearest to the `middle`, unless the voters' disks are far past that.
+    fn choose_lead(&mut self, date: i64, middle: i64, time: i64, seen: &TimeEvidence) {
+        let earliest = seen.horizon.saturating_sub(self.max_skew);
+        let off = |lead: Lead| lead.time_at(date).abs_diff(middle);
+        let leads = seen.voters.iter().filter(|other| other.is_agreed).map(|other| other.lead).chain([Lead::NONE]);
+        let leads = leads.filter(|lead| lead.time_at(date) >= earliest && self.is_near(lead.time_at(date), middle));
+        if let Some(lead) = nearest(leads, date, middle).filter(|lead| off(*lead) + GAIN_NANOS_MIN < off(self.lead)) {
+            self.lead = lead;
+        }
+        if time.max(self.lead.time_at(date)).max(self.fastest(date, middle, seen)) < earliest {
+            self.lead = Lead::nearest(seen.horizon.saturating_sub(date));
+        }
+    }
+
+    /// The time of the node that is furthest ahead, of those whose ballots a majority takes. Values expire by it, so their lives
+    /// have to be counted from it.
+    fn fastest(&self, date: i64, middle: i64, seen: &TimeEvidence) -> i64 {
+        let own = self.lead.time_at(date);
+        let others = seen.voters.iter().chain(&seen.observers).filter(|other| other.is_agreed);
+        let taken = others.filter(|other| self.is_near(own, middle) && self.is_near(other.time, middle));
+        taken
+            .map(|other| other.time.saturating_add(other.past).min(middle.saturating_add(self.max_skew)))
+            .fold(own, i64::max)
+    }
+
+    fn is_near(&self, one: i64, other: i64) -> bool {
+        one.abs_diff(other) <= self.max_skew.unsigned_abs()
+    }
+}
+
+/// Counted from 1.
+fn nth_lowest<T: Ord>(all: impl Iterator<Item = T>, n: usize) -> Option<T> {
+    let mut all: Vec<T> = all.collect();
+    all.sort_unstable();
+    all.into_iter().nth(n.checked_sub(1)?)
+}
+
+/// The lead by which `date` is nearest to `time`.
+fn nearest(leads: impl Iterator<Item = Lead>, date: i64, time: i64) -> Option<Lead> {
+    leads.min_by_key(|lead| lead.time_at(date).abs_diff(time))
+}
+
+#[cfg(test)]
+mod tests;

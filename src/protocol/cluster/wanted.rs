@@ -1,0 +1,194 @@
+//! From the voters that there are to those that are wanted: the pods of a `StatefulSet`. Pure: no tokio, no I/O, no clocks, no
+//! randomness.
+//!
+//! ```text
+//!   a wanted pod without a vote   ──► asks for it itself, so none gets one while it stops
+//!   a voter that is not wanted    ──► is removed by any voter, absent ones first
+//!   a voter that is told to stop  ──► stays while such a removal needs it
+//! ```
+//!
+//! No replicas means a cluster that is parked: its voters stay as they are.
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+
+use super::change::VoterChange;
+use super::membership::{Member, Membership, VOTERS_MAX, names};
+use crate::types::NodeId;
+
+/// The number of `pod` in the set, as 2 of `app-2` in `app`. None for any other name, and beyond as many as may vote.
+pub fn ordinal(set: &str, pod: &str) -> Option<usize> {
+    let digits = pod.strip_prefix(set)?.strip_prefix('-')?;
+    digits.parse().ok().filter(|number: &usize| *number < VOTERS_MAX && number.to_string() == digits)
+}
+
+/// What is wanted, beside what one node sees.
+pub struct WantedVoters<'a> {
+    pub set: &'a str,
+    pub replicas: usize,
+    pub membership: &'a Membership,
+    /// Slots, the node's own included.
+    pub connected: &'a BTreeSet<usize>,
+}
+
+impl WantedVoters<'_> {
+    /// The change for `me` to order, and how many nodes have precedence in ordering it.
+    pub fn next_change(&self, me: &Member) -> Option<(VoterChange, usize)> {
+        if !self.membership.is_voter(me.replica()) {
+            let add = VoterChange::Add(me.node.clone());
+            return (self.wants(&me.node) && self.can_end(&add)).then_some((add, 0));
+        }
+        let precedence = |voter: &Member| (!self.wants(&voter.node), voter.slot);
+        let before =
+            self.membership.voters().filter(|voter| self.is_there(voter) && precedence(voter) < precedence(me));
+        Some((self.next_removal()?, before.count()))
+    }
+
+    /// Whether `me` has to go on voting though it was told to stop. A wanted pod too: a rollout may come with the scale-down.
+    pub fn must_stay(&self, me: &Member) -> bool {
+        self.membership.is_voter(me.replica())
+            && self.surplus().next().is_some()
+            && (!self.wants(&me.node) || self.membership.is_joint() || self.next_removal().is_some())
+    }
+
+    /// How the voters differ from the pods, and the way out if the nodes have none.
+    pub fn mismatch(&self) -> Option<String> {
+        let Self { set, replicas, membership, connected } = self;
+        let (missing, surplus) = (self.missing().join(", "), names(self.surplus().map(|voter| &voter.node)));
+        if missing.is_empty() && surplus.is_empty() {
+            return None;
+        }
+        let mut parts = vec![format!("the voters are not the {replicas} pods of StatefulSet {set}")];
+        parts.extend((!missing.is_empty()).then(|| format!("no vote yet: {missing}")));
+        parts.extend((!surplus.is_empty()).then(|| format!("still voting: {surplus}")));
+        let highest = self.surplus().filter_map(|voter| ordinal(set, voter.node.as_str())).max();
+        if let Some(highest) = highest.filter(|_| membership.cannot_decide(|slot| connected.contains(&slot)).is_some())
+        {
+            parts.push(format!("too few voters are left to change that: scale to {} replicas first", highest + 1));
+        }
+        Some(parts.join("; "))
+    }
+
+    fn next_removal(&self) -> Option<VoterChange> {
+        let number = |voter: &Member| ordinal(self.set, voter.node.as_str());
+        // A node from elsewhere is not about to stop, so it keeps its copy until all pods have theirs.
+        let is_due = |voter: &&Member| !self.is_there(voter) || number(voter).is_some() || self.missing().is_empty();
+        let first = self.surplus().filter(is_due).min_by_key(|voter| (self.is_there(voter), Reverse(number(voter))))?;
+        Some(VoterChange::Remove(first.node.clone())).filter(|removal| self.can_end(removal))
+    }
+
+    fn can_end(&self, change: &VoterChange) -> bool {
+        let joint = self.membership.begin(change).ok().flatten();
+        joint.is_some_and(|joint| joint.cannot_decide(|slot| self.connected.contains(&slot)).is_none())
+    }
+
+    fn surplus(&self) -> impl Iterator<Item = &Member> {
+        self.membership.voters().filter(|voter| self.replicas > 0 && !self.wants(&voter.node))
+    }
+
+    fn missing(&self) -> Vec<String> {
+        let voters: BTreeSet<_> = self.membership.voters().map(|voter| voter.node.as_str()).collect();
+        let pods = (0..self.replicas.min(VOTERS_MAX)).map(|number| format!("{}-{number}", self.set));
+        pods.filter(|pod| !voters.contains(pod.as_str())).collect()
+    }
+
+    fn wants(&self, node: &NodeId) -> bool {
+        ordinal(self.set, node.as_str()).is_some_and(|number| number < self.replicas)
+    }
+
+    fn is_there(&self, member: &Member) -> bool {
+        self.connected.contains(&member.replica())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// By slot. The last is a Deployment's pod.
+    const NODES: [&str; 6] = ["app-0", "app-1", "app-2", "app-3", "app-4", "app-5d9c-x2"];
+
+    fn subsets() -> impl Iterator<Item = BTreeSet<usize>> {
+        (1..1 << NODES.len()).map(|bits: usize| (0..NODES.len()).filter(|slot| bits >> slot & 1 == 1).collect())
+    }
+
+    fn with_voters(voters: &BTreeSet<usize>) -> Membership {
+        let mut all = Membership::epoch_one(NODES.map(|name| NodeId::parse(name).unwrap()).to_vec()).unwrap();
+        all.now.voters.clone_from(voters);
+        all
+    }
+
+    /// The voters that every order of changes ends with, if each surplus pod stops as early as it may.
+    fn ends(voters: &BTreeSet<usize>, running: &BTreeSet<usize>, replicas: usize) -> BTreeSet<BTreeSet<usize>> {
+        let membership = &with_voters(voters);
+        let member = |slot: &usize| membership.member(*slot).unwrap();
+        let before = WantedVoters { set: "app", replicas, membership, connected: running };
+        let stays = |slot: &usize| !(replicas..5).contains(slot) || before.must_stay(member(slot));
+        let connected = &running.iter().copied().filter(stays).collect();
+        let wanted = WantedVoters { connected, ..before };
+        let is_there = |slot| connected.contains(&slot);
+        let goal = (0..replicas).collect();
+        assert_eq!(wanted.mismatch().is_none(), *voters == goal);
+        let mut found = BTreeSet::new();
+        let changes = connected.iter().filter_map(|slot| wanted.next_change(member(slot)));
+        for (change, _) in changes.filter(|(_, precedence)| *precedence == 0) {
+            let joint = membership.begin(&change).unwrap().unwrap();
+            assert_eq!(joint.cannot_decide(is_there), None);
+            let next = joint.new_voters();
+            assert!((next ^ &goal).len() < (voters ^ &goal).len(), "{change} leads away");
+            found.extend(ends(next, connected, replicas));
+        }
+        if found.is_empty() { BTreeSet::from([voters.clone()]) } else { found }
+    }
+
+    #[test]
+    fn from_any_voters_with_a_quorum_the_pods_come_to_vote_and_no_step_loses_the_quorum() {
+        for (voters, running) in subsets().flat_map(|voters| subsets().map(move |running| (voters.clone(), running))) {
+            for replicas in 1..=5 {
+                let (goal, ends) = ((0..replicas).collect::<BTreeSet<_>>(), ends(&voters, &running, replicas));
+                if 2 * (&voters & &running).len() <= voters.len() {
+                    assert_eq!(ends, BTreeSet::from([voters.clone()]));
+                } else if goal.is_subset(&running) {
+                    assert_eq!(ends, BTreeSet::from([goal]), "{voters:?} vote, {running:?} run");
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn a_parked_cluster_keeps_its_voters_and_holds_no_pod_back() {
+        for voters in subsets() {
+            let membership = &with_voters(&voters);
+            let wanted = WantedVoters { set: "app", replicas: 0, membership, connected: &(0..6).collect() };
+            assert!(membership.members().iter().all(|me| wanted.next_change(me).is_none() && !wanted.must_stay(me)));
+        }
+    }
+
+    #[test]
+    fn a_pod_that_only_restarts_stays_for_a_scale_down_that_can_go_on() {
+        let three = with_voters(&(0..3).collect());
+        let joint = three.begin(&VoterChange::Remove(NodeId::parse("app-2").unwrap())).unwrap().unwrap();
+        let stays = |membership: &Membership, replicas, running| {
+            let wanted = WantedVoters { set: "app", replicas, membership, connected: &(0..running).collect() };
+            wanted.must_stay(membership.member(0).unwrap())
+        };
+        assert!(stays(&three, 1, 3) && stays(&joint, 1, 3));
+        assert!(!stays(&three, 3, 3) && !stays(&three, 5, 3) && !stays(&three, 1, 1));
+    }
+
+    #[test]
+    fn without_a_quorum_the_mismatch_names_the_way_out() {
+        let membership = &with_voters(&(0..5).collect());
+        let wanted = WantedVoters { set: "app", replicas: 2, membership, connected: &(0..2).collect() };
+        let text = wanted.mismatch().unwrap();
+        assert!(text.contains("still voting: app-2, app-3, app-4") && text.ends_with("scale to 5 replicas first"));
+    }
+
+    #[test]
+    fn only_names_that_a_stateful_set_gives_have_an_ordinal() {
+        assert_eq!(["app-0", "app-12"].map(|pod| ordinal("app", pod)), [Some(0), Some(12)]);
+        for pod in ["app", "app-", "app1", "app-01", "app-+1", "app-1-2", "app-web-1", "app-24567", "web-1"] {
+            assert_eq!(ordinal("app", pod), None, "{pod}");
+        }
+    }
+}

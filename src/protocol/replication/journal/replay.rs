@@ -1,0 +1,108 @@
+//! What the entries of a journal come to: the state that a node begins with.
+
+use std::collections::HashMap;
+
+use crate::replication::register::{Address, Bundle, EVERY, Entry, LocalWrite, Record, Restored};
+use crate::types::{Ballot, ShardId};
+
+/// What opening a journal found.
+#[derive(Debug, Default)]
+pub struct Recovered {
+    /// What the acceptor begins with.
+    pub restored: Restored,
+    /// Records known to be chosen that may not be in their shard files: to be applied again.
+    pub chosen: Vec<(Address, Record)>,
+    /// Writes that this node accepted on its own, where nothing as new is known to be chosen.
+    pub outbox: Vec<(Address, LocalWrite)>,
+    /// Damage outside a torn tail: this node must not vote.
+    pub damage: Option<String>,
+}
+
+/// Folds entries, in order, into what is pending, what is chosen, what is refused, and what waits in the outbox.
+#[derive(Default)]
+#[cfg_attr(test, derive(Debug, Clone))]
+pub struct Replay {
+    pub ceiling: Ballot,
+    pub pending: HashMap<Address, Record>,
+    pub chosen: HashMap<Address, Record>,
+    pub outbox: HashMap<Address, LocalWrite>,
+    pub refused: HashMap<ShardId, Ballot>,
+    pub bundles: HashMap<(ShardId, Ballot), (Bundle, bool)>,
+}
+
+impl Replay {
+    pub fn take(&mut self, entries: &[Entry]) {
+        for entry in entries {
+            match entry {
+                Entry::Ceiling(ceiling) => self.ceiling = self.ceiling.max(*ceiling),
+                Entry::Accepted(address, record) => {
+                    self.pending.insert(address.clone(), record.clone());
+                }
+                Entry::Chosen(address, record) => self.choose(address, record.clone()),
+                Entry::Local(address, write) => {
+                    // The later ones of a key are the newer ones.
+                    if self.chosen.get(address).is_none_or(|chosen| chosen.upd < write.upd) {
+                        self.outbox.insert(address.clone(), write.clone());
+                    }
+                }
+                Entry::Committed(address, ballot) => {
+                    if let Some(record) = self.pending.get(address).filter(|record| record.ballot == *ballot) {
+                        self.choose(address, record.clone());
+                    }
+                }
+                Entry::Dropped(address, ballot) => {
+                    if self.pending.get(address).is_some_and(|pending| pending.ballot <= *ballot) {
+                        self.pending.remove(address);
+                    }
+                    let is_gone = |bundle: &Bundle| {
+                        bundle.shard == address.shard
+                            && bundle.ballot <= *ballot
+                            && bundle.record(&address.key).is_some()
+                    };
+                    self.bundles.retain(|_, (bundle, _)| !is_gone(bundle));
+                }
+                Entry::Bundled(bundle) => {
+                    let of = (bundle.shard.clone(), bundle.id);
+                    let is_known = self.bundles.get(&of).is_some_and(|(_, is_known)| *is_known);
+                    self.bundles.insert(of, (bundle.clone(), is_known));
+                }
+                Entry::Noted(shard, id) => {
+                    if let Some((_, is_known)) = self.bundles.get_mut(&(shard.clone(), *id)) {
+                        *is_known = true;
+                    }
+                }
+                Entry::Settled(shard, id) => {
+                    let settled = self.bundles.remove(&(shard.clone(), *id));
+                    for (key, record) in settled.into_iter().flat_map(|(bundle, _)| bundle.records) {
+                        self.choose(&Address { shard: shard.clone(), key }, record);
+                    }
+                }
+                Entry::Refused(shard, upto) => {
+                    let refused = self.refused.entry(shard.clone()).or_default();
+                    // What was lost has been regained since (rule 13).
+                    *refused = if *refused == EVERY { *upto } else { (*refused).max(*upto) };
+                }
+            }
+        }
+    }
+
+    fn choose(&mut self, address: &Address, record: Record) {
+        if self.outbox.get(address).is_some_and(|write| write.upd <= record.upd) {
+            self.outbox.remove(address);
+        }
+        if self.pending.get(address).is_some_and(|pending| pending.ballot <= record.ballot) {
+            self.pending.remove(address);
+        }
+        if self.chosen.get(address).is_none_or(|known| known.ballot < record.ballot) {
+            self.chosen.insert(address.clone(), record);
+        }
+    }
+
+    pub fn finish(self, header_ceiling: Ballot) -> Recovered {
+        let ceiling = self.ceiling.max(header_ceiling);
+        let (pending, bundles) = (self.pending.into_iter().collect(), self.bundles.into_values().collect());
+        let restored = Restored { ceiling, pending, refused: self.refused, bundles };
+        let (chosen, outbox) = (self.chosen.into_iter().collect(), self.outbox.into_iter().collect());
+        Recovered { restored, chosen, outbox, damage: None }
+    }
+}

@@ -1,0 +1,603 @@
+//! The voting half of a node: promises, pending records, the ceiling and the floor (rules 1-3, 5, 8).
+
+mod ahead;
+mod lineages;
+mod open;
+mod promises;
+
+use std::collections::{HashMap, VecDeque};
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::action::take_all;
+use super::bundles::{Bundle, BundleMessage, Bundles};
+use super::message::{Address, Body, Message, Refusal};
+use super::record::{LocalWrite, Record, Vote};
+use super::rules::{self, BrokenRule};
+use super::sealed::{Durable, Lsn, Sealed};
+use crate::clock::{Now, nanos};
+use crate::store::{Stored, StoredRow};
+use crate::types::{Ballot, KeyMap, ShardId};
+use lineages::Lineages;
+
+/// How far the ceiling is set above a ballot that is ahead of the clock: enough for some thousand more that count on from there,
+/// and less than the clock gains between two restarts, so that a crash loop cannot push the cluster's numbers ahead.
+const COUNTING_LEAD: Duration = Duration::from_millis(16);
+
+/// How an acceptor behaves.
+#[derive(Debug, Clone)]
+pub struct AcceptorConfig {
+    /// How far ahead of the clock the durable ceiling is set.
+    pub ceiling_lead: Duration,
+    /// Ballots further ahead of the clock, and of what the voters have come to, than this are refused.
+    pub max_skew: Duration,
+    /// Promises remembered, of keys that nothing was accepted of since, before the older half raises the floor instead.
+    pub promises_max: usize,
+    /// Lineages of committed records remembered, so that a retry can tell its fate.
+    pub lineages_max: usize,
+}
+
+impl Default for AcceptorConfig {
+    fn default() -> Self {
+        Self {
+            ceiling_lead: Duration::from_millis(500),
+            max_skew: Duration::from_secs(10),
+            promises_max: 65_536,
+            lineages_max: 65_536,
+        }
+    }
+}
+
+/// What the acceptor writes to the journal.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Entry {
+    #[serde(rename = "a")]
+    Accepted(Address, Record),
+    /// A record learnt to be chosen, complete.
+    #[serde(rename = "h")]
+    Chosen(Address, Record),
+    /// The record of this ballot, journalled before, is chosen.
+    #[serde(rename = "c")]
+    Committed(Address, Ballot),
+    /// No ballot above this was promised, granted, issued or accepted.
+    #[serde(rename = "l")]
+    Ceiling(Ballot),
+    /// A write that this node accepted on its own, until its version or a higher one is chosen.
+    #[serde(rename = "o")]
+    Local(Address, LocalWrite),
+    /// No ballot up to this is promised or accepted any more for keys of this shard.
+    #[serde(rename = "r")]
+    Refused(ShardId, Ballot),
+    /// The vote of this ballot counts no more: others decide on its key now.
+    #[serde(rename = "d")]
+    Dropped(Address, Ballot),
+    /// A vote for several keys at once.
+    #[serde(rename = "ba")]
+    Bundled(Bundle),
+    /// The bundle of this name is chosen.
+    #[serde(rename = "bn")]
+    Noted(ShardId, Ballot),
+    /// A majority has noted that: its records are those of their keys.
+    #[serde(rename = "bs")]
+    Settled(ShardId, Ballot),
+}
+
+/// A chosen record on its way into its shard.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Commit {
+    pub address: Address,
+    pub record: Record,
+}
+
+/// What came of learning that a record is chosen.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[must_use]
+pub enum Learned {
+    /// It is applied, or on its way, or superseded here.
+    Known,
+    /// It may be applied once its vote here is on disk.
+    Commit(Sealed<Commit>),
+    /// The record is not here: it must be pulled.
+    Missing,
+}
+
+/// What a restart found in the journal.
+#[derive(Debug, Clone, Default)]
+pub struct Restored {
+    /// The highest durable ceiling.
+    pub ceiling: Ballot,
+    /// Records not known to be chosen.
+    pub pending: Vec<(Address, Record)>,
+    /// Up to which ballot each of these shards refuses everything.
+    pub refused: HashMap<ShardId, Ballot>,
+    /// Bundles that are not settled, and whether each was known to be chosen.
+    pub bundles: Vec<(Bundle, bool)>,
+}
+
+#[derive(Debug)]
+#[cfg_attr(test, derive(Clone))]
+pub(super) struct PendingVote {
+    pub(super) record: Record,
+    pub(super) lsn: Lsn,
+    pub(super) chosen: bool,
+    pub(super) since: Duration,
+}
+
+#[derive(Debug, Default)]
+#[cfg_attr(test, derive(Clone))]
+pub(super) struct KeyState {
+    pub(super) promised: Ballot,
+    pub(super) pending: Option<PendingVote>,
+}
+
+/// The acceptor of one node, for all its keys.
+#[derive(Debug)]
+#[cfg_attr(test, derive(Clone))]
+pub struct Acceptor {
+    config: AcceptorConfig,
+    pub(super) floor: Ballot,
+    /// How far the numbers of the voters have come; see `cluster/horizon.rs`.
+    horizon: Ballot,
+    /// The clock may turn out to be far ahead of the cluster's.
+    is_time_in_doubt: bool,
+    /// Durable.
+    pub(super) ceiling: Ballot,
+    /// Appended and not durable yet, with their places: both rise.
+    pub(super) ceilings_appended: VecDeque<(Ballot, Lsn)>,
+    pub(super) keys: KeyMap<Address, KeyState>,
+    /// Ballots up to these are refused for keys of these shards; see `refusals.rs`.
+    pub(super) refused: HashMap<ShardId, Ballot>,
+    /// What lies on several keys.
+    pub(super) bundles: Bundles,
+    pub(super) lineages: Lineages,
+    pending: usize,
+    pending_bytes: usize,
+    /// Every vote that may be open still was given then or later.
+    oldest_open: Duration,
+    /// Until when there is room for the promises of wide rounds.
+    wide_until: Option<Duration>,
+    appended: Lsn,
+    durable: Lsn,
+    entries: Vec<Entry>,
+    /// Of the values in them.
+    entries_bytes: usize,
+    /// Something waits for the entries, or for a place after them.
+    is_waited_for: bool,
+}
+
+impl Acceptor {
+    /// Begins where the journal ended: everything that may have been promised before is refused from now on (rule 2).
+    #[must_use]
+    pub fn new(config: AcceptorConfig, restored: Restored) -> Self {
+        let lineages = Lineages::new(config.lineages_max);
+        let mut acceptor = Self {
+            config,
+            floor: restored.ceiling,
+            horizon: Ballot::ZERO,
+            is_time_in_doubt: false,
+            ceiling: restored.ceiling,
+            ceilings_appended: VecDeque::new(),
+            keys: KeyMap::default(),
+            refused: restored.refused,
+            bundles: Bundles::restored(restored.bundles),
+            lineages,
+            pending: restored.pending.len(),
+            pending_bytes: restored.pending.iter().map(|(_, record)| record.op.weight()).sum(),
+            oldest_open: Duration::ZERO,
+            wide_until: None,
+            appended: Lsn(0),
+            durable: Lsn(0),
+            entries: Vec::new(),
+            entries_bytes: 0,
+            is_waited_for: false,
+        };
+        for (address, record) in restored.pending {
+            let pending = PendingVote { record, lsn: Lsn(0), chosen: false, since: Duration::ZERO };
+            acceptor.keys.insert(address, KeyState { promised: Ballot::ZERO, pending: Some(pending) });
+        }
+        acceptor
+    }
+
+    /// Everything at or below this is refused: promises made up to there may have been forgotten.
+    #[must_use]
+    pub fn floor(&self) -> Ballot {
+        self.floor
+    }
+
+    /// The durable ceiling.
+    #[must_use]
+    pub fn ceiling(&self) -> Ballot {
+        self.ceiling
+    }
+
+    /// Learns how far the numbers of the voters have come: ballots near that are taken, whatever the clock says.
+    pub fn set_horizon(&mut self, horizon: Ballot) {
+        self.horizon = horizon;
+    }
+
+    /// While the time is in doubt, the ceiling follows the ballots at hand and not the clock (rule 11).
+    pub fn set_time_in_doubt(&mut self, is_in_doubt: bool) {
+        self.is_time_in_doubt = is_in_doubt;
+    }
+
+    /// Bytes of values among the pending records.
+    #[must_use]
+    pub fn pending_bytes(&self) -> usize {
+        self.pending_bytes
+    }
+
+    /// How many records are accepted and not yet applied.
+    #[must_use]
+    pub fn pending(&self) -> usize {
+        self.pending + self.bundles()
+    }
+
+    /// Bytes of values that wait for the journal's next batch. Every version of a key counts.
+    pub fn entries_bytes(&self) -> usize {
+        self.entries_bytes
+    }
+
+    /// Hands over what is to be journalled, with the place after the last entry.
+    pub fn take_entries(&mut self) -> (Vec<Entry>, Lsn) {
+        (self.is_waited_for, self.entries_bytes) = (false, 0);
+        (take_all(&mut self.entries), self.appended)
+    }
+
+    /// True where something waits for the journal. That a record is chosen waits for no sync of its own: it goes along with
+    /// what comes next, or after [`Acceptor::hasten`]. A restart that misses it asks the others.
+    #[must_use]
+    pub fn has_entries(&self) -> bool {
+        self.is_waited_for
+    }
+
+    /// Has everything written that was appended so far.
+    pub fn hasten(&mut self) {
+        self.is_waited_for |= !self.entries.is_empty();
+    }
+
+    /// Learns that the journal is durable up to a place.
+    pub fn on_durable(&mut self, durable: Durable) {
+        self.durable = self.durable.max(durable.lsn());
+        while let Some((ceiling, _)) = self.ceilings_appended.pop_front_if(|(_, lsn)| *lsn <= durable.lsn()) {
+            self.ceiling = ceiling;
+        }
+    }
+
+    /// Moves the ceiling on along with a batch that is about to be written anyway, so that few ballots wait for a
+    /// write of the ceiling alone.
+    pub fn extend_ceiling(&mut self, now: Now) {
+        let last = self.ceilings_appended.back().map_or(self.ceiling, |(ceiling, _)| *ceiling);
+        if last.0 < now.wall.saturating_add(nanos(self.config.ceiling_lead) / 2) {
+            self.append_ceiling(self.led(now));
+        }
+    }
+
+    /// Seals `inner` until `ballot` is under the durable ceiling.
+    pub fn seal<T>(&mut self, ballot: Ballot, now: Now, inner: T) -> Sealed<T> {
+        Sealed::new(self.cover(ballot, now), inner)
+    }
+
+    /// Refuses every ballot up to this from now on, as if it had promised so for all keys; sealed until that is durable.
+    pub fn raise_floor<T>(&mut self, ballot: Ballot, now: Now, inner: T) -> Sealed<T> {
+        self.floor = self.floor.max(ballot);
+        self.seal(ballot, now, inner)
+    }
+
+    /// Seals `inner` until everything appended so far is durable.
+    pub fn after_all<T>(&mut self, inner: T) -> Sealed<T> {
+        self.hasten();
+        Sealed::new(self.appended, inner)
+    }
+
+    /// Has a write noted that this node accepts on its own, and seals `inner` until it is durable, its version under the
+    /// ceiling. It is no vote: nothing that this acceptor says changes by it.
+    pub fn note<T>(&mut self, now: Now, address: &Address, write: LocalWrite, inner: T) -> Sealed<T> {
+        let covered = self.cover(write.upd, now);
+        let lsn = self.append(Entry::Local(address.clone(), write));
+        Sealed::new(lsn.max(covered), inner)
+    }
+
+    /// Looks at a message of this node as it leaves: an error says which rule it breaks.
+    pub fn check_leaving(&self, message: &Message) -> Result<(), BrokenRule> {
+        rules::check_leaving(message, self.ceiling, |address, ballot| {
+            let pending = self.keys.get(address).and_then(|state| state.pending.as_ref());
+            pending.is_some_and(|pending| pending.record.ballot == ballot && pending.lsn > self.durable)
+        })
+    }
+
+    /// Like [`Acceptor::check_leaving`], for a message about several keys.
+    pub fn check_bundle_leaving(&self, message: &BundleMessage) -> Result<(), BrokenRule> {
+        let (ballot, ceiling) = (message.ballot(), self.ceiling);
+        if message.is_binding() && ballot > ceiling {
+            return Err(BrokenRule::AboveCeiling { ballot, ceiling });
+        }
+        Ok(())
+    }
+
+    /// Gives back what a burst of writes took, a while after.
+    pub fn on_slow_tick(&mut self, now: Now) {
+        self.lineages.expire(now.monotonic);
+        self.wide_until.take_if(|until| *until <= now.monotonic);
+        self.keys.shrink_to(self.keys.len() * 2);
+    }
+
+    /// What this acceptor holds of a key, for the proposer on the same node: its version and its effect.
+    #[must_use]
+    pub fn peek(&self, address: &Address, stored: &Stored) -> Option<Record> {
+        let pending = self.keys.get(address).and_then(|state| state.pending.as_ref());
+        let newer = pending.filter(|pending| stored.ballot() < pending.record.ballot);
+        match (newer, &stored.row) {
+            (Some(pending), _) => Some(pending.record.clone()),
+            (None, Some(row)) => Some(self.record_of(address, row.clone())),
+            (None, None) => None,
+        }
+    }
+
+    /// A committed row with its lineage, where that is remembered.
+    pub fn record_of(&self, address: &Address, row: StoredRow) -> Record {
+        Record { ballot: row.ballot, upd: row.upd, op: row.op, lineage: self.lineages.of(address, row.ballot) }
+    }
+
+    /// Whether a later record of the key was committed lately.
+    pub fn is_superseded(&self, address: &Address, ballot: Ballot) -> bool {
+        self.lineages.latest(address) > Some(ballot)
+    }
+
+    /// Rule 1.
+    pub fn on_prepare(
+        &mut self,
+        now: Now,
+        address: &Address,
+        ballot: Ballot,
+        holds: Option<Ballot>,
+        stored: &Stored,
+    ) -> Result<Sealed<Body>, BrokenRule> {
+        if self.is_ahead(ballot, now) {
+            return Ok(self.refuse(ballot, Refusal::ClockAhead, Ballot::ZERO));
+        }
+        if self.is_covered(address, stored) {
+            return Ok(self.refuse(ballot, Refusal::Bundled, Ballot::ZERO));
+        }
+        let effective = self.effective(address, stored);
+        let state = self.keys.get(address);
+        // A proposer may ask again for what it was promised: a lost answer.
+        let again = state.is_some_and(|state| {
+            state.promised == ballot && state.pending.as_ref().is_none_or(|pending| pending.record.ballot < ballot)
+        }) && stored.ballot() < ballot
+            && ballot > self.refused_upto(address, stored);
+        if ballot > effective || again {
+            self.promise(address, ballot)?;
+        } else if !self.promises_below_floor(now, ballot, std::iter::once((address, stored))) {
+            return Ok(self.refuse(ballot, Refusal::Outbid, effective));
+        }
+        let (vote, on_disk) = self.vote(address, holds, stored);
+        let covered = self.cover(ballot, now);
+        Ok(Sealed::new(covered.max(on_disk), Body::Promised { ballot, vote }))
+    }
+
+    /// Rule 5: whether a round of this node may begin with its votes, at `next`, right after the record at `held`, which is what
+    /// [`Acceptor::peek`] shows. That has to be chosen, and nobody else promised anything since. The ballot is promised, which is
+    /// how the node remembers that it has used it.
+    pub(super) fn may_go_on(&mut self, address: &Address, held: Ballot, next: Ballot, stored: &Stored) -> bool {
+        let pending = self.keys.get(address).and_then(|state| state.pending.as_ref());
+        let is_chosen = stored.ballot() == held || pending.is_some_and(|pending| pending.chosen);
+        is_chosen && self.effective(address, stored) == held && self.promise(address, next).is_ok()
+    }
+
+    /// Rule 3.
+    pub fn on_accept(
+        &mut self,
+        now: Now,
+        address: &Address,
+        record: Record,
+        stored: &Stored,
+    ) -> Result<Sealed<Body>, BrokenRule> {
+        let ballot = record.ballot;
+        if self.is_ahead(ballot, now) {
+            return Ok(self.refuse(ballot, Refusal::ClockAhead, Ballot::ZERO));
+        }
+        if let Some(again) = self.acknowledge_again(now, address, &record, stored)? {
+            return Ok(again);
+        }
+        if self.is_covered(address, stored) {
+            return Ok(self.refuse(ballot, Refusal::Bundled, Ballot::ZERO));
+        }
+        let effective = self.effective(address, stored);
+        let is_promised = effective == ballot
+            && self.keys.get(address).is_some_and(|state| state.promised == ballot)
+            && ballot > self.refused_upto(address, stored);
+        if ballot <= effective && !is_promised {
+            return Ok(self.refuse(ballot, Refusal::Outbid, effective));
+        }
+        self.cover(ballot, now);
+        let lsn = self.append(Entry::Accepted(address.clone(), record.clone()));
+        self.promise(address, ballot)?;
+        self.set_pending(address, PendingVote { record, lsn, chosen: false, since: now.monotonic });
+        Ok(Sealed::new(lsn, Body::Accepted { ballot, granted: false }))
+    }
+
+    /// Answers a Read: what is held, once all of it is on disk (rule 6).
+    pub fn on_read(&self, address: &Address, round: Ballot, holds: Option<Ballot>, stored: &Stored) -> Sealed<Body> {
+        if self.is_covered(address, stored) {
+            return self.refuse(round, Refusal::Bundled, Ballot::ZERO);
+        }
+        let (vote, on_disk) = self.vote(address, holds, stored);
+        Sealed::new(on_disk, Body::Held { round, vote })
+    }
+
+    /// Learns that the record of `ballot` is chosen.
+    pub fn on_commit(&mut self, address: &Address, ballot: Ballot, stored: &Stored) -> Learned {
+        if stored.ballot() >= ballot {
+            return Learned::Known;
+        }
+        let Some(pending) = self.keys.get_mut(address).and_then(|state| state.pending.as_mut()) else {
+            return Learned::Missing;
+        };
+        if pending.record.ballot < ballot {
+            return Learned::Missing;
+        }
+        if pending.chosen || pending.record.ballot > ballot {
+            return Learned::Known;
+        }
+        pending.chosen = true;
+        let commit = Sealed::new(pending.lsn, Commit { address: address.clone(), record: pending.record.clone() });
+        self.append(Entry::Committed(address.clone(), ballot));
+        Learned::Commit(commit)
+    }
+
+    /// Rule 8: takes in a record known to be chosen, whatever was promised, unless it is of a key whose deletion has been
+    /// forgotten since. It never becomes a vote of its own.
+    pub fn install(&mut self, now: Now, address: &Address, record: Record, stored: &Stored) -> Option<Sealed<Commit>> {
+        let pending = self.keys.get_mut(address).and_then(|state| state.pending.as_mut());
+        let known = pending.as_ref().is_some_and(|p| p.chosen && p.record.ballot >= record.ballot);
+        if known || stored.ballot() >= record.ballot {
+            return None;
+        }
+        let voted = pending.map(|pending| (pending.record.ballot, pending.lsn));
+        let lsn = self.append(Entry::Chosen(address.clone(), record.clone()));
+        if voted.is_none_or(|(ballot, _)| ballot <= record.ballot) {
+            // One that was voted for here is on the disk from then on.
+            let on_disk = voted.filter(|(ballot, _)| *ballot == record.ballot).map_or(lsn, |(_, lsn)| lsn);
+            let pending = PendingVote { record: record.clone(), lsn: on_disk, chosen: true, since: now.monotonic };
+            self.set_pending(address, pending);
+        }
+        Some(Sealed::new(lsn, Commit { address: address.clone(), record }))
+    }
+
+    /// Learns that a chosen record is in its shard, so that it need not be kept here.
+    pub fn on_applied(&mut self, commit: &Commit) {
+        let Commit { address, record } = commit;
+        self.lineages.remember(address, record);
+        self.on_stored(address, record.ballot);
+    }
+
+    /// Learns that the shard holds a record as new as `ballot`: what is older here is superseded. After a restart that
+    /// is how a record ends whose commit reached the shard file and not the journal.
+    pub fn on_stored(&mut self, address: &Address, ballot: Ballot) {
+        self.lift(address, ballot);
+        let Some(state) = self.keys.get_mut(address) else { return };
+        if state.pending.as_ref().is_some_and(|pending| pending.record.ballot <= ballot) {
+            let gone = state.pending.take().map_or(0, |pending| pending.record.op.weight());
+            self.pending -= 1;
+            self.pending_bytes = self.pending_bytes.saturating_sub(gone);
+        }
+        if state.pending.is_none() && state.promised <= ballot {
+            self.keys.remove(address);
+        }
+    }
+
+    pub(super) fn effective(&self, address: &Address, stored: &Stored) -> Ballot {
+        self.effective_without_floor(address, stored).max(self.floor)
+    }
+
+    fn effective_without_floor(&self, address: &Address, stored: &Stored) -> Ballot {
+        let state = self.keys.get(address);
+        let promised = state.map_or(Ballot::ZERO, |state| state.promised);
+        let accepted = state.and_then(|state| state.pending.as_ref()).map_or(Ballot::ZERO, |p| p.record.ballot);
+        let covered = self.bundles.ballot_on(address);
+        promised.max(accepted).max(covered).max(stored.ballot()).max(self.refused_in_shard(address, stored))
+    }
+
+    pub(super) fn vote(&self, address: &Address, holds: Option<Ballot>, stored: &Stored) -> (Vote, Lsn) {
+        let pending = self.keys.get(address).and_then(|state| state.pending.as_ref());
+        match (pending, &stored.row) {
+            (Some(pending), _) if stored.ballot() < pending.record.ballot => {
+                (Vote::of_record(&pending.record, pending.chosen, holds), pending.lsn)
+            }
+            (_, Some(row)) => (Vote::of_row(row, self.lineages.of(address, row.ballot), holds), Lsn(0)),
+            (_, None) => (Vote::Absent(stored.floor), Lsn(0)),
+        }
+    }
+
+    fn acknowledge_again(
+        &mut self,
+        now: Now,
+        address: &Address,
+        record: &Record,
+        stored: &Stored,
+    ) -> Result<Option<Sealed<Body>>, BrokenRule> {
+        let again = Body::Accepted { ballot: record.ballot, granted: false };
+        if let Some(pending) = self.keys.get(address).and_then(|state| state.pending.as_ref())
+            && pending.record.ballot == record.ballot
+        {
+            // Learnt from a row, a record may be here before its Accept, and without its lineage.
+            if !pending.record.is_same_vote(record) {
+                return Err(BrokenRule::TwoRecords { address: address.clone(), ballot: record.ballot });
+            }
+            let on_disk = pending.lsn;
+            return Ok(Some(Sealed::new(on_disk.max(self.cover(record.ballot, now)), again)));
+        }
+        let is_committed = stored.row.as_ref().is_some_and(|row| row.ballot == record.ballot);
+        Ok(is_committed.then(|| Sealed::new(self.cover(record.ballot, now), again)))
+    }
+
+    fn refuse(&self, ballot: Ballot, why: Refusal, above: Ballot) -> Sealed<Body> {
+        Sealed::new(Lsn(0), Body::Refused { ballot, above, why })
+    }
+
+    pub(super) fn set_pending(&mut self, address: &Address, pending: PendingVote) {
+        let state = self.keys.entry(address.clone()).or_default();
+        self.oldest_open = self.oldest_open.min(pending.since);
+        self.pending_bytes += pending.record.op.weight();
+        if let Some(replaced) = state.pending.replace(pending) {
+            self.pending_bytes = self.pending_bytes.saturating_sub(replaced.record.op.weight());
+        } else {
+            self.pending += 1;
+        }
+    }
+
+    pub(super) fn append(&mut self, entry: Entry) -> Lsn {
+        self.is_waited_for |= !matches!(entry, Entry::Committed(..) | Entry::Settled(..));
+        self.entries_bytes += match &entry {
+            Entry::Accepted(_, record) | Entry::Chosen(_, record) => record.op.weight(),
+            Entry::Bundled(bundle) => bundle.cost(),
+            _ => 0,
+        };
+        self.entries.push(entry);
+        self.appended = Lsn(self.appended.0 + 1);
+        self.appended
+    }
+
+    fn append_ceiling(&mut self, ceiling: Ballot) -> Lsn {
+        let lsn = self.append(Entry::Ceiling(ceiling));
+        self.ceilings_appended.push_back((ceiling, lsn));
+        lsn
+    }
+
+    /// The place after which `ballot` is under the durable ceiling; extends the ceiling where it is not yet.
+    pub(super) fn cover(&mut self, ballot: Ballot, now: Now) -> Lsn {
+        if ballot <= self.ceiling {
+            return Lsn(0);
+        }
+        let appended = self.ceilings_appended.iter().find(|(ceiling, _)| ballot <= *ceiling).map(|(_, lsn)| *lsn);
+        let counting = Ballot(ballot.0.saturating_add(nanos(COUNTING_LEAD.min(self.config.ceiling_lead))));
+        let led = self.led(now);
+        appended
+            .unwrap_or_else(|| self.append_ceiling(if ballot > led || self.is_time_in_doubt { counting } else { led }))
+    }
+
+    fn led(&self, now: Now) -> Ballot {
+        Ballot(now.wall.saturating_add(nanos(self.config.ceiling_lead)))
+    }
+
+    /// Whether a ballot is further ahead than any that is taken here.
+    #[must_use]
+    pub fn is_ahead(&self, ballot: Ballot, now: Now) -> bool {
+        ballot.nanos().saturating_sub(self.reached(now)) > nanos(self.config.max_skew)
+    }
+
+    /// Whether the time of a ballot is over: nobody issues another like it.
+    #[must_use]
+    pub fn is_past(&self, ballot: Ballot, now: Now) -> bool {
+        ballot.nanos() < self.reached(now)
+    }
+
+    /// What new ballots are above, be the clocks behind what they once were.
+    fn reached(&self, now: Now) -> i64 {
+        now.wall.max(self.horizon.nanos())
+    }
+}
+
+#[cfg(test)]
+mod tests;

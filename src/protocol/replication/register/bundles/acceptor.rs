@@ -1,0 +1,305 @@
+//! The voting half: what lies on keys of this node, and votes for all of a bundle's keys or for none.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use super::index::Lying;
+use super::{Bundle, BundleBody, address};
+use crate::clock::Now;
+use crate::replication::register::acceptor::{Acceptor, Commit, Entry, PendingVote};
+use crate::replication::register::message::{Address, Refusal};
+use crate::replication::register::record::Record;
+use crate::replication::register::rules::BrokenRule;
+use crate::replication::register::sealed::{Lsn, Sealed};
+use crate::store::Stored;
+use crate::types::{Ballot, Key, ShardId, Value};
+
+/// What stands in the way of a bundle: of each, the highest of all its keys.
+#[derive(Debug, Default)]
+struct Barriers {
+    /// Accepted alone or in another bundle.
+    accepted: Ballot,
+    promised: Ballot,
+    /// Refused whichever node asks.
+    refused: Ballot,
+    /// Another bundle that is known to be chosen lies on one of them.
+    has_known: bool,
+}
+
+impl Barriers {
+    /// The ballot that the next try must exceed.
+    fn top(&self) -> Ballot {
+        self.accepted.max(self.promised).max(self.refused)
+    }
+}
+
+impl Acceptor {
+    /// Whether a bundle lies on the key, above all that is known of the key itself: a round of that key alone cannot pass it.
+    pub(in crate::replication::register) fn is_covered(&self, address: &Address, stored: &Stored) -> bool {
+        let ballot = self.bundles.ballot_on(address);
+        let accepted = || self.voted_alone(address).max(stored.ballot());
+        ballot > Ballot::ZERO && ballot > accepted()
+    }
+
+    fn voted_alone(&self, address: &Address) -> Ballot {
+        let pending = self.keys.get(address).and_then(|state| state.pending.as_ref());
+        pending.map_or(Ballot::ZERO, |pending| pending.record.ballot)
+    }
+
+    fn barriers(&self, bundle: &Bundle, stored: &[Stored]) -> Barriers {
+        let mut barriers = Barriers::default();
+        for (key, stored) in bundle.keys().zip(stored) {
+            let address = address(&bundle.shard, key);
+            let other = self.bundles.lying_on(&address).filter(|lying| lying.bundle.id != bundle.id);
+            let beneath = other.map_or(Ballot::ZERO, |lying| lying.bundle.ballot);
+            let promised = self.keys.get(&address).map_or(Ballot::ZERO, |state| state.promised);
+            let accepted = self.voted_alone(&address).max(stored.ballot()).max(beneath);
+            barriers.accepted = barriers.accepted.max(accepted);
+            barriers.promised = barriers.promised.max(promised);
+            barriers.refused = barriers.refused.max(self.refused_upto(&address, stored));
+            barriers.has_known |= other.is_some_and(|lying| lying.noted.is_some());
+        }
+        barriers
+    }
+
+    /// Tells what these keys hold, once all of it is on disk. `stored` is what their shard holds of each.
+    pub fn on_read_all(&self, shard: &ShardId, round: Ballot, keys: &[Key], stored: &[Stored]) -> Sealed<BundleBody> {
+        let (mut votes, mut after) = (Vec::with_capacity(keys.len()), Lsn(0));
+        for (key, stored) in keys.iter().zip(stored) {
+            let address = address(shard, key);
+            if self.is_covered(&address, stored) {
+                return refuse(round, Refusal::Bundled, Ballot::ZERO);
+            }
+            let (vote, on_disk) = self.vote(&address, None, stored);
+            votes.push(vote);
+            after = after.max(on_disk);
+        }
+        Sealed::new(after, BundleBody::Held { round, votes })
+    }
+
+    /// Promises all of these keys, or none. `stored` is what their shard holds of each.
+    pub fn on_prepare_all(
+        &mut self,
+        now: Now,
+        shard: &ShardId,
+        ballot: Ballot,
+        keys: &[Key],
+        stored: &[Stored],
+    ) -> Result<Sealed<BundleBody>, BrokenRule> {
+        if self.is_ahead(ballot, now) {
+            return Ok(refuse(ballot, Refusal::ClockAhead, Ballot::ZERO));
+        }
+        let addresses: Vec<Address> = keys.iter().map(|key| address(shard, key)).collect();
+        for (address, stored) in addresses.iter().zip(stored) {
+            self.lift(address, stored.ballot());
+        }
+        let effective = addresses.iter().zip(stored).map(|(address, stored)| self.effective(address, stored));
+        let effective = effective.max().unwrap_or_default();
+        if ballot > effective {
+            self.promise_all(now, &addresses, ballot)?;
+        } else if !self.promises_below_floor(now, ballot, addresses.iter().zip(stored)) {
+            return Ok(refuse(ballot, Refusal::Outbid, effective));
+        }
+        let mut after = self.cover(ballot, now);
+        let (mut votes, mut bundles, mut told) = (Vec::with_capacity(keys.len()), Vec::new(), BTreeSet::new());
+        for (address, stored) in addresses.iter().zip(stored) {
+            let (vote, on_disk) = self.vote(address, None, stored);
+            votes.push(vote);
+            after = after.max(on_disk);
+            if let Some(lying) = self.bundles.lying_on(address) {
+                after = after.max(lying.lsn).max(lying.noted.unwrap_or_default());
+                if told.insert(lying.bundle.id) {
+                    bundles.push((lying.bundle.clone(), lying.noted.is_some()));
+                }
+            }
+        }
+        Ok(Sealed::new(after, BundleBody::Promised { ballot, votes, bundles }))
+    }
+
+    /// Accepts all of it, or nothing.
+    pub fn on_accept_all(
+        &mut self,
+        now: Now,
+        bundle: Bundle,
+        stored: &[Stored],
+    ) -> Result<Sealed<BundleBody>, BrokenRule> {
+        let ballot = bundle.ballot;
+        if self.is_ahead(ballot, now) {
+            return Ok(refuse(ballot, Refusal::ClockAhead, Ballot::ZERO));
+        }
+        let known = self.bundles.by_id.get(&(bundle.shard.clone(), bundle.id)).cloned();
+        if let Some(known) = known.as_ref().filter(|known| known.bundle.ballot == ballot) {
+            if known.bundle != bundle {
+                return Err(BrokenRule::TwoBundles { shard: bundle.shard, ballot });
+            }
+            return Ok(Sealed::new(known.lsn.max(self.cover(ballot, now)), BundleBody::Accepted(ballot)));
+        }
+        let barriers = self.barriers(&bundle, stored);
+        if barriers.has_known {
+            // It is chosen, and its part of a key may be on no more disks than a majority's.
+            return Ok(refuse(ballot, Refusal::Bundled, ballot));
+        }
+        if ballot <= barriers.accepted.max(barriers.refused) || ballot < barriers.promised {
+            return Ok(refuse(ballot, Refusal::Outbid, barriers.top()));
+        }
+        let lsn = self.lay(now, &bundle, known.and_then(|known| known.noted))?;
+        Ok(Sealed::new(lsn, BundleBody::Accepted(ballot)))
+    }
+
+    /// Notes down that it is chosen, unless a later round was promised on one of its keys: the proposer that asked for that may have been
+    /// told that this is not known.
+    pub fn on_learn(&mut self, now: Now, bundle: &Bundle, stored: &[Stored]) -> Result<Sealed<BundleBody>, BrokenRule> {
+        let (shard, id, ballot) = (bundle.shard.clone(), bundle.id, bundle.ballot);
+        let barriers = self.barriers(bundle, stored);
+        // What was promised before a restart is forgotten: this may have been, up to the floor.
+        if ballot < barriers.top() || ballot <= barriers.refused {
+            return Ok(refuse(ballot, Refusal::Outbid, barriers.top()));
+        }
+        let known = self.bundles.by_id.get(&(shard.clone(), id)).filter(|known| known.bundle.ballot == ballot);
+        let mut after = known.map_or(Lsn(0), |known| known.lsn);
+        let noted = known.and_then(|known| known.noted);
+        if known.is_none() {
+            after = self.lay(now, bundle, None)?;
+        }
+        let noted = noted.unwrap_or_else(|| self.append(Entry::Noted(shard.clone(), id)));
+        if let Some(lying) = self.bundles.by_id.get_mut(&(shard, id)) {
+            lying.noted = Some(noted);
+        }
+        Ok(Sealed::new(after.max(noted), BundleBody::Noted(ballot)))
+    }
+
+    fn lay(&mut self, now: Now, bundle: &Bundle, noted: Option<Lsn>) -> Result<Lsn, BrokenRule> {
+        self.cover(bundle.ballot, now);
+        let lsn = self.append(Entry::Bundled(bundle.clone()));
+        let addresses: Vec<Address> = bundle.keys().map(|key| address(&bundle.shard, key)).collect();
+        self.promise_all(now, &addresses, bundle.ballot)?;
+        self.bundles.put(Lying::new(bundle.clone(), lsn, noted, now.monotonic));
+        Ok(lsn)
+    }
+
+    /// The bundle of this name, if it lies here.
+    #[must_use]
+    pub fn lying(&self, shard: &ShardId, id: Ballot) -> Option<&Bundle> {
+        self.bundles.by_id.get(&(shard.clone(), id)).map(|lying| &lying.bundle)
+    }
+
+    /// This version of the key's value, if this node's vote on the key alone or in a bundle is for it.
+    pub fn voted_for(&self, address: &Address, upd: Ballot) -> Option<&Value> {
+        let alone = self.keys.get(address).and_then(|state| state.pending.as_ref()).map(|pending| &pending.record);
+        let bundled = self.bundles.lying_on(address).and_then(|lying| lying.bundle.record(&address.key));
+        alone.into_iter().chain(bundled).find(|record| record.upd == upd)?.op.value()
+    }
+
+    /// What is known to be chosen and lies on the key up to this ballot. A chosen record of that ballot is a part of it, or
+    /// was built on it: so it is settled.
+    #[must_use]
+    pub fn known_beneath(&self, address: &Address, ballot: Ballot) -> Option<&Bundle> {
+        let lying = self.bundles.lying_on(address)?;
+        (lying.noted.is_some() && lying.bundle.ballot <= ballot).then_some(&lying.bundle)
+    }
+
+    /// The bundles that a chosen one was built on, over all its keys.
+    pub fn known_beneath_all(&self, chosen: &Bundle) -> Vec<Bundle> {
+        let beneath = chosen.keys().filter_map(|key| self.known_beneath(&address(&chosen.shard, key), chosen.ballot));
+        let others: BTreeMap<_, _> =
+            beneath.filter(|other| other.id != chosen.id).map(|other| (other.ballot, other)).collect();
+        others.into_values().cloned().collect()
+    }
+
+    /// Learns that a majority has noted the bundle: its records become those of their keys, all to be shown at once. None where
+    /// the shard has them already, or they wait for the journal.
+    pub fn settle(&mut self, now: Now, bundle: Bundle, stored: &[Stored]) -> Option<Sealed<Vec<Commit>>> {
+        let id = bundle.id;
+        let lying = self.bundles.remove(&bundle.shard, id).filter(|lying| lying.bundle.ballot >= bundle.ballot);
+        // Voted on again since, it is of that later round here.
+        let (bundle, lsn) = lying.map_or((bundle, None), |lying| (lying.bundle, Some(lying.lsn)));
+        let new = bundle.records.iter().zip(stored).filter(|(_, stored)| stored.ballot() < bundle.ballot);
+        let new: Vec<_> = new.map(|(part, _)| part.clone()).collect();
+        let is_on_its_way = |(key, _): &(Key, Record)| {
+            let pending = self.keys.get(&address(&bundle.shard, key)).and_then(|state| state.pending.as_ref());
+            pending.is_some_and(|pending| pending.chosen && pending.record.ballot >= bundle.ballot)
+        };
+        if lsn.is_none() && new.iter().all(is_on_its_way) {
+            return None;
+        }
+        let lsn = lsn.unwrap_or_else(|| self.append(Entry::Bundled(bundle.clone())));
+        self.append(Entry::Settled(bundle.shard.clone(), id));
+        let mut commits = Vec::with_capacity(new.len());
+        for (key, record) in new {
+            let address = Address { shard: bundle.shard.clone(), key };
+            // A later vote stays. It is not shown, so the part beneath it has to be.
+            if self.voted_alone(&address) < record.ballot {
+                self.set_pending(
+                    &address,
+                    PendingVote { record: record.clone(), lsn, chosen: true, since: now.monotonic },
+                );
+            }
+            commits.push(Commit { address, record });
+        }
+        Some(Sealed::new(lsn, commits))
+    }
+
+    /// Learns that something as new as `ballot` is the key's own by now.
+    pub(in crate::replication::register) fn lift(&mut self, address: &Address, ballot: Ballot) {
+        self.bundles.lift(address, ballot);
+    }
+
+    /// Lets go of all that lies on keys of these shards, and says on which.
+    pub(in crate::replication::register) fn let_bundles_go(
+        &mut self,
+        decides: impl Fn(&ShardId) -> bool,
+    ) -> Vec<(Address, Ballot)> {
+        let vain = self.bundles.by_id.keys().filter(|(shard, _)| !decides(shard)).cloned().collect::<Vec<_>>();
+        let gone = vain.into_iter().filter_map(|(shard, id)| self.bundles.remove(&shard, id));
+        gone.flat_map(|Lying { bundle: Bundle { shard, ballot, records, .. }, .. }| {
+            records.into_iter().map(move |(key, _)| (Address { shard: shard.clone(), key }, ballot))
+        })
+        .collect()
+    }
+
+    /// Some bundles that have lain here since before `before`, by their keys, at most `limit`. Heavy ones get more time.
+    pub fn stale_bundles(&self, before: Duration, limit: usize) -> Vec<(ShardId, Vec<Key>)> {
+        self.unattended_bundles(before, limit, |_, _| false)
+    }
+
+    /// The same without those whose first key `is_attended` by some round. This is asked often, and listing many keys is dear.
+    pub fn unattended_bundles(
+        &self,
+        before: Duration,
+        limit: usize,
+        is_attended: impl Fn(&ShardId, &Key) -> bool,
+    ) -> Vec<(ShardId, Vec<Key>)> {
+        let is_stale = |Lying { bundle, since, grace, .. }: &&Lying| {
+            *since <= before.saturating_sub(*grace) && !bundle.keys().take(1).any(|key| is_attended(&bundle.shard, key))
+        };
+        let stale = self.bundles.by_id.values().filter(is_stale).take(limit);
+        stale.map(|lying| (lying.bundle.shard.clone(), self.bundles.keys_to_settle(&lying.bundle))).collect()
+    }
+
+    /// The ballot of the bundle that lies on the key, if one does.
+    pub fn bundled_at(&self, address: &Address) -> Option<Ballot> {
+        self.bundles.lying_on(address).map(|lying| lying.bundle.ballot)
+    }
+
+    /// Every key that something lies on, and its ballot.
+    pub(in crate::replication::register) fn covered(&self) -> impl Iterator<Item = (&Address, Ballot)> {
+        self.bundles.on_key.keys().map(|address| (address, self.bundles.ballot_on(address)))
+    }
+
+    /// How many bundles lie here.
+    pub(in crate::replication::register) fn bundles(&self) -> usize {
+        self.bundles.by_id.len()
+    }
+
+    pub(in crate::replication::register) fn kept_bundles(&self) -> impl Iterator<Item = Entry> {
+        self.bundles.by_id.values().flat_map(|lying| {
+            let Bundle { shard, id, .. } = &lying.bundle;
+            let noted = lying.noted.map(|_| Entry::Noted(shard.clone(), *id));
+            std::iter::once(Entry::Bundled(lying.bundle.clone())).chain(noted)
+        })
+    }
+}
+
+fn refuse(ballot: Ballot, why: Refusal, above: Ballot) -> Sealed<BundleBody> {
+    Sealed::new(Lsn(0), BundleBody::Refused { ballot, above, why })
+}

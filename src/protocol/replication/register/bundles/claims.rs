@@ -1,0 +1,132 @@
+//! Keys that an acceptor keeps other rounds away from, while one round makes a large transaction or completes a heavy bundle on them.
+//!
+//! A heavy bundle travels for seconds, and a Prepare for a millisecond. Left alone, each client that waits for one of its keys would
+//! outbid the round that is about to free it. A claim only makes an acceptor refuse, which is always safe.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use super::heavy::{handling, journey, longest_journey};
+use crate::types::{Ballot, Key, RoundKind, ShardId};
+
+/// Claims at once. Further rounds go without one.
+const CLAIMS_MAX: usize = 256;
+/// How long after its next step was due a claim still counts as active.
+const ACTIVE_FOR: Duration = Duration::from_secs(2);
+
+#[derive(Debug)]
+struct Claim {
+    shard: ShardId,
+    /// In order.
+    keys: Vec<Key>,
+    active_until: Duration,
+    until: Duration,
+}
+
+impl Claim {
+    fn has_any(&self, shard: &ShardId, keys: &[Key]) -> bool {
+        let (few, many) = if keys.len() < self.keys.len() { (keys, &*self.keys) } else { (&*self.keys, keys) };
+        self.shard == *shard && few.iter().any(|key| many.binary_search(key).is_ok())
+    }
+}
+
+/// The claims on one acceptor, by their rounds.
+#[derive(Debug, Default)]
+pub struct Claims {
+    held: BTreeMap<Ballot, Claim>,
+    /// The last that ended. Word of that may overtake a long Prepare.
+    released: VecDeque<Ballot>,
+}
+
+impl Claims {
+    /// Whether a Prepare of `ballot` has to be refused. Of two nodes that claim a key, the lower slot gets it on every acceptor.
+    pub fn refuse(&self, shard: &ShardId, keys: &[Key], ballot: Ballot) -> bool {
+        let outranks = |held: &Ballot| ballot.kind() == RoundKind::Claim && ballot.slot() <= held.slot();
+        self.held.iter().any(|(held, claim)| !outranks(held) && claim.has_any(shard, keys))
+    }
+
+    /// Whether this node is to hold back its own claim. Otherwise the lowest slot would break into every large round of the others.
+    pub fn defers(&self, now: Duration, shard: &ShardId, keys: &[Key], own: Ballot) -> bool {
+        own.kind() == RoundKind::Claim && self.active_on(now, shard, keys).any(|held| held.slot() != own.slot())
+    }
+
+    /// The rounds that claim one of these keys, and whose next step is not overdue.
+    pub fn active_on(&self, now: Duration, shard: &ShardId, keys: &[Key]) -> impl Iterator<Item = Ballot> {
+        let active = self.held.iter().filter(move |(_, claim)| now < claim.active_until && claim.has_any(shard, keys));
+        active.map(|(held, _)| *held)
+    }
+
+    /// The acceptor went along with a step of the round `ballot`, in which so many bytes travel.
+    pub fn on_step(&mut self, now: Duration, shard: &ShardId, keys: Vec<Key>, ballot: Ballot, bytes: usize) {
+        if ballot.kind() != RoundKind::Claim || self.released.contains(&ballot) {
+            return;
+        }
+        self.held.retain(|_, claim| !claim.has_any(shard, &keys));
+        if self.held.len() < CLAIMS_MAX {
+            let (active_until, until) =
+                (now + journey(bytes) + handling(keys.len(), bytes) + ACTIVE_FOR, now + longest_journey(bytes));
+            self.held.insert(ballot, Claim { shard: shard.clone(), keys, active_until, until });
+        }
+    }
+
+    pub fn is_held_by(&self, ballot: Ballot) -> bool {
+        self.held.contains_key(&ballot)
+    }
+
+    pub fn release(&mut self, ballot: Ballot) {
+        if ballot.kind() == RoundKind::Claim {
+            self.held.remove(&ballot);
+            self.released.truncate(CLAIMS_MAX - 1);
+            self.released.push_front(ballot);
+        }
+    }
+
+    /// Ends the claims whose time is over, or whose node is out of reach.
+    pub fn expire(&mut self, now: Duration, is_in_reach: impl Fn(usize) -> bool) {
+        self.held.retain(|ballot, claim| now < claim.until && is_in_reach(ballot.slot().replica()));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::clock::HybridClock;
+    use crate::types::Slot;
+
+    fn ballot(kind: RoundKind, slot: u16) -> Ballot {
+        HybridClock::new(Slot::new(slot).unwrap(), Duration::MAX, Ballot::ZERO).issue_for(kind, 1 << 40)
+    }
+
+    #[test]
+    fn a_node_defers_to_an_active_claim_and_one_that_ended_does_not_come_back() {
+        let (shard, keys) = (ShardId::parse("", "s").unwrap(), [Key::parse("k").unwrap()]);
+        let (mut claims, [own, other]) = (Claims::default(), [0, 1].map(|slot| ballot(RoundKind::Claim, slot)));
+        claims.on_step(Duration::ZERO, &shard, keys.to_vec(), other, 0);
+        assert!(claims.defers(Duration::ZERO, &shard, &keys, own) && !claims.defers(ACTIVE_FOR, &shard, &keys, own));
+        claims.release(other);
+        claims.on_step(Duration::ZERO, &shard, keys.to_vec(), other, 0);
+        assert!(!claims.is_held_by(other));
+    }
+
+    #[test]
+    fn a_claim_yields_to_a_better_one_alone_and_ends_in_any_case() {
+        let shard = ShardId::parse("", "s").unwrap();
+        let keys = |names: &[&str]| names.iter().map(|name| Key::parse(name).unwrap()).collect::<Vec<_>>();
+        let after = |kind| {
+            let mut claims = Claims::default();
+            claims.on_step(Duration::ZERO, &shard, keys(&["k", "l"]), ballot(kind, 1), 40 << 20);
+            claims
+        };
+        let refuses = |claims: &Claims, key, kind, slot| claims.refuse(&shard, &keys(&[key]), ballot(kind, slot));
+        assert!(!refuses(&after(RoundKind::Bundle), "k", RoundKind::Single, 0));
+        let claims = after(RoundKind::Claim);
+        assert!(refuses(&claims, "k", RoundKind::Single, 0) && refuses(&claims, "l", RoundKind::Bundle, 1));
+        assert!(!refuses(&claims, "m", RoundKind::Single, 0));
+        assert_eq!([0, 1, 2].map(|slot| refuses(&claims, "k", RoundKind::Claim, slot)), [false, false, true]);
+        for (seconds, is_in_reach, holds) in [(1, true, true), (1, false, false), (60, true, false)] {
+            let mut claims = after(RoundKind::Claim);
+            claims.expire(Duration::from_secs(seconds), |_| is_in_reach);
+            assert_eq!(refuses(&claims, "k", RoundKind::Single, 0), holds);
+        }
+    }
+}

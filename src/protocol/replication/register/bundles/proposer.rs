@@ -1,0 +1,633 @@
+//! The asking half: rounds over several keys, each for one transaction or to bring a bundle to its end.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::heavy::{BUNDLE_BYTES_MAX, handling, journey, longest_journey, too_heavy};
+use super::resolve::{Ground, Promise, Resolved, resolve, snapshot};
+use super::round::{BundleFate, BundlePhase, BundleRound, BundleTry, Goal, Payload, Purpose, Transactions, Voting};
+use super::waiting::Reserved;
+use super::{Bundle, BundleBody, BundleMessage, NARROW_KEYS_MAX, address};
+use crate::clock::Now;
+use crate::replication::Decision;
+use crate::replication::register::action::Action;
+use crate::replication::register::contention::{OnLoss, crowded_out, find_quorum, wait_after};
+use crate::replication::register::message::{Address, Refusal};
+use crate::replication::register::proposer::Proposer;
+use crate::replication::register::record::Record;
+use crate::replication::register::round::{Base, KeyQueue, OpId, Phase as OneKey};
+use crate::store::Rejection;
+use crate::store::transaction::{Transacted, Transaction};
+use crate::store::update::Op;
+use crate::types::{Ballot, Key, RoundKind, ShardId};
+
+/// Transactions that wait for others of this node which have some of their keys.
+const WAITING_MAX: usize = 4_096;
+
+/// How often a transaction that only reads asks before it prepares, which holds up writers.
+const READS_MAX: u32 = 4;
+
+/// For how many steps on the slowest link a heavy round goes on after its deadline.
+const PROLONGED_STEPS: u32 = 8;
+
+/// The part of a step's time for which a wide round backs off at most: each try costs the driver about as much.
+const WIDE_BACK_OFF_PART: u32 = 8;
+
+impl Proposer {
+    /// Takes in a client's transaction over keys of `shard`; its end comes as an action.
+    pub fn transact(&mut self, now: Now, shard: ShardId, id: OpId, transaction: Transaction, deadline: Duration) {
+        self.transact_with(now, shard, id, transaction, deadline, OnLoss::Retry);
+    }
+
+    pub fn transact_with(
+        &mut self,
+        now: Now,
+        shard: ShardId,
+        id: OpId,
+        transaction: Transaction,
+        deadline: Duration,
+        on_loss: OnLoss,
+    ) {
+        if let Err(why) = self.find_quorum(&shard) {
+            return self.actions.push(Action::Transacted(id, Decision::Reject(why)));
+        }
+        if self.transactions.waiting.len() >= WAITING_MAX {
+            let why = Rejection::Busy(format!("{WAITING_MAX} transactions wait for others on the same keys"));
+            return self.actions.push(Action::Transacted(id, Decision::Reject(why)));
+        }
+        // A large one claims its keys, and has lost nothing if its first Prepare is outbid.
+        let (purpose, on_loss) = (Purpose::Client(id), if transaction.is_large() { OnLoss::Retry } else { on_loss });
+        self.transactions.waiting.push_back(Goal { on_loss, ..Goal::new(shard, transaction, purpose, deadline) });
+        self.begin_waiting(now);
+    }
+
+    /// Brings to its end whatever lies on these keys, where nothing runs here that does so anyway. Nobody is told.
+    pub fn settle_bundles(&mut self, now: Now, shard: &ShardId, keys: Vec<Key>, here: bool, deadline: Duration) {
+        self.begin_settling(now, Goal::settling(shard, keys, here.then_some(self.config.me), deadline));
+    }
+
+    /// The same for the bundle that lies on this key of another replica.
+    pub(in crate::replication::register) fn settle_bundle_of(
+        &mut self,
+        now: Now,
+        voter: usize,
+        address: Address,
+        deadline: Duration,
+    ) {
+        self.begin_settling(now, Goal::settling(&address.shard, vec![address.key], Some(voter), deadline));
+    }
+
+    fn begin_settling(&mut self, now: Now, wanted: Goal) {
+        let is_free = wanted.addresses().all(|address| !self.transactions.is_busy(&address));
+        if is_free && self.find_quorum(&wanted.shard).is_ok() {
+            self.begin(now, wanted);
+        }
+    }
+
+    /// Whether a transaction or a settling round of this node has the key.
+    pub fn is_bundling(&self, shard: &ShardId, key: &Key) -> bool {
+        self.transactions.is_busy(&address(shard, key))
+    }
+
+    /// Whether the round of this ballot has yet to hear what its keys hold.
+    pub fn awaits_votes(&self, ballot: Ballot) -> bool {
+        let phase = self.transactions.running.get(&ballot).map(|round| &round.phase);
+        matches!(phase, Some(BundlePhase::Reading(_) | BundlePhase::Preparing(_)))
+    }
+
+    /// Begins what waits and has all of its keys free. What has waited longer goes first where they share one.
+    fn begin_waiting(&mut self, now: Now) {
+        let mut reserved = Reserved::default();
+        let mut place = 0;
+        loop {
+            let Transactions { waiting, busy, .. } = &mut self.transactions;
+            let Some(wanted) = waiting.get_mut(place) else { break };
+            if reserved.holds_up(wanted, busy) {
+                reserved.add(wanted);
+                place += 1;
+            } else if let Some(wanted) = self.transactions.waiting.remove(place) {
+                self.begin(now, wanted);
+            }
+        }
+    }
+
+    fn begin(&mut self, now: Now, wanted: Goal) {
+        let keys = wanted.keys.to_vec();
+        self.transactions.busy.extend(wanted.addresses());
+        let electors = self.config.electorate.on(&wanted.shard);
+        let round = BundleRound {
+            wanted,
+            electors,
+            keys,
+            phase: BundlePhase::BackingOff,
+            tries: Vec::new(),
+            retries: 0,
+            has_lost: false,
+            asked: Arc::default(),
+            refused: BTreeSet::new(),
+            lost: None,
+            step_began: Duration::ZERO,
+            step_deadline: Duration::ZERO,
+            load: Payload::default(),
+        };
+        match round.wanted.purpose {
+            Purpose::Client(_) if round.wanted.transaction.is_read() => self.read_all(now, round),
+            _ => self.prepare_all(now, round),
+        }
+    }
+
+    fn read_all(&mut self, now: Now, mut round: BundleRound) {
+        let number = self.clock.issue(now.wall);
+        round.phase = BundlePhase::Reading(BTreeMap::new());
+        let body = BundleBody::Read { round: number, keys: round.keys.clone() };
+        self.ask_all(now, number, round, body);
+    }
+
+    fn prepare_all(&mut self, now: Now, mut round: BundleRound) {
+        self.release_claim(&mut round);
+        self.send_prepare(now, round);
+    }
+
+    fn send_prepare(&mut self, now: Now, mut round: BundleRound) {
+        let kind = if round.may_claim() { RoundKind::Claim } else { RoundKind::Bundle };
+        let is_rival = |other: &BundleRound| other.load.claim.is_some() && other.shares_a_key_with(&round);
+        if kind == RoundKind::Claim && self.transactions.running.values().any(is_rival) {
+            // Acceptors cannot tell two claims of one node apart.
+            self.back_off(now, &mut round);
+            self.transactions.running.insert(self.clock.issue(now.wall), round);
+            return;
+        }
+        let ballot = self.clock.issue_for(kind, now.wall);
+        round.load.claim = (kind == RoundKind::Claim).then_some(ballot);
+        round.phase = BundlePhase::Preparing(BTreeMap::new());
+        let body = BundleBody::Prepare { ballot, keys: round.keys.clone() };
+        self.ask_all(now, ballot, round, body);
+    }
+
+    fn ask_all(&mut self, now: Now, ballot: Ballot, mut round: BundleRound, body: BundleBody) {
+        round.asked = Arc::clone(&self.reachable);
+        round.refused.clear();
+        round.step_began = now.monotonic;
+        let message = BundleMessage { shard: round.wanted.shard.clone(), body };
+        round.load.bytes = round.load.bytes.max(message.weight()).max(round.key_cost());
+        self.time_step(now, &mut round);
+        self.actions.push(Action::AskAll { ballot, message });
+        self.transactions.running.insert(ballot, round);
+    }
+
+    fn time_step(&self, now: Now, round: &mut BundleRound) {
+        let usual = self.config.step_timeout * (1 << round.retries.min(4));
+        round.step_deadline =
+            now.monotonic + usual + round.load.patience() + handling(round.keys.len(), round.load.bytes);
+    }
+
+    fn release_claim(&mut self, round: &mut BundleRound) {
+        self.actions.extend(end_of_claim(round));
+        (round.load.claim, round.load.outbid_claim) = (None, None);
+    }
+
+    /// The round's Prepare was not sent, as another node is at work on its keys: it tries again later.
+    pub fn defer_bundle(&mut self, now: Now, ballot: Ballot) {
+        if let Some(mut round) = self.transactions.running.remove(&ballot) {
+            round.load.claim = None;
+            self.back_off(now, &mut round);
+            self.transactions.running.insert(ballot, round);
+        }
+    }
+
+    /// Takes in an answer of the replica numbered `voter`.
+    pub fn on_bundle_message(&mut self, now: Now, voter: usize, message: BundleMessage) {
+        let ballot = message.ballot();
+        if let BundleBody::Refused { above, .. } = &message.body {
+            // As for a round of one key.
+            let _ = self.clock.merge(*above, now.wall);
+        }
+        let Some(mut round) = self.transactions.running.remove(&ballot) else { return };
+        if message.weight() > round.load.bytes && !matches!(round.phase, BundlePhase::BackingOff) {
+            round.load.bytes = message.weight();
+            if round.load.is_heavy() {
+                // The other replicas have as much to say.
+                self.time_step(now, &mut round);
+            }
+        }
+        let must_hear = match round.wanted.purpose {
+            Purpose::Settle { must_hear } => must_hear.filter(|voter| round.electors.replicas.contains(voter)),
+            Purpose::Client(_) => None,
+        };
+        match (message.body, &mut round.phase) {
+            (BundleBody::Held { votes, .. }, BundlePhase::Reading(held)) => {
+                held.insert(voter, votes);
+                return self.look_at_held(now, ballot, round);
+            }
+            (BundleBody::Promised { votes, bundles, .. }, BundlePhase::Preparing(promises)) => {
+                promises.insert(voter, Promise { votes, bundles });
+                let has = |voter| promises.contains_key(&voter);
+                if round.electors.quorums.is_met(has) && must_hear.is_none_or(has) {
+                    if !round.load.is_heavy() {
+                        self.transactions.step_time.note(now.monotonic.saturating_sub(round.step_began));
+                    }
+                    return self.go_on(now, ballot, round);
+                }
+            }
+            (BundleBody::Accepted(_), BundlePhase::Accepting(voting)) => {
+                voting.yes.insert(voter);
+                if round.electors.quorums.is_met(|voter| voting.yes.contains(&voter)) {
+                    let (bundle, answers) = (voting.bundle.clone(), voting.answers);
+                    round.phase =
+                        BundlePhase::Learning(Voting { bundle: bundle.clone(), answers, yes: BTreeSet::new() });
+                    return self.ask_all(now, ballot, round, BundleBody::Learn(bundle));
+                }
+            }
+            (BundleBody::Noted(_), BundlePhase::Learning(voting)) => {
+                voting.yes.insert(voter);
+                if round.electors.quorums.is_met(|voter| voting.yes.contains(&voter)) {
+                    return self.settled(now, round);
+                }
+            }
+            (BundleBody::Refused { why, above, .. }, phase)
+                if !matches!(phase, BundlePhase::BackingOff) && !phase.has(voter) =>
+            {
+                let is_preparing = matches!(phase, BundlePhase::Preparing(_));
+                round.refused.insert(voter);
+                if matches!(phase, BundlePhase::Reading(_)) {
+                    return self.look_at_held(now, ballot, round);
+                }
+                let holds_up_others = round.load.claim.is_some() && must_hear == Some(voter);
+                if must_hear == Some(voter) && voter != self.config.me && is_preparing {
+                    // It has nothing open any more, or asks again.
+                    return self.end(now, &round, None);
+                }
+                if !round.may_succeed() || holds_up_others {
+                    return self.on_step_refused(now, ballot, round, why, above);
+                }
+                if !round.load.is_heavy() && !round.may_claim() {
+                    round.step_deadline = round
+                        .step_deadline
+                        .min(now.monotonic + wait_after(why, self.config.step_timeout, round.load.timeouts));
+                }
+            }
+            _ => {}
+        }
+        self.transactions.running.insert(ballot, round);
+    }
+
+    fn on_step_refused(&mut self, now: Now, ballot: Ballot, mut round: BundleRound, why: Refusal, above: Ballot) {
+        let is_first_claim = round.load.claim.is_some() && round.load.outbid_claim.is_none();
+        if why == Refusal::Outbid && is_first_claim && matches!(round.phase, BundlePhase::Preparing(_)) {
+            // On a busy key a long Prepare is always outbid by the time it arrives.
+            round.load.outbid_claim = round.load.claim.take();
+            return self.send_prepare(now, round);
+        }
+        round.has_lost = matches!(why, Refusal::Outbid | Refusal::Bundled);
+        let is_open = round.tries.iter().any(|one| one.took_effect != Some(false));
+        // A first loss may also be to the floor of a replica that has restarted, which lies ahead.
+        let has_rival = round.retries > 0 || (above.kind() == RoundKind::Bundle && above.nanos() <= now.wall);
+        if round.has_lost && has_rival && round.wanted.on_loss == OnLoss::Return && !is_open {
+            return self.end(now, &round, Some(Decision::Reject(crowded_out())));
+        }
+        if !round.has_lost {
+            // No claim helps against that, and another node may do better.
+            round.load.bytes = 0;
+        }
+        self.back_off(now, &mut round);
+        self.transactions.running.insert(ballot, round);
+    }
+
+    /// Answers a transaction that only reads, without a promise of anybody, as soon as a majority agrees.
+    fn look_at_held(&mut self, now: Now, ballot: Ballot, mut round: BundleRound) {
+        let BundlePhase::Reading(held) = &round.phase else { return };
+        let bases = snapshot(&round.keys, held, &round.electors.quorums);
+        if let Some(bases) = bases {
+            if bases.values().any(|base| base.has_expired(ballot)) {
+                // Its deletion is to be written (rule 15).
+                return self.prepare_all(now, round);
+            }
+            let transacted = self.evaluate(&round, &bases, ballot);
+            return self.answer_from(now, &round, &bases, transacted);
+        }
+        if !round.asked.iter().all(|voter| held.contains_key(voter) || round.refused.contains(voter)) {
+            self.transactions.running.insert(ballot, round);
+        } else if round.retries + 1 < READS_MAX {
+            round.retries += 1;
+            self.read_all(now, round);
+        } else {
+            round.retries = 0;
+            self.prepare_all(now, round);
+        }
+    }
+
+    fn evaluate(&self, round: &BundleRound, bases: &BTreeMap<Key, Base>, ballot: Ballot) -> Transacted {
+        let before = bases.iter().map(|(key, base)| (key.clone(), (base.row(), base.version()))).collect();
+        round.wanted.transaction.evaluate(&before, ballot, self.config.value_bytes_max)
+    }
+
+    /// Answers from what is chosen already. This node shows no less from then on.
+    fn answer_from(&mut self, now: Now, round: &BundleRound, bases: &BTreeMap<Key, Base>, transacted: Transacted) {
+        for (key, base) in bases {
+            self.chosen(&address(&round.wanted.shard, key), base, Vec::new());
+        }
+        self.end(now, round, Some(Decision::Accept(transacted)));
+    }
+
+    fn back_off(&mut self, now: Now, round: &mut BundleRound) {
+        round.phase = BundlePhase::BackingOff;
+        self.release_claim(round);
+        let (step_time, least) = (self.transactions.step_time, self.config.back_off);
+        let (shortest, longest) = match round.wanted.on_loss {
+            OnLoss::Return if round.tries.is_empty() => (Duration::ZERO, least),
+            // The winner completes or passes its try, and their keys are about to get a home.
+            OnLoss::Return => (step_time.transaction(), step_time.transaction().max(least)),
+            OnLoss::Retry => (Duration::ZERO, step_time.back_off(least, round.retries)),
+        };
+        let longest = longest + journey(round.key_cost()) / WIDE_BACK_OFF_PART;
+        if round.keys.len() > NARROW_KEYS_MAX {
+            // The bundle that it met may be settled by then, and many rounds may have met it.
+            round.keys = round.wanted.keys.to_vec();
+        }
+        round.retries += 1;
+        round.step_deadline = now.monotonic + shortest + longest.mul_f64(self.next_random());
+    }
+
+    /// A majority has promised.
+    fn go_on(&mut self, now: Now, ballot: Ballot, mut round: BundleRound) {
+        let BundlePhase::Preparing(promises) = &round.phase else { return };
+        let quorums = &round.electors.quorums;
+        match resolve(&round.keys, promises, quorums) {
+            Some(Resolved::Wider { all, latest })
+                if all.len() <= self.transactions.width_for(&round.wanted, latest.records.len()) =>
+            {
+                round.keys = all.into_iter().collect();
+                self.prepare_all(now, round);
+            }
+            Some(Resolved::Complete(found, ground)) => {
+                let bases = self.stand_on(&round, ground);
+                if let Some(transacted) = round.look_back(&bases) {
+                    return self.answer_from(now, &round, &bases, transacted);
+                }
+                let own = round.tries.iter_mut().enumerate().find(|(_, one)| one.ballots.first() == Some(&found.id));
+                let answers = own.map(|(index, one)| {
+                    one.ballots.push(ballot);
+                    index
+                });
+                self.accept_all(now, ballot, round, found.again(ballot), answers);
+            }
+            Some(Resolved::Ready(ground)) => self.decide_on(now, ballot, round, ground),
+            Some(Resolved::Wider { latest, .. }) if self.may_step_aside(&round, &latest) => {
+                self.step_aside(now, round, &latest);
+            }
+            Some(Resolved::Wider { .. }) | None => {
+                self.back_off(now, &mut round);
+                self.transactions.running.insert(ballot, round);
+            }
+        }
+    }
+
+    /// Only a round that has sent nothing can begin anew. One that clears the way for another backs off first: two bundles that
+    /// different majorities tell of would have it go back and forth without a pause.
+    fn may_step_aside(&self, round: &BundleRound, bundle: &Bundle) -> bool {
+        let is_free = |key: &Key| round.wanted.has(key) || !self.is_bundling(&round.wanted.shard, key);
+        round.tries.is_empty() && (round.wanted.clears.is_none() || round.retries > 0) && bundle.keys().all(is_free)
+    }
+
+    /// The bundles in the round's way have more keys than one Prepare. It waits while the latest is settled by its own keys.
+    fn step_aside(&mut self, now: Now, round: BundleRound, latest: &Bundle) {
+        self.free_keys(now, &round);
+        let settling = Goal::settling(&latest.shard, latest.keys().cloned().collect(), None, round.wanted.deadline);
+        let clears = Some(latest.ballot);
+        if round.wanted.clears.is_some() {
+            // The new round takes its place and its time, so that they do not pile up.
+            self.begin_settling(now, Goal { clears, deadline: round.wanted.deadline, ..settling });
+        } else {
+            self.begin_settling(now, Goal { clears, ..settling });
+            self.transactions.waiting.push_front(round.wanted);
+        }
+        self.begin_waiting(now);
+    }
+
+    /// What the keys hold that the round asked for. Tells all replicas of what took effect, and may lie on its keys there still.
+    fn stand_on(&mut self, round: &BundleRound, ground: Ground) -> BTreeMap<Key, Base> {
+        let Ground { mut bases, took, .. } = ground;
+        let told = took.into_iter().map(|bundle| Action::Settled { bundle, noted: BTreeSet::new(), ended: None });
+        self.actions.extend(told);
+        // Nobody asked for the rest. Written again each time, its lineages would soon tell of nobody's tries.
+        bases.retain(|key, _| round.wanted.has(key));
+        bases
+    }
+
+    fn accept_all(&mut self, now: Now, ballot: Ballot, mut round: BundleRound, bundle: Bundle, answers: Option<usize>) {
+        round.phase = BundlePhase::Accepting(Voting { bundle: bundle.clone(), answers, yes: BTreeSet::new() });
+        self.ask_all(now, ballot, round, BundleBody::Accept(bundle));
+    }
+
+    /// Evaluates the transaction on what its keys hold.
+    fn decide_on(&mut self, now: Now, ballot: Ballot, mut round: BundleRound, ground: Ground) {
+        let (is_certain, is_snapshot) = (ground.is_certain, ground.is_snapshot);
+        let bases = self.stand_on(&round, ground);
+        let fate = round.fate(&bases);
+        if let BundleFate::Unknown = fate {
+            return self.end(now, &round, Some(Decision::Timeout));
+        }
+        let has_expired = bases.values().any(|base| base.has_expired(ballot));
+        let (transacted, mut writes) = match fate {
+            // What it wrote is there already.
+            BundleFate::TookEffect(index) => match round.tries.get(index) {
+                Some(one) => (one.transacted.clone(), BTreeMap::new()),
+                None => return,
+            },
+            _ => {
+                let transacted = self.evaluate(&round, &bases, ballot);
+                let writes = round.wanted.transaction.writes(&transacted).map(|(key, op)| (key.clone(), op)).collect();
+                (transacted, writes)
+            }
+        };
+        let took_effect = matches!(fate, BundleFate::TookEffect(_));
+        // What is answered has to have been so at one moment. A round that only settles has no client.
+        let is_certain =
+            is_certain && (is_snapshot || took_effect || matches!(round.wanted.purpose, Purpose::Settle { .. }));
+        let is_settled = round.tries.is_empty() || took_effect;
+        let is_clear = round.wanted.clears.is_none_or(|bundle| bases.values().all(|base| base.ballot >= bundle));
+        if writes.is_empty() && is_certain && is_settled && is_clear && !has_expired {
+            return self.answer_from(now, &round, &bases, transacted);
+        }
+        let record = |(key, base): (Key, Base)| {
+            let written = writes.remove(&key).or_else(|| base.has_expired(ballot).then_some(Op::Del));
+            let (upd, op) = match (written, &base.record) {
+                (Some(op), _) => (ballot, op),
+                (None, Some((upd, op))) => (*upd, op.clone()),
+                // An absence that was relied on: as good as a deletion.
+                (None, None) => (ballot, Op::Del),
+            };
+            (key, Record { ballot, upd, op, lineage: base.descendants() })
+        };
+        let records = bases.into_iter().map(record).collect();
+        let bundle = Bundle { shard: round.wanted.shard.clone(), id: ballot, ballot, records };
+        if bundle.weight() > BUNDLE_BYTES_MAX && matches!(round.wanted.purpose, Purpose::Client(_)) {
+            let is_unsent = round.tries.is_empty();
+            let decision = if is_unsent { Decision::Reject(too_heavy(bundle.weight())) } else { Decision::Timeout };
+            return self.end(now, &round, Some(decision));
+        }
+        round.tries.push(BundleTry { ballots: vec![ballot], transacted, took_effect: None });
+        let answers = round.tries.len() - 1;
+        self.accept_all(now, ballot, round, bundle, Some(answers));
+    }
+
+    /// A majority has noted that the bundle is chosen.
+    fn settled(&mut self, now: Now, mut round: BundleRound) {
+        let BundlePhase::Learning(Voting { bundle, answers, yes, .. }) =
+            std::mem::replace(&mut round.phase, BundlePhase::BackingOff)
+        else {
+            return;
+        };
+        let answers = answers.and_then(|index| round.tries.get(index)).map(|one| one.transacted.clone());
+        let has_answer = answers.is_some();
+        let ended = match round.wanted.purpose {
+            Purpose::Client(id) => answers.map(|transacted| (id, transacted)),
+            Purpose::Settle { .. } => None,
+        };
+        self.actions.push(Action::Settled { bundle, noted: yes, ended });
+        if has_answer {
+            self.end(now, &round, None);
+        } else {
+            round.keys = round.wanted.keys.to_vec();
+            round.load.bytes = 0;
+            self.prepare_all(now, round);
+        }
+    }
+
+    /// Another node has settled this bundle. If it is the try of a round that backs off, that ends without another Prepare, which would
+    /// stop the other node's next round. Returns what its client is to be told once the bundle is visible here.
+    pub fn on_settled_elsewhere(&mut self, now: Now, bundle: &Bundle) -> Option<(OpId, Transacted)> {
+        let running = &mut self.transactions.running;
+        let (ballot, ended) = running.iter().find_map(|(ballot, round)| Some((*ballot, round.ended_by(bundle)?)))?;
+        let round = running.remove(&ballot)?;
+        self.end(now, &round, None);
+        Some(ended)
+    }
+
+    /// The round is over: what waits for its keys begins.
+    pub(super) fn end(&mut self, now: Now, round: &BundleRound, decision: Option<Decision<Transacted>>) {
+        if let (Some(decision), Purpose::Client(id)) = (decision, round.wanted.purpose) {
+            self.actions.push(Action::Transacted(id, decision));
+        }
+        self.free_keys(now, round);
+        self.begin_waiting(now);
+    }
+
+    fn free_keys(&mut self, now: Now, round: &BundleRound) {
+        self.actions.extend(end_of_claim(round));
+        for address in round.wanted.addresses() {
+            self.transactions.busy.remove(&address);
+            self.release(now, address);
+        }
+    }
+
+    /// Lets time pass: see [`Proposer::on_tick`].
+    pub(in crate::replication::register) fn tick_transactions(&mut self, now: Now) {
+        if self.transactions.is_idle() {
+            return;
+        }
+        let is_late = |wanted: &Goal| wanted.deadline <= now.monotonic;
+        let (late, waiting): (VecDeque<_>, _) =
+            std::mem::take(&mut self.transactions.waiting).into_iter().partition(is_late);
+        self.transactions.waiting = waiting;
+        for Goal { shard, purpose, .. } in late {
+            if let Purpose::Client(id) = purpose {
+                let why = self.find_quorum(&shard).err().unwrap_or_else(crowded_out);
+                self.actions.push(Action::Transacted(id, Decision::Reject(why)));
+            }
+        }
+        let is_over = |round: &BundleRound| is_late(&round.wanted) || round.tries.is_empty() && round.lost.is_some();
+        let is_due = |round: &BundleRound| round.step_deadline <= now.monotonic || is_over(round);
+        let due: Vec<Ballot> =
+            self.transactions.running.iter().filter(|(_, round)| is_due(round)).map(|(ballot, _)| *ballot).collect();
+        for ballot in due {
+            let Some(mut round) = self.transactions.running.remove(&ballot) else { continue };
+            if is_over(&round) {
+                let decision = if round.tries.is_empty() {
+                    let late = || match round.has_lost {
+                        true => crowded_out(),
+                        false => self.why_late(&round.wanted.shard, matches!(round.phase, BundlePhase::BackingOff)),
+                    };
+                    Decision::Reject(round.lost.take().unwrap_or_else(late))
+                } else {
+                    Decision::Timeout
+                };
+                self.end_late(now, ballot, round, decision);
+            } else {
+                if !matches!(round.phase, BundlePhase::BackingOff) {
+                    round.retries += 1;
+                    round.has_lost = false;
+                    round.load.timeouts += 1;
+                }
+                self.prepare_all(now, round);
+            }
+        }
+    }
+
+    /// The round's time is over, and its client is told. With a heavy bundle it goes on alone: the next round would have no more
+    /// time than this one had.
+    fn end_late(&mut self, now: Now, ballot: Ballot, mut round: BundleRound, decision: Decision<Transacted>) {
+        let is_voting = matches!(round.phase, BundlePhase::Accepting(_) | BundlePhase::Learning(_));
+        let is_of_use = round.frees_heavy() || (round.load.is_heavy() && is_voting);
+        if !is_of_use || round.load.is_prolonged || self.find_quorum(&round.wanted.shard).is_err() {
+            return self.end(now, &round, Some(decision));
+        }
+        if let Purpose::Client(id) = round.wanted.purpose {
+            self.actions.push(Action::Transacted(id, decision));
+            round.wanted.purpose = Purpose::Settle { must_hear: None };
+            round.wanted.transaction = Transaction::read(round.wanted.keys.to_vec());
+        }
+        round.load.is_prolonged = true;
+        round.wanted.deadline = now.monotonic + longest_journey(round.load.bytes) * PROLONGED_STEPS;
+        self.transactions.running.insert(ballot, round);
+    }
+
+    /// Others decide from now on: all begin anew. See [`Proposer::set_electorate`].
+    pub(in crate::replication::register) fn recall_transactions(&mut self, now: Now) {
+        for round in self.transactions.running.values_mut() {
+            round.electors = self.config.electorate.on(&round.wanted.shard);
+            round.phase = BundlePhase::BackingOff;
+            round.step_deadline = now.monotonic;
+        }
+    }
+
+    /// Others are in reach: see [`Proposer::set_reachable`]. What has asked nobody for a vote ends with the next tick where there
+    /// are too few, even if they are back by then.
+    pub(in crate::replication::register) fn look_at_transactions(&mut self) {
+        let (electorate, reachable) = (&self.config.electorate, &self.reachable);
+        for round in self.transactions.running.values_mut() {
+            if !round.asked.is_subset(reachable) {
+                Arc::make_mut(&mut round.asked).retain(|replica| reachable.contains(replica));
+                if round.load.is_heavy() && !round.may_succeed() {
+                    // It would wait for long.
+                    (round.phase, round.step_deadline) = (BundlePhase::BackingOff, Duration::ZERO);
+                }
+            }
+            if round.tries.is_empty() && round.lost.is_none() {
+                round.lost = find_quorum(electorate, &round.wanted.shard, reachable).err();
+            }
+        }
+    }
+
+    /// A key is free again: its own updates go on.
+    fn release(&mut self, now: Now, address: Address) {
+        match self.keys.get_mut(&address) {
+            Some(KeyQueue { round: Some(round), .. }) if matches!(round.phase, OneKey::BackingOff) => {
+                round.step_deadline = now.monotonic;
+            }
+            Some(KeyQueue { round: None, waiting }) if !waiting.is_empty() => {
+                self.actions.push(Action::Start(address));
+            }
+            _ => {}
+        }
+    }
+}
+
+/// Tells the acceptors that the round claims its keys no longer, if it did.
+fn end_of_claim(round: &BundleRound) -> impl Iterator<Item = Action> {
+    round.load.outbid_claim.into_iter().chain(round.load.claim).map(|ballot| {
+        let body = BundleBody::Refused { ballot, above: Ballot::ZERO, why: Refusal::Outbid };
+        Action::AskAll { ballot, message: BundleMessage { shard: round.wanted.shard.clone(), body } }
+    })
+}

@@ -1,0 +1,290 @@
+//! Messages and journal entries in MessagePack, with shortcuts for those that every write has.
+//!
+//! The types' `Serialize` and `Deserialize` define the format. Their general way costs a fifth of a write, so the usual forms are
+//! spelled out here, byte for byte the same. All other forms are left to rmp-serde.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use rmp_serde::encode::Error;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::acceptor::Entry;
+use super::message::{Address, Body, Message};
+use super::record::{LINEAGE_MAX, Lineage, Record};
+use crate::messagepack;
+use crate::store::update::Op;
+use crate::types::{Ballot, Key, Namespace, Org, ShardId, Value};
+
+/// Markers that have a small length added.
+const SHORT_MAP: u8 = 0x80;
+const SHORT_LIST: u8 = 0x90;
+const SHORT_TEXT: u8 = 0xa0;
+/// Markers that are followed by a length or a number of so many bits.
+const BYTES_8: u8 = 0xc4;
+const BYTES_16: u8 = 0xc5;
+const BYTES_32: u8 = 0xc6;
+const NUMBER_64: u8 = 0xcf;
+const TEXT_8: u8 = 0xd9;
+const TEXT_16: u8 = 0xda;
+const TEXT_32: u8 = 0xdb;
+const LIST_16: u8 = 0xdc;
+const LIST_32: u8 = 0xdd;
+
+const PAIR: &[u8] = &[SHORT_LIST + 2];
+const RECORD: &[u8] = &[SHORT_LIST + 4];
+const PUT: &[u8] = b"\x81\xa1p";
+const ACCEPTED_ENTRY: &[u8] = b"\x81\xa1a\x92";
+const COMMITTED_ENTRY: &[u8] = b"\x81\xa1c\x92";
+/// What stands before a body's record or ballot, and what after.
+const ACCEPT: [&[u8]; 2] = [b"\x81\xa6Accept\x82\xa6record", b"\xa4next\xc0"];
+const ACCEPTED: [&[u8]; 2] = [b"\x81\xa8Accepted\x82\xa6ballot", b"\xa7granted\xc2"];
+const COMMIT: &[u8] = b"\x81\xa6Commit\x81\xa6ballot";
+const CHOSEN: &[u8] = b"\x81\xa6Chosen\x81\xa6record";
+
+/// Appends to a buffer what `rmp_serde::encode::write_named` would.
+pub struct PackedWriter<'a>(pub &'a mut Vec<u8>);
+
+impl PackedWriter<'_> {
+    pub(in crate::replication) fn any(&mut self, value: &impl Serialize) -> Result<(), Error> {
+        rmp_serde::encode::write_named(self.0, value)
+    }
+
+    /// Begins a struct of less than 16 fields.
+    pub(in crate::replication) fn fields(&mut self, count: u8) {
+        self.0.push(SHORT_MAP + count);
+    }
+
+    pub(in crate::replication) fn messages(&mut self, messages: &[Message]) -> Result<(), Error> {
+        self.list(messages.len())?;
+        messages.iter().try_for_each(|message| self.message(message))
+    }
+
+    pub fn entries(&mut self, entries: &[Entry]) -> Result<(), Error> {
+        self.list(entries.len())?;
+        entries.iter().try_for_each(|entry| self.entry(entry))
+    }
+
+    fn message(&mut self, Message { address, body }: &Message) -> Result<(), Error> {
+        self.put(PAIR).address(address)?;
+        match body {
+            Body::Accept { record, next: None } => self.put(ACCEPT[0]).record(record)?.put(ACCEPT[1]),
+            Body::Accepted { ballot, granted: false } => self.put(ACCEPTED[0]).ballot(*ballot)?.put(ACCEPTED[1]),
+            Body::Commit { ballot } => self.put(COMMIT).ballot(*ballot)?,
+            _ => return self.any(body),
+        };
+        Ok(())
+    }
+
+    fn entry(&mut self, entry: &Entry) -> Result<(), Error> {
+        match entry {
+            Entry::Accepted(address, record) => self.put(ACCEPTED_ENTRY).address(address)?.record(record)?,
+            Entry::Committed(address, ballot) => self.put(COMMITTED_ENTRY).address(address)?.ballot(*ballot)?,
+            _ => return self.any(entry),
+        };
+        Ok(())
+    }
+
+    fn address(&mut self, Address { shard, key }: &Address) -> Result<&mut Self, Error> {
+        self.put(PAIR).put(PAIR).text(shard.org.as_str())?.text(shard.namespace.as_str())?.text(key.as_str())
+    }
+
+    fn record(&mut self, Record { ballot, upd, op, lineage }: &Record) -> Result<&mut Self, Error> {
+        self.put(RECORD).ballot(*ballot)?.ballot(*upd)?.any(op)?;
+        self.list(lineage.len())?;
+        lineage.0.iter().try_fold(self, |writer, ballot| writer.ballot(*ballot))
+    }
+
+    #[inline]
+    fn ballot(&mut self, ballot: Ballot) -> Result<&mut Self, Error> {
+        if ballot.0 <= i64::from(u32::MAX) {
+            return self.any(&ballot).map(|()| self);
+        }
+        let mut bytes = [NUMBER_64; 9];
+        bytes[1..].copy_from_slice(&ballot.0.to_be_bytes());
+        Ok(self.put(&bytes))
+    }
+
+    pub(in crate::replication) fn text(&mut self, text: &str) -> Result<&mut Self, Error> {
+        match u8::try_from(text.len()) {
+            Ok(length @ ..32) => Ok(self.put(&[SHORT_TEXT + length]).put(text.as_bytes())),
+            _ => self.any(&text).map(|()| self),
+        }
+    }
+
+    fn list(&mut self, length: usize) -> Result<(), Error> {
+        match u32::try_from(length).map_err(|_| Error::UnknownLength)?.to_be_bytes() {
+            [0, 0, 0, short @ ..16] => self.put(&[SHORT_LIST + short]),
+            [0, 0, high, low] => self.put(&[LIST_16, high, low]),
+            long => self.put(&[LIST_32]).put(&long),
+        };
+        Ok(())
+    }
+
+    #[inline]
+    fn put(&mut self, bytes: &[u8]) -> &mut Self {
+        self.0.extend_from_slice(bytes);
+        self
+    }
+}
+
+/// Reads what a [`PackedWriter`] wrote. `None` says only that the bytes are in another form, or in none. The caller then has rmp-serde
+/// read the whole batch again.
+pub(in crate::replication) struct PackedReader<'a> {
+    rest: &'a [u8],
+    /// The last message's shard and its bytes. The next message is most often of the same.
+    shard: Option<(&'a [u8], ShardId)>,
+}
+
+impl<'a> PackedReader<'a> {
+    pub(in crate::replication) fn new(bytes: &'a [u8]) -> Self {
+        Self { rest: bytes, shard: None }
+    }
+
+    /// What has not been read.
+    pub(in crate::replication) fn rest(&self) -> &'a [u8] {
+        self.rest
+    }
+
+    /// Reads a small value: the bytes of a large one would be copied twice.
+    pub(in crate::replication) fn any<T: DeserializeOwned>(&mut self) -> Option<T> {
+        messagepack::decode_next(&mut self.rest).ok()
+    }
+
+    /// The number of fields of a struct.
+    pub(in crate::replication) fn fields(&mut self) -> Option<u8> {
+        self.byte()?.checked_sub(SHORT_MAP).filter(|count| *count < 16)
+    }
+
+    /// Passes over the name of a field, which has to be this one.
+    pub(in crate::replication) fn field(&mut self, name: &str) -> Option<&mut Self> {
+        (self.text()? == name).then_some(self)
+    }
+
+    pub(in crate::replication) fn messages(&mut self, count_max: usize) -> Option<Vec<Message>> {
+        let count = self.list().filter(|count| *count <= count_max)?;
+        let mut messages = Vec::with_capacity(count.min(messagepack::BELIEVED_ENTRIES_MAX));
+        for _ in 0..count {
+            messages.push(Message { address: self.skip(PAIR)?.address()?, body: self.body()? });
+        }
+        Some(messages)
+    }
+
+    fn address(&mut self) -> Option<Address> {
+        let start = self.skip(PAIR)?.rest;
+        let shard = match &self.shard {
+            Some((bytes, shard)) if start.starts_with(bytes) => {
+                self.rest = start.get(bytes.len()..)?;
+                shard.clone()
+            }
+            _ => {
+                let org = Org::of_any(self.skip(PAIR)?.text()?).ok()?;
+                let shard = ShardId { org, namespace: Namespace::parse(self.text()?).ok()? };
+                self.shard = Some((start.get(..start.len() - self.rest.len())?, shard.clone()));
+                shard
+            }
+        };
+        Some(Address { shard, key: Key::parse_stored(self.text()?).ok()? })
+    }
+
+    fn body(&mut self) -> Option<Body> {
+        if self.skip(COMMIT).is_some() {
+            Some(Body::Commit { ballot: self.ballot()? })
+        } else if self.skip(ACCEPTED[0]).is_some() {
+            let ballot = self.ballot()?;
+            self.skip(ACCEPTED[1]).map(|_| Body::Accepted { ballot, granted: false })
+        } else if self.skip(ACCEPT[0]).is_some() {
+            let record = self.record()?;
+            self.skip(ACCEPT[1]).map(|_| Body::Accept { record, next: None })
+        } else if self.skip(CHOSEN).is_some() {
+            Some(Body::Chosen { record: self.record()? })
+        } else {
+            self.any()
+        }
+    }
+
+    fn record(&mut self) -> Option<Record> {
+        let (ballot, upd, op) = (self.skip(RECORD)?.ballot()?, self.ballot()?, self.op()?);
+        let mut lineage = [Ballot::ZERO; LINEAGE_MAX];
+        let lineage = lineage.get_mut(..self.list()?)?;
+        for earlier in &mut *lineage {
+            *earlier = self.ballot()?;
+        }
+        Some(Record { ballot, upd, op, lineage: Lineage(Arc::from(&*lineage)) })
+    }
+
+    /// The forms are those of [`Value`]'s `Serialize`.
+    fn op(&mut self) -> Option<Op> {
+        if self.skip(PUT).is_none() {
+            return self.any();
+        }
+        Some(Op::Put(if self.skip(PAIR).is_some() {
+            self.value()?.expiring(Some(self.any()?))
+        } else if self.skip(&[SHORT_MAP + 1]).is_some() {
+            let kind = self.any()?;
+            self.skip(&[SHORT_LIST + 3])?.value()?.of_kind(kind).expiring(self.any()?).caused_by(self.any()?)
+        } else {
+            self.value()?
+        }))
+    }
+
+    fn value(&mut self) -> Option<Value> {
+        let length = match self.byte()? {
+            BYTES_8 => self.length::<1>(),
+            BYTES_16 => self.length::<2>(),
+            BYTES_32 => self.length::<4>(),
+            _ => None,
+        };
+        Some(Bytes::copy_from_slice(self.rest.split_off(..length?)?).into())
+    }
+
+    #[inline]
+    fn ballot(&mut self) -> Option<Ballot> {
+        match self.rest.split_first_chunk::<9>() {
+            Some((&[NUMBER_64, number @ ..], rest)) => {
+                self.rest = rest;
+                u64::from_be_bytes(number).try_into().map(Ballot).ok()
+            }
+            _ => self.any(),
+        }
+    }
+
+    fn text(&mut self) -> Option<&'a str> {
+        let length = match self.byte()? {
+            short @ SHORT_TEXT..0xc0 => Some(usize::from(short - SHORT_TEXT)),
+            TEXT_8 => self.length::<1>(),
+            TEXT_16 => self.length::<2>(),
+            TEXT_32 => self.length::<4>(),
+            _ => None,
+        };
+        std::str::from_utf8(self.rest.split_off(..length?)?).ok()
+    }
+
+    fn list(&mut self) -> Option<usize> {
+        match self.byte()? {
+            short @ SHORT_LIST..SHORT_TEXT => Some(usize::from(short - SHORT_LIST)),
+            LIST_16 => self.length::<2>(),
+            LIST_32 => self.length::<4>(),
+            _ => None,
+        }
+    }
+
+    fn length<const BYTES: usize>(&mut self) -> Option<usize> {
+        Some(self.rest.split_off(..BYTES)?.iter().fold(0, |length, byte| (length << 8) | usize::from(*byte)))
+    }
+
+    fn byte(&mut self) -> Option<u8> {
+        self.rest.split_off_first().copied()
+    }
+
+    /// Passes over these bytes, if they come next.
+    #[inline]
+    fn skip(&mut self, bytes: &[u8]) -> Option<&mut Self> {
+        self.rest = self.rest.strip_prefix(bytes)?;
+        Some(self)
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,617 @@
+//! The asking half of a node: at most one round per key, updates that wait folded into one (rules 4-6).
+
+use std::collections::BTreeSet;
+use std::collections::hash_map::Entry;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::acceptor::Acceptor;
+use super::action::{Action, take_all};
+use super::bundles::Transactions;
+use super::contention::{OnLoss, crowded_out, find_quorum, unanswered, wait_after};
+use super::message::{Address, Body, Message, Refusal};
+use super::proposer_config::ProposerConfig;
+use super::record::Record;
+use super::round::{
+    Attempt, AttemptFate, Ballotting, Base, Carried, KeyQueue, OpId, Pending, Phase, Round, Try, VoteTally,
+    WithoutWrite, decisions, fold,
+};
+use crate::clock::{HybridClock, Now};
+use crate::cluster::placement::{Electorate, Electors};
+use crate::replication::Decision;
+use crate::store::update::{Outcome, Update};
+use crate::store::{Rejection, Stored};
+use crate::types::{Ballot, KeyMap, RoundKind, ShardId, Slot};
+
+/// How many tries of one round lose before its key counts as contended.
+const CONTENDED_AFTER_TRIES: u32 = 2;
+
+/// How many tries in a row may be refused as too far ahead before the client is told: where clocks are set while nodes run, the
+/// replicas differ for a moment about what the time is. With the back-off this is about half a second.
+const AHEAD_AFTER_TRIES: u32 = 10;
+
+/// What clients are told whose update the other replicas refuse for its number.
+pub const REFUSED_AS_AHEAD: &str = "the other replicas refuse this node's numbers as more than max_skew ahead of their clocks: set \
+    the clock that is wrong; `outrigger status` shows how far they are apart";
+
+/// Counts since the start, for metrics.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct ProposerCounts {
+    /// Rounds that began with a prepare.
+    pub prepared: u64,
+    /// Rounds that began with their votes (rule 5).
+    pub direct: u64,
+    /// Rounds that lost to another.
+    pub refused: u64,
+}
+
+/// The proposer of one node, for all its keys.
+#[derive(Debug)]
+#[cfg_attr(test, derive(Clone))]
+pub struct Proposer {
+    pub(super) config: ProposerConfig,
+    pub(super) clock: HybridClock,
+    pub(super) keys: KeyMap<Address, KeyQueue>,
+    /// Direct rounds go on from what was issued after this (rule 5).
+    pub(super) direct_after: Ballot,
+    pub(super) transactions: Transactions,
+    pub(super) reachable: Arc<BTreeSet<usize>>,
+    random: u64,
+    pub(super) counts: ProposerCounts,
+    pub(super) actions: Vec<Action>,
+}
+
+impl Proposer {
+    /// A proposer that issues ballots from `clock`.
+    #[must_use]
+    pub fn new(config: ProposerConfig, clock: HybridClock) -> Self {
+        let (random, direct_after) = (config.seed, clock.latest());
+        Self {
+            config,
+            clock,
+            keys: KeyMap::default(),
+            direct_after,
+            transactions: Transactions::default(),
+            reachable: Arc::default(),
+            random,
+            counts: ProposerCounts::default(),
+            actions: Vec::new(),
+        }
+    }
+
+    /// What is to be done, in order.
+    pub fn take_actions(&mut self) -> Vec<Action> {
+        take_all(&mut self.actions)
+    }
+
+    /// The question that [`Proposer::start`] has just made for this key, out of its turn.
+    pub fn take_question(&mut self, address: &Address) -> Option<(Ballot, Message)> {
+        match self.actions.pop_if(|last| matches!(last, Action::Ask { message, .. } if message.address == *address)) {
+            Some(Action::Ask { ballot, message }) => Some((ballot, message)),
+            _ => None,
+        }
+    }
+
+    /// Whether the key's round of this ballot is still under way.
+    pub fn is_asking(&self, address: &Address, ballot: Ballot) -> bool {
+        self.keys.get(address).and_then(|queue| queue.round.as_ref()).is_some_and(|round| round.ballot == ballot)
+    }
+
+    /// Counts since the start.
+    #[must_use]
+    pub fn counts(&self) -> ProposerCounts {
+        self.counts
+    }
+
+    /// Learns of a ballot that another proposer issued, so that what is issued here is of no earlier time (rule 11).
+    pub fn observe(&mut self, now: Now, ballot: Ballot) {
+        // One too far ahead to believe is not followed.
+        let _ = self.clock.follow(ballot, now.wall);
+    }
+
+    /// True while any key has a round or a queue, so that time matters.
+    #[must_use]
+    pub fn is_busy(&self) -> bool {
+        !self.keys.is_empty() || !self.transactions.is_idle()
+    }
+
+    /// Which replicas can be asked now, this node included. With fewer than a majority nothing is begun, and what
+    /// has stored nothing yet ends at once.
+    pub fn set_reachable(&mut self, replicas: BTreeSet<usize>) {
+        if *self.reachable != replicas {
+            self.begin_with_prepares();
+        }
+        self.reachable = Arc::new(replicas);
+        self.look_at_transactions();
+        for (address, queue) in &mut self.keys {
+            if let Some(round) = &mut queue.round {
+                round.lose_all_but(&self.reachable);
+            }
+            let Err(why) = find_quorum(&self.config.electorate, &address.shard, &self.reachable) else { continue };
+            let unwritten = queue.round.iter_mut().flat_map(|round| round.updates.drain(..));
+            let ended = queue.waiting.drain(..).chain(unwritten);
+            let ended = ended.map(|pending| Action::Decide(pending.id, Decision::Reject(why.clone())));
+            self.actions.extend(ended);
+        }
+        self.drop_idle();
+    }
+
+    /// Proposes under another slot from now on. Whatever is in flight goes on under the ballots that it has.
+    pub fn set_slot(&mut self, slot: Slot) {
+        self.config.me = slot.replica();
+        self.clock.set_slot(slot);
+        self.begin_with_prepares();
+    }
+
+    /// Others decide from now on: a new epoch. What was chosen before is prepared for anew, and rounds in flight begin
+    /// anew, as votes of two epochs don't add up. Whom to ask comes with [`Proposer::set_reachable`].
+    pub fn set_electorate(&mut self, now: Now, electorate: impl Into<Electorate>) {
+        self.config.electorate = electorate.into();
+        // Prepared by the former ones: two changes later nothing would be known of what was chosen since.
+        self.actions.retain(|action| !matches!(action, Action::Ask { .. } | Action::AskAll { .. }));
+        self.begin_with_prepares();
+        self.recall_transactions(now);
+        for (address, queue) in &mut self.keys {
+            let Some(round) = &mut queue.round else { continue };
+            round.electors = self.config.electorate.on(&address.shard);
+            round.recall();
+            round.step_deadline = now.monotonic;
+        }
+    }
+
+    /// Takes in a client's update; its decision comes as an action, at the latest a tick after `deadline`.
+    pub fn propose(&mut self, address: Address, id: OpId, update: Update, deadline: Duration) {
+        self.propose_with(address, id, update, deadline, OnLoss::Retry);
+    }
+
+    pub fn propose_with(&mut self, address: Address, id: OpId, update: Update, deadline: Duration, on_loss: OnLoss) {
+        if let Err(why) = self.find_quorum(&address.shard) {
+            return self.actions.push(Action::Decide(id, Decision::Reject(why)));
+        }
+        let queue = self.keys.entry(address.clone()).or_insert_with(KeyQueue::for_one);
+        if queue.waiting.len() >= self.config.queue_max {
+            let why = Rejection::Busy(format!("{} updates wait for this key already", queue.waiting.len()));
+            return self.actions.push(Action::Decide(id, Decision::Reject(why)));
+        }
+        queue.waiting.push_back(Pending { id, update, deadline, settles: None, on_loss });
+        if queue.round.is_none() && queue.waiting.len() == 1 && !self.transactions.is_busy(&address) {
+            self.actions.push(Action::Start(address));
+        }
+    }
+
+    /// Begins a round for what waits for the key, of which the node's shard file holds `stored`. What it writes is newer than
+    /// `own`, the version of a local write that waits here.
+    pub fn start(&mut self, now: Now, address: &Address, acceptor: &mut Acceptor, stored: &Stored, own: Ballot) {
+        let held = acceptor.peek(address, stored);
+        let next = held.as_ref().and_then(|held| {
+            let next = self.next_direct(now, address, held, own)?;
+            acceptor.may_go_on(address, held.ballot, next, stored).then_some(next)
+        });
+        self.begin_round(now, address, held, next);
+    }
+
+    /// Begins a round: a direct one where `next` names its ballot.
+    pub(super) fn begin_round(&mut self, now: Now, address: &Address, held: Option<Record>, next: Option<Ballot>) {
+        if self.transactions.is_busy(address) {
+            // It begins when that transaction has ended.
+            return;
+        }
+        let Some(queue) = self.keys.get_mut(address).filter(|queue| queue.round.is_none()) else { return };
+        let take = queue.waiting.len().min(self.config.fold_max);
+        let updates: Vec<Pending> = queue.waiting.drain(..take).collect();
+        if updates.is_empty() {
+            self.keys.remove(address);
+            return;
+        }
+        let only_reads = updates.iter().all(|pending| pending.update.is_read());
+        let mut round = Box::new(Round {
+            electors: self.config.electorate.on(&address.shard),
+            ballot: Ballot::ZERO,
+            phase: Phase::BackingOff,
+            updates,
+            attempt: None,
+            held,
+            tries: 0,
+            timeouts: 0,
+            has_lost: false,
+            asked: Arc::clone(&self.reachable),
+            step_deadline: Duration::ZERO,
+        });
+        if only_reads {
+            self.read(now, address, &mut round);
+        } else if !next.is_some_and(|next| self.begin_directly(now, address, &mut round, next)) {
+            self.prepare(now, address, &mut round);
+        }
+        self.put_back(address, round);
+    }
+
+    /// Learns that [`Action::Start`] could not be done: what waits for the key has stored nothing, and ends.
+    pub fn not_begun(&mut self, address: &Address, why: &Rejection) {
+        let Some(queue) = self.keys.get_mut(address).filter(|queue| queue.round.is_none()) else { return };
+        let ended = queue.waiting.drain(..).map(|pending| Action::Decide(pending.id, Decision::Reject(why.clone())));
+        self.actions.extend(ended);
+        self.keys.remove(address);
+    }
+
+    /// Takes in an answer of the replica numbered `voter`.
+    pub fn on_message(&mut self, now: Now, voter: usize, message: Message) {
+        let Message { address, body } = message;
+        if let Body::Accepted { ballot, .. } = body {
+            return self.on_accepted(address, ballot, voter);
+        }
+        let Some(mut round) = self.keys.get_mut(&address).and_then(|queue| queue.round.take()) else { return };
+        let required = round.updates.iter().find_map(|pending| pending.settles);
+        let going_on = match body {
+            Body::Promised { ballot, vote } if ballot == round.ballot => match &mut round.phase {
+                Phase::Preparing(tally) => {
+                    tally.add(voter, vote);
+                    let base = tally.base(&round.electors.quorums, required, round.held.as_ref());
+                    base.is_none_or(|base| self.build_on(now, &address, &mut round, &base))
+                }
+                _ => true,
+            },
+            Body::Held { round: asked, vote } if asked == round.ballot => match &mut round.phase {
+                Phase::Reading(tally) => {
+                    tally.add(voter, vote);
+                    let base = tally.base(&round.electors.quorums, required, round.held.as_ref());
+                    base.is_none_or(|base| self.answer_reads(now, &address, &mut round, &base))
+                }
+                _ => true,
+            },
+
+            Body::Refused { ballot, above, why } if ballot == round.ballot => {
+                // A clock too far ahead to follow only means that this ballot's successor is refused again.
+                let _ = self.clock.merge(above, now.wall);
+                (voter == self.config.me || round.give_up_settling_for(voter))
+                    && self.on_refused(now, &address, &mut round, voter, why)
+            }
+            _ => true,
+        };
+        if going_on {
+            self.put_back(&address, round);
+        } else {
+            self.finish(&address);
+        }
+    }
+
+    /// Learns of a chosen record, which may tell what became of earlier tries.
+    pub fn on_chosen(&mut self, address: &Address, record: &Record) {
+        if let Some(round) = self.keys.get_mut(address).and_then(|queue| queue.round.as_mut()) {
+            round.look_back(record);
+        }
+        self.transactions.on_chosen(address, record);
+    }
+
+    /// Lets time pass: ends what is late, begins anew what got no answer.
+    pub fn on_tick(&mut self, now: Now) {
+        self.tick_transactions(now);
+        let is_due = |(_, queue): &(&Address, &KeyQueue)| queue.is_due(now.monotonic);
+        let due: Vec<Address> = self.keys.iter().filter(is_due).map(|(address, _)| address.clone()).collect();
+        for address in due {
+            self.expire(now, &address);
+            let Some(queue) = self.keys.get_mut(&address) else { continue };
+            let Some(mut round) = queue.round.take_if(|round| round.step_deadline <= now.monotonic) else { continue };
+            let is_late = !matches!(round.phase, Phase::BackingOff);
+            if is_late {
+                round.has_lost = round.is_outvoted();
+                round.timeouts += 1;
+            }
+            if round.is_waiting_for_promises() {
+                round.tries += 1;
+                // The same question: a replica that answers the first one late has answered this one, too.
+                self.ask_to_promise(now, &address, &mut round);
+            } else {
+                round.recall();
+                if is_late && !self.return_losers(&mut round) {
+                    self.finish(&address);
+                    continue;
+                }
+                round.tries += 1;
+                self.prepare(now, &address, &mut round);
+            }
+            self.put_back(&address, round);
+        }
+    }
+
+    /// Ends the updates of a recalled round whose callers want them back once it keeps losing. False if that leaves it nobody.
+    fn return_losers(&mut self, round: &mut Round) -> bool {
+        if !round.has_lost || round.tries == 0 {
+            return true;
+        }
+        let returned = round.take_returned();
+        let is_left_idle = !returned.is_empty() && round.is_idle();
+        self.actions.extend(returned.into_iter().map(|id| Action::Decide(id, Decision::Reject(crowded_out()))));
+        !is_left_idle
+    }
+
+    fn read(&mut self, now: Now, address: &Address, round: &mut Round) {
+        round.ballot = self.clock.issue(now.wall);
+        round.phase = Phase::Reading(VoteTally::default());
+        self.ask(now, address, round, |round, holds| Body::Read { round, holds });
+    }
+
+    fn prepare(&mut self, now: Now, address: &Address, round: &mut Round) {
+        self.counts.prepared += 1;
+        if let Some(held) = &round.held {
+            // A clock too far ahead to follow is refused by others, too.
+            let _ = self.clock.merge(held.ballot, now.wall);
+        }
+        round.ballot = self.clock.issue_for(RoundKind::Single, now.wall);
+        round.phase = Phase::Preparing(VoteTally::default());
+        self.ask_to_promise(now, address, round);
+    }
+
+    fn ask_to_promise(&mut self, now: Now, address: &Address, round: &mut Round) {
+        self.ask(now, address, round, |ballot, holds| Body::Prepare { ballot, holds });
+    }
+
+    fn ask(
+        &mut self,
+        now: Now,
+        address: &Address,
+        round: &mut Round,
+        body: impl FnOnce(Ballot, Option<Ballot>) -> Body,
+    ) {
+        round.step_deadline = now.monotonic + self.config.step_timeout * (1 << round.tries.min(4));
+        round.asked = Arc::clone(&self.reachable);
+        let holds = round.held.as_ref().map(|held| held.upd);
+        let message = Message { address: address.clone(), body: body(round.ballot, holds) };
+        self.actions.push(Action::Ask { ballot: round.ballot, message });
+    }
+
+    /// Goes on from what a majority promised on. False where the round is over.
+    fn build_on(&mut self, now: Now, address: &Address, round: &mut Round, base: &Base) -> bool {
+        let mut attempt = round.attempt.take().unwrap_or_default();
+        match attempt.fate(base) {
+            AttemptFate::TookEffect(index) if base.proven => {
+                self.chosen(address, base, attempt.outcomes(index));
+                return false;
+            }
+            AttemptFate::TookEffect(index) => return self.resume(now, address, round, base, attempt, index),
+            AttemptFate::Unknown => {
+                let ids = attempt.updates().into_iter().map(|pending| pending.id);
+                self.actions.extend(ids.map(|id| Action::Decide(id, Decision::Timeout)));
+                return false;
+            }
+            AttemptFate::Bypassed => {}
+        }
+        let updates = if attempt.tries.is_empty() { std::mem::take(&mut round.updates) } else { attempt.updates() };
+        attempt = attempt.still_open_after(base);
+        let folded = fold(updates, base, round.ballot, self.config.value_bytes_max);
+        let (ballot, outcomes) = (round.ballot, folded.outcomes);
+        if let Some((upd, op)) = folded.written {
+            let record = Record { ballot, upd, op, lineage: base.descendants() };
+            self.accept_write(now, address, round, record, attempt, outcomes);
+            return true;
+        }
+        match base.without_write(ballot, least(&outcomes), !attempt.tries.is_empty()) {
+            WithoutWrite::Answer => {
+                self.chosen(address, base, outcomes);
+                false
+            }
+            WithoutWrite::Unknown => {
+                let ids = outcomes.into_iter().map(|(pending, _)| pending.id);
+                self.actions.extend(ids.map(|id| Action::Decide(id, Decision::Timeout)));
+                false
+            }
+            WithoutWrite::Complete(record) => {
+                self.accept(now, address, round, record, Carried::Answers(outcomes));
+                true
+            }
+            WithoutWrite::Supersede(record) => {
+                let index = attempt.tries.len();
+                attempt.tries.push(Try { upd: ballot, ballots: vec![ballot], outcomes });
+                self.accept(now, address, round, record, Carried::Write(attempt, index));
+                true
+            }
+        }
+    }
+
+    /// Completes a base that contains this round's own earlier try.
+    fn resume(
+        &mut self,
+        now: Now,
+        address: &Address,
+        round: &mut Round,
+        base: &Base,
+        mut attempt: Attempt,
+        index: usize,
+    ) -> bool {
+        let Some(record) = base.again(round.ballot) else { return false };
+        if let Some(one) = attempt.tries.get_mut(index) {
+            one.ballots.push(round.ballot);
+        }
+        self.accept(now, address, round, record, Carried::Write(attempt, index));
+        true
+    }
+
+    pub(super) fn accept_write(
+        &mut self,
+        now: Now,
+        address: &Address,
+        round: &mut Round,
+        record: Record,
+        mut attempt: Attempt,
+        outcomes: Vec<(Pending, Outcome)>,
+    ) {
+        let index = attempt.tries.len();
+        attempt.tries.push(Try { upd: record.upd, ballots: vec![record.ballot], outcomes });
+        self.accept(now, address, round, record, Carried::Write(attempt, index));
+    }
+
+    fn accept(&mut self, now: Now, address: &Address, round: &mut Round, record: Record, carried: Carried) {
+        let body = Body::Accept { record: record.clone(), next: None };
+        round.phase = Phase::Accepting(Ballotting {
+            record,
+            votes: BTreeSet::new(),
+            refused: std::collections::BTreeMap::new(),
+            carried,
+        });
+        self.ask(now, address, round, |_, _| body);
+    }
+
+    /// Rule 6. False where the round is over.
+    fn answer_reads(&mut self, now: Now, address: &Address, round: &mut Round, base: &Base) -> bool {
+        let is_old = round.updates.iter().any(|pending| base.ballot < pending.update.least());
+        if !base.proven || is_old || base.has_expired(round.ballot) {
+            self.prepare(now, address, round);
+            return true;
+        }
+        let updates = std::mem::take(&mut round.updates);
+        let folded = fold(updates, base, Ballot::ZERO, self.config.value_bytes_max);
+        self.chosen(address, base, folded.outcomes);
+        false
+    }
+
+    fn on_accepted(&mut self, address: Address, ballot: Ballot, voter: usize) {
+        let Entry::Occupied(mut queue) = self.keys.entry(address) else { return };
+        let is_chosen = |round: &mut Box<Round>| round.ballot == ballot && round.count_vote(voter);
+        let Some(round) = queue.get_mut().round.take_if(is_chosen) else { return };
+        let Phase::Accepting(Ballotting { record, carried, .. }) = round.phase else { return };
+        let outcomes = match carried {
+            Carried::Write(attempt, took_effect) => attempt.outcomes(took_effect),
+            Carried::Answers(outcomes) => outcomes,
+        };
+        let next = (!queue.get().waiting.is_empty()).then(|| queue.key().clone());
+        let address = next.clone().unwrap_or_else(|| queue.remove_entry().0);
+        self.actions.push(Action::Chosen { address, record, announce: true, decisions: decisions(outcomes) });
+        self.actions.extend(next.map(Action::Start));
+    }
+
+    fn on_refused(&mut self, now: Now, address: &Address, round: &mut Round, voter: usize, why: Refusal) -> bool {
+        let refused = match &mut round.phase {
+            Phase::Preparing(tally) | Phase::Reading(tally) => &mut tally.refused,
+            Phase::Accepting(ballotting) => &mut ballotting.refused,
+            Phase::BackingOff => return true,
+        };
+        refused.insert(voter, why);
+        // As long as those asked that have not refused can still make a majority, the round goes on.
+        let may_agree = |voter| round.asked.contains(&voter) && !refused.contains_key(&voter);
+        if round.electors.quorums.is_met(may_agree) {
+            round.step_deadline =
+                round.step_deadline.min(now.monotonic + wait_after(why, self.config.step_timeout, round.timeouts));
+            return true;
+        }
+        self.counts.refused += 1;
+        round.has_lost = refused.values().all(|why| matches!(why, Refusal::Outbid | Refusal::Bundled));
+        let is_ahead = refused.values().all(|why| *why == Refusal::ClockAhead);
+        if refused.values().any(|why| *why == Refusal::Bundled) {
+            // It ends by itself in a moment, unless its proposer has gone.
+            if round.tries > 0 {
+                let deadline = now.monotonic + self.config.step_timeout * 4;
+                self.settle_bundles(now, &address.shard, vec![address.key.clone()], false, deadline);
+            }
+        } else if !is_ahead && round.tries + 1 >= CONTENDED_AFTER_TRIES {
+            self.actions.push(Action::Contended(address.clone()));
+        }
+        round.recall();
+        if !self.return_losers(round) {
+            return false;
+        }
+        if is_ahead && round.tries + 1 >= AHEAD_AFTER_TRIES {
+            let why = Rejection::Refused(REFUSED_AS_AHEAD.to_owned());
+            let ids: Vec<OpId> = round.updates.drain(..).map(|pending| pending.id).collect();
+            self.actions.extend(ids.into_iter().map(|id| Action::Decide(id, Decision::Reject(why.clone()))));
+            if round.is_idle() {
+                return false;
+            }
+        }
+        let longest = self.config.back_off * (1 << round.tries.min(6));
+        round.tries += 1;
+        round.step_deadline = now.monotonic + longest.mul_f64(self.next_random());
+        true
+    }
+
+    pub(super) fn chosen(&mut self, address: &Address, base: &Base, outcomes: Vec<(Pending, Outcome)>) {
+        let decisions = decisions(outcomes);
+        match base.again(base.ballot) {
+            Some(record) => {
+                let record = Record { lineage: base.lineage.clone(), ..record };
+                let action = Action::Chosen { address: address.clone(), record, announce: !base.flagged, decisions };
+                self.actions.push(action);
+            }
+            None => self.actions.extend(decisions.into_iter().map(|(id, decision)| Action::Decide(id, decision))),
+        }
+    }
+
+    fn expire(&mut self, now: Now, address: &Address) {
+        let why = Decision::Reject(match self.keys.get(address).and_then(|queue| queue.round.as_ref()) {
+            Some(round) if round.has_lost => crowded_out(),
+            round => self.why_late(&address.shard, round.is_some_and(|round| matches!(round.phase, Phase::BackingOff))),
+        });
+        let Some(queue) = self.keys.get_mut(address) else { return };
+        let late = queue.waiting.iter().filter(|pending| pending.deadline <= now.monotonic).map(|pending| pending.id);
+        let mut nothing: Vec<OpId> = late.collect();
+        queue.waiting.retain(|pending| pending.deadline > now.monotonic);
+        if let Some(round) = &mut queue.round {
+            let (unknown, unwritten) = round.expire(now.monotonic);
+            self.actions.extend(unknown.into_iter().map(|id| Action::Decide(id, Decision::Timeout)));
+            nothing.extend(unwritten);
+        }
+        self.actions.extend(nothing.into_iter().map(|id| Action::Decide(id, why.clone())));
+        let is_over = queue.round.as_deref().map_or(queue.waiting.is_empty(), Round::is_idle);
+        if is_over {
+            queue.round = None;
+            self.finish(address);
+        }
+    }
+
+    fn put_back(&mut self, address: &Address, round: Box<Round>) {
+        self.keys.entry(address.clone()).or_default().round = Some(round);
+    }
+
+    /// The key has no round any more: begins the next, or forgets the key.
+    fn finish(&mut self, address: &Address) {
+        match self.keys.get(address) {
+            Some(queue) if queue.waiting.is_empty() => {
+                self.keys.remove(address);
+            }
+            Some(_) => self.actions.push(Action::Start(address.clone())),
+            None => {}
+        }
+    }
+
+    fn drop_idle(&mut self) {
+        self.keys.retain(|_, queue| {
+            if queue.round.as_deref().is_some_and(Round::is_idle) {
+                queue.round = None;
+            }
+            queue.round.is_some() || !queue.waiting.is_empty()
+        });
+    }
+
+    /// Whether enough replicas of this shard can be asked now; what is missing, if not.
+    pub fn find_quorum(&self, shard: &ShardId) -> Result<(), Rejection> {
+        find_quorum(&self.config.electorate, shard, &self.reachable)
+    }
+
+    /// The voters that decide on this shard.
+    pub fn electors(&self, shard: &ShardId) -> Arc<Electors> {
+        self.config.electorate.on(shard)
+    }
+
+    /// Why the time of a round is over that has not lost to others. It may have been `refused` for another reason.
+    pub(super) fn why_late(&self, shard: &ShardId, is_refused: bool) -> Rejection {
+        self.find_quorum(shard).err().unwrap_or_else(|| match is_refused {
+            true => Rejection::NoQuorum(format!(
+                "too many replicas of {shard} refuse to vote; `outrigger status` says why. Nothing was stored"
+            )),
+            false => unanswered(),
+        })
+    }
+
+    /// SplitMix64 (Steele, Lea, Flood, 2014), as a fraction of one.
+    pub(super) fn next_random(&mut self) -> f64 {
+        self.random = self.random.wrapping_add(0x9e37_79b9_7f4a_7c15);
+        let mut z = self.random;
+        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+        let top = u32::try_from((z ^ (z >> 31)) >> 32).unwrap_or(u32::MAX);
+        f64::from(top) / f64::from(u32::MAX)
+    }
+}
+
+/// What the record has to reach on which these are answered.
+fn least(outcomes: &[(Pending, Outcome)]) -> Ballot {
+    outcomes.iter().map(|(pending, _)| pending.update.least()).max().unwrap_or_default()
+}

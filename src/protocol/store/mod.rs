@@ -1,0 +1,19 @@
+//! What a mutation is, and what is known of a row. The files that hold rows are in the crate `outrigger`.
+
+pub mod digest;
+mod frame;
+mod rejection;
+mod rows;
+mod seen;
+pub mod transaction;
+pub mod update;
+
+pub use frame::{Frame, Subscriber};
+pub use rejection::Rejection;
+#[doc(hidden)]
+pub use rows::ShardFigures;
+pub use rows::{
+    Item, PAGE_BYTES_MAX, PAGE_ITEMS_MAX, Page, PageQuery, ShardStats, Stored, StoredRow, Tombstones, is_forgotten,
+    is_missed,
+};
+pub use seen::Seen;

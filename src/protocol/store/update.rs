@@ -1,0 +1,557 @@
+//! What a client asks of one key, as a pure function from the row before to the row after.
+//!
+//! Every write, conditional write, read-modify-write and linearizable read is one [`Update`]: the register evaluates
+//! it on the row that its round proved, and the dialects read their answer off the [`Outcome`].
+
+use bytes::{Bytes, BytesMut};
+use serde::{Deserialize, Serialize};
+
+use crate::messagepack::at_most;
+use crate::types::{Ballot, Causes, Expiry, Value};
+
+/// The most versions that one condition names.
+pub const VERSIONS_MAX: usize = 100;
+
+/// A live row as a client sees it: there is none for a deleted key.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Row {
+    /// The value.
+    #[serde(rename = "v")]
+    pub value: Value,
+    /// Its version.
+    #[serde(rename = "u")]
+    pub upd: Ballot,
+}
+
+/// What must hold of the row before for a change to be made.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum Condition {
+    /// Holds whatever the key has.
+    Always,
+    /// The key has no value.
+    Absent,
+    /// The key has a value.
+    Present,
+    /// The key has a value of this version.
+    UpdIs(Ballot),
+    /// The key has a value whose version is one of these.
+    UpdAmong {
+        /// The versions to compare with.
+        #[serde(deserialize_with = "at_most::<_, _, VERSIONS_MAX>")]
+        upds: Vec<Ballot>,
+        /// Its version is none of these instead.
+        except: bool,
+        /// Or the key has no value.
+        or_absent: bool,
+    },
+    /// The key has a string of exactly these bytes, whenever they expire.
+    ValueIs(Value),
+    /// The key has a string of other bytes, or no value.
+    ValueIsNot(Value),
+    /// The key has a value that expires so.
+    Expires(ExpiryIs),
+    /// The key's last change, a deletion included, is of a version below this one; what is written then has this version
+    /// instead of its round's number. So a write that was accepted earlier on one node alone takes its place by clock,
+    /// at most once, however often it is tried. The round's ballot must be above it: never said to another node.
+    #[serde(skip)]
+    Below(Ballot),
+}
+
+/// When a value expires, compared with a time.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum ExpiryIs {
+    /// Never.
+    Never,
+    /// At some time.
+    Ever,
+    /// Before this time.
+    Before(Expiry),
+    /// After this time.
+    After(Expiry),
+    /// After this time, or never.
+    AfterOrNever(Expiry),
+}
+
+impl ExpiryIs {
+    fn is_of(self, expires: Option<Expiry>) -> bool {
+        match self {
+            Self::Never => expires.is_none(),
+            Self::Ever => expires.is_some(),
+            Self::Before(time) => expires.is_some_and(|expires| expires < time),
+            Self::After(time) => expires.is_some_and(|expires| expires > time),
+            Self::AfterOrNever(time) => expires.is_none_or(|expires| expires > time),
+        }
+    }
+}
+
+impl Condition {
+    fn holds(&self, row: Option<&Row>, version: Ballot) -> bool {
+        match self {
+            Self::Always => true,
+            Self::Absent => row.is_none(),
+            Self::Present => row.is_some(),
+            Self::UpdIs(upd) => row.is_some_and(|row| row.upd == *upd),
+            Self::UpdAmong { upds, except, or_absent } => {
+                row.map_or(*or_absent, |row| upds.contains(&row.upd) != *except)
+            }
+            Self::ValueIs(value) => {
+                row.is_some_and(|row| !row.value.is_collection() && row.value.as_bytes() == value.as_bytes())
+            }
+            Self::ValueIsNot(value) => {
+                row.is_none_or(|row| !row.value.is_collection() && row.value.as_bytes() != value.as_bytes())
+            }
+            Self::Expires(expiry) => row.is_some_and(|row| expiry.is_of(row.value.expires())),
+            Self::Below(upd) => version < *upd,
+        }
+    }
+}
+
+/// What becomes of the row.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum Change {
+    /// Nothing: a linearizable read.
+    Read,
+    /// The value is replaced, and with it when it expires.
+    Put(Value),
+    /// The bytes are replaced; they expire when those before would have.
+    PutKeepingExpiry(Value),
+    /// The bytes stay, and expire then, or never. Nothing is written where there is no value, or one that expires then anyway.
+    Expire(Option<Expiry>),
+    /// The key is deleted; nothing is written if it has no value.
+    Del,
+    /// Bytes are added at the end; an absent value counts as empty. It expires when it would have.
+    Append(Value),
+    /// A decimal `i64` is added to the value read as one; an absent value counts as 0. It expires when it would have.
+    Add(i64),
+}
+
+/// What a request may write, at most: a full disk still takes deletions.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Writes {
+    /// It reads.
+    Nothing,
+    /// It reads or deletes.
+    Deletions,
+    /// It may need room.
+    Values,
+}
+
+impl Change {
+    /// What it may write.
+    #[must_use]
+    pub fn may_write(&self) -> Writes {
+        match self {
+            Self::Read => Writes::Nothing,
+            Self::Del => Writes::Deletions,
+            Self::Put(_) | Self::PutKeepingExpiry(_) | Self::Expire(_) | Self::Append(_) | Self::Add(_) => {
+                Writes::Values
+            }
+        }
+    }
+
+    /// The value that it brings along.
+    #[must_use]
+    pub fn value(&self) -> Option<&Value> {
+        match self {
+            Self::Put(value) | Self::PutKeepingExpiry(value) | Self::Append(value) => Some(value),
+            Self::Read | Self::Expire(_) | Self::Del | Self::Add(_) => None,
+        }
+    }
+
+    #[doc(hidden)]
+    pub fn brings_collection(&self) -> bool {
+        self.value().is_some_and(Value::is_collection)
+    }
+
+    /// When it has the value expire, if it says so.
+    #[must_use]
+    pub fn expires(&self) -> Option<Expiry> {
+        if let Self::Expire(to) = self { *to } else { self.value()?.expires() }
+    }
+
+    /// Its bytes.
+    #[must_use]
+    pub fn weight(&self) -> usize {
+        self.value().map_or(0, |value| value.as_bytes().len())
+    }
+}
+
+/// One request for one key.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Update {
+    /// When to make the change.
+    #[serde(rename = "w")]
+    pub condition: Condition,
+    /// The change.
+    #[serde(rename = "c")]
+    pub change: Change,
+}
+
+/// What an [`Update`] came to.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum Verdict {
+    /// A new version was written (a deletion is one).
+    Written,
+    /// There was nothing to write: a read, or a deletion of an absent key.
+    Unchanged,
+    /// The condition did not hold. Nothing was written.
+    ConditionFailed,
+    /// The change makes no sense for the value there. Nothing was written.
+    Invalid(InvalidChange),
+}
+
+/// Why a change makes no sense for the value there.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, thiserror::Error)]
+pub enum InvalidChange {
+    /// `Add` on something else than a decimal `i64`, or `Append` on a collection. The row before tells which.
+    #[error("value is not an integer or out of range")]
+    NotAnInteger,
+    /// `Add` past the range of `i64`.
+    #[error("increment or decrement would overflow")]
+    Overflow,
+    /// `Append` past `value_size_max`.
+    #[error("the value would exceed value_size_max = {max} bytes")]
+    TooLarge {
+        /// The limit, in bytes.
+        max: usize,
+    },
+}
+
+/// The answer to an [`Update`], linearizable: the row that it saw and the row that it left.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Outcome {
+    /// What it came to.
+    #[serde(rename = "r")]
+    pub verdict: Verdict,
+    /// The row it saw.
+    #[serde(rename = "b")]
+    pub before: Option<Row>,
+    /// The row it left; equal to `before` unless the verdict is [`Verdict::Written`].
+    #[serde(rename = "a")]
+    pub after: Option<Row>,
+}
+
+impl Update {
+    /// A change without a condition.
+    #[must_use]
+    pub fn always(change: Change) -> Self {
+        Self { condition: Condition::Always, change }
+    }
+
+    /// Replaces the value, whatever it was.
+    #[must_use]
+    pub fn put(value: Value) -> Self {
+        Self::always(Change::Put(value))
+    }
+
+    /// Deletes the key, whatever it was.
+    #[must_use]
+    pub fn del() -> Self {
+        Self::always(Change::Del)
+    }
+
+    /// Reads the row once something as new as `ballot` is chosen: an older record is chosen again for that. Nothing else reads on a
+    /// condition.
+    #[must_use]
+    pub fn read_above(ballot: Ballot) -> Self {
+        Self { condition: Condition::UpdIs(ballot), change: Change::Read }
+    }
+
+    /// The ballot that the record has to reach on which this is answered.
+    #[must_use]
+    pub fn least(&self) -> Ballot {
+        match (&self.condition, &self.change) {
+            (Condition::UpdIs(ballot), Change::Read) => *ballot,
+            _ => Ballot::ZERO,
+        }
+    }
+
+    /// What it leaves the key with, whatever is there; none where that has to be known.
+    #[must_use]
+    pub fn blind(&self) -> Option<Op> {
+        match (&self.condition, &self.change) {
+            (Condition::Always, Change::Put(value)) => Some(Op::Put(value.clone())),
+            (Condition::Always, Change::Del) => Some(Op::Del),
+            _ => None,
+        }
+    }
+
+    /// Reads the row linearizably.
+    #[must_use]
+    pub fn read() -> Self {
+        Self::always(Change::Read)
+    }
+
+    /// True where the change itself can never write.
+    #[must_use]
+    pub fn is_read(&self) -> bool {
+        self.change == Change::Read
+    }
+
+    /// The version that it keeps whichever round writes it; none where the round gives it one.
+    #[must_use]
+    pub fn kept_version(&self) -> Option<Ballot> {
+        match self.condition {
+            Condition::Below(upd) => Some(upd),
+            _ => None,
+        }
+    }
+
+    /// The version of what it writes in the round of `ballot`.
+    #[must_use]
+    pub fn version(&self, ballot: Ballot) -> Ballot {
+        self.kept_version().unwrap_or(ballot)
+    }
+
+    /// Evaluates the update on `before`, where the key's last change, a deletion included, is of `version`. What it writes
+    /// in the round of `ballot` is of the version that [`Update::version`] tells; no value grows beyond `value_bytes_max`.
+    /// A value that has expired by the time of `ballot` counts as absent (rule 15).
+    #[must_use]
+    pub fn evaluate(&self, before: Option<Row>, version: Ballot, ballot: Ballot, value_bytes_max: usize) -> Outcome {
+        let before = before.filter(|row| !row.value.has_expired(ballot.nanos()));
+        let unwritten = |verdict, before: Option<Row>| Outcome { verdict, after: before.clone(), before };
+        if !self.condition.holds(before.as_ref(), version) {
+            return unwritten(Verdict::ConditionFailed, before);
+        }
+        let upd = self.version(ballot);
+        let current = before.as_ref().map_or(&[][..], |row| row.value.as_bytes());
+        let expires = before.as_ref().and_then(|row| row.value.expires());
+        let value = match &self.change {
+            Change::Read => return unwritten(Verdict::Unchanged, before),
+            // One with a version of its own is remembered all the same: an older write may yet come.
+            Change::Del if before.is_none() && self.kept_version().is_none() => {
+                return unwritten(Verdict::Unchanged, before);
+            }
+            Change::Del => return Outcome { verdict: Verdict::Written, before, after: None },
+            Change::Put(value) => Ok(value.clone()),
+            Change::PutKeepingExpiry(value) => Ok(value.clone().expiring(expires)),
+            Change::Expire(to) => match &before {
+                Some(row) if *to != expires => {
+                    let event = if to.is_some() { "expire" } else { "persist" };
+                    Ok(row.value.clone().expiring(*to).caused_by(Causes::default().and(event)))
+                }
+                _ => return unwritten(Verdict::Unchanged, before),
+            },
+            Change::Append(_) | Change::Add(_) if before.as_ref().is_some_and(|row| row.value.is_collection()) => {
+                Err(InvalidChange::NotAnInteger)
+            }
+            Change::Append(tail) => {
+                append(current, tail.as_bytes(), value_bytes_max).map(|value| value.expiring(expires))
+            }
+            Change::Add(by) => add(before.is_some().then_some(current), *by).map(|value| value.expiring(expires)),
+        };
+        match value {
+            Ok(value) => Outcome { verdict: Verdict::Written, before, after: Some(Row { value, upd }) },
+            Err(why) => unwritten(Verdict::Invalid(why), before),
+        }
+    }
+}
+
+fn append(current: &[u8], tail: &[u8], max: usize) -> Result<Value, InvalidChange> {
+    if current.len() + tail.len() > max {
+        return Err(InvalidChange::TooLarge { max });
+    }
+    let mut bytes = BytesMut::with_capacity(current.len() + tail.len());
+    bytes.extend_from_slice(current);
+    bytes.extend_from_slice(tail);
+    Ok(Value::from(bytes.freeze()))
+}
+
+fn add(current: Option<&[u8]>, by: i64) -> Result<Value, InvalidChange> {
+    let number = current.map_or(Ok(0), integer)?;
+    let sum = number.checked_add(by).ok_or(InvalidChange::Overflow)?;
+    Ok(Value::from(Bytes::from(sum.to_string())))
+}
+
+/// Reads a decimal `i64` as Redis does: no sign but `-`, no leading zeros, no blanks.
+fn integer(bytes: &[u8]) -> Result<i64, InvalidChange> {
+    let text = std::str::from_utf8(bytes).map_err(|_| InvalidChange::NotAnInteger)?;
+    let number: i64 = text.parse().map_err(|_| InvalidChange::NotAnInteger)?;
+    if number.to_string() == text { Ok(number) } else { Err(InvalidChange::NotAnInteger) }
+}
+
+/// What a frame does to its key.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum Op {
+    /// The key has this value from now on.
+    #[serde(rename = "p")]
+    Put(Value),
+    /// The key has no value from now on, and the deletion is remembered.
+    #[serde(rename = "d")]
+    Del,
+}
+
+impl Op {
+    /// Bytes of its value.
+    #[must_use]
+    pub fn weight(&self) -> usize {
+        self.value().map_or(0, |value| value.as_bytes().len())
+    }
+
+    /// The value that the key has after this.
+    #[must_use]
+    pub fn value(&self) -> Option<&Value> {
+        match self {
+            Self::Put(value) => Some(value),
+            Self::Del => None,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MAX: usize = 8;
+
+    fn row(value: &'static str, upd: i64) -> Row {
+        Row { value: Value::from(value), upd: Ballot(upd) }
+    }
+
+    fn run(update: &Update, before: Option<Row>) -> Outcome {
+        let version = before.as_ref().map_or(Ballot::ZERO, |row| row.upd);
+        update.evaluate(before, version, Ballot(9), MAX)
+    }
+
+    #[test]
+    fn conditions_see_absence_presence_version_and_value() {
+        let put = |condition| Update { condition, change: Change::Put(Value::from("new")) };
+        let among = |upds: &[i64], except, or_absent| Condition::UpdAmong {
+            upds: upds.iter().copied().map(Ballot).collect(),
+            except,
+            or_absent,
+        };
+        let cases = [
+            (Condition::Always, None, true),
+            (Condition::Absent, None, true),
+            (Condition::Absent, Some(row("x", 1)), false),
+            (Condition::Present, None, false),
+            (Condition::Present, Some(row("x", 1)), true),
+            (Condition::UpdIs(Ballot(1)), Some(row("x", 1)), true),
+            (Condition::UpdIs(Ballot(2)), Some(row("x", 1)), false),
+            (Condition::UpdIs(Ballot(0)), None, false),
+            (among(&[2, 1], false, false), Some(row("x", 1)), true),
+            (among(&[2, 3], false, false), Some(row("x", 1)), false),
+            (among(&[2, 1], false, false), None, false),
+            (among(&[2, 1], true, true), Some(row("x", 1)), false),
+            (among(&[2, 3], true, true), Some(row("x", 1)), true),
+            (among(&[2, 1], true, true), None, true),
+            (Condition::ValueIs(Value::from("x")), Some(row("x", 1)), true),
+            (Condition::ValueIs(Value::from("y")), Some(row("x", 1)), false),
+            (Condition::ValueIsNot(Value::from("x")), Some(row("x", 1)), false),
+            (Condition::ValueIsNot(Value::from("y")), Some(row("x", 1)), true),
+            (Condition::ValueIsNot(Value::from("y")), None, true),
+        ];
+        for (condition, before, written) in cases {
+            let outcome = run(&put(condition.clone()), before.clone());
+            assert_eq!(outcome.verdict == Verdict::Written, written, "{condition:?} on {before:?}");
+            assert_eq!(outcome.before, before);
+            assert_eq!(outcome.after, if written { Some(row("new", 9)) } else { before });
+        }
+    }
+
+    /// A write that needs no quorum is made whatever is there: its condition would be forgotten.
+    #[test]
+    fn what_has_a_condition_is_not_blind() {
+        let put = Update::put(Value::from("v"));
+        assert_eq!((put.blind(), Update::del().blind()), (Some(Op::Put(Value::from("v"))), Some(Op::Del)));
+        assert_eq!(Update { condition: Condition::Absent, ..put }.blind(), None);
+        assert_eq!(Update { condition: Condition::Present, ..Update::del() }.blind(), None);
+        assert_eq!((Update::read().blind(), Update::always(Change::Add(1)).blind()), (None, None));
+    }
+
+    #[test]
+    fn a_condition_names_a_bounded_number_of_versions() {
+        let among = |count| Condition::UpdAmong { upds: vec![Ballot(7); count], except: true, or_absent: false };
+        let read = |count| crate::messagepack::decode::<Condition>(&rmp_serde::to_vec_named(&among(count)).unwrap());
+        assert_eq!(read(VERSIONS_MAX).unwrap(), among(VERSIONS_MAX));
+        assert!(read(VERSIONS_MAX + 1).is_err());
+    }
+
+    #[test]
+    fn deleting_what_is_not_there_writes_nothing() {
+        assert_eq!(run(&Update::del(), None).verdict, Verdict::Unchanged);
+        let outcome = run(&Update::del(), Some(row("x", 1)));
+        assert_eq!((outcome.verdict, outcome.after), (Verdict::Written, None));
+    }
+
+    /// A late write whose key was deleted after it brought the key back.
+    #[test]
+    fn what_keeps_its_version_yields_to_everything_newer_deletions_included() {
+        let late = |change| Update { condition: Condition::Below(Ballot(5)), change };
+        let put = late(Change::Put(Value::from("late")));
+        for (before, version, written) in [
+            (None, 0, true),
+            (None, 5, false),
+            (None, 7, false),
+            (Some(row("x", 4)), 4, true),
+            (Some(row("late", 5)), 5, false),
+            (Some(row("x", 6)), 6, false),
+        ] {
+            let outcome = put.evaluate(before.clone(), Ballot(version), Ballot(9), MAX);
+            assert_eq!(outcome.verdict == Verdict::Written, written, "{before:?} at {version}");
+            assert_eq!(outcome.after, if written { Some(row("late", 5)) } else { before });
+        }
+        assert!(rmp_serde::to_vec_named(&put).is_err(), "it is for this node alone to say");
+        let del = late(Change::Del).evaluate(None, Ballot(4), Ballot(9), MAX);
+        assert_eq!(del.verdict, Verdict::Written, "a deletion of nothing is remembered");
+    }
+
+    #[test]
+    fn numbers_are_read_as_redis_reads_them() {
+        let add = |by, before: Option<&'static str>| {
+            let outcome = run(&Update::always(Change::Add(by)), before.map(|v| row(v, 1)));
+            match outcome.verdict {
+                Verdict::Written => Ok(outcome.after.unwrap().value),
+                Verdict::Invalid(why) => Err(why),
+                other => panic!("{other:?}"),
+            }
+        };
+        assert_eq!(add(-5, None), Ok(Value::from("-5")));
+        assert_eq!(add(2, Some("40")), Ok(Value::from("42")));
+        for bad in ["", " 1", "01", "+1", "1.0", "x", "-0", "9223372036854775808"] {
+            assert_eq!(add(1, Some(bad)), Err(InvalidChange::NotAnInteger), "{bad:?}");
+        }
+        assert_eq!(add(1, Some("9223372036854775807")), Err(InvalidChange::Overflow));
+    }
+
+    #[test]
+    fn only_what_replaces_a_value_or_its_end_changes_when_it_ends() {
+        let (end, later) = (Some(Expiry(50)), Some(Expiry(60)));
+        let before = || Some(Row { value: Value::from("4").expiring(end), upd: Ballot(1) });
+        let after = |change| run(&Update::always(change), before()).after.unwrap().value;
+        assert_eq!(after(Change::Put(Value::from("5"))), Value::from("5"));
+        assert_eq!(after(Change::PutKeepingExpiry(Value::from("5"))), Value::from("5").expiring(end));
+        assert_eq!(after(Change::Append(Value::from("5"))), Value::from("45").expiring(end));
+        assert_eq!(after(Change::Add(1)), Value::from("5").expiring(end));
+        assert_eq!(after(Change::Expire(later)), Value::from("4").expiring(later));
+        assert_eq!(after(Change::Expire(None)), Value::from("4"));
+        assert_eq!(run(&Update::always(Change::Expire(end)), before()).verdict, Verdict::Unchanged);
+        assert_eq!(run(&Update::always(Change::Expire(end)), None).verdict, Verdict::Unchanged);
+        for (expiry, expires, holds) in [
+            (ExpiryIs::Never, None, true),
+            (ExpiryIs::Never, end, false),
+            (ExpiryIs::Ever, end, true),
+            (ExpiryIs::Ever, None, false),
+            (ExpiryIs::Before(Expiry(51)), end, true),
+            (ExpiryIs::Before(Expiry(50)), end, false),
+            (ExpiryIs::Before(Expiry(51)), None, false),
+            (ExpiryIs::After(Expiry(49)), end, true),
+            (ExpiryIs::After(Expiry(50)), end, false),
+            (ExpiryIs::After(Expiry(49)), None, false),
+            (ExpiryIs::AfterOrNever(Expiry(49)), end, true),
+            (ExpiryIs::AfterOrNever(Expiry(51)), None, true),
+        ] {
+            let update = Update { condition: Condition::Expires(expiry), change: Change::Expire(later) };
+            let row = Row { value: Value::from("v").expiring(expires), upd: Ballot(1) };
+            assert_eq!(run(&update, Some(row)).verdict == Verdict::Written, holds, "{expiry:?} of {expires:?}");
+        }
+    }
+
+    #[test]
+    fn a_value_cannot_grow_past_its_limit() {
+        let append = Update::always(Change::Append(Value::from("12345")));
+        assert_eq!(run(&append, Some(row("abc", 1))).after.unwrap().value, Value::from("abc12345"));
+        assert_eq!(run(&append, Some(row("abcd", 1))).verdict, Verdict::Invalid(InvalidChange::TooLarge { max: MAX }));
+    }
+}
