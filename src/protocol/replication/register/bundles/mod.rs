@@ -24,6 +24,7 @@ mod resolve;
 mod round;
 #[cfg(test)]
 mod tests;
+mod timing;
 mod waiting;
 
 pub use claims::Claims;

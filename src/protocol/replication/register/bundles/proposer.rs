@@ -4,11 +4,12 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::heavy::{BUNDLE_BYTES_MAX, handling, journey, longest_journey, too_heavy};
+use super::heavy::{BUNDLE_BYTES_MAX, longest_journey, too_heavy};
 use super::resolve::{Ground, Promise, Resolved, resolve, snapshot};
 use super::round::{BundleFate, BundlePhase, BundleRound, BundleTry, Goal, Payload, Purpose, Transactions, Voting};
+use super::timing::end_of_claim;
 use super::waiting::Reserved;
-use super::{Bundle, BundleBody, BundleMessage, NARROW_KEYS_MAX, address};
+use super::{Bundle, BundleBody, BundleMessage, address};
 use crate::clock::Now;
 use crate::replication::Decision;
 use crate::replication::register::action::Action;
@@ -30,9 +31,6 @@ const READS_MAX: u32 = 4;
 
 /// For how many steps on the slowest link a heavy round goes on after its deadline.
 const PROLONGED_STEPS: u32 = 8;
-
-/// The part of a step's time for which a wide round backs off at most: each try costs the driver about as much.
-const WIDE_BACK_OFF_PART: u32 = 8;
 
 impl Proposer {
     /// Takes in a client's transaction over keys of `shard`; its end comes as an action.
@@ -176,26 +174,6 @@ impl Proposer {
         self.transactions.running.insert(ballot, round);
     }
 
-    fn time_step(&self, now: Now, round: &mut BundleRound) {
-        let usual = self.config.step_timeout * (1 << round.retries.min(4));
-        round.step_deadline =
-            now.monotonic + usual + round.load.patience() + handling(round.keys.len(), round.load.bytes);
-    }
-
-    fn release_claim(&mut self, round: &mut BundleRound) {
-        self.actions.extend(end_of_claim(round));
-        (round.load.claim, round.load.outbid_claim) = (None, None);
-    }
-
-    /// The round's Prepare was not sent, as another node is at work on its keys: it tries again later.
-    pub fn defer_bundle(&mut self, now: Now, ballot: Ballot) {
-        if let Some(mut round) = self.transactions.running.remove(&ballot) {
-            round.load.claim = None;
-            self.back_off(now, &mut round);
-            self.transactions.running.insert(ballot, round);
-        }
-    }
-
     /// Takes in an answer of the replica numbered `voter`.
     pub fn on_bundle_message(&mut self, now: Now, voter: usize, message: BundleMessage) {
         let ballot = message.ballot();
@@ -328,25 +306,6 @@ impl Proposer {
             self.chosen(&address(&round.wanted.shard, key), base, Vec::new());
         }
         self.end(now, round, Some(Decision::Accept(transacted)));
-    }
-
-    fn back_off(&mut self, now: Now, round: &mut BundleRound) {
-        round.phase = BundlePhase::BackingOff;
-        self.release_claim(round);
-        let (step_time, least) = (self.transactions.step_time, self.config.back_off);
-        let (shortest, longest) = match round.wanted.on_loss {
-            OnLoss::Return if round.tries.is_empty() => (Duration::ZERO, least),
-            // The winner completes or passes its try, and their keys are about to get a home.
-            OnLoss::Return => (step_time.transaction(), step_time.transaction().max(least)),
-            OnLoss::Retry => (Duration::ZERO, step_time.back_off(least, round.retries)),
-        };
-        let longest = longest + journey(round.key_cost()) / WIDE_BACK_OFF_PART;
-        if round.keys.len() > NARROW_KEYS_MAX {
-            // The bundle that it met may be settled by then, and many rounds may have met it.
-            round.keys = round.wanted.keys.to_vec();
-        }
-        round.retries += 1;
-        round.step_deadline = now.monotonic + shortest + longest.mul_f64(self.next_random());
     }
 
     /// A majority has promised.
@@ -622,12 +581,4 @@ impl Proposer {
             _ => {}
         }
     }
-}
-
-/// Tells the acceptors that the round claims its keys no longer, if it did.
-fn end_of_claim(round: &BundleRound) -> impl Iterator<Item = Action> {
-    round.load.outbid_claim.into_iter().chain(round.load.claim).map(|ballot| {
-        let body = BundleBody::Refused { ballot, above: Ballot::ZERO, why: Refusal::Outbid };
-        Action::AskAll { ballot, message: BundleMessage { shard: round.wanted.shard.clone(), body } }
-    })
 }

@@ -1,0 +1,65 @@
+//! When a round over several keys times out, backs off and gives up its claim. These are hints: safety rests on none of them.
+
+use std::time::Duration;
+
+use super::heavy::{handling, journey};
+use super::round::{BundlePhase, BundleRound};
+use super::{BundleBody, BundleMessage, NARROW_KEYS_MAX};
+use crate::clock::Now;
+use crate::replication::register::action::Action;
+use crate::replication::register::contention::OnLoss;
+use crate::replication::register::message::Refusal;
+use crate::replication::register::proposer::Proposer;
+use crate::types::Ballot;
+
+/// The part of a step's time for which a wide round backs off at most: each try costs the driver about as much.
+const WIDE_BACK_OFF_PART: u32 = 8;
+
+impl Proposer {
+    pub(super) fn time_step(&self, now: Now, round: &mut BundleRound) {
+        let usual = self.config.step_timeout * (1 << round.retries.min(4));
+        round.step_deadline =
+            now.monotonic + usual + round.load.patience() + handling(round.keys.len(), round.load.bytes);
+    }
+
+    pub(super) fn release_claim(&mut self, round: &mut BundleRound) {
+        self.actions.extend(end_of_claim(round));
+        (round.load.claim, round.load.outbid_claim) = (None, None);
+    }
+
+    /// The round's Prepare was not sent, as another node is at work on its keys: it tries again later.
+    pub fn defer_bundle(&mut self, now: Now, ballot: Ballot) {
+        if let Some(mut round) = self.transactions.running.remove(&ballot) {
+            round.load.claim = None;
+            self.back_off(now, &mut round);
+            self.transactions.running.insert(ballot, round);
+        }
+    }
+
+    pub(super) fn back_off(&mut self, now: Now, round: &mut BundleRound) {
+        round.phase = BundlePhase::BackingOff;
+        self.release_claim(round);
+        let (step_time, least) = (self.transactions.step_time, self.config.back_off);
+        let (shortest, longest) = match round.wanted.on_loss {
+            OnLoss::Return if round.tries.is_empty() => (Duration::ZERO, least),
+            // The winner completes or passes its try, and their keys are about to get a home.
+            OnLoss::Return => (step_time.transaction(), step_time.transaction().max(least)),
+            OnLoss::Retry => (Duration::ZERO, step_time.back_off(least, round.retries)),
+        };
+        let longest = longest + journey(round.key_cost()) / WIDE_BACK_OFF_PART;
+        if round.keys.len() > NARROW_KEYS_MAX {
+            // The bundle that it met may be settled by then, and many rounds may have met it.
+            round.keys = round.wanted.keys.to_vec();
+        }
+        round.retries += 1;
+        round.step_deadline = now.monotonic + shortest + longest.mul_f64(self.next_random());
+    }
+}
+
+/// Tells the acceptors that the round claims its keys no longer, if it did.
+pub(super) fn end_of_claim(round: &BundleRound) -> impl Iterator<Item = Action> {
+    round.load.outbid_claim.into_iter().chain(round.load.claim).map(|ballot| {
+        let body = BundleBody::Refused { ballot, above: Ballot::ZERO, why: Refusal::Outbid };
+        Action::AskAll { ballot, message: BundleMessage { shard: round.wanted.shard.clone(), body } }
+    })
+}
