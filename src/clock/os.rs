@@ -5,8 +5,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use super::{Clock, Now};
 
-/// The latest time that a machine's clock is believed, in Unix nanoseconds: in the year 2116. Numbers only rise, so a clock that
-/// shows the end of time would use them all up.
+/// The latest wall clock reading that is believed, in Unix nanoseconds: in the year 2116. Ballots only rise, so a clock that
+/// shows the largest possible time would use them all up.
 const WALL_NANOS_MAX: i64 = 1 << 62;
 
 /// The operating system's clocks. The monotonic part follows tokio's time, so a paused runtime pauses it too.

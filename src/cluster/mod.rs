@@ -1,14 +1,13 @@
-//! Which nodes are in the cluster, which are there now, and what a node tells of itself.
+//! Cluster membership: which nodes belong to the cluster, which are up, and what a node publishes about itself.
 //!
 //! ```text
-//!   gossip       chitchat over our own transport: where everyone is, whom to dial
-//!   status       the shapes that doors of a node show
+//!   gossip       chitchat over our own transport: the nodes' addresses, and which to dial
+//!   status       what the socket and the admin port report about a node
 //! ```
 //!
 //! The other modules are pure, and come from the crate `outrigger-protocol`.
 //!
-//! Absent on purpose: gossip decides nothing. Which nodes may vote is a matter of configuration, and whether a vote counts is
-//! the register's.
+//! Gossip decides nothing, on purpose. The configuration says which nodes may vote, and the register decides whether a vote counts.
 
 pub mod gossip;
 pub mod status;

@@ -3,17 +3,17 @@
 //! ```text
 //!   quorums      what a majority is, and which voters have which shards
 //!   membership   the voters of an epoch, and their slots
-//!   change       from one epoch to the next
-//!   observers    members without a vote that come and go
-//!   recovery     the same without disks that are lost for good
+//!   change       the steps from one epoch to the next
+//!   observers    members without a vote, which come and go
+//!   recovery     a change of voters without disks that are lost for good
 //!   founding     whether first voters on new disks are a new cluster
-//!   wanted       from the voters that there are to the pods of a StatefulSet
+//!   wanted       the changes that make the voters match the pods of a StatefulSet
 //!   placement    which voters replicate which shard
-//!   hello        what two nodes say first, and whether they may go on
+//!   hello        the first message between two nodes, and whether they may go on
 //!   protocol     which version of the protocol all members speak
-//!   memory       what a node remembers of its peers' disks, to notice one that forgot
-//!   horizon      how far the voters' numbers have come, where that is ahead of time
-//!   timekeeping  the cluster's time, which runs on when clocks are set
+//!   memory       what a node remembers of its peers' disks, to detect one that lost data
+//!   horizon      how far the voters' ballots have advanced, if they are ahead of the clock
+//!   timekeeping  the cluster's time, which runs on steadily when clocks are set
 //! ```
 
 pub mod change;

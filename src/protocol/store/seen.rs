@@ -4,17 +4,17 @@ use super::digest::Fingerprint;
 use super::rows::StoredRow;
 use crate::types::{Ballot, Key};
 
-/// What is stored of a key, as replicas tell it each other. Deletions that need not be remembered are nothing.
+/// The state of a key that replicas compare in a scrub. A tombstone that the GC floor covers counts as no row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Seen {
     /// Its version.
     pub upd: Ballot,
-    /// Of the live row; none of a deletion.
+    /// The fingerprint of a live row. `None` for a tombstone.
     pub print: Option<Fingerprint>,
 }
 
 impl Seen {
-    /// That of what a file with this GC floor holds.
+    /// The state of a stored row in a file with this GC floor.
     #[must_use]
     pub fn of(key: &Key, stored: Option<&StoredRow>, floor: Ballot) -> Option<Self> {
         let StoredRow { op, upd, .. } = stored?;

@@ -12,7 +12,7 @@ use crate::replication::register::message::Refusal;
 use crate::replication::register::proposer::Proposer;
 use crate::types::Ballot;
 
-/// The part of a step's time for which a wide round backs off at most: each try costs the driver about as much.
+/// A wide round adds up to one such part of a step's time to its back-off, since each try costs the driver about that much.
 const WIDE_BACK_OFF_PART: u32 = 8;
 
 impl Proposer {
@@ -27,7 +27,7 @@ impl Proposer {
         (round.load.claim, round.load.outbid_claim) = (None, None);
     }
 
-    /// The round's Prepare was not sent, as another node is at work on its keys: it tries again later.
+    /// The round's Prepare was not sent, because another node has an active claim on its keys. The round backs off.
     pub fn defer_bundle(&mut self, now: Now, ballot: Ballot) {
         if let Some(mut round) = self.transactions.running.remove(&ballot) {
             round.load.claim = None;
@@ -42,13 +42,13 @@ impl Proposer {
         let (step_time, least) = (self.transactions.step_time, self.config.back_off);
         let (shortest, longest) = match round.wanted.on_loss {
             OnLoss::Return if round.tries.is_empty() => (Duration::ZERO, least),
-            // The winner completes or passes its try, and their keys are about to get a home.
+            // The winner completes or supersedes this round's try, and the keys are about to get a home.
             OnLoss::Return => (step_time.transaction(), step_time.transaction().max(least)),
             OnLoss::Retry => (Duration::ZERO, step_time.back_off(least, round.retries)),
         };
         let longest = longest + journey(round.key_cost()) / WIDE_BACK_OFF_PART;
         if round.keys.len() > NARROW_KEYS_MAX {
-            // The bundle that it met may be settled by then, and many rounds may have met it.
+            // Drop the extra keys: the bundle that this round found may be settled by then, and many rounds may have found it.
             round.keys = round.wanted.keys.to_vec();
         }
         round.retries += 1;
@@ -56,7 +56,7 @@ impl Proposer {
     }
 }
 
-/// Tells the acceptors that the round claims its keys no longer, if it did.
+/// The messages that release the round's claims on the acceptors, if it has any.
 pub(super) fn end_of_claim(round: &BundleRound) -> impl Iterator<Item = Action> {
     round.load.outbid_claim.into_iter().chain(round.load.claim).map(|ballot| {
         let body = BundleBody::Refused { ballot, above: Ballot::ZERO, why: Refusal::Outbid };
