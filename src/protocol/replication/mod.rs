@@ -1,14 +1,14 @@
 //! Agreement on one key and on several, and how replicas come to hold the same rows.
 //!
 //! ```text
-//!   register   one key's Paxos
-//!   replicator what can be asked of agreement
-//!   journal    the state that a journal's entries add up to
-//!   wire       what drivers say to each other
-//!   outbox     writes that this node accepted on its own, on their way to the quorum
-//!   collection which deletions to forget
-//!   repair     which rows to ask a peer for
-//!   scrub      which one is right where replicas differ that should not
+//!   register    Paxos for one key, and for the keys of a transaction
+//!   replicator  the trait that a write goes through
+//!   journal     the state that a journal's entries add up to
+//!   wire        the messages between drivers
+//!   repair      which rows to fetch from a peer
+//!   outbox      local writes that have yet to be proposed to a quorum
+//!   collection  which tombstones to garbage-collect
+//!   scrub       which replica is right if rows differ that should be equal
 //! ```
 
 pub mod collection;
