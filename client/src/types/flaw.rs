@@ -30,6 +30,7 @@ impl Flaw {
         }
     }
 
+    #[cfg(feature = "client")]
     pub(crate) fn named(name: &[u8]) -> Self {
         [Self::Behind, Self::Torn].into_iter().find(|flaw| flaw.as_str().as_bytes() == name).unwrap_or(Self::Damaged)
     }
