@@ -14,21 +14,20 @@
 //!   collection  PURE: which tombstones to garbage-collect
 //!   scrub       PURE: which replica is right if rows differ that should be equal
 //! ```
+//!
+//! `replicator`, `wire` and the pure modules, except `patch`, come from the crate `outrigger-protocol`.
 
 mod attached;
-pub mod collection;
 pub mod journal;
 pub mod local;
-pub mod outbox;
 mod patch;
 pub mod quorum;
-pub mod register;
-pub mod repair;
-mod replicator;
-pub mod scrub;
-pub mod wire;
 pub(crate) mod writes;
 
 pub use local::LocalReplicator;
+pub use outrigger_protocol::replication::{
+    Decision, Proposal, Replicator, collection, outbox, register, repair, scrub, wire,
+};
 pub use quorum::QuorumReplicator;
-pub use replicator::{Decision, Proposal, Replicator};
+
+const _: () = assert!(repair::KEY_BYTES_PER_REQUEST <= crate::transport::REQUEST_BYTES_MAX / 2);

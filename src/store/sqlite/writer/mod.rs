@@ -18,14 +18,14 @@ use super::queries;
 use super::schema::{self, FileMeta};
 use super::upserts::{self, BURY, DROP_EXPIRY, DROP_TYPE, PlacedFrame, RAISE, UPSERT, apply_one, set_attributes};
 use crate::disk::Disk;
-use crate::store::digest::{Digest, Fingerprint, Sum, Summary, bucket_of};
+use crate::store::digest::{Digest, Sum, Summary, bucket_of};
 use crate::store::directory::files;
 use crate::store::error::Error;
 use crate::store::memory::cache::InFile;
 use crate::store::memory::overlay::{Excerpt, FrameBatch};
 use crate::store::memory::summaries::Tracked;
-use crate::store::rows::StoredRow;
 use crate::store::update::Op;
+use crate::store::{Seen, StoredRow};
 use crate::types::{Ballot, Key, StorageId};
 
 /// The most frames in one transaction. A batch may be larger, so that more of its rows share pages, but syncing all of it at
@@ -504,25 +504,6 @@ impl Writer {
             self.is_entered = true;
         }
         Ok(())
-    }
-}
-
-/// The state of a key that replicas compare in a scrub. A tombstone that the GC floor covers counts as no row.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Seen {
-    /// Its version.
-    pub upd: Ballot,
-    /// The fingerprint of a live row. `None` for a tombstone.
-    pub print: Option<Fingerprint>,
-}
-
-impl Seen {
-    /// The state of a stored row in a file with this GC floor.
-    #[must_use]
-    pub fn of(key: &Key, stored: Option<&StoredRow>, floor: Ballot) -> Option<Self> {
-        let StoredRow { op, upd, .. } = stored?;
-        let print = op.value().map(|value| Fingerprint::of(key.as_str(), *upd, value));
-        (print.is_some() || *upd > floor).then_some(Self { upd: *upd, print })
     }
 }
 

@@ -1,0 +1,258 @@
+//! Transactions over several keys of one shard (rule 14 of docs/protocol.md). The records that a transaction writes form a
+//! *bundle*, which is accepted as a whole or not at all. Nothing is built on any of its records until a majority has noted that
+//! the bundle is chosen. The bundle is then *settled*.
+//!
+//! ```text
+//!  Proposer ── Prepare(keys) ──► Acceptor ×n    promises all of them at one ballot, or none
+//!     │ ◄──── Promised ──────────────┘          what each key holds, and the bundles with intents on them
+//!     │ resolve: complete what may be chosen, ignore what can no longer be
+//!     ├────── Accept(bundle) ──► Acceptor ×n    leaves write intents, which block single-key rounds
+//!     ├────── Learn(bundle) ───► Acceptor ×n    it is chosen: each acceptor notes that on disk
+//!     ▼ a majority has noted it: settled
+//!  Settled ──► all replicas: every part becomes its key's row, in one step
+//! ```
+//!
+//! From the Accept until it is settled, a bundle leaves a *write intent* on each of its keys. The acceptor keeps the key's previous
+//! record beneath the intent, so a bundle that never gets a majority needs no undo. A proposer that finds an intent completes or
+//! supersedes that bundle, whether or not the bundle's own proposer is alive. There are no locks and no coordinator.
+
+mod acceptor;
+mod claims;
+mod heavy;
+mod index;
+mod proposer;
+mod resolve;
+mod round;
+#[cfg(test)]
+mod tests;
+mod timing;
+mod waiting;
+
+pub use claims::Claims;
+pub use heavy::weigh;
+pub(super) use index::Bundles;
+pub(super) use round::Transactions;
+
+use serde::{Deserialize, Serialize};
+
+use super::message::{Address, Refusal};
+use super::record::{Lineage, Record, Vote};
+use crate::messagepack::at_most;
+use crate::store::transaction::{KEY_COST_BYTES, TRANSACTION_KEYS_MAX};
+use crate::types::{Ballot, Key, ShardId};
+
+/// The most keys that one round prepares: those of its transaction, plus those of the bundles whose intents it finds.
+pub(super) const BUNDLE_KEYS_MAX: usize = 2 * TRANSACTION_KEYS_MAX;
+/// The most keys in a round that nodes before protocol level 4 can read. A round with more is *wide*.
+pub const NARROW_KEYS_MAX: usize = 1_024;
+
+fn address(shard: &ShardId, key: &Key) -> Address {
+    Address { shard: shard.clone(), key: key.clone() }
+}
+
+/// Records of several keys of one shard that are voted on as one.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Bundle {
+    #[serde(rename = "s")]
+    pub shard: ShardId,
+    /// The ballot of the round that first proposed the bundle. It stays the same in later rounds.
+    #[serde(rename = "i")]
+    pub id: Ballot,
+    /// The ballot of the current round. Every record of the bundle has this ballot.
+    #[serde(rename = "b")]
+    pub ballot: Ballot,
+    /// Its records, in the order of their keys.
+    #[serde(rename = "r", deserialize_with = "at_most::<_, _, BUNDLE_KEYS_MAX>")]
+    pub records: Vec<(Key, Record)>,
+}
+
+impl Bundle {
+    /// This bundle in a new round.
+    fn again(&self, ballot: Ballot) -> Self {
+        let again = |record: &Record| Record {
+            ballot,
+            upd: record.upd,
+            op: record.op.clone(),
+            lineage: Lineage::on(record.ballot, &record.lineage),
+        };
+        let records = self.records.iter().map(|(key, record)| (key.clone(), again(record))).collect();
+        Self { shard: self.shard.clone(), id: self.id, ballot, records }
+    }
+
+    fn is_sound(&self, shard: &ShardId) -> bool {
+        self.shard == *shard
+            && self.id <= self.ballot
+            && !self.records.is_empty()
+            && self.records.is_sorted_by(|(one, _), (next, _)| one < next)
+            && self.records.iter().all(|(_, record)| record.ballot == self.ballot)
+    }
+
+    pub fn record(&self, key: &Key) -> Option<&Record> {
+        let place = self.records.binary_search_by_key(&key, |(key, _)| key).ok()?;
+        self.records.get(place).map(|(_, record)| record)
+    }
+
+    pub fn keys(&self) -> impl Iterator<Item = &Key> {
+        self.records.iter().map(|(key, _)| key)
+    }
+
+    fn weight(&self) -> usize {
+        self.records.iter().map(|(key, record)| key.as_str().len() + record.op.weight()).sum()
+    }
+
+    /// The estimated cost of handling the bundle, in bytes.
+    pub fn cost(&self) -> usize {
+        self.weight() + self.records.len() * KEY_COST_BYTES
+    }
+}
+
+/// The body of a message about several keys.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum BundleBody {
+    /// Asks what these keys hold, without asking for a promise.
+    Read {
+        /// Identifies the request. It is never used as a ballot.
+        round: Ballot,
+        /// The keys, sorted.
+        #[serde(deserialize_with = "at_most::<_, _, BUNDLE_KEYS_MAX>")]
+        keys: Vec<Key>,
+    },
+    /// Answers a read with the state of all keys at one moment. None of them has a write intent.
+    Held {
+        round: Ballot,
+        /// What the acceptor holds of each.
+        #[serde(deserialize_with = "at_most::<_, _, BUNDLE_KEYS_MAX>")]
+        votes: Vec<Vote>,
+    },
+    /// Asks for a promise on all of these keys.
+    Prepare {
+        ballot: Ballot,
+        /// The keys, sorted.
+        #[serde(deserialize_with = "at_most::<_, _, BUNDLE_KEYS_MAX>")]
+        keys: Vec<Key>,
+    },
+    /// The promise that a `Prepare` asked for.
+    Promised {
+        ballot: Ballot,
+        /// What the acceptor holds of each key, beneath any write intent.
+        #[serde(deserialize_with = "at_most::<_, _, BUNDLE_KEYS_MAX>")]
+        votes: Vec<Vote>,
+        /// The bundles with intents on the keys, each with whether the acceptor knows it to be chosen.
+        #[serde(deserialize_with = "at_most::<_, _, BUNDLE_KEYS_MAX>")]
+        bundles: Vec<(Bundle, bool)>,
+    },
+    /// Asks for a vote for the whole bundle.
+    Accept(Bundle),
+    /// The vote: the bundle is on the acceptor's disk.
+    Accepted(Ballot),
+    /// Asks the acceptor to note durably that the bundle is chosen. From protocol level 4 on, a bundle of 8 KiB or more is sent without
+    /// its records, which its voters already have.
+    Learn(Bundle),
+    /// The acceptor has noted that the bundle is chosen, and had promised no higher ballot on any of its keys.
+    Noted(Ballot),
+    /// Refuses one of the requests above. If the round's own proposer sends it, it releases the round's claim.
+    Refused {
+        /// The round that was refused.
+        ballot: Ballot,
+        /// The ballot that the next try must exceed.
+        above: Ballot,
+        why: Refusal,
+    },
+    /// A majority has noted the bundle with this id. Its records are now the current records of their keys.
+    Settled(Ballot),
+    /// A settled bundle in full, for a node that may not have it.
+    Chosen(Bundle),
+}
+
+/// One message about several keys of a shard.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct BundleMessage {
+    #[serde(rename = "s")]
+    pub shard: ShardId,
+    /// The content of the message.
+    #[serde(rename = "m")]
+    pub body: BundleBody,
+}
+
+impl BundleMessage {
+    /// True for what asks for a vote or is one: see [`Body::is_of_epoch`](super::Body::is_of_epoch).
+    #[must_use]
+    pub fn is_of_epoch(&self) -> bool {
+        !matches!(self.body, BundleBody::Settled(_) | BundleBody::Chosen(_))
+    }
+
+    /// Whether the message is well-formed. A correct replica never sends one that is not.
+    #[must_use]
+    pub fn is_sound(&self) -> bool {
+        match &self.body {
+            BundleBody::Accept(bundle) | BundleBody::Learn(bundle) | BundleBody::Chosen(bundle) => {
+                bundle.is_sound(&self.shard)
+            }
+            BundleBody::Promised { bundles, .. } => bundles.iter().all(|(bundle, _)| bundle.is_sound(&self.shard)),
+            _ => true,
+        }
+    }
+
+    /// Whether the message issues, promises or accepts a ballot, which a restart must not forget.
+    pub(super) fn is_binding(&self) -> bool {
+        !matches!(self.body, BundleBody::Read { .. } | BundleBody::Held { .. } | BundleBody::Refused { .. })
+            && self.is_of_epoch()
+    }
+
+    /// The keys whose rows an acceptor needs in order to answer the message.
+    #[must_use]
+    pub fn keys(&self) -> Vec<Key> {
+        match &self.body {
+            BundleBody::Read { keys, .. } | BundleBody::Prepare { keys, .. } => keys.clone(),
+            BundleBody::Accept(bundle) | BundleBody::Learn(bundle) => bundle.keys().cloned().collect(),
+            _ => Vec::new(),
+        }
+    }
+
+    /// The estimated cost of handling the message, in bytes.
+    pub fn cost(&self) -> usize {
+        let keys = match &self.body {
+            BundleBody::Read { keys, .. } | BundleBody::Prepare { keys, .. } => keys.len(),
+            BundleBody::Held { votes, .. } | BundleBody::Promised { votes, .. } => votes.len(),
+            _ => 0,
+        };
+        self.weight().max(keys * KEY_COST_BYTES)
+    }
+
+    /// The round that the message belongs to.
+    #[must_use]
+    pub fn ballot(&self) -> Ballot {
+        match &self.body {
+            BundleBody::Read { round: ballot, .. }
+            | BundleBody::Held { round: ballot, .. }
+            | BundleBody::Prepare { ballot, .. }
+            | BundleBody::Promised { ballot, .. }
+            | BundleBody::Accepted(ballot)
+            | BundleBody::Noted(ballot)
+            | BundleBody::Refused { ballot, .. }
+            | BundleBody::Settled(ballot) => *ballot,
+            BundleBody::Accept(bundle) | BundleBody::Learn(bundle) | BundleBody::Chosen(bundle) => bundle.ballot,
+        }
+    }
+
+    /// The estimated cost of sending and handling the message, in bytes. Its size on the wire is smaller.
+    #[must_use]
+    pub fn weight(&self) -> usize {
+        const REST: usize = 64;
+        let vote = |vote: &Vote| match vote {
+            Vote::Record { op: Some(op), .. } => KEY_COST_BYTES + op.weight(),
+            _ => REST,
+        };
+        REST + match &self.body {
+            BundleBody::Read { keys, .. } | BundleBody::Prepare { keys, .. } => {
+                keys.iter().map(|key| key.as_str().len()).sum()
+            }
+            BundleBody::Held { votes, .. } => votes.iter().map(vote).sum(),
+            BundleBody::Promised { votes, bundles, .. } => {
+                votes.iter().map(vote).sum::<usize>() + bundles.iter().map(|(bundle, _)| bundle.cost()).sum::<usize>()
+            }
+            BundleBody::Accept(bundle) | BundleBody::Learn(bundle) | BundleBody::Chosen(bundle) => bundle.cost(),
+            _ => 0,
+        }
+    }
+}

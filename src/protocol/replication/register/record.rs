@@ -1,0 +1,202 @@
+//! Records, which acceptors vote on, with their lineages, and the votes that acceptors report to a proposer.
+
+use std::sync::Arc;
+
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+use crate::messagepack::at_most;
+use crate::store::StoredRow;
+use crate::store::update::Op;
+use crate::types::Ballot;
+
+/// The most ballots in a lineage.
+pub const LINEAGE_MAX: usize = 16;
+
+/// The ballots that a record builds on, newest first. The first record of a key lists the ballot of the key's absence
+/// ([`Ballot::ZERO`] or the GC floor), which shows that the list is complete.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct Lineage(#[serde(deserialize_with = "read_lineage")] pub(super) Arc<[Ballot]>);
+
+fn read_lineage<'de, D: Deserializer<'de>>(reader: D) -> Result<Arc<[Ballot]>, D::Error> {
+    at_most::<_, _, LINEAGE_MAX>(reader).map(Arc::from)
+}
+
+/// What a lineage shows about one ballot.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Descent {
+    /// The record has that ballot, or builds on it.
+    Descends,
+    /// The record bypassed that ballot: a majority promised a higher one without having accepted it, so it is never chosen.
+    Bypassed,
+    /// The list is too short to tell.
+    Unknown,
+}
+
+impl Lineage {
+    /// The lineage of a record that builds on one at `base` with `lineage`.
+    pub(super) fn on(base: Ballot, lineage: &Self) -> Self {
+        let older = lineage.0.iter().copied().take(LINEAGE_MAX - 1);
+        Self(std::iter::once(base).chain(older).collect())
+    }
+
+    /// How many ballots it names.
+    pub(super) fn len(&self) -> usize {
+        self.0.len()
+    }
+
+    /// What this lineage, of a record at `at`, shows about `ballot`.
+    pub(super) fn descent(&self, at: Ballot, ballot: Ballot) -> Descent {
+        if at == ballot || self.0.contains(&ballot) {
+            return Descent::Descends;
+        }
+        let oldest_known = self.0.last().copied().unwrap_or(at);
+        if oldest_known < ballot { Descent::Bypassed } else { Descent::Unknown }
+    }
+}
+
+/// A mutation with its round: what an acceptor accepts.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Deserialize)]
+pub struct Record {
+    #[serde(rename = "b")]
+    pub ballot: Ballot,
+    /// The version that clients see: the ballot of the round that first wrote it.
+    #[serde(rename = "u")]
+    pub upd: Ballot,
+    /// Its effect on the key: a new value or a deletion.
+    #[serde(rename = "o")]
+    pub op: Op,
+    /// What it builds on.
+    #[serde(rename = "l")]
+    pub lineage: Lineage,
+}
+
+/// As a list, like an [`Address`](super::Address).
+impl Serialize for Record {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let Self { ballot, upd, op, lineage } = self;
+        (ballot, upd, op, lineage).serialize(serializer)
+    }
+}
+
+impl Record {
+    /// Whether the record's round writes a new value, as opposed to completing an earlier write.
+    pub fn is_new_value(&self) -> bool {
+        self.upd == self.ballot && self.op.value().is_some()
+    }
+
+    /// Whether it builds directly on the record of this ballot.
+    pub fn follows(&self, ballot: Ballot) -> bool {
+        self.lineage.0.first() == Some(&ballot)
+    }
+
+    /// Whether both are the same record of the same ballot. A committed row outlives its lineage, so an empty lineage
+    /// means "unknown" and matches any other.
+    pub(super) fn is_same_vote(&self, other: &Self) -> bool {
+        let lineages = self.lineage == other.lineage || self.lineage.len() == 0 || other.lineage.len() == 0;
+        (self.ballot, self.upd, &self.op) == (other.ballot, other.upd, &other.op) && lineages
+    }
+}
+
+/// A write that a node accepted without a quorum (rule 9). It is not a vote.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct LocalWrite {
+    /// Its version, which stays the same whichever round gets it chosen.
+    #[serde(rename = "u")]
+    pub upd: Ballot,
+    /// Its effect on the key: a new value or a deletion.
+    #[serde(rename = "o")]
+    pub op: Op,
+}
+
+/// What one acceptor holds for a key, as reported to a proposer.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum Vote {
+    /// The acceptor has no record, and has everything that was chosen up to this GC floor.
+    #[serde(rename = "a")]
+    Absent(Ballot),
+    /// A record. Its `op` is left out if the asker already holds that version.
+    #[serde(rename = "r")]
+    Record {
+        #[serde(rename = "b")]
+        ballot: Ballot,
+        #[serde(rename = "u")]
+        upd: Ballot,
+        /// Its effect on the key: a new value or a deletion.
+        #[serde(rename = "o")]
+        op: Option<Op>,
+        /// What it builds on.
+        #[serde(rename = "l")]
+        lineage: Lineage,
+        /// True if this acceptor knows it to be chosen.
+        #[serde(rename = "c")]
+        chosen: bool,
+    },
+}
+
+impl Vote {
+    /// The vote for a pending or just chosen record.
+    pub(super) fn of_record(record: &Record, chosen: bool, holds: Option<Ballot>) -> Self {
+        Self::Record {
+            ballot: record.ballot,
+            upd: record.upd,
+            op: (holds != Some(record.upd)).then(|| record.op.clone()),
+            lineage: record.lineage.clone(),
+            chosen,
+        }
+    }
+
+    /// The vote for a committed row, with its lineage if that is still cached.
+    pub(super) fn of_row(row: &StoredRow, lineage: Lineage, holds: Option<Ballot>) -> Self {
+        Self::Record {
+            ballot: row.ballot,
+            upd: row.upd,
+            op: (holds != Some(row.upd)).then(|| row.op.clone()),
+            lineage,
+            chosen: true,
+        }
+    }
+
+    /// The ballot that this vote counts as: absence counts as its floor.
+    pub(super) fn ballot(&self) -> Ballot {
+        match self {
+            Self::Absent(floor) => *floor,
+            Self::Record { ballot, .. } => *ballot,
+        }
+    }
+
+    /// Whether this vote alone proves that its record is chosen.
+    pub(super) fn is_chosen(&self) -> bool {
+        matches!(self, Self::Record { chosen: true, .. })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_lineage_tells_only_what_it_reaches() {
+        let mut lineage = Lineage::on(Ballot::ZERO, &Lineage::default());
+        for base in [10, 20, 30] {
+            lineage = Lineage::on(Ballot(base), &lineage);
+        }
+        let descent = |ballot| lineage.descent(Ballot(40), Ballot(ballot));
+        assert_eq!(descent(40), Descent::Descends);
+        assert_eq!(descent(20), Descent::Descends);
+        assert_eq!(descent(25), Descent::Bypassed);
+        assert_eq!(descent(5), Descent::Bypassed);
+        assert_eq!(Lineage::default().descent(Ballot(40), Ballot(25)), Descent::Unknown);
+    }
+
+    #[test]
+    fn a_lineage_is_bounded() {
+        let mut lineage = Lineage::default();
+        for base in 0..40 {
+            lineage = Lineage::on(Ballot(base), &lineage);
+        }
+        assert_eq!(lineage.0.len(), LINEAGE_MAX);
+        assert_eq!(lineage.descent(Ballot(40), Ballot(24)), Descent::Descends);
+        assert_eq!(lineage.descent(Ballot(40), Ballot(23)), Descent::Unknown);
+    }
+}

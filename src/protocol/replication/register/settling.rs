@@ -1,0 +1,63 @@
+//! Background rounds without a client, which find out whether an open vote was chosen and complete it if necessary (rule 7).
+
+use std::time::Duration;
+
+use super::action::Action;
+use super::contention::OnLoss;
+use super::message::Address;
+use super::proposer::Proposer;
+use super::round::{OpId, Pending, Round};
+use crate::clock::Now;
+use crate::store::update::Update;
+use crate::types::{Ballot, RoundKind};
+
+impl Proposer {
+    /// Finds out what became of a record that this node accepted and never heard of again (rule 7). No client waits for
+    /// the result. If the record was chosen, or has to be completed, it is returned as [`Action::Chosen`].
+    pub fn settle(&mut self, address: Address, id: OpId, deadline: Duration) {
+        if self.find_quorum(&address.shard).is_err() || self.keys.contains_key(&address) {
+            return;
+        }
+        let queue = self.keys.entry(address.clone()).or_default();
+        queue.waiting.push_back(Pending {
+            id,
+            update: Update::read(),
+            deadline,
+            settles: Some(self.config.me),
+            on_loss: OnLoss::Retry,
+        });
+        self.actions.push(Action::Start(address));
+    }
+
+    /// The same for a vote at `ballot` of another replica, whose disk is ahead of the clock. The quorum includes that replica, so the
+    /// vote is completed if it may have been chosen. Otherwise the key's record is chosen once more, above the vote.
+    pub fn settle_for(
+        &mut self,
+        now: Now,
+        voter: usize,
+        (address, ballot): (Address, Ballot),
+        id: OpId,
+        deadline: Duration,
+    ) {
+        if ballot.kind() != RoundKind::Single {
+            return self.settle_bundle_of(now, voter, address, deadline);
+        }
+        let is_free = !self.keys.contains_key(&address) && !self.transactions.is_busy(&address);
+        if is_free && self.find_quorum(&address.shard).is_ok() {
+            let (update, settles) = (Update::read_above(ballot), Some(voter));
+            let pending = Pending { id, update, deadline, settles, on_loss: OnLoss::Retry };
+            self.keys.entry(address.clone()).or_default().waiting.push_back(pending);
+            self.actions.push(Action::Start(address));
+        }
+    }
+}
+
+impl Round {
+    /// Handles a refusal by another replica. If the round was to settle that replica's vote, it gives that up: either the vote is no longer
+    /// open or the replica will ask again, and clients that joined the round must not wait. Returns false if the round has no client left.
+    pub(super) fn give_up_settling_for(&mut self, voter: usize) -> bool {
+        let before = self.updates.len();
+        self.updates.retain(|pending| pending.settles != Some(voter));
+        self.updates.len() == before || !self.is_idle()
+    }
+}
