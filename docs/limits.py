@@ -186,6 +186,7 @@ See also [quotas that you set](guide/limits.md) and [known shortcomings](known-l
 ## Transactions
 
 These also apply to `MULTI`, scripts and other atomic commands on several keys. Each page that a command writes of a large collection counts as a key.
+Outside `MULTI`, an `MSET` of more keys is not refused: it runs as [separate writes](guide/redis.md#commands).
 
 | what | at most |
 | --- | --- |
@@ -195,7 +196,7 @@ These also apply to `MULTI`, scripts and other atomic commands on several keys. 
 | entries in each of `if`, `then` and `else` | {count transaction::TRANSACTION_PARTS_MAX} |
 | commands between `MULTI` and `EXEC` | {count admission::QUEUE_MAX}, of {size admission::QUEUE_BYTES_MAX} together |
 | time, unless you set a timeout | a second per {count transact::KEYS_PER_SECOND} keys and per {size transact::BYTES_PER_SECOND} for a large one, up to {time member::TIMEOUT_MAX} |
-| messages that it publishes | {size scratch::MESSAGES_BYTES_MAX} |
+| messages that it publishes | {size transaction_buffer::MESSAGES_BYTES_MAX} |
 | pending stream entries that one command changes | about 500,000; 16,000 with the longest names |
 
 ## Redis commands
@@ -204,9 +205,9 @@ These also apply to `MULTI`, scripts and other atomic commands on several keys. 
 | --- | --- |
 | databases | {count args::DATABASES} |
 | all arguments of a command | {size connection::COMMAND_BYTES_MAX}, or twice the largest value if that is more |
-| a reply, `DUMP` included | {size reply::REPLY_BYTES_MAX} |
+| a reply, `DUMP` included; a union, with 64 bytes more for each member | {size reply::REPLY_BYTES_MAX} |
 | pattern or channel | 4 × `store.key_size_max` + 64 bytes |
-| keys that one `SCAN` looks at | {count rows::PAGE_ITEMS_MAX} |
+| keys that one `SCAN` looks at, whatever `COUNT` says | {count rows::PAGE_ITEMS_MAX} |
 | elements in a page of `HSCAN`, `SSCAN` or `ZSCAN` | {count scans::COUNT_MAX} |
 | keys of a blocking pop, or streams of one read | {count operation::WAITED_KEYS_MAX} |
 | time for `KEYS`, matching in `SCAN`, or `LCS` | {time member::TIMEOUT_MAX} |
@@ -248,7 +249,7 @@ The node closes a connection that exceeds one of these:
 | subscriptions of a connection | {count pubsub::SUBSCRIPTIONS_MAX}. Of these, {count notifications::SUBSCRIPTIONS_MAX} may match keyspace notifications, as any pattern with a leading wildcard does |
 | patterns of a namespace that are equal up to their first wildcard | {count hub::PATTERNS_ALIKE_MAX} |
 | matching all patterns against one message | {count routes::MATCH_STEPS_MAX} steps, about one per byte |
-| messages that wait for another node before their publishers pause | {size outlet::CROWDED_BYTES}, or {count outlet::CROWDED_DELIVERIES} deliveries |
+| messages that wait for another node before their publishers pause | {size send_queue::CROWDED_BYTES}, or {count send_queue::CROWDED_DELIVERIES} deliveries |
 | watchers on a node | {count feed::WATCHERS_MAX} |
 | changes kept for resuming a watch | {count feed::FEED_EVENTS_MAX} or {size feed::FEED_BYTES_MAX}, until {time feed::KEPT_FOR} after a shard's last watcher |
 
@@ -280,7 +281,7 @@ Past these a request waits, or gets `BUSY` (503). A retry can succeed.
 | shards in use at one moment | {count config::OPEN_SHARDS_MAX} |
 | writes and quorum reads in flight | {count clients::CLIENTS_MAX}, of which {count quorum::INPUTS_MAX} may be queued |
 | committed changes that wait for their files | {count context::APPLY_BACKLOG_FRAMES_MAX} |
-| commands in flight on a Redis connection | {count flight::COMMANDS_MAX}; far fewer while its org has {count crowd::ORG_COMMANDS_MAX} in flight, or the node {count crowd::NODE_COMMANDS_MAX} |
+| commands in flight on a Redis connection | {count connection_in_flight::COMMANDS_MAX}; far fewer while its org has {count org_in_flight::ORG_COMMANDS_MAX} in flight, or the node {count org_in_flight::NODE_COMMANDS_MAX} |
 | scripts and long transactions; other long computations; changes of thousands of elements | {count service::COMPUTATIONS_MAX} of each kind at once, half for one org |
 | reads of many keys, such as `KEYS` | {count service::BLOCKING_JOBS_MAX} at once, half for one org |
 | keys that blocked clients wait for | {count feed::ALARMS_MAX}, half for one org |
@@ -300,7 +301,7 @@ A low limit of open files lowers the first two.
 | pinned shards | {count quorums::PINS_MAX} |
 | keys in the cluster's key file | {count identity::KEYS_MAX} |
 | configuration file | {size config::FILE_BYTES_MAX} |
-| access rules | {count access::RULES_MAX}, each with {count access::RULE_ITEMS_MAX} uids, gids, orgs or namespaces |
+| access rules | {count rules::RULES_MAX}, each with {count rules::RULE_ITEMS_MAX} uids, gids, orgs or namespaces |
 | tokens in a file | {count token::FILE_TOKENS_MAX}, of {count token::TOKEN_BYTES_MIN} to {count token::TOKEN_BYTES_MAX} characters |
 | quotas | {count limits::LIMITS_MAX} entries for orgs, and as many for shards |
 | shards in a scheduled backup | {count format::SAVED_SHARDS_MAX} |
