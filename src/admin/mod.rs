@@ -3,7 +3,7 @@
 //! It is read-only, and shows no key, org, namespace or value, except the orgs that `admin.org_metrics_max` enables. It has its own limits,
 //! so that a stuck scraper never takes resources from the node, and idle connections never keep a probe out.
 
-mod seats;
+mod connection_limit;
 mod socket;
 
 use std::convert::Infallible;
@@ -28,7 +28,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use self::seats::{Seat, Seats};
+use self::connection_limit::{ConnectionLimit, ConnectionPermit};
 use self::socket::SocketProbe;
 use crate::cluster::status::{ClusterReport, Observe};
 use crate::telemetry::{self, Kind, METRICS};
@@ -107,7 +107,7 @@ struct AdminState {
     observe: Arc<dyn Observe>,
     metrics: PrometheusHandle,
     ready: Gauge,
-    seats: Arc<Seats>,
+    limit: Arc<ConnectionLimit>,
     socket: Option<SocketProbe>,
 }
 
@@ -137,7 +137,7 @@ impl Admin {
             observe,
             metrics,
             ready,
-            seats: Seats::new(connections_max),
+            limit: ConnectionLimit::new(connections_max),
             socket: socket.map(SocketProbe::at),
         });
         let (stop, tasks) = (CancellationToken::new(), TaskTracker::new());
@@ -188,15 +188,15 @@ async fn accept(listener: TcpListener, door: Arc<AdminState>, stop: Cancellation
 }
 
 fn admit(stream: TcpStream, door: &Arc<AdminState>, stop: &CancellationToken, tasks: &TaskTracker) {
-    let seat = Arc::new(door.seats.take());
+    let permit = Arc::new(door.limit.take());
     let (door, stop) = (door.clone(), stop.clone());
     tasks.spawn(async move {
-        let serving = tokio::time::timeout(CONNECTION_LIFETIME, serve(stream, door, seat.clone(), stop));
+        let serving = tokio::time::timeout(CONNECTION_LIFETIME, serve(stream, door, permit.clone(), stop));
         tokio::select! {
             served = serving => if let Ok(Err(error)) = served {
                 tracing::trace!(%error, "an admin connection broke");
             },
-            () = seat.must_leave() => {}
+            () = permit.must_leave() => {}
         }
     });
 }
@@ -204,11 +204,11 @@ fn admit(stream: TcpStream, door: &Arc<AdminState>, stop: &CancellationToken, ta
 async fn serve(
     stream: TcpStream,
     door: Arc<AdminState>,
-    seat: Arc<Seat>,
+    permit: Arc<ConnectionPermit>,
     stop: CancellationToken,
 ) -> Result<(), hyper::Error> {
     let service = service_fn(move |request: Request<Incoming>| {
-        seat.asks();
+        permit.asks();
         let (door, (head, _)) = (Arc::clone(&door), request.into_parts());
         async move { Ok::<_, Infallible>(door.answer(&head.method, &head.uri).await) }
     });

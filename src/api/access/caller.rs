@@ -12,7 +12,7 @@ use super::authorizer::Gate;
 use super::limits::growth;
 use super::rules::{Peer, Want, Who};
 use crate::api::admission::budget::{Budget, Deadline, Stop};
-use crate::api::admission::fair::FairPlace;
+use crate::api::admission::fair::FairPermit;
 use crate::api::admission::pool::Share;
 use crate::api::error::{ApiError, Written};
 use crate::api::execution::backup::Copied;
@@ -168,7 +168,7 @@ impl Guest {
     }
 
     /// Waits for the org's permit to parse a large body.
-    pub(crate) async fn parser_place(&self, org: &Org) -> FairPlace {
+    pub(crate) async fn parser_permit(&self, org: &Org) -> FairPermit {
         self.service.parsers.take(Some(org)).await
     }
 

@@ -18,7 +18,7 @@ use crate::types::Org;
 
 /// A set of permits that orgs share fairly. See the [module](self).
 #[derive(Debug)]
-pub(in crate::api) struct Places(Arc<Mutex<Occupancy>>);
+pub(in crate::api) struct FairSemaphore(Arc<Mutex<Occupancy>>);
 
 #[derive(Debug)]
 struct Occupancy {
@@ -28,11 +28,11 @@ struct Occupancy {
     /// A logical clock that orders arrivals and grants.
     ticks: u64,
     /// The queue of each org that holds a permit or waits for one. The node's own work counts as one more org.
-    lines: BTreeMap<Option<Org>, OrgLine>,
+    lines: BTreeMap<Option<Org>, OrgWaiters>,
 }
 
 #[derive(Debug, Default)]
-struct OrgLine {
+struct OrgWaiters {
     held: usize,
     /// The tick at which the org arrived, or last got a permit.
     served: u64,
@@ -41,14 +41,14 @@ struct OrgLine {
 }
 
 /// A permit, or a position in the queue for one. Dropping it releases either.
-pub(in crate::api) struct FairPlace {
+pub(in crate::api) struct FairPermit {
     state: Arc<Mutex<Occupancy>>,
     org: Option<Org>,
     ticket: u64,
     count: usize,
 }
 
-impl Places {
+impl FairSemaphore {
     pub(in crate::api) fn new(pool: Arc<Pool>) -> Self {
         let org_max = pool.max().div_ceil(2);
         Self(Arc::new(Mutex::new(Occupancy { pool, org_max, ticks: 0, lines: BTreeMap::new() })))
@@ -61,7 +61,7 @@ impl Places {
     }
 
     /// Waits for a permit for work of `org`, or of the node itself.
-    pub(in crate::api) async fn take(&self, org: Option<&Org>) -> FairPlace {
+    pub(in crate::api) async fn take(&self, org: Option<&Org>) -> FairPermit {
         self.take_many(org, 1).await
     }
 
@@ -70,13 +70,13 @@ impl Places {
     }
 
     /// Waits for `count` permits, at least one, which are released together.
-    pub(in crate::api) async fn take_many(&self, org: Option<&Org>, count: usize) -> FairPlace {
+    pub(in crate::api) async fn take_many(&self, org: Option<&Org>, count: usize) -> FairPermit {
         let (grant, granted) = oneshot::channel();
         let ticket = self.0.lock().join(org.cloned(), count, grant);
-        let place = FairPlace { state: Arc::clone(&self.0), org: org.cloned(), ticket, count };
-        // The sender stays in the queue until it has sent, or `place` is dropped.
+        let permit = FairPermit { state: Arc::clone(&self.0), org: org.cloned(), ticket, count };
+        // The sender stays in the queue until it has sent, or `permit` is dropped.
         let _ = granted.await;
-        place
+        permit
     }
 }
 
@@ -84,7 +84,7 @@ impl Occupancy {
     fn join(&mut self, org: Option<Org>, count: usize, grant: oneshot::Sender<()>) -> u64 {
         self.ticks += 1;
         let ticket = self.ticks;
-        let line = self.lines.entry(org).or_insert_with(|| OrgLine { served: ticket, ..OrgLine::default() });
+        let line = self.lines.entry(org).or_insert_with(|| OrgWaiters { served: ticket, ..OrgWaiters::default() });
         line.waiting.insert(ticket, (count, grant));
         self.hand_out();
         ticket
@@ -104,7 +104,7 @@ impl Occupancy {
     }
 }
 
-impl FairPlace {
+impl FairPermit {
     /// Releases the permit, and changes how many permits one org may hold from now on.
     pub(in crate::api) fn leave(self, org_max: impl FnOnce(usize) -> usize) {
         let mut state = self.state.lock();
@@ -112,7 +112,7 @@ impl FairPlace {
     }
 }
 
-impl Drop for FairPlace {
+impl Drop for FairPermit {
     fn drop(&mut self) {
         let state = &mut *self.state.lock();
         let Some(line) = state.lines.get_mut(&self.org) else { return };
@@ -136,23 +136,23 @@ mod tests {
     /// Guards against sixteen `KEYS` of one org blocking the lists of all other orgs.
     #[test]
     fn an_org_takes_half_of_what_the_others_leave() {
-        let places = Places::of(16);
+        let permits = FairSemaphore::of(16);
         let all_for = |name| {
             let org = Org::parse(name).unwrap();
-            std::iter::from_fn(|| places.take(Some(&org)).now_or_never()).collect::<Vec<_>>()
+            std::iter::from_fn(|| permits.take(Some(&org)).now_or_never()).collect::<Vec<_>>()
         };
         let taken = ["a", "b", "c", "d", "e", "f"].map(all_for);
         assert_eq!(taken.each_ref().map(Vec::len), [8, 4, 2, 1, 1, 0]);
         drop(taken);
-        let state = places.0.lock();
+        let state = permits.0.lock();
         assert_eq!((state.pool.taken(), state.lines.len()), (0, 0));
     }
 
     #[test]
     fn orgs_take_turns_and_a_place_that_nobody_fetches_goes_on() {
-        let (places, a, b) = (Places::of(1), Org::parse("a").unwrap(), Org::parse("b").unwrap());
-        let held = places.take(None).now_or_never().unwrap();
-        let mut waiting = [&a, &a, &b].map(|org| places.take(Some(org)).boxed());
+        let (permits, a, b) = (FairSemaphore::of(1), Org::parse("a").unwrap(), Org::parse("b").unwrap());
+        let held = permits.take(None).now_or_never().unwrap();
+        let mut waiting = [&a, &a, &b].map(|org| permits.take(Some(org)).boxed());
         assert!(waiting.iter_mut().all(|waits| waits.now_or_never().is_none()));
         let [first, mut second, of_b] = waiting;
         drop(held);

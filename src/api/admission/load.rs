@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::budget::Deadline;
-use super::fair::{FairPlace, Places};
+use super::fair::{FairPermit, FairSemaphore};
 use super::pools::Pools;
 use crate::api::error::{ApiError, Written};
 use crate::api::execution::command::Consistency;
@@ -53,10 +53,10 @@ pub(in crate::api) struct Load {
     clock: Arc<dyn Clock>,
     timeout_default: Duration,
     timeout_max: Duration,
-    quorum: Places,
+    quorum: FairSemaphore,
     /// Local writes have their own limit: they must not wait behind commands that wait for a quorum.
-    local: Places,
-    weighers: Places,
+    local: FairSemaphore,
+    weighers: FairSemaphore,
 }
 
 /// What a command is about to ask of the replicator.
@@ -73,9 +73,9 @@ pub(in crate::api) struct Demand<'a> {
 }
 
 /// A command's admission permit. The command's bytes count as in flight until it is dropped.
-pub(in crate::api) struct Pass {
+pub(in crate::api) struct LoadPermit {
     /// Only a heavy command holds fair permits.
-    place: Option<FairPlace>,
+    permit: Option<FairPermit>,
     /// The time after which replication counts as slow. `None` while the command computes, which says nothing about links and disks.
     quick: Option<Deadline>,
     bytes: usize,
@@ -84,9 +84,9 @@ pub(in crate::api) struct Pass {
     pub(in crate::api) timeout: Duration,
 }
 
-impl Pass {
+impl LoadPermit {
     pub(in crate::api) fn is_heavy(&self) -> bool {
-        self.place.is_some()
+        self.permit.is_some()
     }
 
     pub(in crate::api) fn bytes(&self) -> usize {
@@ -95,7 +95,7 @@ impl Pass {
 
     /// Releases the permits, for a command that is about to wait again.
     pub(in crate::api) fn leave(&mut self) {
-        self.place = None;
+        self.permit = None;
     }
 
     /// For a command that computes before it proposes: it is timed from [`Load::grow`] on.
@@ -105,11 +105,11 @@ impl Pass {
     }
 }
 
-impl Drop for Pass {
+impl Drop for LoadPermit {
     fn drop(&mut self) {
-        let Some((place, quick)) = self.place.take().zip(self.quick.take()) else { return };
+        let Some((permit, quick)) = self.permit.take().zip(self.quick.take()) else { return };
         let is_slow = quick.left().is_zero();
-        place.leave(|bound| {
+        permit.leave(|bound| {
             if is_slow { bound / 2 } else { bound + self.bytes / 8 }.clamp(ORG_BYTES_MIN, self.org_bytes_max)
         });
     }
@@ -129,13 +129,13 @@ impl Load {
         timeout_max: Duration,
     ) -> Self {
         let bytes_max = 2 * store.memory().org_load;
-        let [quorum, local] = ["quorum_load_bytes", "local_load_bytes"].map(|name| pools.places(name, bytes_max));
-        let weighers = pools.places("weighers", WEIGHERS_MAX);
+        let [quorum, local] = ["quorum_load_bytes", "local_load_bytes"].map(|name| pools.permits(name, bytes_max));
+        let weighers = pools.permits("weighers", WEIGHERS_MAX);
         Self { store, replicator, clock, timeout_default, timeout_max, quorum, local, weighers }
     }
 
     /// Waits until the command may start. A timeout given by the client includes this wait. The default timeout starts after it.
-    pub(in crate::api) async fn enter(&self, demand: Demand<'_>) -> Result<Pass, ApiError> {
+    pub(in crate::api) async fn enter(&self, demand: Demand<'_>) -> Result<LoadPermit, ApiError> {
         self.enter_weighed(demand, None).await
     }
 
@@ -144,11 +144,11 @@ impl Load {
         &self,
         demand: Demand<'_>,
         found: Option<usize>,
-    ) -> Result<Pass, ApiError> {
+    ) -> Result<LoadPermit, ApiError> {
         let timeout = demand.timeout.unwrap_or(self.timeout_default).min(self.timeout_max);
         match found.map(|found| self.weight(demand, found)).or_else(|| self.weigh_at_once(demand)) {
             Some(bytes) if !is_heavy(bytes) => {
-                Ok(Pass { place: None, quick: None, bytes, org_bytes_max: self.org_bytes_max(), timeout })
+                Ok(LoadPermit { permit: None, quick: None, bytes, org_bytes_max: self.org_bytes_max(), timeout })
             }
             // Boxed, so that the futures of light commands stay small.
             weight => Box::pin(self.wait(demand, weight, timeout)).await,
@@ -156,12 +156,12 @@ impl Load {
     }
 
     /// Makes a command wait for admission again if it turns out to send far more than it was admitted with.
-    pub(in crate::api) async fn grow(&self, pass: &mut Pass, demand: Demand<'_>) -> Result<(), ApiError> {
-        if is_heavy(demand.bytes) && demand.bytes / 2 > pass.bytes {
-            pass.place = None;
-            *pass = self.enter(demand).await?;
+    pub(in crate::api) async fn grow(&self, load_permit: &mut LoadPermit, demand: Demand<'_>) -> Result<(), ApiError> {
+        if is_heavy(demand.bytes) && demand.bytes / 2 > load_permit.bytes {
+            load_permit.permit = None;
+            *load_permit = self.enter(demand).await?;
         }
-        pass.quick = pass.is_heavy().then(|| self.quick());
+        load_permit.quick = load_permit.is_heavy().then(|| self.quick());
         Ok(())
     }
 
@@ -209,16 +209,16 @@ impl Load {
         if demand.keys.len() > NARROW_KEYS_MAX {
             self.store.expect_many_rows();
         }
-        let place = self.weighers.take(Some(&demand.shard.org)).await;
+        let permit = self.weighers.take(Some(&demand.shard.org)).await;
         let (shard, keys) = (open().await?, demand.keys.to_vec());
         let found = crate::blocking::spawn(move || {
-            let _place = place;
+            let _permit = permit;
             keys.iter().map(|key| shard.value_bytes_at_once(key).unwrap_or_else(|| shard.value_bytes(key))).sum()
         });
         Ok(self.weight(demand, found.await.unwrap_or(0)))
     }
 
-    async fn wait(&self, demand: Demand<'_>, weight: Option<usize>, timeout: Duration) -> Result<Pass, ApiError> {
+    async fn wait(&self, demand: Demand<'_>, weight: Option<usize>, timeout: Duration) -> Result<LoadPermit, ApiError> {
         let _span = crate::traces::span("wait for room");
         let named = demand.timeout.map(|_| Deadline::after(&self.clock, timeout));
         // Keep a quarter of the client's timeout for the round: with less, even a healthy cluster would leave the outcome unknown.
@@ -231,24 +231,24 @@ impl Load {
                 tokio::time::timeout(within, self.weigh(demand)).await.map_err(|_| unread(demand.shard, within))??
             }
         };
-        let place = if is_heavy(bytes) { Some(self.place(demand, bytes, &patience).await?) } else { None };
-        Ok(Pass {
-            quick: place.is_some().then(|| self.quick()),
-            place,
+        let permit = if is_heavy(bytes) { Some(self.permit(demand, bytes, &patience).await?) } else { None };
+        Ok(LoadPermit {
+            quick: permit.is_some().then(|| self.quick()),
+            permit,
             bytes,
             org_bytes_max: self.org_bytes_max(),
             timeout: named.map_or(timeout, |named| named.left()),
         })
     }
 
-    async fn place(&self, demand: Demand<'_>, bytes: usize, patience: &Deadline) -> Result<FairPlace, ApiError> {
-        let places = match demand.consistency {
+    async fn permit(&self, demand: Demand<'_>, bytes: usize, patience: &Deadline) -> Result<FairPermit, ApiError> {
+        let permits = match demand.consistency {
             Consistency::Quorum => &self.quorum,
             Consistency::Local => &self.local,
         };
         // Capped, so that even the largest command leaves capacity for another org.
-        let taken = places.take_many(Some(&demand.shard.org), bytes.min(self.org_bytes_max()));
-        let place = tokio::time::timeout(patience.left(), taken)
+        let taken = permits.take_many(Some(&demand.shard.org), bytes.min(self.org_bytes_max()));
+        let permit = tokio::time::timeout(patience.left(), taken)
             .await
             .map_err(|_| crowded(patience.within, self.org_bytes_max()))?;
         // An overloaded store refuses the writes of all orgs.
@@ -256,7 +256,7 @@ impl Load {
         while demand.writes == Writes::Values && self.store.is_falling_behind() && !brake.left().is_zero() {
             tokio::time::sleep(BRAKE_STEP).await;
         }
-        Ok(place)
+        Ok(permit)
     }
 }
 

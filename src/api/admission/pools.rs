@@ -5,7 +5,7 @@ use std::sync::Arc;
 use metrics::gauge;
 use parking_lot::Mutex;
 
-use super::fair::Places;
+use super::fair::FairSemaphore;
 use super::org_in_flight::Crowd;
 use super::pool::{ALLOWANCE_BYTES, Pool, PoolSpec, WORK_ALLOWANCE_BYTES};
 use super::work_memory::WorkPool;
@@ -37,8 +37,8 @@ impl NamedPools {
         pool
     }
 
-    fn places(&self, name: &'static str, count: usize) -> Places {
-        Places::new(self.add(name, Pool::new(PoolSpec::new(name, count), None)))
+    fn permits(&self, name: &'static str, count: usize) -> FairSemaphore {
+        FairSemaphore::new(self.add(name, Pool::new(PoolSpec::new(name, count), None)))
     }
 }
 
@@ -64,7 +64,7 @@ impl Pools {
             table.map(|(name, what, max, org_max, allowance)| {
                 named.add(name, Pool::new(PoolSpec { what, max, org_max, allowance }, clients.clone()))
             });
-        let work = WorkPool::new(work, named.places("work_queue", 1), memory);
+        let work = WorkPool::new(work, named.permits("work_queue", 1), memory);
         Self { clients, input, answers, subscriptions, peer_subscriptions, mailboxes, tracking, work, crowd, named }
     }
 
@@ -78,8 +78,8 @@ impl Pools {
     }
 
     /// Creates an additional pool, of permits that orgs share fairly.
-    pub(in crate::api) fn places(&self, name: &'static str, count: usize) -> Places {
-        self.named.places(name, count)
+    pub(in crate::api) fn permits(&self, name: &'static str, count: usize) -> FairSemaphore {
+        self.named.permits(name, count)
     }
 
     /// Updates the gauges. They are sampled, so they cost requests nothing.

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::budget::{Budget, Deadline, Stop, Wanted};
-use super::fair::FairPlace;
+use super::fair::FairPermit;
 use crate::api::error::{ApiError, Written};
 use crate::api::execution::service::Service;
 use crate::store::error::Error as StoreError;
@@ -21,8 +21,8 @@ impl Service {
         job: impl FnOnce(&Wanted) -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, ApiError> {
         let _token = self.begin();
-        let place = self.store_jobs.take(org).await;
-        run(place, job).await?.map_err(|error| ApiError::from_store(error, Written::No))
+        let permit = self.store_jobs.take(org).await;
+        run(permit, job).await?.map_err(|error| ApiError::from_store(error, Written::No))
     }
 
     pub(in crate::api) fn deadline(&self, within: Duration) -> Deadline {
@@ -37,11 +37,11 @@ impl Service {
         job: impl FnOnce(&Budget) -> Result<T, Stop> + Send + 'static,
     ) -> Result<T, Stop> {
         let _token = self.begin();
-        let places = if deadline.within > self.timeout(None) { &self.long_computations } else { &self.computations };
-        let place = tokio::time::timeout(deadline.left(), places.take(Some(org)));
-        let place = place.await.map_err(|_| Stop::Waited)?;
+        let permits = if deadline.within > self.timeout(None) { &self.long_computations } else { &self.computations };
+        let permit = tokio::time::timeout(deadline.left(), permits.take(Some(org)));
+        let permit = permit.await.map_err(|_| Stop::Waited)?;
         let (left, until) = (deadline.left(), deadline.clone());
-        let running = run(place, move |wanted| job(&Budget::until(until, wanted)));
+        let running = run(permit, move |wanted| job(&Budget::until(until, wanted)));
         match tokio::time::timeout(left, running).await.unwrap_or(Ok(Err(Stop::Spent)))? {
             Err(Stop::Spent) if left < deadline.within / 2 => Err(Stop::Waited),
             ended => ended,
@@ -50,14 +50,14 @@ impl Service {
 }
 
 async fn run<T: Send + 'static>(
-    place: FairPlace,
+    permit: FairPermit,
     job: impl FnOnce(&Wanted) -> T + Send + 'static,
 ) -> Result<T, ApiError> {
     let waiting = Arc::new(());
     let wanted = Wanted::as_long_as(&waiting);
     let ended = crate::blocking::spawn(move || {
         // The job itself holds the permit, because it takes a moment to notice that it was cancelled.
-        let _place = place;
+        let _permit = permit;
         job(&wanted)
     });
     ended.await.map_err(|why| ApiError::Internal { detail: format!("a job ended early: {why}"), written: Written::No })
@@ -68,17 +68,17 @@ mod tests {
     use futures_util::FutureExt;
 
     use super::*;
-    use crate::api::admission::fair::Places;
+    use crate::api::admission::fair::FairSemaphore;
 
     #[tokio::test]
     async fn a_job_whose_future_was_dropped_ends_and_gives_its_place_back() {
-        let places = Places::of(1);
+        let permits = FairSemaphore::of(1);
         let endless = |wanted: &Wanted| {
             while wanted.still() {
                 std::thread::yield_now();
             }
         };
-        assert!(run(places.take(None).await, endless).now_or_never().is_none());
-        places.take(None).await;
+        assert!(run(permits.take(None).await, endless).now_or_never().is_none());
+        permits.take(None).await;
     }
 }

@@ -11,7 +11,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use super::budget::{Deadline, Stop};
-use super::fair::Places;
+use super::fair::FairSemaphore;
 use super::pool::{LOOK_EVERY, Pool, Share};
 use crate::api::error::ApiError;
 use crate::memory::MemoryBounds;
@@ -46,12 +46,12 @@ pub(in crate::api) struct WorkPool {
     pool: Arc<Pool>,
     bounds: MemoryBounds,
     /// A single permit, held by the command at the head of the queue.
-    queue: Places,
+    queue: FairSemaphore,
     queued: AtomicUsize,
 }
 
 impl WorkPool {
-    pub(in crate::api) fn new(pool: Arc<Pool>, queue: Places, bounds: &MemoryBounds) -> Arc<Self> {
+    pub(in crate::api) fn new(pool: Arc<Pool>, queue: FairSemaphore, bounds: &MemoryBounds) -> Arc<Self> {
         Arc::new(Self { pool, bounds: *bounds, queue, queued: AtomicUsize::new(0) })
     }
 
@@ -156,7 +156,7 @@ impl WorkMemory {
         let bytes = bytes.min(work.bounds.request_work);
         let reserved = async {
             let _queued = work.is_large(bytes).then(|| QueuedWork::new(work));
-            let _place = if work.is_large(bytes) { Some(work.queue.take(Some(org)).await) } else { None };
+            let _permit = if work.is_large(bytes) { Some(work.queue.take(Some(org)).await) } else { None };
             let mut idle = Duration::ZERO;
             loop {
                 let reserved = held.lock().reserve(bytes);

@@ -25,8 +25,8 @@ use super::service::Service;
 use super::transact;
 use super::transaction_buffer::{RowVersion, Scratch};
 use crate::api::admission::budget::{Deadline, READ_STEPS, Slice, Stop};
-use crate::api::admission::fair::FairPlace;
-use crate::api::admission::load::{Demand, Pass};
+use crate::api::admission::fair::FairPermit;
+use crate::api::admission::load::{Demand, LoadPermit};
 use crate::api::admission::work_memory::MemoryUse;
 use crate::api::error::ApiError;
 use crate::replication::register::{OnLoss, crowded_out};
@@ -69,9 +69,9 @@ pub(in crate::api) struct Attempts<'a> {
     made: usize,
     returns: usize,
     pub(in crate::api) deadline: Deadline,
-    pass: Pass,
+    load_permit: LoadPermit,
     /// The permit of a command that has asked for more time. Such a command's writes stay in memory until they are chosen.
-    wide_place: Option<FairPlace>,
+    wide_permit: Option<FairPermit>,
     /// Whether the work has waited for memory, or for this node to catch up.
     has_waited: bool,
     pub(in crate::api) overtime: Option<Overtime>,
@@ -95,7 +95,8 @@ impl Service {
         growth: usize,
         found: Option<usize>,
     ) -> Result<Attempts<'a>, ApiError> {
-        let (pass, deadline) = self.begin_work(shard, keys, growth.min(self.config().value_bytes_max), found).await?;
+        let (load_permit, deadline) =
+            self.begin_work(shard, keys, growth.min(self.config().value_bytes_max), found).await?;
         Ok(Attempts {
             service: self,
             keys,
@@ -106,8 +107,8 @@ impl Service {
             made: 0,
             returns: 0,
             deadline,
-            pass,
-            wide_place: None,
+            load_permit,
+            wide_permit: None,
             has_waited: false,
             overtime: None,
         })
@@ -121,11 +122,11 @@ impl Service {
         keys: &[Key],
         bytes: usize,
         found: Option<usize>,
-    ) -> Result<(Pass, Deadline), ApiError> {
+    ) -> Result<(LoadPermit, Deadline), ApiError> {
         let demand =
             Demand { shard, keys, bytes, writes: Writes::Values, consistency: Consistency::Quorum, timeout: None };
-        let pass = self.load.enter_weighed(demand, found).await?.untimed();
-        Ok((pass, self.deadline(self.time_to_transact(keys.len(), 0))))
+        let load_permit = self.load.enter_weighed(demand, found).await?.untimed();
+        Ok((load_permit, self.deadline(self.time_to_transact(keys.len(), 0))))
     }
 }
 
@@ -154,7 +155,7 @@ impl Attempts<'_> {
 
     /// Whether the work has the usual timeout, holds little memory, and has not had to wait.
     pub(in crate::api) fn is_light(&self) -> bool {
-        !self.pass.is_heavy() && self.wide_place.is_none() && !self.has_waited
+        !self.load_permit.is_heavy() && self.wide_permit.is_none() && !self.has_waited
     }
 
     /// How many writes were refused.
@@ -175,7 +176,7 @@ impl Attempts<'_> {
     pub(in crate::api) async fn provide(&mut self, what: &str, stop: Stop) -> Result<(), ApiError> {
         match stop {
             Stop::NeedsTime => {
-                self.take_wide_place().await?;
+                self.take_wide_permit().await?;
                 (Arc::make_mut(&mut self.pages).has_time_for_many, self.copy.has_time_for_many) = (true, true);
                 self.allow_time(TRANSACTION_KEYS_MAX, 0);
             }
@@ -200,23 +201,23 @@ impl Attempts<'_> {
         Ok(())
     }
 
-    async fn take_wide_place(&mut self) -> Result<(), ApiError> {
-        if self.wide_place.is_some() {
+    async fn take_wide_permit(&mut self) -> Result<(), ApiError> {
+        if self.wide_permit.is_some() {
             return Ok(());
         }
         let (service, org) = (self.service, self.copy.shard.org.clone());
-        let mut place = std::pin::pin!(service.wide_commands.take(Some(&org)));
-        self.wide_place = tokio::task::unconstrained(&mut place).now_or_never();
-        if self.wide_place.is_some() {
+        let mut permit = std::pin::pin!(service.wide_commands.take(Some(&org)));
+        self.wide_permit = tokio::task::unconstrained(&mut permit).now_or_never();
+        if self.wide_permit.is_some() {
             return Ok(());
         }
         // Release these first: a command that holds the permit may be waiting for admission or for memory.
-        self.pass.leave();
+        self.load_permit.leave();
         self.pages.memory.shrink_to(0);
         let patience = service.config().timeout_max;
-        let place = tokio::time::timeout(patience, place).await;
-        self.wide_place = Some(place.map_err(|_| Stop::Waited.error("the command", patience))?);
-        (self.pass, self.deadline) = service.begin_work(&self.copy.shard, self.keys, 0, None).await?;
+        let permit = tokio::time::timeout(patience, permit).await;
+        self.wide_permit = Some(permit.map_err(|_| Stop::Waited.error("the command", patience))?);
+        (self.load_permit, self.deadline) = service.begin_work(&self.copy.shard, self.keys, 0, None).await?;
         self.forget_rows();
         Ok(())
     }
@@ -224,11 +225,11 @@ impl Attempts<'_> {
     /// This wait does not count against the command's timeout.
     async fn wait_for_memory(&mut self) -> Result<(), ApiError> {
         // Release this first: a command that holds memory may be waiting for admission.
-        self.pass.leave();
+        self.load_permit.leave();
         self.forget_rows();
         let (service, shard) = (self.service, &self.copy.shard);
         self.pages.memory.wait(&shard.org, &service.deadline(service.config().timeout_max)).await?;
-        (self.pass, _) = service.begin_work(shard, self.keys, 0, None).await?;
+        (self.load_permit, _) = service.begin_work(shard, self.keys, 0, None).await?;
         (self.deadline, self.has_waited) = (service.deadline(self.deadline.within), true);
         Ok(())
     }
@@ -292,7 +293,7 @@ impl Attempts<'_> {
         let pages = scratch.page_changes();
         let rows = keys.len() + pages.len();
         transaction.then.extend(pages);
-        self.allow_time(rows, self.pass.bytes().max(transaction.weight()));
+        self.allow_time(rows, self.load_permit.bytes().max(transaction.weight()));
         if self.made >= ATTEMPTS_MAX || self.deadline.left().is_zero() {
             return Err(given_up(self.made, &self.deadline));
         }
@@ -353,11 +354,11 @@ impl Attempts<'_> {
         if let Some((key, update)) = single(&mut transaction, keys) {
             let (at, condition) = (Address { shard: shard.clone(), key: key.clone() }, update.condition.clone());
             let (version, row) = if update.is_read() {
-                let row = Box::pin(service.read_with(&self.pass, at, left)).await?;
+                let row = Box::pin(service.read_with(&self.load_permit, at, left)).await?;
                 let holds = condition == super::transaction_buffer::unchanged_since(row.as_ref().map(|row| row.upd));
                 (holds.then_some(Ballot::ZERO), row)
             } else {
-                let outcome = service.write_with(&mut self.pass, at, update, left, on_loss).await?;
+                let outcome = service.write_with(&mut self.load_permit, at, update, left, on_loss).await?;
                 ((!is_refused(&outcome)).then(|| version_of([&outcome])), outcome.before)
             };
             let is_news = version.is_none() || condition == Condition::Always;
@@ -370,7 +371,7 @@ impl Attempts<'_> {
         let is_only_read = transaction.when.is_empty() && transaction.then.is_empty();
         *(if is_only_read { &mut transaction.then } else { &mut transaction.otherwise }) = reads;
         transact::check(&transaction)?;
-        let transacted = service.transact_with(&mut self.pass, shard, transaction, left, on_loss);
+        let transacted = service.transact_with(&mut self.load_permit, shard, transaction, left, on_loss);
         let transacted = Box::pin(transacted).await?;
         let version = version_of(&transacted.outcomes);
         let rows = transacted.outcomes.into_iter().map(|outcome| outcome.before);

@@ -16,7 +16,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use super::command::{List, Scope};
 use super::service::Service;
 use crate::api::admission::budget::{Budget, Stop, Wanted};
-use crate::api::admission::fair::FairPlace;
+use crate::api::admission::fair::FairPermit;
 use crate::api::admission::work_memory::{MemoryUse, WorkMemory};
 use crate::api::error::{ApiError, Written};
 use crate::clock::Clock;
@@ -59,7 +59,7 @@ impl Listing {
 pub(in crate::api) struct HeldRows {
     rows: Rows,
     shard: Arc<Shard>,
-    _place: FairPlace,
+    _permit: FairPermit,
 }
 
 impl HeldRows {
@@ -123,8 +123,8 @@ impl Service {
         mark: impl FnMut() + Send + 'static,
     ) -> Result<Option<HeldRows>, ApiError> {
         self.fetch_copy(shard).await.map_err(|error| ApiError::from_store(error, Written::No))?;
-        let place = tokio::time::timeout(SNAPSHOT_TURN_TIMEOUT, self.snapshots.take(Some(&shard.org))).await;
-        let _place = place.map_err(|_| {
+        let permit = tokio::time::timeout(SNAPSHOT_TURN_TIMEOUT, self.snapshots.take(Some(&shard.org))).await;
+        let _permit = permit.map_err(|_| {
             let max = self.store().open_shards_max().div_ceil(2);
             ApiError::Busy(format!(
                 "too many whole lists and snapshots of watches are being read: an org has {max} at most; try again"
@@ -132,7 +132,7 @@ impl Service {
         })?;
         let Some(shard) = self.find_untorn(shard).await? else { return Ok(None) };
         let rows = shard.rows_as_of(query, mark).await.map_err(|error| ApiError::from_store(error, Written::No))?;
-        Ok(Some(HeldRows { rows, shard, _place }))
+        Ok(Some(HeldRows { rows, shard, _permit }))
     }
 
     /// Starts a full list. An org's list covers the shards that `shows` accepts. `rows_max` is the most rows that the client will take.

@@ -12,8 +12,8 @@ use tokio_util::task::task_tracker::TaskTrackerToken;
 use super::command::{Address, Consistency, Get, Scope, Write};
 use super::key_locks::Queues;
 use super::peers::Peers;
-use crate::api::admission::fair::Places;
-use crate::api::admission::load::{Demand, Load, Pass};
+use crate::api::admission::fair::FairSemaphore;
+use crate::api::admission::load::{Demand, Load, LoadPermit};
 use crate::api::admission::pools::Pools;
 use crate::api::error::{ApiError, Written};
 use crate::api::messages::Hub;
@@ -75,19 +75,19 @@ pub struct Service {
     config: ServiceConfig,
     pub(in crate::api) pools: Pools,
     pub(in crate::api) load: Load,
-    pub(in crate::api) parsers: Places,
-    pub(super) snapshots: Places,
+    pub(in crate::api) parsers: FairSemaphore,
+    pub(super) snapshots: FairSemaphore,
     pub(in crate::api) replicator: Arc<dyn Replicator>,
     store: Arc<Store>,
     observe: Arc<dyn Observe>,
     govern: Option<Arc<dyn Govern>>,
     pub(in crate::api) clock: Arc<dyn Clock>,
-    pub(in crate::api) store_jobs: Places,
-    pub(in crate::api) computations: Places,
+    pub(in crate::api) store_jobs: FairSemaphore,
+    pub(in crate::api) computations: FairSemaphore,
     /// Permits for computations that may take longer than a script could wait.
-    pub(in crate::api) long_computations: Places,
+    pub(in crate::api) long_computations: FairSemaphore,
     /// Permits that commands hold from when they turn out to change many rows until they end. Acquired before admission by size.
-    pub(super) wide_commands: Places,
+    pub(super) wide_commands: FairSemaphore,
     org_lists: Arc<Semaphore>,
     pub(super) copies: Arc<Semaphore>,
     pub(in crate::api) lock_queues: Queues,
@@ -131,17 +131,17 @@ impl Service {
                 config.timeout_max,
             ),
             config,
-            parsers: pools.places("parsers", PARSERS_MAX),
-            snapshots: pools.places("snapshots", store.open_shards_max()),
+            parsers: pools.permits("parsers", PARSERS_MAX),
+            snapshots: pools.permits("snapshots", store.open_shards_max()),
             replicator,
             store,
             observe,
             govern,
             clock,
-            store_jobs: pools.places("store_jobs", BLOCKING_JOBS_MAX),
-            computations: pools.places("computations", COMPUTATIONS_MAX),
-            long_computations: pools.places("long_computations", COMPUTATIONS_MAX),
-            wide_commands: pools.places("wide_commands", COMPUTATIONS_MAX),
+            store_jobs: pools.permits("store_jobs", BLOCKING_JOBS_MAX),
+            computations: pools.permits("computations", COMPUTATIONS_MAX),
+            long_computations: pools.permits("long_computations", COMPUTATIONS_MAX),
+            wide_commands: pools.permits("wide_commands", COMPUTATIONS_MAX),
             org_lists: Arc::new(Semaphore::new(ORG_LISTS_MAX)),
             copies: Arc::new(Semaphore::new(COPIES_MAX)),
             lock_queues: Queues::default(),
@@ -399,8 +399,8 @@ impl Service {
     }
 
     pub(super) async fn read_quorum(&self, at: Address, timeout: Option<Duration>) -> Result<Option<Row>, ApiError> {
-        let pass = self.load.enter(demand(&at, &Update::read(), Consistency::Quorum, timeout)).await?;
-        self.read_with(&pass, at, pass.timeout).await
+        let load_permit = self.load.enter(demand(&at, &Update::read(), Consistency::Quorum, timeout)).await?;
+        self.read_with(&load_permit, at, load_permit.timeout).await
     }
 
     /// A quorum read that fails with a contention error if it keeps losing rounds to other nodes.
@@ -409,12 +409,17 @@ impl Service {
         at: Address,
         timeout: Option<Duration>,
     ) -> Result<Option<Row>, ApiError> {
-        let pass = self.load.enter(demand(&at, &Update::read(), Consistency::Quorum, timeout)).await?;
-        Ok(self.update(at, Update::read(), AckBy::QuorumOrReturn, pass.timeout, Written::No).await?.after)
+        let load_permit = self.load.enter(demand(&at, &Update::read(), Consistency::Quorum, timeout)).await?;
+        Ok(self.update(at, Update::read(), AckBy::QuorumOrReturn, load_permit.timeout, Written::No).await?.after)
     }
 
     /// A quorum read on behalf of a command that is already admitted.
-    pub(super) async fn read_with(&self, _: &Pass, at: Address, timeout: Duration) -> Result<Option<Row>, ApiError> {
+    pub(super) async fn read_with(
+        &self,
+        _: &LoadPermit,
+        at: Address,
+        timeout: Duration,
+    ) -> Result<Option<Row>, ApiError> {
         Ok(self.update(at, Update::read(), AckBy::Quorum, timeout, Written::No).await?.after)
     }
 
@@ -433,17 +438,17 @@ impl Service {
         if update.change.brings_collection() {
             self.allow_type(&update.change, consistency).await?;
         }
-        let pass = self.load.enter_weighed(demand(&at, &update, consistency, timeout), found).await?;
+        let load_permit = self.load.enter_weighed(demand(&at, &update, consistency, timeout), found).await?;
         // After the wait, so that a drain refuses what has not begun.
         let _token = self.begin_unless_draining()?;
         let by = if consistency == Consistency::Local { AckBy::ThisNode } else { AckBy::Quorum };
-        self.update(at, update, by, pass.timeout, Written::Unknown).await
+        self.update(at, update, by, load_permit.timeout, Written::Unknown).await
     }
 
     /// A quorum write on behalf of a command that is already admitted.
     pub(super) async fn write_with(
         &self,
-        pass: &mut Pass,
+        load_permit: &mut LoadPermit,
         at: Address,
         update: Update,
         timeout: Duration,
@@ -452,7 +457,7 @@ impl Service {
         if update.change.brings_collection() {
             self.allow_type(&update.change, Consistency::Quorum).await?;
         }
-        self.load.grow(pass, demand(&at, &update, Consistency::Quorum, None)).await?;
+        self.load.grow(load_permit, demand(&at, &update, Consistency::Quorum, None)).await?;
         let _token = self.begin_unless_draining()?;
         let by = if on_loss == OnLoss::Return { AckBy::QuorumOrReturn } else { AckBy::Quorum };
         self.update(at, update, by, timeout, Written::Unknown).await

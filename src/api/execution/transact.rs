@@ -8,7 +8,7 @@ use crate::api::access::Want;
 use crate::api::access::caller::Guest;
 use crate::api::access::limits::growth;
 use crate::api::admission::budget::Stop;
-use crate::api::admission::load::{BUNDLED_TIMES, Demand, Pass};
+use crate::api::admission::load::{BUNDLED_TIMES, Demand, LoadPermit};
 use crate::api::admission::work_memory::{AGREEMENT_COPIES, MemoryUse};
 use crate::api::error::{ApiError, Written};
 use crate::cluster::protocol::ProtocolLevel;
@@ -60,29 +60,30 @@ impl Service {
         let keys: Vec<_> = transaction.keys().into_iter().cloned().collect();
         let (memory, patience) =
             (self.pools.work.memory(), self.deadline(timeout.unwrap_or(self.config().timeout_max)));
-        let mut pass = self.load.enter(demand(shard, &keys, &transaction, timeout)).await?;
-        let held = memory.hold(MemoryUse::Agreement, AGREEMENT_COPIES.saturating_mul(pass.bytes()));
-        match memory.hold(MemoryUse::Rows, pass.bytes() / BUNDLED_TIMES).and(held) {
+        let mut load_permit = self.load.enter(demand(shard, &keys, &transaction, timeout)).await?;
+        let held = memory.hold(MemoryUse::Agreement, AGREEMENT_COPIES.saturating_mul(load_permit.bytes()));
+        match memory.hold(MemoryUse::Rows, load_permit.bytes() / BUNDLED_TIMES).and(held) {
             Ok(()) => {}
             Err(Stop::NeedsMemory) => {
                 // Release this first: a command that holds memory may be waiting for admission.
-                pass.leave();
+                load_permit.leave();
                 Box::pin(memory.wait(&shard.org, &patience)).await?;
-                pass = self
+                load_permit = self
                     .load
                     .enter(demand(shard, &keys, &transaction, timeout.map(|_| patience.for_replicas())))
                     .await?;
             }
             Err(stop) => return Err(stop.error("the transaction", patience.within)),
         }
-        let timeout = timeout.map_or_else(|| self.time_to_transact(keys.len(), pass.bytes()), |_| pass.timeout);
-        self.transact_with(&mut pass, shard, transaction, timeout, on_loss).await
+        let timeout =
+            timeout.map_or_else(|| self.time_to_transact(keys.len(), load_permit.bytes()), |_| load_permit.timeout);
+        self.transact_with(&mut load_permit, shard, transaction, timeout, on_loss).await
     }
 
     /// A transaction on behalf of a command that is already admitted for the size of these keys.
     pub(super) async fn transact_with(
         &self,
-        pass: &mut Pass,
+        load_permit: &mut LoadPermit,
         shard: &ShardId,
         transaction: Transaction,
         timeout: Duration,
@@ -98,7 +99,7 @@ impl Service {
             self.require_protocol(ProtocolLevel::LARGE_TRANSACTIONS, "a transaction of more than 128 keys or 4 MiB")
                 .await?;
         }
-        self.load.grow(pass, demand(shard, &[], &transaction, None)).await?;
+        self.load.grow(load_permit, demand(shard, &[], &transaction, None)).await?;
         for (_, change) in transaction.then.iter().chain(&transaction.otherwise) {
             self.allow_type(change, Consistency::Quorum).await?;
         }

@@ -170,9 +170,9 @@ impl Received {
         if bytes.len() <= PARSE_HERE_BYTES_MAX {
             return Ok((parse(&bytes, guest)?, share));
         }
-        let (place, guest) = (guest.parser_place(org).await, guest.clone());
+        let (permit, guest) = (guest.parser_permit(org).await, guest.clone());
         let parsed = crate::blocking::spawn(move || {
-            let _place = place;
+            let _permit = permit;
             Ok((parse(&bytes, &guest)?, share))
         });
         let failed = |why| ApiError::Internal { detail: format!("parsing ended early: {why}"), written: Written::No };

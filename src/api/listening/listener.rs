@@ -107,7 +107,7 @@ pub struct Server {
 /// A stale socket file is replaced, but one on which another process answers is an error. If the file is later removed or replaced, the
 /// server notices within a second, and listens again once the path is free. See [`Server::obstacle`].
 pub async fn serve(config: Config, service: Arc<Service>) -> Result<Server, Error> {
-    let (place, listener) = SocketFile::take(config.path.clone(), config.mode).await?;
+    let (socket_file, listener) = SocketFile::take(config.path.clone(), config.mode).await?;
     let (stop, abort, connections) = (CancellationToken::new(), CancellationToken::new(), TaskTracker::new());
     connections.spawn(Arc::clone(&config.gate).follow_files(stop.clone()));
     let (blocked, obstacle) = watch::channel(None);
@@ -118,8 +118,8 @@ pub async fn serve(config: Config, service: Arc<Service>) -> Result<Server, Erro
         gate: config.gate,
         shared,
         replies,
-        places_max: config.connections_max,
-        places: Arc::new(Semaphore::new(config.connections_max)),
+        permits_max: config.connections_max,
+        permits: Arc::new(Semaphore::new(config.connections_max)),
         strangers: Arc::new(Semaphore::new(config.connections_max.div_ceil(STRANGERS_ONE_IN))),
         refusals: Arc::new(Semaphore::new(config.refusals_max)),
         stop,
@@ -130,7 +130,7 @@ pub async fn serve(config: Config, service: Arc<Service>) -> Result<Server, Erro
         tls: None,
         bound: None,
     };
-    let accepting = tokio::spawn(door.clone().accept(place, listener, blocked));
+    let accepting = tokio::spawn(door.clone().accept(socket_file, listener, blocked));
     Ok(Server { path: config.path, obstacle, door, accepting, tls: None })
 }
 
@@ -206,8 +206,8 @@ struct Door {
     gate: Arc<Gate>,
     shared: Arc<Shared>,
     replies: Arc<WaitingReplies>,
-    places_max: usize,
-    places: Arc<Semaphore>,
+    permits_max: usize,
+    permits: Arc<Semaphore>,
     strangers: Arc<Semaphore>,
     refusals: Arc<Semaphore>,
     /// Stops the listeners, and ends the input of all connections except those of HTTP.
@@ -229,14 +229,19 @@ impl std::fmt::Debug for Door {
 }
 
 impl Door {
-    async fn accept(self, mut place: SocketFile, mut listener: UnixListener, blocked: watch::Sender<Option<String>>) {
+    async fn accept(
+        self,
+        mut socket_file: SocketFile,
+        mut listener: UnixListener,
+        blocked: watch::Sender<Option<String>>,
+    ) {
         let mut looks = tokio::time::interval(LOOK_INTERVAL);
         looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             let accepted = tokio::select! {
                 biased;
                 _ = looks.tick() => {
-                    if let Some(anew) = look_after(&mut place, &blocked).await {
+                    if let Some(anew) = look_after(&mut socket_file, &blocked).await {
                         self.retire(std::mem::replace(&mut listener, anew));
                     }
                     continue;
@@ -244,7 +249,7 @@ impl Door {
                 () = self.stop.cancelled() => {
                     // Remove the socket file first, so that no new client connects. Connections in the kernel's backlog may already have
                     // sent requests, so they are served.
-                    place.leave();
+                    socket_file.leave();
                     self.retire(listener);
                     return;
                 }
@@ -260,7 +265,7 @@ impl Door {
         }
         // Connections in the kernel's backlog may already have sent requests.
         let Ok(listener) = listener.into_std() else { return };
-        for stream in listener.incoming().map_while(Result::ok).take(self.places_max) {
+        for stream in listener.incoming().map_while(Result::ok).take(self.permits_max) {
             if let Ok(stream) = stream.set_nonblocking(true).and_then(|()| TcpStream::from_std(stream)) {
                 self.admit(SocketStream::Right(stream));
             }
@@ -312,11 +317,11 @@ impl Door {
         };
         let stream = GracefulStream::new(stream, self.stop.clone());
         let guest = Guest::new(Arc::clone(&self.service), Arc::clone(&self.gate), peer, stream.presence());
-        if let Some(place) = self.place(&guest) {
+        if let Some(permits) = self.take_permits(&guest) {
             let door = self.clone();
             self.connections.spawn(async move {
                 let abort = Cancellation::of(door.abort.clone());
-                let _ = abort.or(pin!(door.serve(stream, guest, place))).await;
+                let _ = abort.or(pin!(door.serve(stream, guest, permits))).await;
             });
         } else if let Ok(refusal) = Arc::clone(&self.refusals).try_acquire_owned() {
             let (why, door) = (self.too_many(&guest), self.clone());
@@ -334,13 +339,13 @@ impl Door {
     /// The error for a connection that gets no slot.
     fn too_many(&self, guest: &Guest) -> ApiError {
         let (max, whose) = if guest.is_stranger() && self.strangers.available_permits() == 0 {
-            (self.places_max.div_ceil(STRANGERS_ONE_IN), " of clients that need a token")
+            (self.permits_max.div_ceil(STRANGERS_ONE_IN), " of clients that need a token")
         } else {
-            (self.places_max, "")
+            (self.permits_max, "")
         };
-        let or = if self.places_max < self.service.memory().connections {
+        let or = if self.permits_max < self.service.memory().connections {
             ", or raise the node's limit of open files (ulimit -Hn)"
-        } else if self.places_max < CONNECTIONS_MAX {
+        } else if self.permits_max < CONNECTIONS_MAX {
             ", or raise [node] memory_max"
         } else {
             ""
@@ -349,10 +354,10 @@ impl Door {
     }
 
     /// Takes a connection slot, within the limit for this kind of caller.
-    fn place(&self, guest: &Guest) -> Option<Vec<OwnedSemaphorePermit>> {
+    fn take_permits(&self, guest: &Guest) -> Option<Vec<OwnedSemaphorePermit>> {
         let stranger = guest.is_stranger().then_some(&self.strangers);
-        let places = std::iter::once(&self.places).chain(stranger);
-        places.map(|places| Arc::clone(places).try_acquire_owned().ok()).collect()
+        let permits = std::iter::once(&self.permits).chain(stranger);
+        permits.map(|permits| Arc::clone(permits).try_acquire_owned().ok()).collect()
     }
 
     /// Does the TLS handshake if the client speaks TLS, and reads until the dialect is known.
@@ -367,7 +372,7 @@ impl Door {
         !guest.presence().addresses().is_some_and(|[client, _]| may_be_plain(client, bound))
     }
 
-    async fn serve(self, stream: GracefulStream, guest: Guest, _place: Vec<OwnedSemaphorePermit>) {
+    async fn serve(self, stream: GracefulStream, guest: Guest, _permits: Vec<OwnedSemaphorePermit>) {
         let (_counted, not_http) = (Counted::new(&self), self.not_http.token());
         let mut first = BytesMut::with_capacity(4 * 1024);
         let within = if guest.is_stranger() { STRANGER_TIMEOUT } else { Duration::MAX };
@@ -426,9 +431,9 @@ async fn listen(stream: &mut (impl AsyncRead + Unpin), first: &mut BytesMut) -> 
 }
 
 /// Checks that the socket file is still ours. If it is not, reports that, and listens again if possible.
-async fn look_after(place: &mut SocketFile, blocked: &watch::Sender<Option<String>>) -> Option<UnixListener> {
-    let path = place.path().display().to_string();
-    if place.is_ours() {
+async fn look_after(socket_file: &mut SocketFile, blocked: &watch::Sender<Option<String>>) -> Option<UnixListener> {
+    let path = socket_file.path().display().to_string();
+    if socket_file.is_ours() {
         if blocked.send_replace(None).is_some() {
             tracing::warn!(path, "the socket's file is back: clients get in again");
         }
@@ -438,7 +443,7 @@ async fn look_after(place: &mut SocketFile, blocked: &watch::Sender<Option<Strin
         metrics::counter!(telemetry::SOCKET_LOST).increment(1);
         tracing::warn!(path, "the socket's file was removed or replaced, so nobody new gets in; listening anew");
     }
-    let why = match place.retake().await {
+    let why = match socket_file.retake().await {
         Ok(Some(listener)) => {
             tracing::warn!(path, "listening anew: clients get in again");
             blocked.send_replace(None);

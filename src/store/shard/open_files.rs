@@ -17,7 +17,7 @@ use crate::types::{KeyMap, ShardId};
 use crate::{blocking, telemetry};
 
 /// How often an opener flushes and closes another file to get its slot. A concurrent opener may take the slot first.
-const TRIES_FOR_A_PLACE_MAX: usize = 32;
+const TRIES_FOR_A_SLOT_MAX: usize = 32;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::store) enum OpenedBy {
@@ -168,7 +168,7 @@ impl Shard {
 
     /// A handle that holds the file. Blocking.
     pub(in crate::store) fn open(&self, opener: OpenedBy) -> Result<Arc<Self>, Error> {
-        for _ in 0..TRIES_FOR_A_PLACE_MAX {
+        for _ in 0..TRIES_FOR_A_SLOT_MAX {
             if let Some(open) = self.try_open(opener)? {
                 return Ok(open);
             }

@@ -45,13 +45,13 @@ struct ReaderPool {
 pub(crate) struct LentReader<'a> {
     readers: &'a Readers,
     conn: Option<Connection>,
-    scan: Option<ScanPlace<'a>>,
+    scan: Option<ScanPermit<'a>>,
 }
 
 /// A permit for one scan.
-struct ScanPlace<'a>(&'a Readers);
+struct ScanPermit<'a>(&'a Readers);
 
-impl Drop for ScanPlace<'_> {
+impl Drop for ScanPermit<'_> {
     fn drop(&mut self) {
         self.0.pool.lock().scans -= 1;
         self.0.scan_ended.notify_one();
@@ -102,7 +102,7 @@ impl Readers {
         self.scan_ended.wait_while(&mut pool, |pool| pool.scans >= SCAN_READERS_MAX && !pool.closed);
         pool.scans += 1;
         drop(pool);
-        let scan = ScanPlace(self);
+        let scan = ScanPermit(self);
         let mut reader = self.lend()?;
         reader.scan = Some(scan);
         Ok(reader)

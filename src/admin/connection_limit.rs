@@ -12,20 +12,20 @@ use tokio_util::sync::CancellationToken;
 
 /// All connection slots.
 #[derive(Debug)]
-pub(super) struct Seats {
+pub(super) struct ConnectionLimit {
     max: usize,
-    taken: Mutex<TakenSeats>,
+    taken: Mutex<OpenConnections>,
 }
 
 #[derive(Debug, Default)]
-struct TakenSeats {
+struct OpenConnections {
     /// A logical clock that orders connections by their last activity.
     events: u64,
-    by_id: HashMap<u64, Occupant>,
+    by_id: HashMap<u64, ConnectionUse>,
 }
 
 #[derive(Debug)]
-struct Occupant {
+struct ConnectionUse {
     has_asked: bool,
     last: u64,
     leave: CancellationToken,
@@ -33,19 +33,19 @@ struct Occupant {
 
 /// One connection's slot, released when dropped.
 #[derive(Debug)]
-pub(super) struct Seat {
-    seats: Arc<Seats>,
+pub(super) struct ConnectionPermit {
+    limit: Arc<ConnectionLimit>,
     id: u64,
     leave: CancellationToken,
 }
 
-impl Seats {
+impl ConnectionLimit {
     pub(super) fn new(max: usize) -> Arc<Self> {
         Arc::new(Self { max, taken: Mutex::default() })
     }
 
     /// Takes a slot. If none is free, takes that of another connection, which is told to close.
-    pub(super) fn take(self: &Arc<Self>) -> Seat {
+    pub(super) fn take(self: &Arc<Self>) -> ConnectionPermit {
         let mut taken = self.taken.lock();
         if taken.by_id.len() >= self.max {
             let silent = taken.by_id.iter().min_by_key(|(_, place)| (place.has_asked, place.last)).map(|(id, _)| *id);
@@ -55,15 +55,15 @@ impl Seats {
         }
         taken.events += 1;
         let (id, leave) = (taken.events, CancellationToken::new());
-        taken.by_id.insert(id, Occupant { has_asked: false, last: id, leave: leave.clone() });
-        Seat { seats: Arc::clone(self), id, leave }
+        taken.by_id.insert(id, ConnectionUse { has_asked: false, last: id, leave: leave.clone() });
+        ConnectionPermit { limit: Arc::clone(self), id, leave }
     }
 }
 
-impl Seat {
+impl ConnectionPermit {
     /// Records that the connection has sent a request.
     pub(super) fn asks(&self) {
-        let mut taken = self.seats.taken.lock();
+        let mut taken = self.limit.taken.lock();
         taken.events += 1;
         let now = taken.events;
         if let Some(place) = taken.by_id.get_mut(&self.id) {
@@ -77,9 +77,9 @@ impl Seat {
     }
 }
 
-impl Drop for Seat {
+impl Drop for ConnectionPermit {
     fn drop(&mut self) {
-        self.seats.taken.lock().by_id.remove(&self.id);
+        self.limit.taken.lock().by_id.remove(&self.id);
     }
 }
 
@@ -89,19 +89,19 @@ mod tests {
 
     #[test]
     fn the_silent_go_before_those_who_asked_and_the_oldest_first() {
-        let seats = Seats::new(3);
-        let (a, b, c) = (seats.take(), seats.take(), seats.take());
+        let limit = ConnectionLimit::new(3);
+        let (a, b, c) = (limit.take(), limit.take(), limit.take());
         a.asks();
-        let has_to_leave = |seat: &Seat| seat.leave.is_cancelled();
-        let d = seats.take();
+        let has_to_leave = |permit: &ConnectionPermit| permit.leave.is_cancelled();
+        let d = limit.take();
         assert_eq!([&a, &b, &c].map(has_to_leave), [false, true, false], "b is the oldest that said nothing");
-        [&c, &d, &a].into_iter().for_each(Seat::asks);
-        let e = seats.take();
+        [&c, &d, &a].into_iter().for_each(ConnectionPermit::asks);
+        let e = limit.take();
         assert_eq!([&a, &c, &d].map(has_to_leave), [false, true, false], "c asked before the others");
         drop(d);
-        let _f = seats.take();
+        let _f = limit.take();
         assert!(!has_to_leave(&a) && !has_to_leave(&e), "there was a free place");
         drop((b, c));
-        assert_eq!(seats.taken.lock().by_id.len(), 3);
+        assert_eq!(limit.taken.lock().by_id.len(), 3);
     }
 }
