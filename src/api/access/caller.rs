@@ -335,8 +335,8 @@ impl Guest {
     }
 
     /// Whether large commands of `org` are waiting for admission.
-    pub(crate) fn is_crowded(&self, org: &Org) -> bool {
-        self.service.load.is_crowded(org)
+    pub(crate) fn is_congested(&self, org: &Org) -> bool {
+        self.service.load.is_congested(org)
     }
 
     pub(crate) async fn admit_write(&self, shard: &ShardId, key: &Key, change: &Change) -> Result<(), ApiError> {

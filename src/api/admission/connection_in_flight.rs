@@ -5,33 +5,33 @@
 use std::sync::Arc;
 
 use super::load::{GUESSED_BYTES, ORG_BYTES_MAX};
-use super::org_in_flight::{Crowd, CrowdShare};
+use super::org_in_flight::{PipelineLimit, PipelineShare};
 use crate::api::metrics::Class;
 use crate::types::Org;
 
 /// The most commands that one connection may have in flight.
 const COMMANDS_MAX: usize = 256;
 /// While commands of its org are queued for admission, a connection keeps at most this many bytes in flight. The rest stays in its socket.
-const CROWDED_BYTES_MAX: usize = 512 * 1024;
+const CONGESTED_BYTES_MAX: usize = 512 * 1024;
 /// The largest estimate for a reply of unknown size, so that several commands can be in flight however large values may be.
 const GUESSED_REPLY_BYTES_MAX: usize = 512 * 1024;
 
 /// The estimated cost of one command, in bytes.
 #[derive(Debug, Clone, Copy)]
-pub(in crate::api) struct Weight {
+pub(in crate::api) struct CommandCost {
     /// The memory that the command's input holds from the start.
     input_bytes: usize,
     /// The size of the input, or of the row that the command reads or writes, whichever is larger.
     pub(in crate::api) bytes: usize,
 }
 
-impl From<usize> for Weight {
+impl From<usize> for CommandCost {
     fn from(input_bytes: usize) -> Self {
         Self { input_bytes, bytes: input_bytes }
     }
 }
 
-impl Weight {
+impl CommandCost {
     /// The cost of a command whose row has `found` bytes, if known. `reply_bytes_max` is given if the reply may contain the value.
     pub(in crate::api) fn of_row(input_bytes: usize, found: Option<usize>, reply_bytes_max: Option<usize>) -> Self {
         let guessed = reply_bytes_max.map_or(GUESSED_BYTES, |max| max.min(GUESSED_REPLY_BYTES_MAX));
@@ -44,36 +44,36 @@ impl Weight {
 }
 
 /// The totals of one connection's commands in flight.
-pub(in crate::api) struct Flight {
-    commands: CrowdShare,
+pub(in crate::api) struct ConnectionInFlight {
+    commands: PipelineShare,
     pub(in crate::api) writes: usize,
     pub(in crate::api) input_bytes: usize,
     bytes: usize,
 }
 
-impl Flight {
-    pub(in crate::api) fn new(crowd: &Arc<Crowd>) -> Self {
-        Self { commands: CrowdShare::new(crowd), writes: 0, input_bytes: 0, bytes: 0 }
+impl ConnectionInFlight {
+    pub(in crate::api) fn new(pipeline_limit: &Arc<PipelineLimit>) -> Self {
+        Self { commands: PipelineShare::new(pipeline_limit), writes: 0, input_bytes: 0, bytes: 0 }
     }
 
-    pub(in crate::api) fn add(&mut self, org: &Org, weight: Weight, class: Class) {
+    pub(in crate::api) fn add(&mut self, org: &Org, weight: CommandCost, class: Class) {
         self.commands.add(org);
         self.writes += usize::from(matches!(class, Class::Write));
         self.input_bytes += weight.input_bytes;
         self.bytes += weight.bytes;
     }
 
-    pub(in crate::api) fn remove(&mut self, weight: Weight, class: Class) {
+    pub(in crate::api) fn remove(&mut self, weight: CommandCost, class: Class) {
         self.commands.remove();
         self.writes -= usize::from(matches!(class, Class::Write));
         self.input_bytes -= weight.input_bytes;
         self.bytes -= weight.bytes;
     }
 
-    pub(in crate::api) fn is_full(&self, is_crowded: impl FnOnce() -> bool) -> bool {
+    pub(in crate::api) fn is_full(&self, is_congested: impl FnOnce() -> bool) -> bool {
         self.commands.len() >= COMMANDS_MAX
             || self.commands.is_full()
             || self.bytes >= ORG_BYTES_MAX
-            || (self.bytes >= CROWDED_BYTES_MAX && is_crowded())
+            || (self.bytes >= CONGESTED_BYTES_MAX && is_congested())
     }
 }

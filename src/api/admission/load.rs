@@ -174,7 +174,7 @@ impl Load {
     }
 
     /// Whether any command of `org` is waiting for admission.
-    pub(in crate::api) fn is_crowded(&self, org: &Org) -> bool {
+    pub(in crate::api) fn is_congested(&self, org: &Org) -> bool {
         self.quorum.is_waited_for(org) || self.local.is_waited_for(org)
     }
 

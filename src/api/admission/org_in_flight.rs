@@ -18,13 +18,13 @@ const SURE_PART: usize = 4;
 
 /// The in-flight counters of the node, or of one org.
 #[derive(Debug)]
-pub(in crate::api) struct Crowd {
+pub(in crate::api) struct PipelineLimit {
     pub(super) commands: Arc<Pool>,
     /// The connections that have used up their free commands.
     pipelines: Arc<Pool>,
 }
 
-impl Default for Crowd {
+impl Default for PipelineLimit {
     fn default() -> Self {
         let commands =
             PoolSpec { org_max: ORG_COMMANDS_MAX, ..PoolSpec::new("the commands of pipelines", NODE_COMMANDS_MAX) };
@@ -32,7 +32,7 @@ impl Default for Crowd {
     }
 }
 
-impl Crowd {
+impl PipelineLimit {
     fn part_of(&self, org: &Org) -> Self {
         Self { commands: self.commands.part_of(org.clone()), pipelines: self.pipelines.part_of(org.clone()) }
     }
@@ -44,15 +44,15 @@ impl Crowd {
 }
 
 /// One connection's commands in flight, as counted against the limits of its org and the node.
-pub(in crate::api) struct CrowdShare {
-    crowd: Arc<Crowd>,
-    org: Option<(Org, Crowd)>,
+pub(in crate::api) struct PipelineShare {
+    pipeline_limit: Arc<PipelineLimit>,
+    org: Option<(Org, PipelineLimit)>,
     len: usize,
 }
 
-impl CrowdShare {
-    pub(in crate::api) fn new(crowd: &Arc<Crowd>) -> Self {
-        Self { crowd: Arc::clone(crowd), org: None, len: 0 }
+impl PipelineShare {
+    pub(in crate::api) fn new(pipeline_limit: &Arc<PipelineLimit>) -> Self {
+        Self { pipeline_limit: Arc::clone(pipeline_limit), org: None, len: 0 }
     }
 
     pub(in crate::api) fn len(&self) -> usize {
@@ -64,7 +64,7 @@ impl CrowdShare {
         let len = self.len + 1;
         if len >= FREE_COMMANDS && self.org.as_ref().is_none_or(|(known, _)| known != org) {
             self.resize(0);
-            self.org = Some((org.clone(), self.crowd.part_of(org)));
+            self.org = Some((org.clone(), self.pipeline_limit.part_of(org)));
         }
         self.resize(len);
     }
@@ -90,11 +90,11 @@ impl CrowdShare {
         let Some((counted, (_, of_org))) = self.len.checked_sub(FREE_COMMANDS).zip(self.org.as_ref()) else {
             return false;
         };
-        !of_org.has_room(counted) || !self.crowd.has_room(counted)
+        !of_org.has_room(counted) || !self.pipeline_limit.has_room(counted)
     }
 }
 
-impl Drop for CrowdShare {
+impl Drop for PipelineShare {
     fn drop(&mut self) {
         self.resize(0);
     }
@@ -105,8 +105,8 @@ mod tests {
     use super::*;
 
     /// Begins commands until the connection has to wait.
-    fn filled(crowd: &Arc<Crowd>, org: &str) -> CrowdShare {
-        let mut share = CrowdShare::new(crowd);
+    fn filled(pipeline_limit: &Arc<PipelineLimit>, org: &str) -> PipelineShare {
+        let mut share = PipelineShare::new(pipeline_limit);
         while !share.is_full() {
             share.add(&Org::parse(org).unwrap());
         }
@@ -115,15 +115,15 @@ mod tests {
 
     #[test]
     fn an_org_leaves_room_for_others_and_a_late_pipeline_gets_its_part() {
-        let crowd = Arc::default();
-        let mut shares = ["a", "a", "b", "c", "d", "e"].map(|org| filled(&crowd, org));
+        let pipeline_limit = Arc::default();
+        let mut shares = ["a", "a", "b", "c", "d", "e"].map(|org| filled(&pipeline_limit, org));
         let counted = shares.each_ref().map(|share| share.len() - FREE_COMMANDS);
         assert_eq!(counted, [2_048, 2_048 / 4 / 2, 2_048, 2_048, 2_048 - 256, 8_192 / 4 / 6]);
         shares[0].remove();
         assert!(shares[0].is_full(), "it has more than its part");
         shares[0].add(&Org::parse("f").unwrap());
-        assert_eq!(crowd.part_of(&Org::parse("a").unwrap()).commands.taken(), 256);
+        assert_eq!(pipeline_limit.part_of(&Org::parse("a").unwrap()).commands.taken(), 256);
         drop(shares);
-        assert_eq!([crowd.commands.taken(), crowd.pipelines.taken()], [0, 0]);
+        assert_eq!([pipeline_limit.commands.taken(), pipeline_limit.pipelines.taken()], [0, 0]);
     }
 }

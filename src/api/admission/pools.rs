@@ -6,7 +6,7 @@ use metrics::gauge;
 use parking_lot::Mutex;
 
 use super::fair::FairSemaphore;
-use super::org_in_flight::Crowd;
+use super::org_in_flight::PipelineLimit;
 use super::pool::{ALLOWANCE_BYTES, Pool, PoolSpec, WORK_ALLOWANCE_BYTES};
 use super::work_memory::WorkPool;
 use crate::memory::MemoryBounds;
@@ -23,7 +23,7 @@ pub(in crate::api) struct Pools {
     pub(in crate::api) mailboxes: Arc<Pool>,
     pub(in crate::api) tracking: Arc<Pool>,
     pub(in crate::api) work: Arc<WorkPool>,
-    pub(in crate::api) crowd: Arc<Crowd>,
+    pub(in crate::api) pipeline_limit: Arc<PipelineLimit>,
     named: NamedPools,
 }
 
@@ -44,8 +44,8 @@ impl NamedPools {
 
 impl Pools {
     pub(in crate::api) fn new(memory: &MemoryBounds) -> Self {
-        let (named, crowd) = (NamedPools::default(), Arc::<Crowd>::default());
-        named.add("pipelined_commands", Arc::clone(&crowd.commands));
+        let (named, pipeline_limit) = (NamedPools::default(), Arc::<PipelineLimit>::default());
+        named.add("pipelined_commands", Arc::clone(&pipeline_limit.commands));
         let all = PoolSpec::new("the requests, replies and subscriptions of all clients", memory.clients);
         let clients = memory.limit.map(|_| named.add("clients_bytes", Pool::new(all, None)));
         let MemoryBounds { input, answers, org_answers, subscriptions, org_subscriptions, .. } = *memory;
@@ -65,7 +65,18 @@ impl Pools {
                 named.add(name, Pool::new(PoolSpec { what, max, org_max, allowance }, clients.clone()))
             });
         let work = WorkPool::new(work, named.permits("work_queue", 1), memory);
-        Self { clients, input, answers, subscriptions, peer_subscriptions, mailboxes, tracking, work, crowd, named }
+        Self {
+            clients,
+            input,
+            answers,
+            subscriptions,
+            peer_subscriptions,
+            mailboxes,
+            tracking,
+            work,
+            pipeline_limit,
+            named,
+        }
     }
 
     /// Creates the pool for a socket's buffered replies, whose limit is configurable.

@@ -47,7 +47,7 @@ pub(in crate::api) struct Published {
     /// The number of subscribers on all nodes.
     pub(in crate::api) subscribers: usize,
     /// The send queue to a peer is congested, so the publisher should [flush](Hub::flush) before it continues.
-    pub(in crate::api) is_crowded: bool,
+    pub(in crate::api) is_congested: bool,
 }
 
 /// For this node's clients.
@@ -67,25 +67,25 @@ impl Hub {
     pub(in crate::api) fn publish(&self, message: Publication, slice: &mut Slice) -> Result<Published, ApiError> {
         let routes = self.routes.read();
         let found = routes.matching(&message.channel, slice)?;
-        let (mut id, mut is_crowded) = (self.last.lock(), false);
+        let (mut id, mut is_congested) = (self.last.lock(), false);
         id.number += 1;
         for (peer, outlet) in &routes.outlets {
             if let Some(deliveries) = routes.deliveries_through(peer, &found) {
-                is_crowded |= outlet.put_message(message.clone(), *id, deliveries);
+                is_congested |= outlet.put_message(message.clone(), *id, deliveries);
                 slice.spend(deliveries * ITEM_STEPS);
             }
         }
         drop(id);
         self.post(message, &found, slice);
         let subscribers = found.iter().map(|(_, audience)| routes.count(audience)).sum();
-        Ok(Published { subscribers, is_crowded })
+        Ok(Published { subscribers, is_congested })
     }
 
     /// Publishes messages whose [subscriber count](Self::reach) was determined earlier.
     pub(in crate::api) async fn publish_all(&self, messages: Vec<Publication>) {
         let mut slice = Slice::default();
         for message in messages {
-            if self.publish(message, &mut slice).is_ok_and(|published| published.is_crowded) {
+            if self.publish(message, &mut slice).is_ok_and(|published| published.is_congested) {
                 self.flush().await;
             }
             slice.pause(0).await;

@@ -67,7 +67,7 @@ async fn answer_calls(service: Arc<Service>, mut calls: mpsc::Receiver<Call>, ot
 async fn stream(hub: &Hub, peer: &NodeId, outlet: &Arc<Outlet>, answers: &mpsc::Sender<Bytes>) -> Option<()> {
     let mut unintroduced = Some(Bound::Unbounded);
     loop {
-        if !outlet.is_crowded() {
+        if !outlet.is_congested() {
             unintroduced = unintroduced.and_then(|from| hub.introduce(peer, outlet, from.as_ref()));
         }
         let batch = outlet.take()?;

@@ -20,9 +20,9 @@ use crate::telemetry;
 use crate::types::{KeyMap, Org};
 
 /// With this many bytes queued, a publisher lets the peer catch up before it continues.
-const CROWDED_BYTES: usize = 1024 * 1024;
+const CONGESTED_BYTES: usize = 1024 * 1024;
 /// A publisher also pauses once the peer has this many deliveries to make, because all other messages wait behind those.
-const CROWDED_DELIVERIES: usize = 8 * 1024;
+const CONGESTED_DELIVERIES: usize = 8 * 1024;
 /// Changes of subscriptions must not be dropped. So at this multiple of the limit for messages, the stream is closed, and all subscriptions
 /// are announced again on the next one.
 const CLOSED_TIMES: usize = 4;
@@ -116,11 +116,11 @@ impl Outlet {
 
     /// This queue's share of the limit. Publishers pause well before it is reached.
     fn share(&self, waiting: &Items) -> usize {
-        (self.bytes_max / (1 + waiting.sharing)).max(self.bytes_max.min(4 * CROWDED_BYTES))
+        (self.bytes_max / (1 + waiting.sharing)).max(self.bytes_max.min(4 * CONGESTED_BYTES))
     }
 
-    pub(super) fn is_crowded(&self) -> bool {
-        self.waiting.lock().queue.bytes() > CROWDED_BYTES
+    pub(super) fn is_congested(&self) -> bool {
+        self.waiting.lock().queue.bytes() > CONGESTED_BYTES
     }
 
     pub(super) fn put(&self, item: RelayItem) {
@@ -137,7 +137,7 @@ impl Outlet {
             if self.is_current() { RelayItem::Numbered(message, id) } else { RelayItem::Message(message) },
         );
         waiting.deliveries += deliveries;
-        waiting.queue.bytes() > CROWDED_BYTES || waiting.deliveries >= CROWDED_DELIVERIES
+        waiting.queue.bytes() > CONGESTED_BYTES || waiting.deliveries >= CONGESTED_DELIVERIES
     }
 
     fn put_commits(&self, waiting: &mut Items, org: &Org) {

@@ -39,7 +39,7 @@ use super::watched::SharedWatched;
 use crate::api::access::caller::Guest;
 use crate::api::admission::backlog::Backlog;
 use crate::api::admission::budget::{ITEM_STEPS, READ_STEPS, Slice, copy_steps};
-use crate::api::admission::connection_in_flight::{Flight, Weight};
+use crate::api::admission::connection_in_flight::{CommandCost, ConnectionInFlight};
 use crate::api::admission::pool::Share;
 use crate::api::error::ApiError;
 use crate::api::execution::command::Address;
@@ -79,7 +79,7 @@ pub(super) struct Finished {
     /// The position of its reply in the order of replies.
     slot: u64,
     order: Order,
-    weight: Weight,
+    weight: CommandCost,
     class: Class,
     started: Duration,
     command: (&'static str, CommandHead),
@@ -113,7 +113,7 @@ pub(super) struct Connection {
     pub(super) replies: Replies,
     pub(super) backlog: Arc<Backlog>,
     pub(super) running: FuturesUnordered<BoxFuture<'static, Finished>>,
-    flight: Flight,
+    in_flight: ConnectionInFlight,
     /// The share of the memory budget for `input` and the commands in flight.
     share: Share,
     /// The share of the memory budget for the largest reply, held until the client has read all replies. The backlog bounds the others.
@@ -170,7 +170,7 @@ impl Connection {
         let share = guest.share();
         Self {
             guest,
-            flight: Flight::new(&shared.crowd),
+            in_flight: ConnectionInFlight::new(&shared.pipeline_limit),
             shared,
             session: client.session(),
             client,
@@ -231,7 +231,7 @@ impl Connection {
             is_in_multi: self.admission.is_in_multi(),
             input_bytes: self.input.len(),
             input_bytes_free: self.input.capacity() - self.input.len(),
-            in_flight_bytes: self.flight.input_bytes,
+            in_flight_bytes: self.in_flight.input_bytes,
             output_bytes: self.replies.output.len(),
             held_replies,
             held_bytes,
@@ -251,7 +251,7 @@ impl Connection {
     }
 
     pub(super) fn is_full(&self) -> bool {
-        self.flight.is_full(|| self.guest.is_crowded(&self.session.keyspace.shard.org)) || self.is_output_full()
+        self.in_flight.is_full(|| self.guest.is_congested(&self.session.keyspace.shard.org)) || self.is_output_full()
     }
 
     pub(super) fn is_output_full(&self) -> bool {
@@ -324,7 +324,7 @@ impl Connection {
     fn take_room(&mut self) -> Result<(), ApiError> {
         let input_bytes = self.input_wanted().saturating_sub(READ_BYTES).max(self.input.len());
         let held_bytes = self.held_back.as_ref().map_or(0, |(_, bytes)| *bytes);
-        let kept_bytes = held_bytes + self.flight.input_bytes + self.admission.queued_bytes();
+        let kept_bytes = held_bytes + self.in_flight.input_bytes + self.admission.queued_bytes();
         self.share.resize(input_bytes + self.parser.args_capacity_bytes() + kept_bytes)
     }
 
@@ -464,16 +464,16 @@ impl Connection {
     }
 
     /// The size estimate of a command on one key whose reply may be the value.
-    pub(super) fn weigh_with_reply(&self, at: &Address, input_bytes: usize) -> Weight {
-        Weight::of_row(input_bytes, self.guest.value_bytes(at), Some(self.value_bytes_max))
+    pub(super) fn weigh_with_reply(&self, at: &Address, input_bytes: usize) -> CommandCost {
+        CommandCost::of_row(input_bytes, self.guest.value_bytes(at), Some(self.value_bytes_max))
     }
 
     /// Called when the client is gone. Completes the writes that it has started, including those that are still queued.
     pub(super) async fn finish_writes(&mut self) -> Ended {
-        while self.flight.writes > 0
+        while self.in_flight.writes > 0
             && let Some(finished) = self.running.next().await
         {
-            self.flight.remove(finished.weight, finished.class);
+            self.in_flight.remove(finished.weight, finished.class);
         }
         Ended::Done
     }
@@ -483,12 +483,12 @@ impl Connection {
         &mut self,
         order: Order,
         class: Class,
-        weight: impl Into<Weight>,
+        weight: impl Into<CommandCost>,
         job: impl Future<Output = Result<Answered, ApiError>> + Send + 'static,
     ) {
         let slot = self.replies.reserve();
         let weight = weight.into();
-        self.flight.add(&self.session.keyspace.shard.org, weight, class);
+        self.in_flight.add(&self.session.keyspace.shard.org, weight, class);
         match &order {
             Order::Key(key) => drop(self.busy_keys.insert(key.clone())),
             Order::Sequence => self.sequence.add(),
@@ -532,7 +532,7 @@ impl Connection {
             Order::Sequence => self.sequence.remove(finished.answered.out.len(), finished.started + took),
             Order::Alone => (self.alone, self.reads_ahead) = (false, false),
         }
-        self.flight.remove(finished.weight, finished.class);
+        self.in_flight.remove(finished.weight, finished.class);
         // Charge the time slice: the command may never have yielded, because its result can be ready at the first poll.
         self.slice.spend(READ_STEPS + copy_steps(finished.answered.out.len().max(finished.weight.bytes)));
         match finished.answered.share {

@@ -44,7 +44,7 @@ impl Connection {
         let message = publish.allowed(&self.session.keyspace, &self.guest);
         match message.and_then(|message| self.guest.messages().publish(message, &mut self.slice)) {
             Ok(published) => {
-                self.waits_for_peers |= published.is_crowded;
+                self.waits_for_peers |= published.is_congested;
                 self.answer(|reply| reply.count(published.subscribers));
             }
             Err(why) => self.fail(&why),

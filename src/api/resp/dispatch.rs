@@ -17,7 +17,7 @@ use super::watched::Watched;
 use crate::api::access::Want;
 use crate::api::access::caller::FILLING;
 use crate::api::admission::budget::LARGE_ITEM_STEPS;
-use crate::api::admission::connection_in_flight::Weight;
+use crate::api::admission::connection_in_flight::CommandCost;
 use crate::api::error::ApiError;
 use crate::api::execution::command::{Address, Consistency};
 use crate::api::metrics::Class;
@@ -104,7 +104,7 @@ impl Connection {
             Single::Write(update, answer) => {
                 let found = self.guest.value_bytes(&at);
                 let job = self.context().write(at.clone(), found, update, answer);
-                self.start(Order::Key(at), Class::Write, Weight::of_row(bytes, found, None), job);
+                self.start(Order::Key(at), Class::Write, CommandCost::of_row(bytes, found, None), job);
             }
             Single::Edit { .. } => self.begin_edit(at, single, bytes),
         }
@@ -120,7 +120,7 @@ impl Connection {
         // Edits of one key share its row, so only the first counts the row's size. A short command may still create a large value.
         let is_first = *queued == 1;
         let found = if is_first { self.guest.value_bytes(&at) } else { Some(0) };
-        let weight = Weight::of_row(bytes, found, None).at_least(single.growth().min(self.value_bytes_max));
+        let weight = CommandCost::of_row(bytes, found, None).at_least(single.growth().min(self.value_bytes_max));
         let job = self.context().edit(at.clone(), found.filter(|_| is_first), single);
         self.start(Order::Key(at), Class::Write, weight, job);
     }

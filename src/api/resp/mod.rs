@@ -75,7 +75,7 @@ use self::shard_counts::ShardCounts;
 use self::slow_log::SlowLog;
 use self::statistics::Statistics;
 use self::tracking::Trackers;
-use super::admission::org_in_flight::Crowd;
+use super::admission::org_in_flight::PipelineLimit;
 use super::execution::service::Service;
 pub(super) use connection::Ended;
 pub(super) use serve::serve;
@@ -99,7 +99,7 @@ pub(super) struct Shared {
     slow_log: parking_lot::Mutex<SlowLog>,
     key_counts: KeptCounts,
     clients: Clients,
-    crowd: Arc<Crowd>,
+    pipeline_limit: Arc<PipelineLimit>,
     scripts: Scripts,
     trackers: Trackers,
     executor: Executor,
@@ -122,7 +122,7 @@ impl Shared {
             statistics: Statistics::new(),
             slow_log: parking_lot::Mutex::default(),
             key_counts: KeptCounts::default(),
-            crowd: Arc::clone(&service.pools.crowd),
+            pipeline_limit: Arc::clone(&service.pools.pipeline_limit),
             scripts: Scripts::new(service.memory().script_cache),
             trackers: Trackers::default(),
             executor: Executor::default(),

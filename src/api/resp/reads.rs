@@ -4,7 +4,7 @@ use super::connection::{Connection, Order};
 use super::operation::{Single, View, needs_pages};
 use super::request::Request;
 use crate::api::admission::budget::{READ_STEPS, SMALL_STEPS_MAX, copy_steps};
-use crate::api::admission::connection_in_flight::Weight;
+use crate::api::admission::connection_in_flight::CommandCost;
 use crate::api::error::{ApiError, Written};
 use crate::api::execution::command::{Address, Consistency};
 use crate::api::metrics::Class;
@@ -128,7 +128,7 @@ impl Connection {
             }
             Deferred::Paged(head) => {
                 let reply_bytes = view.of_pages().map_or(0, |view| view.reply_bytes(&head));
-                let weight = Weight::from(head.as_bytes().len()).at_least(reply_bytes);
+                let weight = CommandCost::from(head.as_bytes().len()).at_least(reply_bytes);
                 self.start(Order::Key(at.clone()), Class::Read, weight, context.view_paged(at, head, view));
             }
             Deferred::NoRoom(length) => self.start(Order::Key(at.clone()), Class::Read, length, context.read(at, view)),

@@ -16,7 +16,7 @@ use crate::transport::Event;
 /// Maximum number of inputs and events that are handled before the resulting batches are sent.
 const TAKEN_AT_ONCE: usize = 512;
 /// With at least this many updates in flight, it pays to wait briefly for more.
-const CROWD: usize = 8;
+const BUSY_UPDATES_MIN: usize = 8;
 /// Fewer inputs are not worth a batch of their own while more wait.
 const BATCH_INPUTS_MIN: usize = 16;
 /// How many times in a row the driver yields to tasks that may have more inputs.
@@ -90,7 +90,7 @@ impl Driver {
             }
             self.take_what_waits();
             for _ in 0..YIELDS_MAX {
-                if self.core.under_way() < CROWD || self.has_half() {
+                if self.core.under_way() < BUSY_UPDATES_MIN || self.has_half() {
                     break;
                 }
                 // Let other tasks submit their inputs first, so that they share the batches: a batch costs more than
