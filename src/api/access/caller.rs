@@ -1,6 +1,6 @@
 //! The service as seen by one caller. This is the only place where commands are checked against access rules and limits.
 //!
-//! A dialect makes every request through a [`Guest`], which first has the [`Gate`] check the caller's rights, the org's rate limit and its
+//! A dialect makes every request through a [`Caller`], which first has the [`Gate`] check the caller's rights, the org's rate limit and its
 //! storage quota. Only requests that reveal nothing about any tenant are passed on unchecked.
 
 use std::sync::Arc;
@@ -40,11 +40,11 @@ use crate::types::{Key, Org, ShardId, ValueType};
 const MOVES_MARGIN_BYTES_MIN: u64 = 16 * 1024 * 1024;
 
 /// How long a connection that no rule admits may take to present a token.
-pub(crate) const STRANGER_TIMEOUT: Duration = Duration::from_secs(60);
+pub(crate) const UNAUTHENTICATED_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A caller's handle to the service, with the caller's identity.
 #[derive(Clone)]
-pub(crate) struct Guest {
+pub(crate) struct Caller {
     service: Arc<Service>,
     gate: Arc<Gate>,
     who: Who,
@@ -54,7 +54,7 @@ pub(crate) struct Guest {
 }
 
 /// Methods that reveal nothing about any tenant, and so check no rights.
-impl Guest {
+impl Caller {
     pub(crate) fn new(service: Arc<Service>, gate: Arc<Gate>, peer: Option<Peer>, presence: Presence) -> Self {
         Self { service, gate, who: Who { peer, token: None }, presence, is_prepaid: false }
     }
@@ -70,7 +70,7 @@ impl Guest {
     }
 
     /// True if the caller is unauthenticated: no rule matches anything that is known about it.
-    pub(crate) fn is_stranger(&self) -> bool {
+    pub(crate) fn is_unauthenticated(&self) -> bool {
         !self.may(Want::Anything)
     }
 
@@ -193,7 +193,7 @@ pub(crate) const FILLING: &str =
     "this cluster is new, and serves once it has filled itself from its backups; `outrigger status` says more";
 
 /// Rights and rates.
-impl Guest {
+impl Caller {
     /// Refuses what this caller may not do. Every command checks for itself. A dialect calls this to fail early, before it does expensive
     /// work such as reading a body.
     pub(crate) fn check(&self, want: Want<'_>) -> Result<(), ApiError> {
@@ -204,7 +204,7 @@ impl Guest {
         Ok(())
     }
 
-    /// [`Guest::check`] for pub/sub, which keeps working while the cluster is restored from backups, as in a Redis that is loading. The
+    /// [`Caller::check`] for pub/sub, which keeps working while the cluster is restored from backups, as in a Redis that is loading. The
     /// reason is that ioredis exits if it cannot resubscribe.
     pub(crate) fn check_right(&self, want: Want<'_>) -> Result<(), ApiError> {
         self.gate.check(&self.who, want, || self.monotonic())
@@ -248,13 +248,13 @@ impl Guest {
     /// the caller needs none: some clients always have to send a password.
     pub(crate) fn log_in(&self, shard: Option<&ShardId>, token: TokenDigest) -> Result<Self, ApiError> {
         let is_known = self.gate.knows(&token);
-        let guest = self.showing(is_known.then_some(token));
+        let caller = self.showing(is_known.then_some(token));
         let may = match shard {
-            Some(shard) => guest.can_read(shard),
+            Some(shard) => caller.can_read(shard),
             None => is_known || !self.gate.takes_tokens(),
         };
         match shard {
-            _ if may => Ok(guest),
+            _ if may => Ok(caller),
             // The check yields the exact error, and logs it.
             Some(shard) => Err(self.showing(Some(token)).check(Want::Read(shard)).err().unwrap_or_else(unknown_token)),
             None => Err(unknown_token()),
@@ -267,7 +267,7 @@ fn unknown_token() -> ApiError {
 }
 
 /// Keys.
-impl Guest {
+impl Caller {
     /// The consistency of reads of `shard`. The settings may require more than the caller asked for.
     pub(crate) fn reads_of(&self, shard: &ShardId, asked: Consistency) -> Consistency {
         self.gate.reads(shard, asked)
@@ -293,7 +293,7 @@ impl Guest {
         self.read_with_room(&get, || self.service.get(get.clone())).await
     }
 
-    /// [`Guest::get_to_send`] with a custom `read` function.
+    /// [`Caller::get_to_send`] with a custom `read` function.
     pub(crate) async fn read_with_room<F: Future<Output = Result<Option<Row>, ApiError>>>(
         &self,
         get: &Get,
@@ -476,7 +476,7 @@ impl Guest {
 }
 
 /// Support for `clear.rs`.
-impl Guest {
+impl Caller {
     pub(crate) async fn catch_up(&self, shard: &ShardId, writes: Consistency) -> Result<(), ApiError> {
         self.check(Want::Write(shard))?;
         self.service.catch_up(shard, writes).await
@@ -489,7 +489,7 @@ impl Guest {
 }
 
 /// Lists and watches.
-impl Guest {
+impl Caller {
     fn admit_list(&self, scope: &Scope) -> Result<(), ApiError> {
         match scope {
             Scope::Shard(shard) => self.admit(Want::Read(shard), &shard.org),
@@ -580,8 +580,8 @@ impl Guest {
 
     pub(crate) async fn orgs(&self) -> Result<Vec<Org>, ApiError> {
         self.check(Want::Anything)?;
-        let guest = self.clone();
-        self.service.orgs_where(move |shard| guest.can_read(shard)).await
+        let caller = self.clone();
+        self.service.orgs_where(move |shard| caller.can_read(shard)).await
     }
 
     pub(crate) async fn shard_statuses(&self, org: Option<Org>) -> Result<Vec<ShardStatus>, ApiError> {
@@ -591,7 +591,7 @@ impl Guest {
 }
 
 /// Administration.
-impl Guest {
+impl Caller {
     pub(crate) async fn checkpoint(&self, shard: &ShardId) -> Result<(), ApiError> {
         self.check(Want::Keep(shard))?;
         self.service.checkpoint(shard).await

@@ -11,7 +11,7 @@
 use std::time::Duration;
 
 use super::command::{Batch, BatchOp, Consistency};
-use crate::api::access::caller::Guest;
+use crate::api::access::caller::Caller;
 use crate::api::error::ApiError;
 use crate::store::PageQuery;
 use crate::store::update::{Update, Verdict};
@@ -26,7 +26,7 @@ const STALL_MAX: Duration = Duration::from_secs(10);
 /// The pause before deletions that were refused for those reasons are retried.
 const PAUSE: Duration = Duration::from_millis(100);
 
-impl Guest {
+impl Caller {
     /// Deletes all keys that the shard has now, and returns their number. With [`Consistency::Quorum`], these are the keys to which any
     /// node acknowledged a write. With [`Consistency::Local`], they are the keys of this node's copy, and are deleted by local writes.
     pub(in crate::api) async fn clear(&self, shard: &ShardId, writes: Consistency) -> Result<u64, ApiError> {
@@ -106,19 +106,19 @@ fn is_passing(why: &ApiError) -> bool {
 
 /// Paces the retries after transient refusals.
 struct Retries<'a> {
-    guest: &'a Guest,
+    caller: &'a Caller,
     since: Duration,
 }
 
 impl<'a> Retries<'a> {
-    fn of(guest: &'a Guest) -> Self {
-        Self { guest, since: guest.monotonic() }
+    fn of(caller: &'a Caller) -> Self {
+        Self { caller, since: caller.monotonic() }
     }
 
     /// Pauses before a retry. Returns `why` instead if retrying is pointless or has gone on for too long.
     async fn wait(&self, why: ApiError) -> Result<(), ApiError> {
-        let waited = self.guest.monotonic().saturating_sub(self.since);
-        if !is_passing(&why) || self.guest.is_draining() || waited >= STALL_MAX {
+        let waited = self.caller.monotonic().saturating_sub(self.since);
+        if !is_passing(&why) || self.caller.is_draining() || waited >= STALL_MAX {
             return Err(why);
         }
         tokio::time::sleep(PAUSE).await;

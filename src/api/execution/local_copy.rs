@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use super::transact::KEYS_PER_SECOND;
 use super::transaction_buffer::Scratch;
-use crate::api::access::caller::Guest;
+use crate::api::access::caller::Caller;
 use crate::api::admission::budget::{Budget, READ_STEPS, Stop};
 use crate::api::error::{ApiError, Written};
 use crate::store::transaction::TRANSACTION_KEYS_MAX;
@@ -35,7 +35,7 @@ impl LocalCopy {
     pub(in crate::api) fn load(
         &self,
         key: &Key,
-        guest: &Guest,
+        caller: &Caller,
         scratch: &mut Scratch,
         budget: &Budget,
     ) -> Result<(), Stop> {
@@ -47,11 +47,11 @@ impl LocalCopy {
         }
         budget.pay(READ_STEPS)?;
         // A read that blocks must not run on an async worker thread.
-        if guest.service().store().has_to_wait(&self.shard, || vec![key.clone()]) && !budget.has_time() {
+        if caller.service().store().has_to_wait(&self.shard, || vec![key.clone()]) && !budget.has_time() {
             return Err(Stop::Spent);
         }
         scratch.check_size()?;
-        scratch.adopt(key, guest.service().row_at_hand(&self.shard, key));
+        scratch.adopt(key, caller.service().row_at_hand(&self.shard, key));
         Ok(())
     }
 

@@ -15,7 +15,7 @@ use tokio::sync::Notify;
 use super::command::{Address, Consistency, Get, Write};
 use super::watch::{PORTION_BYTES_SOFT_MAX, PORTION_EVENTS_MAX};
 use crate::api::access::Want;
-use crate::api::access::caller::Guest;
+use crate::api::access::caller::Caller;
 use crate::api::error::{ApiError, Holder, Written};
 use crate::api::listening::presence::client_left;
 use crate::clock::nanos;
@@ -52,7 +52,7 @@ struct Lease {
     expires: Expiry,
 }
 
-impl Guest {
+impl Caller {
     /// Acquires a lock as soon as it is free, or fails with an error that names its holder.
     pub(in crate::api) async fn take_lock(
         &self,

@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::command::Consistency;
 use super::service::{REPLICATOR_SLACK, Service};
 use crate::api::access::Want;
-use crate::api::access::caller::Guest;
+use crate::api::access::caller::Caller;
 use crate::api::access::limits::growth;
 use crate::api::admission::budget::Stop;
 use crate::api::admission::load::{BUNDLED_TIMES, Demand, LoadPermit};
@@ -118,7 +118,7 @@ impl Service {
     }
 }
 
-impl Guest {
+impl Caller {
     /// Checks rights, rate and quota for the transaction, then returns the service. Each key counts as one operation.
     pub(in crate::api) async fn admit_transaction(
         &self,

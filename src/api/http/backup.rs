@@ -21,7 +21,7 @@ use serde_json::json;
 
 use super::kv::json;
 use super::request;
-use crate::api::access::caller::Guest;
+use crate::api::access::caller::Caller;
 use crate::api::error::ApiError;
 use crate::api::execution::backup::Copied;
 use crate::api::execution::command::{Consistency, named_org};
@@ -50,24 +50,24 @@ struct CopyOptions {
 }
 
 /// Lists the shards to copy.
-pub(super) async fn list(guest: Guest, request: Request) -> Result<Response, ApiError> {
+pub(super) async fn list(caller: Caller, request: Request) -> Result<Response, ApiError> {
     let options: BackupListOptions = request::query(request.uri())?;
     let consistency = request::consistency(options.consistency.as_deref(), Consistency::Quorum)?;
     let org = options.org.map(|org| named_org(&org)).transpose()?;
-    let shards = guest.shards_to_copy(org, consistency).await?;
+    let shards = caller.shards_to_copy(org, consistency).await?;
     let shards: Vec<_> = shards.iter().map(|shard| json!({ "org": shard.org, "namespace": shard.namespace })).collect();
-    let about = guest.cluster();
+    let about = caller.cluster();
     let (cluster, node, version) = (about.cluster, about.node, about.version);
     Ok(json(&json!({ "cluster": cluster, "node": node, "version": version, "shards": shards })))
 }
 
-pub(super) async fn copy(guest: Guest, request: Request) -> Result<Response, ApiError> {
+pub(super) async fn copy(caller: Caller, request: Request) -> Result<Response, ApiError> {
     let options: CopyOptions = request::query(request.uri())?;
     let consistency = request::consistency(options.consistency.as_deref(), Consistency::Quorum)?;
     let shard = request::shard(request.uri(), "/v1/backup/")?;
     let copied = match (options.salvage, consistency) {
-        (false, _) => guest.copy(&shard, consistency).await?,
-        (true, Consistency::Local) => guest.salvage(&shard).await?,
+        (false, _) => caller.copy(&shard, consistency).await?,
+        (true, Consistency::Local) => caller.salvage(&shard).await?,
         (true, _) => {
             return Err(ApiError::Invalid("salvage=true takes this node's copy: add consistency=local".to_owned()));
         }

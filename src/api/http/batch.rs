@@ -44,7 +44,7 @@ use super::kv::check;
 use super::request::{self, Lifetime, Options};
 use super::typed::{self, JsonView};
 use crate::api::access::Want;
-use crate::api::access::caller::Guest;
+use crate::api::access::caller::Caller;
 use crate::api::error::{ApiError, Problem, Written};
 use crate::api::execution::command::{Batch, BatchOp, Consistency};
 use crate::api::execution::service::not_blind;
@@ -136,46 +136,46 @@ impl ListEntry for ResultBody {
     }
 }
 
-pub(super) async fn handle(guest: Guest, request: Request) -> Result<Response, ApiError> {
+pub(super) async fn handle(caller: Caller, request: Request) -> Result<Response, ApiError> {
     let options: Options = request::query(request.uri())?;
     let (reads, writes) = (options.read_consistency()?, options.write_consistency()?);
-    let timeout = options.timeout(&guest)?;
+    let timeout = options.timeout(&caller)?;
     let shard = request::shard(request.uri(), "/v1/batch/")?;
     let format = Format::of_body(request.headers())?;
     let answer_format = format.of_answer(request.headers());
     // A caller that may not even read the shard is refused outright, not operation by operation.
-    guest.check(Want::Read(&shard))?;
-    let body = request::body(&guest, request.into_body(), BODY_BYTES_MAX, "the batch").await?;
-    let (ops, _input) = body.parse(&guest, &shard.org, move |body, guest| parse(format, body, guest)).await?;
+    caller.check(Want::Read(&shard))?;
+    let body = request::body(&caller, request.into_body(), BODY_BYTES_MAX, "the batch").await?;
+    let (ops, _input) = body.parse(&caller, &shard.org, move |body, caller| parse(format, body, caller)).await?;
     let is_get: Vec<_> = ops.iter().map(|op| matches!(op, BatchOp::Get(_))).collect();
     let is_refused = |op: &BatchOp| matches!(op, BatchOp::Write(_, update) if update.blind().is_none());
     if writes == Consistency::Local && ops.iter().any(is_refused) {
         return Err(not_blind());
     }
-    let mut share = guest.answer_share(&shard.org);
-    let run = guest.batch(Batch { shard: shard.clone(), ops, reads, writes, timeout }, &mut share);
-    let mut results = if is_get.contains(&false) { run.await } else { guest.presence().unless_left(run).await? };
-    JsonView::new(&guest, &shard.org).show_reads(&mut results, &is_get).await;
+    let mut share = caller.answer_share(&shard.org);
+    let run = caller.batch(Batch { shard: shard.clone(), ops, reads, writes, timeout }, &mut share);
+    let mut results = if is_get.contains(&false) { run.await } else { caller.presence().unless_left(run).await? };
+    JsonView::new(&caller, &shard.org).show_reads(&mut results, &is_get).await;
     for error in results.iter().filter_map(|result| result.as_ref().err()) {
-        guest.metrics().http.count_error(error.row().label);
+        caller.metrics().http.count_error(error.row().label);
     }
-    let results = result_bodies(results, &is_get, guest.lead());
+    let results = result_bodies(results, &is_get, caller.lead());
     Ok(entries::answer(answer_format, &ResultsBody { results: Placeholder::default() }, results, share))
 }
 
-fn parse(format: Format, body: &[u8], guest: &Guest) -> Result<Vec<BatchOp>, ApiError> {
+fn parse(format: Format, body: &[u8], caller: &Caller) -> Result<Vec<BatchOp>, ApiError> {
     let batch: BatchBody = format.read(body, "the batch").map_err(|why| match why {
         ApiError::Invalid(why) if why.contains(TOO_LONG) => {
             ApiError::TooLarge(format!("the batch has more than {OPS_MAX} operations; send them as several batches"))
         }
         why => why,
     })?;
-    let placed = |(n, op)| checked(op, guest).map_err(|why| at(&format!("ops[{n}]"), why));
+    let placed = |(n, op)| checked(op, caller).map_err(|why| at(&format!("ops[{n}]"), why));
     batch.ops.into_iter().enumerate().map(placed).collect()
 }
 
-fn checked(op: BatchOpBody, guest: &Guest) -> Result<BatchOp, ApiError> {
-    let config = guest.config();
+fn checked(op: BatchOpBody, caller: &Caller) -> Result<BatchOp, ApiError> {
+    let config = caller.config();
     let parse_key = |key: String| Key::parse_bytes(key.as_bytes(), config.key_bytes_max);
     Ok(match op {
         BatchOpBody::Get(get) => BatchOp::Get(parse_key(get.key)?),
@@ -195,7 +195,7 @@ fn checked(op: BatchOpBody, guest: &Guest) -> Result<BatchOp, ApiError> {
             let (_, bytes) = content(put.text, put.value)?;
             let value = typed::parse(put.kind, bytes, config.value_bytes_max)?;
             let lifetime = Lifetime { ttl: put.ttl, keep_ttl: put.keep_ttl };
-            let change = lifetime.put(value, lifetime.expires(guest)?);
+            let change = lifetime.put(value, lifetime.expires(caller)?);
             BatchOp::Write(parse_key(put.key)?, Update { condition, change })
         }
     })

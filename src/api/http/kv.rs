@@ -23,7 +23,7 @@ use super::format::{Blob, Format};
 use super::request::{self, Options, PutOptions};
 use super::typed::{self, IN_PORTIONS, JSON_TIMES_MAX, JsonView, TYPE};
 use crate::api::access::Want;
-use crate::api::access::caller::Guest;
+use crate::api::access::caller::Caller;
 use crate::api::error::{ApiError, date};
 use crate::api::execution::command::{Address, Consistency, Get, List, Scope, Write};
 use crate::api::execution::list::{PAGE_KEYS_DEFAULT, PAGE_KEYS_MAX, Whole};
@@ -43,7 +43,7 @@ const NDJSON: &str = "application/x-ndjson";
 
 /// Every request under `/v1/kv`.
 pub(super) async fn handle(
-    guest: Guest,
+    caller: Caller,
     Extension(shared): Extension<Arc<Shared>>,
     request: Request,
 ) -> Result<Response, ApiError> {
@@ -56,28 +56,28 @@ pub(super) async fn handle(
         (None, Some(key)) if !key.is_empty() => {
             Err(ApiError::Invalid(format!("the namespace is empty: want {KEY_PATH}")))
         }
-        (None, _) => list(&guest, Scope::Org(org), &head).await,
+        (None, _) => list(&caller, Scope::Org(org), &head).await,
         (Some(namespace), key) => {
             let shard = ShardId::parse(org.as_str(), &request::decoded(namespace)?)?;
-            let Some(key) = key else { return list(&guest, Scope::Shard(shard), &head).await };
+            let Some(key) = key else { return list(&caller, Scope::Shard(shard), &head).await };
             let key = request::decoded(key)?;
-            let key = Key::parse_bytes(key.as_bytes(), guest.config().key_bytes_max)?;
-            one_key(&guest, &shared, Address { shard, key }, &head, body).await
+            let key = Key::parse_bytes(key.as_bytes(), caller.config().key_bytes_max)?;
+            one_key(&caller, &shared, Address { shard, key }, &head, body).await
         }
     }
 }
 
 async fn one_key(
-    guest: &Guest,
+    caller: &Caller,
     shared: &Arc<Shared>,
     at: Address,
     head: &Parts,
     body: Body,
 ) -> Result<Response, ApiError> {
     match head.method {
-        Method::GET | Method::HEAD => get(guest, shared, at, head).await,
-        Method::PUT => put(guest, shared, at, head, body).await,
-        Method::DELETE => delete(guest, shared, at, head).await,
+        Method::GET | Method::HEAD => get(caller, shared, at, head).await,
+        Method::PUT => put(caller, shared, at, head, body).await,
+        Method::DELETE => delete(caller, shared, at, head).await,
         ref method => Ok(other_method(method, "a key", "GET,HEAD,PUT,DELETE")),
     }
 }
@@ -94,24 +94,24 @@ pub(super) fn other_method(method: &Method, what: &str, allowed: &'static str) -
     response
 }
 
-async fn get(guest: &Guest, shared: &Arc<Shared>, at: Address, head: &Parts) -> Result<Response, ApiError> {
+async fn get(caller: &Caller, shared: &Arc<Shared>, at: Address, head: &Parts) -> Result<Response, ApiError> {
     let options: Options = request::query(&head.uri)?;
-    let (consistency, timeout) = (options.read_consistency()?, options.timeout(guest)?);
+    let (consistency, timeout) = (options.read_consistency()?, options.timeout(caller)?);
     let conditions = Conditions::of(&head.headers)?;
     let not_found = ApiError::NotFound(format!("key {:?} has no value in {}", at.key, at.shard));
     let org = at.shard.org.clone();
     let get = Get { at, consistency, timeout };
-    let (mut row, mut share) = shared.get_to_send(guest, get.clone()).await?;
+    let (mut row, mut share) = shared.get_to_send(caller, get.clone()).await?;
     let needs_pages = |row: &mut Row| {
         row.value.is_paged() && head.method == Method::GET && conditions.of_read(row.upd) == ReadVerdict::Whole
     };
     if let Some(paged) = row.take_if(needs_pages) {
         let bytes = collections::stored_bytes(&paged.value).min(ASSEMBLED_BYTES_MAX);
-        share.resize_by(bytes, &guest.deadline(guest.timeout(timeout))).await?;
-        row = Box::pin(guest.assemble(get, paged)).await?;
+        share.resize_by(bytes, &caller.deadline(caller.timeout(timeout))).await?;
+        row = Box::pin(caller.assemble(get, paged)).await?;
     }
     let mut row = row.ok_or(not_found)?;
-    let expires = row.value.expires().map(|expires| guest.lead().shown(expires));
+    let expires = row.value.expires().map(|expires| caller.lead().shown(expires));
     let mut response = match conditions.of_read(row.upd) {
         ReadVerdict::Failed => return Err(ApiError::ConditionFailed { current: Some(row.upd) }),
         ReadVerdict::NotModified => StatusCode::NOT_MODIFIED.into_response(),
@@ -121,7 +121,7 @@ async fn get(guest: &Guest, shared: &Arc<Shared>, at: Address, head: &Parts) -> 
             ([(CONTENT_TYPE, "application/json"), (TYPE, row.value.value_type().name())], nothing).into_response()
         }
         ReadVerdict::Whole if row.value.is_collection() => {
-            JsonView::new(guest, &org).show(&mut row.value).await?;
+            JsonView::new(caller, &org).show(&mut row.value).await?;
             ([(CONTENT_TYPE, "application/json"), (TYPE, row.value.value_type().name())], row.value.into_bytes())
                 .into_response()
         }
@@ -137,19 +137,25 @@ async fn get(guest: &Guest, shared: &Arc<Shared>, at: Address, head: &Parts) -> 
     Ok(response)
 }
 
-async fn put(guest: &Guest, shared: &Arc<Shared>, at: Address, head: &Parts, body: Body) -> Result<Response, ApiError> {
+async fn put(
+    caller: &Caller,
+    shared: &Arc<Shared>,
+    at: Address,
+    head: &Parts,
+    body: Body,
+) -> Result<Response, ApiError> {
     let options: PutOptions = request::query(&head.uri)?;
     let kind = typed::kind_of_put(options.kind, &head.headers)?;
     let (options, lifetime) = options.parts();
-    let (consistency, timeout) = (options.write_consistency()?, options.timeout(guest)?);
+    let (consistency, timeout) = (options.write_consistency()?, options.timeout(caller)?);
     let condition = Conditions::of(&head.headers)?.of_write();
     check_blind(consistency, &condition)?;
-    let expires = lifetime.expires(guest)?;
+    let expires = lifetime.expires(caller)?;
     // Check before the body takes up memory.
-    guest.check(Want::Write(&at.shard))?;
-    let max = guest.config().value_bytes_max;
+    caller.check(Want::Write(&at.shard))?;
+    let max = caller.config().value_bytes_max;
     let body_max = if kind.is_string() { max } else { ASSEMBLED_BYTES_MAX.max(JSON_TIMES_MAX * max) };
-    let sent = request::body(guest, body, body_max, "the value").await.map_err(|why| match why {
+    let sent = request::body(caller, body, body_max, "the value").await.map_err(|why| match why {
         ApiError::TooLarge(why) if kind.is_string() => {
             ApiError::TooLarge(format!("{why} by store.value_size_max; split it, or raise that on all nodes"))
         }
@@ -159,28 +165,28 @@ async fn put(guest: &Guest, shared: &Arc<Shared>, at: Address, head: &Parts, bod
     let (value, _input) = if kind.is_string() {
         (Value::from(sent.bytes.clone()), None)
     } else {
-        let parse = move |json: &[u8], _: &Guest| typed::parse_large(kind, json, max);
-        let (value, input) = Box::pin(sent.parse(guest, &at.shard.org, parse)).await?;
+        let parse = move |json: &[u8], _: &Caller| typed::parse_large(kind, json, max);
+        let (value, input) = Box::pin(sent.parse(caller, &at.shard.org, parse)).await?;
         (value, Some(input))
     };
     // A local write of a collection is refused below, whatever its size.
     if value.as_bytes().len() > max && consistency == Consistency::Quorum {
         let upload = Upload { shard: at.shard, id: rand::random(), timeout };
         let to = Destination { key: at.key, condition, expires, keeps_expiry: lifetime.keep_ttl };
-        return written(&Box::pin(guest.upload_whole(&upload, value, &to)).await?);
+        return written(&Box::pin(caller.upload_whole(&upload, value, &to)).await?);
     }
     let update = Update { condition, change: lifetime.put(value, expires) };
-    let outcome = shared.write(guest, Write { at, update, consistency, timeout }).await?;
+    let outcome = shared.write(caller, Write { at, update, consistency, timeout }).await?;
     written(&outcome)
 }
 
-async fn delete(guest: &Guest, shared: &Arc<Shared>, at: Address, head: &Parts) -> Result<Response, ApiError> {
+async fn delete(caller: &Caller, shared: &Arc<Shared>, at: Address, head: &Parts) -> Result<Response, ApiError> {
     let options: Options = request::query(&head.uri)?;
-    let (consistency, timeout) = (options.write_consistency()?, options.timeout(guest)?);
+    let (consistency, timeout) = (options.write_consistency()?, options.timeout(caller)?);
     let condition = Conditions::of(&head.headers)?.of_write();
     check_blind(consistency, &condition)?;
     let update = Update { condition, change: Change::Del };
-    let outcome = shared.write(guest, Write { at, update, consistency, timeout }).await?;
+    let outcome = shared.write(caller, Write { at, update, consistency, timeout }).await?;
     written(&outcome)
 }
 
@@ -233,7 +239,7 @@ struct ListOptions {
     timeout: Option<String>,
 }
 
-async fn list(guest: &Guest, scope: Scope, head: &Parts) -> Result<Response, ApiError> {
+async fn list(caller: &Caller, scope: Scope, head: &Parts) -> Result<Response, ApiError> {
     if !matches!(head.method, Method::GET | Method::HEAD) {
         return Ok(other_method(&head.method, &format!("a list (a key is at {KEY_PATH})"), "GET,HEAD"));
     }
@@ -242,7 +248,7 @@ async fn list(guest: &Guest, scope: Scope, head: &Parts) -> Result<Response, Api
         let why = "lists are of this node's copy; consistency=quorum is not supported, read the keys one by one";
         return Err(ApiError::NotSupported(why.to_owned()));
     }
-    let timeout = guest.timeout(request::timeout(options.timeout.as_deref(), guest)?);
+    let timeout = caller.timeout(request::timeout(options.timeout.as_deref(), caller)?);
     let after = options.after.filter(|after| !after.is_empty());
     let list = List {
         scope,
@@ -259,22 +265,22 @@ async fn list(guest: &Guest, scope: Scope, head: &Parts) -> Result<Response, Api
         if options.describe {
             return Err(ApiError::Invalid(format!("describe=true is for pages: ask without Accept: {NDJSON}")));
         }
-        return Ok(accept::varying(stream(guest, list, options.limit).await?));
+        return Ok(accept::varying(stream(caller, list, options.limit).await?));
     }
     let scope = list.scope.clone();
-    let page = tokio::time::timeout(timeout, guest.list(list));
-    let listing = page.await.map_err(|_| guest.late(&scope, timeout))??;
+    let page = tokio::time::timeout(timeout, caller.list(list));
+    let listing = page.await.map_err(|_| caller.late(&scope, timeout))??;
     let (Scope::Org(org) | Scope::Shard(ShardId { org, .. })) = &scope;
-    let mut share = guest.answer_share(org);
+    let mut share = caller.answer_share(org);
     share.resize(listing.bytes())?;
-    let mut view = JsonView::new(guest, org);
+    let mut view = JsonView::new(caller, org);
     let mut items = Vec::with_capacity(listing.items.len());
     for (_, mut item) in listing.items {
         items.push(if options.describe {
-            ItemBody { value: None, ..ItemBody::new(item, guest.lead()) }
+            ItemBody { value: None, ..ItemBody::new(item, caller.lead()) }
         } else {
             view.show_item(&mut item).await?;
-            ItemBody::new(item, guest.lead())
+            ItemBody::new(item, caller.lead())
         });
     }
     Ok(entries::answer(Format::Json, &PageBody { items: Placeholder::default(), next: listing.next }, items, share))
@@ -337,13 +343,13 @@ pub(super) fn json(body: &impl Serialize) -> Response {
 
 /// Streams every row as a line of JSON, from one snapshot of each shard. After the first rows, a failure (such as a client that reads too
 /// slowly) is reported as a problem in the last line.
-async fn stream(guest: &Guest, list: List, rows_max: Option<usize>) -> Result<Response, ApiError> {
+async fn stream(caller: &Caller, list: List, rows_max: Option<usize>) -> Result<Response, ApiError> {
     let rows_max = rows_max.unwrap_or(usize::MAX);
     let query = ListQuery { prefix: list.prefix, after: list.after, keys_only: list.keys_only };
     let (Scope::Org(org) | Scope::Shard(ShardId { org, .. })) = list.scope.clone();
-    let mut whole = ShownRows { rows: guest.whole(list.scope, query, rows_max).await?, guest: guest.clone(), org };
+    let mut whole = ShownRows { rows: caller.whole(list.scope, query, rows_max).await?, caller: caller.clone(), org };
     // The first rows decide on the status.
-    let (first, lead) = (whole.next().await?, guest.lead());
+    let (first, lead) = (whole.next().await?, caller.lead());
     let pieces = futures_util::stream::unfold(Some((Ok(first), whole, rows_max)), move |state| async move {
         let (rows, mut whole, mut rows_left) = state?;
         let mut rows = match rows {
@@ -362,14 +368,14 @@ async fn stream(guest: &Guest, list: List, rows_max: Option<usize>) -> Result<Re
 /// The rows of a stream, with their collections as JSON.
 struct ShownRows {
     rows: Whole,
-    guest: Guest,
+    caller: Caller,
     org: Org,
 }
 
 impl ShownRows {
     async fn next(&mut self) -> Result<Option<Vec<Item>>, ApiError> {
         let Some(mut items) = self.rows.next().await? else { return Ok(None) };
-        let mut view = JsonView::new(&self.guest, &self.org);
+        let mut view = JsonView::new(&self.caller, &self.org);
         for item in &mut items {
             view.show_item(item).await?;
         }

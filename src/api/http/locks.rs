@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use super::kv::{json, other_method};
 use super::request;
 use crate::api::access::Want;
-use crate::api::access::caller::Guest;
+use crate::api::access::caller::Caller;
 use crate::api::error::ApiError;
 use crate::api::execution::command::Address;
 use crate::api::execution::locks::{HOLDER_BYTES_MAX, PREFIX, TakenLock, WAIT_MAX};
@@ -57,25 +57,25 @@ struct TakenBody {
 }
 
 /// Every request under `/v1/locks`.
-pub(super) async fn handle(guest: Guest, request: Request) -> Result<Response, ApiError> {
+pub(super) async fn handle(caller: Caller, request: Request) -> Result<Response, ApiError> {
     let (head, body) = request.into_parts();
-    let at = address(&guest, head.uri.path())?;
+    let at = address(&caller, head.uri.path())?;
     match head.method {
         Method::POST => {
             let Take { ttl, wait } = request::query(&head.uri)?;
             let ttl = ttl_of(ttl.as_deref())?;
             let wait = duration("wait", wait.as_deref(), Duration::ZERO, Duration::ZERO..=WAIT_MAX)?;
-            guest.check(Want::Write(&at.shard))?;
-            let holder = request::body(&guest, body, HOLDER_BYTES_MAX, "the holder's name").await?;
-            Ok(taken(guest.take_lock(&at, Value::from(holder.bytes.clone()), ttl, wait).await?))
+            caller.check(Want::Write(&at.shard))?;
+            let holder = request::body(&caller, body, HOLDER_BYTES_MAX, "the holder's name").await?;
+            Ok(taken(caller.take_lock(&at, Value::from(holder.bytes.clone()), ttl, wait).await?))
         }
         Method::PUT => {
             let Renew { token, ttl } = request::query(&head.uri)?;
-            Ok(taken(guest.renew_lock(&at, version(&token)?, ttl_of(ttl.as_deref())?).await?))
+            Ok(taken(caller.renew_lock(&at, version(&token)?, ttl_of(ttl.as_deref())?).await?))
         }
         Method::DELETE => {
             let Release { token } = request::query(&head.uri)?;
-            guest.release_lock(&at, version(&token)?).await?;
+            caller.release_lock(&at, version(&token)?).await?;
             Ok(StatusCode::NO_CONTENT.into_response())
         }
         ref method => Ok(other_method(method, "a lock", "POST,PUT,DELETE")),
@@ -83,7 +83,7 @@ pub(super) async fn handle(guest: Guest, request: Request) -> Result<Response, A
 }
 
 /// Everything after the namespace is the lock's name, as with keys.
-fn address(guest: &Guest, path: &str) -> Result<Address, ApiError> {
+fn address(caller: &Caller, path: &str) -> Result<Address, ApiError> {
     let mut parts = path.strip_prefix("/v1/locks/").unwrap_or_default().splitn(3, '/');
     let mut part = || parts.next().filter(|part| !part.is_empty());
     let (Some(org), Some(namespace), Some(name)) = (part(), part(), part()) else {
@@ -91,7 +91,7 @@ fn address(guest: &Guest, path: &str) -> Result<Address, ApiError> {
     };
     let shard = ShardId::parse(&request::decoded(org)?, &request::decoded(namespace)?)?;
     let key = format!("{PREFIX}{}", request::decoded(name)?);
-    Ok(Address { shard, key: Key::parse_bytes(key.as_bytes(), guest.config().key_bytes_max)? })
+    Ok(Address { shard, key: Key::parse_bytes(key.as_bytes(), caller.config().key_bytes_max)? })
 }
 
 fn taken(TakenLock { token, expires, valid }: TakenLock) -> Response {

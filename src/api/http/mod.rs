@@ -43,7 +43,7 @@ use hyper_util::service::TowerToHyperService;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 
 use self::heads::{Tap, Traffic, counted};
-use super::access::caller::Guest;
+use super::access::caller::Caller;
 use super::admission::backlog::Backlog;
 use super::error::{ApiError, RETRY_AFTER_SECONDS, Written};
 use super::metrics::Class;
@@ -78,16 +78,16 @@ pub(super) enum HttpEnd {
 }
 
 /// Serves one connection until either side ends it.
-pub(super) async fn serve<S>(stream: &mut S, guest: Guest, shared: Arc<Shared>, backlog: Arc<Backlog>) -> HttpEnd
+pub(super) async fn serve<S>(stream: &mut S, caller: Caller, shared: Arc<Shared>, backlog: Arc<Backlog>) -> HttpEnd
 where
     S: AsyncRead + AsyncWrite + Unpin + Send,
 {
     let traffic = Arc::new(Traffic::default());
-    let mut tap = Tap::new(stream, Arc::clone(&traffic), guest.share());
+    let mut tap = Tap::new(stream, Arc::clone(&traffic), caller.share());
     let service = service_fn(|mut request: Request<Incoming>| {
         // For requests that go to the executor.
         request.extensions_mut().insert(Arc::clone(&shared));
-        counted(Arc::clone(&traffic), measure(guest.clone(), Arc::clone(&backlog), request))
+        counted(Arc::clone(&traffic), measure(caller.clone(), Arc::clone(&backlog), request))
     });
     let connection = hyper::server::conn::http1::Builder::new()
         .timer(TokioTimer::new())
@@ -101,8 +101,8 @@ where
     let Some(refusal) = tap.refusal() else {
         return if backlog.is_over() { HttpEnd::Unread } else { HttpEnd::Done };
     };
-    guest.metrics().http.requests.increment(1);
-    guest.metrics().http.count_error(refusal.row().label);
+    caller.metrics().http.requests.increment(1);
+    caller.metrics().http.count_error(refusal.row().label);
     // hyper has not flushed if the error response is not its own.
     let _ = tap.flush().await;
     HttpEnd::Unread
@@ -142,7 +142,7 @@ fn router() -> Router {
 }
 
 /// Extracts the caller, with the token that the request presents.
-impl FromRequestParts<()> for Guest {
+impl FromRequestParts<()> for Caller {
     type Rejection = ApiError;
 
     async fn from_request_parts(head: &mut Parts, (): &()) -> Result<Self, ApiError> {
@@ -180,43 +180,44 @@ async fn no_method(request: Request) -> Response {
 
 /// Routes a request, but only once the client's buffered replies are below the limits. A stuck client gets an error and is disconnected. A
 /// read is cancelled if its client disconnects.
-async fn route(guest: &Guest, backlog: Arc<Backlog>, mut request: Request<Incoming>) -> Result<Response, Infallible> {
+async fn route(caller: &Caller, backlog: Arc<Backlog>, mut request: Request<Incoming>) -> Result<Response, Infallible> {
     if let Err(why) = backlog.room().await {
         return Ok(([(CONNECTION, "close")], why).into_response());
     }
-    let caller = guest.showing(request.headers().get(AUTHORIZATION).and_then(bearer));
-    if caller.presence().is_over_tcp() {
+    let request_caller = caller.showing(request.headers().get(AUTHORIZATION).and_then(bearer));
+    if request_caller.presence().is_over_tcp() {
         // A link from anywhere may lead to the page: it holds no data, and changes nothing by itself.
-        if caller.has_page() && page::is_asked_for(&request) {
+        if request_caller.has_page() && page::is_asked_for(&request) {
             return Ok(browsers::check_host(request.headers()).map(|()| page::answer()).into_response());
         }
-        if !caller.has_known_token()
-            && let Err(why) = browsers::check(request.headers(), caller.has_page(), caller.presence().is_over_tls())
+        if !request_caller.has_known_token()
+            && let Err(why) =
+                browsers::check(request.headers(), request_caller.has_page(), request_caller.presence().is_over_tls())
         {
             return Ok(why.into_response());
         }
     }
-    request.extensions_mut().insert(caller);
+    request.extensions_mut().insert(request_caller);
     if !request.method().is_safe() {
         return ROUTER.call(request).await;
     }
-    guest.presence().unless_left(ROUTER.call(request)).await.unwrap_or_else(|left| Ok(left.into_response()))
+    caller.presence().unless_left(ROUTER.call(request)).await.unwrap_or_else(|left| Ok(left.into_response()))
 }
 
 /// Counts and times every request. While the node drains, asks the client to close the connection, so that the client goes elsewhere before
 /// the node closes it.
-async fn measure(guest: Guest, backlog: Arc<Backlog>, request: Request<Incoming>) -> Result<Response, Infallible> {
-    let metrics = &guest.metrics().http;
+async fn measure(caller: Caller, backlog: Arc<Backlog>, request: Request<Incoming>) -> Result<Response, Infallible> {
+    let metrics = &caller.metrics().http;
     let class = class_of(request.method(), request.uri().path());
-    let started = guest.monotonic();
+    let started = caller.monotonic();
     metrics.requests.increment(1);
-    let span = spans::begin(&guest, &request);
+    let span = spans::begin(&caller, &request);
     let parent = span.as_ref().map(|span| span.as_parent().clone());
-    let mut response = traces::within(parent, pin!(route(&guest, backlog, request))).await?;
-    if guest.is_draining() {
+    let mut response = traces::within(parent, pin!(route(&caller, backlog, request))).await?;
+    if caller.is_draining() {
         response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
     }
-    metrics.seconds(class).record(guest.monotonic().saturating_sub(started));
+    metrics.seconds(class).record(caller.monotonic().saturating_sub(started));
     let error = response.extensions().get().map(|Label(label)| *label);
     if let Some(label) = error {
         metrics.count_error(label);

@@ -10,7 +10,7 @@ use serde_json::json;
 
 use super::kv::json;
 use super::request;
-use crate::api::access::caller::Guest;
+use crate::api::access::caller::Caller;
 use crate::api::error::ApiError;
 use crate::api::execution::command::{Consistency, named_org};
 use crate::cluster::change::VoterChange;
@@ -31,22 +31,22 @@ struct ShardsOptions {
 }
 
 /// `GET /v1/orgs`: `{"orgs":[NAME]}`.
-pub(super) async fn orgs(guest: Guest, request: Request) -> Result<Response, ApiError> {
+pub(super) async fn orgs(caller: Caller, request: Request) -> Result<Response, ApiError> {
     let NoOptions {} = request::query(request.uri())?;
-    Ok(json(&json!({ "orgs": guest.orgs().await? })))
+    Ok(json(&json!({ "orgs": caller.orgs().await? })))
 }
 
 /// `GET /v1/shards?org=`: `{"shards":[ShardStatus]}`, for all orgs if none is given.
-pub(super) async fn shards(guest: Guest, request: Request) -> Result<Response, ApiError> {
+pub(super) async fn shards(caller: Caller, request: Request) -> Result<Response, ApiError> {
     let options: ShardsOptions = request::query(request.uri())?;
     let org = options.org.map(|org| named_org(&org)).transpose()?;
-    Ok(json(&json!({ "shards": guest.shard_statuses(org).await? })))
+    Ok(json(&json!({ "shards": caller.shard_statuses(org).await? })))
 }
 
 /// `GET /v1/cluster`.
-pub(super) async fn cluster(guest: Guest, request: Request) -> Result<Response, ApiError> {
+pub(super) async fn cluster(caller: Caller, request: Request) -> Result<Response, ApiError> {
     let NoOptions {} = request::query(request.uri())?;
-    Ok(json(&guest.cluster_report()))
+    Ok(json(&caller.cluster_report()))
 }
 
 #[derive(Debug, Deserialize)]
@@ -63,34 +63,34 @@ struct RecoverOptions {
 }
 
 /// `PUT /v1/cluster/voters/{node}`: makes the node a voter. 202 once the change has started, or if it is a voter already.
-pub(super) async fn add(guest: Guest, request: Request) -> Result<Response, ApiError> {
+pub(super) async fn add(caller: Caller, request: Request) -> Result<Response, ApiError> {
     let NoOptions {} = request::query(request.uri())?;
-    change(&guest, VoterChange::Add(voter_in(request.uri())?)).await
+    change(&caller, VoterChange::Add(voter_in(request.uri())?)).await
 }
 
 /// `DELETE /v1/cluster/voters/{node}`: removes the voter. 202 once the change has started, or if it is removed already.
-pub(super) async fn remove(guest: Guest, request: Request) -> Result<Response, ApiError> {
+pub(super) async fn remove(caller: Caller, request: Request) -> Result<Response, ApiError> {
     let NoOptions {} = request::query(request.uri())?;
-    change(&guest, VoterChange::Remove(voter_in(request.uri())?)).await
+    change(&caller, VoterChange::Remove(voter_in(request.uri())?)).await
 }
 
 /// `POST /v1/cluster/voters/{node}/replace?with=`: replaces the voter by the same node on its new disk, or by another node. 202 once the
 /// change has started.
-pub(super) async fn replace(guest: Guest, request: Request) -> Result<Response, ApiError> {
+pub(super) async fn replace(caller: Caller, request: Request) -> Result<Response, ApiError> {
     let options: ReplaceOptions = request::query(request.uri())?;
     let with = options.with.map(|with| NodeId::parse(&with)).transpose()?;
-    change(&guest, VoterChange::Replace { node: voter_in(request.uri())?, with }).await
+    change(&caller, VoterChange::Replace { node: voter_in(request.uri())?, with }).await
 }
 
 /// `POST /v1/cluster/recover?force=true`: 200 once the cluster continues without the lost voters.
-pub(super) async fn recover(guest: Guest, request: Request) -> Result<Response, ApiError> {
+pub(super) async fn recover(caller: Caller, request: Request) -> Result<Response, ApiError> {
     let RecoverOptions { force } = request::query(request.uri())?;
     if !force {
         let why = "recovering may lose acknowledged writes; ask for it with ?force=true";
         return Err(ApiError::Invalid(why.to_owned()));
     }
-    guest.recover().await?;
-    Ok(json(&guest.cluster()))
+    caller.recover().await?;
+    Ok(json(&caller.cluster()))
 }
 
 #[derive(Debug, Deserialize)]
@@ -100,10 +100,10 @@ struct FactorOptions {
 }
 
 /// `PUT /v1/cluster/replication-factor?value=`: sets how many voters replicate each shard, or `all`. 202 once the change has started.
-pub(super) async fn factor(guest: Guest, request: Request) -> Result<Response, ApiError> {
+pub(super) async fn factor(caller: Caller, request: Request) -> Result<Response, ApiError> {
     let FactorOptions { value } = request::query(request.uri())?;
     let wanted = VoterChange::factor(&value).map_err(|why| ApiError::Invalid(why.to_string()))?;
-    change(&guest, wanted).await
+    change(&caller, wanted).await
 }
 
 #[derive(Debug, Deserialize)]
@@ -113,16 +113,16 @@ struct PinOptions {
 }
 
 /// `PUT /v1/cluster/pins/{org}/{ns}?to=`: makes these voters the shard's preferred replicas. 202 once the change has started.
-pub(super) async fn pin(guest: Guest, request: Request) -> Result<Response, ApiError> {
+pub(super) async fn pin(caller: Caller, request: Request) -> Result<Response, ApiError> {
     let PinOptions { to } = request::query(request.uri())?;
     let to = nodes_in(&to)?;
-    change(&guest, VoterChange::Move { shard: request::shard(request.uri(), PINS)?, to }).await
+    change(&caller, VoterChange::Move { shard: request::shard(request.uri(), PINS)?, to }).await
 }
 
 /// `DELETE /v1/cluster/pins/{org}/{ns}`: returns the shard to the replicas that follow from its name. 202 once the change has started.
-pub(super) async fn unpin(guest: Guest, request: Request) -> Result<Response, ApiError> {
+pub(super) async fn unpin(caller: Caller, request: Request) -> Result<Response, ApiError> {
     let NoOptions {} = request::query(request.uri())?;
-    change(&guest, VoterChange::Move { shard: request::shard(request.uri(), PINS)?, to: Vec::new() }).await
+    change(&caller, VoterChange::Move { shard: request::shard(request.uri(), PINS)?, to: Vec::new() }).await
 }
 
 /// Parses a list of nodes such as `a,b,c`.
@@ -142,9 +142,9 @@ fn nodes_in(list: &str) -> Result<Vec<NodeId>, ApiError> {
     Ok(nodes.into_iter().collect())
 }
 
-async fn change(guest: &Guest, change: VoterChange) -> Result<Response, ApiError> {
-    guest.change(change).await?;
-    Ok((StatusCode::ACCEPTED, json(&guest.cluster())).into_response())
+async fn change(caller: &Caller, change: VoterChange) -> Result<Response, ApiError> {
+    caller.change(change).await?;
+    Ok((StatusCode::ACCEPTED, json(&caller.cluster())).into_response())
 }
 
 fn voter_in(uri: &Uri) -> Result<NodeId, ApiError> {
@@ -153,10 +153,10 @@ fn voter_in(uri: &Uri) -> Result<NodeId, ApiError> {
 }
 
 /// `GET /v1/cluster/health`: 200 `{"status":"ok"}`, or `"degraded"` and the reason as `detail`; 503 with the reason.
-pub(super) async fn health(guest: Guest, request: Request) -> Result<Response, ApiError> {
+pub(super) async fn health(caller: Caller, request: Request) -> Result<Response, ApiError> {
     let NoOptions {} = request::query(request.uri())?;
-    guest.health()?;
-    Ok(json(&match guest.cluster().degraded {
+    caller.health()?;
+    Ok(json(&match caller.cluster().degraded {
         Some(why) => json!({ "status": "degraded", "detail": why }),
         None => json!({ "status": "ok" }),
     }))
@@ -169,37 +169,37 @@ struct ClearOptions {
 }
 
 /// `DELETE /v1/shards/{org}/{ns}?consistency=`: 200 `{"deleted"}` once all keys that the shard had at the request are deleted.
-pub(super) async fn clear(guest: Guest, request: Request) -> Result<Response, ApiError> {
+pub(super) async fn clear(caller: Caller, request: Request) -> Result<Response, ApiError> {
     let options: ClearOptions = request::query(request.uri())?;
     let writes = request::consistency(options.consistency.as_deref(), Consistency::Quorum)?;
     let shard = request::shard(request.uri(), SHARDS)?;
-    let deleted = guest.clear(&shard, writes).await?;
+    let deleted = caller.clear(&shard, writes).await?;
     Ok(json(&json!({ "deleted": deleted })))
 }
 
 /// `POST /v1/shards/{org}/{ns}/checkpoint`: 204.
-pub(super) async fn checkpoint(guest: Guest, request: Request) -> Result<Response, ApiError> {
+pub(super) async fn checkpoint(caller: Caller, request: Request) -> Result<Response, ApiError> {
     let NoOptions {} = request::query(request.uri())?;
-    guest.checkpoint(&request::shard(request.uri(), SHARDS)?).await?;
+    caller.checkpoint(&request::shard(request.uri(), SHARDS)?).await?;
     Ok(StatusCode::NO_CONTENT.into_response())
 }
 
 /// `POST /v1/shards/{org}/{ns}/scrub`: 202 once the shard is queued to be read in full and compared with its replicas.
-pub(super) async fn scrub_one(guest: Guest, request: Request) -> Result<Response, ApiError> {
+pub(super) async fn scrub_one(caller: Caller, request: Request) -> Result<Response, ApiError> {
     let NoOptions {} = request::query(request.uri())?;
-    guest.scrub(Some(&request::shard(request.uri(), SHARDS)?)).await?;
-    Ok((StatusCode::ACCEPTED, json(&guest.cluster().scrub)).into_response())
+    caller.scrub(Some(&request::shard(request.uri(), SHARDS)?)).await?;
+    Ok((StatusCode::ACCEPTED, json(&caller.cluster().scrub)).into_response())
 }
 
 /// `POST /v1/scrub`: 202 once all shards of this node are queued for a scrub.
-pub(super) async fn scrub(guest: Guest, request: Request) -> Result<Response, ApiError> {
+pub(super) async fn scrub(caller: Caller, request: Request) -> Result<Response, ApiError> {
     let NoOptions {} = request::query(request.uri())?;
-    guest.scrub(None).await?;
-    Ok((StatusCode::ACCEPTED, json(&guest.cluster().scrub)).into_response())
+    caller.scrub(None).await?;
+    Ok((StatusCode::ACCEPTED, json(&caller.cluster().scrub)).into_response())
 }
 
 /// `GET /v1/scrub`: the progress of scrubbing.
-pub(super) async fn scrubbing(guest: Guest, request: Request) -> Result<Response, ApiError> {
+pub(super) async fn scrubbing(caller: Caller, request: Request) -> Result<Response, ApiError> {
     let NoOptions {} = request::query(request.uri())?;
-    Ok(json(&guest.cluster().scrub))
+    Ok(json(&caller.cluster().scrub))
 }

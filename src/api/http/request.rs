@@ -11,7 +11,7 @@ use http_body_util::BodyExt;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
-use crate::api::access::caller::Guest;
+use crate::api::access::caller::Caller;
 use crate::api::admission::pool::Share;
 use crate::api::error::{ApiError, Written, shortened};
 use crate::api::execution::command::{Consistency, named_org};
@@ -92,7 +92,7 @@ pub(super) struct Lifetime {
 
 impl Lifetime {
     /// Validates the lifetime and computes the expiry. It can be called before the value is read.
-    pub(super) fn expires(&self, guest: &Guest) -> Result<Option<Expiry>, ApiError> {
+    pub(super) fn expires(&self, caller: &Caller) -> Result<Option<Expiry>, ApiError> {
         let Some(text) = &self.ttl else { return Ok(None) };
         if self.keep_ttl {
             return Err(ApiError::Invalid("ttl and keep_ttl: want one of them".to_owned()));
@@ -106,7 +106,7 @@ impl Lifetime {
             return Err(ApiError::Invalid(format!("ttl={}: want more than 0", shown())));
         }
         let nanos = i64::try_from(ttl.as_nanos()).unwrap_or(i64::MAX);
-        Ok(Some(Expiry(guest.time().saturating_add(nanos))))
+        Ok(Some(Expiry(caller.time().saturating_add(nanos))))
     }
 
     /// The change that stores `value` with this expiry.
@@ -127,8 +127,8 @@ impl Options {
     }
 
     /// How long to wait.
-    pub(super) fn timeout(&self, guest: &Guest) -> Result<Option<Duration>, ApiError> {
-        timeout(self.timeout.as_deref(), guest)
+    pub(super) fn timeout(&self, caller: &Caller) -> Result<Option<Duration>, ApiError> {
+        timeout(self.timeout.as_deref(), caller)
     }
 }
 
@@ -140,9 +140,9 @@ pub(super) fn consistency(text: Option<&str>, default: Consistency) -> Result<Co
 }
 
 /// Reads a `timeout` parameter, such as `2s` or `500ms`.
-pub(super) fn timeout(text: Option<&str>, guest: &Guest) -> Result<Option<Duration>, ApiError> {
+pub(super) fn timeout(text: Option<&str>, caller: &Caller) -> Result<Option<Duration>, ApiError> {
     let Some(text) = text else { return Ok(None) };
-    let max = guest.config().timeout_max;
+    let max = caller.config().timeout_max;
     let timeout = humantime::parse_duration(text)
         .map_err(|why| ApiError::Invalid(format!("timeout={text:?}: {why}; want a time such as 2s or 500ms")))?;
     if timeout.is_zero() || timeout > max {
@@ -162,18 +162,18 @@ impl Received {
     /// Parses the body. The result replaces the body in memory, and takes over its reservation.
     pub(super) async fn parse<T: Send + 'static>(
         self,
-        guest: &Guest,
+        caller: &Caller,
         org: &Org,
-        parse: impl FnOnce(&[u8], &Guest) -> Result<T, ApiError> + Send + 'static,
+        parse: impl FnOnce(&[u8], &Caller) -> Result<T, ApiError> + Send + 'static,
     ) -> Result<(T, Share), ApiError> {
         let Self { bytes, share } = self;
         if bytes.len() <= PARSE_HERE_BYTES_MAX {
-            return Ok((parse(&bytes, guest)?, share));
+            return Ok((parse(&bytes, caller)?, share));
         }
-        let (permit, guest) = (guest.parser_permit(org).await, guest.clone());
+        let (permit, caller) = (caller.parser_permit(org).await, caller.clone());
         let parsed = crate::blocking::spawn(move || {
             let _permit = permit;
-            Ok((parse(&bytes, &guest)?, share))
+            Ok((parse(&bytes, &caller)?, share))
         });
         let failed = |why| ApiError::Internal { detail: format!("parsing ended early: {why}"), written: Written::No };
         parsed.await.map_err(failed)?
@@ -181,8 +181,8 @@ impl Received {
 }
 
 /// Reads a whole body of at most `max` bytes; `what` names it in errors.
-pub(super) async fn body(guest: &Guest, mut body: Body, max: usize, what: &str) -> Result<Received, ApiError> {
-    let mut share = guest.share();
+pub(super) async fn body(caller: &Caller, mut body: Body, max: usize, what: &str) -> Result<Received, ApiError> {
+    let mut share = caller.share();
     let late = || ApiError::SlowClient(format!("{what} did not arrive within {BODY_WITHIN:?}"));
     let received = tokio::time::timeout(BODY_WITHIN, pieces(&mut share, &mut body, max, what)).await;
     let bytes = received.unwrap_or_else(|_| Err(late()))?;

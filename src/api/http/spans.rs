@@ -3,7 +3,7 @@
 use axum::extract::Request;
 use axum::http::{HeaderValue, StatusCode};
 
-use crate::api::access::caller::Guest;
+use crate::api::access::caller::Caller;
 use crate::traces::TraceSpan;
 
 /// A span is named after one of these routes. The rest of the path is left out, because it contains keys.
@@ -22,8 +22,8 @@ const ROUTES: [&str; 11] = [
 ];
 const METHODS: [&str; 6] = ["GET", "HEAD", "PUT", "POST", "DELETE", "OPTIONS"];
 
-pub(super) fn begin<B>(guest: &Guest, request: &Request<B>) -> Option<TraceSpan> {
-    let (tracer, headers) = (guest.tracer()?, request.headers());
+pub(super) fn begin<B>(caller: &Caller, request: &Request<B>) -> Option<TraceSpan> {
+    let (tracer, headers) = (caller.tracer()?, request.headers());
     let state = headers.get_all("tracestate").iter().map(HeaderValue::as_bytes);
     let mut span = tracer.request(headers.get("traceparent").map(HeaderValue::as_bytes), state)?;
     let method = METHODS.into_iter().find(|method| request.method() == *method);

@@ -33,7 +33,7 @@ use super::format::{Blob, Format, at, content};
 use super::request::{self, Lifetime, Options};
 use super::typed::{self, JsonView};
 use crate::api::access::Want;
-use crate::api::access::caller::Guest;
+use crate::api::access::caller::Caller;
 use crate::api::admission::pool::Share;
 use crate::api::error::ApiError;
 use crate::api::execution::batch::check_read;
@@ -152,7 +152,7 @@ struct TransactedBody {
 }
 
 pub(super) async fn handle(
-    guest: Guest,
+    caller: Caller,
     Extension(shared): Extension<Arc<Shared>>,
     request: Request,
 ) -> Result<Response, ApiError> {
@@ -161,27 +161,28 @@ pub(super) async fn handle(
         let why = "a transaction needs a quorum: leave consistency=local out";
         return Err(ApiError::Invalid(why.to_owned()));
     }
-    let timeout = options.timeout(&guest)?;
+    let timeout = options.timeout(&caller)?;
     let shard = request::shard(request.uri(), "/v1/txn/")?;
     let format = Format::of_body(request.headers())?;
     let answer_format = format.of_answer(request.headers());
     // Whether the transaction writes is known only after its body is parsed.
-    guest.check(Want::Read(&shard))?;
-    let body = request::body(&guest, request.into_body(), BODY_BYTES_MAX, "the transaction").await?;
-    let parse = move |body: &[u8], guest: &Guest| TxnParser { guest, keys: BTreeSet::new() }.transaction(format, body);
-    let (transaction, _input) = body.parse(&guest, &shard.org, parse).await?;
+    caller.check(Want::Read(&shard))?;
+    let body = request::body(&caller, request.into_body(), BODY_BYTES_MAX, "the transaction").await?;
+    let parse =
+        move |body: &[u8], caller: &Caller| TxnParser { caller, keys: BTreeSet::new() }.transaction(format, body);
+    let (transaction, _input) = body.parse(&caller, &shard.org, parse).await?;
     let [then, otherwise] = [&transaction.then, &transaction.otherwise].map(|branch| {
         branch.iter().map(|(key, change)| (*change == Change::Read).then(|| key.clone())).collect::<Vec<_>>()
     });
-    let assembler = Box::pin(guest.assembler(&shard, &transaction)).await?;
-    let transacted = Box::pin(shared.transact(&guest, &shard, transaction, timeout)).await?;
+    let assembler = Box::pin(caller.assembler(&shard, &transaction)).await?;
+    let transacted = Box::pin(shared.transact(&caller, &shard, transaction, timeout)).await?;
     let gets = if transacted.succeeded { then } else { otherwise };
     let is_get: Vec<_> = gets.iter().map(Option::is_some).collect();
     let (frame, mut results) = told(transacted, &is_get);
-    let mut share = guest.answer_share(&shard.org);
-    Box::pin(assemble(&guest, assembler, &gets, &mut results, &mut share)).await;
-    JsonView::new(&guest, &shard.org).show_reads(&mut results, &is_get).await;
-    let mut results = result_bodies(results, &is_get, guest.lead());
+    let mut share = caller.answer_share(&shard.org);
+    Box::pin(assemble(&caller, assembler, &gets, &mut results, &mut share)).await;
+    JsonView::new(&caller, &shard.org).show_reads(&mut results, &is_get).await;
+    let mut results = result_bodies(results, &is_get, caller.lead());
     let counted = share.resize(results.iter_mut().filter_map(ResultBody::value).map(|value| value.0.len()).sum());
     // A transaction that wrote is answered even if the memory pool is full, because the values that it read may be gone by now.
     if !is_get.contains(&false) {
@@ -192,7 +193,7 @@ pub(super) async fn handle(
 
 /// Replaces the heads that `gets` found by their full collections. Each get fails separately, as the transaction has committed.
 async fn assemble(
-    guest: &Guest,
+    caller: &Caller,
     mut assembler: VersionAssembler<'_>,
     gets: &[Option<Key>],
     results: &mut [Result<Outcome, ApiError>],
@@ -201,7 +202,7 @@ async fn assemble(
     let found =
         results.iter().zip(gets).filter_map(|(result, key)| key.as_ref().and(result.as_ref().ok()?.after.as_ref()));
     found.for_each(|row| assembler.keep(&row.value));
-    let (deadline, mut bytes, mut room) = (guest.deadline(guest.config().timeout_max), 0, Ok(()));
+    let (deadline, mut bytes, mut room) = (caller.deadline(caller.config().timeout_max), 0, Ok(()));
     for (result, key) in results.iter_mut().zip(gets) {
         let (Ok(Outcome { after: Some(row), .. }), Some(key)) = (&mut *result, key) else { continue };
         if !row.value.is_paged() {
@@ -243,7 +244,7 @@ fn told(
 
 /// Converts a parsed request body into a transaction.
 struct TxnParser<'a> {
-    guest: &'a Guest,
+    caller: &'a Caller,
     /// All keys seen so far.
     keys: BTreeSet<Key>,
 }
@@ -278,10 +279,10 @@ impl TxnParser<'_> {
                 OpBody::Put(put) => {
                     let place = format!("{name}[{n}].put");
                     let (field, bytes) = content(put.text, put.value).map_err(|why| at(&place, why))?;
-                    let value = typed::parse(put.kind, bytes, self.guest.config().value_bytes_max);
+                    let value = typed::parse(put.kind, bytes, self.caller.config().value_bytes_max);
                     let value = value.map_err(|why| at(&format!("{place}.{field}"), why))?;
                     let lifetime = Lifetime { ttl: put.ttl, keep_ttl: put.keep_ttl };
-                    let expires = lifetime.expires(self.guest).map_err(|why| at(&format!("{place}.ttl"), why))?;
+                    let expires = lifetime.expires(self.caller).map_err(|why| at(&format!("{place}.ttl"), why))?;
                     (place, put.key, lifetime.put(value, expires))
                 }
             };
@@ -298,7 +299,7 @@ impl TxnParser<'_> {
     /// The key in the object at `place`.
     fn key(&mut self, place: &str, key: &str) -> Result<Key, ApiError> {
         let place = format!("{place}.key");
-        let key = Key::parse_bytes(key.as_bytes(), self.guest.config().key_bytes_max);
+        let key = Key::parse_bytes(key.as_bytes(), self.caller.config().key_bytes_max);
         let key = key.map_err(|why| at(&place, why.into()))?;
         self.keys.insert(key.clone());
         if self.keys.len() > TRANSACTION_KEYS_MAX {

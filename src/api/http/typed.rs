@@ -7,7 +7,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::request::ECHO_BYTES_MAX;
-use crate::api::access::caller::Guest;
+use crate::api::access::caller::Caller;
 use crate::api::admission::budget::{SLICE_STEPS, Slice};
 use crate::api::admission::pool::{Share, keeping};
 use crate::api::error::{ApiError, shortened};
@@ -73,7 +73,7 @@ fn flat(kind: ValueType, json: &[u8]) -> Result<Bytes, ApiError> {
 
 /// Converts the collections of one response to JSON, which counts against the memory pool for replies until it is sent.
 pub(super) struct JsonView<'a> {
-    guest: &'a Guest,
+    caller: &'a Caller,
     org: &'a Org,
     slice: Slice,
     bytes: usize,
@@ -83,8 +83,8 @@ pub(super) struct JsonView<'a> {
 }
 
 impl<'a> JsonView<'a> {
-    pub(super) fn new(guest: &'a Guest, org: &'a Org) -> Self {
-        Self { guest, org, slice: Slice::default(), bytes: 0, share: None, refusal: None }
+    pub(super) fn new(caller: &'a Caller, org: &'a Org) -> Self {
+        Self { caller, org, slice: Slice::default(), bytes: 0, share: None, refusal: None }
     }
 
     /// Replaces the bytes of a flat collection by its JSON. Its type and its expiry stay.
@@ -130,13 +130,13 @@ impl<'a> JsonView<'a> {
             return Err(ApiError::TooLarge(why));
         }
         let (kind, stored) = (value.value_type(), value.clone().into_bytes());
-        let (steps, is_assembled) = (stored.len() * BYTE_STEPS, stored.len() > self.guest.config().value_bytes_max);
+        let (steps, is_assembled) = (stored.len() * BYTE_STEPS, stored.len() > self.caller.config().value_bytes_max);
         let json = if steps <= SLICE_STEPS {
             self.slice.pause(steps).await;
             collections::to_json(kind, &stored)
         } else {
-            let deadline = self.guest.deadline(self.guest.config().timeout_max);
-            let made = self.guest.compute(self.org, &deadline, move |_| Ok(collections::to_json(kind, &stored))).await;
+            let deadline = self.caller.deadline(self.caller.config().timeout_max);
+            let made = self.caller.compute(self.org, &deadline, move |_| Ok(collections::to_json(kind, &stored))).await;
             made.map_err(|stop| stop.error("the read", deadline.within))?
         };
         // So that what is read can be written back.
@@ -144,7 +144,7 @@ impl<'a> JsonView<'a> {
             return Err(ApiError::too_large_to_assemble(kind));
         }
         self.bytes += json.len();
-        let share = self.share.get_or_insert_with(|| Arc::new(Mutex::new(self.guest.answer_share(self.org))));
+        let share = self.share.get_or_insert_with(|| Arc::new(Mutex::new(self.caller.answer_share(self.org))));
         share.lock().resize(self.bytes)?;
         Ok(keeping(json, Arc::clone(share)))
     }

@@ -17,7 +17,7 @@ use super::kv::{json, written};
 use super::request::{self, Lifetime};
 use super::typed::{self, JSON_TIMES_MAX};
 use crate::api::access::Want;
-use crate::api::access::caller::Guest;
+use crate::api::access::caller::Caller;
 use crate::api::error::ApiError;
 use crate::api::execution::pages::{Destination, Upload};
 use crate::types::{Key, ValueType};
@@ -52,51 +52,51 @@ struct DiscardOptions {
     timeout: Option<String>,
 }
 
-fn upload_in(uri: &Uri, timeout: Option<&str>, guest: &Guest) -> Result<Upload, ApiError> {
+fn upload_in(uri: &Uri, timeout: Option<&str>, caller: &Caller) -> Result<Upload, ApiError> {
     let is_id = |id: &&str| id.len() == ID_DIGITS && id.bytes().all(|digit| digit.is_ascii_hexdigit());
     let id = uri.path().rsplit('/').next().filter(is_id).and_then(|id| u128::from_str_radix(id, 16).ok());
     let id = id.ok_or_else(|| {
         ApiError::Invalid(format!("the id of an upload: want {ID_DIGITS} hexadecimal digits, drawn by chance"))
     })?;
-    Ok(Upload { shard: request::shard(uri, "/v1/uploads/")?, id, timeout: request::timeout(timeout, guest)? })
+    Ok(Upload { shard: request::shard(uri, "/v1/uploads/")?, id, timeout: request::timeout(timeout, caller)? })
 }
 
-pub(super) async fn add(guest: Guest, request: Request) -> Result<Response, ApiError> {
+pub(super) async fn add(caller: Caller, request: Request) -> Result<Response, ApiError> {
     let PortionOptions { kind, offset, timeout } = request::query(request.uri())?;
-    let upload = upload_in(request.uri(), timeout.as_deref(), &guest)?;
+    let upload = upload_in(request.uri(), timeout.as_deref(), &caller)?;
     if kind.is_string() {
         return Err(ApiError::Invalid("type=string: want hash, list, set, zset or stream".to_owned()));
     }
     // Check before the body takes up memory.
-    guest.check(Want::Write(&upload.shard))?;
-    let element_max = guest.config().value_bytes_max;
+    caller.check(Want::Write(&upload.shard))?;
+    let element_max = caller.config().value_bytes_max;
     let max = PORTION_BYTES_SOFT_MAX + 2 * element_max;
-    let sent = request::body(&guest, request.into_body(), JSON_TIMES_MAX * max, "the portion").await?;
-    let parse = move |json: &[u8], _: &Guest| typed::parse_large(kind, json, element_max);
-    let (portion, _input) = sent.parse(&guest, &upload.shard.org, parse).await?;
+    let sent = request::body(&caller, request.into_body(), JSON_TIMES_MAX * max, "the portion").await?;
+    let parse = move |json: &[u8], _: &Caller| typed::parse_large(kind, json, element_max);
+    let (portion, _input) = sent.parse(&caller, &upload.shard.org, parse).await?;
     if portion.as_bytes().len() > max {
         let why = format!("the portion takes more than {max} bytes; nothing was added: send fewer elements at once");
         return Err(ApiError::TooLarge(why));
     }
-    let length = Box::pin(guest.add_portion(&upload, offset, &portion)).await?;
+    let length = Box::pin(caller.add_portion(&upload, offset, &portion)).await?;
     Ok(json(&json!({ "length": length })))
 }
 
-pub(super) async fn finish(guest: Guest, request: Request) -> Result<Response, ApiError> {
+pub(super) async fn finish(caller: Caller, request: Request) -> Result<Response, ApiError> {
     let FinishOptions { key, length, ttl, keep_ttl, timeout } = request::query(request.uri())?;
-    let upload = upload_in(request.uri(), timeout.as_deref(), &guest)?;
+    let upload = upload_in(request.uri(), timeout.as_deref(), &caller)?;
     let to = Destination {
-        key: Key::parse_bytes(key.as_bytes(), guest.config().key_bytes_max)?,
+        key: Key::parse_bytes(key.as_bytes(), caller.config().key_bytes_max)?,
         condition: Conditions::of(request.headers())?.of_write(),
-        expires: Lifetime { ttl, keep_ttl }.expires(&guest)?,
+        expires: Lifetime { ttl, keep_ttl }.expires(&caller)?,
         keeps_expiry: keep_ttl,
     };
-    written(&Box::pin(guest.finish_upload(&upload, length, &to)).await?)
+    written(&Box::pin(caller.finish_upload(&upload, length, &to)).await?)
 }
 
-pub(super) async fn discard(guest: Guest, request: Request) -> Result<Response, ApiError> {
+pub(super) async fn discard(caller: Caller, request: Request) -> Result<Response, ApiError> {
     let DiscardOptions { timeout } = request::query(request.uri())?;
-    let upload = upload_in(request.uri(), timeout.as_deref(), &guest)?;
-    guest.discard_upload(&upload).await?;
+    let upload = upload_in(request.uri(), timeout.as_deref(), &caller)?;
+    caller.discard_upload(&upload).await?;
     Ok(StatusCode::NO_CONTENT.into_response())
 }

@@ -42,7 +42,7 @@ use super::kv::ItemBody;
 use super::request;
 use super::typed::JsonView;
 use crate::api::access::Want;
-use crate::api::access::caller::Guest;
+use crate::api::access::caller::Caller;
 use crate::api::error::{ApiError, Written};
 use crate::api::execution::command::Consistency;
 use crate::api::execution::watch::Told;
@@ -69,7 +69,7 @@ struct WatchOptions {
 }
 
 /// Streams events until either side closes. `Last-Event-ID`, which a reconnecting client sends, takes precedence over `since`.
-pub(super) async fn handle(guest: Guest, request: Request) -> Result<Response, ApiError> {
+pub(super) async fn handle(caller: Caller, request: Request) -> Result<Response, ApiError> {
     let rest = request.uri().path().strip_prefix("/v1/watch/").unwrap_or_default();
     if rest.split('/').count() != 2 {
         return Err(ApiError::NotFound("want /v1/watch/{org}/{namespace}?prefix=&since=".to_owned()));
@@ -82,16 +82,16 @@ pub(super) async fn handle(guest: Guest, request: Request) -> Result<Response, A
         let why = "a watch tells what this node commits; consistency=quorum is not supported";
         return Err(ApiError::NotSupported(why.to_owned()));
     }
-    let begin = guest.watch(&shard, &options.prefix, since);
-    let watching = match request::timeout(options.timeout.as_deref(), &guest)? {
+    let begin = caller.watch(&shard, &options.prefix, since);
+    let watching = match request::timeout(options.timeout.as_deref(), &caller)? {
         Some(timeout) => tokio::time::timeout(timeout, begin).await.map_err(|_| ApiError::Timeout(Written::No))??,
         None => begin.await?,
     };
-    let pieces = futures_util::stream::unfold(Some((watching, guest, shard)), |state| async {
-        let (mut watching, guest, shard) = state?;
-        let told = guest.presence().unless_left(watching.next()).await.ok()??;
-        Some(match shown(told, &guest, &shard).await {
-            Ok(told) => (written(told, guest.lead()), Some((watching, guest, shard))),
+    let pieces = futures_util::stream::unfold(Some((watching, caller, shard)), |state| async {
+        let (mut watching, caller, shard) = state?;
+        let told = caller.presence().unless_left(watching.next()).await.ok()??;
+        Some(match shown(told, &caller, &shard).await {
+            Ok(told) => (written(told, caller.lead()), Some((watching, caller, shard))),
             Err(error) => (vec![Piece::Text(last_words(&error))], None),
         })
     });
@@ -101,9 +101,9 @@ pub(super) async fn handle(guest: Guest, request: Request) -> Result<Response, A
 }
 
 /// The changes with their collections as JSON, if the client may still see them: its token may have been revoked meanwhile.
-async fn shown(told: Result<Vec<Told>, ApiError>, guest: &Guest, shard: &ShardId) -> Result<Vec<Told>, ApiError> {
-    let (mut told, mut view) = (told?, JsonView::new(guest, &shard.org));
-    guest.check(Want::Read(shard))?;
+async fn shown(told: Result<Vec<Told>, ApiError>, caller: &Caller, shard: &ShardId) -> Result<Vec<Told>, ApiError> {
+    let (mut told, mut view) = (told?, JsonView::new(caller, &shard.org));
+    caller.check(Want::Read(shard))?;
     for change in &mut told {
         if let Told::Put { value, .. } = change {
             view.show_unless_paged(value).await?;

@@ -9,7 +9,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use super::listener::CONNECTIONS_MAX;
 use super::presence::Presence;
 use crate::api::access::authorizer::Gate;
-use crate::api::access::caller::Guest;
+use crate::api::access::caller::Caller;
 use crate::api::admission::backlog::{REPLIES_BYTES_MAX, REPLIES_TOTAL_BYTES_MAX, WaitingReplies};
 use crate::api::execution::service::Service;
 use crate::api::resp::{self, Shared};
@@ -33,7 +33,7 @@ impl RespInMemory {
 
     /// Serves one connection until its input ends.
     pub async fn serve(self, mut stream: impl AsyncRead + AsyncWrite + Unpin) {
-        let guest = Guest::new(self.service, self.gate, None, Presence::InMemory);
-        resp::serve(&mut stream, BytesMut::new(), guest, self.shared, self.replies.backlog()).await;
+        let caller = Caller::new(self.service, self.gate, None, Presence::InMemory);
+        resp::serve(&mut stream, BytesMut::new(), caller, self.shared, self.replies.backlog()).await;
     }
 }

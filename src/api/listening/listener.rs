@@ -28,7 +28,7 @@ use super::socket_file::{Error, SocketFile};
 use super::tls::{ClientStream, PortTls, may_be_plain};
 use crate::api::access::Peer;
 use crate::api::access::authorizer::Gate;
-use crate::api::access::caller::{Guest, STRANGER_TIMEOUT};
+use crate::api::access::caller::{Caller, UNAUTHENTICATED_TIMEOUT};
 use crate::api::admission::backlog::{REPLIES_BYTES_MAX, REPLIES_TOTAL_BYTES_MAX, WaitingReplies};
 use crate::api::execution::service::Service;
 use crate::api::resp::{self, Shared};
@@ -41,7 +41,7 @@ pub const CONNECTIONS_MAX: usize = 2_048;
 /// The default mode of the socket file: access for its owner and group.
 pub const SOCKET_MODE: u32 = 0o660;
 /// Clients that no rule matches by uid or gid, and that must present a token first, get at most one in this many connection slots.
-const STRANGERS_ONE_IN: usize = 2;
+const UNAUTHENTICATED_ONE_IN: usize = 2;
 /// The timeouts after which a client that does not read its pending replies is dropped: one if it is silent too, one regardless.
 const PATIENCE: Patience = Patience { silence: Duration::from_secs(30), unread: Duration::from_secs(600) };
 /// The default for how many connections over the limit are being sent an error at once. Further ones are closed silently.
@@ -120,7 +120,7 @@ pub async fn serve(config: Config, service: Arc<Service>) -> Result<Server, Erro
         replies,
         permits_max: config.connections_max,
         permits: Arc::new(Semaphore::new(config.connections_max)),
-        strangers: Arc::new(Semaphore::new(config.connections_max.div_ceil(STRANGERS_ONE_IN))),
+        unauthenticated_permits: Arc::new(Semaphore::new(config.connections_max.div_ceil(UNAUTHENTICATED_ONE_IN))),
         refusals: Arc::new(Semaphore::new(config.refusals_max)),
         stop,
         stop_http: CancellationToken::new(),
@@ -208,7 +208,7 @@ struct Door {
     replies: Arc<WaitingReplies>,
     permits_max: usize,
     permits: Arc<Semaphore>,
-    strangers: Arc<Semaphore>,
+    unauthenticated_permits: Arc<Semaphore>,
     refusals: Arc<Semaphore>,
     /// Stops the listeners, and ends the input of all connections except those of HTTP.
     stop: CancellationToken,
@@ -316,15 +316,15 @@ impl Door {
             SocketStream::Right(_) => None,
         };
         let stream = GracefulStream::new(stream, self.stop.clone());
-        let guest = Guest::new(Arc::clone(&self.service), Arc::clone(&self.gate), peer, stream.presence());
-        if let Some(permits) = self.take_permits(&guest) {
+        let caller = Caller::new(Arc::clone(&self.service), Arc::clone(&self.gate), peer, stream.presence());
+        if let Some(permits) = self.take_permits(&caller) {
             let door = self.clone();
             self.connections.spawn(async move {
                 let abort = Cancellation::of(door.abort.clone());
-                let _ = abort.or(pin!(door.serve(stream, guest, permits))).await;
+                let _ = abort.or(pin!(door.serve(stream, caller, permits))).await;
             });
         } else if let Ok(refusal) = Arc::clone(&self.refusals).try_acquire_owned() {
-            let (why, door) = (self.too_many(&guest), self.clone());
+            let (why, door) = (self.too_many(&caller), self.clone());
             self.connections.spawn(async move {
                 let _refusal = refusal;
                 let refused = async {
@@ -337,9 +337,9 @@ impl Door {
     }
 
     /// The error for a connection that gets no slot.
-    fn too_many(&self, guest: &Guest) -> ApiError {
-        let (max, whose) = if guest.is_stranger() && self.strangers.available_permits() == 0 {
-            (self.permits_max.div_ceil(STRANGERS_ONE_IN), " of clients that need a token")
+    fn too_many(&self, caller: &Caller) -> ApiError {
+        let (max, whose) = if caller.is_unauthenticated() && self.unauthenticated_permits.available_permits() == 0 {
+            (self.permits_max.div_ceil(UNAUTHENTICATED_ONE_IN), " of clients that need a token")
         } else {
             (self.permits_max, "")
         };
@@ -354,9 +354,9 @@ impl Door {
     }
 
     /// Takes a connection slot, within the limit for this kind of caller.
-    fn take_permits(&self, guest: &Guest) -> Option<Vec<OwnedSemaphorePermit>> {
-        let stranger = guest.is_stranger().then_some(&self.strangers);
-        let permits = std::iter::once(&self.permits).chain(stranger);
+    fn take_permits(&self, caller: &Caller) -> Option<Vec<OwnedSemaphorePermit>> {
+        let unauthenticated = caller.is_unauthenticated().then_some(&self.unauthenticated_permits);
+        let permits = std::iter::once(&self.permits).chain(unauthenticated);
         permits.map(|permits| Arc::clone(permits).try_acquire_owned().ok()).collect()
     }
 
@@ -367,19 +367,19 @@ impl Door {
         Ok((stream, dialect))
     }
 
-    fn needs_tls(&self, guest: &Guest) -> bool {
+    fn needs_tls(&self, caller: &Caller) -> bool {
         let Some(bound) = self.bound.filter(|_| self.tls.is_some()) else { return false };
-        !guest.presence().addresses().is_some_and(|[client, _]| may_be_plain(client, bound))
+        !caller.presence().addresses().is_some_and(|[client, _]| may_be_plain(client, bound))
     }
 
-    async fn serve(self, stream: GracefulStream, guest: Guest, _permits: Vec<OwnedSemaphorePermit>) {
+    async fn serve(self, stream: GracefulStream, caller: Caller, _permits: Vec<OwnedSemaphorePermit>) {
         let (_counted, not_http) = (Counted::new(&self), self.not_http.token());
         let mut first = BytesMut::with_capacity(4 * 1024);
-        let within = if guest.is_stranger() { STRANGER_TIMEOUT } else { Duration::MAX };
+        let within = if caller.is_unauthenticated() { UNAUTHENTICATED_TIMEOUT } else { Duration::MAX };
         let Ok(Ok((mut stream, dialect))) = tokio::time::timeout(within, self.open(stream, &mut first)).await else {
             return;
         };
-        if stream.is_plain() && self.needs_tls(&guest) {
+        if stream.is_plain() && self.needs_tls(&caller) {
             let why = ApiError::Invalid("this port takes TLS alone: connect with rediss:// or https://".to_owned());
             return drop(tokio::time::timeout(REFUSAL_TIMEOUT, refuse(stream, dialect, why)).await);
         }
@@ -394,12 +394,12 @@ impl Door {
         let backlog = self.replies.backlog();
         let mut guarded = Guarded::new(stream, again, Arc::clone(&backlog), PATIENCE);
         let has_unread = if is_resp {
-            match resp::serve(&mut guarded, input, guest, self.shared, backlog).await {
+            match resp::serve(&mut guarded, input, caller, self.shared, backlog).await {
                 resp::Ended::Killed => return,
                 ended => ended == resp::Ended::Unread,
             }
         } else {
-            http::serve(&mut guarded, guest, self.shared, backlog).await == http::HttpEnd::Unread
+            http::serve(&mut guarded, caller, self.shared, backlog).await == http::HttpEnd::Unread
         };
         // Pending replies are sent first.
         if guarded.shutdown().await.is_ok() && has_unread {

@@ -15,7 +15,7 @@ use super::pubsub::Publish;
 use super::reply::{Reply, check_reply_bytes};
 use super::script::{self, ScriptCall};
 use crate::api::access::Want;
-use crate::api::access::caller::Guest;
+use crate::api::access::caller::Caller;
 use crate::api::admission::budget::{Stop, copy_steps};
 use crate::api::admission::work_memory::MemoryUse;
 use crate::api::error::ApiError;
@@ -80,7 +80,7 @@ impl CommandBatch {
         &self,
         work: &mut Workspace<'_>,
         copy: &LocalCopy,
-        guest: &Guest,
+        caller: &Caller,
         reply: &mut Reply<'_>,
     ) -> Result<(), Stop> {
         if self.is_multi {
@@ -90,9 +90,9 @@ impl CommandBatch {
             match item {
                 BatchItem::Operation(operation) => operation.apply(work, reply)?,
                 BatchItem::Timed(first, again) => again(work)?.as_ref().unwrap_or(first).apply(work, reply)?,
-                BatchItem::Script(call) => script::run(call, work, copy, guest, reply)?,
+                BatchItem::Script(call) => script::run(call, work, copy, caller, reply)?,
                 BatchItem::Publish(publish) => {
-                    work.budget.pay(publish.clone().defer(work.scratch, work.keyspace, guest, reply)?)?;
+                    work.budget.pay(publish.clone().defer(work.scratch, work.keyspace, caller, reply)?)?;
                 }
                 BatchItem::Answered(answer) => {
                     work.budget.pay(copy_steps(answer.len()))?;
@@ -141,7 +141,7 @@ impl Context {
     /// Resolves the text of the call's script. A script that is sent with the call is cached, so unauthenticated clients may not send
     /// any.
     pub(super) fn find_script(&self, call: ScriptCall) -> Result<ScriptCall, Refusal> {
-        self.guest.check(Want::Anything)?;
+        self.caller.check(Want::Anything)?;
         self.shared.scripts.resolve(&self.keyspace.shard.org, call)
     }
 }

@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 use super::session::Session;
 use super::tracking::{Invalidations, Tracking};
 use crate::api::access::Want;
-use crate::api::access::caller::Guest;
+use crate::api::access::caller::Caller;
 
 /// Redis' types of clients.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -114,9 +114,9 @@ impl Clients {
     }
 
     /// The connection with this id, if `me` may see it.
-    pub(super) fn visible(&self, id: i64, me: &Client, guest: &Guest) -> Option<Arc<Client>> {
+    pub(super) fn visible(&self, id: i64, me: &Client, caller: &Caller) -> Option<Arc<Client>> {
         let found = self.known.lock().clients.get(&id).cloned();
-        found.filter(|client| id == me.id || guest.may(Want::Read(&client.session().keyspace.home())))
+        found.filter(|client| id == me.id || caller.may(Want::Read(&client.session().keyspace.home())))
     }
 
     /// The client's end of its connection, and the node's.
@@ -145,17 +145,17 @@ impl Clients {
         &self,
         which: &ClientFilter,
         me: &Client,
-        guest: &Guest,
+        caller: &Caller,
         is_blocked: impl Fn(i64) -> bool,
     ) -> String {
-        let found = self.find(which, me, |session| guest.may(Want::Read(&session.keyspace.home())));
-        found.iter().map(|client| self.line(client, is_blocked(client.id), guest.monotonic())).collect()
+        let found = self.find(which, me, |session| caller.may(Want::Read(&session.keyspace.home())));
+        found.iter().map(|client| self.line(client, is_blocked(client.id), caller.monotonic())).collect()
     }
 
     /// Kills the matching connections at once, whatever they are doing. Returns their number, and whether `me` is among them. `me` is
     /// not killed here: it has to close itself.
-    pub(super) fn kill(&self, which: &ClientFilter, me: &Client, guest: &Guest) -> (usize, bool) {
-        let found = self.find(which, me, |session| guest.may(Want::Write(&session.keyspace.home())));
+    pub(super) fn kill(&self, which: &ClientFilter, me: &Client, caller: &Caller) -> (usize, bool) {
+        let found = self.find(which, me, |session| caller.may(Want::Write(&session.keyspace.home())));
         let others = found.iter().filter(|client| client.id != me.id);
         others.clone().for_each(|client| client.killed.cancel());
         (found.len(), others.count() < found.len())

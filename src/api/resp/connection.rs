@@ -36,7 +36,7 @@ use super::slow_log::{CommandHead, SLOW_FROM, SlowCommand};
 use super::spans;
 use super::statistics::CommandTallies;
 use super::watched::SharedWatched;
-use crate::api::access::caller::Guest;
+use crate::api::access::caller::Caller;
 use crate::api::admission::backlog::Backlog;
 use crate::api::admission::budget::{ITEM_STEPS, READ_STEPS, Slice, copy_steps};
 use crate::api::admission::connection_in_flight::{CommandCost, ConnectionInFlight};
@@ -98,7 +98,7 @@ pub(in crate::api) enum Ended {
 }
 
 pub(super) struct Connection {
-    pub(super) guest: Guest,
+    pub(super) caller: Caller,
     pub(super) shared: Arc<Shared>,
     pub(super) client: Arc<Client>,
     /// When the last command was read.
@@ -160,16 +160,16 @@ pub(super) enum Begun {
 }
 
 impl Connection {
-    pub(super) fn new(guest: Guest, shared: Arc<Shared>, input: BytesMut, backlog: Arc<Backlog>) -> Self {
-        let config = guest.config();
+    pub(super) fn new(caller: Caller, shared: Arc<Shared>, input: BytesMut, backlog: Arc<Backlog>) -> Self {
+        let config = caller.config();
         let (key_bytes_max, value_bytes_max) = (config.key_bytes_max, config.value_bytes_max);
         let bulk_bytes_max = value_bytes_max.max(key_bytes_max);
         let parser = Parser::new(bulk_bytes_max, COMMAND_BYTES_MAX.max(2 * bulk_bytes_max));
-        let last = guest.monotonic();
-        let client = shared.clients.enter(last, guest.presence().addresses());
-        let share = guest.share();
+        let last = caller.monotonic();
+        let client = shared.clients.enter(last, caller.presence().addresses());
+        let share = caller.share();
         Self {
-            guest,
+            caller,
             in_flight: ConnectionInFlight::new(&shared.pipeline_limit),
             shared,
             session: client.session(),
@@ -208,7 +208,7 @@ impl Connection {
     }
 
     pub(super) fn metrics(&self) -> &DialectMetrics {
-        &self.guest.metrics().resp
+        &self.caller.metrics().resp
     }
 
     pub(super) fn count_commands(&self, begun: u64) {
@@ -219,7 +219,7 @@ impl Connection {
     /// Publishes this connection's activity to the client registry.
     pub(super) fn show(&mut self, has_begun: bool) {
         if has_begun {
-            self.last = self.guest.monotonic();
+            self.last = self.caller.monotonic();
         }
         let count = |by| self.subscriptions.as_ref().map_or(0, |subscriptions| subscriptions.count(by));
         let (held_replies, held_bytes) = self.replies.held();
@@ -251,7 +251,7 @@ impl Connection {
     }
 
     pub(super) fn is_full(&self) -> bool {
-        self.in_flight.is_full(|| self.guest.is_congested(&self.session.keyspace.shard.org)) || self.is_output_full()
+        self.in_flight.is_full(|| self.caller.is_congested(&self.session.keyspace.shard.org)) || self.is_output_full()
     }
 
     pub(super) fn is_output_full(&self) -> bool {
@@ -392,7 +392,7 @@ impl Connection {
                 return None;
             }
             let (key_bytes_max, value_bytes_max) = (self.key_bytes_max, self.value_bytes_max);
-            let limits = Limits { key_bytes_max, value_bytes_max, clock: &|| (self.guest.time(), self.guest.lead()) };
+            let limits = Limits { key_bytes_max, value_bytes_max, clock: &|| (self.caller.time(), self.caller.lead()) };
             let parsed = self.admission.understand(args, is_subscribed, limits);
             let weight = bytes + args.len() * ARG_BYTES;
             if weight <= SHIPPED_BYTES_MAX && parsed.as_ref().is_ok_and(|(_, request)| self.may_be_shipped(request)) {
@@ -409,7 +409,7 @@ impl Connection {
                 Ok((spec, request)) => {
                     self.session.command = spec.name;
                     self.tallies().calls.add(1);
-                    self.span = spans::begin(&self.guest, spec.name);
+                    self.span = spans::begin(&self.caller, spec.name);
                     let weight = weight.max(request.value_bytes());
                     return Some((request, weight));
                 }
@@ -420,7 +420,7 @@ impl Connection {
     }
 
     fn may_be_shipped(&self, request: &Request) -> bool {
-        let service = self.guest.service();
+        let service = self.caller.service();
         service.peers.get().is_some()
             && match request {
                 Request::OnKey(_, Single::Write(_, answer)) => {
@@ -452,7 +452,7 @@ impl Connection {
 
     pub(super) fn context(&self) -> Context {
         Context {
-            guest: self.guest.clone(),
+            caller: self.caller.clone(),
             keyspace: self.session.keyspace.clone(),
             consistency: self.session.consistency,
             writes: self.session.writes,
@@ -465,7 +465,7 @@ impl Connection {
 
     /// The size estimate of a command on one key whose reply may be the value.
     pub(super) fn weigh_with_reply(&self, at: &Address, input_bytes: usize) -> CommandCost {
-        CommandCost::of_row(input_bytes, self.guest.value_bytes(at), Some(self.value_bytes_max))
+        CommandCost::of_row(input_bytes, self.caller.value_bytes(at), Some(self.value_bytes_max))
     }
 
     /// Called when the client is gone. Completes the writes that it has started, including those that are still queued.
@@ -494,7 +494,7 @@ impl Connection {
             Order::Sequence => self.sequence.add(),
             Order::Alone => self.alone = true,
         }
-        let (started, version) = (self.guest.monotonic(), self.session.version);
+        let (started, version) = (self.caller.monotonic(), self.session.version);
         let command = (self.session.command, self.head.clone());
         let finished = job.map(move |ended| {
             let answered = ended.unwrap_or_else(|why| Answered::new(version, |reply| reply.failure(&why)));
@@ -505,7 +505,7 @@ impl Connection {
 
     /// Puts the reply of a finished command in its slot, and outputs the replies that are now in order.
     pub(super) fn finish(&mut self, finished: Finished) {
-        let took = self.guest.monotonic().saturating_sub(finished.started);
+        let took = self.caller.monotonic().saturating_sub(finished.started);
         let tallies = self.shared.statistics.of(finished.command.0);
         if !finished.answered.has_blocked {
             self.metrics().seconds(finished.class).record(took);
@@ -554,7 +554,7 @@ impl Connection {
         let [address, _] = self.shared.clients.addresses(&self.client);
         let command = SlowCommand {
             shard: shard.clone(),
-            unix_seconds: self.guest.lead().date_at(self.guest.time()) / 1_000_000_000,
+            unix_seconds: self.caller.lead().date_at(self.caller.time()) / 1_000_000_000,
             took,
             words: finished.command.1.words(words_max),
             address: address.clone(),

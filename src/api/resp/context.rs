@@ -9,7 +9,7 @@ use super::executor::DraftedTransaction;
 use super::inline::LineWords;
 use super::keyspace::Keyspace;
 use super::reply::{Reply, Version};
-use crate::api::access::caller::Guest;
+use crate::api::access::caller::Caller;
 use crate::api::admission::budget::{Budget, Deadline, Stop};
 use crate::api::admission::pool::Share;
 use crate::api::error::ApiError;
@@ -21,7 +21,7 @@ use crate::types::Key;
 /// A snapshot of the connection's state, taken when the command was read.
 #[derive(Clone)]
 pub(super) struct Context {
-    pub(super) guest: Guest,
+    pub(super) caller: Caller,
     pub(super) keyspace: Keyspace,
     pub(super) consistency: Consistency,
     /// The consistency of the connection's writes.
@@ -72,9 +72,9 @@ impl Answered {
 
 impl Context {
     /// A context for commands that come from another node, or over HTTP.
-    pub(super) fn without_connection(guest: Guest, shared: Arc<Shared>) -> Self {
+    pub(super) fn without_connection(caller: Caller, shared: Arc<Shared>) -> Self {
         Self {
-            guest,
+            caller,
             keyspace: Keyspace::before_login(),
             consistency: Consistency::Quorum,
             writes: Consistency::Quorum,
@@ -105,7 +105,7 @@ impl Context {
             ended => return ended,
         }
         // Boxed, so that the futures of small commands stay small.
-        Box::pin(self.guest.compute(&self.keyspace.shard.org, deadline, work)).await
+        Box::pin(self.caller.compute(&self.keyspace.shard.org, deadline, work)).await
     }
 
     /// Runs the computation of a read. A read blocks no key, so it gets the longest timeout that a request may ask for.
@@ -114,7 +114,7 @@ impl Context {
         steps_max: usize,
         work: impl Fn(&Budget) -> Result<T, Stop> + Send + 'static,
     ) -> Result<T, ApiError> {
-        let deadline = self.guest.deadline(self.guest.config().timeout_max);
+        let deadline = self.caller.deadline(self.caller.config().timeout_max);
         self.compute(steps_max, &deadline, work).await.map_err(|stop| stop.error("the command", deadline.within))
     }
 }

@@ -19,16 +19,16 @@ impl Connection {
             }
             self.deliver_portion();
         }
-        let Self { guest, session, slice, .. } = self;
+        let Self { caller, session, slice, .. } = self;
         let first = || {
             Subscriptions::new(
-                guest.messages(),
-                guest.service().pools.subscriptions.share_for(&session.keyspace.shard.org),
+                caller.messages(),
+                caller.service().pools.subscriptions.share_for(&session.keyspace.shard.org),
             )
         };
         let (subscriptions, mut outcome) = (self.subscriptions.get_or_insert_with(|| Box::new(first())), Ok(()));
         self.replies.write(session.version, |reply| {
-            outcome = subscriptions.change(&mut change, &session.keyspace, guest, slice, reply);
+            outcome = subscriptions.change(&mut change, &session.keyspace, caller, slice, reply);
         });
         self.subscriptions.take_if(|subscriptions| subscriptions.len() == 0);
         self.waits_for_peers = true;
@@ -41,8 +41,8 @@ impl Connection {
     }
 
     pub(super) fn publish(&mut self, publish: Publish) {
-        let message = publish.allowed(&self.session.keyspace, &self.guest);
-        match message.and_then(|message| self.guest.messages().publish(message, &mut self.slice)) {
+        let message = publish.allowed(&self.session.keyspace, &self.caller);
+        match message.and_then(|message| self.caller.messages().publish(message, &mut self.slice)) {
             Ok(published) => {
                 self.waits_for_peers |= published.is_congested;
                 self.answer(|reply| reply.count(published.subscribers));
@@ -82,7 +82,7 @@ impl Connection {
         let Some(subscriptions) = &mut self.subscriptions else { return };
         let mut cut = Ok(());
         self.replies
-            .write(self.session.version, |reply| cut = subscriptions.deliver(&self.guest, &mut self.slice, reply));
+            .write(self.session.version, |reply| cut = subscriptions.deliver(&self.caller, &mut self.slice, reply));
         if let Err(cut) = cut {
             // Redis also disconnects a subscriber whose buffer overflows. Here the client gets an error first.
             self.give_up(&cut);

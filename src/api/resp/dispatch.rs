@@ -10,7 +10,7 @@ use super::context::{Answered, Context};
 use super::keyspace::Keyspace;
 use super::operation::{BlockingPop, Needs, Several, Single};
 use super::reply::Reply;
-use super::request::{Alone, AtOnce, Caller, Job, Login, Queue, Request};
+use super::request::{Alone, AtOnce, HandlerContext, Job, Login, Queue, Request};
 use super::script::ScriptCall;
 use super::sequence::{SequenceTag, fits_sequence, passes_sequence};
 use super::watched::Watched;
@@ -45,9 +45,9 @@ impl Connection {
             return Begun::Yes;
         }
         if self.session.is_tracking && (self.running.is_empty() || matches!(request, Request::OnKey(..))) {
-            let Self { session, guest, shared, client, .. } = self;
+            let Self { session, caller, shared, client, .. } = self;
             let command = session.commands;
-            Caller { session, guest, shared, client }.track(&request, command);
+            HandlerContext { session, caller, shared, client }.track(&request, command);
         }
         match request {
             Request::OnKey(key, single) => match self.session.keyspace.address(key) {
@@ -71,7 +71,7 @@ impl Connection {
     /// Whether to reply with `LOADING`, which clients know and wait on. An unauthenticated client gets the authentication error
     /// instead.
     fn refuses_as_loading(&mut self) -> bool {
-        self.is_loading |= self.guest.service().is_filling() && !self.guest.is_stranger();
+        self.is_loading |= self.caller.service().is_filling() && !self.caller.is_unauthenticated();
         self.is_loading
     }
 
@@ -102,7 +102,7 @@ impl Connection {
                 self.start(Order::Key(at), Class::Write, weight, job);
             }
             Single::Write(update, answer) => {
-                let found = self.guest.value_bytes(&at);
+                let found = self.caller.value_bytes(&at);
                 let job = self.context().write(at.clone(), found, update, answer);
                 self.start(Order::Key(at), Class::Write, CommandCost::of_row(bytes, found, None), job);
             }
@@ -111,7 +111,7 @@ impl Connection {
     }
 
     fn has_to_queue(&self, at: &Address) -> bool {
-        self.session.writes == Consistency::Quorum && self.shared.executor.is_in_use(at, self.guest.service())
+        self.session.writes == Consistency::Quorum && self.shared.executor.is_in_use(at, self.caller.service())
     }
 
     fn begin_edit(&mut self, at: Address, single: Single, bytes: usize) {
@@ -119,7 +119,7 @@ impl Connection {
         *queued += 1;
         // Edits of one key share its row, so only the first counts the row's size. A short command may still create a large value.
         let is_first = *queued == 1;
-        let found = if is_first { self.guest.value_bytes(&at) } else { Some(0) };
+        let found = if is_first { self.caller.value_bytes(&at) } else { Some(0) };
         let weight = CommandCost::of_row(bytes, found, None).at_least(single.growth().min(self.value_bytes_max));
         let job = self.context().edit(at.clone(), found.filter(|_| is_first), single);
         self.start(Order::Key(at), Class::Write, weight, job);
@@ -151,7 +151,7 @@ impl Connection {
                 *self.watched.lock() = Watched::default();
                 self.subscriptions = None;
                 self.admission = Admission::default();
-                self.guest = self.guest.showing(None);
+                self.caller = self.caller.showing(None);
                 self.client.stop_tracking(&mut self.session);
                 self.session.reset();
                 self.handle(|_, reply| reply.simple("RESET"));
@@ -160,12 +160,13 @@ impl Connection {
     }
 
     /// Runs a handler. The connection's entry in `CLIENT LIST` is updated before the handler runs, and again with what it changed.
-    fn handle(&mut self, handler: impl FnOnce(&mut Caller<'_>, &mut Reply<'_>)) {
+    fn handle(&mut self, handler: impl FnOnce(&mut HandlerContext<'_>, &mut Reply<'_>)) {
         self.show(true);
-        let Self { session, guest, shared, client, replies, .. } = self;
+        let Self { session, caller, shared, client, replies, .. } = self;
         let (command, mut has_failed) = (session.command, false);
         replies.write(session.version, |reply| {
-            has_failed = reply.fails_in(|reply| handler(&mut Caller { session, guest, shared, client }, reply));
+            has_failed =
+                reply.fails_in(|reply| handler(&mut HandlerContext { session, caller, shared, client }, reply));
         });
         if has_failed {
             shared.statistics.of(command).failed.add(1);
@@ -185,17 +186,17 @@ impl Connection {
     /// Closes the connection if its prefixes cannot be tracked in its new shard. That makes the client empty its cache.
     fn renew_tracking(&mut self) {
         if let Some(tracking) = &mut *self.client.tracking.lock() {
-            self.session.ended |= tracking.renew(&self.shared.trackers, &self.guest, &self.session.keyspace).is_err();
+            self.session.ended |= tracking.renew(&self.shared.trackers, &self.caller, &self.session.keyspace).is_err();
         }
     }
 
     /// The selected database number does not change, as in Redis.
     fn log_in(&mut self, login: &Login) -> Result<(), ApiError> {
         let (named, current) = (login.keyspace.as_ref(), &self.session.keyspace);
-        let guest = self.guest.log_in(named.and_then(Keyspace::only), login.token);
-        let logged_in = guest.and_then(|guest| Ok((guest, named.unwrap_or(current).select(current.database())?)));
+        let caller = self.caller.log_in(named.and_then(Keyspace::only), login.token);
+        let logged_in = caller.and_then(|caller| Ok((caller, named.unwrap_or(current).select(current.database())?)));
         self.admission.on_login(logged_in.is_ok());
-        (self.guest, self.session.keyspace) = logged_in?;
+        (self.caller, self.session.keyspace) = logged_in?;
         self.renew_tracking();
         if login.wants_quorum_reads {
             self.session.consistency = Consistency::Quorum;
@@ -231,7 +232,7 @@ impl Connection {
         match several {
             Several::Blocking(pop) => {
                 self.count_as_worker(&pop);
-                self.reads_ahead = self.guest.presence().is_over_tcp();
+                self.reads_ahead = self.caller.presence().is_over_tcp();
                 let class = if pop.wait.awaited.is_read() { Class::Read } else { Class::Write };
                 self.start(Order::Alone, class, bytes, context.pop(pop, self.session.id));
             }
@@ -254,7 +255,7 @@ impl Connection {
         let Some(Ok(shard)) = pop.wait.keys.first().map(|key| self.session.keyspace.shard_of(key.as_str())) else {
             return;
         };
-        if self.worker.as_ref().is_none_or(|worker| worker.shard != *shard) && self.guest.may(Want::Write(&shard)) {
+        if self.worker.as_ref().is_none_or(|worker| worker.shard != *shard) && self.caller.may(Want::Write(&shard)) {
             self.worker = Some(self.shared.workers.add(shard.into_owned()));
         }
     }
@@ -266,7 +267,7 @@ impl Connection {
         if may_write {
             return self.start(order, Class::Write, bytes, job);
         }
-        let presence = self.guest.presence().clone();
+        let presence = self.caller.presence().clone();
         self.start(order, Class::Write, bytes, async move { presence.unless_left(job).await? });
     }
 
@@ -289,7 +290,7 @@ impl Connection {
         bytes: usize,
         job: impl Future<Output = Result<Answered, ApiError>> + Send + 'static,
     ) {
-        let (presence, job) = (self.guest.presence().clone(), Box::pin(job));
+        let (presence, job) = (self.caller.presence().clone(), Box::pin(job));
         self.start(Order::Alone, class, bytes, async move { presence.unless_left(job).await? });
     }
 }

@@ -52,10 +52,11 @@ fn line(database: u8, KeyCounts { keys, expiring, mean_ttl }: KeyCounts) -> Opti
 /// The lines for a client that asks for this section by name. Charged as one operation.
 pub(super) async fn exact(mut context: Context) -> Result<Vec<String>, ApiError> {
     let (selected, mut lines) = (context.keyspace.shard.clone(), Vec::new());
-    context.guest.check(Want::Read(&selected))?;
-    context.guest.prepay(&selected, 1)?;
-    let (guest, service) = (&context.guest, context.guest.service());
-    for keyspace in context.keyspace.databases().into_iter().filter(|keyspace| guest.may(Want::Read(&keyspace.shard))) {
+    context.caller.check(Want::Read(&selected))?;
+    context.caller.prepay(&selected, 1)?;
+    let (caller, service) = (&context.caller, context.caller.service());
+    for keyspace in context.keyspace.databases().into_iter().filter(|keyspace| caller.may(Want::Read(&keyspace.shard)))
+    {
         let Some(found) = service.find_current(&keyspace.shard).await? else { continue };
         let counts = service.blocking(Some(&selected.org), move |_| found.key_counts()).await?;
         lines.extend(line(keyspace.database(), counts));
@@ -66,11 +67,11 @@ pub(super) async fn exact(mut context: Context) -> Result<Vec<String>, ApiError>
 /// The lines for a plain `INFO`, which client libraries send when they connect. Fetches no shard and never fails. A database is left
 /// out if it cannot be counted in time and has no earlier count.
 pub(super) async fn at_hand(context: &Context) -> Vec<String> {
-    let (guest, service) = (&context.guest, context.guest.service());
-    let (deadline, mut lines) = (guest.deadline(AT_HAND_WITHIN), Vec::new());
+    let (caller, service) = (&context.caller, context.caller.service());
+    let (deadline, mut lines) = (caller.deadline(AT_HAND_WITHIN), Vec::new());
     for keyspace in context.keyspace.databases() {
         let shard = &keyspace.shard;
-        if guest.may(Want::Read(shard)) && service.replicator.holds(shard) {
+        if caller.may(Want::Read(shard)) && service.replicator.holds(shard) {
             let counted = tokio::time::timeout(deadline.left(), count_or_recall(context, shard)).await;
             let counted = counted.unwrap_or_else(|_| context.shared.key_counts.get(shard, Duration::ZERO));
             lines.extend(counted.and_then(|counts| line(keyspace.database(), counts)));
@@ -80,7 +81,7 @@ pub(super) async fn at_hand(context: &Context) -> Vec<String> {
 }
 
 async fn count_or_recall(context: &Context, shard: &ShardId) -> Option<KeyCounts> {
-    let (service, shared) = (context.guest.service(), Arc::clone(&context.shared));
+    let (service, shared) = (context.caller.service(), Arc::clone(&context.shared));
     let (found, clock) = (service.store().find(shard).await.ok()??, Arc::clone(&service.clock));
     let permit = Arc::clone(&shared.key_counts.counting).lock_owned().await;
     if let Some(kept) = shared.key_counts.get(shard, clock.monotonic()) {

@@ -26,7 +26,7 @@ use super::keyspace::Keyspace;
 use super::reply::Reply;
 use super::spelling::{bytes_of, key_of};
 use crate::api::access::Want;
-use crate::api::access::caller::Guest;
+use crate::api::access::caller::Caller;
 use crate::api::admission::budget::{Budget, ITEM_STEPS, SLICE_STEPS, Slice};
 use crate::api::error::{ApiError, Written};
 use crate::api::execution::watch::PORTION_BYTES_SOFT_MAX;
@@ -106,7 +106,7 @@ impl Notifications {
         by: By,
         names: impl Iterator<Item = &'a Bytes>,
         keyspace: &Keyspace,
-        guest: &Guest,
+        caller: &Caller,
         bell: &Arc<Notify>,
     ) -> Result<(), Refusal> {
         let (mut count, mut sources) = (self.len(), BTreeMap::new());
@@ -129,30 +129,30 @@ impl Notifications {
         }
         let before: Vec<_> =
             sources.into_iter().map(|(name, source)| (name.clone(), self.of(by).insert(name, source))).collect();
-        let Err(why) = self.watch(guest, bell) else { return Ok(()) };
+        let Err(why) = self.watch(caller, bell) else { return Ok(()) };
         for (name, source) in before {
             self.of(by).remove(&name);
             self.of(by).extend(source.map(|source| (name, source)));
         }
         // The previous subscriptions are within the limits, so this cannot fail.
-        let _ = self.watch(guest, bell);
+        let _ = self.watch(caller, bell);
         Err(why.into())
     }
 
     /// Ends the subscriptions that are not to be kept.
-    pub(super) fn retain(&mut self, is_kept: impl Fn(By, &Bytes) -> bool, guest: &Guest, bell: &Arc<Notify>) {
+    pub(super) fn retain(&mut self, is_kept: impl Fn(By, &Bytes) -> bool, caller: &Caller, bell: &Arc<Notify>) {
         let before = self.len();
         for by in [By::Channel, By::Pattern] {
             self.of(by).retain(|name, _| is_kept(by, name));
         }
         if self.len() < before {
             // Fewer subscriptions than before are always within the limits.
-            let _ = self.watch(guest, bell);
+            let _ = self.watch(caller, bell);
         }
     }
 
     /// Watches what is subscribed to, and nothing else.
-    fn watch(&mut self, guest: &Guest, bell: &Arc<Notify>) -> Result<(), ApiError> {
+    fn watch(&mut self, caller: &Caller, bell: &Arc<Notify>) -> Result<(), ApiError> {
         let mut wanted: BTreeMap<Origin, Vec<String>> = BTreeMap::new();
         for source in self.channels.values().chain(self.patterns.values()) {
             wanted.entry(source.origin.clone()).or_default().push(source.prefix.clone());
@@ -165,7 +165,7 @@ impl Notifications {
             match self.watches.get(&origin) {
                 Some(watch) => watch.set_prefixes(prefixes).map_err(failed)?,
                 None => {
-                    let watch = guest.subscribe(&origin.shard, prefixes, bell)?;
+                    let watch = caller.subscribe(&origin.shard, prefixes, bell)?;
                     self.watches.insert(origin, watch);
                 }
             }
@@ -177,11 +177,11 @@ impl Notifications {
     /// subscriptions.
     pub(super) fn deliver(
         &mut self,
-        guest: &Guest,
+        caller: &Caller,
         slice: &mut Slice,
         reply: &mut Reply<'_>,
     ) -> Result<bool, ApiError> {
-        let has_more = !self.notices.is_empty() || self.take(guest, slice)?;
+        let has_more = !self.notices.is_empty() || self.take(caller, slice)?;
         while !slice.is_overdrawn()
             && let Some(mut notice) = self.notices.pop_front()
         {
@@ -194,14 +194,14 @@ impl Notifications {
     }
 
     /// Takes a chunk of changes from each watch. Returns true if a watch has more.
-    fn take(&mut self, guest: &Guest, slice: &mut Slice) -> Result<bool, ApiError> {
+    fn take(&mut self, caller: &Caller, slice: &mut Slice) -> Result<bool, ApiError> {
         let mut has_more = false;
         // A change makes two notifications, by key and by event. Each may go to its channel and to every pattern.
         let events_max = (PORTION_MESSAGES_SOFT_MAX / (2 * (self.watches.len() + self.patterns.len()).max(1))).max(1);
         slice.spend(self.len() * ITEM_STEPS);
         for (origin, watch) in &self.watches {
             // The token may have been revoked in the meantime.
-            guest.check_right(Want::Read(&origin.shard))?;
+            caller.check_right(Want::Read(&origin.shard))?;
             let Taken { events, more, .. } = watch.take(events_max, PORTION_BYTES_SOFT_MAX)?;
             has_more |= more;
             for event in &events {

@@ -11,7 +11,7 @@ use super::keyspace::Keyspace;
 use super::notifications::Notifications;
 use super::reply::Reply;
 use crate::api::access::Want;
-use crate::api::access::caller::Guest;
+use crate::api::access::caller::Caller;
 use crate::api::admission::budget::{ITEM_STEPS, Slice, Stop, copy_steps};
 use crate::api::admission::pool::Share;
 use crate::api::error::ApiError;
@@ -78,10 +78,10 @@ pub(super) struct Publish {
 
 impl Publish {
     /// The message, if the caller may publish it.
-    pub(super) fn allowed(self, keyspace: &Keyspace, guest: &Guest) -> Result<Publication, ApiError> {
+    pub(super) fn allowed(self, keyspace: &Keyspace, caller: &Caller) -> Result<Publication, ApiError> {
         let scope = keyspace.home();
-        guest.check_right(Want::Write(&scope))?;
-        guest.charge_request(&scope.org)?;
+        caller.check_right(Want::Write(&scope))?;
+        caller.charge_request(&scope.org)?;
         Ok(Publication { channel: Topic::new(scope, self.by, self.channel), payload: self.payload })
     }
 
@@ -91,11 +91,11 @@ impl Publish {
         self,
         scratch: &mut Scratch,
         keyspace: &Keyspace,
-        guest: &Guest,
+        caller: &Caller,
         reply: &mut Reply<'_>,
     ) -> Result<usize, Stop> {
-        let (message, mut slice) = (self.allowed(keyspace, guest)?, Slice::default());
-        reply.count(guest.messages().reach(&message.channel, &mut slice)?);
+        let (message, mut slice) = (self.allowed(keyspace, caller)?, Slice::default());
+        reply.count(caller.messages().reach(&message.channel, &mut slice)?);
         scratch.publish(message)?;
         Ok(slice.spent())
     }
@@ -166,13 +166,13 @@ impl Subscriptions {
         &mut self,
         change: &mut Pubsub,
         keyspace: &Keyspace,
-        guest: &Guest,
+        caller: &Caller,
         slice: &mut Slice,
         reply: &mut Reply<'_>,
     ) -> Result<(), Refusal> {
         let (by, scope) = (change.by, keyspace.home());
         if change.step == PubsubStep::Check {
-            self.notifications.subscribe(by, change.names.iter(), keyspace, guest, &self.mailbox.bell)?;
+            self.notifications.subscribe(by, change.names.iter(), keyspace, caller, &self.mailbox.bell)?;
             change.step = PubsubStep::Subscribe;
         } else if change.is_done() {
             change.names.extend(self.scopes.entry(by).or_default().keys().cloned());
@@ -188,7 +188,7 @@ impl Subscriptions {
             if change.ends_some() {
                 self.remove(by, &name, slice);
             } else {
-                outcome = self.add(Topic::new(scope.clone(), by, name.clone()), guest, slice);
+                outcome = self.add(Topic::new(scope.clone(), by, name.clone()), caller, slice);
             }
             if outcome.is_ok() {
                 self.confirm(change, Some(&name), reply);
@@ -199,7 +199,7 @@ impl Subscriptions {
         }
         if outcome.is_err() || change.ends_some() {
             let is_kept = |by, name: &Bytes| self.scopes.get(&by).is_some_and(|names| names.contains_key(name));
-            self.notifications.retain(is_kept, guest, &self.mailbox.bell);
+            self.notifications.retain(is_kept, caller, &self.mailbox.bell);
             // The share only shrinks, so this cannot fail.
             let _ = self.share.resize(self.bytes);
         }
@@ -214,14 +214,14 @@ impl Subscriptions {
         reply.count(if change.by == By::ShardChannel { sharded } else { self.len() - sharded });
     }
 
-    fn add(&mut self, topic: Topic, guest: &Guest, slice: &mut Slice) -> Result<(), ApiError> {
+    fn add(&mut self, topic: Topic, caller: &Caller, slice: &mut Slice) -> Result<(), ApiError> {
         if self.scope(topic.by, &topic.name) == Some(&topic.scope) {
             return Ok(());
         }
         // The user `org/*` may have the right to see changes in a key's namespace, but not the channels of the default namespace.
-        let is_for_messages = guest.may(Want::Read(&topic.scope)) || !self.notifications.has(topic.by, &topic.name);
+        let is_for_messages = caller.may(Want::Read(&topic.scope)) || !self.notifications.has(topic.by, &topic.name);
         if is_for_messages {
-            guest.check_right(Want::Read(&topic.scope))?;
+            caller.check_right(Want::Read(&topic.scope))?;
         }
         self.remove(topic.by, &topic.name, slice);
         if self.len() >= SUBSCRIPTIONS_MAX {
@@ -247,7 +247,12 @@ impl Subscriptions {
     }
 
     /// Writes a chunk of messages. An error ends all subscriptions.
-    pub(super) fn deliver(&mut self, guest: &Guest, slice: &mut Slice, reply: &mut Reply<'_>) -> Result<(), ApiError> {
+    pub(super) fn deliver(
+        &mut self,
+        caller: &Caller,
+        slice: &mut Slice,
+        reply: &mut Reply<'_>,
+    ) -> Result<(), ApiError> {
         let (deliveries, has_more) = self.mailbox.take(PORTION_BYTES_SOFT_MAX)?;
         self.owed = self.owed.saturating_sub(deliveries.len());
         let mut allowed = None;
@@ -262,7 +267,7 @@ impl Subscriptions {
                     continue;
                 }
                 // The token may have been revoked in the meantime.
-                guest.check_right(Want::Read(&channel.scope))?;
+                caller.check_right(Want::Read(&channel.scope))?;
                 allowed = Some((by, name, &channel.scope));
             }
             let parts: &[&[u8]] = match by {
@@ -273,7 +278,7 @@ impl Subscriptions {
             reply.push(parts.len());
             parts.iter().for_each(|part| reply.bulk(part));
         }
-        self.is_rung = self.notifications.deliver(guest, slice, reply)? || has_more;
+        self.is_rung = self.notifications.deliver(caller, slice, reply)? || has_more;
         Ok(())
     }
 }

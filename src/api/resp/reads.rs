@@ -46,10 +46,10 @@ impl Connection {
 
     /// Answers `next`, and the reads of the same shard that directly follow it. Leaves the first read that has to wait in `next`.
     fn read_here(&mut self, shard: &ShardId, next: &mut Option<PendingRead>) -> Result<(), ApiError> {
-        let Some(open) = self.guest.open_shard(shard)? else { return Ok(()) };
-        let (started, command) = (self.guest.monotonic(), self.session.command);
+        let Some(open) = self.caller.open_shard(shard)? else { return Ok(()) };
+        let (started, command) = (self.caller.monotonic(), self.session.command);
         let ended = open.reading(|reads| self.read_run(reads, shard, next)).flatten();
-        let took = self.guest.monotonic().saturating_sub(started);
+        let took = self.caller.monotonic().saturating_sub(started);
         self.metrics().seconds(Class::Read).record(took);
         self.shared.statistics.of(command).took(took);
         match ended {
@@ -67,7 +67,7 @@ impl Connection {
     ) -> Result<(), StoreError> {
         while let Some(read) = next.as_ref().filter(|read| !reads.would_wait(&read.key)) {
             // A read that has to wait is charged again on the asynchronous path.
-            if let Err(refused) = self.guest.charge_request(&shard.org) {
+            if let Err(refused) = self.caller.charge_request(&shard.org) {
                 self.fail(&refused);
             } else if let Some(deferred) =
                 reads.get(&read.key, |row| self.look_up(shard, row.map(|(value, _)| value), &*read.view))?
@@ -110,7 +110,7 @@ impl Connection {
         if let Some(value) = value.filter(|_| steps > SMALL_STEPS_MAX) {
             return Some(Deferred::MuchWork(value.clone()));
         }
-        if length > self.guest.service().pools.answers.allowance()
+        if length > self.caller.service().pools.answers.allowance()
             && view.sends_value()
             && !self.finds_room(shard, length)
         {
@@ -136,7 +136,7 @@ impl Connection {
     }
 
     fn finds_room(&mut self, shard: &ShardId, bytes: usize) -> bool {
-        let mut share = self.guest.answer_share(&shard.org);
+        let mut share = self.caller.answer_share(&shard.org);
         share.resize(bytes).map(|()| self.keep_room(share)).is_ok()
     }
 

@@ -15,7 +15,7 @@ use super::pubsub::{Publish, Pubsub};
 use super::reply::Reply;
 use super::script::ScriptCall;
 use super::session::Session;
-use crate::api::access::caller::Guest;
+use crate::api::access::caller::Caller;
 use crate::api::admission::budget::Stop;
 use crate::api::error::ApiError;
 use crate::api::execution::local_copy::LocalCopy;
@@ -64,17 +64,17 @@ pub(super) enum Alone {
     ExecWithArguments,
 }
 
-pub(super) type Handler = Box<dyn FnOnce(&mut Caller<'_>, &mut Reply<'_>) + Send>;
+pub(super) type Handler = Box<dyn FnOnce(&mut HandlerContext<'_>, &mut Reply<'_>) + Send>;
 
 /// Everything that a [`Handler`] may access.
-pub(super) struct Caller<'a> {
+pub(super) struct HandlerContext<'a> {
     pub(super) session: &'a mut Session,
-    pub(super) guest: &'a Guest,
+    pub(super) caller: &'a Caller,
     pub(super) shared: &'a Shared,
     pub(super) client: &'a Client,
 }
 
-impl Caller<'_> {
+impl HandlerContext<'_> {
     /// Records the keys that a request is about to read, if the connection has key tracking on. `command` is the request's number on
     /// its connection, or the number of its `MULTI`.
     pub(super) fn track(&self, request: &Request, command: u64) {
@@ -158,25 +158,25 @@ impl Request {
         Self::AtOnce(AtOnce::Constant(Box::new(answer)))
     }
 
-    pub(super) fn question(answer: impl FnOnce(&Caller<'_>, &mut Reply<'_>) + Send + 'static) -> Self {
-        Self::AtOnce(AtOnce::Question(Box::new(|caller, reply| answer(caller, reply))))
+    pub(super) fn question(answer: impl FnOnce(&HandlerContext<'_>, &mut Reply<'_>) + Send + 'static) -> Self {
+        Self::AtOnce(AtOnce::Question(Box::new(|handler_context, reply| answer(handler_context, reply))))
     }
 
-    pub(super) fn action(act: impl FnOnce(&mut Caller<'_>, &mut Reply<'_>) + Send + 'static) -> Self {
+    pub(super) fn action(act: impl FnOnce(&mut HandlerContext<'_>, &mut Reply<'_>) + Send + 'static) -> Self {
         Self::after_login(None, act)
     }
 
     pub(super) fn after_login(
         login: Option<Login>,
-        act: impl FnOnce(&mut Caller<'_>, &mut Reply<'_>) + Send + 'static,
+        act: impl FnOnce(&mut HandlerContext<'_>, &mut Reply<'_>) + Send + 'static,
     ) -> Self {
         Self::AtOnce(AtOnce::Action(login.map(Box::new), Box::new(act)))
     }
 
     /// Changes the session, and answers `OK`.
     pub(super) fn setting(change: impl FnOnce(&mut Session) + Send + 'static) -> Self {
-        Self::action(|caller, reply| {
-            change(caller.session);
+        Self::action(|handler_context, reply| {
+            change(handler_context.session);
             reply.ok();
         })
     }

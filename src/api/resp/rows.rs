@@ -14,41 +14,42 @@ use crate::types::ShardId;
 impl Context {
     pub(super) async fn get_at(&self, at: Address) -> Result<Option<Row>, ApiError> {
         let (wait, consistency) = (self.outage_wait(&at.shard), self.consistency);
-        self.outlast(wait, at, |at, timeout| self.shared.get(&self.guest, Get { at, consistency, timeout })).await
+        self.outlast(wait, at, |at, timeout| self.shared.get(&self.caller, Get { at, consistency, timeout })).await
     }
 
     pub(super) async fn get_to_send(&self, at: Address) -> Result<(Option<Row>, Share), ApiError> {
         let (wait, consistency) = (self.outage_wait(&at.shard), self.consistency);
-        self.outlast(wait, at, |at, timeout| self.shared.get_to_send(&self.guest, Get { at, consistency, timeout }))
+        self.outlast(wait, at, |at, timeout| self.shared.get_to_send(&self.caller, Get { at, consistency, timeout }))
             .await
     }
 
     /// Called before listing keys. With quorum reads, this node's copy first catches up with every write that any node has
     /// acknowledged.
     pub(super) async fn catch_up_to_list(&mut self, shard: &ShardId) -> Result<(), ApiError> {
-        if self.guest.reads_of(shard, self.consistency) == Consistency::Local {
+        if self.caller.reads_of(shard, self.consistency) == Consistency::Local {
             return Ok(());
         }
-        self.guest.check(Want::Read(shard))?;
-        self.guest.prepay(shard, 1)?;
-        self.outlast(self.outage_wait(shard), (), |(), _| self.guest.service().catch_up_to_list(shard)).await
+        self.caller.check(Want::Read(shard))?;
+        self.caller.prepay(shard, 1)?;
+        self.outlast(self.outage_wait(shard), (), |(), _| self.caller.service().catch_up_to_list(shard)).await
     }
 
     /// `found` is the size of the key's value, if it is known.
     pub(super) async fn update(&self, at: Address, update: Update, found: Option<usize>) -> Result<Outcome, ApiError> {
         let (wait, consistency) = (self.outage_wait(&at.shard), self.writes);
-        let write = |(at, update), timeout| self.guest.write_weighed(Write { at, update, consistency, timeout }, found);
+        let write =
+            |(at, update), timeout| self.caller.write_weighed(Write { at, update, consistency, timeout }, found);
         self.outlast(wait, (at, update), write).await
     }
 
     /// True if the key had a value.
     pub(super) async fn delete(&self, at: Address) -> Result<bool, ApiError> {
-        if !self.shared.is_hot(&self.guest, &at, self.writes) {
+        if !self.shared.is_hot(&self.caller, &at, self.writes) {
             return Ok(self.update(at, Update::always(Change::Del), None).await?.before.is_some());
         }
         let (wait, consistency) = (self.outage_wait(&at.shard), self.writes);
         let update = || Update { condition: Condition::Present, change: Change::Del };
-        let write = |at, timeout| self.shared.write(&self.guest, Write { at, update: update(), consistency, timeout });
+        let write = |at, timeout| self.shared.write(&self.caller, Write { at, update: update(), consistency, timeout });
         Ok(Box::pin(self.outlast(wait, at, write)).await?.verdict == Verdict::Written)
     }
 
@@ -62,10 +63,10 @@ impl Context {
         let Some(wait) = wait else { return attempt(request, None).await };
         let again = |timeout| attempt(request.clone(), Some(timeout));
         // Boxed, so that the futures of commands that never retry stay small.
-        Box::pin(retry_in_outage(self.guest.service(), self.guest.presence(), wait, again)).await
+        Box::pin(retry_in_outage(self.caller.service(), self.caller.presence(), wait, again)).await
     }
 
     fn outage_wait(&self, shard: &ShardId) -> Option<Duration> {
-        self.shared.outage_wait(shard, self.guest.service())
+        self.shared.outage_wait(shard, self.caller.service())
     }
 }

@@ -17,7 +17,7 @@ use super::Shared;
 use super::args::Refusal;
 use super::connection::{Connection, Ended};
 use super::pubsub::Subscriptions;
-use crate::api::access::caller::{Guest, STRANGER_TIMEOUT};
+use crate::api::access::caller::{Caller, UNAUTHENTICATED_TIMEOUT};
 use crate::api::admission::backlog::Backlog;
 use crate::api::admission::budget::copy_steps;
 use crate::api::error::ApiError;
@@ -32,12 +32,12 @@ const PUSHED_BYTES_MAX: usize = 1024 * 1024;
 pub(in crate::api) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
     stream: &mut S,
     input: BytesMut,
-    guest: Guest,
+    caller: Caller,
     shared: Arc<Shared>,
     backlog: Arc<Backlog>,
 ) -> Ended {
     shared.statistics.input_bytes.add(input.len());
-    let connection = Connection::new(guest, shared, input, Arc::clone(&backlog));
+    let connection = Connection::new(caller, shared, input, Arc::clone(&backlog));
     let killed = Cancellation::of(connection.client.killed().clone());
     // A kill ends the connection whatever it is waiting for, and whether or not its client reads.
     killed.or(pin!(converse(stream, connection, &backlog))).await.unwrap_or(Ended::Killed)
@@ -50,7 +50,7 @@ async fn converse<S: AsyncRead + AsyncWrite + Unpin>(
 ) -> Ended {
     let (mut reader, mut writer) = tokio::io::split(stream);
     let mut half_sent: Pin<Box<Option<Sleep>>> = Box::pin(None);
-    let mut stranger: Pin<Box<Option<Sleep>>> = Box::pin(None);
+    let mut unauthenticated: Pin<Box<Option<Sleep>>> = Box::pin(None);
     let mut room: Option<BoxFuture<'static, Result<(), ApiError>>> = None;
     loop {
         let commands_before = connection.session.commands;
@@ -62,7 +62,7 @@ async fn converse<S: AsyncRead + AsyncWrite + Unpin>(
             connection.slice.pause(0).await;
         }
         if std::mem::take(&mut connection.waits_for_peers) {
-            Box::pin(connection.guest.messages().flush()).await;
+            Box::pin(connection.caller.messages().flush()).await;
         }
         let begun = connection.session.commands - commands_before;
         if begun > 0 {
@@ -76,13 +76,13 @@ async fn converse<S: AsyncRead + AsyncWrite + Unpin>(
         if room.is_none() && backlog.met().is_some() && !backlog.is_over() {
             room = Some(Arc::clone(backlog).room().boxed());
         }
-        if connection.guest.is_stranger() {
+        if connection.caller.is_unauthenticated() {
             // The timer of an unauthenticated client keeps running, whatever the client sends.
-            if stranger.is_none() {
-                stranger.set(Some(tokio::time::sleep(STRANGER_TIMEOUT)));
+            if unauthenticated.is_none() {
+                unauthenticated.set(Some(tokio::time::sleep(UNAUTHENTICATED_TIMEOUT)));
             }
         } else {
-            stranger.set(None);
+            unauthenticated.set(None);
         }
         if !connection.is_midway() {
             half_sent.set(None);
@@ -119,10 +119,10 @@ async fn converse<S: AsyncRead + AsyncWrite + Unpin>(
             }
             () = connection.client.invalidations.arrival(), if takes_invalidations => {}
             () = or_never(connection.subscriptions.as_deref_mut().map(Subscriptions::rung)) => {}
-            () = or_never(stranger.as_mut().as_pin_mut()) => {
+            () = or_never(unauthenticated.as_mut().as_pin_mut()) => {
                 connection.refuse(&Refusal::new("NOAUTH no token was shown in time"));
                 connection.session.ended = true;
-                stranger.set(None);
+                unauthenticated.set(None);
             }
             () = or_never(half_sent.as_mut().as_pin_mut()) => {
                 // Reply in case the client is still reading. The rest of the command is not waited for.

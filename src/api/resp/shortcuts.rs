@@ -79,7 +79,7 @@ impl Context {
 
     /// Charges a reply whose length was not known in advance to the memory budget for replies.
     fn with_room(&self, answered: Answered) -> Result<Answered, ApiError> {
-        let mut share = self.guest.answer_share(&self.keyspace.shard.org);
+        let mut share = self.caller.answer_share(&self.keyspace.shard.org);
         share.resize(answered.out.len())?;
         Ok(Answered { share: Some(share), ..answered })
     }
@@ -161,7 +161,7 @@ impl Context {
     }
 
     fn scratch(&self, rows: &BTreeMap<Key, Row>) -> Scratch {
-        Scratch::new(rows, self.guest.time(), self.guest.lead(), self.guest.config().value_bytes_max)
+        Scratch::new(rows, self.caller.time(), self.caller.lead(), self.caller.config().value_bytes_max)
     }
 
     /// Runs a read on the `rows` of `keys`. If a page is missing, runs it again on newer rows. Has the timeout of
@@ -173,8 +173,8 @@ impl Context {
         mut rows: BTreeMap<Key, Row>,
         program: Program,
     ) -> Result<Answered, ApiError> {
-        let (program, deadline) = (Arc::new(program), self.guest.deadline(self.guest.config().timeout_max));
-        let mut pages = self.guest.service().pages_for_all(&shard);
+        let (program, deadline) = (Arc::new(program), self.caller.deadline(self.caller.config().timeout_max));
+        let mut pages = self.caller.service().pages_for_all(&shard);
         loop {
             let (scratch, program, supply) = (self.scratch(&rows), Arc::clone(&program), Arc::clone(&pages));
             let (version, keyspace) = (self.version, self.keyspace.clone());
@@ -195,7 +195,7 @@ impl Context {
     }
 
     pub(super) async fn read_each(mut self, keys: Vec<Key>, tally: Tally) -> Result<Answered, ApiError> {
-        self.guest.prepay(&self.keyspace.shard, keys.len())?;
+        self.caller.prepay(&self.keyspace.shard, keys.len())?;
         match tally {
             Tally::Values => self.values(keys).await,
             Tally::Count => {
@@ -211,7 +211,7 @@ impl Context {
         let mut reply = Reply::new(&mut out, self.version);
         reply.array(keys.len());
         // A row that is buffered until an earlier row arrives also counts against the memory budget.
-        let held = parking_lot::Mutex::new((0, self.guest.answer_share(&self.keyspace.shard.org)));
+        let held = parking_lot::Mutex::new((0, self.caller.answer_share(&self.keyspace.shard.org)));
         let keep = |row: Option<Row>| {
             let (bytes, share) = &mut *held.lock();
             *bytes += length_of(row.as_ref());
@@ -251,9 +251,9 @@ impl Context {
     /// Writes the pairs atomically if they fit into a transaction, and otherwise one by one. Never raises the protocol level: an
     /// application that ran on the previous release must not make a rollback to that release impossible.
     pub(super) async fn put_each(mut self, pairs: Vec<(Key, Value)>) -> Result<Answered, ApiError> {
-        self.guest.prepay(&self.keyspace.shard, pairs.len())?;
+        self.caller.prepay(&self.keyspace.shard, pairs.len())?;
         let bytes: usize = pairs.iter().map(|(key, value)| key.as_str().len() + value.as_bytes().len()).sum();
-        let (keys_max, bytes_max) = self.guest.service().transaction_bounds();
+        let (keys_max, bytes_max) = self.caller.service().transaction_bounds();
         let fits = pairs.len() <= keys_max && bytes <= bytes_max;
         let is_one = self.writes == Consistency::Quorum
             && fits
@@ -277,7 +277,7 @@ impl Context {
     }
 
     pub(super) async fn delete_each(mut self, keys: Vec<Key>) -> Result<Answered, ApiError> {
-        self.guest.prepay(&self.keyspace.shard, keys.len())?;
+        self.caller.prepay(&self.keyspace.shard, keys.len())?;
         let count = self.change_all(keys.into_iter().map(|key| (key, Change::Del))).await?;
         Ok(self.answer(|reply| reply.count(count)))
     }
@@ -294,7 +294,7 @@ impl Context {
         };
         let mut waiting = changes.map(write);
         let mut writes: FuturesUnordered<_> = waiting.by_ref().take(FAN_OUT_MAX).collect();
-        let deadline = self.guest.deadline(self.guest.timeout(None));
+        let deadline = self.caller.deadline(self.caller.timeout(None));
         let (mut had, mut first_error, mut slice) = (0, None, Slice::default());
         while let Some(ended) = writes.next().await {
             match ended {

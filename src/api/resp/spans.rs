@@ -5,12 +5,12 @@ use std::pin::pin;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 
-use crate::api::access::caller::Guest;
+use crate::api::access::caller::Caller;
 use crate::traces::{self, TraceSpan};
 
 /// `command` is a name from the table of commands, never what a client sent.
-pub(super) fn begin(guest: &Guest, command: &'static str) -> Option<TraceSpan> {
-    let mut span = guest.tracer()?.request(None, [])?;
+pub(super) fn begin(caller: &Caller, command: &'static str) -> Option<TraceSpan> {
+    let mut span = caller.tracer()?.request(None, [])?;
     let name = command.to_ascii_uppercase().replace('|', " ");
     span.set_text("db.system.name", "redis");
     span.set_text("db.operation.name", name.clone());

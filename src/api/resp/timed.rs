@@ -11,19 +11,19 @@ use super::commands::{parse, parse_steps};
 use super::inline::LineWords;
 use super::operation::{Operation, Workspace};
 use super::request::{Alone, Request};
-use crate::api::access::caller::Guest;
+use crate::api::access::caller::Caller;
 
 /// Parses a command with the current time, and converts it to an item with `into_item`.
 pub(super) fn parse_item<E: From<Refusal>>(
     words: &Arc<LineWords>,
-    guest: &Guest,
+    caller: &Caller,
     into_item: impl FnOnce(Request) -> Result<BatchItem, E>,
 ) -> Result<BatchItem, E> {
-    let (key_bytes_max, value_bytes_max) = (guest.config().key_bytes_max, guest.config().value_bytes_max);
+    let (key_bytes_max, value_bytes_max) = (caller.config().key_bytes_max, caller.config().value_bytes_max);
     let is_timed = Cell::new(false);
     let clock = || {
         is_timed.set(true);
-        (guest.time(), guest.lead())
+        (caller.time(), caller.lead())
     };
     let parsed = parse(words.args(), Limits { key_bytes_max, value_bytes_max, clock: &clock });
     let steps = parse_steps(&parsed, words.weight());

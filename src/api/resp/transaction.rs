@@ -12,7 +12,7 @@ use super::inline::LineWords;
 use super::keyspace::{Keyspace, one_database};
 use super::operation::Operation;
 use super::reply::check_reply_bytes;
-use super::request::{Alone, AtOnce, Caller, Job, Queue, Request};
+use super::request::{Alone, AtOnce, HandlerContext, Job, Queue, Request};
 use super::sequence::SequenceTag;
 use super::session::Session;
 use super::timed::parse_item;
@@ -30,9 +30,10 @@ impl Context {
         client: &Client,
         sequence: Option<Arc<SequenceTag>>,
     ) -> impl Future<Output = Result<Answered, ApiError>> + use<> {
-        let mut caller = Caller { session: &mut session, guest: &self.guest, shared: &self.shared, client };
+        let mut handler_context =
+            HandlerContext { session: &mut session, caller: &self.caller, shared: &self.shared, client };
         let mut words = (queue.bytes <= SHIPPED_BYTES_MAX).then(Vec::new);
-        let queued = self.items(queue.commands, &mut words, &mut caller).map(|(items, used)| {
+        let queued = self.items(queue.commands, &mut words, &mut handler_context).map(|(items, used)| {
             let selects = Some(session.keyspace.database()).filter(|last| *last != self.keyspace.database());
             let context = Self { keyspace: used.unwrap_or(self.keyspace), ..self };
             context.atomically(CommandBatch { items, words, is_multi: true, selects }, watched, sequence)
@@ -45,23 +46,25 @@ impl Context {
         &self,
         commands: Vec<LineWords>,
         kept: &mut Option<Vec<Arc<LineWords>>>,
-        caller: &mut Caller<'_>,
+        handler_context: &mut HandlerContext<'_>,
     ) -> Result<(Vec<BatchItem>, Option<Keyspace>), ApiError> {
         let (mut items, mut reply_bytes, mut value_bytes) = (Vec::with_capacity(commands.len()), 0, 0);
-        let mut share = self.guest.answer_share(&self.keyspace.shard.org);
+        let mut share = self.caller.answer_share(&self.keyspace.shard.org);
         let mut used = None;
-        let multi = caller.session.commands.saturating_sub(commands.len() as u64 + 1);
+        let multi = handler_context.session.commands.saturating_sub(commands.len() as u64 + 1);
         for words in commands.into_iter().map(Arc::new) {
             let into_item = |request: Request| {
                 value_bytes += request.value_bytes();
-                caller.track(&request, multi);
-                self.item(request, caller)
+                handler_context.track(&request, multi);
+                self.item(request, handler_context)
             };
-            let item = parse_item(&words, &self.guest, into_item)
+            let item = parse_item(&words, &self.caller, into_item)
                 .unwrap_or_else(|refusal| BatchItem::Answered(self.answer(|reply| reply.refusal(&refusal)).out));
             if let BatchItem::Answered(out) = &item {
                 reply_bytes += out.len();
-            } else if *used.get_or_insert_with(|| caller.session.keyspace.clone()) != caller.session.keyspace {
+            } else if *used.get_or_insert_with(|| handler_context.session.keyspace.clone())
+                != handler_context.session.keyspace
+            {
                 return Err(one_database("a transaction"));
             }
             check_reply_bytes(reply_bytes)?;
@@ -80,7 +83,7 @@ impl Context {
         Ok((items, used))
     }
 
-    fn item(&self, request: Request, caller: &mut Caller<'_>) -> Result<BatchItem, Refusal> {
+    fn item(&self, request: Request, handler_context: &mut HandlerContext<'_>) -> Result<BatchItem, Refusal> {
         let answered = match request {
             Request::OnKey(key, single) => return Ok(BatchItem::Operation(Operation::Single(key, single))),
             Request::Alone(Alone::Keys(several)) => return Ok(several.into()),
@@ -89,11 +92,11 @@ impl Context {
             Request::AtOnce(AtOnce::Constant(answer)) => self.answer(answer),
             Request::AtOnce(AtOnce::Question(answer))
             | Request::Alone(Alone::Job(Job { at_once: Some(answer), .. })) => {
-                self.answer(|reply| answer(caller, reply))
+                self.answer(|reply| answer(handler_context, reply))
             }
             Request::AtOnce(AtOnce::Ping(text)) => self.answer(|reply| reply.pong(text.as_deref())),
             Request::AtOnce(AtOnce::Select(database)) => {
-                caller.session.keyspace = self.keyspace.select(database)?;
+                handler_context.session.keyspace = self.keyspace.select(database)?;
                 self.answer(|reply| reply.ok())
             }
             Request::AtOnce(AtOnce::Unwatch) => self.answer(|reply| reply.ok()),

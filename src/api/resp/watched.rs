@@ -7,7 +7,7 @@ use futures_util::stream::{self, StreamExt, TryStreamExt};
 use parking_lot::Mutex;
 
 use super::context::{Answered, Context};
-use crate::api::access::caller::Guest;
+use crate::api::access::caller::Caller;
 use crate::api::admission::budget::{ITEM_STEPS, Slice};
 use crate::api::admission::pool::Share;
 use crate::api::error::ApiError;
@@ -33,9 +33,9 @@ pub(super) struct Watched {
 }
 
 impl Watched {
-    fn add(&mut self, at: Address, version: RowVersion, guest: &Guest) -> Result<(), ApiError> {
+    fn add(&mut self, at: Address, version: RowVersion, caller: &Caller) -> Result<(), ApiError> {
         let bytes = self.bytes + size_of::<(Address, RowVersion)>() + at.key.as_str().len();
-        self.share.get_or_insert_with(|| guest.share()).resize(bytes)?;
+        self.share.get_or_insert_with(|| caller.share()).resize(bytes)?;
         self.bytes = bytes;
         self.keys.insert(at, version);
         Ok(())
@@ -90,7 +90,7 @@ impl Context {
         };
         let (mut found, mut slice) = (stream::iter(keys).map(look_up).buffer_unordered(LOOKUPS_MAX), Slice::default());
         while let Some((at, (version, bytes))) = found.try_next().await? {
-            watched.lock().add(at, version, &self.guest)?;
+            watched.lock().add(at, version, &self.caller)?;
             slice.pause(LOOKUP_STEPS + bytes.unwrap_or(0)).await;
         }
         Ok(())

@@ -142,7 +142,7 @@ impl GossipLine {
         });
         if let Some(cluster) = &greeting.cluster {
             if *cluster != self.cluster_id {
-                self.tell_stranger(from, cluster);
+                self.log_other_cluster(from, cluster);
                 return Ok(None);
             }
             self.send(from, digest::answer(known(chitchat, scope.as_deref())));
@@ -163,7 +163,7 @@ impl GossipLine {
         told.iter().filter(|(reason, _)| *reason == why).count() < TOLD_MAX && told.insert((why, what.to_owned()))
     }
 
-    fn tell_stranger(&self, from: SocketAddr, cluster: &str) {
+    fn log_other_cluster(&self, from: SocketAddr, cluster: &str) {
         let theirs: String = cluster.chars().take(CLUSTER_ID_BYTES_MAX).collect();
         if self.is_news(Ignored::OtherCluster, &theirs) {
             tracing::warn!(%from, theirs, ours = self.cluster_id, "gossip of another cluster, ignored; check [cluster] id");

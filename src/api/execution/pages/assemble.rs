@@ -8,7 +8,7 @@ use super::reader::PageReader;
 use super::supply::{COPY_WAIT_MAX, PageSupply};
 use super::written::WrittenPages;
 use crate::api::access::Want;
-use crate::api::access::caller::Guest;
+use crate::api::access::caller::Caller;
 use crate::api::admission::budget::{Budget, Deadline, READ_STEPS, Slice, Stop};
 use crate::api::error::ApiError;
 use crate::api::execution::command::{Address, Consistency, Get};
@@ -91,7 +91,7 @@ pub(in crate::api) struct VersionAssembler<'a> {
     pages: Arc<PageSupply>,
 }
 
-impl Guest {
+impl Caller {
     /// Completes a read that is already authorized: see [`Service::assemble`].
     pub(in crate::api) async fn assemble(&self, get: Get, row: Row) -> Result<Option<Row>, ApiError> {
         self.service().assemble(get, row).await

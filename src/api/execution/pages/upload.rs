@@ -18,7 +18,7 @@ use super::reader::PageReader;
 use super::supply::PageSupply;
 use super::written::WrittenPages;
 use crate::api::access::Want;
-use crate::api::access::caller::Guest;
+use crate::api::access::caller::Caller;
 use crate::api::admission::budget::{Budget, Stop};
 use crate::api::error::{ApiError, Written};
 use crate::api::execution::command::{Address, Consistency, Get, Write};
@@ -245,7 +245,7 @@ fn extend(
 }
 
 /// Each step counts as one write.
-impl Guest {
+impl Caller {
     async fn admit_upload(&self, shard: &ShardId, more: Option<&Value>) -> Result<&Arc<Service>, ApiError> {
         self.let_through(Want::Write(shard), shard, 1, more.map(|more| more.as_bytes().len() as u64)).await?;
         Ok(self.service())

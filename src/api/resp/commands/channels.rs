@@ -114,12 +114,12 @@ fn patterns(hub: &Hub, scope: &ShardId, budget: &Budget, reply: &mut Reply<'_>) 
 /// Answers from the subscriptions of the caller's namespace.
 fn survey(answer: impl Fn(&Hub, &ShardId, &Budget, &mut Reply<'_>) -> Result<(), Stop> + Send + 'static) -> Request {
     Request::from(Job::reading(|context| async move {
-        let (guest, scope, version) = (context.guest.clone(), context.keyspace.home(), context.version);
-        guest.check(Want::Read(&scope))?;
-        guest.charge_request(&scope.org)?;
-        let mut share = guest.answer_share(&scope.org);
+        let (caller, scope, version) = (context.caller.clone(), context.keyspace.home(), context.version);
+        caller.check(Want::Read(&scope))?;
+        caller.charge_request(&scope.org)?;
+        let mut share = caller.answer_share(&scope.org);
         let work = move |budget: &Budget| {
-            Answered::unless_stopped(version, |reply| answer(guest.messages(), &scope, budget, reply))
+            Answered::unless_stopped(version, |reply| answer(caller.messages(), &scope, budget, reply))
         };
         let answered = context.compute_read(SLICE_STEPS, work).await?;
         share.resize(answered.out.len())?;

@@ -8,7 +8,7 @@ use crate::api::execution::command::Consistency;
 use crate::api::resp::args::{Args, Limits, Refusal, copy, integer, shown, syntax};
 use crate::api::resp::clients::{ClientFilter, ClientKind};
 use crate::api::resp::reply::Reply;
-use crate::api::resp::request::{Caller, Request};
+use crate::api::resp::request::{HandlerContext, Request};
 
 #[rustfmt::skip]
 pub(super) static COMMANDS: &[Spec] = &[
@@ -18,7 +18,7 @@ pub(super) static COMMANDS: &[Spec] = &[
         .about("connection", "2.6.9", O_1, "This connection's name"),
     Spec::new("client|help", 2, "", NO_KEY, |_, _| Ok(help("client")))
         .about("connection", "5.0.0", O_1, "The subcommands of CLIENT"),
-    Spec::new("client|id", 2, "", NO_KEY, |_, _| Ok(Request::question(|caller, reply| reply.integer(caller.session.id))))
+    Spec::new("client|id", 2, "", NO_KEY, |_, _| Ok(Request::question(|handler_context, reply| reply.integer(handler_context.session.id))))
         .about("connection", "5.0.0", O_1, "This connection's number"),
     Spec::new("client|info", 2, "", NO_KEY, |_, _| Ok(Request::question(info)))
         .about("connection", "6.2.0", O_1, "What CLIENT LIST tells, of this connection alone"),
@@ -65,8 +65,8 @@ pub(super) fn client_name(name: &[u8]) -> Result<Bytes, Refusal> {
     is_name(name)?.then(|| copy(name)).ok_or_else(refusal)
 }
 
-fn name(caller: &Caller<'_>, reply: &mut Reply<'_>) {
-    reply.bulk_or_nil(Some(&*caller.session.name).filter(|name| !name.is_empty()));
+fn name(handler_context: &HandlerContext<'_>, reply: &mut Reply<'_>) {
+    reply.bulk_or_nil(Some(&*handler_context.session.name).filter(|name| !name.is_empty()));
 }
 
 fn set_name(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
@@ -74,8 +74,12 @@ fn set_name(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
     Ok(Request::setting(|session| session.name = name))
 }
 
-fn info(caller: &Caller<'_>, reply: &mut Reply<'_>) {
-    reply.verbatim(&caller.shared.clients.line(caller.client, false, caller.guest.monotonic()));
+fn info(handler_context: &HandlerContext<'_>, reply: &mut Reply<'_>) {
+    reply.verbatim(&handler_context.shared.clients.line(
+        handler_context.client,
+        false,
+        handler_context.caller.monotonic(),
+    ));
 }
 
 fn set_info(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
@@ -124,16 +128,21 @@ fn list(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
     } else if args.len() > 2 {
         return Err(syntax());
     }
-    Ok(Request::question(move |caller, reply| {
-        let is_blocked = |id| caller.shared.executor.blocked.is_blocked(id);
-        reply.verbatim(&caller.shared.clients.list(&which, caller.client, caller.guest, is_blocked));
+    Ok(Request::question(move |handler_context, reply| {
+        let is_blocked = |id| handler_context.shared.executor.blocked.is_blocked(id);
+        reply.verbatim(&handler_context.shared.clients.list(
+            &which,
+            handler_context.client,
+            handler_context.caller,
+            is_blocked,
+        ));
     }))
 }
 
 fn kill(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
     if args.len() == 3 {
         let which = ClientFilter { address: Some(copy(args.at(2))), ..ClientFilter::default() };
-        return Ok(Request::action(move |caller, reply| match end(&which, caller) {
+        return Ok(Request::action(move |handler_context, reply| match end(&which, handler_context) {
             0 => reply.error("ERR No such client"),
             _ => reply.ok(),
         }));
@@ -156,7 +165,7 @@ fn kill(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
             _ => return Err(syntax()),
         }
     }
-    Ok(Request::action(move |caller, reply| reply.count(end(&which, caller))))
+    Ok(Request::action(move |handler_context, reply| reply.count(end(&which, handler_context))))
 }
 
 fn unblock(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
@@ -165,14 +174,14 @@ fn unblock(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
         return Err(Refusal::new("ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR"));
     }
     let id = integer(args.at(2))?;
-    Ok(Request::action(move |caller, reply| {
-        reply.count(caller.shared.executor.blocked.unblock(id, is_error, caller.guest).into());
+    Ok(Request::action(move |handler_context, reply| {
+        reply.count(handler_context.shared.executor.blocked.unblock(id, is_error, handler_context.caller).into());
     }))
 }
 
 /// Kills the matching connections, and returns their number.
-fn end(which: &ClientFilter, caller: &mut Caller<'_>) -> usize {
-    let (count, is_me) = caller.shared.clients.kill(which, caller.client, caller.guest);
-    caller.session.ended |= is_me;
+fn end(which: &ClientFilter, handler_context: &mut HandlerContext<'_>) -> usize {
+    let (count, is_me) = handler_context.shared.clients.kill(which, handler_context.client, handler_context.caller);
+    handler_context.session.ended |= is_me;
     count
 }

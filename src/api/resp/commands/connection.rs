@@ -75,7 +75,7 @@ fn auth(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
 fn hello(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
     let not_a_number = |_| Refusal::new("ERR Protocol version is not an integer or out of range");
     let version = match args.len() {
-        1 => return Ok(Request::question(|caller, reply| greet(caller.session, reply))),
+        1 => return Ok(Request::question(|handler_context, reply| greet(handler_context.session, reply))),
         _ => match integer(args.at(1)).map_err(not_a_number)? {
             2 => Version::Resp2,
             3 => Version::Resp3,
@@ -92,13 +92,13 @@ fn hello(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
             return Err(Refusal::new(format!("ERR Syntax error in HELLO option '{}'", shown(options.word()))));
         }
     }
-    Ok(Request::after_login(login, move |caller, reply| {
-        caller.session.version = version;
+    Ok(Request::after_login(login, move |handler_context, reply| {
+        handler_context.session.version = version;
         if let Some(name) = name {
-            caller.session.name = name;
+            handler_context.session.name = name;
         }
         reply.switch_to(version);
-        greet(caller.session, reply);
+        greet(handler_context.session, reply);
     }))
 }
 

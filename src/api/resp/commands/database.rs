@@ -37,7 +37,7 @@ pub(super) static COMMANDS: &[Spec] = &[
 
 async fn size(mut context: Context) -> Result<Answered, ApiError> {
     context.catch_up_to_list(&context.keyspace.shard.clone()).await?;
-    let count = context.guest.count(&context.keyspace.shard).await?;
+    let count = context.caller.count(&context.keyspace.shard).await?;
     Ok(context.answer(|reply| reply.count(usize::try_from(count).unwrap_or(usize::MAX))))
 }
 
@@ -48,10 +48,10 @@ fn flush(args: Args<'_>, others: fn(&Keyspace) -> Vec<Keyspace>) -> Result<Reque
         return Err(syntax());
     }
     let job = Job::writing(move |context| async move {
-        context.guest.clear(&context.keyspace.shard, context.writes).await?;
+        context.caller.clear(&context.keyspace.shard, context.writes).await?;
         for other in others(&context.keyspace) {
-            if other != context.keyspace && context.guest.may(Want::Write(&other.shard)) {
-                context.guest.clear(&other.shard, context.writes).await?;
+            if other != context.keyspace && context.caller.may(Want::Write(&other.shard)) {
+                context.caller.clear(&other.shard, context.writes).await?;
             }
         }
         Ok(context.answer(|reply| reply.ok()))
@@ -61,7 +61,7 @@ fn flush(args: Args<'_>, others: fn(&Keyspace) -> Vec<Keyspace>) -> Result<Reque
 
 async fn random_key(mut context: Context) -> Result<Answered, ApiError> {
     context.catch_up_to_list(&context.keyspace.shard.clone()).await?;
-    let key = context.guest.any_key(&context.keyspace.shard).await?;
+    let key = context.caller.any_key(&context.keyspace.shard).await?;
     Ok(context.answer(|reply| reply.bulk_or_nil(key.as_ref().map(bytes_of).as_deref())))
 }
 
@@ -72,7 +72,7 @@ fn keys(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
         let ((shard, prefix), glob) = (context.keyspace.of_pattern(&literal_prefix(&pattern))?, Glob::new(&pattern));
         context.catch_up_to_list(&shard).await?;
         let is_wanted = move |key: &Key, budget: &Budget| glob.matches(&bytes_of(key), budget);
-        let keys = context.guest.keys_where(&shard, prefix, REPLY_BYTES_MAX, is_wanted).await?;
+        let keys = context.caller.keys_where(&shard, prefix, REPLY_BYTES_MAX, is_wanted).await?;
         answer_keys(&context, BytesMut::new(), keys).await
     });
     Ok(Job { in_script, ..job }.into())
@@ -153,10 +153,10 @@ async fn scan_page(mut context: Context, cursor: u64, scan: Scan) -> Result<Answ
     let pattern = scan.pattern.as_deref().unwrap_or(b"*");
     let ((shard, _), glob) = (context.keyspace.of_pattern(&literal_prefix(pattern))?, Glob::new(pattern));
     // A scan has to return the keys that exist from its first page on, so a new scan catches up first.
-    if !context.guest.service().store().resident(&shard).is_some_and(|copy| copy.has_issued(cursor)) {
+    if !context.caller.service().store().resident(&shard).is_some_and(|copy| copy.has_issued(cursor)) {
         context.catch_up_to_list(&shard).await?;
     }
-    let walked = context.guest.walk_keys(&shard, scan.only, cursor, scan.count.min(PAGE_KEYS_MAX)).await?;
+    let walked = context.caller.walk_keys(&shard, scan.only, cursor, scan.count.min(PAGE_KEYS_MAX)).await?;
     let keys = if scan.is_type_known { walked.keys } else { Vec::new() };
     let keys = context.compute_read(SLICE_STEPS, move |budget| matching(&keys, &glob, budget)).await?;
     let head = context.answer(|reply| {
@@ -188,7 +188,7 @@ fn matching(keys: &[Key], glob: &Glob, budget: &Budget) -> Result<Vec<Key>, Stop
 }
 
 async fn answer_keys(context: &Context, mut out: BytesMut, keys: Vec<Key>) -> Result<Answered, ApiError> {
-    let mut share = context.guest.answer_share(&context.keyspace.shard.org);
+    let mut share = context.caller.answer_share(&context.keyspace.shard.org);
     share.resize(keys.iter().map(|key| key.as_str().len()).sum())?;
     let (mut reply, mut slice) = (Reply::new(&mut out, context.version), Slice::default());
     reply.array(keys.len());

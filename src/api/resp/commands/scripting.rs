@@ -62,9 +62,11 @@ fn eval(args: Args<'_>, limits: Limits<'_>, is_digest: bool) -> Result<Request, 
 }
 
 fn exist(digests: Vec<Bytes>) -> Request {
-    Request::question(move |caller, reply| {
+    Request::question(move |handler_context, reply| {
         reply.array(digests.len());
-        let has = |digest: &Bytes| caller.shared.scripts.find(&caller.session.keyspace.shard.org, digest).is_some();
+        let has = |digest: &Bytes| {
+            handler_context.shared.scripts.find(&handler_context.session.keyspace.shard.org, digest).is_some()
+        };
         digests.iter().for_each(|digest| reply.count(usize::from(has(digest))));
     })
 }
@@ -73,25 +75,26 @@ fn flush(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
     if args.len() > 2 + usize::from(args.is(2, "SYNC") || args.is(2, "ASYNC")) {
         return Err(Refusal::new("ERR SCRIPT FLUSH only support SYNC|ASYNC option"));
     }
-    Ok(Request::action(|caller, reply| {
-        let shard = &caller.session.keyspace.shard;
-        if let Err(why) = caller.guest.check(Want::Write(shard)) {
+    Ok(Request::action(|handler_context, reply| {
+        let shard = &handler_context.session.keyspace.shard;
+        if let Err(why) = handler_context.caller.check(Want::Write(shard)) {
             return reply.failure(&why);
         }
-        caller.shared.scripts.forget(&shard.org);
+        handler_context.shared.scripts.forget(&shard.org);
         reply.ok();
     }))
 }
 
 fn load(text: Bytes) -> Request {
     Request::from(Job::writing(|context| async move {
-        let (guest, org) = (&context.guest, &context.keyspace.shard.org);
-        guest.check(Want::Anything)?;
-        let (shared, owner, deadline) = (Arc::clone(&context.shared), org.clone(), guest.deadline(guest.timeout(None)));
+        let (caller, org) = (&context.caller, &context.keyspace.shard.org);
+        caller.check(Want::Anything)?;
+        let (shared, owner, deadline) =
+            (Arc::clone(&context.shared), org.clone(), caller.deadline(caller.timeout(None)));
         let load =
             move |budget: &Budget| Ok(script::check(&text, budget)?.and_then(|()| shared.scripts.keep(&owner, text)));
         let loaded =
-            guest.compute(org, &deadline, load).await.map_err(|stop| stop.error("the command", deadline.within))?;
+            caller.compute(org, &deadline, load).await.map_err(|stop| stop.error("the command", deadline.within))?;
         Ok(context.answer(|reply| match loaded {
             Ok(digest) => reply.bulk(digest.as_bytes()),
             Err(refusal) => reply.error(&refusal.line),

@@ -7,13 +7,13 @@ use bytes::Bytes;
 
 use super::introspection::help;
 use super::spec::{NO_KEY, O_1, O_NAMES, Spec, look_up_steps};
-use crate::api::access::caller::Guest;
+use crate::api::access::caller::Caller;
 use crate::api::admission::budget::Budget;
 use crate::api::glob::Glob;
 use crate::api::resp::args::{Args, DATABASES, Limits, Refusal, syntax, topics};
 use crate::api::resp::keyspace::Keyspace;
 use crate::api::resp::reply::Reply;
-use crate::api::resp::request::{Caller, Handler, Job, Request};
+use crate::api::resp::request::{Handler, HandlerContext, Job, Request};
 use crate::api::resp::{REDIS_VERSION, Shared, keyspace_info, slow_log};
 use crate::cluster::status::{ClusterReport, ClusterStatus};
 
@@ -45,15 +45,20 @@ fn info(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
         (names(&["keyspace", "all", "everything"]), sections.is_empty() || names(&["default"]));
     let without_keyspace = {
         let sections = sections.clone();
-        move |caller: &Caller<'_>, reply: &mut Reply<'_>| {
-            reply.verbatim(&report(&sections, &caller.session.keyspace, caller.guest, caller.shared));
+        move |handler_context: &HandlerContext<'_>, reply: &mut Reply<'_>| {
+            reply.verbatim(&report(
+                &sections,
+                &handler_context.session.keyspace,
+                handler_context.caller,
+                handler_context.shared,
+            ));
         }
     };
     if !is_exact && !is_default {
         return Ok(Request::question(without_keyspace));
     }
     let job = Job::reading(move |context| async move {
-        let others = report(&sections, &context.keyspace, &context.guest, &context.shared);
+        let others = report(&sections, &context.keyspace, &context.caller, &context.shared);
         let lines = if is_exact {
             keyspace_info::exact(context.clone()).await?
         } else {
@@ -62,25 +67,25 @@ fn info(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
         let gap = if others.is_empty() { "" } else { "\r\n" };
         Ok(context.answer(|reply| reply.verbatim(&format!("{others}{gap}{}", section("Keyspace", &lines)))))
     });
-    let at_once: Handler = Box::new(move |caller, reply| without_keyspace(caller, reply));
+    let at_once: Handler = Box::new(move |handler_context, reply| without_keyspace(handler_context, reply));
     Ok(Job { at_once: (!is_exact).then_some(at_once), ..job }.into())
 }
 
 /// The reply of `INFO` for these sections, or for none. Leaves out the keyspace section, whose keys have to be counted.
-fn report(sections: &[Bytes], keyspace: &Keyspace, guest: &Guest, shared: &Shared) -> String {
+fn report(sections: &[Bytes], keyspace: &Keyspace, caller: &Caller, shared: &Shared) -> String {
     let is_asked = |name: &str| {
         let is_named = |word: &str| sections.iter().any(|section| word.as_bytes().eq_ignore_ascii_case(section));
         let is_default = name != "Commandstats" && (sections.is_empty() || is_named("default"));
         is_default || [name, "all", "everything"].into_iter().any(is_named)
     };
-    let ClusterReport { status, vitals, .. } = guest.cluster_report();
+    let ClusterReport { status, vitals, .. } = caller.cluster_report();
     let used = vitals.get(&status.node).and_then(|own| own.memory_bytes);
     let sections = [
-        ("Server", server(&status, guest, shared)),
+        ("Server", server(&status, caller, shared)),
         ("Clients", clients(shared)),
-        ("Memory", memory(used, memory_max(guest), policy(guest, keyspace))),
-        ("Persistence", persistence(guest)),
-        ("Stats", stats(guest, shared)),
+        ("Memory", memory(used, memory_max(caller), policy(caller, keyspace))),
+        ("Persistence", persistence(caller)),
+        ("Stats", stats(caller, shared)),
         ("Replication", vec!["role:master".to_owned(), "connected_slaves:0".to_owned()]),
         ("Commandstats", if is_asked("Commandstats") { shared.statistics.command_lines() } else { Vec::new() }),
         ("Cluster", cluster(&status)),
@@ -95,8 +100,8 @@ fn section(name: &str, lines: &[String]) -> String {
     format!("# {name}\r\n{lines}")
 }
 
-fn server(cluster: &ClusterStatus, guest: &Guest, shared: &Shared) -> Vec<String> {
-    let uptime_seconds = guest.monotonic().saturating_sub(shared.started).as_secs();
+fn server(cluster: &ClusterStatus, caller: &Caller, shared: &Shared) -> Vec<String> {
+    let uptime_seconds = caller.monotonic().saturating_sub(shared.started).as_secs();
     vec![
         format!("redis_version:{REDIS_VERSION}"),
         "redis_mode:standalone".to_owned(),
@@ -125,13 +130,13 @@ fn clients(shared: &Shared) -> Vec<String> {
 }
 
 /// The name of the Redis eviction policy that is closest to what the selected database does.
-fn policy(guest: &Guest, keyspace: &Keyspace) -> &'static str {
-    if guest.is_cache(&keyspace.shard) { "allkeys-lru" } else { "noeviction" }
+fn policy(caller: &Caller, keyspace: &Keyspace) -> &'static str {
+    if caller.is_cache(&keyspace.shard) { "allkeys-lru" } else { "noeviction" }
 }
 
 /// 0 means that there is no limit.
-fn memory_max(guest: &Guest) -> u64 {
-    guest.service().memory_max().unwrap_or(0)
+fn memory_max(caller: &Caller) -> u64 {
+    caller.service().memory_max().unwrap_or(0)
 }
 
 fn memory(used_bytes: Option<u64>, bytes_max: u64, policy: &str) -> Vec<String> {
@@ -147,13 +152,13 @@ fn memory(used_bytes: Option<u64>, bytes_max: u64, policy: &str) -> Vec<String> 
 }
 
 /// Clients that see the node as loading hold back their commands.
-fn persistence(guest: &Guest) -> Vec<String> {
-    let loading = if guest.service().is_filling() { "loading:1" } else { "loading:0" };
+fn persistence(caller: &Caller) -> Vec<String> {
+    let loading = if caller.service().is_filling() { "loading:1" } else { "loading:0" };
     [loading, "rdb_bgsave_in_progress:0", "aof_enabled:1", "aof_rewrite_in_progress:0"].map(str::to_owned).to_vec()
 }
 
-fn stats(guest: &Guest, shared: &Shared) -> Vec<String> {
-    let (statistics, removed) = (&shared.statistics, guest.service().store().removed());
+fn stats(caller: &Caller, shared: &Shared) -> Vec<String> {
+    let (statistics, removed) = (&shared.statistics, caller.service().store().removed());
     vec![
         format!("total_connections_received:{}", shared.clients.entered()),
         format!("total_commands_processed:{}", shared.commands.load(Ordering::Relaxed)),
@@ -182,14 +187,18 @@ fn cluster(cluster: &ClusterStatus) -> Vec<String> {
 
 fn config_get(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
     let patterns = topics(args, 2)?;
-    Ok(Request::question(move |caller, reply| settings(&patterns, caller, reply)))
+    Ok(Request::question(move |handler_context, reply| settings(&patterns, handler_context, reply)))
 }
 
-fn settings(patterns: &[Bytes], Caller { session, guest, shared, .. }: &Caller<'_>, reply: &mut Reply<'_>) {
-    let bulk_bytes_max = guest.config().value_bytes_max.to_string();
+fn settings(
+    patterns: &[Bytes],
+    HandlerContext { session, caller, shared, .. }: &HandlerContext<'_>,
+    reply: &mut Reply<'_>,
+) {
+    let bulk_bytes_max = caller.config().value_bytes_max.to_string();
     let connections_max = shared.connections_max.to_string();
     let databases = DATABASES.to_string();
-    let memory_max = memory_max(guest).to_string();
+    let memory_max = memory_max(caller).to_string();
     let port = shared.port.load(Ordering::Relaxed).to_string();
     let (slow_from, slow_entries) = (slow_log::SLOW_FROM.as_micros().to_string(), slow_log::ENTRIES_MAX.to_string());
     let settings = [
@@ -198,7 +207,7 @@ fn settings(patterns: &[Bytes], Caller { session, guest, shared, .. }: &Caller<'
         ("databases", databases.as_str()),
         ("maxclients", connections_max.as_str()),
         ("maxmemory", memory_max.as_str()),
-        ("maxmemory-policy", policy(guest, &session.keyspace)),
+        ("maxmemory-policy", policy(caller, &session.keyspace)),
         ("notify-keyspace-events", "g$lshzxKE"),
         ("port", port.as_str()),
         ("proto-max-bulk-len", bulk_bytes_max.as_str()),

@@ -5,7 +5,7 @@ use super::spec::{NO_KEY, O_1, Spec, TABLE_STEPS};
 use crate::api::access::Want;
 use crate::api::resp::args::{Args, Limits, Refusal, integer, syntax, wrong_arity};
 use crate::api::resp::reply::Reply;
-use crate::api::resp::request::{Caller, Request};
+use crate::api::resp::request::{HandlerContext, Request};
 use crate::api::resp::slow_log::SlowCommand;
 
 const O_ENTRIES: &str = "O(N) where N is the number of entries";
@@ -27,9 +27,13 @@ pub(super) static COMMANDS: &[Spec] = &[
         .about("server", "6.2.0", O_1, "The subcommands of SLOWLOG"),
 ];
 
-fn visible(caller: &Caller<'_>, most: usize) -> Vec<(i64, SlowCommand)> {
-    let log = caller.shared.slow_log.lock();
-    log.entries().filter(|(_, command)| caller.guest.may(Want::Read(&command.shard))).take(most).cloned().collect()
+fn visible(handler_context: &HandlerContext<'_>, most: usize) -> Vec<(i64, SlowCommand)> {
+    let log = handler_context.shared.slow_log.lock();
+    log.entries()
+        .filter(|(_, command)| handler_context.caller.may(Want::Read(&command.shard)))
+        .take(most)
+        .cloned()
+        .collect()
 }
 
 fn get(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
@@ -41,8 +45,8 @@ fn get(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
         },
         _ => return Err(wrong_arity("slowlog|get")),
     };
-    Ok(Request::question(move |caller, reply| {
-        let entries = visible(caller, most);
+    Ok(Request::question(move |handler_context, reply| {
+        let entries = visible(handler_context, most);
         reply.array(entries.len());
         for (number, command) in entries {
             reply.array(6);
@@ -57,11 +61,11 @@ fn get(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
     }))
 }
 
-fn length(caller: &Caller<'_>, reply: &mut Reply<'_>) {
-    reply.count(visible(caller, usize::MAX).len());
+fn length(handler_context: &HandlerContext<'_>, reply: &mut Reply<'_>) {
+    reply.count(visible(handler_context, usize::MAX).len());
 }
 
-fn reset(caller: &Caller<'_>, reply: &mut Reply<'_>) {
-    caller.shared.slow_log.lock().remove(|shard| caller.guest.may(Want::Write(shard)));
+fn reset(handler_context: &HandlerContext<'_>, reply: &mut Reply<'_>) {
+    handler_context.shared.slow_log.lock().remove(|shard| handler_context.caller.may(Want::Write(shard)));
     reply.ok();
 }

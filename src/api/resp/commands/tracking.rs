@@ -8,14 +8,14 @@ use bytes::Bytes;
 use super::spec::{NO_KEY, O_1, Spec, TABLE_STEPS};
 use crate::api::resp::args::{Args, Limits, Refusal, integer, shown, syntax};
 use crate::api::resp::reply::Reply;
-use crate::api::resp::request::{Caller, Request};
+use crate::api::resp::request::{HandlerContext, Request};
 use crate::api::resp::tracking::{Tracking, TrackingMode};
 
 #[rustfmt::skip]
 pub(super) static COMMANDS: &[Spec] = &[
     Spec::new("client|caching", 3, "", NO_KEY, |a, _| Ok(caching(a)))
         .about("connection", "6.0.0", O_1, "Whether the keys of the next command are tracked"),
-    Spec::new("client|getredir", 2, "", NO_KEY, |_, _| Ok(Request::question(|caller, reply| reply.integer(caller.client.redirect()))))
+    Spec::new("client|getredir", 2, "", NO_KEY, |_, _| Ok(Request::question(|handler_context, reply| reply.integer(handler_context.client.redirect()))))
         .about("connection", "6.0.0", O_1, "The connection that gets this one's invalidations"),
     Spec::new("client|tracking", -3, "", NO_KEY, tracking)
         .about("connection", "6.0.0", O_1, "Has this connection told when keys that it has read change")
@@ -27,8 +27,8 @@ pub(super) static COMMANDS: &[Spec] = &[
 /// The most prefixes of one connection.
 const PREFIXES_MAX: usize = 256;
 
-fn fallible(act: impl FnOnce(&mut Caller<'_>) -> Result<(), Refusal> + Send + 'static) -> Request {
-    Request::action(|caller, reply| match act(caller) {
+fn fallible(act: impl FnOnce(&mut HandlerContext<'_>) -> Result<(), Refusal> + Send + 'static) -> Request {
+    Request::action(|handler_context, reply| match act(handler_context) {
         Ok(()) => reply.ok(),
         Err(refusal) => reply.refusal(&refusal),
     })
@@ -54,8 +54,8 @@ fn tracking(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
         }
     }
     if args.is(2, "OFF") {
-        return Ok(Request::action(|caller, reply| {
-            caller.client.stop_tracking(caller.session);
+        return Ok(Request::action(|handler_context, reply| {
+            handler_context.client.stop_tracking(handler_context.session);
             reply.ok();
         }));
     }
@@ -73,17 +73,17 @@ fn tracking(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     if is_broadcast && prefixes.is_empty() {
         prefixes.insert(Bytes::new());
     }
-    Ok(fallible(move |caller| switch_on(caller, mode, prefixes, redirect)))
+    Ok(fallible(move |handler_context| switch_on(handler_context, mode, prefixes, redirect)))
 }
 
 fn switch_on(
-    caller: &mut Caller<'_>,
+    handler_context: &mut HandlerContext<'_>,
     mode: TrackingMode,
     mut prefixes: BTreeSet<Bytes>,
     redirect: Option<i64>,
 ) -> Result<(), Refusal> {
-    let Caller { session, guest, shared, client } = caller;
-    let find = |id| match shared.clients.visible(id, client, guest) {
+    let HandlerContext { session, caller, shared, client } = handler_context;
+    let find = |id| match shared.clients.visible(id, client, caller) {
         Some(other) => Ok((id, Arc::downgrade(&other.invalidations))),
         None => Err(Refusal::new("ERR The client ID you want redirect to does not exist")),
     };
@@ -95,11 +95,11 @@ fn switch_on(
     }
     check_prefixes(&prefixes)?;
     let tracking =
-        state.get_or_insert_with(|| Tracking::new(session.id, guest.clone(), Arc::clone(&client.invalidations)));
+        state.get_or_insert_with(|| Tracking::new(session.id, caller.clone(), Arc::clone(&client.invalidations)));
     let before = std::mem::replace(&mut tracking.prefixes, prefixes);
     tracking.mode = mode;
     tracking.set_redirect(redirect);
-    let renewed = tracking.renew(&shared.trackers, guest, &session.keyspace);
+    let renewed = tracking.renew(&shared.trackers, caller, &session.keyspace);
     match renewed {
         Ok(()) => session.is_tracking = true,
         Err(_) if session.is_tracking => tracking.prefixes = before,
@@ -139,8 +139,8 @@ fn too_many_prefixes() -> Refusal {
 fn caching(args: Args<'_>) -> Request {
     let known = [("YES", "OPTIN", TrackingMode::OptIn), ("NO", "OPTOUT", TrackingMode::OptOut)];
     let asked = known.into_iter().find(|(word, ..)| args.is(2, word));
-    fallible(move |caller| {
-        let mut state = caller.client.tracking.lock();
+    fallible(move |handler_context| {
+        let mut state = handler_context.client.tracking.lock();
         let off = "ERR CLIENT CACHING can be called only when the client is in tracking mode with OPTIN or OPTOUT mode enabled";
         let tracking = state.as_mut().ok_or_else(|| Refusal::new(off))?;
         let (word, name, mode) = asked.ok_or_else(syntax)?;
@@ -148,14 +148,14 @@ fn caching(args: Args<'_>) -> Request {
             let why = format!("ERR CLIENT CACHING {word} is only valid when tracking is enabled in {name} mode.");
             return Err(Refusal::new(why));
         }
-        tracking.marked = caller.session.commands + 1;
+        tracking.marked = handler_context.session.commands + 1;
         Ok(())
     })
 }
 
-fn info(caller: &Caller<'_>, reply: &mut Reply<'_>) {
-    let redirect = caller.client.redirect();
-    let state = caller.client.tracking.lock();
+fn info(handler_context: &HandlerContext<'_>, reply: &mut Reply<'_>) {
+    let redirect = handler_context.client.redirect();
+    let state = handler_context.client.tracking.lock();
     let mut flags = vec![if state.is_some() { "on" } else { "off" }];
     if let Some(tracking) = &*state {
         let words: &[&str] = match tracking.mode {
@@ -164,7 +164,7 @@ fn info(caller: &Caller<'_>, reply: &mut Reply<'_>) {
             TrackingMode::OptOut => &["optout", "caching-no"],
             TrackingMode::Broadcast => &["bcast"],
         };
-        flags.extend(words.iter().take(if tracking.marked == caller.session.commands { 2 } else { 1 }));
+        flags.extend(words.iter().take(if tracking.marked == handler_context.session.commands { 2 } else { 1 }));
         flags.extend(matches!(tracking.redirect(), Some((_, false))).then_some("broken_redirect"));
     }
     let prefixes: Vec<_> = state.iter().flat_map(|tracking| &tracking.prefixes).collect();

@@ -119,7 +119,7 @@ async fn agree(
     };
     let Draft { ends, served, messages, .. } = draft;
     if !messages.is_empty() {
-        Box::pin(first.context.guest.messages().publish_all(messages)).await;
+        Box::pin(first.context.caller.messages().publish_all(messages)).await;
     }
     for (waiter, result) in served {
         waiter.end_try(result);

@@ -42,7 +42,7 @@ impl Context {
     pub(in crate::api::resp) async fn pop(self, pop: Arc<BlockingPop>, client: i64) -> Result<Answered, ApiError> {
         let put_back = pop.wait.put_back;
         let answered = self.take_or_wait(pop, client).await?;
-        let Some(command) = put_back.filter(|_| answered.error.is_none() && self.guest.presence().has_left()) else {
+        let Some(command) = put_back.filter(|_| answered.error.is_none() && self.caller.presence().has_left()) else {
             return Ok(answered);
         };
         if let Err(why) = Box::pin(self.give_back(command, &answered.out)).await {
@@ -55,10 +55,10 @@ impl Context {
 
     async fn take_or_wait(&self, pop: Arc<BlockingPop>, client: i64) -> Result<Answered, ApiError> {
         let table = &self.shared.executor.blocked;
-        let (began, begun) = (self.guest.monotonic(), table.begin_pop(client, self.keyspace.shard.clone()));
+        let (began, begun) = (self.caller.monotonic(), table.begin_pop(client, self.keyspace.shard.clone()));
         let sources = self.sources(&pop)?;
         if pop.wait.awaited.is_read() {
-            sources.iter().try_for_each(|at| self.guest.check(Want::Read(&at.shard)))?;
+            sources.iter().try_for_each(|at| self.caller.check(Want::Read(&at.shard)))?;
             Box::pin(self.begin_read(&pop)).await?;
         } else {
             sources.iter().try_for_each(|at| self.check_edit(at))?;
@@ -73,7 +73,7 @@ impl Context {
         let time_over = async {
             match pop.wait.timeout {
                 Some(timeout) => {
-                    tokio::time::sleep(timeout.saturating_sub(self.guest.monotonic().saturating_sub(began))).await;
+                    tokio::time::sleep(timeout.saturating_sub(self.caller.monotonic().saturating_sub(began))).await;
                 }
                 None => std::future::pending().await,
             }
@@ -81,7 +81,7 @@ impl Context {
         let give_up = async {
             let ended = tokio::select! {
                 () = time_over => Ok(None),
-                () = self.guest.presence().hung_up() => Err(client_hung_up()),
+                () = self.caller.presence().hung_up() => Err(client_hung_up()),
                 () = table.dismissed() => Ok(Some(no_answer())),
                 answered = begun.unblocker.unblocked(self) => Ok(answered),
             };
@@ -113,7 +113,7 @@ impl Context {
             if id.get().is_some() && consistency == Consistency::Local {
                 continue;
             }
-            let value = match self.shared.get(&self.guest, Get { at: at.clone(), consistency, timeout: None }).await {
+            let value = match self.shared.get(&self.caller, Get { at: at.clone(), consistency, timeout: None }).await {
                 Err(why) if is_outage(&why) => {
                     consistency = Consistency::Local;
                     self.local_value(&at).await?
@@ -152,8 +152,8 @@ impl Context {
 
     /// Tries each key once, until one has an element.
     async fn try_in_order(&self, pop: &Arc<BlockingPop>, sources: &[Address]) -> CommandResult {
-        let (executor, service) = (&self.shared.executor, self.guest.service());
-        let is_quiet = |at: &Address| self.guest.value_bytes(at) == Some(0) && !executor.is_in_use(at, service);
+        let (executor, service) = (&self.shared.executor, self.caller.service());
+        let is_quiet = |at: &Address| self.caller.value_bytes(at) == Some(0) && !executor.is_in_use(at, service);
         // A single try covers all the streams.
         let sources = if pop.wait.awaited.is_of_streams() { sources.get(..1).unwrap_or_default() } else { sources };
         let mut rest = sources;
@@ -177,7 +177,7 @@ impl Context {
     /// Whether all these keys are absent. Asks a majority about all of them in one round.
     async fn has_no_values(&self, shard: &ShardId, keys: &[Address]) -> Result<bool, ApiError> {
         let read = Transaction::read(keys.iter().map(|at| at.key.clone()));
-        let service = self.guest.admit_transaction(shard, &read).await?;
+        let service = self.caller.admit_transaction(shard, &read).await?;
         match Box::pin(service.transact_on_loss(shard, read, None, OnLoss::Return)).await {
             Ok(found) => Ok(found.outcomes.iter().all(|outcome| outcome.before.is_none())),
             Err(why) if is_outage(&why) => Err(why),
@@ -206,7 +206,7 @@ impl Context {
     async fn watch_key(self, at: Address, bell: Arc<Notify>) {
         let mut fruitless = 0;
         while let Some(waiters) = self.shared.executor.blocked.line_or_close(&at) {
-            if self.guest.is_draining() {
+            if self.caller.is_draining() {
                 self.shared.executor.blocked.dismiss();
             }
             match self.serve(&at, &waiters).await {
@@ -225,7 +225,7 @@ impl Context {
     async fn serve(&self, at: &Address, waiters: &[Arc<Waiter>]) -> Look {
         let Ok(value) = self.local_value(at).await else { return Look::Failed };
         let waits = waiters.iter().map(|waiter| &waiter.pop.wait);
-        let mut ready = Readiness::new(self.guest.service(), at, value.as_ref(), waits);
+        let mut ready = Readiness::new(self.caller.service(), at, value.as_ref(), waits);
         let (table, mut tries) = (&self.shared.executor.blocked, Vec::new());
         for waiter in waiters {
             if !ready.serves(&waiter.pop.wait, &at.key) || !table.is_free(waiter) {
@@ -261,7 +261,7 @@ impl Context {
 
     async fn local_value(&self, at: &Address) -> Result<Option<Value>, ApiError> {
         let get = Get { at: at.clone(), consistency: Consistency::Local, timeout: Some(RETRY_AFTER) };
-        Ok(self.guest.service().get(get).await?.map(|row| row.value))
+        Ok(self.caller.service().get(get).await?.map(|row| row.value))
     }
 }
 

@@ -157,13 +157,13 @@ impl QueuedCommand {
 
     /// Checks rights and limits before the command runs.
     pub(super) async fn admit(&self) -> Result<(), ApiError> {
-        let guest = &self.context.guest;
+        let caller = &self.context.caller;
         match &self.work {
             CommandWork::Transaction { permit, .. } if !permit.take() => Err(waited_too_long()),
             CommandWork::Transaction { transaction, .. } if transaction.is_read() => {
-                guest.check(Want::Read(&self.shard))
+                caller.check(Want::Read(&self.shard))
             }
-            CommandWork::Atomic { .. } => guest.check(Want::Read(&self.shard)),
+            CommandWork::Atomic { .. } => caller.check(Want::Read(&self.shard)),
             _ => {
                 self.check_taker()?;
                 self.charge(Want::Write(&self.shard), 1, self.growth().map(|bytes| bytes as u64)).await
@@ -173,7 +173,7 @@ impl QueuedCommand {
 
     /// Refuses a blocking pop whose client is no longer there to receive the element.
     pub(super) fn check_taker(&self) -> Result<(), ApiError> {
-        let presence = self.context.guest.presence();
+        let presence = self.context.caller.presence();
         match &self.work {
             CommandWork::Pop { has_blocked: true, .. } if presence.has_hung_up() => Err(client_hung_up()),
             CommandWork::Pop { has_blocked: false, .. } if presence.has_left() => Err(client_left()),
@@ -198,7 +198,7 @@ impl QueuedCommand {
             self.charge(want, effect.keys.max(self.keys.len()), None).await?;
         }
         match self.growth_by(effect) {
-            Some(more) => self.context.guest.reserve_bytes(&self.shard, more, effect.only_moves).await,
+            Some(more) => self.context.caller.reserve_bytes(&self.shard, more, effect.only_moves).await,
             None => Ok(()),
         }
     }
@@ -207,9 +207,9 @@ impl QueuedCommand {
         let unpaid = operations.saturating_sub(self.charged.load(Ordering::Relaxed));
         if unpaid == 0 {
             // The token may have been revoked in the meantime.
-            return self.context.guest.check(want);
+            return self.context.caller.check(want);
         }
-        self.context.guest.let_through(want, &self.shard, unpaid, growth).await?;
+        self.context.caller.let_through(want, &self.shard, unpaid, growth).await?;
         self.charged.store(operations, Ordering::Relaxed);
         Ok(())
     }
@@ -223,8 +223,8 @@ impl QueuedCommand {
         budget: &Budget,
     ) -> Result<Option<Answered>, Stop> {
         budget.pay(ITEM_STEPS)?;
-        let Context { guest, keyspace, version, .. } = &self.context;
-        let fetch: Fetch<'_> = &|key, scratch| copy.load(key, guest, scratch, budget);
+        let Context { caller, keyspace, version, .. } = &self.context;
+        let fetch: Fetch<'_> = &|key, scratch| copy.load(key, caller, scratch, budget);
         let mut work = Workspace::new(scratch, budget, keyspace, pages, None);
         let (mut has_answer, mut selects, mut transaction) = (true, None, None);
         let mut answered = Answered::unless_stopped(*version, |reply| match (&self.work, self.keys.first()) {
@@ -235,7 +235,7 @@ impl QueuedCommand {
                     return Ok(());
                 }
                 (work.unnamed, selects) = (Some((&copy.shard, fetch)), batch.selects);
-                batch.run(&mut work, copy, guest, reply)
+                batch.run(&mut work, copy, caller, reply)
             }
             (CommandWork::Edit { single, .. }, Some(key)) => work.command(|work| single.apply(key, work, reply)),
             (CommandWork::Pop { pop, .. }, source) => {
@@ -253,7 +253,7 @@ impl QueuedCommand {
         answered.error.take_if(|_| matches!(&self.work, CommandWork::Atomic { batch, .. } if batch.is_multi));
         // Reserve the memory now, so that a refusal comes before anything is written.
         pages.memory.hold(MemoryUse::Agreement, AGREEMENT_COPIES * scratch.bytes())?;
-        let mut share = guest.answer_share(&self.shard.org);
+        let mut share = caller.answer_share(&self.shard.org);
         share.resize(answered.out.len())?;
         Ok(has_answer.then_some(Answered { share: Some(share), selects, transaction, ..answered }))
     }
@@ -344,12 +344,12 @@ impl QueueEntry {
     /// left, because the client library may have sent the command again.
     pub(super) fn is_abandoned(&self) -> bool {
         let EntrySource::Client(command, answer) = &self.source else { return false };
-        let Context { guest, shared, .. } = &command.context;
+        let Context { caller, shared, .. } = &command.context;
         (command.ends_with_its_client() && answer.is_closed())
             || (shared.workers.has_any()
-                && guest.monotonic() >= self.since + guest.timeout(None)
+                && caller.monotonic() >= self.since + caller.timeout(None)
                 && shared.workers.has_any_in(&command.shard)
-                && guest.presence().has_left())
+                && caller.presence().has_left())
     }
 
     /// Fails the entry with an error that none of its commands has caused.

@@ -122,8 +122,8 @@ impl From<Refusal> for UnpackError {
 impl QueuedCommand {
     /// Whether the command's client may write to the shard and publish. Channels belong to database 0.
     fn has_all_rights(&self) -> bool {
-        let Context { guest, keyspace, .. } = &self.context;
-        guest.may(Want::Write(&self.shard)) && guest.may(Want::Write(&keyspace.home()))
+        let Context { caller, keyspace, .. } = &self.context;
+        caller.may(Want::Write(&self.shard)) && caller.may(Want::Write(&keyspace.home()))
     }
 
     /// The approximate size that the command adds to a forwarded batch, including script texts. `None` if it cannot be forwarded, for
@@ -224,7 +224,7 @@ impl ShippedItem {
                 let call = ScriptCall::of_digest(digest, keys, arguments, is_read_only);
                 BatchItem::Script(context.find_script(call).map_err(|_| UnpackError::UnknownScript)?)
             }
-            Self::Words(words) => parse_item(&words, &context.guest, |request| match request {
+            Self::Words(words) => parse_item(&words, &context.caller, |request| match request {
                 Request::OnKey(key, single) => Ok(BatchItem::Operation(Operation::Single(key, single))),
                 Request::Alone(Alone::Keys(several)) => Ok(several.into()),
                 Request::Publish(publish) => Ok(BatchItem::Publish(publish)),
@@ -234,8 +234,8 @@ impl ShippedItem {
     }
 }
 
-pub(super) fn parsed(words: &LineWords, Context { guest, .. }: &Context) -> Result<Request, UnpackError> {
-    let (key_bytes_max, value_bytes_max) = (guest.config().key_bytes_max, guest.config().value_bytes_max);
-    let limits = Limits { key_bytes_max, value_bytes_max, clock: &|| (guest.time(), guest.lead()) };
+pub(super) fn parsed(words: &LineWords, Context { caller, .. }: &Context) -> Result<Request, UnpackError> {
+    let (key_bytes_max, value_bytes_max) = (caller.config().key_bytes_max, caller.config().value_bytes_max);
+    let limits = Limits { key_bytes_max, value_bytes_max, clock: &|| (caller.time(), caller.lead()) };
     Ok(parse(words.args(), limits)?.1)
 }

@@ -143,7 +143,7 @@ impl HomeShipper {
         };
         receipt.number += 1;
         let (key, number) = (&receipt.key.clone(), receipt.number);
-        let bytes_left = first.context.guest.bytes_left(&self.shard).await?;
+        let bytes_left = first.context.caller.bytes_left(&self.shard).await?;
         let (shard, scripts) = (self.shard.clone(), Vec::new());
         let mut request = PeerRequest::Run(Shipment {
             shard,
@@ -302,13 +302,13 @@ impl HomeShipper {
 
     /// Delivers one reply. The command has taken effect and can no longer be refused, so the org's limits only record its usage.
     async fn deliver(&self, command: &QueuedCommand, reply: RecordedReply) -> CommandResult {
-        let (guest, org) = (&command.context.guest, &self.shard.org);
-        guest.note_use(&self.shard, reply.operations, reply.growth);
+        let (caller, org) = (&command.context.caller, &self.shard.org);
+        caller.note_use(&self.shard, reply.operations, reply.growth);
         if !reply.messages.is_empty() {
-            guest.messages().publish_all(reply.messages).await;
+            caller.messages().publish_all(reply.messages).await;
         }
         Ok(reply.out.map(|out| {
-            let mut share = guest.answer_share(org);
+            let mut share = caller.answer_share(org);
             let _ = share.resize(out.len());
             let error = reply.error.and_then(|label| LABELS.iter().copied().find(|known| *known == label));
             let transaction = reply.transaction;

@@ -18,7 +18,7 @@ impl Context {
     pub(super) async fn give_back(&self, command: &str, reply: &[u8]) -> Result<(), ApiError> {
         let Some(words) = reversal(command, reply) else { return Ok(()) };
         let Ok(Request::OnKey(key, single)) = parsed(&words, self) else { return Ok(()) };
-        let context = Context { guest: self.guest.for_undoing(), words: Some(Arc::new(words)), ..self.clone() };
+        let context = Context { caller: self.caller.for_undoing(), words: Some(Arc::new(words)), ..self.clone() };
         // The elements only take the space that the pop has freed, so no quota may refuse them.
         let (at, work) = (self.keyspace.address(key)?, CommandWork::Edit { single, growth: 0 });
         let answered = submit(&QueuedCommand::new(context, at.shard, vec![at.key], work), None).await?;

@@ -15,7 +15,7 @@ use super::receipt::RecordedReply;
 use super::runner::enqueue;
 use super::state::Executor;
 use crate::api::access::authorizer::Gate;
-use crate::api::access::caller::Guest;
+use crate::api::access::caller::Caller;
 use crate::api::error::{ApiError, Written};
 use crate::api::execution::command::Address;
 use crate::api::execution::service::Service;
@@ -36,21 +36,21 @@ pub(in crate::api::resp) fn serve_origins(shared: &Arc<Shared>, service: &Arc<Se
     let (shared, service, gate) = (Arc::downgrade(shared), Arc::downgrade(service), Gate::open());
     peers.answer_with(move |call| {
         let Some((shared, service)) = shared.upgrade().zip(service.upgrade()) else { return };
-        let guest = Guest::new(service, Arc::clone(&gate), None, Presence::InMemory);
-        tokio::spawn(answer(Context::without_connection(guest, shared), call));
+        let caller = Caller::new(service, Arc::clone(&gate), None, Presence::InMemory);
+        tokio::spawn(answer(Context::without_connection(caller, shared), call));
     });
 }
 
 async fn answer(context: Context, Call { node, request, answers }: Call) -> Option<()> {
     let shipment = match messagepack::decode(&request).ok()? {
         PeerRequest::Run(shipment) => shipment,
-        PeerRequest::Lease(shard, keys, period) if is_fit(context.guest.service(), &shard) => {
+        PeerRequest::Lease(shard, keys, period) if is_fit(context.caller.service(), &shard) => {
             return grant_lease(context, &node, shard, keys, period, &answers).await;
         }
         PeerRequest::Lease(..) => return tell(&answers, HomeAnswer::Unfit).await,
         PeerRequest::Ping => return tell(&answers, HomeAnswer::Working).await,
         PeerRequest::Hot(shard, keys) => {
-            context.shared.executor.heat(context.guest.service(), &shard, &keys);
+            context.shared.executor.heat(context.caller.service(), &shard, &keys);
             return Some(());
         }
     };
@@ -60,7 +60,7 @@ async fn answer(context: Context, Call { node, request, answers }: Call) -> Opti
         Ok(ended) => with_heartbeat(&context.shared.executor, &answers, ended).await?.ok()?,
         Err(answer) => return tell(&answers, answer).await,
     };
-    context.guest.service().replicator.flush_to(&node);
+    context.caller.service().replicator.flush_to(&node);
     let answer = match ended {
         Ok(()) => HomeAnswer::SeeReceipt,
         Err(ShipmentError::Closed) => HomeAnswer::Closed,
@@ -90,7 +90,7 @@ async fn grant_lease(
 ) -> Option<()> {
     keys.sort_unstable();
     keys.dedup();
-    let (service, shared) = (Arc::clone(context.guest.service()), Arc::clone(&context.shared));
+    let (service, shared) = (Arc::clone(context.caller.service()), Arc::clone(&context.shared));
     let latches = keys.iter().map(|key| LatchName::of(&shard, key)).collect();
     let (granted, (answer, mut refused)) = (Arc::<Notify>::default(), oneshot::channel());
     let command = QueuedCommand::new(context, shard, keys, CommandWork::Lease { granted: Arc::clone(&granted) });
@@ -154,7 +154,7 @@ fn take_in(
     origin: &NodeId,
     Shipment { shard, receipt, number, hot, bytes_left, scripts, commands }: Shipment,
 ) -> Result<oneshot::Receiver<Result<(), ShipmentError>>, HomeAnswer> {
-    let (service, executor) = (context.guest.service(), &context.shared.executor);
+    let (service, executor) = (context.caller.service(), &context.shared.executor);
     if !is_fit(service, &shard) {
         return Err(HomeAnswer::Unfit);
     }

@@ -90,7 +90,7 @@ impl Context {
             if watched.keys.keys().any(|at| at.shard != shard) {
                 return Err(several_shards());
             }
-            self.guest.check(Want::Read(&shard))?;
+            self.caller.check(Want::Read(&shard))?;
             let watched = watched.keys.into_iter().map(|(at, version)| (at.key, version)).collect();
             Ok(submit(&QueuedCommand::new(self, shard, keys, CommandWork::Atomic { batch, watched }), sequence))
         });
@@ -99,6 +99,6 @@ impl Context {
 
     fn check_edit(&self, at: &Address) -> Result<(), ApiError> {
         self.check_quorum_writes()?;
-        self.guest.check(Want::Write(&at.shard))
+        self.caller.check(Want::Write(&at.shard))
     }
 }

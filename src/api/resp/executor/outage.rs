@@ -41,7 +41,7 @@ pub(super) async fn hold(batch: &mut RunningBatch, why: &ApiError) {
         tokio::time::sleep(OUTAGE_BACK_OFF).await;
         // A client that has left may have sent the command again.
         end_if(batch, &client_left(), |entry| {
-            entry.commands().iter().any(|one| one.context.guest.presence().has_left())
+            entry.commands().iter().any(|one| one.context.caller.presence().has_left())
         });
     }
 }

@@ -33,7 +33,7 @@ pub(super) fn submit_weighed(
     let connection =
         sequence.as_ref().map(|sequence| LatchName::Connection(command.shard.clone(), sequence.connection));
     let latches = keys.chain(connection).collect();
-    let mut entry = QueueEntry::new(EntrySource::Client(Arc::clone(command), answer), context.guest.monotonic());
+    let mut entry = QueueEntry::new(EntrySource::Client(Arc::clone(command), answer), context.caller.monotonic());
     entry.sequence = sequence;
     entry.waiting = context.span.as_ref().map(|span| span.child("wait for key"));
     let ready = context.shared.executor.schedule.lock().push(latches, entry);

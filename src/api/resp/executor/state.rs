@@ -90,7 +90,7 @@ pub(super) struct RunningBatch {
 impl RunningBatch {
     pub(super) fn of(latched: LatchedBatch<LatchName, QueueEntry>) -> Option<Self> {
         let first = latched.entries.front()?.entry.commands().first()?;
-        let (service, shared) = (Arc::clone(first.context.guest.service()), Arc::clone(&first.context.shared));
+        let (service, shared) = (Arc::clone(first.context.caller.service()), Arc::clone(&first.context.shared));
         Some(Self { service, shared, shard: first.shard.clone(), latched })
     }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::command::{CommandWork, QueuedCommand, StartPermit, ended_early, waited_too_long};
 use super::runner::submit;
-use crate::api::access::caller::Guest;
+use crate::api::access::caller::Caller;
 use crate::api::admission::budget::Deadline;
 use crate::api::error::{ApiError, Written};
 use crate::api::execution::command::Address;
@@ -25,12 +25,12 @@ impl Shared {
     /// write, a transaction queues only if batches are using its keys, or after it has lost to other nodes.
     pub(in crate::api) async fn transact(
         self: &Arc<Self>,
-        guest: &Guest,
+        caller: &Caller,
         shard: &ShardId,
         transaction: Transaction,
         timeout: Option<Duration>,
     ) -> Result<Transacted, ApiError> {
-        let service = guest.admit_transaction(shard, &transaction).await?;
+        let service = caller.admit_transaction(shard, &transaction).await?;
         if !service.replicator.has_copy(shard) || transaction.is_read() || transaction.is_large() {
             return service.transact(shard, transaction, timeout).await;
         }
@@ -48,7 +48,7 @@ impl Shared {
             self.executor.heat(service, shard, &keys);
         }
         if !self.executor.long_commands.has_any_in(shard) {
-            let ended = self.queue(guest, shard, keys, transaction.clone(), left()).await;
+            let ended = self.queue(caller, shard, keys, transaction.clone(), left()).await;
             if !is_lost(&ended) {
                 return ended;
             }
@@ -58,18 +58,18 @@ impl Shared {
 
     pub(super) async fn queue(
         self: &Arc<Self>,
-        guest: &Guest,
+        caller: &Caller,
         shard: &ShardId,
         keys: Vec<Key>,
         transaction: Transaction,
         timeout: Option<Duration>,
     ) -> Result<Transacted, ApiError> {
         let context =
-            Context { span: traces::current(), ..Context::without_connection(guest.clone(), Arc::clone(self)) };
+            Context { span: traces::current(), ..Context::without_connection(caller.clone(), Arc::clone(self)) };
         let permit = Arc::<StartPermit>::default();
         let work = CommandWork::Transaction { transaction, permit: Arc::clone(&permit) };
         let mut ended = pin!(submit(&QueuedCommand::new(context, shard.clone(), keys, work), None));
-        let answered = match tokio::time::timeout(guest.service().timeout(timeout), &mut ended).await {
+        let answered = match tokio::time::timeout(caller.service().timeout(timeout), &mut ended).await {
             Ok(answered) => answered,
             Err(_) if permit.revoke() => Err(waited_too_long()),
             // The caller named no timeout, so the batch's own applies, which depends on its keys.

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use crate::api::access::caller::Guest;
+use crate::api::access::caller::Caller;
 use crate::api::admission::pool::Share;
 use crate::api::error::{ApiError, Written};
 use crate::api::execution::command::{Address, Consistency, Get, Write};
@@ -16,40 +16,40 @@ use crate::store::update::{Change, Condition, Outcome, Row, Update, Verdict};
 const BARRIERS_MAX: usize = 4;
 
 impl Shared {
-    pub(in crate::api) async fn get(self: &Arc<Self>, guest: &Guest, get: Get) -> Result<Option<Row>, ApiError> {
-        if self.is_hot(guest, &get.at, guest.consistency_of(&get)) {
-            return Box::pin(self.get_hot(guest, get)).await;
+    pub(in crate::api) async fn get(self: &Arc<Self>, caller: &Caller, get: Get) -> Result<Option<Row>, ApiError> {
+        if self.is_hot(caller, &get.at, caller.consistency_of(&get)) {
+            return Box::pin(self.get_hot(caller, get)).await;
         }
-        guest.get(get).await
+        caller.get(get).await
     }
 
-    /// See [`Guest::get_to_send`].
+    /// See [`Caller::get_to_send`].
     pub(in crate::api) async fn get_to_send(
         self: &Arc<Self>,
-        guest: &Guest,
+        caller: &Caller,
         get: Get,
     ) -> Result<(Option<Row>, Share), ApiError> {
-        if !self.is_hot(guest, &get.at, guest.consistency_of(&get)) {
-            return guest.get_to_send(get).await;
+        if !self.is_hot(caller, &get.at, caller.consistency_of(&get)) {
+            return caller.get_to_send(get).await;
         }
-        Box::pin(guest.read_with_room(&get, || self.get_hot(guest, get.clone()))).await
+        Box::pin(caller.read_with_room(&get, || self.get_hot(caller, get.clone()))).await
     }
 
     /// In the outcome only the verdict and the versions are meaningful, and `before` only if the condition has failed.
-    pub(in crate::api) async fn write(self: &Arc<Self>, guest: &Guest, write: Write) -> Result<Outcome, ApiError> {
+    pub(in crate::api) async fn write(self: &Arc<Self>, caller: &Caller, write: Write) -> Result<Outcome, ApiError> {
         let Update { condition, change } = &write.update;
         let is_drafted =
             matches!(condition, Condition::Always | Condition::Absent | Condition::Present | Condition::UpdIs(_))
                 && matches!(change, Change::Put(_) | Change::PutKeepingExpiry(_) | Change::Del)
                 && !change.brings_collection();
-        if is_drafted && self.is_hot(guest, &write.at, write.consistency) {
-            return Box::pin(self.write_hot(guest, write)).await;
+        if is_drafted && self.is_hot(caller, &write.at, write.consistency) {
+            return Box::pin(self.write_hot(caller, write)).await;
         }
-        guest.write(write).await
+        caller.write(write).await
     }
 
-    pub(in crate::api::resp) fn is_hot(&self, guest: &Guest, at: &Address, consistency: Consistency) -> bool {
-        let (executor, service) = (&self.executor, guest.service());
+    pub(in crate::api::resp) fn is_hot(&self, caller: &Caller, at: &Address, consistency: Consistency) -> bool {
+        let (executor, service) = (&self.executor, caller.service());
         consistency == Consistency::Quorum
             && !executor.hot_among(service, &at.shard, [&at.key]).is_empty()
             && !executor.long_commands.has_any_in(&at.shard)
@@ -59,9 +59,9 @@ impl Shared {
 
     /// Reads a hot key. The read first tries a round of its own, so that readers alone do not keep a key hot. If that round loses, a
     /// *barrier* (a transaction that depends on the key and changes nothing) brings this node's copy up to date.
-    async fn get_hot(self: &Arc<Self>, guest: &Guest, mut get: Get) -> Result<Option<Row>, ApiError> {
-        guest.admit_get(&mut get)?;
-        let (service, Address { shard, key }) = (guest.service(), &get.at);
+    async fn get_hot(self: &Arc<Self>, caller: &Caller, mut get: Get) -> Result<Option<Row>, ApiError> {
+        caller.admit_get(&mut get)?;
+        let (service, Address { shard, key }) = (caller.service(), &get.at);
         let named = get.timeout.map(|timeout| service.deadline(timeout));
         match service.read_or_return(get.at.clone(), get.timeout).await {
             Err(why) if why == crowded_out().into() => {}
@@ -70,7 +70,7 @@ impl Shared {
         let left = || named.as_ref().map(|named| named.left());
         for _ in 0..BARRIERS_MAX {
             let barrier = Transaction { when: vec![(key.clone(), Condition::Present)], ..Transaction::default() };
-            match self.queue(guest, shard, vec![key.clone()], barrier, left()).await {
+            match self.queue(caller, shard, vec![key.clone()], barrier, left()).await {
                 Ok(Transacted { succeeded: false, .. }) => return Ok(None),
                 Ok(_) => {}
                 Err(why) if why == crowded_out().into() => break,
@@ -87,16 +87,16 @@ impl Shared {
         service.get(Get { timeout: left(), ..get }).await
     }
 
-    async fn write_hot(self: &Arc<Self>, guest: &Guest, write: Write) -> Result<Outcome, ApiError> {
+    async fn write_hot(self: &Arc<Self>, caller: &Caller, write: Write) -> Result<Outcome, ApiError> {
         let (Address { shard, key }, Update { condition, change }) = (&write.at, write.update.clone());
-        guest.admit_write(shard, key, &change).await?;
-        let named = write.timeout.map(|timeout| guest.deadline(timeout));
+        caller.admit_write(shard, key, &change).await?;
+        let named = write.timeout.map(|timeout| caller.deadline(timeout));
         let mut transaction = Transaction { then: vec![(key.clone(), change)], ..Transaction::default() };
         if condition != Condition::Always {
             (transaction.when, transaction.otherwise) =
                 (vec![(key.clone(), condition)], vec![(key.clone(), Change::Read)]);
         }
-        match self.queue(guest, shard, vec![key.clone()], transaction, write.timeout).await {
+        match self.queue(caller, shard, vec![key.clone()], transaction, write.timeout).await {
             Ok(Transacted { succeeded, mut outcomes }) => {
                 let outcome = outcomes.pop().ok_or_else(super::command::ended_early)?;
                 let failed = || Outcome {
@@ -107,7 +107,7 @@ impl Shared {
                 Ok(if succeeded { outcome } else { failed() })
             }
             Err(why) if why == crowded_out().into() => {
-                guest.service().write(Write { timeout: named.map(|named| named.left()), ..write }).await
+                caller.service().write(Write { timeout: named.map(|named| named.left()), ..write }).await
             }
             Err(why) => Err(why),
         }

@@ -10,7 +10,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::command::{CommandResult, QueuedCommand};
 use crate::api::access::Want;
-use crate::api::access::caller::Guest;
+use crate::api::access::caller::Caller;
 use crate::api::error::{ApiError, Written};
 use crate::api::execution::command::Address;
 use crate::api::resp::context::{Answered, Context};
@@ -154,7 +154,7 @@ impl BlockedClients {
         let mut by_key = self.by_key.lock();
         let line = |at: &Address| {
             let bell = Arc::default();
-            Ok((at.clone(), WaiterLine { waiters: BTreeMap::new(), _alarm: context.guest.alarm(at, &bell)?, bell }))
+            Ok((at.clone(), WaiterLine { waiters: BTreeMap::new(), _alarm: context.caller.alarm(at, &bell)?, bell }))
         };
         let new: Vec<_> =
             sources.iter().filter(|at| !by_key.contains_key(*at)).map(line).collect::<Result<_, ApiError>>()?;
@@ -215,10 +215,10 @@ impl BlockedClients {
         self.unblockers.lock().contains_key(&client)
     }
 
-    /// `CLIENT UNBLOCK`. Returns false if that connection has no pop in progress in a shard that `guest` may write.
-    pub(in crate::api::resp) fn unblock(&self, client: i64, is_error: bool, guest: &Guest) -> bool {
+    /// `CLIENT UNBLOCK`. Returns false if that connection has no pop in progress in a shard that `caller` may write.
+    pub(in crate::api::resp) fn unblock(&self, client: i64, is_error: bool, caller: &Caller) -> bool {
         let found = self.unblockers.lock().get(&client).cloned();
-        let found = found.filter(|unblocker| guest.may(Want::Write(&unblocker.shard)));
+        let found = found.filter(|unblocker| caller.may(Want::Write(&unblocker.shard)));
         found.inspect(|found| if is_error { &found.fail } else { &found.time_out }.notify_one()).is_some()
     }
 }

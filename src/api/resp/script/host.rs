@@ -11,7 +11,7 @@ use super::super::reply::{Reply, Version};
 use super::super::request::{Alone, AtOnce, Job, Request};
 use super::source::out_of_memory;
 use super::values;
-use crate::api::access::caller::Guest;
+use crate::api::access::caller::Caller;
 use crate::api::admission::budget::{Budget, ITEM_STEPS, Stop};
 use crate::api::admission::work_memory::MemoryUse;
 use crate::api::execution::local_copy::LocalCopy;
@@ -47,7 +47,7 @@ impl CallBuffers {
 /// A script's access to keys.
 pub(super) struct Desk<'a> {
     pub(super) copy: &'a LocalCopy,
-    pub(super) guest: &'a Guest,
+    pub(super) caller: &'a Caller,
     pub(super) is_read_only: bool,
     pub(super) scratch: &'a mut Scratch,
     pub(super) keyspace: &'a Keyspace,
@@ -85,7 +85,7 @@ impl Desk<'_> {
                 search(self.copy, &Workspace::new(self.scratch, budget, self.keyspace, self.supply, None), &mut reply)?;
             }
             Ok(Request::Publish(publish)) => {
-                budget.pay(publish.defer(self.scratch, self.keyspace, self.guest, &mut reply)?)?;
+                budget.pay(publish.defer(self.scratch, self.keyspace, self.caller, &mut reply)?)?;
             }
             Ok(Request::AtOnce(AtOnce::Constant(answer))) => answer(&mut reply),
             Ok(Request::AtOnce(AtOnce::Ping(text))) => reply.pong(text.as_deref()),
@@ -113,7 +113,7 @@ impl Desk<'_> {
         }
         let args = Args::new(words, places);
         let spec = self.check(args)?;
-        let (key_bytes_max, value_bytes_max) = (self.guest.config().key_bytes_max, self.scratch.value_bytes_max());
+        let (key_bytes_max, value_bytes_max) = (self.caller.config().key_bytes_max, self.scratch.value_bytes_max());
         let clock = || (self.scratch.time(), self.scratch.lead());
         (spec.parse)(args, Limits { key_bytes_max, value_bytes_max, clock: &clock })
     }
@@ -124,14 +124,14 @@ impl Desk<'_> {
                 continue;
             }
             match self.keyspace.shard_of(key.as_str()) {
-                Ok(shard) if *shard == self.copy.shard => self.copy.load(key, self.guest, self.scratch, budget)?,
+                Ok(shard) if *shard == self.copy.shard => self.copy.load(key, self.caller, self.scratch, budget)?,
                 other => {
                     reply.failure(&other.err().unwrap_or_else(several_shards));
                     return Ok(());
                 }
             }
         }
-        let fetch: Fetch<'_> = &|key, scratch| self.copy.load(key, self.guest, scratch, budget);
+        let fetch: Fetch<'_> = &|key, scratch| self.copy.load(key, self.caller, scratch, budget);
         let unnamed = Some((&self.copy.shard, fetch));
         operation.apply(&mut Workspace::new(self.scratch, budget, self.keyspace, self.supply, unnamed), reply)
     }

@@ -14,7 +14,7 @@ use super::meter::NAME;
 use super::source::{Script, failed, not_compiled, out_of_memory};
 use super::state::{LuaState, NEW_STATE_STEPS};
 use super::{tools, values};
-use crate::api::access::caller::Guest;
+use crate::api::access::caller::Caller;
 use crate::api::admission::budget::{Budget, ITEM_STEPS, Stop};
 use crate::api::admission::work_memory::MemoryUse;
 use crate::api::execution::local_copy::LocalCopy;
@@ -31,7 +31,7 @@ pub(in super::super) fn run(
     call: &ScriptCall,
     Workspace { scratch, budget, keyspace, supply, .. }: &mut Workspace<'_>,
     copy: &LocalCopy,
-    guest: &Guest,
+    caller: &Caller,
     reply: &mut Reply<'_>,
 ) -> Result<(), Stop> {
     let Some(script) = &call.found else {
@@ -55,16 +55,17 @@ pub(in super::super) fn run(
         Some(state) => state,
         None => budget.pay(NEW_STATE_STEPS).and_then(|()| LuaState::new(org).map_err(|why| failed(&why)))?,
     };
-    let desk = Desk { copy, guest, is_read_only, scratch, keyspace, supply };
+    let desk = Desk { copy, caller, is_read_only, scratch, keyspace, supply };
     let has_panicked = Cell::new(false);
     state.meter.has_all_memory.set(has_all_memory);
-    let ended = state.meter.begin(&state.lua, guest, budget).and_then(|()| match state.prepare(script, bytes_max)? {
-        Ok(()) => perform(&state, (call, script), desk, budget, &has_panicked, reply),
-        Err(why) => {
-            reply.error(&not_compiled(&why).line);
-            Ok(())
-        }
-    });
+    let ended =
+        state.meter.begin(&state.lua, caller, budget).and_then(|()| match state.prepare(script, bytes_max)? {
+            Ok(()) => perform(&state, (call, script), desk, budget, &has_panicked, reply),
+            Err(why) => {
+                reply.error(&not_compiled(&why).line);
+                Ok(())
+            }
+        });
     let is_on_steps = state.meter.is_on_steps();
     if !is_on_steps && matches!(ended, Err(mlua::Error::MemoryError(_))) {
         state.meter.ran_short();

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use mlua::{HookTriggers, Lua};
 
-use crate::api::access::caller::Guest;
+use crate::api::access::caller::Caller;
 use crate::api::admission::budget::{Budget, Deadline, Stop};
 use crate::api::error::ApiError;
 
@@ -66,9 +66,9 @@ pub(super) struct Meter {
 }
 
 impl Meter {
-    pub(super) fn begin(self: &Rc<Self>, lua: &Lua, guest: &Guest, budget: &Budget) -> mlua::Result<()> {
+    pub(super) fn begin(self: &Rc<Self>, lua: &Lua, caller: &Caller, budget: &Budget) -> mlua::Result<()> {
         self.run.set(self.run.get() + 1);
-        self.watch.replace(Some(guest.deadline(Duration::MAX)));
+        self.watch.replace(Some(caller.deadline(Duration::MAX)));
         self.timed.replace(budget.has_time().then(|| budget.clone()));
         self.counted.set(0);
         self.checked_at.set(INSTRUCTIONS_CHECKED as usize);
@@ -229,7 +229,7 @@ pub(super) fn exceeded(bound: &str) -> Stop {
 /// An error with the script's line number, formatted like Lua's own errors.
 pub(super) fn located(lua: &Lua, why: &impl Display) -> mlua::Error {
     // Lua names the line of the caller, and `pcall` has none.
-    let has_line = lua.inspect_stack(1, |caller| caller.source().what != "C") == Some(true);
+    let has_line = lua.inspect_stack(1, |calling_frame| calling_frame.source().what != "C") == Some(true);
     match line(lua).filter(|_| has_line) {
         Some(line) => mlua::Error::runtime(format!("user_script:{line}: {why}")),
         None => mlua::Error::runtime(why.to_string()),

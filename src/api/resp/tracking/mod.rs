@@ -23,7 +23,7 @@ pub(super) use self::invalidations::{CHANNEL, Invalidations};
 pub(super) use self::tracker::Trackers;
 use self::tracker::{Follower, Tracker};
 use super::keyspace::Keyspace;
-use crate::api::access::caller::Guest;
+use crate::api::access::caller::Caller;
 use crate::api::error::ApiError;
 use crate::types::{Key, ShardId};
 
@@ -63,9 +63,9 @@ impl fmt::Debug for Tracking {
 }
 
 impl Tracking {
-    pub(super) fn new(id: i64, guest: Guest, own: Arc<Invalidations>) -> Self {
+    pub(super) fn new(id: i64, caller: Caller, own: Arc<Invalidations>) -> Self {
         let (mode, prefixes, shards) = Default::default();
-        Self { id, mode, prefixes, marked: 0, follower: Follower { guest, own, redirect: None }, shards }
+        Self { id, mode, prefixes, marked: 0, follower: Follower { caller, own, redirect: None }, shards }
     }
 
     /// The connection that gets the invalidations instead of this one, and whether it still exists.
@@ -78,8 +78,8 @@ impl Tracking {
     }
 
     /// Applies the current options, database and login. Shards that were tracked before remain tracked.
-    pub(super) fn renew(&mut self, trackers: &Trackers, guest: &Guest, keyspace: &Keyspace) -> Result<(), ApiError> {
-        self.follower.guest = guest.clone();
+    pub(super) fn renew(&mut self, trackers: &Trackers, caller: &Caller, keyspace: &Keyspace) -> Result<(), ApiError> {
+        self.follower.caller = caller.clone();
         for prefix in self.prefixes.clone() {
             let (_, prefixes) = self.follow(trackers, &keyspace.of_pattern(&prefix)?.0)?;
             if !prefixes.contains(&prefix) {
@@ -92,7 +92,7 @@ impl Tracking {
 
     fn follow(&mut self, trackers: &Trackers, shard: &ShardId) -> Result<&mut (Arc<Tracker>, Vec<Bytes>), ApiError> {
         if !self.shards.contains_key(shard) && self.shards.len() < SHARDS_MAX {
-            let tracker = trackers.of(shard, &self.follower.guest)?;
+            let tracker = trackers.of(shard, &self.follower.caller)?;
             tracker.enter(self.id, self.follower.clone(), Vec::new())?;
             self.shards.insert(shard.clone(), (tracker, Vec::new()));
         }

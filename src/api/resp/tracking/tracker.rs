@@ -10,7 +10,7 @@ use tokio::sync::Notify;
 use super::interests::Interests;
 use super::invalidations::Invalidations;
 use crate::api::access::Want;
-use crate::api::access::caller::Guest;
+use crate::api::access::caller::Caller;
 use crate::api::admission::pool::Share;
 use crate::api::error::ApiError;
 use crate::store::feed::{Cut, Watch};
@@ -24,7 +24,7 @@ const PORTION_EVENTS: usize = 64;
 /// A connection that has tracking on.
 #[derive(Clone)]
 pub(super) struct Follower {
-    pub(super) guest: Guest,
+    pub(super) caller: Caller,
     pub(super) own: Arc<Invalidations>,
     /// The connection that gets the invalidations instead.
     pub(super) redirect: Option<(i64, Weak<Invalidations>)>,
@@ -48,20 +48,20 @@ pub(in crate::api::resp) struct Trackers {
 }
 
 impl Trackers {
-    pub(super) fn of(&self, shard: &ShardId, guest: &Guest) -> Result<Arc<Tracker>, ApiError> {
-        guest.check(Want::Read(shard))?;
+    pub(super) fn of(&self, shard: &ShardId, caller: &Caller) -> Result<Arc<Tracker>, ApiError> {
+        caller.check(Want::Read(shard))?;
         let mut shards = self.shards.lock();
         if let Some(tracker) = shards.get(shard).and_then(Weak::upgrade) {
             return Ok(tracker);
         }
         let bell = Arc::new(Notify::new());
-        let watch = guest.subscribe(shard, vec![String::new()], &bell)?;
+        let watch = caller.subscribe(shard, vec![String::new()], &bell)?;
         let (interests, followers) = Default::default();
         let state = TrackerState {
             shard: shard.clone(),
             interests,
             followers,
-            share: guest.service().pools.tracking.share_for(&shard.org),
+            share: caller.service().pools.tracking.share_for(&shard.org),
         };
         let tracker = Arc::new(Tracker { watch, bell: Arc::clone(&bell), state: Mutex::new(state) });
         shards.retain(|_, tracker| tracker.strong_count() > 0);
@@ -98,7 +98,7 @@ impl TrackerState {
     fn tell(&self, id: i64, key: &Key) {
         if let Some(follower) = self.followers.get(&id) {
             // The token may have been revoked in the meantime. Its holder must not learn any more key names.
-            follower.tell(follower.guest.may(Want::Read(&self.shard)).then_some(key));
+            follower.tell(follower.caller.may(Want::Read(&self.shard)).then_some(key));
         }
     }
 }

@@ -35,7 +35,7 @@ impl Core {
                             }
                             self.on_batch(now, from, batch);
                         }
-                        None => self.on_guest(now, &node, batch),
+                        None => self.on_non_member(now, &node, batch),
                     }
                     if is_empty && enclosure.is_none() {
                         match messagepack::decode_second(&message).zip(self.members.slot_of(&node)) {
@@ -75,7 +75,7 @@ impl Core {
     }
 
     /// Handles a batch from a node that is not a known member. It may carry the configuration that makes the sender one.
-    fn on_guest(&mut self, now: Now, node: &NodeId, batch: Batch) {
+    fn on_non_member(&mut self, now: Now, node: &NodeId, batch: Batch) {
         self.members.see_epoch(now, node, batch.epoch);
         for Message { address, body } in batch.messages {
             if let Body::Chosen { record } = body
