@@ -30,7 +30,7 @@ mod metrics;
 pub(crate) mod quota;
 mod resp;
 
-pub use access::authorizer::{Gate, TOKENS_REREAD_EVERY};
+pub use access::authorizer::{Authorizer, TOKENS_REREAD_EVERY};
 pub use access::limits;
 pub use admission::backlog::{REPLIES_BYTES_MAX, REPLIES_TOTAL_BYTES_MAX};
 pub use admission::pool::INPUT_BYTES_MAX;
@@ -47,3 +47,7 @@ pub use listening::port::PortError;
 pub use listening::socket_file::Error;
 #[doc(hidden)]
 pub use resp::cut;
+
+// The name that was released.
+#[doc(hidden)]
+pub use access::authorizer::Authorizer as Gate;

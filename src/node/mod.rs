@@ -37,7 +37,7 @@ pub use rules::{Reader, SetupReader};
 pub use crate::api::PortError;
 
 use crate::admin::{self, Admin};
-use crate::api::{self, Gate, Server};
+use crate::api::{self, Authorizer, Server};
 use crate::backup::{Keeper, give_up_fill};
 use crate::clock::OsClock;
 use crate::cluster::gossip;
@@ -151,7 +151,7 @@ pub struct Node {
     member: Member,
     server: Server,
     admin: Admin,
-    gate: Arc<Gate>,
+    authorizer: Arc<Authorizer>,
     exporter: Option<Exporter>,
     keeper: Option<Keeper>,
     is_stopping: bool,
@@ -181,7 +181,7 @@ impl Node {
         let memory = setup.memory_bounds();
         let Setup { config, quorum_reads, shard_limits, org_metrics_max, browser, tls, traces, backup, .. } = setup;
         let metrics = admin::install_metrics()?;
-        let gate = Gate::with_quorum_reads(config.access.clone(), config.limits.clone(), quorum_reads)?;
+        let authorizer = Authorizer::with_quorum_reads(config.access.clone(), config.limits.clone(), quorum_reads)?;
         let offer = Offer::within(surroundings.open_files_max)?;
         offer.tell(surroundings.open_files_max);
         if let Some(bytes) = memory.limit {
@@ -202,7 +202,7 @@ impl Node {
             refusals_max: offer.refusals,
             replies_bytes_max: config.socket.replies_size_max,
             replies_total_bytes_max: config.socket.replies_total_size_max,
-            gate,
+            gate: authorizer,
         };
         if socket.gate.rules() > 0 && directory::is_open_to_others(&config.node.data_dir) {
             let path = config.node.data_dir.display();
@@ -214,7 +214,7 @@ impl Node {
             ),
             rules => tracing::info!(rules, "what no rule of [access] allows is denied on the socket"),
         }
-        let gate = Arc::clone(&socket.gate);
+        let authorizer = Arc::clone(&socket.gate);
         member.service().set_page(browser);
         member.service().quotas.set_limits(shard_limits);
         let traces = traces.and_then(|traces| Exporter::start(traces, config.node.name.as_str(), OsClock::shared()));
@@ -236,14 +236,14 @@ impl Node {
             following.spawn(give_up_fill(member.view.manager.clone(), member.view.replicator.clone()));
         }
         following.spawn(api::quota::watch_caches(member.service()));
-        following.spawn(api::quota::report_use(member.service(), Arc::clone(&gate)));
+        following.spawn(api::quota::report_use(member.service(), Arc::clone(&authorizer)));
         member.view.readings.lock().orgs_max = org_metrics_max;
         let sampler = Sampler { view: member.view.clone(), disk: disk.clone(), metrics, admin: admin.local_addr() };
         following.spawn(sampler.run());
         following.spawn(sampler::show_pools(member.service()));
         following.spawn(sampler::count_stored(member.view.clone()));
         following.spawn(member.watch_directory(disk, config.node.data_dir.clone()));
-        Ok(Self { member, server, admin, gate, exporter, keeper, is_stopping: false, following })
+        Ok(Self { member, server, admin, authorizer, exporter, keeper, is_stopping: false, following })
     }
 
     /// Serves clients over TCP too. Returns the address, with the port that the system chose for a 0.
@@ -254,13 +254,13 @@ impl Node {
     /// Applies changes to the access rules and limits that `read` returns. All other settings stay as they were at startup.
     pub fn follow(&mut self, read: Reader) {
         let read = move || Ok((read()?, None));
-        self.following.spawn(rules::follow(Arc::clone(&self.gate), self.member.service(), Arc::new(read)));
+        self.following.spawn(rules::follow(Arc::clone(&self.authorizer), self.member.service(), Arc::new(read)));
     }
 
     /// Like [`Node::follow`], but also applies changes to [`Setup::shard_limits`].
     pub fn follow_setup(&mut self, read: SetupReader) {
         let read = move || read().map(|setup| (setup.config, Some(setup.shard_limits)));
-        self.following.spawn(rules::follow(Arc::clone(&self.gate), self.member.service(), Arc::new(read)));
+        self.following.spawn(rules::follow(Arc::clone(&self.authorizer), self.member.service(), Arc::new(read)));
     }
 
     /// The node without its listeners.

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::api::{Gate, Service};
+use crate::api::{Authorizer, Service};
 use crate::blocking;
 use crate::config::{Config, ConfigError, Setup, ShardLimit};
 use crate::telemetry;
@@ -19,18 +19,19 @@ type RulesReader = Arc<dyn Fn() -> Result<(Config, Option<Vec<ShardLimit>>), Con
 /// How often the configuration is checked for changed rules and limits.
 const REREAD_EVERY: Duration = Duration::from_secs(2);
 
-/// Keeps `gate` up to date with the rules and limits that `read` returns. If reading fails, the previous ones stay in force: it would be
+/// Keeps `authorizer` up to date with the rules and limits that `read` returns. If reading fails, the previous ones stay in force: it would be
 /// worse to open the socket to everybody, or to nobody, because of a typo.
-pub(super) async fn follow(gate: Arc<Gate>, service: Arc<Service>, read: RulesReader) {
+pub(super) async fn follow(authorizer: Arc<Authorizer>, service: Arc<Service>, read: RulesReader) {
     let outdated = metrics::gauge!(telemetry::ACCESS_OUTDATED);
     let mut complaint = None;
     loop {
         tokio::time::sleep(REREAD_EVERY).await;
-        let (gate, service, read) = (Arc::clone(&gate), Arc::clone(&service), Arc::clone(&read));
+        let (authorizer, service, read) = (Arc::clone(&authorizer), Arc::clone(&service), Arc::clone(&read));
         let renew = move || {
             let (config, shard_limits) = read().map_err(|why| why.to_string())?;
-            gate.check_ports(&config.access).map_err(|why| why.to_string())?;
-            let has_changed = gate.renew(config.access, config.limits).map_err(|why| format!("access.rules: {why}"))?;
+            authorizer.check_ports(&config.access).map_err(|why| why.to_string())?;
+            let has_changed =
+                authorizer.renew(config.access, config.limits).map_err(|why| format!("access.rules: {why}"))?;
             Ok::<_, String>(shard_limits.is_some_and(|limits| service.quotas.set_limits(limits)) || has_changed)
         };
         let Ok(renewed) = blocking::spawn(renew).await else { continue };

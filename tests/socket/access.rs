@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use outrigger::api::access::{Grant, Pattern, Rule};
 use outrigger::api::limits::OrgLimit;
-use outrigger::api::{self, Gate};
+use outrigger::api::{self, Authorizer};
 use serde_json::{Value, json};
 
 use crate::socket::support::{
@@ -34,8 +34,8 @@ fn my_uid() -> u32 {
 
 /// A node with these rules and limits.
 pub(crate) async fn guarded(rules: Vec<Rule>, limits: Vec<OrgLimit>) -> Node {
-    let gate = Gate::new(rules, limits).unwrap();
-    Node::configured(|config| api::Config { gate, mode: 0o666, ..config }).await
+    let authorizer = Authorizer::new(rules, limits).unwrap();
+    Node::configured(|config| api::Config { gate: authorizer, mode: 0o666, ..config }).await
 }
 
 /// Files of tokens, and rules that take them: one tenant writes to acme's `pay`, a reader reads all of acme, an operator
@@ -550,23 +550,23 @@ async fn a_node_does_not_start_on_tokens_that_it_cannot_take() {
     let dir = tempfile::tempdir().unwrap();
     let path = write_tokens(dir.path().join("t"), &["too-short"]);
     let rules = || vec![Rule { token_file: Some(path.clone()), admin: true, ..Rule::default() }];
-    assert!(Gate::new(rules(), Vec::new()).is_err());
+    assert!(Authorizer::new(rules(), Vec::new()).is_err());
     write_tokens(path.clone(), &[ACME]);
-    assert!(Gate::new(rules(), Vec::new()).is_ok());
+    assert!(Authorizer::new(rules(), Vec::new()).is_ok());
     fs::set_permissions(&path, fs::Permissions::from_mode(0o644)).unwrap();
-    assert!(Gate::new(rules(), Vec::new()).is_err());
+    assert!(Authorizer::new(rules(), Vec::new()).is_err());
     fs::remove_file(&path).unwrap();
-    assert!(Gate::new(rules(), Vec::new()).is_err());
+    assert!(Authorizer::new(rules(), Vec::new()).is_err());
 }
 
 #[tokio::test]
 async fn an_org_gets_its_requests_per_second_and_no_more() {
     let limit = OrgLimit { org: Pattern::of_orgs("acme").unwrap(), bytes_max: None, requests_per_second_max: Some(5) };
-    let gate = Gate::new(Vec::new(), vec![limit]).unwrap();
+    let authorizer = Authorizer::new(Vec::new(), vec![limit]).unwrap();
     // The clock stands still, so however slow the machine, all requests are one second's.
     let clock = manual_clock();
     let setup = Setup { clock: clock.clone(), ..Setup::default() };
-    let node = Node::start_as(local, |config| api::Config { gate, ..config }, setup).await;
+    let node = Node::start_as(local, |config| api::Config { gate: authorizer, ..config }, setup).await;
     assert_eq!(node.http("PUT /v1/kv/acme/a/k", b"v").await.status, 204);
     // That write's second is over.
     clock.advance(Duration::from_secs(1));
@@ -632,8 +632,8 @@ async fn strangers_leave_places_to_those_who_are_known() {
     let tokens = Rule { token_file, ..rule(&["acme"], &["*"], Grant::Write) };
     let mine = Rule { uids: vec![my_uid()], ..rule(&["acme"], &["*"], Grant::Write) };
     for (rules, places) in [(vec![tokens.clone()], 2), (vec![tokens, mine], 4)] {
-        let gate = Gate::new(rules, Vec::new()).unwrap();
-        let node = Node::configured(|config| api::Config { gate, connections_max: 4, ..config }).await;
+        let authorizer = Authorizer::new(rules, Vec::new()).unwrap();
+        let node = Node::configured(|config| api::Config { gate: authorizer, connections_max: 4, ..config }).await;
         let mut kept = Vec::new();
         for _ in 0..places {
             let mut client = node.connect().await;

@@ -10,7 +10,7 @@ use parking_lot::{Mutex, RwLock};
 use tokio_util::sync::CancellationToken;
 
 use super::limits::{Buckets, DEBT_SECONDS_MAX, OrgLimit, Usage, limit_of};
-use super::rules::{self, Denial, Rule, ShardPattern, Tokens, Want, Who};
+use super::rules::{self, ClientIdentity, Denial, Rule, ShardPattern, Tokens, Want};
 use crate::api::error::ApiError;
 use crate::api::execution::command::Consistency;
 use crate::api::listening::port::PortError;
@@ -24,7 +24,7 @@ pub const TOKENS_REREAD_EVERY: Duration = Duration::from_secs(2);
 const LOG_EVERY: Duration = Duration::from_secs(10);
 
 /// Enforces the access rules and org limits of one socket. Shared by all of its connections.
-pub struct Gate {
+pub struct Authorizer {
     policy: RwLock<Policy>,
     buckets: Mutex<Buckets>,
     usage: Mutex<Usage>,
@@ -48,7 +48,7 @@ struct Log {
     untold: u64,
 }
 
-impl Gate {
+impl Authorizer {
     /// Everybody may do everything, without limits.
     #[must_use]
     pub fn open() -> Arc<Self> {
@@ -60,7 +60,7 @@ impl Gate {
         Self::with_quorum_reads(rules, limits, Vec::new())
     }
 
-    /// Like [`Gate::new`], but the keys of some shards are always read through a quorum.
+    /// Like [`Authorizer::new`], but the keys of some shards are always read through a quorum.
     pub(crate) fn with_quorum_reads(
         rules: Vec<Rule>,
         limits: Vec<OrgLimit>,
@@ -75,7 +75,7 @@ impl Gate {
         if self.quorum_reads.iter().any(|pattern| pattern.matches(shard)) { Consistency::Quorum } else { asked }
     }
 
-    /// Replaces the rules and limits. Returns false if they are unchanged. Reads the token files as [`Gate::new`] does, and changes nothing
+    /// Replaces the rules and limits. Returns false if they are unchanged. Reads the token files as [`Authorizer::new`] does, and changes nothing
     /// if one cannot be read. Blocking.
     pub fn renew(&self, rules: Vec<Rule>, limits: Vec<OrgLimit>) -> Result<bool, token::Error> {
         let is_same = |policy: &Policy| policy.rules == rules && policy.limits == limits;
@@ -135,24 +135,24 @@ impl Gate {
         self.policy.read().tokens.know(token)
     }
 
-    /// Whether `who` has the right `want`. Logs nothing, so it is suited to filtering lists.
-    pub(in crate::api) fn shows(&self, who: &Who, want: Want<'_>) -> bool {
+    /// Whether `identity` has the right `want`. Logs nothing, so it is suited to filtering lists.
+    pub(in crate::api) fn shows(&self, identity: &ClientIdentity, want: Want<'_>) -> bool {
         let policy = self.policy.read();
-        rules::check(&policy.rules, &policy.tokens, who, want).is_ok()
+        rules::check(&policy.rules, &policy.tokens, identity, want).is_ok()
     }
 
     /// Refuses what no rule allows. Calls `now` only for a refusal.
     pub(in crate::api) fn check(
         &self,
-        who: &Who,
+        identity: &ClientIdentity,
         want: Want<'_>,
         now: impl FnOnce() -> Duration,
     ) -> Result<(), ApiError> {
         let policy = self.policy.read();
-        let Err(denial) = rules::check(&policy.rules, &policy.tokens, who, want) else { return Ok(()) };
+        let Err(denial) = rules::check(&policy.rules, &policy.tokens, identity, want) else { return Ok(()) };
         drop(policy);
         self.log(now(), |untold| {
-            let (uid, gid) = who.peer.map(|peer| (peer.uid, peer.gid)).unzip();
+            let (uid, gid) = identity.peer.map(|peer| (peer.uid, peer.gid)).unzip();
             tracing::warn!(?uid, ?gid, ?denial, refused_to = %want, untold, "refused by the rules of [access]");
         });
         Err(match denial {
@@ -296,20 +296,20 @@ mod tests {
     #[test]
     fn rules_cannot_be_taken_away_from_a_port_that_other_machines_reach() {
         let rules = vec![Rule { token_file: Some("tokens".into()), ..Rule::default() }];
-        let gate = Gate::of(rules.clone(), Vec::new(), Tokens::default());
-        gate.guard("[::1]:1".parse().unwrap()).unwrap();
-        assert!(gate.check_ports(&[]).is_ok());
-        gate.guard("0.0.0.0:1".parse().unwrap()).unwrap();
-        assert!(gate.check_ports(&[]).is_err() && gate.check_ports(&rules).is_ok());
+        let authorizer = Authorizer::of(rules.clone(), Vec::new(), Tokens::default());
+        authorizer.guard("[::1]:1".parse().unwrap()).unwrap();
+        assert!(authorizer.check_ports(&[]).is_ok());
+        authorizer.guard("0.0.0.0:1".parse().unwrap()).unwrap();
+        assert!(authorizer.check_ports(&[]).is_err() && authorizer.check_ports(&rules).is_ok());
     }
 
     #[test]
     fn refusals_do_not_fill_the_log() {
         let limit = OrgLimit { org: Pattern::Any, bytes_max: Some(0), requests_per_second_max: None };
-        let gate = Gate::new(Vec::new(), vec![limit]).unwrap();
+        let authorizer = Authorizer::new(Vec::new(), vec![limit]).unwrap();
         let mut told = Vec::new();
         for second in 0..25 {
-            gate.log(Duration::from_secs(second), |untold| told.push((second, untold)));
+            authorizer.log(Duration::from_secs(second), |untold| told.push((second, untold)));
         }
         assert_eq!(told, [(0, 0), (10, 9), (20, 9)]);
     }

@@ -1,6 +1,6 @@
 //! The service as seen by one caller. This is the only place where commands are checked against access rules and limits.
 //!
-//! A dialect makes every request through a [`Caller`], which first has the [`Gate`] check the caller's rights, the org's rate limit and its
+//! A dialect makes every request through a [`Caller`], which first has the [`Authorizer`] check the caller's rights, the org's rate limit and its
 //! storage quota. Only requests that reveal nothing about any tenant are passed on unchecked.
 
 use std::sync::Arc;
@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 
-use super::authorizer::Gate;
+use super::authorizer::Authorizer;
 use super::limits::growth;
-use super::rules::{Peer, Want, Who};
+use super::rules::{ClientIdentity, Peer, Want};
 use crate::api::admission::budget::{Budget, Deadline, Stop};
 use crate::api::admission::fair::FairPermit;
 use crate::api::admission::pool::Share;
@@ -46,8 +46,8 @@ pub(crate) const UNAUTHENTICATED_TIMEOUT: Duration = Duration::from_secs(60);
 #[derive(Clone)]
 pub(crate) struct Caller {
     service: Arc<Service>,
-    gate: Arc<Gate>,
-    who: Who,
+    authorizer: Arc<Authorizer>,
+    identity: ClientIdentity,
     presence: Presence,
     /// The operations of the current command are already charged to the org's rate limit.
     is_prepaid: bool,
@@ -55,8 +55,13 @@ pub(crate) struct Caller {
 
 /// Methods that reveal nothing about any tenant, and so check no rights.
 impl Caller {
-    pub(crate) fn new(service: Arc<Service>, gate: Arc<Gate>, peer: Option<Peer>, presence: Presence) -> Self {
-        Self { service, gate, who: Who { peer, token: None }, presence, is_prepaid: false }
+    pub(crate) fn new(
+        service: Arc<Service>,
+        authorizer: Arc<Authorizer>,
+        peer: Option<Peer>,
+        presence: Presence,
+    ) -> Self {
+        Self { service, authorizer, identity: ClientIdentity { peer, token: None }, presence, is_prepaid: false }
     }
 
     /// Whether the caller is still there.
@@ -66,7 +71,7 @@ impl Caller {
 
     /// The same caller with another token, or with none.
     pub(crate) fn showing(&self, token: Option<TokenDigest>) -> Self {
-        Self { who: Who { token, ..self.who }, ..self.clone() }
+        Self { identity: ClientIdentity { token, ..self.identity }, ..self.clone() }
     }
 
     /// True if the caller is unauthenticated: no rule matches anything that is known about it.
@@ -75,7 +80,7 @@ impl Caller {
     }
 
     pub(crate) fn has_known_token(&self) -> bool {
-        self.who.token.is_some_and(|token| self.gate.knows(&token))
+        self.identity.token.is_some_and(|token| self.authorizer.knows(&token))
     }
 
     pub(crate) fn has_page(&self) -> bool {
@@ -207,7 +212,7 @@ impl Caller {
     /// [`Caller::check`] for pub/sub, which keeps working while the cluster is restored from backups, as in a Redis that is loading. The
     /// reason is that ioredis exits if it cannot resubscribe.
     pub(crate) fn check_right(&self, want: Want<'_>) -> Result<(), ApiError> {
-        self.gate.check(&self.who, want, || self.monotonic())
+        self.authorizer.check(&self.identity, want, || self.monotonic())
     }
 
     /// Charges one operation to the rate limit of `org`.
@@ -216,7 +221,7 @@ impl Caller {
     }
 
     fn charge_requests(&self, org: &Org, operations: usize) -> Result<(), ApiError> {
-        if self.is_prepaid { Ok(()) } else { self.gate.spend(org, operations, || self.monotonic()) }
+        if self.is_prepaid { Ok(()) } else { self.authorizer.spend(org, operations, || self.monotonic()) }
     }
 
     /// Charges all operations of one command, or refuses all. This handle must belong to that command alone: it is not charged again.
@@ -236,7 +241,7 @@ impl Caller {
 
     /// Whether this caller has the right, without counting a refusal.
     pub(crate) fn may(&self, want: Want<'_>) -> bool {
-        self.gate.shows(&self.who, want)
+        self.authorizer.shows(&self.identity, want)
     }
 
     /// Whether lists show a shard to this caller.
@@ -247,11 +252,11 @@ impl Caller {
     /// This caller authenticated with `token`, to use `shard` if one is given. An unknown token counts as no token, and is refused unless
     /// the caller needs none: some clients always have to send a password.
     pub(crate) fn log_in(&self, shard: Option<&ShardId>, token: TokenDigest) -> Result<Self, ApiError> {
-        let is_known = self.gate.knows(&token);
+        let is_known = self.authorizer.knows(&token);
         let caller = self.showing(is_known.then_some(token));
         let may = match shard {
             Some(shard) => caller.can_read(shard),
-            None => is_known || !self.gate.takes_tokens(),
+            None => is_known || !self.authorizer.takes_tokens(),
         };
         match shard {
             _ if may => Ok(caller),
@@ -270,7 +275,7 @@ fn unknown_token() -> ApiError {
 impl Caller {
     /// The consistency of reads of `shard`. The settings may require more than the caller asked for.
     pub(crate) fn reads_of(&self, shard: &ShardId, asked: Consistency) -> Consistency {
-        self.gate.reads(shard, asked)
+        self.authorizer.reads(shard, asked)
     }
 
     pub(crate) fn consistency_of(&self, get: &Get) -> Consistency {
@@ -387,17 +392,17 @@ impl Caller {
             }
             _ => None,
         };
-        let Some(max) = self.gate.bytes_max(&shard.org) else { return Ok(of_shard) };
+        let Some(max) = self.authorizer.bytes_max(&shard.org) else { return Ok(of_shard) };
         Ok(Some(max.saturating_sub(self.stored_bytes(shard).await?).min(of_shard.unwrap_or(u64::MAX))))
     }
 
     /// Charges what a command turned out to use when it ran on another node.
     pub(crate) fn note_use(&self, shard: &ShardId, operations: usize, growth: Option<u64>) {
         if operations > 0 {
-            self.gate.note_spent(&shard.org, operations, || self.monotonic());
+            self.authorizer.note_spent(&shard.org, operations, || self.monotonic());
         }
         if let Some(more) = growth.filter(|_| !self.is_cache(shard)) {
-            self.gate.note_stored(&shard.org, more);
+            self.authorizer.note_stored(&shard.org, more);
             self.service.quotas.note_stored(shard, more);
         }
     }
@@ -421,8 +426,9 @@ impl Caller {
             }
             None => more,
         };
-        if let Some(max) = self.gate.bytes_max(&shard.org) {
-            self.gate.let_in(&shard.org, lasting, self.stored_bytes(shard).await?, allowed(max), self.monotonic())?;
+        if let Some(max) = self.authorizer.bytes_max(&shard.org) {
+            let stored = self.stored_bytes(shard).await?;
+            self.authorizer.let_in(&shard.org, lasting, stored, allowed(max), self.monotonic())?;
         }
         self.service.quotas.note_stored(shard, lasting);
         self.service.store().throttles().spend(shard, more);
@@ -431,19 +437,19 @@ impl Caller {
 
     async fn stored_bytes(&self, shard: &ShardId) -> Result<u64, ApiError> {
         let now = self.monotonic();
-        if let Some(stored) = self.gate.stored(&shard.org, now) {
+        if let Some(stored) = self.authorizer.stored(&shard.org, now) {
             return Ok(stored);
         }
         let stored = Box::pin(self.service.stored_bytes(shard)).await?;
-        self.gate.found(&shard.org, stored, now);
+        self.authorizer.found(&shard.org, stored, now);
         Ok(stored)
     }
 
     /// Runs a batch. Each operation is checked separately: a refused one has the error as its result, and the others are executed. The
     /// outcomes of writes have versions but no values. `share` grows by the values that are read.
     pub(crate) async fn batch(&self, mut batch: Batch, share: &mut Share) -> Vec<Result<Outcome, ApiError>> {
-        batch.reads = self.gate.reads(&batch.shard, batch.reads);
-        if self.gate.is_open() && !self.service.quotas.has_any() && !self.service.is_filling() {
+        batch.reads = self.authorizer.reads(&batch.shard, batch.reads);
+        if self.authorizer.is_open() && !self.service.quotas.has_any() && !self.service.is_filling() {
             let added =
                 |op: &BatchOp| if let BatchOp::Write(key, update) = op { growth(key, &update.change) } else { None };
             if let Some(more) = batch.ops.iter().filter_map(added).reduce(|sum, more| sum + more + ROW_OVERHEAD_BYTES) {

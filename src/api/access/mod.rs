@@ -11,5 +11,9 @@ mod rules;
 
 pub(crate) use self::rules::may_listen;
 pub use self::rules::{
-    Denial, Grant, Pattern, Peer, RULE_ITEMS_MAX, RULES_MAX, Rule, ShardPattern, Tokens, Want, Who, check,
+    ClientIdentity, Denial, Grant, Pattern, Peer, RULE_ITEMS_MAX, RULES_MAX, Rule, ShardPattern, Tokens, Want, check,
 };
+
+// The name that was released.
+#[doc(hidden)]
+pub use self::rules::ClientIdentity as Who;

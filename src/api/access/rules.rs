@@ -134,11 +134,11 @@ impl Rule {
         self.uids.is_empty() && self.gids.is_empty() && self.token_file.is_none()
     }
 
-    fn is_for(&self, who: &Who, tokens: &Tokens) -> bool {
+    fn is_for(&self, identity: &ClientIdentity, tokens: &Tokens) -> bool {
         let is_peer = |ids: &[u32], id: fn(&Peer) -> u32| {
-            ids.is_empty() || who.peer.as_ref().is_some_and(|peer| ids.contains(&id(peer)))
+            ids.is_empty() || identity.peer.as_ref().is_some_and(|peer| ids.contains(&id(peer)))
         };
-        let shows = |file: &Path| who.token.as_ref().is_some_and(|token| token.is_among(tokens.of(file)));
+        let shows = |file: &Path| identity.token.as_ref().is_some_and(|token| token.is_among(tokens.of(file)));
         is_peer(&self.uids, |peer| peer.uid)
             && is_peer(&self.gids, |peer| peer.gid)
             && self.token_file.as_deref().is_none_or(shows)
@@ -170,7 +170,7 @@ pub struct Peer {
 }
 
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Who {
+pub struct ClientIdentity {
     /// `None` over TCP, or if the OS did not report the peer's credentials.
     pub peer: Option<Peer>,
     /// The token that the caller presented, which may be invalid.
@@ -247,17 +247,17 @@ pub(crate) fn may_listen(rules: &[Rule], address: SocketAddr) -> bool {
         || (rules.iter().any(is_by_token) && !rules.iter().any(Rule::is_for_anyone))
 }
 
-pub fn check(rules: &[Rule], tokens: &Tokens, who: &Who, want: Want<'_>) -> Result<(), Denial> {
-    let holds = |rule: &&Rule| rule.is_for(who, tokens);
+pub fn check(rules: &[Rule], tokens: &Tokens, identity: &ClientIdentity, want: Want<'_>) -> Result<(), Denial> {
+    let holds = |rule: &&Rule| rule.is_for(identity, tokens);
     if rules.is_empty() || rules.iter().filter(|rule| rule.allows(want)).any(|rule| holds(&rule)) {
         return Ok(());
     }
-    if who.token.is_some_and(|token| !tokens.know(&token)) {
+    if identity.token.is_some_and(|token| !tokens.know(&token)) {
         return Err(Denial::TokenUnknown);
     }
     let is_known = rules.iter().any(|rule| holds(&rule));
     let takes_tokens = rules.iter().any(|rule| rule.token_file.is_some());
-    Err(if who.token.is_none() && !is_known && takes_tokens { Denial::TokenNeeded } else { Denial::Forbidden })
+    Err(if identity.token.is_none() && !is_known && takes_tokens { Denial::TokenNeeded } else { Denial::Forbidden })
 }
 
 #[cfg(test)]
@@ -298,8 +298,8 @@ mod tests {
         [("acme".into(), of(&[OLD, NEW])), ("beta".into(), of(&[BETA]))].into_iter().collect()
     }
 
-    fn who(uid: u32, gid: u32, token: Option<&[u8]>) -> Who {
-        Who { peer: Some(Peer { uid, gid }), token: token.map(TokenDigest::of) }
+    fn identity(uid: u32, gid: u32, token: Option<&[u8]>) -> ClientIdentity {
+        ClientIdentity { peer: Some(Peer { uid, gid }), token: token.map(TokenDigest::of) }
     }
 
     fn shard(name: &str) -> ShardId {
@@ -310,7 +310,7 @@ mod tests {
     #[test]
     fn with_no_rules_everything_is_allowed() {
         for want in [Want::Write(&shard("a/b")), Want::Govern, Want::Keep(&shard("a/b"))] {
-            assert_eq!(check(&[], &Tokens::default(), &Who::default(), want), Ok(()));
+            assert_eq!(check(&[], &Tokens::default(), &ClientIdentity::default(), want), Ok(()));
         }
     }
 
@@ -319,11 +319,11 @@ mod tests {
         use Denial::{Forbidden, TokenNeeded, TokenUnknown};
         let (app, acme, open, closed) = (shard("app/x"), shard("acme/x"), shard("team-a/pub"), shard("team-a/priv"));
         let (kept, system) = (shard("acme/a"), shard("_/default"));
-        let app_user = || who(1000, 1000, None);
-        let nobody = || who(5, 5, None);
-        for (who, want, expected) in [
+        let app_user = || identity(1000, 1000, None);
+        let nobody = || identity(5, 5, None);
+        for (identity, want, expected) in [
             (app_user(), Want::Write(&app), Ok(())),
-            (who(1001, 0, None), Want::Read(&app), Ok(())),
+            (identity(1001, 0, None), Want::Read(&app), Ok(())),
             (app_user(), Want::Read(&acme), Err(Forbidden)),
             (app_user(), Want::Read(&system), Err(Forbidden)),
             (app_user(), Want::Govern, Err(Forbidden)),
@@ -331,46 +331,46 @@ mod tests {
             (app_user(), Want::KeepSome, Err(Forbidden)),
             (app_user(), Want::Anything, Ok(())),
             // An invalid token is ignored if no token is required.
-            (who(1000, 1000, Some(b"?")), Want::Write(&app), Ok(())),
-            (who(1000, 1000, Some(b"?")), Want::Write(&acme), Err(TokenUnknown)),
-            (who(1000, 1000, Some(NEW)), Want::Write(&acme), Ok(())),
+            (identity(1000, 1000, Some(b"?")), Want::Write(&app), Ok(())),
+            (identity(1000, 1000, Some(b"?")), Want::Write(&acme), Err(TokenUnknown)),
+            (identity(1000, 1000, Some(NEW)), Want::Write(&acme), Ok(())),
             (nobody(), Want::Read(&app), Err(TokenNeeded)),
             (nobody(), Want::Anything, Err(TokenNeeded)),
             (nobody(), Want::Govern, Err(TokenNeeded)),
-            (Who::default(), Want::Read(&app), Err(TokenNeeded)),
-            (who(5, 5, Some(b"")), Want::Anything, Err(TokenUnknown)),
-            (who(5, 5, Some(OLD)), Want::Write(&acme), Ok(())),
-            (who(5, 5, Some(NEW)), Want::Write(&acme), Ok(())),
-            (who(5, 5, Some(NEW)), Want::Read(&app), Err(Forbidden)),
-            (who(5, 5, Some(NEW)), Want::Govern, Err(Forbidden)),
-            (who(5, 7, Some(NEW)), Want::Govern, Ok(())),
-            (who(5, 7, Some(BETA)), Want::Govern, Err(Forbidden)),
-            (who(5, 7, None), Want::Govern, Err(TokenNeeded)),
-            (who(5, 5, Some(BETA)), Want::Read(&open), Ok(())),
-            (who(5, 5, Some(BETA)), Want::Write(&open), Err(Forbidden)),
-            (who(5, 5, Some(BETA)), Want::Read(&closed), Err(Forbidden)),
-            (who(5, 5, Some(BETA)), Want::Read(&acme), Err(Forbidden)),
+            (ClientIdentity::default(), Want::Read(&app), Err(TokenNeeded)),
+            (identity(5, 5, Some(b"")), Want::Anything, Err(TokenUnknown)),
+            (identity(5, 5, Some(OLD)), Want::Write(&acme), Ok(())),
+            (identity(5, 5, Some(NEW)), Want::Write(&acme), Ok(())),
+            (identity(5, 5, Some(NEW)), Want::Read(&app), Err(Forbidden)),
+            (identity(5, 5, Some(NEW)), Want::Govern, Err(Forbidden)),
+            (identity(5, 7, Some(NEW)), Want::Govern, Ok(())),
+            (identity(5, 7, Some(BETA)), Want::Govern, Err(Forbidden)),
+            (identity(5, 7, None), Want::Govern, Err(TokenNeeded)),
+            (identity(5, 5, Some(BETA)), Want::Read(&open), Ok(())),
+            (identity(5, 5, Some(BETA)), Want::Write(&open), Err(Forbidden)),
+            (identity(5, 5, Some(BETA)), Want::Read(&closed), Err(Forbidden)),
+            (identity(5, 5, Some(BETA)), Want::Read(&acme), Err(Forbidden)),
             // An admin needs no right to read. It may copy the orgs that its rule names, or all orgs if the rule names none.
-            (who(5, 7, Some(NEW)), Want::Keep(&closed), Ok(())),
-            (who(9, 9, None), Want::Keep(&kept), Ok(())),
-            (who(9, 9, None), Want::Keep(&acme), Err(Forbidden)),
-            (who(9, 9, None), Want::Read(&kept), Err(Forbidden)),
+            (identity(5, 7, Some(NEW)), Want::Keep(&closed), Ok(())),
+            (identity(9, 9, None), Want::Keep(&kept), Ok(())),
+            (identity(9, 9, None), Want::Keep(&acme), Err(Forbidden)),
+            (identity(9, 9, None), Want::Read(&kept), Err(Forbidden)),
         ] {
-            assert_eq!(check(&rules(), &tokens(), &who, want), expected, "{who:?} {want}");
+            assert_eq!(check(&rules(), &tokens(), &identity, want), expected, "{identity:?} {want}");
         }
     }
 
     #[test]
     fn a_file_that_is_gone_lets_nobody_in() {
         let acme = shard("acme/x");
-        let shown = who(5, 5, Some(NEW));
+        let shown = identity(5, 5, Some(NEW));
         assert_eq!(check(&rules(), &Tokens::default(), &shown, Want::Read(&acme)), Err(Denial::TokenUnknown));
     }
 
     #[test]
     fn where_no_rule_takes_a_token_none_is_asked_for() {
         let rules = [Rule { uids: vec![1], ..rule(&["*"], &["*"], Grant::Write) }];
-        let denied = check(&rules, &Tokens::default(), &who(2, 2, None), Want::Read(&shard("a/b")));
+        let denied = check(&rules, &Tokens::default(), &identity(2, 2, None), Want::Read(&shard("a/b")));
         assert_eq!(denied, Err(Denial::Forbidden));
     }
 

@@ -8,7 +8,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::listener::CONNECTIONS_MAX;
 use super::presence::Presence;
-use crate::api::access::authorizer::Gate;
+use crate::api::access::authorizer::Authorizer;
 use crate::api::access::caller::Caller;
 use crate::api::admission::backlog::{REPLIES_BYTES_MAX, REPLIES_TOTAL_BYTES_MAX, WaitingReplies};
 use crate::api::execution::service::Service;
@@ -18,7 +18,7 @@ use crate::api::resp::{self, Shared};
 #[derive(Clone)]
 pub struct RespInMemory {
     service: Arc<Service>,
-    gate: Arc<Gate>,
+    authorizer: Arc<Authorizer>,
     shared: Arc<Shared>,
     replies: Arc<WaitingReplies>,
 }
@@ -28,12 +28,12 @@ impl RespInMemory {
     pub fn new(service: Arc<Service>) -> Self {
         let shared = Shared::new(Path::new("memory"), CONNECTIONS_MAX, &service);
         let replies = WaitingReplies::new(REPLIES_BYTES_MAX, service.pools.replies(REPLIES_TOTAL_BYTES_MAX));
-        Self { service, gate: Gate::open(), shared, replies }
+        Self { service, authorizer: Authorizer::open(), shared, replies }
     }
 
     /// Serves one connection until its input ends.
     pub async fn serve(self, mut stream: impl AsyncRead + AsyncWrite + Unpin) {
-        let caller = Caller::new(self.service, self.gate, None, Presence::InMemory);
+        let caller = Caller::new(self.service, self.authorizer, None, Presence::InMemory);
         resp::serve(&mut stream, BytesMut::new(), caller, self.shared, self.replies.backlog()).await;
     }
 }

@@ -27,7 +27,7 @@ use super::socket::SocketStream;
 use super::socket_file::{Error, SocketFile};
 use super::tls::{ClientStream, PortTls, may_be_plain};
 use crate::api::access::Peer;
-use crate::api::access::authorizer::Gate;
+use crate::api::access::authorizer::Authorizer;
 use crate::api::access::caller::{Caller, UNAUTHENTICATED_TIMEOUT};
 use crate::api::admission::backlog::{REPLIES_BYTES_MAX, REPLIES_TOTAL_BYTES_MAX, WaitingReplies};
 use crate::api::execution::service::Service;
@@ -73,7 +73,7 @@ pub struct Config {
     /// How many may wait for all clients together.
     pub replies_total_bytes_max: usize,
     /// Who may do what.
-    pub gate: Arc<Gate>,
+    pub gate: Arc<Authorizer>,
 }
 
 impl Config {
@@ -87,7 +87,7 @@ impl Config {
             refusals_max: REFUSALS_MAX,
             replies_bytes_max: REPLIES_BYTES_MAX,
             replies_total_bytes_max: REPLIES_TOTAL_BYTES_MAX,
-            gate: Gate::open(),
+            gate: Authorizer::open(),
         }
     }
 }
@@ -115,7 +115,7 @@ pub async fn serve(config: Config, service: Arc<Service>) -> Result<Server, Erro
     let replies = WaitingReplies::new(config.replies_bytes_max, service.pools.replies(config.replies_total_bytes_max));
     let door = Door {
         service,
-        gate: config.gate,
+        authorizer: config.gate,
         shared,
         replies,
         permits_max: config.connections_max,
@@ -137,7 +137,7 @@ pub async fn serve(config: Config, service: Arc<Service>) -> Result<Server, Erro
 impl Server {
     /// Serves clients over TCP too. Returns the address, with the port that the system chose for a 0.
     pub fn listen(&self, address: SocketAddr) -> Result<SocketAddr, PortError> {
-        self.door.gate.guard(address)?;
+        self.door.authorizer.guard(address)?;
         let tls = self.tls.clone().map(PortTls::load).transpose().map_err(|why| PortError::Tls(why.to_string()))?;
         let (listener, bound) = port::bind(address).map_err(|why| PortError::Listen(address, why))?;
         self.door.shared.port.store(bound.port(), Ordering::Relaxed);
@@ -203,7 +203,7 @@ impl Server {
 #[derive(Clone)]
 struct Door {
     service: Arc<Service>,
-    gate: Arc<Gate>,
+    authorizer: Arc<Authorizer>,
     shared: Arc<Shared>,
     replies: Arc<WaitingReplies>,
     permits_max: usize,
@@ -316,7 +316,7 @@ impl Door {
             SocketStream::Right(_) => None,
         };
         let stream = GracefulStream::new(stream, self.stop.clone());
-        let caller = Caller::new(Arc::clone(&self.service), Arc::clone(&self.gate), peer, stream.presence());
+        let caller = Caller::new(Arc::clone(&self.service), Arc::clone(&self.authorizer), peer, stream.presence());
         if let Some(permits) = self.take_permits(&caller) {
             let door = self.clone();
             self.connections.spawn(async move {

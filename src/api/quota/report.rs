@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::state::LimitUse;
-use crate::api::access::authorizer::Gate;
+use crate::api::access::authorizer::Authorizer;
 use crate::api::access::limits::{OrgLimit, ShardLimit, limit_of, shard_limit_of};
 use crate::api::execution::service::Service;
 use crate::types::{Org, ShardId};
@@ -16,11 +16,11 @@ const REST_FACTOR: u32 = 20;
 const REST_MIN: Duration = Duration::from_secs(1);
 
 /// Measures usage periodically, until dropped.
-pub(crate) async fn report_use(service: Arc<Service>, gate: Arc<Gate>) {
+pub(crate) async fn report_use(service: Arc<Service>, authorizer: Arc<Authorizer>) {
     let mut rest = REST_MIN;
     loop {
         tokio::time::sleep(rest).await;
-        let (began, orgs, shards) = (service.monotonic(), gate.limits(), service.quotas.limits.read().clone());
+        let (began, orgs, shards) = (service.monotonic(), authorizer.limits(), service.quotas.limits.read().clone());
         let store = Arc::clone(service.store());
         let uses = if shards.is_empty() && orgs.iter().all(|limit| limit.bytes_max.is_none()) {
             Vec::new()

@@ -14,7 +14,7 @@ use super::forwarder::SILENCE_MAX;
 use super::receipt::RecordedReply;
 use super::runner::enqueue;
 use super::state::Executor;
-use crate::api::access::authorizer::Gate;
+use crate::api::access::authorizer::Authorizer;
 use crate::api::access::caller::Caller;
 use crate::api::error::{ApiError, Written};
 use crate::api::execution::command::Address;
@@ -33,10 +33,10 @@ const HEARTBEAT: Duration = Duration::from_millis(25);
 pub(in crate::api::resp) fn serve_origins(shared: &Arc<Shared>, service: &Arc<Service>) {
     let Some(peers) = service.peers.get() else { return };
     service.replicator.subscribe(Arc::clone(&shared.executor.outbound.bells) as _);
-    let (shared, service, gate) = (Arc::downgrade(shared), Arc::downgrade(service), Gate::open());
+    let (shared, service, authorizer) = (Arc::downgrade(shared), Arc::downgrade(service), Authorizer::open());
     peers.answer_with(move |call| {
         let Some((shared, service)) = shared.upgrade().zip(service.upgrade()) else { return };
-        let caller = Caller::new(service, Arc::clone(&gate), None, Presence::InMemory);
+        let caller = Caller::new(service, Arc::clone(&authorizer), None, Presence::InMemory);
         tokio::spawn(answer(Context::without_connection(caller, shared), call));
     });
 }
