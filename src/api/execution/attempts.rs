@@ -23,7 +23,7 @@ use super::local_copy::{Listable, LocalCopy, too_many_keys};
 use super::pages::PageSupply;
 use super::service::Service;
 use super::transact;
-use super::transaction_buffer::{RowVersion, Scratch};
+use super::transaction_buffer::{RowVersion, TransactionBuffer};
 use crate::api::admission::budget::{Deadline, READ_STEPS, Slice, Stop};
 use crate::api::admission::fair::FairPermit;
 use crate::api::admission::load::{Demand, LoadPermit};
@@ -132,22 +132,22 @@ impl Service {
 
 impl Attempts<'_> {
     /// A new transaction buffer for the next attempt.
-    pub(in crate::api) fn scratch(&self) -> Scratch {
+    pub(in crate::api) fn buffer(&self) -> TransactionBuffer {
         let (store, rows) = (self.service.store(), self.rows.iter().map(|(key, row)| (key, row.as_ref())));
-        Scratch::new(rows, store.time(), store.lead(), self.service.config().value_bytes_max)
+        TransactionBuffer::new(rows, store.time(), store.lead(), self.service.config().value_bytes_max)
     }
 
     /// Loads `keys` into the transaction buffer. A row that is not readily available is assumed to be absent. If that is wrong, the
     /// transaction is refused and returns the row, which takes no longer than a read.
-    pub(in crate::api) async fn load(&self, keys: &[Key], scratch: &mut Scratch) -> Result<(), Stop> {
+    pub(in crate::api) async fn load(&self, keys: &[Key], buffer: &mut TransactionBuffer) -> Result<(), Stop> {
         let mut slice = Slice::default();
         for key in keys {
-            if !scratch.covers(key) {
+            if !buffer.covers(key) {
                 let row = self.service.row_at_hand_elsewhere(&self.copy.shard, key).await;
                 slice.pause(READ_STEPS + row.as_ref().map_or(0, |row| row.value.as_bytes().len())).await;
-                scratch.cover(key, row);
-                scratch.check_size()?;
-                self.pages.memory.hold(MemoryUse::Rows, scratch.bytes())?;
+                buffer.cover(key, row);
+                buffer.check_size()?;
+                self.pages.memory.hold(MemoryUse::Rows, buffer.bytes())?;
             }
         }
         Ok(())
@@ -279,18 +279,18 @@ impl Attempts<'_> {
     }
 
     /// Tries to commit the changes in the transaction buffer.
-    pub(in crate::api) async fn settle(&mut self, scratch: &Scratch) -> Result<Settled, ApiError> {
-        let mut transaction = scratch.transaction();
+    pub(in crate::api) async fn settle(&mut self, buffer: &TransactionBuffer) -> Result<Settled, ApiError> {
+        let mut transaction = buffer.transaction();
         let is_proved = |(key, _): &(Key, Condition)| self.proved.binary_search(key).is_ok();
         if transaction.then.is_empty() && transaction.when.iter().all(is_proved) {
             return Ok(Settled::Done { version: Ballot::ZERO, overtaken: Vec::new() });
         }
-        let keys: Vec<_> = scratch.keys().cloned().collect();
+        let keys: Vec<_> = buffer.keys().cloned().collect();
         if keys.len() > TRANSACTION_KEYS_MAX {
             return Err(too_many_keys());
         }
         // Pages need no conditions: any other transaction that writes a page also writes its head.
-        let pages = scratch.page_changes();
+        let pages = buffer.page_changes();
         let rows = keys.len() + pages.len();
         transaction.then.extend(pages);
         self.allow_time(rows, self.load_permit.bytes().max(transaction.weight()));
@@ -308,7 +308,7 @@ impl Attempts<'_> {
             proposed => proposed?,
         };
         let versions = found.iter().map(|(key, row)| (key, row.as_ref().map(|row| row.upd)));
-        let overtaken = versions.filter(|(key, version)| scratch.version_before(key) != *version);
+        let overtaken = versions.filter(|(key, version)| buffer.version_before(key) != *version);
         let overtaken = overtaken.map(|(key, version)| (key.clone(), version)).collect();
         if let Some(version) = written {
             return Ok(Settled::Done { version, overtaken });

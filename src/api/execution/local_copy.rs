@@ -7,7 +7,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use super::transact::KEYS_PER_SECOND;
-use super::transaction_buffer::Scratch;
+use super::transaction_buffer::TransactionBuffer;
 use crate::api::access::caller::Caller;
 use crate::api::admission::budget::{Budget, READ_STEPS, Stop};
 use crate::api::error::{ApiError, Written};
@@ -36,13 +36,13 @@ impl LocalCopy {
         &self,
         key: &Key,
         caller: &Caller,
-        scratch: &mut Scratch,
+        buffer: &mut TransactionBuffer,
         budget: &Budget,
     ) -> Result<(), Stop> {
-        if scratch.adopted() >= TRANSACTION_KEYS_MAX {
+        if buffer.adopted() >= TRANSACTION_KEYS_MAX {
             return Err(too_many_keys().into());
         }
-        if scratch.adopted() >= KEYS_PER_SECOND && !self.has_time_for_many {
+        if buffer.adopted() >= KEYS_PER_SECOND && !self.has_time_for_many {
             return Err(Stop::NeedsTime);
         }
         budget.pay(READ_STEPS)?;
@@ -50,8 +50,8 @@ impl LocalCopy {
         if caller.service().store().has_to_wait(&self.shard, || vec![key.clone()]) && !budget.has_time() {
             return Err(Stop::Spent);
         }
-        scratch.check_size()?;
-        scratch.adopt(key, caller.service().row_at_hand(&self.shard, key));
+        buffer.check_size()?;
+        buffer.adopt(key, caller.service().row_at_hand(&self.shard, key));
         Ok(())
     }
 
@@ -59,14 +59,14 @@ impl LocalCopy {
     pub(in crate::api) fn each_key(
         &self,
         prefix: String,
-        scratch: &Scratch,
+        buffer: &TransactionBuffer,
         mut each: impl FnMut(Key) -> Result<(), Stop>,
     ) -> Result<(), Stop> {
         let query = ListQuery { prefix, after: None, keys_only: true };
         if let Some(shard) = self.caught_up()? {
             let mut ended = Ok(());
             let walked = shard.walk(&query, |item| {
-                if !scratch.is_written(&item.key) {
+                if !buffer.is_written(&item.key) {
                     ended = each(item.key);
                 }
                 if ended.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
@@ -74,7 +74,7 @@ impl LocalCopy {
             walked.map_err(|error| ApiError::from_store(error, Written::No))?;
             ended?;
         }
-        scratch.written_keys().filter(|key| key.as_str().starts_with(&query.prefix)).cloned().try_for_each(each)
+        buffer.written_keys().filter(|key| key.as_str().starts_with(&query.prefix)).cloned().try_for_each(each)
     }
 
     /// Some keys from a cursor on. Keys added in the transaction buffer come on the last page.
@@ -83,12 +83,12 @@ impl LocalCopy {
         only: Option<ValueType>,
         cursor: u64,
         limit: usize,
-        scratch: &Scratch,
+        buffer: &TransactionBuffer,
     ) -> Result<Walked, Stop> {
         let walked = self.caught_up()?.map(|shard| shard.scan_keys(only, cursor, limit)).transpose();
         let mut walked = walked.map_err(|error| ApiError::from_store(error, Written::No))?.unwrap_or_default();
         let is_wanted = |kind| only.is_none_or(|only| only == kind);
-        let is_left = |key: &Key| !scratch.is_written(key) || scratch.peek_kind(key).is_some_and(is_wanted);
+        let is_left = |key: &Key| !buffer.is_written(key) || buffer.peek_kind(key).is_some_and(is_wanted);
         walked.keys.retain(is_left);
         if walked.cursor == 0 {
             let shard = self.caught_up()?;
@@ -98,7 +98,7 @@ impl LocalCopy {
                         |shard| !matches!(shard.read(key), Ok(Some(row)) if is_wanted(row.value.value_type())),
                     )
             };
-            walked.keys.extend(scratch.written_keys().filter(is_new).cloned());
+            walked.keys.extend(buffer.written_keys().filter(is_new).cloned());
         }
         Ok(walked)
     }

@@ -1,6 +1,6 @@
 //! The transaction buffer: a snapshot of some keys of a shard, plus the changes that commands have made to them. Pure.
 //!
-//! Commands run on a [`Scratch`] one after the other, and each sees the writes of those before it. The buffer records which rows were read,
+//! Commands run on a [`TransactionBuffer`] one after the other, and each sees the writes of those before it. The buffer records which rows were read,
 //! so that its [`Transaction`] takes effect only if those are unchanged. The last command can be undone.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -91,7 +91,7 @@ pub(in crate::api) struct CommandEffect {
     pub(in crate::api) writes: bool,
     /// The bytes of the rows that it stores. `None` if it only removes data, or moves data to existing keys.
     pub(in crate::api) growth: Option<u64>,
-    /// The only growth is a new key to which it moved data, or [overhead](Scratch::add_overhead).
+    /// The only growth is a new key to which it moved data, or [overhead](TransactionBuffer::add_overhead).
     pub(in crate::api) only_moves: bool,
 }
 
@@ -115,7 +115,7 @@ struct UndoLog {
 
 /// A transaction buffer. See the [module](self).
 #[derive(Debug, Clone)]
-pub(in crate::api) struct Scratch {
+pub(in crate::api) struct TransactionBuffer {
     /// In Unix nanoseconds. None of the rows has expired by then.
     time: i64,
     lead: Lead,
@@ -134,7 +134,7 @@ pub(in crate::api) struct Scratch {
     undo: UndoLog,
 }
 
-impl Scratch {
+impl TransactionBuffer {
     /// Creates a buffer with these rows, at about `time` in Unix nanoseconds. A key that is not among them has no value.
     pub(in crate::api) fn new<'a>(
         rows: impl IntoIterator<Item = (&'a Key, impl Into<Option<&'a Row>>)>,
@@ -355,7 +355,7 @@ impl Scratch {
 }
 
 /// Tracking and undoing a single command within a batch.
-impl Scratch {
+impl TransactionBuffer {
     pub(in crate::api) fn begin_command(&mut self) {
         self.undo.command += 1;
         self.undo.cells.clear();
@@ -365,7 +365,7 @@ impl Scratch {
         (self.adopted, self.message_bytes) = (0, 0);
     }
 
-    /// Undoes everything since [`Scratch::begin_command`], and begins a new command. Rows that were loaded stay in the buffer.
+    /// Undoes everything since [`TransactionBuffer::begin_command`], and begins a new command. Rows that were loaded stay in the buffer.
     pub(in crate::api) fn undo_command(&mut self) {
         for (key, before) in self.undo.cells.drain(..) {
             self.held_bytes += bytes_of(before.now.as_ref());
@@ -417,7 +417,7 @@ impl Scratch {
 }
 
 /// Collections that have pages.
-impl Scratch {
+impl TransactionBuffer {
     pub(in crate::api) fn written_pages(&self) -> &WrittenPages {
         &self.pages
     }
@@ -462,20 +462,20 @@ mod tests {
         Key::parse(name).unwrap()
     }
 
-    fn scratch(rows: &[(&str, Value)]) -> Scratch {
+    fn buffer(rows: &[(&str, Value)]) -> TransactionBuffer {
         let row = |(name, value): &(&str, Value)| (key(name), Row { value: value.clone(), upd: Ballot(7) });
-        Scratch::new(&rows.iter().map(row).collect::<BTreeMap<_, _>>(), NOW, Lead::NONE, 100)
+        TransactionBuffer::new(&rows.iter().map(row).collect::<BTreeMap<_, _>>(), NOW, Lead::NONE, 100)
     }
 
     #[test]
     fn only_what_made_a_difference_must_be_unchanged() {
-        let mut scratch = scratch(&[("a", "1".into()), ("b", "2".into()), ("c", "3".into())]);
-        scratch.update(&key("a"), &Update::put("4".into()), false);
-        assert_eq!(scratch.get(&key("a")), Some("4".into()), "which is known whatever was there");
-        assert_eq!(scratch.get(&key("b")), Some("2".into()));
-        assert_eq!(scratch.get(&key("none")), None);
-        assert_eq!(scratch.update(&key("new"), &Update::always(Change::Add(5)), true).after.unwrap().value, "5".into());
-        let transaction = scratch.transaction();
+        let mut buffer = buffer(&[("a", "1".into()), ("b", "2".into()), ("c", "3".into())]);
+        buffer.update(&key("a"), &Update::put("4".into()), false);
+        assert_eq!(buffer.get(&key("a")), Some("4".into()), "which is known whatever was there");
+        assert_eq!(buffer.get(&key("b")), Some("2".into()));
+        assert_eq!(buffer.get(&key("none")), None);
+        assert_eq!(buffer.update(&key("new"), &Update::always(Change::Add(5)), true).after.unwrap().value, "5".into());
+        let transaction = buffer.transaction();
         let when = [
             (key("b"), Condition::UpdIs(Ballot(7))),
             (key("new"), Condition::Absent),
@@ -487,57 +487,57 @@ mod tests {
 
     #[test]
     fn a_command_that_is_undone_leaves_no_write_and_no_condition() {
-        let mut scratch = scratch(&[("a", "1".into()), ("b", "2".into())]);
-        scratch.begin_command();
-        scratch.replace(&key("a"), "34".into());
-        let (before, bytes) = (scratch.transaction(), scratch.bytes());
-        scratch.begin_command();
-        assert!(!scratch.has_version(&key("a"), Some(Ballot(7))) && scratch.has_version(&key("b"), Some(Ballot(7))));
-        assert!(!scratch.effect().writes, "only the command before has written");
-        scratch.put(&key("a"), None);
-        scratch.put(&key("c"), Some("567".into()));
-        let CommandEffect { keys, writes, growth, .. } = scratch.effect();
+        let mut buffer = buffer(&[("a", "1".into()), ("b", "2".into())]);
+        buffer.begin_command();
+        buffer.replace(&key("a"), "34".into());
+        let (before, bytes) = (buffer.transaction(), buffer.bytes());
+        buffer.begin_command();
+        assert!(!buffer.has_version(&key("a"), Some(Ballot(7))) && buffer.has_version(&key("b"), Some(Ballot(7))));
+        assert!(!buffer.effect().writes, "only the command before has written");
+        buffer.put(&key("a"), None);
+        buffer.put(&key("c"), Some("567".into()));
+        let CommandEffect { keys, writes, growth, .. } = buffer.effect();
         assert_eq!((keys, writes, growth), (3, true, Some(4)));
-        scratch.undo_command();
-        assert_eq!((scratch.transaction(), scratch.bytes()), (before, bytes));
+        buffer.undo_command();
+        assert_eq!((buffer.transaction(), buffer.bytes()), (before, bytes));
     }
 
     /// Guards against repeated moves to new keys bypassing every quota.
     #[test]
     fn a_move_grows_only_by_a_key_that_is_new() {
-        let mut scratch = scratch(&[]);
+        let mut buffer = buffer(&[]);
         let growths = ["new", "new"].map(|name| {
-            scratch.begin_command();
-            scratch.set_freeing(true);
-            scratch.put(&key(name), Some("45".into()));
-            (scratch.effect().growth, scratch.effect().only_moves)
+            buffer.begin_command();
+            buffer.set_freeing(true);
+            buffer.put(&key(name), Some("45".into()));
+            (buffer.effect().growth, buffer.effect().only_moves)
         });
         assert_eq!(growths, [(Some(5), true), (None, true)]);
     }
 
     #[test]
     fn a_deletion_of_what_may_be_there_is_written() {
-        let mut scratch = scratch(&[]);
-        scratch.update(&key("a"), &Update::del(), false);
-        assert_eq!(scratch.transaction().then, [(key("a"), Change::Del)], "another node may know of a value");
+        let mut buffer = buffer(&[]);
+        buffer.update(&key("a"), &Update::del(), false);
+        assert_eq!(buffer.transaction().then, [(key("a"), Change::Del)], "another node may know of a value");
     }
 
     #[test]
     fn what_expires_at_once_is_gone_at_once() {
         let ends = |after: i64| Some(Expiry(NOW + after));
-        let mut scratch = scratch(&[("a", Value::from("1").expiring(ends(1_000_000)))]);
-        scratch.update(&key("a"), &Update::always(Change::Expire(ends(-1_000_000))), true);
-        assert_eq!(scratch.get(&key("a")), None);
-        assert_eq!(scratch.transaction().then, [(key("a"), Change::Del)]);
+        let mut buffer = buffer(&[("a", Value::from("1").expiring(ends(1_000_000)))]);
+        buffer.update(&key("a"), &Update::always(Change::Expire(ends(-1_000_000))), true);
+        assert_eq!(buffer.get(&key("a")), None);
+        assert_eq!(buffer.transaction().then, [(key("a"), Change::Del)]);
     }
 
     /// The replicas report the value as live, by the time of their ballot, while this node's clock is ahead of its expiry.
     #[test]
     fn what_is_said_to_be_there_is_there() {
         let late = Value::from("1").expiring(Some(Expiry(NOW - 5_000_000_000)));
-        let mut scratch = scratch(&[("a", late.clone())]);
-        assert_eq!(scratch.get(&key("a")), Some(late.clone()));
-        assert_eq!(scratch.update(&key("a"), &Update::read(), true).after.unwrap().value, late);
+        let mut buffer = buffer(&[("a", late.clone())]);
+        assert_eq!(buffer.get(&key("a")), Some(late.clone()));
+        assert_eq!(buffer.update(&key("a"), &Update::read(), true).after.unwrap().value, late);
     }
 
     /// A copy that has missed a `RENAME` may show one generation under both keys. Without its anchor, the renamed collection would be
@@ -545,10 +545,10 @@ mod tests {
     #[test]
     fn a_head_that_comes_to_a_key_written_blindly_gets_its_anchor() {
         let head = Value::from([&[Value::PAGED_FORMAT][..], &9_u64.to_be_bytes()].concat()).of_kind(ValueType::List);
-        let mut scratch = scratch(&[("from", head.clone()), ("to", head)]);
-        let moved = scratch.get(&key("from"));
-        scratch.put(&key("from"), None);
-        scratch.put(&key("to"), moved);
-        assert_eq!(scratch.page_changes(), [(Life(9).anchor_key(), Change::Put("to".into()))]);
+        let mut buffer = buffer(&[("from", head.clone()), ("to", head)]);
+        let moved = buffer.get(&key("from"));
+        buffer.put(&key("from"), None);
+        buffer.put(&key("to"), moved);
+        assert_eq!(buffer.page_changes(), [(Life(9).anchor_key(), Change::Put("to".into()))]);
     }
 }

@@ -92,7 +92,7 @@ impl CommandBatch {
                 BatchItem::Timed(first, again) => again(work)?.as_ref().unwrap_or(first).apply(work, reply)?,
                 BatchItem::Script(call) => script::run(call, work, copy, caller, reply)?,
                 BatchItem::Publish(publish) => {
-                    work.budget.pay(publish.clone().defer(work.scratch, work.keyspace, caller, reply)?)?;
+                    work.budget.pay(publish.clone().defer(work.buffer, work.keyspace, caller, reply)?)?;
                 }
                 BatchItem::Answered(answer) => {
                     work.budget.pay(copy_steps(answer.len()))?;

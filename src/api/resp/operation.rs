@@ -1,4 +1,4 @@
-//! The kinds of operation that a command on keys is parsed into, and their one implementation, which runs on a [`Scratch`] (the
+//! The kinds of operation that a command on keys is parsed into, and their one implementation, which runs on a [`TransactionBuffer`] (the
 //! transaction buffer). Pure.
 //!
 //! [`Operation::apply`] defines what each kind means, whether in a transaction, in a script or alone. `shortcuts.rs` has faster paths
@@ -21,7 +21,7 @@ use crate::api::admission::budget::{Budget, ITEM_STEPS, Stop, copy_steps};
 use crate::api::admission::work_memory::MemoryUse;
 use crate::api::error::ApiError;
 use crate::api::execution::pages::{PageReader, PageSupply};
-use crate::api::execution::transaction_buffer::Scratch;
+use crate::api::execution::transaction_buffer::TransactionBuffer;
 use crate::collections::stream::StreamId;
 use crate::store::update::{Change, InvalidChange, Outcome, Update, Verdict};
 use crate::types::{KEY_BYTES_LIMIT, Key, ShardId, Value, ValueType};
@@ -224,11 +224,11 @@ pub(super) fn value_before(outcome: &Outcome) -> Option<&Value> {
 }
 
 /// Loads the row of a key that no command has named into the transaction buffer.
-pub(super) type Fetch<'a> = &'a dyn Fn(&Key, &mut Scratch) -> Result<(), Stop>;
+pub(super) type Fetch<'a> = &'a dyn Fn(&Key, &mut TransactionBuffer) -> Result<(), Stop>;
 
 /// Everything that a [`Program`] may access.
 pub(super) struct Workspace<'a> {
-    pub(super) scratch: &'a mut Scratch,
+    pub(super) buffer: &'a mut TransactionBuffer,
     pub(super) budget: &'a Budget,
     pub(super) keyspace: &'a Keyspace,
     /// The shard of the transaction buffer, and the function that loads its other keys. `None` for edits and queries.
@@ -242,13 +242,13 @@ pub(super) struct Workspace<'a> {
 
 impl<'a> Workspace<'a> {
     pub(super) fn new(
-        scratch: &'a mut Scratch,
+        buffer: &'a mut TransactionBuffer,
         budget: &'a Budget,
         keyspace: &'a Keyspace,
         supply: &'a Arc<PageSupply>,
         unnamed: Option<(&'a ShardId, Fetch<'a>)>,
     ) -> Self {
-        Self { scratch, budget, keyspace, supply, unnamed, source: None, pages: OnceCell::new() }
+        Self { buffer, budget, keyspace, supply, unnamed, source: None, pages: OnceCell::new() }
     }
 
     /// Runs one command. If a page that it needed was missing, its result is discarded.
@@ -256,9 +256,9 @@ impl<'a> Workspace<'a> {
         let ran = run(self);
         match self.pages.take().map(|reader| reader.finish(self.budget)) {
             None => ran,
-            Some(Ok(written)) => ran.and_then(|ran| Ok(self.scratch.write_pages(written).map(|()| ran)?)),
+            Some(Ok(written)) => ran.and_then(|ran| Ok(self.buffer.write_pages(written).map(|()| ran)?)),
             Some(Err(Stop::NeedsPages(mut missing))) => {
-                missing.heads = self.scratch.heads(|life| missing.pages.iter().any(|page| page.life == life));
+                missing.heads = self.buffer.heads(|life| missing.pages.iter().any(|page| page.life == life));
                 Err(Stop::NeedsPages(missing))
             }
             Some(Err(stop)) => Err(stop),
@@ -272,19 +272,19 @@ impl<'a> Workspace<'a> {
 
     pub(super) fn page_reader(&self) -> Rc<PageReader> {
         Rc::clone(
-            self.pages.get_or_init(|| PageReader::new(self.supply, self.scratch.written_pages().clone(), self.budget)),
+            self.pages.get_or_init(|| PageReader::new(self.supply, self.buffer.written_pages().clone(), self.budget)),
         )
     }
 
     /// The value of a key that the command has not named. A name that is not a valid key has no value.
     pub(super) fn load(&mut self, name: &[u8]) -> Result<Option<Value>, Stop> {
         let Ok(key) = key_of(name, KEY_BYTES_LIMIT) else { return Ok(None) };
-        if !self.scratch.covers(&key) {
+        if !self.buffer.covers(&key) {
             let of_key = self.keyspace.shard_of(key.as_str())?;
             let (_, fetch) = self.unnamed.filter(|(shard, _)| **shard == *of_key).ok_or_else(several_shards)?;
-            fetch(&key, self.scratch)?;
+            fetch(&key, self.buffer)?;
         }
-        Ok(self.scratch.get(&key))
+        Ok(self.buffer.get(&key))
     }
 
     /// Changes the bytes of a value, after padding it with zeros to `length`. The value keeps its expiry.
@@ -295,7 +295,7 @@ impl<'a> Workspace<'a> {
         reply: &mut Reply<'_>,
         change: impl FnOnce(&mut BytesMut, &mut Reply<'_>),
     ) -> Result<(), Stop> {
-        let before = self.scratch.get(key).unwrap_or_default();
+        let before = self.buffer.get(key).unwrap_or_default();
         if reply.refuses_collection(Some(&before)) {
             return Ok(());
         }
@@ -309,12 +309,12 @@ impl<'a> Workspace<'a> {
         bytes.extend_from_slice(before.as_bytes());
         bytes.resize(length, 0);
         change(&mut bytes, reply);
-        self.scratch.replace(key, Value::from(bytes.freeze()));
+        self.buffer.replace(key, Value::from(bytes.freeze()));
         Ok(())
     }
 
     pub(super) fn check_length(&self, length: usize) -> Result<(), ApiError> {
-        let max = self.scratch.value_bytes_max();
+        let max = self.buffer.value_bytes_max();
         if length > max { Err(ApiError::TooLarge(InvalidChange::TooLarge { max }.to_string())) } else { Ok(()) }
     }
 }
@@ -338,9 +338,9 @@ impl Operation {
     /// Runs the operation and writes its reply.
     pub(super) fn apply(&self, work: &mut Workspace<'_>, reply: &mut Reply<'_>) -> Result<(), Stop> {
         work.budget.pay(ITEM_STEPS)?;
-        work.scratch.check_size()?;
-        work.hold(MemoryUse::Rows, work.scratch.bytes())?;
-        work.scratch.set_freeing(match self {
+        work.buffer.check_size()?;
+        work.hold(MemoryUse::Rows, work.buffer.bytes())?;
+        work.buffer.set_freeing(match self {
             Self::Single(_, Single::Write(update, _)) => matches!(update.change, Change::Del | Change::Expire(_)),
             Self::Single(_, single) => single.growth() == 0,
             Self::Several(several) => matches!(several, Several::Blocking(_)),
@@ -367,21 +367,21 @@ impl Single {
     }
 
     pub(super) fn apply(&self, key: &Key, work: &mut Workspace<'_>, reply: &mut Reply<'_>) -> Result<(), Stop> {
-        let length = work.scratch.peek(key).len();
+        let length = work.buffer.peek(key).len();
         match self {
             Self::Read(view) => {
                 work.budget.pay(copy_steps(length) + view.steps(length))?;
-                match (work.scratch.get(key), view.of_pages()) {
+                match (work.buffer.get(key), view.of_pages()) {
                     (Some(head), Some(view)) if head.is_paged() => view.answer_paged(&head, work, reply)?,
                     (value, _) => view.answer(value.as_ref(), reply),
                 }
             }
             Self::Write(update, answer) => {
                 work.budget.pay(copy_steps(length + update.change.weight()))?;
-                if answer.needs == Needs::ValueBefore && reply.refuses_collection(work.scratch.get(key).as_ref()) {
+                if answer.needs == Needs::ValueBefore && reply.refuses_collection(work.buffer.get(key).as_ref()) {
                     return Ok(());
                 }
-                answer.write(&work.scratch.update(key, update, answer.needs != Needs::Condition), reply);
+                answer.write(&work.buffer.update(key, update, answer.needs != Needs::Condition), reply);
             }
             Self::Edit { program, .. } => program(work, reply)?,
         }
@@ -391,26 +391,26 @@ impl Single {
 
 impl Several {
     fn apply(&self, work: &mut Workspace<'_>, reply: &mut Reply<'_>) -> Result<(), Stop> {
-        let scratch = &mut *work.scratch;
+        let buffer = &mut *work.buffer;
         match self {
             Self::Atomic(_, program) | Self::Query(_, program) => program(work, reply)?,
             Self::ReadEach(keys, Tally::Values) => {
-                let bytes = keys.iter().map(|key| scratch.peek(key).len()).sum();
+                let bytes = keys.iter().map(|key| buffer.peek(key).len()).sum();
                 check_reply_bytes(bytes)?;
                 work.supply.memory.hold(MemoryUse::Reply, reply.bytes() + bytes)?;
                 work.budget.pay(copy_steps(bytes))?;
                 reply.array(keys.len());
-                keys.iter().for_each(|key| string_or_nil(scratch.get(key).as_ref(), reply));
+                keys.iter().for_each(|key| string_or_nil(buffer.get(key).as_ref(), reply));
             }
-            Self::ReadEach(keys, Tally::Count) => reply.count(keys.iter().filter_map(|key| scratch.get(key)).count()),
+            Self::ReadEach(keys, Tally::Count) => reply.count(keys.iter().filter_map(|key| buffer.get(key)).count()),
             Self::DeleteEach(keys) => {
-                reply.count(keys.iter().filter_map(|key| scratch.get(key).map(|_| scratch.put(key, None))).count());
+                reply.count(keys.iter().filter_map(|key| buffer.get(key).map(|_| buffer.put(key, None))).count());
             }
             Self::PutEach(pairs) => {
-                pairs.iter().for_each(|(key, value)| scratch.put(key, Some(value.clone())));
+                pairs.iter().for_each(|(key, value)| buffer.put(key, Some(value.clone())));
                 reply.ok();
             }
-            Self::Faulty(key, faulty) => faulty.answer(scratch.get(key).as_ref(), reply),
+            Self::Faulty(key, faulty) => faulty.answer(buffer.get(key).as_ref(), reply),
             Self::Blocking(pop) => (pop.program)(work, reply).map(drop)?,
         }
         Ok(())

@@ -29,7 +29,7 @@ impl Workspace<'_> {
 
     /// Ends the whole transaction if an element is too long, as one from a script or a dump can be.
     pub(super) fn check_element(&self, bytes: usize) -> Result<(), ApiError> {
-        let max = self.scratch.value_bytes_max();
+        let max = self.buffer.value_bytes_max();
         if bytes > max { Err(InvalidInput::ValueTooLarge { bytes, max }.into()) } else { Ok(()) }
     }
 

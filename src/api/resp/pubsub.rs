@@ -15,7 +15,7 @@ use crate::api::access::caller::Caller;
 use crate::api::admission::budget::{ITEM_STEPS, Slice, Stop, copy_steps};
 use crate::api::admission::pool::Share;
 use crate::api::error::ApiError;
-use crate::api::execution::transaction_buffer::Scratch;
+use crate::api::execution::transaction_buffer::TransactionBuffer;
 use crate::api::execution::watch::PORTION_BYTES_SOFT_MAX;
 use crate::api::messages::{By, Hub, Mailbox, Publication, Topic};
 use crate::types::ShardId;
@@ -89,14 +89,14 @@ impl Publish {
     /// Returns the steps spent.
     pub(super) fn defer(
         self,
-        scratch: &mut Scratch,
+        buffer: &mut TransactionBuffer,
         keyspace: &Keyspace,
         caller: &Caller,
         reply: &mut Reply<'_>,
     ) -> Result<usize, Stop> {
         let (message, mut slice) = (self.allowed(keyspace, caller)?, Slice::default());
         reply.count(caller.messages().reach(&message.channel, &mut slice)?);
-        scratch.publish(message)?;
+        buffer.publish(message)?;
         Ok(slice.spent())
     }
 }

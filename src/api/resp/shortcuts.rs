@@ -24,7 +24,7 @@ use crate::api::admission::work_memory::MemoryUse;
 use crate::api::error::ApiError;
 use crate::api::execution::command::{Address, Consistency};
 use crate::api::execution::service::not_blind;
-use crate::api::execution::transaction_buffer::Scratch;
+use crate::api::execution::transaction_buffer::TransactionBuffer;
 use crate::store::transaction::SMALL_KEYS_MAX;
 use crate::store::update::{Change, Condition, Outcome, Row, Update, Verdict};
 use crate::types::{Ballot, Key, ShardId, Value};
@@ -160,8 +160,8 @@ impl Context {
         Ok(rows)
     }
 
-    fn scratch(&self, rows: &BTreeMap<Key, Row>) -> Scratch {
-        Scratch::new(rows, self.caller.time(), self.caller.lead(), self.caller.config().value_bytes_max)
+    fn buffer(&self, rows: &BTreeMap<Key, Row>) -> TransactionBuffer {
+        TransactionBuffer::new(rows, self.caller.time(), self.caller.lead(), self.caller.config().value_bytes_max)
     }
 
     /// Runs a read on the `rows` of `keys`. If a page is missing, runs it again on newer rows. Has the timeout of
@@ -176,12 +176,12 @@ impl Context {
         let (program, deadline) = (Arc::new(program), self.caller.deadline(self.caller.config().timeout_max));
         let mut pages = self.caller.service().pages_for_all(&shard);
         loop {
-            let (scratch, program, supply) = (self.scratch(&rows), Arc::clone(&program), Arc::clone(&pages));
+            let (buffer, program, supply) = (self.buffer(&rows), Arc::clone(&program), Arc::clone(&pages));
             let (version, keyspace) = (self.version, self.keyspace.clone());
             let work = move |budget: &Budget| {
-                supply.memory.hold(MemoryUse::Rows, scratch.bytes())?;
-                let mut scratch = scratch.clone();
-                let mut work = Workspace::new(&mut scratch, budget, &keyspace, &supply, None);
+                supply.memory.hold(MemoryUse::Rows, buffer.bytes())?;
+                let mut buffer = buffer.clone();
+                let mut work = Workspace::new(&mut buffer, budget, &keyspace, &supply, None);
                 Answered::unless_stopped(version, |reply| work.command(|work| program(work, reply)))
             };
             match self.compute(SMALL_STEPS_MAX, &deadline, work).await {

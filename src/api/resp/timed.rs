@@ -34,7 +34,7 @@ pub(super) fn parse_item<E: From<Refusal>>(
     let words = Arc::clone(words);
     let again = move |work: &Workspace<'_>| {
         work.budget.pay(steps)?;
-        let clock = || (work.scratch.time(), work.scratch.lead());
+        let clock = || (work.buffer.time(), work.buffer.lead());
         Ok(match parse(words.args(), Limits { key_bytes_max, value_bytes_max, clock: &clock }) {
             Ok((_, Request::OnKey(key, single))) => Some(Operation::Single(key, single)),
             Ok((_, Request::Alone(Alone::Keys(several)))) => Some(Operation::Several(several)),

@@ -23,7 +23,7 @@ use crate::api::admission::budget::{Budget, Stop};
 use crate::api::error::{ApiError, Written};
 use crate::api::execution::command::{Address, Consistency, Get, Write};
 use crate::api::execution::service::Service;
-use crate::api::execution::transaction_buffer::Scratch;
+use crate::api::execution::transaction_buffer::TransactionBuffer;
 use crate::clock::nanos;
 use crate::cluster::protocol::ProtocolLevel;
 use crate::collections::paged::{PageSource, upload_key};
@@ -85,9 +85,9 @@ impl Service {
         while !deadline.left().is_zero() {
             let (key, staged) = (upload.at().key, self.staged(upload).await?);
 
-            let scratch = self.scratch_of(staged.map(|row| (key.clone(), row)));
+            let buffer = self.buffer_of(staged.map(|row| (key.clone(), row)));
             let (supply, portion) = (Arc::clone(&pages), portion.clone());
-            let work = move |budget: &Budget| extend(scratch, &key, offset, &portion, &supply, budget);
+            let work = move |budget: &Budget| extend(buffer, &key, offset, &portion, &supply, budget);
             match self.compute(&upload.shard.org, &deadline, work).await {
                 Ok((None, length)) => return Ok(length),
                 Ok((Some(transaction), length)) => {
@@ -120,13 +120,13 @@ impl Service {
             )));
         }
         let (from, value) = (upload.at().key, value.expiring(None));
-        let mut scratch = self.scratch_of(None);
-        scratch.put(&to.key, Some(value.clone()));
+        let mut buffer = self.buffer_of(None);
+        buffer.put(&to.key, Some(value.clone()));
         let put =
             if to.keeps_expiry { Change::PutKeepingExpiry(value) } else { Change::Put(value.expiring(to.expires)) };
         let transaction = Transaction {
             when: vec![(from.clone(), Condition::UpdIs(upd)), (to.key.clone(), to.condition.clone())],
-            then: [vec![(to.key.clone(), put), (from.clone(), Change::Del)], scratch.page_changes()].concat(),
+            then: [vec![(to.key.clone(), put), (from.clone(), Change::Del)], buffer.page_changes()].concat(),
             otherwise: vec![(to.key.clone(), Change::Read), (from, Change::Read)],
         };
         let transacted = Box::pin(self.transact(&upload.shard, transaction, upload.timeout)).await?;
@@ -156,9 +156,9 @@ impl Service {
         Box::pin(self.get(Get { at: upload.at(), consistency: Consistency::Quorum, timeout: upload.timeout })).await
     }
 
-    fn scratch_of(&self, row: Option<(Key, Row)>) -> Scratch {
+    fn buffer_of(&self, row: Option<(Key, Row)>) -> TransactionBuffer {
         let rows: BTreeMap<_, _> = row.into_iter().collect();
-        Scratch::new(&rows, self.store().time(), self.store().lead(), self.config().value_bytes_max)
+        TransactionBuffer::new(&rows, self.store().time(), self.store().lead(), self.config().value_bytes_max)
     }
 
     /// Runs all steps of an upload for a validated, flat collection. If a step fails, the key is unchanged.
@@ -208,7 +208,7 @@ fn is_repeated(staged: Form, offset: usize, kind: ValueType, portion: &Form) -> 
 
 /// The transaction that appends `portion` to the upload at `key`, unless it is a repeat, and the resulting length.
 fn extend(
-    mut scratch: Scratch,
+    mut buffer: TransactionBuffer,
     key: &Key,
     offset: usize,
     portion: &Value,
@@ -217,7 +217,7 @@ fn extend(
 ) -> Result<(Option<Transaction>, usize), Stop> {
     let (kind, reader) = (portion.value_type(), PageReader::new(supply, WrittenPages::default(), budget));
     let mut form = Form::flat(portion).map_err(malformed)?;
-    match scratch.get(key) {
+    match buffer.get(key) {
         None if offset == 0 => {}
         None => return Err(no_upload().into()),
         Some(staged) if staged.value_type() != kind => {
@@ -237,10 +237,10 @@ fn extend(
     reader.check()?;
     let (value, writes) = supply.stored(&form, kind, true, budget)?;
     reader.check()?;
-    scratch.put(key, Some(value.expiring(Some(Expiry(scratch.time().saturating_add(nanos(UPLOAD_IDLE_MAX)))))));
-    scratch.write_pages(writes.into_iter().collect())?;
-    let mut transaction = scratch.transaction();
-    transaction.then.extend(scratch.page_changes());
+    buffer.put(key, Some(value.expiring(Some(Expiry(buffer.time().saturating_add(nanos(UPLOAD_IDLE_MAX)))))));
+    buffer.write_pages(writes.into_iter().collect())?;
+    let mut transaction = buffer.transaction();
+    transaction.then.extend(buffer.page_changes());
     Ok((Some(transaction), form.len(kind)))
 }
 

@@ -25,7 +25,7 @@ fn bit_field(args: Args<'_>, limits: Limits<'_>, only_reads: bool) -> Result<Req
     if let Some(fields) = only_read(&steps) {
         return Ok(Request::query([key.clone()], move |work, reply| {
             work.budget.pay(fields.len() * ITEM_STEPS)?;
-            let value = work.scratch.get(&key).unwrap_or_default();
+            let value = work.buffer.get(&key).unwrap_or_default();
             if reply.refuses_collection(Some(&value)) {
                 return Ok(());
             }

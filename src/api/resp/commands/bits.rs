@@ -100,12 +100,12 @@ fn combine(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     let from = limits.keys(args.from(3))?;
     let to = limits.key(args.at(2))?;
     Ok(Request::atomic(from.iter().chain([&to]).cloned().collect(), move |work, reply| {
-        if from.iter().any(|key| reply.refuses_collection(work.scratch.get(key).as_ref())) {
+        if from.iter().any(|key| reply.refuses_collection(work.buffer.get(key).as_ref())) {
             return Ok(());
         }
-        let combined = operator.combine(&from, |key| work.scratch.get(key).unwrap_or_default(), work.budget)?;
+        let combined = operator.combine(&from, |key| work.buffer.get(key).unwrap_or_default(), work.budget)?;
         let length = combined.as_bytes().len();
-        work.scratch.put(&to, Some(combined).filter(|_| length > 0));
+        work.buffer.put(&to, Some(combined).filter(|_| length > 0));
         reply.count(length);
         Ok(())
     }))

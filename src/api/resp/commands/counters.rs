@@ -50,16 +50,16 @@ fn decrby(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
 fn add_float(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     let more = Float::parse(args.at(2)).ok_or_else(not_a_float)?;
     Ok(Request::edit(limits.key(args.at(1))?, FLOAT_BYTES, move |key, work, reply| {
-        if reply.refuses_collection(work.scratch.get(key).as_ref()) {
+        if reply.refuses_collection(work.buffer.get(key).as_ref()) {
             return Ok(());
         }
         // Any other sum may have thousands of digits.
-        let is_modest = more.is_modest() && Float::looks_modest(work.scratch.peek(key));
+        let is_modest = more.is_modest() && Float::looks_modest(work.buffer.peek(key));
         work.budget.pay(if is_modest { 8 * ITEM_STEPS } else { 16 * SLICE_STEPS })?;
         match float_sum(key, more, work) {
             Ok(sum) => {
                 reply.bulk(&sum);
-                work.scratch.replace(key, Value::from(sum));
+                work.buffer.replace(key, Value::from(sum));
             }
             Err(why) => reply.failure(&why),
         }
@@ -68,7 +68,7 @@ fn add_float(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
 }
 
 fn float_sum(key: &Key, more: Float, work: &mut Workspace<'_>) -> Result<Bytes, ApiError> {
-    let number = work.scratch.get(key).map_or(Some(Float::ZERO), |value| Float::parse(value.as_bytes()));
+    let number = work.buffer.get(key).map_or(Some(Float::ZERO), |value| Float::parse(value.as_bytes()));
     let sum = number.ok_or_else(not_a_float)?.plus(more);
     let sum = sum.ok_or_else(|| ApiError::Invalid("increment would produce NaN or Infinity".to_owned()))?.to_string();
     work.check_length(sum.len())?;

@@ -82,7 +82,7 @@ fn keys_in_script(pattern: Bytes) -> KeySearch {
     Box::new(move |copy, work, reply| {
         let (glob, mut keys, mut bytes) = (Glob::new(&pattern), Vec::new(), 0);
         work.budget.pay(LARGE_ITEM_STEPS)?;
-        copy.each_key(prefix_in(copy, work.keyspace, &pattern)?, work.scratch, |key| {
+        copy.each_key(prefix_in(copy, work.keyspace, &pattern)?, work.buffer, |key| {
             work.budget.pay(ITEM_STEPS)?;
             if glob.matches(&bytes_of(&key), work.budget)? {
                 bytes += size_of::<Key>() + key.as_str().len();
@@ -171,7 +171,7 @@ fn scan_in_script(cursor: u64, scan: Scan) -> KeySearch {
         let (pattern, limit) = (scan.pattern.as_deref().unwrap_or(b"*"), scan.count.min(PAGE_KEYS_MAX));
         prefix_in(copy, work.keyspace, pattern)?;
         work.budget.pay(LARGE_ITEM_STEPS + limit * ITEM_STEPS)?;
-        let walked = copy.page(scan.only, cursor, limit, work.scratch)?;
+        let walked = copy.page(scan.only, cursor, limit, work.buffer)?;
         let keys =
             if scan.is_type_known { matching(&walked.keys, &Glob::new(pattern), work.budget)? } else { Vec::new() };
         reply.array(2);

@@ -132,7 +132,7 @@ fn restore(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
 fn restore_large(key: Key, dumped: Vec<u8>, expires: Option<Expiry>, replaces: bool) -> Request {
     Request::atomic(vec![key.clone()], move |work, reply| {
         let key = &key;
-        if !replaces && work.scratch.get(key).is_some() {
+        if !replaces && work.buffer.get(key).is_some() {
             reply.error(BUSY_KEY);
             return Ok(());
         }
@@ -159,8 +159,8 @@ fn restore_large(key: Key, dumped: Vec<u8>, expires: Option<Expiry>, replaces: b
         let form = Form::flat(&flat).unwrap_or_default();
         work.check_element(form.longest(flat.value_type()))?;
         let value = work.value_of(&form, flat.value_type(), true)?;
-        work.scratch.put(key, Some(value.expiring(expires)));
-        work.scratch.note(key, "restore");
+        work.buffer.put(key, Some(value.expiring(expires)));
+        work.buffer.note(key, "restore");
         reply.ok();
         Ok(())
     })

@@ -80,16 +80,16 @@ fn type_of(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
 fn rename(args: Args<'_>, limits: Limits<'_>, replaces: bool) -> Result<Request, Refusal> {
     let (from, to) = (limits.key(args.at(1))?, limits.key(args.at(2))?);
     Ok(Request::atomic(vec![from.clone(), to.clone()], move |work, reply| {
-        let Some(value) = work.scratch.get(&from) else {
+        let Some(value) = work.buffer.get(&from) else {
             reply.error("ERR no such key");
             return Ok(());
         };
-        let is_free = from != to && work.scratch.get(&to).is_none();
+        let is_free = from != to && work.buffer.get(&to).is_none();
         if from != to && (replaces || is_free) {
-            work.scratch.set_freeing(true);
-            work.scratch.put(&from, None);
-            work.scratch.put(&to, Some(value));
-            work.scratch.note(&to, "rename_to");
+            work.buffer.set_freeing(true);
+            work.buffer.put(&from, None);
+            work.buffer.put(&to, Some(value));
+            work.buffer.note(&to, "rename_to");
         }
         if replaces {
             reply.ok();
@@ -121,18 +121,18 @@ fn copy(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
             reply.refusal(&Refusal::new("ERR source and destination objects are the same"));
             return Ok(());
         }
-        let value = work.scratch.get(&from).filter(|_| replaces || work.scratch.get(&to).is_none());
+        let value = work.buffer.get(&from).filter(|_| replaces || work.buffer.get(&to).is_none());
         reply.count(usize::from(value.is_some()));
         match value {
             // Pages belong to one key, so the collection has to be copied.
             Some(head) if head.is_paged() => {
                 let copy = work.value_of(&work.flattened(&head, TRANSACTION_BYTES_MAX)?, head.value_type(), true)?;
-                work.scratch.put(&to, Some(copy.expiring(head.expires())));
+                work.buffer.put(&to, Some(copy.expiring(head.expires())));
             }
-            Some(value) => work.scratch.put(&to, Some(value)),
+            Some(value) => work.buffer.put(&to, Some(value)),
             None => return Ok(()),
         }
-        work.scratch.note(&to, "copy_to");
+        work.buffer.note(&to, "copy_to");
         Ok(())
     }))
 }

@@ -71,7 +71,7 @@ fn parse(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
         _ => LcsForm::Text,
     };
     Ok(Request::query(keys.clone(), move |work, reply| {
-        let [one, other] = keys.each_ref().map(|key| work.scratch.get(key).unwrap_or_default());
+        let [one, other] = keys.each_ref().map(|key| work.buffer.get(key).unwrap_or_default());
         match check(one.as_bytes(), other.as_bytes()) {
             _ if one.is_collection() || other.is_collection() => {
                 reply.error("ERR The specified keys must contain string values");

@@ -181,7 +181,7 @@ fn set_range(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     let end = if bytes.is_empty() { 0 } else { offset + bytes.len() };
     Ok(Request::edit(limits.key(args.at(1))?, end, move |key, work, reply| {
         if bytes.is_empty() {
-            answer_length(work.scratch.get(key).as_ref(), reply);
+            answer_length(work.buffer.get(key).as_ref(), reply);
             return Ok(());
         }
         work.patch(key, end, reply, |value, reply| {
@@ -206,9 +206,9 @@ fn set_all_if_absent(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refu
     let pairs = pairs("msetnx", args, limits)?;
     Ok(Request::atomic(pairs.iter().map(|(key, _)| key.clone()).collect(), move |work, reply| {
         // Every key is read, because the reply depends on each.
-        let is_free = pairs.iter().filter(|(key, _)| work.scratch.get(key).is_some()).count() == 0;
+        let is_free = pairs.iter().filter(|(key, _)| work.buffer.get(key).is_some()).count() == 0;
         if is_free {
-            pairs.iter().for_each(|(key, value)| work.scratch.put(key, Some(value.clone())));
+            pairs.iter().for_each(|(key, value)| work.buffer.put(key, Some(value.clone())));
         }
         reply.count(usize::from(is_free));
         Ok(())

@@ -54,7 +54,7 @@ pub(super) async fn run(batch: &mut RunningBatch) -> BatchEnd {
                 Err(why) => return fail_first(batch, why),
             },
         };
-        let hot = batch.executor().hot_among(&service, &batch.shard, draft.scratch.keys());
+        let hot = batch.executor().hot_among(&service, &batch.shard, draft.buffer.keys());
         if !hot.is_empty() && origin::may_ship(batch) {
             return BatchEnd::Contended(hot);
         }
@@ -90,7 +90,7 @@ async fn agree(
     draft: Draft,
     first: &QueuedCommand,
 ) -> Option<Vec<Key>> {
-    let version = match attempts.settle(&draft.scratch).await {
+    let version = match attempts.settle(&draft.buffer).await {
         Ok(Settled::Done { version, overtaken }) => {
             note_losses(batch, &overtaken, 1);
             version
@@ -103,7 +103,7 @@ async fn agree(
             return Some(overtaken.into_iter().map(|(key, _)| key).collect());
         }
         Ok(Settled::Outbid) => {
-            let keys: Vec<_> = draft.scratch.keys().filter(|key| !key.is_internal()).cloned().collect();
+            let keys: Vec<_> = draft.buffer.keys().filter(|key| !key.is_internal()).cloned().collect();
             Box::pin(note_fight(batch, &keys)).await;
             return Some(keys);
         }
@@ -193,7 +193,7 @@ fn note_origins(batch: &RunningBatch, draft: &Draft) {
     let mut hot = batch.executor().hot.lock();
     if !hot.is_empty() && draft.ends.iter().any(|end| matches!(end, EntryEnd::Client(_))) {
         let now = batch.service.monotonic();
-        for key in draft.scratch.keys() {
+        for key in draft.buffer.keys() {
             hot.on_run(Address { shard: batch.shard.clone(), key: key.clone() }, None, now);
         }
     }

@@ -17,7 +17,7 @@ use crate::api::admission::budget::{Budget, ITEM_STEPS, Slice, Stop};
 use crate::api::error::ApiError;
 use crate::api::execution::attempts::Attempts;
 use crate::api::execution::command::Address;
-use crate::api::execution::transaction_buffer::{CommandEffect, Scratch};
+use crate::api::execution::transaction_buffer::{CommandEffect, TransactionBuffer};
 use crate::api::listening::presence::client_left;
 use crate::api::messages::Publication;
 use crate::api::resp::context::Answered;
@@ -39,7 +39,7 @@ const RECORDED_BYTES_MAX: usize = 1_280 * 1024;
 const REQUEUES_MAX: u8 = 2;
 
 pub(super) struct Draft {
-    pub(super) scratch: Scratch,
+    pub(super) buffer: TransactionBuffer,
     /// The results of the entries that have run, which are a prefix of the batch.
     pub(super) ends: Vec<EntryEnd>,
     pub(super) served: Vec<(ReservedWaiter, CommandResult)>,
@@ -78,7 +78,7 @@ pub(super) struct Drafter<'a, 'b> {
 
 impl<'a, 'b> Drafter<'a, 'b> {
     pub(super) fn new(batch: &'a mut RunningBatch, attempts: &'a Attempts<'b>) -> Self {
-        let draft = Draft { scratch: attempts.scratch(), ends: Vec::new(), served: Vec::new(), messages: Vec::new() };
+        let draft = Draft { buffer: attempts.buffer(), ends: Vec::new(), served: Vec::new(), messages: Vec::new() };
         let (until, slice) = (batch.service.monotonic() + WORK_MAX, Slice::default());
         Self { batch, attempts, draft, place: 0, has_done_any: false, is_closed: false, reply_bytes: 0, until, slice }
     }
@@ -109,7 +109,7 @@ impl<'a, 'b> Drafter<'a, 'b> {
         if self.has_waiters()
             && source.is_none()
             && !command.is_charged_by_effect()
-            && self.attempts.load(&command.keys, &mut self.draft.scratch).await.is_ok()
+            && self.attempts.load(&command.keys, &mut self.draft.buffer).await.is_ok()
         {
             Box::pin(self.serve_waiters(command.keys.clone())).await;
         }
@@ -119,9 +119,9 @@ impl<'a, 'b> Drafter<'a, 'b> {
             CommandRun::Deferred => return Ok(None),
             CommandRun::Needs(stop) => return Err(stop),
         };
-        self.draft.messages.extend(self.draft.scratch.take_messages());
+        self.draft.messages.extend(self.draft.buffer.take_messages());
         if result.is_ok() && self.has_waiters() {
-            let used = self.draft.scratch.used_keys().filter(|key| Some(*key) != source).cloned().collect();
+            let used = self.draft.buffer.used_keys().filter(|key| Some(*key) != source).cloned().collect();
             Box::pin(self.serve_waiters(used)).await;
         }
         Ok(Some(EntryEnd::Client(result)))
@@ -135,14 +135,14 @@ impl<'a, 'b> Drafter<'a, 'b> {
         };
         let (key, number, commands) = (shipment.receipt.clone(), shipment.number, shipment.commands.clone());
         let (mut bytes_left, shared) = (shipment.bytes_left, shipment.hot.clone());
-        if self.has_done_any && self.draft.scratch.rows() >= SMALL_KEYS_MAX {
+        if self.has_done_any && self.draft.buffer.rows() >= SMALL_KEYS_MAX {
             return Ok(None);
         }
-        if let Err(why) = self.attempts.load(std::slice::from_ref(&key), &mut self.draft.scratch).await {
+        if let Err(why) = self.attempts.load(std::slice::from_ref(&key), &mut self.draft.buffer).await {
             return if self.place == 0 { Err(why) } else { Ok(None) };
         }
-        self.draft.scratch.begin_command();
-        if Receipt::fate(self.draft.scratch.get(&key).as_ref(), number) != ShipmentFate::Open {
+        self.draft.buffer.begin_command();
+        if Receipt::fate(self.draft.buffer.get(&key).as_ref(), number) != ShipmentFate::Open {
             return Ok(Some(EntryEnd::Origin(Err(ShipmentError::Closed))));
         }
         let (mut replies, mut keys, mut refusal) = (Vec::new(), BTreeSet::new(), None);
@@ -156,17 +156,17 @@ impl<'a, 'b> Drafter<'a, 'b> {
                     break;
                 }
             };
-            let reply = recorded(command, answered, effect, self.draft.scratch.take_messages());
+            let reply = recorded(command, answered, effect, self.draft.buffer.take_messages());
             let left = bytes_left.map(|left| left.checked_sub(reply.growth.unwrap_or(0)));
             let is_forbidden = !command.may_write && (effect.writes || !reply.messages.is_empty());
             if is_forbidden || left == Some(None) || weight_of(&reply) > RECORDED_BYTES_MAX {
-                self.draft.scratch.undo_command();
+                self.draft.buffer.undo_command();
                 refusal = Some(ShipmentError::Returned);
                 break;
             }
             bytes_left = left.flatten();
             replies.push(reply);
-            let used: Vec<_> = self.draft.scratch.used_keys().cloned().collect();
+            let used: Vec<_> = self.draft.buffer.used_keys().cloned().collect();
             keys.extend(used.iter().cloned());
             if self.has_waiters() {
                 Box::pin(self.serve_waiters(used)).await;
@@ -180,8 +180,8 @@ impl<'a, 'b> Drafter<'a, 'b> {
         }
         let shared = self.batch.executor().hot_among(&self.batch.service, &self.batch.shard, &shared);
         let receipt = Receipt { number, replies, keys: keys.into_iter().collect(), shared };
-        self.draft.scratch.begin_command();
-        self.draft.scratch.put(&key, Some(receipt.value(self.draft.scratch.time())));
+        self.draft.buffer.begin_command();
+        self.draft.buffer.put(&key, Some(receipt.value(self.draft.buffer.time())));
         Ok(Some(EntryEnd::Origin(Ok(()))))
     }
 
@@ -196,7 +196,7 @@ impl<'a, 'b> Drafter<'a, 'b> {
             let ready = |key: &Key| {
                 let kind = self
                     .draft
-                    .scratch
+                    .buffer
                     .peek_kind(key)
                     .filter(|kind| matches!(kind, ValueType::List | ValueType::SortedSet));
                 kind.map(|kind| (Address { shard: self.batch.shard.clone(), key: key.clone() }, kind))
@@ -224,7 +224,7 @@ impl<'a, 'b> Drafter<'a, 'b> {
                 self.reply_bytes += answered.as_ref().map_or(0, |answered| {
                     answered.out.len() + answered.transaction.as_ref().map_or(0, |drafted| drafted.weight())
                 });
-                self.reply_bytes += self.draft.scratch.message_bytes();
+                self.reply_bytes += self.draft.buffer.message_bytes();
             }
             CommandRun::Deferred => self.is_closed = true,
             CommandRun::Failed(_) | CommandRun::Needs(_) => {}
@@ -236,46 +236,46 @@ impl<'a, 'b> Drafter<'a, 'b> {
     /// `is_extra` is true if the command is not an entry of the batch, and so has none of its latches yet.
     async fn try_command(&mut self, command: &Arc<QueuedCommand>, is_extra: bool) -> CommandRun {
         let leads = self.place == 0 && !self.has_done_any;
-        let rows_before = if leads { 0 } else { self.draft.scratch.rows() };
-        self.draft.scratch.begin_command();
+        let rows_before = if leads { 0 } else { self.draft.buffer.rows() };
+        self.draft.buffer.begin_command();
         let ran = match self.compute(command, leads).await {
             // The limit that was exceeded may be one on the whole transaction buffer.
             Err(Stop::Failed(ApiError::TooLarge(_))) if !leads => CommandRun::Deferred,
             Err(Stop::Failed(why)) => CommandRun::Failed(why),
             Err(stop) if leads => CommandRun::Needs(stop),
             Err(_) => CommandRun::Deferred,
-            Ok(_) if self.draft.scratch.breaks_seal() => CommandRun::Deferred,
+            Ok(_) if self.draft.buffer.breaks_seal() => CommandRun::Deferred,
             Ok(_) if !leads && self.has_outgrown(rows_before) => CommandRun::Deferred,
             Ok(_) if !self.latch_used_keys(if is_extra { None } else { Some(&command.keys) }) => CommandRun::Deferred,
             Ok(answered) => {
-                let effect = self.draft.scratch.effect();
+                let effect = self.draft.buffer.effect();
                 match command.admit_effect(effect).await {
                     Ok(()) => return CommandRun::Done(answered, effect),
                     Err(why) => CommandRun::Failed(why),
                 }
             }
         };
-        self.draft.scratch.undo_command();
+        self.draft.buffer.undo_command();
         ran
     }
 
     fn has_outgrown(&self, rows_before: usize) -> bool {
-        let rows = self.draft.scratch.rows();
-        rows > rows_before && (rows > SMALL_KEYS_MAX || self.draft.scratch.bytes() > ROWS_BYTES_MAX)
+        let rows = self.draft.buffer.rows();
+        rows > rows_before && (rows > SMALL_KEYS_MAX || self.draft.buffer.bytes() > ROWS_BYTES_MAX)
     }
 
     /// Runs the command on this task. If that takes too long, starts it again on another thread.
     async fn compute(&mut self, command: &Arc<QueuedCommand>, leads: bool) -> Result<Option<Answered>, Stop> {
         command.admit().await?;
-        let (attempts, scratch) = (self.attempts, &mut self.draft.scratch);
-        attempts.load(&command.keys, scratch).await?;
+        let (attempts, buffer) = (self.attempts, &mut self.draft.buffer);
+        attempts.load(&command.keys, buffer).await?;
         let budget = Budget::of_steps(command.steps_max());
-        let ran = command.run(scratch, attempts.local_copy(), attempts.pages(), &budget);
+        let ran = command.run(buffer, attempts.local_copy(), attempts.pages(), &budget);
         self.slice.pause(ITEM_STEPS + command.steps_max() - budget.steps_left()).await;
         if !matches!(ran, Err(Stop::Spent)) {
             return ran;
         }
-        scratch.undo_command();
+        buffer.undo_command();
         Box::pin(self.compute_beside(command, leads)).await
     }
 
@@ -294,16 +294,16 @@ impl<'a, 'b> Drafter<'a, 'b> {
             return Err(Stop::Waited);
         }
         let _long = leads.then(|| self.batch.executor().long_commands.add(self.batch.shard.clone()));
-        let (command, mut scratch) = (Arc::clone(command), self.draft.scratch.clone());
+        let (command, mut buffer) = (Arc::clone(command), self.draft.buffer.clone());
         let (copy, pages) = (self.attempts.local_copy().clone(), Arc::clone(self.attempts.pages()));
-        let work = move |budget: &Budget| Ok((command.run(&mut scratch, &copy, &pages, budget)?, scratch));
+        let work = move |budget: &Budget| Ok((command.run(&mut buffer, &copy, &pages, budget)?, buffer));
         let Some(entry) = self.batch.entry_mut(self.place) else { return Err(Stop::Waited) };
-        let (answered, scratch) = tokio::select! {
+        let (answered, buffer) = tokio::select! {
             biased;
             () = entry.abandoned(), if leads => return Err(client_left().into()),
             computed = service.compute(&org, &deadline, work) => computed?,
         };
-        self.draft.scratch = scratch;
+        self.draft.buffer = buffer;
         Ok(answered)
     }
 
@@ -314,7 +314,7 @@ impl<'a, 'b> Drafter<'a, 'b> {
         let is_named = |key: &&Key| {
             named.is_some_and(|named| named.len() <= 2 && named.contains(key) || named.binary_search(key).is_ok())
         };
-        let mut further = self.draft.scratch.used_keys().filter(|key| !is_named(key)).peekable();
+        let mut further = self.draft.buffer.used_keys().filter(|key| !is_named(key)).peekable();
         if further.peek().is_none() {
             return true;
         }

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::api::admission::budget::{Budget, ITEM_STEPS, Stop};
 use crate::api::error::ApiError;
-use crate::api::execution::transaction_buffer::Scratch;
+use crate::api::execution::transaction_buffer::TransactionBuffer;
 use crate::replication::register::crowded_out;
 use crate::store::transaction::{Transacted, Transaction};
 use crate::store::update::{Change, Condition, Outcome, Row, Update, Verdict};
@@ -23,25 +23,29 @@ pub(in crate::api::resp) struct DraftedTransaction {
 
 impl DraftedTransaction {
     /// Evaluates the transaction as [`Transaction::evaluate`] would, on a transaction buffer that covers its keys.
-    pub(super) fn run(transaction: &Transaction, scratch: &mut Scratch, budget: &Budget) -> Result<Self, Stop> {
+    pub(super) fn run(
+        transaction: &Transaction,
+        buffer: &mut TransactionBuffer,
+        budget: &Budget,
+    ) -> Result<Self, Stop> {
         let Transaction { when, then, otherwise } = transaction;
         budget.pay((when.len() + then.len() + otherwise.len()) * ITEM_STEPS + transaction.weight())?;
-        let succeeded = when.iter().all(|(key, condition)| holds(key, condition, scratch));
+        let succeeded = when.iter().all(|(key, condition)| holds(key, condition, buffer));
         let branch = if succeeded { then } else { otherwise };
         // Gets run first, so that they see the rows as they were before the transaction.
         let (gets, writes): (Vec<_>, Vec<_>) = branch.iter().enumerate().partition(|(_, (_, change))| is_get(change));
         let (mut outcomes, mut sealed) = (Vec::with_capacity(branch.len()), Vec::new());
         for (place, (key, change)) in gets.into_iter().chain(writes) {
             // The transaction buffer keeps no expired value, so this value would get no version.
-            if matches!(change, Change::Put(value) if value.has_expired(scratch.time())) {
+            if matches!(change, Change::Put(value) if value.has_expired(buffer.time())) {
                 return Err(ApiError::from(crowded_out()).into());
             }
-            let Outcome { verdict, mut after, .. } = scratch.update(key, &Update::always(change.clone()), false);
+            let Outcome { verdict, mut after, .. } = buffer.update(key, &Update::always(change.clone()), false);
             if let Verdict::Invalid(why) = verdict {
                 return Err(ApiError::Invalid(why.to_string()).into());
             }
-            if after.is_some() && scratch.is_written(key) {
-                scratch.seal(key);
+            if after.is_some() && buffer.is_written(key) {
+                buffer.seal(key);
                 sealed.push(place);
             }
             if !is_get(change) {
@@ -73,12 +77,12 @@ fn is_get(change: &Change) -> bool {
     *change == Change::Read
 }
 
-fn holds(key: &Key, condition: &Condition, scratch: &mut Scratch) -> bool {
+fn holds(key: &Key, condition: &Condition, buffer: &mut TransactionBuffer) -> bool {
     if let Condition::UpdIs(version) = condition {
-        return scratch.has_version(key, Some(*version));
+        return buffer.has_version(key, Some(*version));
     }
     let update = Update { condition: condition.clone(), change: Change::Read };
-    scratch.update(key, &update, true).verdict != Verdict::ConditionFailed
+    buffer.update(key, &update, true).verdict != Verdict::ConditionFailed
 }
 
 #[cfg(test)]
@@ -116,21 +120,21 @@ mod tests {
 
     /// Executes a prefix of the waiting transactions, as a batch does, and commits it with this version.
     fn batch(rows: &mut BTreeMap<Key, Row>, waiting: &[Transaction], version: Ballot) -> Vec<Transacted> {
-        let (mut scratch, mut all) = (Scratch::new(&*rows, version.0, Lead::NONE, 100), Vec::new());
+        let (mut buffer, mut all) = (TransactionBuffer::new(&*rows, version.0, Lead::NONE, 100), Vec::new());
         for transaction in waiting {
-            scratch.begin_command();
-            match DraftedTransaction::run(transaction, &mut scratch, &Budget::of_steps(usize::MAX)) {
-                Ok(mut drafted) if !scratch.breaks_seal() => {
+            buffer.begin_command();
+            match DraftedTransaction::run(transaction, &mut buffer, &Budget::of_steps(usize::MAX)) {
+                Ok(mut drafted) if !buffer.breaks_seal() => {
                     drafted.set_version(version);
                     all.push(drafted.transacted);
                 }
                 _ => {
-                    scratch.undo_command();
+                    buffer.undo_command();
                     break;
                 }
             }
         }
-        for (key, change) in scratch.transaction().then {
+        for (key, change) in buffer.transaction().then {
             match change {
                 Change::Put(value) => rows.insert(key, Row { value, upd: version }),
                 _ => rows.remove(&key),
@@ -145,9 +149,9 @@ mod tests {
         for (expires, is_drafted) in [(11, true), (10, false)] {
             let put = Change::Put(Value::from("v").expiring(Some(Expiry(expires))));
             let transaction = Transaction { then: vec![(key.clone(), put)], ..Transaction::default() };
-            let mut scratch = Scratch::new(&BTreeMap::<Key, Row>::new(), 10, Lead::NONE, 100);
-            let drafted = DraftedTransaction::run(&transaction, &mut scratch, &Budget::of_steps(usize::MAX));
-            assert_eq!((drafted.is_ok(), scratch.transaction().when.len()), (is_drafted, 0));
+            let mut buffer = TransactionBuffer::new(&BTreeMap::<Key, Row>::new(), 10, Lead::NONE, 100);
+            let drafted = DraftedTransaction::run(&transaction, &mut buffer, &Budget::of_steps(usize::MAX));
+            assert_eq!((drafted.is_ok(), buffer.transaction().when.len()), (is_drafted, 0));
         }
     }
 

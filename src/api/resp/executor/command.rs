@@ -15,7 +15,7 @@ use crate::api::error::{ApiError, Written};
 use crate::api::execution::command::Address;
 use crate::api::execution::local_copy::LocalCopy;
 use crate::api::execution::pages::PageSupply;
-use crate::api::execution::transaction_buffer::{CommandEffect, RowVersion, Scratch};
+use crate::api::execution::transaction_buffer::{CommandEffect, RowVersion, TransactionBuffer};
 use crate::api::listening::presence::{client_hung_up, client_left};
 use crate::api::resp::atomic::{BatchItem, CommandBatch};
 use crate::api::resp::context::{Answered, Context};
@@ -217,20 +217,20 @@ impl QueuedCommand {
     /// Executes the command on a transaction buffer that covers its keys. After an error, the caller has to undo the command's changes.
     pub(super) fn run(
         &self,
-        scratch: &mut Scratch,
+        buffer: &mut TransactionBuffer,
         copy: &LocalCopy,
         pages: &Arc<PageSupply>,
         budget: &Budget,
     ) -> Result<Option<Answered>, Stop> {
         budget.pay(ITEM_STEPS)?;
         let Context { caller, keyspace, version, .. } = &self.context;
-        let fetch: Fetch<'_> = &|key, scratch| copy.load(key, caller, scratch, budget);
-        let mut work = Workspace::new(scratch, budget, keyspace, pages, None);
+        let fetch: Fetch<'_> = &|key, buffer| copy.load(key, caller, buffer, budget);
+        let mut work = Workspace::new(buffer, budget, keyspace, pages, None);
         let (mut has_answer, mut selects, mut transaction) = (true, None, None);
         let mut answered = Answered::unless_stopped(*version, |reply| match (&self.work, self.keys.first()) {
             (CommandWork::Atomic { batch, watched }, _) => {
                 // Each version that is checked becomes a condition of the write, so a lagging copy cannot cause a wrong nil reply.
-                if !watched.iter().all(|(key, version)| work.scratch.has_version(key, *version)) {
+                if !watched.iter().all(|(key, version)| work.buffer.has_version(key, *version)) {
                     reply.nil_array();
                     return Ok(());
                 }
@@ -240,19 +240,18 @@ impl QueuedCommand {
             (CommandWork::Edit { single, .. }, Some(key)) => work.command(|work| single.apply(key, work, reply)),
             (CommandWork::Pop { pop, .. }, source) => {
                 work.source = source;
-                work.scratch.set_freeing(true);
+                work.buffer.set_freeing(true);
                 work.command(|work| (pop.program)(work, reply)).map(|has_found| has_answer = has_found)
             }
             (CommandWork::Transaction { transaction: asked, .. }, _) => {
-                DraftedTransaction::run(asked, work.scratch, budget)
-                    .map(|drafted| transaction = Some(Box::new(drafted)))
+                DraftedTransaction::run(asked, work.buffer, budget).map(|drafted| transaction = Some(Box::new(drafted)))
             }
             (CommandWork::Edit { .. }, None) | (CommandWork::Lease { .. }, _) => Ok(()),
         })?;
         // An error among the replies of a transaction is not an error of `EXEC` itself.
         answered.error.take_if(|_| matches!(&self.work, CommandWork::Atomic { batch, .. } if batch.is_multi));
         // Reserve the memory now, so that a refusal comes before anything is written.
-        pages.memory.hold(MemoryUse::Agreement, AGREEMENT_COPIES * scratch.bytes())?;
+        pages.memory.hold(MemoryUse::Agreement, AGREEMENT_COPIES * buffer.bytes())?;
         let mut share = caller.answer_share(&self.shard.org);
         share.resize(answered.out.len())?;
         Ok(has_answer.then_some(Answered { share: Some(share), selects, transaction, ..answered }))

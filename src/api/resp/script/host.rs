@@ -16,7 +16,7 @@ use crate::api::admission::budget::{Budget, ITEM_STEPS, Stop};
 use crate::api::admission::work_memory::MemoryUse;
 use crate::api::execution::local_copy::LocalCopy;
 use crate::api::execution::pages::PageSupply;
-use crate::api::execution::transaction_buffer::Scratch;
+use crate::api::execution::transaction_buffer::TransactionBuffer;
 use crate::api::resp::args::{Args, Limits, Refusal, shown};
 use crate::api::resp::commands::{Spec, explained, spec_of};
 use crate::api::resp::keyspace::{Keyspace, one_database, several_shards};
@@ -49,7 +49,7 @@ pub(super) struct Desk<'a> {
     pub(super) copy: &'a LocalCopy,
     pub(super) caller: &'a Caller,
     pub(super) is_read_only: bool,
-    pub(super) scratch: &'a mut Scratch,
+    pub(super) buffer: &'a mut TransactionBuffer,
     pub(super) keyspace: &'a Keyspace,
     pub(super) supply: &'a Arc<PageSupply>,
 }
@@ -82,10 +82,10 @@ impl Desk<'_> {
                 if !budget.has_time() {
                     return Err(Stop::Spent);
                 }
-                search(self.copy, &Workspace::new(self.scratch, budget, self.keyspace, self.supply, None), &mut reply)?;
+                search(self.copy, &Workspace::new(self.buffer, budget, self.keyspace, self.supply, None), &mut reply)?;
             }
             Ok(Request::Publish(publish)) => {
-                budget.pay(publish.defer(self.scratch, self.keyspace, self.caller, &mut reply)?)?;
+                budget.pay(publish.defer(self.buffer, self.keyspace, self.caller, &mut reply)?)?;
             }
             Ok(Request::AtOnce(AtOnce::Constant(answer))) => answer(&mut reply),
             Ok(Request::AtOnce(AtOnce::Ping(text))) => reply.pong(text.as_deref()),
@@ -113,27 +113,27 @@ impl Desk<'_> {
         }
         let args = Args::new(words, places);
         let spec = self.check(args)?;
-        let (key_bytes_max, value_bytes_max) = (self.caller.config().key_bytes_max, self.scratch.value_bytes_max());
-        let clock = || (self.scratch.time(), self.scratch.lead());
+        let (key_bytes_max, value_bytes_max) = (self.caller.config().key_bytes_max, self.buffer.value_bytes_max());
+        let clock = || (self.buffer.time(), self.buffer.lead());
         (spec.parse)(args, Limits { key_bytes_max, value_bytes_max, clock: &clock })
     }
 
     fn apply(&mut self, operation: &Operation, budget: &Budget, reply: &mut Reply<'_>) -> Result<(), Stop> {
         for key in operation.keys() {
-            if self.scratch.covers(key) {
+            if self.buffer.covers(key) {
                 continue;
             }
             match self.keyspace.shard_of(key.as_str()) {
-                Ok(shard) if *shard == self.copy.shard => self.copy.load(key, self.caller, self.scratch, budget)?,
+                Ok(shard) if *shard == self.copy.shard => self.copy.load(key, self.caller, self.buffer, budget)?,
                 other => {
                     reply.failure(&other.err().unwrap_or_else(several_shards));
                     return Ok(());
                 }
             }
         }
-        let fetch: Fetch<'_> = &|key, scratch| self.copy.load(key, self.caller, scratch, budget);
+        let fetch: Fetch<'_> = &|key, buffer| self.copy.load(key, self.caller, buffer, budget);
         let unnamed = Some((&self.copy.shard, fetch));
-        operation.apply(&mut Workspace::new(self.scratch, budget, self.keyspace, self.supply, unnamed), reply)
+        operation.apply(&mut Workspace::new(self.buffer, budget, self.keyspace, self.supply, unnamed), reply)
     }
 
     fn check(&self, args: Args<'_>) -> Result<&'static Spec, Refusal> {

@@ -29,7 +29,7 @@ const RUN_STEPS: usize = 8 * ITEM_STEPS;
 /// On a budget of steps, a script that is not small in every respect ends with [`Stop::Spent`].
 pub(in super::super) fn run(
     call: &ScriptCall,
-    Workspace { scratch, budget, keyspace, supply, .. }: &mut Workspace<'_>,
+    Workspace { buffer, budget, keyspace, supply, .. }: &mut Workspace<'_>,
     copy: &LocalCopy,
     caller: &Caller,
     reply: &mut Reply<'_>,
@@ -55,7 +55,7 @@ pub(in super::super) fn run(
         Some(state) => state,
         None => budget.pay(NEW_STATE_STEPS).and_then(|()| LuaState::new(org).map_err(|why| failed(&why)))?,
     };
-    let desk = Desk { copy, caller, is_read_only, scratch, keyspace, supply };
+    let desk = Desk { copy, caller, is_read_only, buffer, keyspace, supply };
     let has_panicked = Cell::new(false);
     state.meter.has_all_memory.set(has_all_memory);
     let ended =

@@ -7,7 +7,7 @@
 //!                                   desk ──► operation ──► values
 //! ```
 //!
-//! A script works on a [`Scratch`](crate::api::execution::transaction_buffer::Scratch), a transaction buffer that holds its declared keys and loads other
+//! A script works on a [`TransactionBuffer`](crate::api::execution::transaction_buffer::TransactionBuffer), a transaction buffer that holds its declared keys and loads other
 //! keys as they are used. Its writes take effect as one transaction when it has ended. If other writers have changed its keys in the
 //! meantime, it runs again. So a script may run several times, and only the last run counts.
 //!

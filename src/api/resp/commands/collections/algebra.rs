@@ -141,7 +141,7 @@ struct Combination {
 
 impl Combination {
     fn open(operator: SetOperator, keys: &[Key], allows_sorted: bool, work: &mut Workspace<'_>) -> Ran<Self> {
-        let open = |key| match work.scratch.get(key).as_ref() {
+        let open = |key| match work.buffer.get(key).as_ref() {
             Some(value) if allows_sorted && value.value_type() == ValueType::SortedSet => {
                 work.opened(Some(value)).map(SetOperand::Sorted)
             }

@@ -31,7 +31,7 @@ const BULK_BYTES_MIN: usize = 6;
 type Companion<C> = fn(&C, usize, &Workspace<'_>, &mut Reply<'_>) -> Ran;
 
 fn below(bound: usize, work: &mut Workspace<'_>) -> usize {
-    (work.scratch.random() as usize).checked_rem(bound).unwrap_or(0)
+    (work.buffer.random() as usize).checked_rem(bound).unwrap_or(0)
 }
 
 /// Up to `count` distinct random indexes: the start of a shuffle that stores only the indexes that it has swapped.

@@ -195,7 +195,7 @@ fn taking<C: Poppable>(
             )
         }
         None => Request::atomic(keys.into_iter().chain(target).collect(), move |work, reply| {
-            work.scratch.set_freeing(true);
+            work.buffer.set_freeing(true);
             run(work, reply).map(drop)
         }),
     })
@@ -211,7 +211,7 @@ fn take_first<C: Poppable>(
 ) -> Ran<bool> {
     let source = work.source;
     let mut tried = keys.iter().filter(|key| source.is_none_or(|source| source == *key));
-    let Some(key) = tried.find(|key| work.scratch.get(key).is_some()) else {
+    let Some(key) = tried.find(|key| work.buffer.get(key).is_some()) else {
         reply.nil_array();
         return Ok(false);
     };

@@ -57,7 +57,7 @@ fn move_member(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
         let target = if source.is_empty() { Set::default() } else { work.open_to_change(&to)? };
         let is_member = source.contains(member);
         if is_member && from != to {
-            work.scratch.set_freeing(true);
+            work.buffer.set_freeing(true);
             if !target.contains(member) {
                 work.save(&to, &target.with([member]), "sadd")?;
             }

@@ -46,7 +46,7 @@ fn sort(args: Args<'_>, limits: Limits<'_>, may_store: bool) -> Result<Request, 
     let reads_one_key =
         options.target.is_none() && !options.by.iter().chain(&options.gets).any(|word| word.contains(&b'*'));
     let source = key.clone();
-    let run = program(args, move |_, work, reply| match work.scratch.get(&source).map(|value| value.value_type()) {
+    let run = program(args, move |_, work, reply| match work.buffer.get(&source).map(|value| value.value_type()) {
         Some(ValueType::Set) => options.run(&work.open::<Set>(&source)?, work, reply),
         Some(ValueType::SortedSet) => options.run(&work.open::<SortedSet>(&source)?, work, reply),
         _ => options.run(&work.open::<List>(&source)?, work, reply),
@@ -161,7 +161,7 @@ fn look_up(pattern: &[u8], element: &[u8], work: &mut Workspace<'_>) -> Result<O
     let arrow = memchr::memmem::find(after, b"->").filter(|arrow| arrow + 2 < after.len());
     let (after, field) = after.split_at(arrow.unwrap_or(after.len()));
     let value = work.load(&[before, element, after].concat())?;
-    if work.scratch.used_keys().len() > TRANSACTION_KEYS_MAX {
+    if work.buffer.used_keys().len() > TRANSACTION_KEYS_MAX {
         return Err(ApiError::Invalid(format!(
             "SORT touches at most {TRANSACTION_KEYS_MAX} keys, with those that BY and GET name. Nothing was written: BY reads a key \
              for each element, whatever LIMIT says, so keep the weights in a sorted set; for GET, give a LIMIT"

@@ -88,7 +88,7 @@ impl Workspace<'_> {
     }
 
     pub(super) fn open<C: Collection>(&mut self, key: &Key) -> Ran<C> {
-        let value = self.scratch.get(key);
+        let value = self.buffer.get(key);
         Ok(self.opened(value.as_ref())?)
     }
 
@@ -132,19 +132,19 @@ impl Workspace<'_> {
     /// another, and would lose the job if only the second command failed.
     pub(super) fn save<C: Collection>(&mut self, key: &Key, collection: &C, event: &str) -> Ran {
         if collection.is_empty() {
-            self.scratch.put(key, None);
+            self.buffer.put(key, None);
         } else {
-            let value = self.value_of(collection.form(), C::KIND, !self.scratch.is_written(key))?;
-            self.scratch.replace(key, value);
+            let value = self.value_of(collection.form(), C::KIND, !self.buffer.is_written(key))?;
+            self.buffer.replace(key, value);
         }
-        self.scratch.note(key, event);
+        self.buffer.note(key, event);
         Ok(())
     }
 
     /// Replaces whatever the key holds with a result, and replies with the result's length.
     pub(super) fn store(&mut self, key: &Key, result: &impl Collection, event: &str, reply: &mut Reply<'_>) -> Ran {
-        if !result.is_empty() || self.scratch.get(key).is_some() {
-            self.scratch.put(key, None);
+        if !result.is_empty() || self.buffer.get(key).is_some() {
+            self.buffer.put(key, None);
             self.save(key, result, event)?;
         }
         reply.count(result.len());
@@ -355,7 +355,7 @@ pub(super) fn edit_at<C: Collection>(
     Ok(Request::edit(limits.key(args.at(place))?, growth, move |key, work, reply| {
         work.check_element(longest)?;
         if words.args().len() > PAGED_ARGUMENTS_IN_USUAL_TIME
-            && work.scratch.get(key).is_some_and(|value| value.is_paged())
+            && work.buffer.get(key).is_some_and(|value| value.is_paged())
         {
             work.take_time_for_many()?;
         }

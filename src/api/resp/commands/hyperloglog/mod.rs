@@ -50,7 +50,7 @@ fn save(key: &Key, sketch: Sketch, work: &mut Workspace<'_>, reply: &mut Reply<'
     let bytes = sketch.into_changed_bytes();
     let fits = work.check_length(bytes.len()).inspect_err(|why| reply.failure(why)).is_ok();
     if fits {
-        work.scratch.replace(key, Value::from(bytes));
+        work.buffer.replace(key, Value::from(bytes));
     }
     fits
 }
@@ -58,8 +58,8 @@ fn save(key: &Key, sketch: Sketch, work: &mut Workspace<'_>, reply: &mut Reply<'
 fn add(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     let (key, elements): (_, Vec<_>) = (limits.key(args.at(1))?, args.from(2).map(copy).collect());
     Ok(Request::edit(key, DENSE_BYTES, move |key, work, reply| {
-        let before = work.scratch.get(key);
-        work.budget.pay(REGISTERS_STEPS + work.scratch.peek(key).len())?;
+        let before = work.buffer.get(key);
+        work.budget.pay(REGISTERS_STEPS + work.buffer.peek(key).len())?;
         let (mut sketch, mut has_changed) = match sketch_of(before.as_ref()) {
             Ok(sketch) => (sketch, before.is_none()),
             Err(refusal) => return refuse(&refusal, reply),
@@ -116,7 +116,7 @@ fn merge(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     let (target, keys) = (limits.key(args.at(1))?, limits.keys(args.from(1))?);
     Ok(Request::atomic(keys.clone(), move |work, reply| {
         let found = union_of(&keys, work)?;
-        let found = found.and_then(|union| Ok((sketch_of(work.scratch.get(&target).as_ref())?, union)));
+        let found = found.and_then(|union| Ok((sketch_of(work.buffer.get(&target).as_ref())?, union)));
         let (mut sketch, union) = match found {
             Ok(found) => found,
             Err(refusal) => return refuse(&refusal, reply),
@@ -135,8 +135,8 @@ fn merge(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
 fn union_of(keys: &[Key], work: &mut Workspace<'_>) -> Result<Result<Union, Refusal>, Stop> {
     let mut union = Union::default();
     for key in keys {
-        work.budget.pay(REGISTERS_STEPS + work.scratch.peek(key).len())?;
-        if let Err(refusal) = sketch_of(work.scratch.get(key).as_ref()).and_then(|sketch| Ok(union.add(&sketch)?)) {
+        work.budget.pay(REGISTERS_STEPS + work.buffer.peek(key).len())?;
+        if let Err(refusal) = sketch_of(work.buffer.get(key).as_ref()).and_then(|sketch| Ok(union.add(&sketch)?)) {
             return Ok(Err(refusal));
         }
     }

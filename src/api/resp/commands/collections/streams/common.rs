@@ -118,7 +118,7 @@ impl AskingConsumer {
 impl Workspace<'_> {
     /// The date in Unix milliseconds.
     pub(super) fn millis(&self) -> i64 {
-        self.scratch.lead().date_at(self.scratch.time()).div_euclid(1_000_000)
+        self.buffer.lead().date_at(self.buffer.time()).div_euclid(1_000_000)
     }
 
     /// Saves an edit, unless it changes nothing.
@@ -130,8 +130,8 @@ impl Workspace<'_> {
     /// quota's margin, so that an org at its quota can still drain its streams.
     pub(super) fn taken(&mut self, before: &Stream, edit: StreamEdit<'_>) -> Option<Stream> {
         let (bytes, after) = (edit.bytes(), edit.changed()?);
-        self.scratch.set_freeing(true);
-        self.scratch.add_overhead(if after.len() > before.len() { bytes } else { 0 });
+        self.buffer.set_freeing(true);
+        self.buffer.add_overhead(if after.len() > before.len() { bytes } else { 0 });
         Some(after)
     }
 

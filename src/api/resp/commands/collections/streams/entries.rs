@@ -189,7 +189,7 @@ fn add(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
         let trimmed = trimming.apply(&added).map(|(trimmed, _)| trimmed);
         editor.save(trimmed.as_ref().unwrap_or(&added), "xadd")?;
         if trimmed.is_some() {
-            editor.work.scratch.note(editor.key, "xtrim");
+            editor.work.buffer.note(editor.key, "xtrim");
         }
         answer_id(id, reply);
         Ok(())
