@@ -233,9 +233,9 @@ impl Worker {
 }
 
 /// Has the nodes' counters of shipments count as states that were seen.
-pub(crate) fn count_shipments() {
+pub(crate) fn count_forwards() {
     struct Seen(&'static str);
-    struct Shipments;
+    struct ForwardCounts;
 
     impl CounterFn for Seen {
         fn increment(&self, by: u64) {
@@ -244,7 +244,7 @@ pub(crate) fn count_shipments() {
         fn absolute(&self, _: u64) {}
     }
 
-    impl Recorder for Shipments {
+    impl Recorder for ForwardCounts {
         fn register_counter(&self, key: &metrics::Key, _: &Metadata<'_>) -> Counter {
             Counter::from_arc(Arc::new(match key.name() {
                 "outrigger_shipped_commands_total" => Seen("a home ran another node's commands"),
@@ -263,7 +263,7 @@ pub(crate) fn count_shipments() {
         fn describe_histogram(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
     }
 
-    metrics::set_global_recorder(Shipments).expect("each world has a process of its own");
+    metrics::set_global_recorder(ForwardCounts).expect("each world has a process of its own");
 }
 
 /// At the end every node's own copy follows from what the workers were told.

@@ -214,7 +214,7 @@ impl World {
         let is_bulky = random::stream(seed, "bulky").random_bool(0.5);
         log.with(|log| (log.depot.is_open, log.depot.is_bulky) = (depot, is_bulky));
         log.with(|log| log.depot.has_rushes = random::stream(seed, "rushes").random_bool(0.5));
-        depot::count_shipments();
+        depot::count_forwards();
         log.with(|log| (log.bug, log.hot, log.local) = (bug, hot, local.unwrap_or(0.0)));
         let mut versions = random::stream(seed, "versions");
         let versions = versions.random_ratio(1, MIXED_ONE_IN).then_some(versions);

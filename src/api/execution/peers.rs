@@ -9,7 +9,7 @@ use parking_lot::RwLock;
 use serde::Serialize;
 use tokio::sync::mpsc;
 
-use crate::cluster::hello::VERSION_WITH_SHIPMENTS;
+use crate::cluster::hello::VERSION_WITH_FORWARDING;
 use crate::replication::quorum::Greeter;
 use crate::transport::{Call, CallError, Transport};
 use crate::types::{Ballot, Key, NodeId, ShardId};
@@ -59,7 +59,7 @@ impl Peers {
         node: &NodeId,
         request: &impl Serialize,
     ) -> Result<mpsc::Receiver<Result<Bytes, CallError>>, CallError> {
-        if self.greeter.older_than(VERSION_WITH_SHIPMENTS).contains(node) {
+        if self.greeter.older_than(VERSION_WITH_FORWARDING).contains(node) {
             return Err(CallError::NotConnected(node.clone()));
         }
         let mut bytes = REQUEST.to_vec();
@@ -72,7 +72,7 @@ impl Peers {
     pub(in crate::api) fn home(&self, shard: &ShardId, is_fit: impl Fn(&NodeId) -> bool) -> Option<Home> {
         let (membership, links, me) = (self.greeter.membership(), self.transport.links(), self.greeter.node());
         let link = |node: &NodeId| links.iter().find(|link| link.node == *node);
-        let older = self.greeter.older_than(VERSION_WITH_SHIPMENTS);
+        let older = self.greeter.older_than(VERSION_WITH_FORWARDING);
         let is_candidate =
             |node: &NodeId| *node == me || (link(node).is_some() && !older.contains(node) && is_fit(node));
         let home = membership.home(shard, &Key::internal(format_args!("home")), |member| is_candidate(&member.node))?;
@@ -96,7 +96,7 @@ impl Peers {
 
     /// The longest round trip to any peer, if an older peer that does not forward commands is connected.
     pub(in crate::api) fn round_trip_beside_older(&self) -> Option<Duration> {
-        if self.greeter.older_than(VERSION_WITH_SHIPMENTS).is_empty() {
+        if self.greeter.older_than(VERSION_WITH_FORWARDING).is_empty() {
             return None;
         }
         self.transport.links().iter().map(|link| link.round_trip).max()

@@ -20,7 +20,7 @@ use super::args::{Args, Limits, Refusal};
 use super::clients::{Activity, Client};
 use super::commands::{parse_steps, spec_named};
 use super::context::{Answered, Context};
-use super::executor::SHIPPED_BYTES_MAX;
+use super::executor::FORWARDED_BYTES_MAX;
 use super::inline::LineWords;
 use super::input::{READ_BYTES, ReadBuffer};
 use super::operation::{Needs, Single};
@@ -395,7 +395,8 @@ impl Connection {
             let limits = Limits { key_bytes_max, value_bytes_max, clock: &|| (self.caller.time(), self.caller.lead()) };
             let parsed = self.admission.understand(args, is_subscribed, limits);
             let weight = bytes + args.len() * ARG_BYTES;
-            if weight <= SHIPPED_BYTES_MAX && parsed.as_ref().is_ok_and(|(_, request)| self.may_be_shipped(request)) {
+            if weight <= FORWARDED_BYTES_MAX && parsed.as_ref().is_ok_and(|(_, request)| self.may_be_forwarded(request))
+            {
                 self.words = Some(Arc::new(LineWords::copy(args)));
             }
             self.head.set(args);
@@ -419,7 +420,7 @@ impl Connection {
         None
     }
 
-    fn may_be_shipped(&self, request: &Request) -> bool {
+    fn may_be_forwarded(&self, request: &Request) -> bool {
         let service = self.caller.service();
         service.peers.get().is_some()
             && match request {

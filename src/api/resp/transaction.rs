@@ -7,7 +7,7 @@ use super::atomic::{BatchItem, CommandBatch};
 use super::clients::Client;
 use super::connection::COMMAND_BYTES_MAX;
 use super::context::{Answered, Context};
-use super::executor::SHIPPED_BYTES_MAX;
+use super::executor::FORWARDED_BYTES_MAX;
 use super::inline::LineWords;
 use super::keyspace::{Keyspace, one_database};
 use super::operation::Operation;
@@ -32,7 +32,7 @@ impl Context {
     ) -> impl Future<Output = Result<Answered, ApiError>> + use<> {
         let mut handler_context =
             HandlerContext { session: &mut session, caller: &self.caller, shared: &self.shared, client };
-        let mut words = (queue.bytes <= SHIPPED_BYTES_MAX).then(Vec::new);
+        let mut words = (queue.bytes <= FORWARDED_BYTES_MAX).then(Vec::new);
         let queued = self.items(queue.commands, &mut words, &mut handler_context).map(|(items, used)| {
             let selects = Some(session.keyspace.database()).filter(|last| *last != self.keyspace.database());
             let context = Self { keyspace: used.unwrap_or(self.keyspace), ..self };

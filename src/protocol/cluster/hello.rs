@@ -28,7 +28,7 @@ pub const VERSION_WITH_STEADY_TIME: u16 = 3;
 /// From this version on a node restores messages from patches.
 pub const VERSION_WITH_PATCHES: u16 = 7;
 /// From this version on a node forwards commands on hot keys to their home, and can be a home (rule 18).
-pub const VERSION_WITH_SHIPMENTS: u16 = 8;
+pub const VERSION_WITH_FORWARDING: u16 = 8;
 /// From this version on, a disk that is ahead of the clock answers Prepares on keys with open votes (rule 7).
 pub const VERSION_WITH_PROMISES_BELOW_FLOOR: u16 = 8;
 /// From this version on a copy is sent small records unasked, and an observer chooses the replica that relays its writes.

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::batch_execution::{Draft, Drafter, EntryEnd};
-use super::command::{CommandWork, EntrySource, QueueEntry, QueuedCommand, ShipmentError};
+use super::command::{CommandWork, EntrySource, ForwardError, QueueEntry, QueuedCommand};
 use super::lease::HomeLease;
 use super::state::RunningBatch;
 use super::{origin, outage};
@@ -55,7 +55,7 @@ pub(super) async fn run(batch: &mut RunningBatch) -> BatchEnd {
             },
         };
         let hot = batch.executor().hot_among(&service, &batch.shard, draft.buffer.keys());
-        if !hot.is_empty() && origin::may_ship(batch) {
+        if !hot.is_empty() && origin::may_forward(batch) {
             return BatchEnd::Contended(hot);
         }
         note_origins(batch, &draft);
@@ -69,7 +69,7 @@ pub(super) async fn run(batch: &mut RunningBatch) -> BatchEnd {
             attempts.forget_proof();
         }
         let hot = batch.executor().hot_among(&service, &batch.shard, lost.iter().chain(&hot));
-        if !hot.is_empty() && origin::may_ship(batch) {
+        if !hot.is_empty() && origin::may_forward(batch) {
             return BatchEnd::Contended(hot);
         }
         // The proposer can evaluate the transaction inside a round, on the current rows, so it is not overtaken as an attempt is.
@@ -155,13 +155,13 @@ fn fail_first(batch: &mut RunningBatch, why: ApiError) -> BatchEnd {
     match batch.take_first().map(|entry| entry.source) {
         Some(EntrySource::Client(_, answer)) => drop(answer.send(Err(why))),
         Some(EntrySource::Origin(_, answer)) if is_of_a_command(&why) => {
-            drop(answer.send(Err(ShipmentError::Failed(why))));
+            drop(answer.send(Err(ForwardError::Failed(why))));
         }
         // This is not the home's fault. If it were reported as a failed batch, the origin would avoid this home.
         Some(EntrySource::Origin(_, answer)) if why == crowded_out().into() => {
-            drop(answer.send(Err(ShipmentError::Returned)));
+            drop(answer.send(Err(ForwardError::Returned)));
         }
-        Some(EntrySource::Origin(_, answer)) => drop(answer.send(Err(ShipmentError::Batch(why)))),
+        Some(EntrySource::Origin(_, answer)) => drop(answer.send(Err(ForwardError::Batch(why)))),
         None => {}
     }
     BatchEnd::Over

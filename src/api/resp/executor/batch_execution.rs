@@ -9,8 +9,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::command::{CommandResult, EntrySource, LatchName, QueueEntry, QueuedCommand, ShipmentError};
-use super::receipt::{Receipt, RecordedReply, ShipmentFate};
+use super::command::{CommandResult, EntrySource, ForwardError, LatchName, QueueEntry, QueuedCommand};
+use super::receipt::{ForwardOutcome, Receipt, RecordedReply};
 use super::state::RunningBatch;
 use super::waiters::ReservedWaiter;
 use crate::api::admission::budget::{Budget, ITEM_STEPS, Slice, Stop};
@@ -49,7 +49,7 @@ pub(super) struct Draft {
 
 pub(super) enum EntryEnd {
     Client(CommandResult),
-    Origin(Result<(), ShipmentError>),
+    Origin(Result<(), ForwardError>),
 }
 
 /// The outcome of running one command. In every case but the first, the command is undone.
@@ -129,12 +129,14 @@ impl<'a, 'b> Drafter<'a, 'b> {
 
     /// Runs a prefix of the commands of a forwarded batch, and writes their receipt (rule 18).
     async fn of_origin(&mut self) -> Result<Option<EntryEnd>, Stop> {
-        let Some(EntrySource::Origin(shipment, _)) = self.batch.entries().nth(self.place).map(|entry| &entry.source)
+        let Some(EntrySource::Origin(forwarded_batch, _)) =
+            self.batch.entries().nth(self.place).map(|entry| &entry.source)
         else {
             return Ok(None);
         };
-        let (key, number, commands) = (shipment.receipt.clone(), shipment.number, shipment.commands.clone());
-        let (mut bytes_left, shared) = (shipment.bytes_left, shipment.hot.clone());
+        let (key, number, commands) =
+            (forwarded_batch.receipt.clone(), forwarded_batch.number, forwarded_batch.commands.clone());
+        let (mut bytes_left, shared) = (forwarded_batch.bytes_left, forwarded_batch.hot.clone());
         if self.has_done_any && self.draft.buffer.rows() >= SMALL_KEYS_MAX {
             return Ok(None);
         }
@@ -142,8 +144,8 @@ impl<'a, 'b> Drafter<'a, 'b> {
             return if self.place == 0 { Err(why) } else { Ok(None) };
         }
         self.draft.buffer.begin_command();
-        if Receipt::fate(self.draft.buffer.get(&key).as_ref(), number) != ShipmentFate::Open {
-            return Ok(Some(EntryEnd::Origin(Err(ShipmentError::Closed))));
+        if Receipt::fate(self.draft.buffer.get(&key).as_ref(), number) != ForwardOutcome::Open {
+            return Ok(Some(EntryEnd::Origin(Err(ForwardError::Closed))));
         }
         let (mut replies, mut keys, mut refusal) = (Vec::new(), BTreeSet::new(), None);
         for command in &commands {
@@ -152,7 +154,7 @@ impl<'a, 'b> Drafter<'a, 'b> {
                 CommandRun::Needs(stop) => return Err(stop),
                 CommandRun::Deferred => break,
                 CommandRun::Failed(why) => {
-                    refusal = Some(ShipmentError::Failed(why));
+                    refusal = Some(ForwardError::Failed(why));
                     break;
                 }
             };
@@ -161,7 +163,7 @@ impl<'a, 'b> Drafter<'a, 'b> {
             let is_forbidden = !command.may_write && (effect.writes || !reply.messages.is_empty());
             if is_forbidden || left == Some(None) || weight_of(&reply) > RECORDED_BYTES_MAX {
                 self.draft.buffer.undo_command();
-                refusal = Some(ShipmentError::Returned);
+                refusal = Some(ForwardError::Returned);
                 break;
             }
             bytes_left = left.flatten();

@@ -182,7 +182,7 @@ impl QueuedCommand {
     }
 
     /// Checks rights and limits before the command is forwarded to another node.
-    pub(super) async fn admit_to_ship(&self) -> Result<(), ApiError> {
+    pub(super) async fn admit_to_forward(&self) -> Result<(), ApiError> {
         self.admit().await?;
         if self.is_charged_by_effect() {
             self.charge(Want::Read(&self.shard), self.keys.len(), None).await
@@ -292,11 +292,11 @@ pub(super) struct QueueEntry {
 
 pub(super) enum EntrySource {
     Client(Arc<QueuedCommand>, oneshot::Sender<CommandResult>),
-    Origin(Box<ArrivedShipment>, oneshot::Sender<Result<(), ShipmentError>>),
+    Origin(Box<ArrivedBatch>, oneshot::Sender<Result<(), ForwardError>>),
 }
 
 /// The commands that another node has forwarded for its clients.
-pub(super) struct ArrivedShipment {
+pub(super) struct ArrivedBatch {
     pub(super) receipt: Key,
     pub(super) number: u64,
     pub(super) hot: Vec<Key>,
@@ -306,7 +306,7 @@ pub(super) struct ArrivedShipment {
 }
 
 /// Why the home has, as far as it knows, written no receipt.
-pub(super) enum ShipmentError {
+pub(super) enum ForwardError {
     /// The first command failed, and none has run.
     Failed(ApiError),
     /// The origin has to run the first command itself.
@@ -325,7 +325,7 @@ impl QueueEntry {
     pub(super) fn commands(&self) -> &[Arc<QueuedCommand>] {
         match &self.source {
             EntrySource::Client(command, _) => std::slice::from_ref(command),
-            EntrySource::Origin(shipment, _) => &shipment.commands,
+            EntrySource::Origin(forwarded_batch, _) => &forwarded_batch.commands,
         }
     }
 
@@ -356,7 +356,7 @@ impl QueueEntry {
         // A client that has disconnected needs no reply.
         match self.source {
             EntrySource::Client(_, answer) => drop(answer.send(Err(why))),
-            EntrySource::Origin(_, answer) => drop(answer.send(Err(ShipmentError::Batch(why)))),
+            EntrySource::Origin(_, answer) => drop(answer.send(Err(ForwardError::Batch(why)))),
         }
     }
 

@@ -27,12 +27,12 @@ use crate::store::transaction::Transaction;
 use crate::types::{Key, ShardId};
 
 /// The most bytes of commands in one forwarded batch, and so also of one forwarded command. A call's request is limited to 1 MiB.
-pub(in crate::api::resp) const SHIPPED_BYTES_MAX: usize = 768 * 1024;
+pub(in crate::api::resp) const FORWARDED_BYTES_MAX: usize = 768 * 1024;
 
 /// The request of a call.
 #[derive(Serialize, Deserialize)]
 pub(super) enum PeerRequest {
-    Run(Shipment),
+    Run(ForwardedBatch),
     /// The caller's writes of these keys are losing to the callee's. This request has no answer.
     Hot(ShardId, Vec<Key>),
     /// The caller asks for the home's latches of these keys until it ends the call, for at most this duration.
@@ -42,7 +42,7 @@ pub(super) enum PeerRequest {
 }
 
 #[derive(Serialize, Deserialize)]
-pub(super) struct Shipment {
+pub(super) struct ForwardedBatch {
     pub(super) shard: ShardId,
     pub(super) receipt: Key,
     pub(super) number: u64,
@@ -52,7 +52,7 @@ pub(super) struct Shipment {
     pub(super) bytes_left: Option<u64>,
     /// The texts of its scripts, if the home has asked for them.
     pub(super) scripts: Vec<Bytes>,
-    pub(super) commands: Vec<ShippedCommand>,
+    pub(super) commands: Vec<ForwardedCommand>,
 }
 
 /// The answers of a call. The replies themselves come with the receipt.
@@ -77,24 +77,24 @@ pub(super) enum HomeAnswer {
 }
 
 #[derive(Serialize, Deserialize)]
-pub(super) struct ShippedCommand {
+pub(super) struct ForwardedCommand {
     keyspace: Keyspace,
     is_resp3: bool,
     may_write: bool,
     keys: Vec<Key>,
-    work: ShippedWork,
+    work: ForwardedWork,
 }
 
 #[derive(Serialize, Deserialize)]
-enum ShippedWork {
+enum ForwardedWork {
     Edit(Arc<LineWords>),
     Pop(Arc<LineWords>),
-    Atomic { items: Vec<ShippedItem>, is_multi: bool, watched: Vec<(Key, RowVersion)> },
+    Atomic { items: Vec<ForwardedItem>, is_multi: bool, watched: Vec<(Key, RowVersion)> },
     Transaction(Transaction),
 }
 
 #[derive(Serialize, Deserialize)]
-enum ShippedItem {
+enum ForwardedItem {
     Words(Arc<LineWords>),
     Script {
         digest: Bytes,
@@ -128,7 +128,7 @@ impl QueuedCommand {
 
     /// The approximate size that the command adds to a forwarded batch, including script texts. `None` if it cannot be forwarded, for
     /// example because its arguments were not kept.
-    pub(super) fn shipped_bytes(&self) -> Option<usize> {
+    pub(super) fn forwarded_bytes(&self) -> Option<usize> {
         let keys = self.keys.iter().map(|key| 4 * (key.as_str().len() + 16)).sum::<usize>();
         let scripts = self.scripts().map(|call| call.script.len()).sum::<usize>();
         let words = match &self.work {
@@ -143,22 +143,22 @@ impl QueuedCommand {
             }
             _ => self.context.words.as_ref()?.weight(),
         };
-        Some(512 + keys + scripts + words).filter(|bytes| *bytes <= SHIPPED_BYTES_MAX)
+        Some(512 + keys + scripts + words).filter(|bytes| *bytes <= FORWARDED_BYTES_MAX)
     }
 }
 
-impl ShippedCommand {
+impl ForwardedCommand {
     pub(super) fn of(command: &QueuedCommand) -> Option<Self> {
         let Context { keyspace, version, words, .. } = &command.context;
         let work = match &command.work {
-            CommandWork::Edit { .. } => ShippedWork::Edit(words.clone()?),
-            CommandWork::Pop { .. } => ShippedWork::Pop(words.clone()?),
-            CommandWork::Transaction { transaction, .. } => ShippedWork::Transaction(transaction.clone()),
+            CommandWork::Edit { .. } => ForwardedWork::Edit(words.clone()?),
+            CommandWork::Pop { .. } => ForwardedWork::Pop(words.clone()?),
+            CommandWork::Transaction { transaction, .. } => ForwardedWork::Transaction(transaction.clone()),
             CommandWork::Lease { .. } => return None,
             CommandWork::Atomic { batch, watched } => {
                 let words = if batch.is_multi { batch.words.as_deref()? } else { words.as_slice() };
-                ShippedWork::Atomic {
-                    items: batch.items.iter().zip(words).map(|(item, words)| ShippedItem::of(item, words)).collect(),
+                ForwardedWork::Atomic {
+                    items: batch.items.iter().zip(words).map(|(item, words)| ForwardedItem::of(item, words)).collect(),
                     is_multi: batch.is_multi,
                     watched: watched.iter().map(|(key, version)| (key.clone(), *version)).collect(),
                 }
@@ -174,7 +174,7 @@ impl ShippedCommand {
     }
 
     pub(super) fn is_of_redis(&self) -> bool {
-        !matches!(self.work, ShippedWork::Transaction(_))
+        !matches!(self.work, ForwardedWork::Transaction(_))
     }
 
     /// Rebuilds the command for the home to run. `context` has all rights, because the origin has checked that the client may read.
@@ -182,18 +182,18 @@ impl ShippedCommand {
         let version = if self.is_resp3 { Version::Resp3 } else { Version::Resp2 };
         let context = Context { keyspace: self.keyspace, version, ..context.clone() };
         let work = match self.work {
-            ShippedWork::Edit(words) => match parsed(&words, &context)? {
+            ForwardedWork::Edit(words) => match parsed(&words, &context)? {
                 Request::OnKey(_, single) => CommandWork::Edit { growth: single.growth(), single },
                 _ => return Err(UnpackError::Refused),
             },
-            ShippedWork::Pop(words) => match (parsed(&words, &context)?, self.keys.into_iter().next()) {
+            ForwardedWork::Pop(words) => match (parsed(&words, &context)?, self.keys.into_iter().next()) {
                 (Request::Alone(Alone::Keys(Several::Blocking(pop))), Some(key)) => {
                     return Ok(QueuedCommand::pop(context, Address { shard: shard.clone(), key }, pop, false));
                 }
                 _ => return Err(UnpackError::Refused),
             },
-            ShippedWork::Transaction(transaction) => CommandWork::Transaction { transaction, permit: Arc::default() },
-            ShippedWork::Atomic { items, is_multi, watched } => {
+            ForwardedWork::Transaction(transaction) => CommandWork::Transaction { transaction, permit: Arc::default() },
+            ForwardedWork::Atomic { items, is_multi, watched } => {
                 let items = items.into_iter().map(|item| item.unpack(&context)).collect::<Result<_, _>>()?;
                 let batch = CommandBatch { items, is_multi, ..CommandBatch::default() };
                 CommandWork::Atomic { batch, watched: watched.into_iter().collect() }
@@ -203,7 +203,7 @@ impl ShippedCommand {
     }
 }
 
-impl ShippedItem {
+impl ForwardedItem {
     fn of(item: &BatchItem, words: &Arc<LineWords>) -> Self {
         match item {
             BatchItem::Operation(_) | BatchItem::Timed(..) | BatchItem::Publish(_) => Self::Words(Arc::clone(words)),

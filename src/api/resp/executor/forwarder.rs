@@ -12,9 +12,9 @@ use futures_util::future::try_join_all;
 use metrics::counter;
 
 use super::command::{CommandResult, QueuedCommand};
-use super::forwarded_batch::{HomeAnswer, PeerRequest, SHIPPED_BYTES_MAX, Shipment, ShippedCommand};
-use super::outbound::{OutboundBatch, OwnReceipt, ShippedBatch};
-use super::receipt::{Receipt, RecordedReply, ShipmentFate};
+use super::forwarded_batch::{FORWARDED_BYTES_MAX, ForwardedBatch, ForwardedCommand, HomeAnswer, PeerRequest};
+use super::outbound::{OutboundBatch, OwnReceipt, SentBatch};
+use super::receipt::{ForwardOutcome, Receipt, RecordedReply};
 use crate::api::error::{ApiError, LABELS, Written};
 use crate::api::execution::attempts::is_refused;
 use crate::api::execution::command::{Address, Consistency, Get};
@@ -33,27 +33,27 @@ use crate::{messagepack, telemetry};
 /// If a home is silent for this long plus two round trips, the origin cancels the forwarded batch.
 pub(super) const SILENCE_MAX: Duration = Duration::from_millis(100);
 
-pub(super) struct HomeShipper {
+pub(super) struct Forwarder {
     pub(super) service: Arc<Service>,
     pub(super) shared: Arc<Shared>,
     pub(super) shard: ShardId,
 }
 
-struct ShipperTask {
-    shipper: HomeShipper,
+struct ForwarderTask {
+    forwarder: Forwarder,
     is_over: bool,
 }
 
-impl ShipperTask {
+impl ForwarderTask {
     fn end(&mut self) {
         self.is_over = true;
     }
 }
 
-impl Drop for ShipperTask {
+impl Drop for ForwarderTask {
     fn drop(&mut self) {
         if !self.is_over {
-            self.shipper.shared.executor.outbound.on_shipper_lost(&self.shipper.shard);
+            self.forwarder.shared.executor.outbound.on_forwarder_lost(&self.forwarder.shard);
         }
     }
 }
@@ -68,7 +68,7 @@ enum CallEnd {
     Lost,
 }
 
-impl HomeShipper {
+impl Forwarder {
     /// The node to which the shard's commands on hot keys are forwarded. `None` if they have to run on this node.
     pub(super) fn home(&self) -> Option<Home> {
         let Self { service, shared, shard } = self;
@@ -83,9 +83,9 @@ impl HomeShipper {
 
     /// The task to spawn when [`Outbound::push`](super::outbound::Outbound::push) asks for one.
     pub(super) fn start(self) -> impl Future<Output = ()> {
-        let mut task = ShipperTask { shipper: self, is_over: false };
+        let mut task = ForwarderTask { forwarder: self, is_over: false };
         async move {
-            task.shipper.run().await;
+            task.forwarder.run().await;
             task.end();
         }
     }
@@ -93,39 +93,39 @@ impl HomeShipper {
     async fn run(&self) {
         let (outbound, mut receipt) = (&self.shared.executor.outbound, None);
         loop {
-            let batches = outbound.next(&self.shard, &mut receipt, SHIPPED_BYTES_MAX, self.service.monotonic());
+            let batches = outbound.next(&self.shard, &mut receipt, FORWARDED_BYTES_MAX, self.service.monotonic());
             if batches.is_empty() {
                 return;
             }
-            let ShippedBatch { results, mut is_returned } = self.ship(&batches, &mut receipt).await;
+            let SentBatch { results, mut is_returned } = self.forward(&batches, &mut receipt).await;
             let mut results = results.into_iter();
             for OutboundBatch { commands, done, .. } in batches {
                 let results: Vec<_> = results.by_ref().take(commands.len()).collect();
                 let is_returned = results.len() < commands.len() && std::mem::take(&mut is_returned);
-                let _ = done.send(ShippedBatch { results, is_returned });
+                let _ = done.send(SentBatch { results, is_returned });
             }
         }
     }
 
-    async fn ship(&self, batches: &[OutboundBatch], receipt: &mut Option<OwnReceipt>) -> ShippedBatch {
+    async fn forward(&self, batches: &[OutboundBatch], receipt: &mut Option<OwnReceipt>) -> SentBatch {
         let commands: Vec<_> = batches.iter().flat_map(|batch| &batch.commands).collect();
         let hot = batches.iter().flat_map(|batch| &batch.hot).cloned().collect();
-        let shipped = self.try_to_ship(&commands, hot, receipt).await;
-        shipped.unwrap_or_else(|why| {
+        let forwarded = self.try_to_forward(&commands, hot, receipt).await;
+        forwarded.unwrap_or_else(|why| {
             *receipt = None;
-            ShippedBatch { results: commands.iter().map(|_| Err(why.clone())).collect(), is_returned: false }
+            SentBatch { results: commands.iter().map(|_| Err(why.clone())).collect(), is_returned: false }
         })
     }
 
     /// An error applies to all the commands.
-    async fn try_to_ship(
+    async fn try_to_forward(
         &self,
         commands: &[&Arc<QueuedCommand>],
         hot: Vec<Key>,
         own: &mut Option<OwnReceipt>,
-    ) -> Result<ShippedBatch, ApiError> {
+    ) -> Result<SentBatch, ApiError> {
         let _token = self.service.begin_unless_draining()?;
-        let returned = || Ok(ShippedBatch { results: Vec::new(), is_returned: true });
+        let returned = || Ok(SentBatch { results: Vec::new(), is_returned: true });
         if own.is_none() {
             *own = match self.create_receipt().await {
                 // A full disk may refuse the receipt and still accept the commands.
@@ -136,27 +136,27 @@ impl HomeShipper {
             };
         }
         let (Some(home), Some(receipt), Some(first)) = (self.home(), own.as_mut(), commands.first()) else {
-            return Ok(ShippedBatch::default());
+            return Ok(SentBatch::default());
         };
-        let Some(shipped) = commands.iter().map(|command| ShippedCommand::of(command)).collect() else {
+        let Some(forwarded) = commands.iter().map(|command| ForwardedCommand::of(command)).collect() else {
             return returned();
         };
         receipt.number += 1;
         let (key, number) = (&receipt.key.clone(), receipt.number);
         let bytes_left = first.context.caller.bytes_left(&self.shard).await?;
         let (shard, scripts) = (self.shard.clone(), Vec::new());
-        let mut request = PeerRequest::Run(Shipment {
+        let mut request = PeerRequest::Run(ForwardedBatch {
             shard,
             receipt: key.clone(),
             number,
             hot,
             bytes_left,
             scripts,
-            commands: shipped,
+            commands: forwarded,
         });
         let mut end = self.call(&home, &request, commands, key, number).await;
-        if let (CallEnd::Answered(HomeAnswer::NeedsScripts), PeerRequest::Run(shipment)) = (&end, &mut request) {
-            shipment.scripts = texts_of(commands);
+        if let (CallEnd::Answered(HomeAnswer::NeedsScripts), PeerRequest::Run(forwarded_batch)) = (&end, &mut request) {
+            forwarded_batch.scripts = texts_of(commands);
             end = self.call(&home, &request, commands, key, number).await;
         }
         let (outbound, now) = (&self.shared.executor.outbound, self.service.monotonic());
@@ -173,13 +173,13 @@ impl HomeShipper {
                 self.outlast(|| self.take_back(key, number)).await.map_err(|_| ApiError::Timeout(Written::Unknown))?
             }
             CallEnd::Answered(HomeAnswer::Failed(reply)) => {
-                return Ok(ShippedBatch { results: vec![self.deliver(first, reply).await], is_returned: false });
+                return Ok(SentBatch { results: vec![self.deliver(first, reply).await], is_returned: false });
             }
             CallEnd::Answered(HomeAnswer::Returned | HomeAnswer::NeedsScripts) => return returned(),
-            CallEnd::Answered(HomeAnswer::Unfit) => return Ok(ShippedBatch::default()),
+            CallEnd::Answered(HomeAnswer::Unfit) => return Ok(SentBatch::default()),
             CallEnd::Answered(HomeAnswer::Closed) => {
                 *own = None;
-                return Ok(ShippedBatch::default());
+                return Ok(SentBatch::default());
             }
         };
         receipt.written = now;
@@ -236,7 +236,7 @@ impl HomeShipper {
                 biased;
                 () = listening.bell.notified() => {
                     if let Some(row) = self.local_row(key).await
-                        && let ShipmentFate::Ended(receipt) = Receipt::fate(Some(&row.value), number)
+                        && let ForwardOutcome::Ended(receipt) = Receipt::fate(Some(&row.value), number)
                     {
                         return CallEnd::Received(receipt, row.upd);
                     }
@@ -262,8 +262,10 @@ impl HomeShipper {
         let mut is_proved = false;
         loop {
             let change = match (Receipt::fate(row.as_ref().map(|row| &row.value), number), &row) {
-                (ShipmentFate::Ended(receipt), Some(row)) => return Ok((receipt, row.upd)),
-                (ShipmentFate::Open, _) => Change::Put(Receipt::of_nothing(number).value(self.service.store().time())),
+                (ForwardOutcome::Ended(receipt), Some(row)) => return Ok((receipt, row.upd)),
+                (ForwardOutcome::Open, _) => {
+                    Change::Put(Receipt::of_nothing(number).value(self.service.store().time()))
+                }
                 _ if is_proved => return Err(ApiError::Timeout(Written::Unknown)),
                 _ => Change::Read,
             };
@@ -281,7 +283,7 @@ impl HomeShipper {
         commands: &[&Arc<QueuedCommand>],
         Receipt { replies, keys, shared, .. }: Receipt,
         version: Ballot,
-    ) -> ShippedBatch {
+    ) -> SentBatch {
         let copy = self.service.store().resident(&self.shard);
         let is_behind =
             |key: &&Key| copy.as_ref().and_then(|copy| copy.recall(key)).is_none_or(|row| row.ballot() < version);
@@ -297,7 +299,7 @@ impl HomeShipper {
             let result = self.deliver(command, reply).await;
             results.push(if is_shown { result } else { Err(ApiError::Timeout(Written::Unknown)) });
         }
-        ShippedBatch { results, is_returned: false }
+        SentBatch { results, is_returned: false }
     }
 
     /// Delivers one reply. The command has taken effect and can no longer be refused, so the org's limits only record its usage.

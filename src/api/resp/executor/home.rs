@@ -8,8 +8,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::{Notify, mpsc, oneshot};
 
-use super::command::{ArrivedShipment, CommandWork, EntrySource, LatchName, QueueEntry, QueuedCommand, ShipmentError};
-use super::forwarded_batch::{HomeAnswer, PeerRequest, Shipment, ShippedCommand, UnpackError};
+use super::command::{ArrivedBatch, CommandWork, EntrySource, ForwardError, LatchName, QueueEntry, QueuedCommand};
+use super::forwarded_batch::{ForwardedBatch, ForwardedCommand, HomeAnswer, PeerRequest, UnpackError};
 use super::forwarder::SILENCE_MAX;
 use super::receipt::RecordedReply;
 use super::runner::enqueue;
@@ -42,8 +42,8 @@ pub(in crate::api::resp) fn serve_origins(shared: &Arc<Shared>, service: &Arc<Se
 }
 
 async fn answer(context: Context, Call { node, request, answers }: Call) -> Option<()> {
-    let shipment = match messagepack::decode(&request).ok()? {
-        PeerRequest::Run(shipment) => shipment,
+    let forwarded_batch = match messagepack::decode(&request).ok()? {
+        PeerRequest::Run(forwarded_batch) => forwarded_batch,
         PeerRequest::Lease(shard, keys, period) if is_fit(context.caller.service(), &shard) => {
             return grant_lease(context, &node, shard, keys, period, &answers).await;
         }
@@ -55,26 +55,26 @@ async fn answer(context: Context, Call { node, request, answers }: Call) -> Opti
         }
     };
     // The home can format an error reply only for a Redis command.
-    let is_of_redis = shipment.commands.first().is_some_and(ShippedCommand::is_of_redis);
-    let ended = match take_in(&context, &node, shipment) {
+    let is_of_redis = forwarded_batch.commands.first().is_some_and(ForwardedCommand::is_of_redis);
+    let ended = match take_in(&context, &node, forwarded_batch) {
         Ok(ended) => with_heartbeat(&context.shared.executor, &answers, ended).await?.ok()?,
         Err(answer) => return tell(&answers, answer).await,
     };
     context.caller.service().replicator.flush_to(&node);
     let answer = match ended {
         Ok(()) => HomeAnswer::SeeReceipt,
-        Err(ShipmentError::Closed) => HomeAnswer::Closed,
+        Err(ForwardError::Closed) => HomeAnswer::Closed,
         // The cause is local to this node, and may not apply at the origin.
-        Err(ShipmentError::Returned | ShipmentError::Failed(ApiError::Busy(_))) => HomeAnswer::Returned,
-        Err(ShipmentError::Failed(_)) if !is_of_redis => HomeAnswer::Returned,
-        Err(ShipmentError::Failed(why)) => {
+        Err(ForwardError::Returned | ForwardError::Failed(ApiError::Busy(_))) => HomeAnswer::Returned,
+        Err(ForwardError::Failed(_)) if !is_of_redis => HomeAnswer::Returned,
+        Err(ForwardError::Failed(why)) => {
             let answered = context.answer(|reply| reply.failure(&why));
             let (out, error) = (Some(answered.out.freeze()), answered.error.map(str::to_owned));
             HomeAnswer::Failed(RecordedReply { out, error, ..RecordedReply::default() })
         }
-        Err(ShipmentError::Batch(why)) if why.row().written == Written::No => HomeAnswer::Unfit,
+        Err(ForwardError::Batch(why)) if why.row().written == Written::No => HomeAnswer::Unfit,
         // Without an answer, the origin cancels the forwarded batch and turns to another home.
-        Err(ShipmentError::Batch(_)) => return None,
+        Err(ForwardError::Batch(_)) => return None,
     };
     tell(&answers, answer).await
 }
@@ -152,8 +152,8 @@ fn is_fit(service: &Service, shard: &ShardId) -> bool {
 fn take_in(
     context: &Context,
     origin: &NodeId,
-    Shipment { shard, receipt, number, hot, bytes_left, scripts, commands }: Shipment,
-) -> Result<oneshot::Receiver<Result<(), ShipmentError>>, HomeAnswer> {
+    ForwardedBatch { shard, receipt, number, hot, bytes_left, scripts, commands }: ForwardedBatch,
+) -> Result<oneshot::Receiver<Result<(), ForwardError>>, HomeAnswer> {
     let (service, executor) = (context.caller.service(), &context.shared.executor);
     if !is_fit(service, &shard) {
         return Err(HomeAnswer::Unfit);
@@ -179,8 +179,8 @@ fn take_in(
     let named = unpacked.iter().flat_map(|command| &command.keys);
     let keys: BTreeSet<_> = named.chain(&hot).chain([&receipt]).collect();
     let latches = keys.into_iter().map(|key| LatchName::of(&shard, key)).collect();
-    let (shipment, (answer, ended)) =
-        (ArrivedShipment { receipt, number, hot, bytes_left, commands: unpacked }, oneshot::channel());
-    enqueue(executor, latches, QueueEntry::new(EntrySource::Origin(Box::new(shipment), answer), now));
+    let (forwarded_batch, (answer, ended)) =
+        (ArrivedBatch { receipt, number, hot, bytes_left, commands: unpacked }, oneshot::channel());
+    enqueue(executor, latches, QueueEntry::new(EntrySource::Origin(Box::new(forwarded_batch), answer), now));
     Ok(ended)
 }

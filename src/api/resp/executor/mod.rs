@@ -44,7 +44,7 @@ use std::sync::Arc;
 
 pub(super) use self::batched_transaction::DraftedTransaction;
 use self::command::{CommandWork, QueuedCommand};
-pub(super) use self::forwarded_batch::SHIPPED_BYTES_MAX;
+pub(super) use self::forwarded_batch::FORWARDED_BYTES_MAX;
 pub(super) use self::home::serve_origins;
 use self::runner::{submit, submit_weighed};
 pub(super) use self::state::Executor;

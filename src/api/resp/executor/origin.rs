@@ -9,8 +9,8 @@ use std::sync::Arc;
 use tokio::sync::oneshot;
 
 use super::command::{EntrySource, QueueEntry, QueuedCommand, ended_early};
-use super::forwarded_batch::{PeerRequest, SHIPPED_BYTES_MAX};
-use super::forwarder::HomeShipper;
+use super::forwarded_batch::{FORWARDED_BYTES_MAX, PeerRequest};
+use super::forwarder::Forwarder;
 use super::outbound::OutboundBatch;
 use super::state::RunningBatch;
 use crate::types::{Key, NodeId};
@@ -19,27 +19,27 @@ use crate::types::{Key, NodeId};
 const ANNOUNCED_KEYS_MAX: usize = 128;
 
 /// The entry's command and its size, if it can be forwarded. A home never forwards a command a second time.
-fn shippable(entry: &QueueEntry) -> Option<(&Arc<QueuedCommand>, usize)> {
+fn forwardable(entry: &QueueEntry) -> Option<(&Arc<QueuedCommand>, usize)> {
     let EntrySource::Client(command, _) = &entry.source else { return None };
-    (!entry.stays && !entry.is_abandoned()).then_some(command).zip(command.shipped_bytes())
+    (!entry.stays && !entry.is_abandoned()).then_some(command).zip(command.forwarded_bytes())
 }
 
-pub(super) fn may_ship(batch: &RunningBatch) -> bool {
-    batch.entries().next().and_then(shippable).is_some() && shipper(batch).home().is_some()
+pub(super) fn may_forward(batch: &RunningBatch) -> bool {
+    batch.entries().next().and_then(forwardable).is_some() && forwarder(batch).home().is_some()
 }
 
-fn shipper(batch: &RunningBatch) -> HomeShipper {
-    HomeShipper { service: Arc::clone(&batch.service), shared: Arc::clone(&batch.shared), shard: batch.shard.clone() }
+fn forwarder(batch: &RunningBatch) -> Forwarder {
+    Forwarder { service: Arc::clone(&batch.service), shared: Arc::clone(&batch.shared), shard: batch.shard.clone() }
 }
 
 /// Forwards the batch's first entries to the home, because of these `hot` keys. Entries that have not finished stay in the batch.
-pub(super) async fn ship(batch: &mut RunningBatch, hot: Vec<Key>) {
+pub(super) async fn forward(batch: &mut RunningBatch, hot: Vec<Key>) {
     let (mut commands, mut bytes) = (Vec::new(), 0);
     loop {
-        let next = batch.entries().nth(commands.len()).and_then(shippable);
-        let Some((command, more)) = next.filter(|(_, more)| bytes + more <= SHIPPED_BYTES_MAX) else { break };
+        let next = batch.entries().nth(commands.len()).and_then(forwardable);
+        let Some((command, more)) = next.filter(|(_, more)| bytes + more <= FORWARDED_BYTES_MAX) else { break };
         let command = Arc::clone(command);
-        match command.admit_to_ship().await {
+        match command.admit_to_forward().await {
             Ok(()) => {
                 commands.push(command);
                 bytes += more;
@@ -52,21 +52,21 @@ pub(super) async fn ship(batch: &mut RunningBatch, hot: Vec<Key>) {
     if commands.is_empty() {
         return;
     }
-    let (count, (done, shipped)) = (commands.len(), oneshot::channel());
+    let (count, (done, forwarded)) = (commands.len(), oneshot::channel());
     if batch.executor().outbound.push(&batch.shard, OutboundBatch { commands, bytes, hot, done }) {
-        tokio::spawn(shipper(batch).start());
+        tokio::spawn(forwarder(batch).start());
     }
-    let Ok(shipped) = shipped.await else {
+    let Ok(forwarded) = forwarded.await else {
         return batch.latched.entries.drain(..count).for_each(|one| one.entry.fail(ended_early()));
     };
-    for result in shipped.results {
+    for result in forwarded.results {
         if let Some(EntrySource::Client(_, answer)) = batch.take_first().map(|entry| entry.source) {
             // A client that has disconnected needs no reply.
             let _ = answer.send(result);
         }
     }
     if let Some(next) = batch.entry_mut(0) {
-        next.stays |= shipped.is_returned;
+        next.stays |= forwarded.is_returned;
     }
 }
 

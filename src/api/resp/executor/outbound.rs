@@ -12,7 +12,7 @@ use crate::store::{Frame, Subscriber};
 use crate::types::{Key, KeyMap, NodeId, ShardId};
 
 /// The most forwarded batches in flight for one shard. More than one, so that a slow script does not delay other keys.
-const SHIPMENTS_MAX: usize = 3;
+const FORWARDS_MAX: usize = 3;
 /// A receipt that has not been written for this long is no longer used, and left to expire.
 const RECEIPT_IDLE_MAX: Duration = Duration::from_secs(60);
 /// How long a home is avoided after it has failed. The time doubles with each failure, until the home has served a batch again.
@@ -32,7 +32,7 @@ pub(super) struct Outbound {
 struct ShardOutbound {
     waiting: VecDeque<OutboundBatch>,
     /// The number of forwarder tasks. Each has its own receipt.
-    shippers: usize,
+    forwarders: usize,
     idle: Vec<OwnReceipt>,
 }
 
@@ -41,12 +41,12 @@ pub(super) struct OutboundBatch {
     pub(super) commands: Vec<Arc<QueuedCommand>>,
     pub(super) bytes: usize,
     pub(super) hot: Vec<Key>,
-    pub(super) done: oneshot::Sender<ShippedBatch>,
+    pub(super) done: oneshot::Sender<SentBatch>,
 }
 
 /// The result of an [`OutboundBatch`].
 #[derive(Default)]
-pub(super) struct ShippedBatch {
+pub(super) struct SentBatch {
     /// The results of a prefix of its commands. The other commands have not run.
     pub(super) results: Vec<CommandResult>,
     /// The first command without a result has to run on this node.
@@ -73,8 +73,8 @@ impl Outbound {
         let mut by_shard = self.by_shard.lock();
         let outbound = by_shard.entry(shard.clone()).or_default();
         outbound.waiting.push_back(batch);
-        let is_needed = outbound.waiting.len() == 1 && outbound.shippers < SHIPMENTS_MAX;
-        outbound.shippers += usize::from(is_needed);
+        let is_needed = outbound.waiting.len() == 1 && outbound.forwarders < FORWARDS_MAX;
+        outbound.forwarders += usize::from(is_needed);
         is_needed
     }
 
@@ -97,20 +97,20 @@ impl Outbound {
         outbound.idle.extend(receipt.take());
         outbound.idle.retain(|receipt| receipt.is_fresh(now));
         if batches.is_empty() {
-            outbound.shippers -= 1;
+            outbound.forwarders -= 1;
         } else {
             *receipt = outbound.idle.pop();
         }
         if receipt.is_none() && !batches.is_empty() {
-            by_shard.retain(|_, other| other.shippers > 0 || other.idle.iter().any(|receipt| receipt.is_fresh(now)));
+            by_shard.retain(|_, other| other.forwarders > 0 || other.idle.iter().any(|receipt| receipt.is_fresh(now)));
         }
         batches
     }
 
     /// Called if a forwarder task has ended early. Drops the queued batches, so that none waits for that task.
-    pub(super) fn on_shipper_lost(&self, shard: &ShardId) {
+    pub(super) fn on_forwarder_lost(&self, shard: &ShardId) {
         let waiting = self.by_shard.lock().get_mut(shard).map(|outbound| {
-            outbound.shippers -= 1;
+            outbound.forwarders -= 1;
             std::mem::take(&mut outbound.waiting)
         });
         drop(waiting);

@@ -44,7 +44,7 @@ pub(super) struct RecordedReply {
 
 /// The state of a forwarded batch, according to its receipt.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum ShipmentFate {
+pub(super) enum ForwardOutcome {
     /// Nothing of the batch has taken effect so far. The home may run it, and the origin may cancel it.
     Open,
     Ended(Receipt),
@@ -63,11 +63,11 @@ impl Receipt {
         Self { number, ..Self::default() }
     }
 
-    pub(super) fn fate(row: Option<&Value>, number: u64) -> ShipmentFate {
+    pub(super) fn fate(row: Option<&Value>, number: u64) -> ForwardOutcome {
         match row.and_then(|row| messagepack::decode::<Self>(row.as_bytes()).ok()) {
-            Some(receipt) if receipt.number < number => ShipmentFate::Open,
-            Some(receipt) if receipt.number == number => ShipmentFate::Ended(receipt),
-            _ => ShipmentFate::Forgotten,
+            Some(receipt) if receipt.number < number => ForwardOutcome::Open,
+            Some(receipt) if receipt.number == number => ForwardOutcome::Ended(receipt),
+            _ => ForwardOutcome::Forgotten,
         }
     }
 
@@ -88,7 +88,7 @@ mod tests {
     use super::*;
 
     /// How often the one command may be forwarded. It is forwarded again for as long as it has not run.
-    const SHIPMENTS: u64 = 3;
+    const FORWARDS: u64 = 3;
 
     /// A part of the rule that is left out.
     #[derive(Debug, Clone, Copy, PartialEq)]
@@ -134,7 +134,7 @@ mod tests {
         runs: u8,
     }
 
-    fn fate(row: &StoredReceipt, number: u64) -> ShipmentFate {
+    fn fate(row: &StoredReceipt, number: u64) -> ForwardOutcome {
         Receipt::fate(row.as_ref().map(|(_, value)| value), number)
     }
 
@@ -148,7 +148,7 @@ mod tests {
             let number = place as u64 + 1;
             let creates = self.row.is_none() && omitted == Some(Omission::HomeNeverCreates);
             self.homes[place] = match self.homes[place].clone() {
-                HomeStep::Sent if creates || fate(&self.row, number) == ShipmentFate::Open => {
+                HomeStep::Sent if creates || fate(&self.row, number) == ForwardOutcome::Open => {
                     HomeStep::Read(self.row.clone())
                 }
                 HomeStep::Read(row) if row == self.row || omitted == Some(Omission::HomeCondition) => {
@@ -165,17 +165,17 @@ mod tests {
         fn step_of_origin(&mut self, omitted: Option<Omission>) {
             let number = self.homes.len() as u64;
             self.origin = match self.origin.clone() {
-                OriginStep::Free if number < SHIPMENTS => {
+                OriginStep::Free if number < FORWARDS => {
                     self.homes.push(HomeStep::Sent);
                     OriginStep::Waiting
                 }
                 OriginStep::Waiting => match fate(&self.row, number) {
-                    ShipmentFate::Ended(receipt) if receipt.replies.is_empty() => OriginStep::Free,
-                    ShipmentFate::Ended(_) => OriginStep::Answered(true),
-                    ShipmentFate::Open if omitted == Some(Omission::TakingBack) => OriginStep::Free,
-                    ShipmentFate::Open => OriginStep::Read(self.row.clone()),
-                    ShipmentFate::Forgotten if omitted == Some(Omission::UnknownIfForgotten) => OriginStep::Free,
-                    ShipmentFate::Forgotten => OriginStep::Answered(false),
+                    ForwardOutcome::Ended(receipt) if receipt.replies.is_empty() => OriginStep::Free,
+                    ForwardOutcome::Ended(_) => OriginStep::Answered(true),
+                    ForwardOutcome::Open if omitted == Some(Omission::TakingBack) => OriginStep::Free,
+                    ForwardOutcome::Open => OriginStep::Read(self.row.clone()),
+                    ForwardOutcome::Forgotten if omitted == Some(Omission::UnknownIfForgotten) => OriginStep::Free,
+                    ForwardOutcome::Forgotten => OriginStep::Answered(false),
                 },
                 OriginStep::Read(row) => {
                     if row == self.row || omitted == Some(Omission::OriginCondition) {

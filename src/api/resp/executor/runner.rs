@@ -111,12 +111,12 @@ async fn carry_out(batch: &mut RunningBatch) {
     }
     let named = batch.entries().flat_map(QueueEntry::commands).flat_map(|command| &command.keys);
     let mut hot = batch.executor().hot_among(&batch.service, &batch.shard, named);
-    if hot.is_empty() || !origin::may_ship(batch) {
+    if hot.is_empty() || !origin::may_forward(batch) {
         let BatchEnd::Contended(keys) = batch::run(batch).await else { return };
         hot = keys;
         batch.fill();
     }
-    Box::pin(origin::ship(batch, hot)).await;
+    Box::pin(origin::forward(batch, hot)).await;
 }
 
 /// If the batch's first entry is a lease, grants it, waits until it ends, and returns true.
