@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::BytesMut;
 
 use super::Shared;
-use super::executor::DraftedTransaction;
+use super::executor::EvaluatedTransaction;
 use super::inline::LineWords;
 use super::keyspace::Keyspace;
 use super::reply::{Reply, Version};
@@ -49,7 +49,7 @@ pub(super) struct Answered {
     /// No later command of the connection runs.
     pub(super) is_last: bool,
     /// The result of an HTTP transaction, in place of `out`.
-    pub(super) transaction: Option<Box<DraftedTransaction>>,
+    pub(super) transaction: Option<Box<EvaluatedTransaction>>,
 }
 
 impl Answered {

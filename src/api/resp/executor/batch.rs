@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::batch_execution::{Draft, Drafter, EntryEnd};
+use super::batch_execution::{BatchEvaluator, BatchExecution, EntryEnd};
 use super::command::{CommandWork, EntrySource, ForwardError, QueueEntry, QueuedCommand};
 use super::lease::HomeLease;
 use super::state::RunningBatch;
@@ -43,8 +43,8 @@ pub(super) async fn run(batch: &mut RunningBatch) -> BatchEnd {
     let mut lease: Option<HomeLease> = None;
     loop {
         let began = service.monotonic();
-        let draft = match Drafter::new(batch, &attempts).work_out().await {
-            Ok(draft) => draft,
+        let execution = match BatchEvaluator::new(batch, &attempts).work_out().await {
+            Ok(execution) => execution,
             Err(stop) => match Box::pin(attempts.provide(first.name(), stop)).await {
                 Ok(()) => continue,
                 Err(why) if outage::holds(batch, &why) => {
@@ -54,12 +54,12 @@ pub(super) async fn run(batch: &mut RunningBatch) -> BatchEnd {
                 Err(why) => return fail_first(batch, why),
             },
         };
-        let hot = batch.executor().hot_among(&service, &batch.shard, draft.buffer.keys());
+        let hot = batch.executor().hot_among(&service, &batch.shard, execution.buffer.keys());
         if !hot.is_empty() && origin::may_forward(batch) {
             return BatchEnd::Contended(hot);
         }
-        note_origins(batch, &draft);
-        let lost = agree(batch, &mut attempts, draft, &first).await;
+        note_origins(batch, &execution);
+        let lost = agree(batch, &mut attempts, execution, &first).await;
         if attempts.overtime.as_ref().is_some_and(|overtime| overtime.is_used) {
             outage::note_wait(batch);
         }
@@ -87,10 +87,10 @@ pub(super) async fn run(batch: &mut RunningBatch) -> BatchEnd {
 async fn agree(
     batch: &mut RunningBatch,
     attempts: &mut Attempts<'_>,
-    draft: Draft,
+    execution: BatchExecution,
     first: &QueuedCommand,
 ) -> Option<Vec<Key>> {
-    let version = match attempts.settle(&draft.buffer).await {
+    let version = match attempts.settle(&execution.buffer).await {
         Ok(Settled::Done { version, overtaken }) => {
             note_losses(batch, &overtaken, 1);
             version
@@ -103,21 +103,21 @@ async fn agree(
             return Some(overtaken.into_iter().map(|(key, _)| key).collect());
         }
         Ok(Settled::Outbid) => {
-            let keys: Vec<_> = draft.buffer.keys().filter(|key| !key.is_internal()).cloned().collect();
+            let keys: Vec<_> = execution.buffer.keys().filter(|key| !key.is_internal()).cloned().collect();
             Box::pin(note_fight(batch, &keys)).await;
             return Some(keys);
         }
-        Err(why) if outage::holds_draft(batch, attempts, &why) => {
-            drop(draft);
+        Err(why) if outage::holds_execution(batch, attempts, &why) => {
+            drop(execution);
             outage::hold(batch, &why).await;
             return None;
         }
         Err(why) => {
-            fail(batch, draft, &why);
+            fail(batch, execution, &why);
             return None;
         }
     };
-    let Draft { ends, served, messages, .. } = draft;
+    let BatchExecution { ends, served, messages, .. } = execution;
     if !messages.is_empty() {
         Box::pin(first.context.caller.messages().publish_all(messages)).await;
     }
@@ -128,8 +128,8 @@ async fn agree(
         // A client that has disconnected needs no reply.
         match (batch.take_first().map(|entry| entry.source), end) {
             (Some(EntrySource::Client(_, answer)), EntryEnd::Client(mut result)) => {
-                if let Ok(Some(Answered { transaction: Some(drafted), .. })) = &mut result {
-                    drafted.set_version(version);
+                if let Ok(Some(Answered { transaction: Some(evaluated), .. })) = &mut result {
+                    evaluated.set_version(version);
                 }
                 drop(answer.send(result));
             }
@@ -173,7 +173,7 @@ fn is_of_a_command(why: &ApiError) -> bool {
 }
 
 /// Handles an attempt whose write has failed.
-fn fail(batch: &mut RunningBatch, Draft { ends, served, .. }: Draft, why: &ApiError) {
+fn fail(batch: &mut RunningBatch, BatchExecution { ends, served, .. }: BatchExecution, why: &ApiError) {
     if is_of_a_command(why) && ends.len() + served.len() > 1 {
         // The waiters are retried separately, by the tasks that watch their keys.
         let entries = batch.latched.entries.iter_mut().take(ends.len());
@@ -189,11 +189,11 @@ fn fail(batch: &mut RunningBatch, Draft { ends, served, .. }: Draft, why: &ApiEr
 }
 
 /// Records in the hot key table that this node's own clients use these keys. Forwarded batches were recorded when they arrived.
-fn note_origins(batch: &RunningBatch, draft: &Draft) {
+fn note_origins(batch: &RunningBatch, execution: &BatchExecution) {
     let mut hot = batch.executor().hot.lock();
-    if !hot.is_empty() && draft.ends.iter().any(|end| matches!(end, EntryEnd::Client(_))) {
+    if !hot.is_empty() && execution.ends.iter().any(|end| matches!(end, EntryEnd::Client(_))) {
         let now = batch.service.monotonic();
-        for key in draft.buffer.keys() {
+        for key in execution.buffer.keys() {
             hot.on_run(Address { shard: batch.shard.clone(), key: key.clone() }, None, now);
         }
     }

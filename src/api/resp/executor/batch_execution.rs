@@ -38,7 +38,7 @@ const RECORDED_BYTES_MAX: usize = 1_280 * 1024;
 /// After this many waits for keys that it had not named, a command runs without their latches. Its conditions keep it atomic.
 const REQUEUES_MAX: u8 = 2;
 
-pub(super) struct Draft {
+pub(super) struct BatchExecution {
     pub(super) buffer: TransactionBuffer,
     /// The results of the entries that have run, which are a prefix of the batch.
     pub(super) ends: Vec<EntryEnd>,
@@ -63,10 +63,10 @@ enum CommandRun {
 }
 
 /// Runs one attempt of a batch.
-pub(super) struct Drafter<'a, 'b> {
+pub(super) struct BatchEvaluator<'a, 'b> {
     batch: &'a mut RunningBatch,
     attempts: &'a Attempts<'b>,
-    draft: Draft,
+    execution: BatchExecution,
     /// The index of the entry that is being executed.
     place: usize,
     has_done_any: bool,
@@ -76,15 +76,26 @@ pub(super) struct Drafter<'a, 'b> {
     slice: Slice,
 }
 
-impl<'a, 'b> Drafter<'a, 'b> {
+impl<'a, 'b> BatchEvaluator<'a, 'b> {
     pub(super) fn new(batch: &'a mut RunningBatch, attempts: &'a Attempts<'b>) -> Self {
-        let draft = Draft { buffer: attempts.buffer(), ends: Vec::new(), served: Vec::new(), messages: Vec::new() };
+        let execution =
+            BatchExecution { buffer: attempts.buffer(), ends: Vec::new(), served: Vec::new(), messages: Vec::new() };
         let (until, slice) = (batch.service.monotonic() + WORK_MAX, Slice::default());
-        Self { batch, attempts, draft, place: 0, has_done_any: false, is_closed: false, reply_bytes: 0, until, slice }
+        Self {
+            batch,
+            attempts,
+            execution,
+            place: 0,
+            has_done_any: false,
+            is_closed: false,
+            reply_bytes: 0,
+            until,
+            slice,
+        }
     }
 
     /// Executes the entries. An error says what the first command needs before it can run.
-    pub(super) async fn work_out(mut self) -> Result<Draft, Stop> {
+    pub(super) async fn work_out(mut self) -> Result<BatchExecution, Stop> {
         while !self.is_closed
             && let Some(entry) = self.batch.latched.entries.get(self.place).map(|ticketed| &ticketed.entry)
             && (self.place == 0 || !entry.is_alone)
@@ -96,10 +107,10 @@ impl<'a, 'b> Drafter<'a, 'b> {
                 EntrySource::Origin(..) => Box::pin(self.of_origin()).await?,
             };
             self.is_closed |= is_alone || end.is_none();
-            self.draft.ends.extend(end);
+            self.execution.ends.extend(end);
             self.place += 1;
         }
-        Ok(self.draft)
+        Ok(self.execution)
     }
 
     async fn of_client(&mut self, command: &Arc<QueuedCommand>) -> Result<Option<EntryEnd>, Stop> {
@@ -109,7 +120,7 @@ impl<'a, 'b> Drafter<'a, 'b> {
         if self.has_waiters()
             && source.is_none()
             && !command.is_charged_by_effect()
-            && self.attempts.load(&command.keys, &mut self.draft.buffer).await.is_ok()
+            && self.attempts.load(&command.keys, &mut self.execution.buffer).await.is_ok()
         {
             Box::pin(self.serve_waiters(command.keys.clone())).await;
         }
@@ -119,9 +130,9 @@ impl<'a, 'b> Drafter<'a, 'b> {
             CommandRun::Deferred => return Ok(None),
             CommandRun::Needs(stop) => return Err(stop),
         };
-        self.draft.messages.extend(self.draft.buffer.take_messages());
+        self.execution.messages.extend(self.execution.buffer.take_messages());
         if result.is_ok() && self.has_waiters() {
-            let used = self.draft.buffer.used_keys().filter(|key| Some(*key) != source).cloned().collect();
+            let used = self.execution.buffer.used_keys().filter(|key| Some(*key) != source).cloned().collect();
             Box::pin(self.serve_waiters(used)).await;
         }
         Ok(Some(EntryEnd::Client(result)))
@@ -137,14 +148,14 @@ impl<'a, 'b> Drafter<'a, 'b> {
         let (key, number, commands) =
             (forwarded_batch.receipt.clone(), forwarded_batch.number, forwarded_batch.commands.clone());
         let (mut bytes_left, shared) = (forwarded_batch.bytes_left, forwarded_batch.hot.clone());
-        if self.has_done_any && self.draft.buffer.rows() >= SMALL_KEYS_MAX {
+        if self.has_done_any && self.execution.buffer.rows() >= SMALL_KEYS_MAX {
             return Ok(None);
         }
-        if let Err(why) = self.attempts.load(std::slice::from_ref(&key), &mut self.draft.buffer).await {
+        if let Err(why) = self.attempts.load(std::slice::from_ref(&key), &mut self.execution.buffer).await {
             return if self.place == 0 { Err(why) } else { Ok(None) };
         }
-        self.draft.buffer.begin_command();
-        if Receipt::fate(self.draft.buffer.get(&key).as_ref(), number) != ForwardOutcome::Open {
+        self.execution.buffer.begin_command();
+        if Receipt::fate(self.execution.buffer.get(&key).as_ref(), number) != ForwardOutcome::Open {
             return Ok(Some(EntryEnd::Origin(Err(ForwardError::Closed))));
         }
         let (mut replies, mut keys, mut refusal) = (Vec::new(), BTreeSet::new(), None);
@@ -158,17 +169,17 @@ impl<'a, 'b> Drafter<'a, 'b> {
                     break;
                 }
             };
-            let reply = recorded(command, answered, effect, self.draft.buffer.take_messages());
+            let reply = recorded(command, answered, effect, self.execution.buffer.take_messages());
             let left = bytes_left.map(|left| left.checked_sub(reply.growth.unwrap_or(0)));
             let is_forbidden = !command.may_write && (effect.writes || !reply.messages.is_empty());
             if is_forbidden || left == Some(None) || weight_of(&reply) > RECORDED_BYTES_MAX {
-                self.draft.buffer.undo_command();
+                self.execution.buffer.undo_command();
                 refusal = Some(ForwardError::Returned);
                 break;
             }
             bytes_left = left.flatten();
             replies.push(reply);
-            let used: Vec<_> = self.draft.buffer.used_keys().cloned().collect();
+            let used: Vec<_> = self.execution.buffer.used_keys().cloned().collect();
             keys.extend(used.iter().cloned());
             if self.has_waiters() {
                 Box::pin(self.serve_waiters(used)).await;
@@ -182,8 +193,8 @@ impl<'a, 'b> Drafter<'a, 'b> {
         }
         let shared = self.batch.executor().hot_among(&self.batch.service, &self.batch.shard, &shared);
         let receipt = Receipt { number, replies, keys: keys.into_iter().collect(), shared };
-        self.draft.buffer.begin_command();
-        self.draft.buffer.put(&key, Some(receipt.value(self.draft.buffer.time())));
+        self.execution.buffer.begin_command();
+        self.execution.buffer.put(&key, Some(receipt.value(self.execution.buffer.time())));
         Ok(Some(EntryEnd::Origin(Ok(()))))
     }
 
@@ -197,7 +208,7 @@ impl<'a, 'b> Drafter<'a, 'b> {
         loop {
             let ready = |key: &Key| {
                 let kind = self
-                    .draft
+                    .execution
                     .buffer
                     .peek_kind(key)
                     .filter(|kind| matches!(kind, ValueType::List | ValueType::SortedSet));
@@ -213,7 +224,7 @@ impl<'a, 'b> Drafter<'a, 'b> {
                 CommandRun::Deferred | CommandRun::Needs(_) => return,
             };
             keys.extend(pop.keys.get(1).filter(|target| !keys.contains(target)).cloned());
-            self.draft.served.push((waiter, result));
+            self.execution.served.push((waiter, result));
         }
     }
 
@@ -224,9 +235,9 @@ impl<'a, 'b> Drafter<'a, 'b> {
             CommandRun::Done(answered, _) => {
                 self.has_done_any = true;
                 self.reply_bytes += answered.as_ref().map_or(0, |answered| {
-                    answered.out.len() + answered.transaction.as_ref().map_or(0, |drafted| drafted.weight())
+                    answered.out.len() + answered.transaction.as_ref().map_or(0, |evaluated| evaluated.weight())
                 });
-                self.reply_bytes += self.draft.buffer.message_bytes();
+                self.reply_bytes += self.execution.buffer.message_bytes();
             }
             CommandRun::Deferred => self.is_closed = true,
             CommandRun::Failed(_) | CommandRun::Needs(_) => {}
@@ -238,38 +249,38 @@ impl<'a, 'b> Drafter<'a, 'b> {
     /// `is_extra` is true if the command is not an entry of the batch, and so has none of its latches yet.
     async fn try_command(&mut self, command: &Arc<QueuedCommand>, is_extra: bool) -> CommandRun {
         let leads = self.place == 0 && !self.has_done_any;
-        let rows_before = if leads { 0 } else { self.draft.buffer.rows() };
-        self.draft.buffer.begin_command();
+        let rows_before = if leads { 0 } else { self.execution.buffer.rows() };
+        self.execution.buffer.begin_command();
         let ran = match self.compute(command, leads).await {
             // The limit that was exceeded may be one on the whole transaction buffer.
             Err(Stop::Failed(ApiError::TooLarge(_))) if !leads => CommandRun::Deferred,
             Err(Stop::Failed(why)) => CommandRun::Failed(why),
             Err(stop) if leads => CommandRun::Needs(stop),
             Err(_) => CommandRun::Deferred,
-            Ok(_) if self.draft.buffer.breaks_seal() => CommandRun::Deferred,
+            Ok(_) if self.execution.buffer.breaks_seal() => CommandRun::Deferred,
             Ok(_) if !leads && self.has_outgrown(rows_before) => CommandRun::Deferred,
             Ok(_) if !self.latch_used_keys(if is_extra { None } else { Some(&command.keys) }) => CommandRun::Deferred,
             Ok(answered) => {
-                let effect = self.draft.buffer.effect();
+                let effect = self.execution.buffer.effect();
                 match command.admit_effect(effect).await {
                     Ok(()) => return CommandRun::Done(answered, effect),
                     Err(why) => CommandRun::Failed(why),
                 }
             }
         };
-        self.draft.buffer.undo_command();
+        self.execution.buffer.undo_command();
         ran
     }
 
     fn has_outgrown(&self, rows_before: usize) -> bool {
-        let rows = self.draft.buffer.rows();
-        rows > rows_before && (rows > SMALL_KEYS_MAX || self.draft.buffer.bytes() > ROWS_BYTES_MAX)
+        let rows = self.execution.buffer.rows();
+        rows > rows_before && (rows > SMALL_KEYS_MAX || self.execution.buffer.bytes() > ROWS_BYTES_MAX)
     }
 
     /// Runs the command on this task. If that takes too long, starts it again on another thread.
     async fn compute(&mut self, command: &Arc<QueuedCommand>, leads: bool) -> Result<Option<Answered>, Stop> {
         command.admit().await?;
-        let (attempts, buffer) = (self.attempts, &mut self.draft.buffer);
+        let (attempts, buffer) = (self.attempts, &mut self.execution.buffer);
         attempts.load(&command.keys, buffer).await?;
         let budget = Budget::of_steps(command.steps_max());
         let ran = command.run(buffer, attempts.local_copy(), attempts.pages(), &budget);
@@ -296,7 +307,7 @@ impl<'a, 'b> Drafter<'a, 'b> {
             return Err(Stop::Waited);
         }
         let _long = leads.then(|| self.batch.executor().long_commands.add(self.batch.shard.clone()));
-        let (command, mut buffer) = (Arc::clone(command), self.draft.buffer.clone());
+        let (command, mut buffer) = (Arc::clone(command), self.execution.buffer.clone());
         let (copy, pages) = (self.attempts.local_copy().clone(), Arc::clone(self.attempts.pages()));
         let work = move |budget: &Budget| Ok((command.run(&mut buffer, &copy, &pages, budget)?, buffer));
         let Some(entry) = self.batch.entry_mut(self.place) else { return Err(Stop::Waited) };
@@ -305,7 +316,7 @@ impl<'a, 'b> Drafter<'a, 'b> {
             () = entry.abandoned(), if leads => return Err(client_left().into()),
             computed = service.compute(&org, &deadline, work) => computed?,
         };
-        self.draft.buffer = buffer;
+        self.execution.buffer = buffer;
         Ok(answered)
     }
 
@@ -316,7 +327,7 @@ impl<'a, 'b> Drafter<'a, 'b> {
         let is_named = |key: &&Key| {
             named.is_some_and(|named| named.len() <= 2 && named.contains(key) || named.binary_search(key).is_ok())
         };
-        let mut further = self.draft.buffer.used_keys().filter(|key| !is_named(key)).peekable();
+        let mut further = self.execution.buffer.used_keys().filter(|key| !is_named(key)).peekable();
         if further.peek().is_none() {
             return true;
         }
@@ -349,6 +360,6 @@ fn recorded(
 
 fn weight_of(reply: &RecordedReply) -> usize {
     reply.out.as_ref().map_or(0, bytes::Bytes::len)
-        + reply.transaction.as_ref().map_or(0, |drafted| drafted.weight())
+        + reply.transaction.as_ref().map_or(0, |evaluated| evaluated.weight())
         + reply.messages.iter().map(Publication::weight).sum::<usize>()
 }

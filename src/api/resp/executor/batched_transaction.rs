@@ -15,13 +15,13 @@ use crate::types::{Ballot, Key, Value};
 
 /// The result of a transaction in one attempt of a batch. Each outcome keeps only `after`, and for a write omits the value's bytes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(in crate::api::resp) struct DraftedTransaction {
+pub(in crate::api::resp) struct EvaluatedTransaction {
     pub(super) transacted: Transacted,
     /// The indexes of the outcomes whose rows the batch writes.
     sealed: Vec<usize>,
 }
 
-impl DraftedTransaction {
+impl EvaluatedTransaction {
     /// Evaluates the transaction as [`Transaction::evaluate`] would, on a transaction buffer that covers its keys.
     pub(super) fn run(
         transaction: &Transaction,
@@ -123,10 +123,10 @@ mod tests {
         let (mut buffer, mut all) = (TransactionBuffer::new(&*rows, version.0, Lead::NONE, 100), Vec::new());
         for transaction in waiting {
             buffer.begin_command();
-            match DraftedTransaction::run(transaction, &mut buffer, &Budget::of_steps(usize::MAX)) {
-                Ok(mut drafted) if !buffer.breaks_seal() => {
-                    drafted.set_version(version);
-                    all.push(drafted.transacted);
+            match EvaluatedTransaction::run(transaction, &mut buffer, &Budget::of_steps(usize::MAX)) {
+                Ok(mut evaluated) if !buffer.breaks_seal() => {
+                    evaluated.set_version(version);
+                    all.push(evaluated.transacted);
                 }
                 _ => {
                     buffer.undo_command();
@@ -146,12 +146,12 @@ mod tests {
     #[test]
     fn a_put_depends_on_nothing_and_one_that_has_expired_is_left_to_its_proposer() {
         let key = Key::parse("k").unwrap();
-        for (expires, is_drafted) in [(11, true), (10, false)] {
+        for (expires, is_evaluated) in [(11, true), (10, false)] {
             let put = Change::Put(Value::from("v").expiring(Some(Expiry(expires))));
             let transaction = Transaction { then: vec![(key.clone(), put)], ..Transaction::default() };
             let mut buffer = TransactionBuffer::new(&BTreeMap::<Key, Row>::new(), 10, Lead::NONE, 100);
-            let drafted = DraftedTransaction::run(&transaction, &mut buffer, &Budget::of_steps(usize::MAX));
-            assert_eq!((drafted.is_ok(), buffer.transaction().when.len()), (is_drafted, 0));
+            let evaluated = EvaluatedTransaction::run(&transaction, &mut buffer, &Budget::of_steps(usize::MAX));
+            assert_eq!((evaluated.is_ok(), buffer.transaction().when.len()), (is_evaluated, 0));
         }
     }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio::sync::{Notify, oneshot};
 
-use super::batched_transaction::DraftedTransaction;
+use super::batched_transaction::EvaluatedTransaction;
 use crate::api::access::Want;
 use crate::api::admission::budget::{Budget, ITEM_STEPS, SLICE_STEPS, SMALL_STEPS_MAX, Stop};
 use crate::api::admission::work_memory::{AGREEMENT_COPIES, MemoryUse};
@@ -244,7 +244,8 @@ impl QueuedCommand {
                 work.command(|work| (pop.program)(work, reply)).map(|has_found| has_answer = has_found)
             }
             (CommandWork::Transaction { transaction: asked, .. }, _) => {
-                DraftedTransaction::run(asked, work.buffer, budget).map(|drafted| transaction = Some(Box::new(drafted)))
+                EvaluatedTransaction::run(asked, work.buffer, budget)
+                    .map(|evaluated| transaction = Some(Box::new(evaluated)))
             }
             (CommandWork::Edit { .. }, None) | (CommandWork::Lease { .. }, _) => Ok(()),
         })?;

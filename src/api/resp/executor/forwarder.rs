@@ -295,7 +295,7 @@ impl Forwarder {
         counter!(telemetry::SHIPPED_COMMANDS).increment(replies.len() as u64);
         let mut results = Vec::with_capacity(replies.len());
         for (command, mut reply) in commands.iter().zip(replies) {
-            reply.transaction.iter_mut().for_each(|drafted| drafted.set_version(version));
+            reply.transaction.iter_mut().for_each(|evaluated| evaluated.set_version(version));
             let result = self.deliver(command, reply).await;
             results.push(if is_shown { result } else { Err(ApiError::Timeout(Written::Unknown)) });
         }

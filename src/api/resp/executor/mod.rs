@@ -42,7 +42,7 @@ mod waiters;
 
 use std::sync::Arc;
 
-pub(super) use self::batched_transaction::DraftedTransaction;
+pub(super) use self::batched_transaction::EvaluatedTransaction;
 use self::command::{CommandWork, QueuedCommand};
 pub(super) use self::forwarded_batch::FORWARDED_BYTES_MAX;
 pub(super) use self::home::serve_origins;

@@ -27,7 +27,7 @@ pub(super) fn holds(batch: &RunningBatch, why: &ApiError) -> bool {
 
 /// Whether a batch whose write was not agreed on should be [held](hold). A heavy batch that has timed out is not: it would time out
 /// again, and meanwhile keep the workers from its keys.
-pub(super) fn holds_draft(batch: &RunningBatch, attempts: &Attempts<'_>, why: &ApiError) -> bool {
+pub(super) fn holds_execution(batch: &RunningBatch, attempts: &Attempts<'_>, why: &ApiError) -> bool {
     let is_overload = matches!(why, ApiError::Busy(_)) && attempts.is_light();
     (is_outage(why) || is_overload) && wait_of(batch).is_some()
 }

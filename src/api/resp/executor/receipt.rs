@@ -7,7 +7,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::batched_transaction::DraftedTransaction;
+use super::batched_transaction::EvaluatedTransaction;
 use crate::api::messages::Publication;
 use crate::messagepack;
 use crate::types::{Expiry, Key, Value};
@@ -39,7 +39,7 @@ pub(super) struct RecordedReply {
     pub(super) operations: usize,
     pub(super) growth: Option<u64>,
     /// The result of a transaction. Its sealed rows have the same version as the receipt.
-    pub(super) transaction: Option<Box<DraftedTransaction>>,
+    pub(super) transaction: Option<Box<EvaluatedTransaction>>,
 }
 
 /// The state of a forwarded batch, according to its receipt.

@@ -78,6 +78,9 @@ impl Shared {
                 tokio::time::timeout(REPLICATOR_SLACK, ended).await.unwrap_or(Err(ApiError::Timeout(Written::Unknown)))
             }
         };
-        answered?.and_then(|answered| answered.transaction).map(|drafted| drafted.transacted).ok_or_else(ended_early)
+        answered?
+            .and_then(|answered| answered.transaction)
+            .map(|evaluated| evaluated.transacted)
+            .ok_or_else(ended_early)
     }
 }

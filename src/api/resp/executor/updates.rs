@@ -38,11 +38,11 @@ impl Shared {
     /// In the outcome only the verdict and the versions are meaningful, and `before` only if the condition has failed.
     pub(in crate::api) async fn write(self: &Arc<Self>, caller: &Caller, write: Write) -> Result<Outcome, ApiError> {
         let Update { condition, change } = &write.update;
-        let is_drafted =
+        let is_evaluated =
             matches!(condition, Condition::Always | Condition::Absent | Condition::Present | Condition::UpdIs(_))
                 && matches!(change, Change::Put(_) | Change::PutKeepingExpiry(_) | Change::Del)
                 && !change.brings_collection();
-        if is_drafted && self.is_hot(caller, &write.at, write.consistency) {
+        if is_evaluated && self.is_hot(caller, &write.at, write.consistency) {
             return Box::pin(self.write_hot(caller, write)).await;
         }
         caller.write(write).await

@@ -45,7 +45,7 @@ impl CallBuffers {
 }
 
 /// A script's access to keys.
-pub(super) struct Desk<'a> {
+pub(super) struct ScriptHost<'a> {
     pub(super) copy: &'a LocalCopy,
     pub(super) caller: &'a Caller,
     pub(super) is_read_only: bool,
@@ -54,7 +54,7 @@ pub(super) struct Desk<'a> {
     pub(super) supply: &'a Arc<PageSupply>,
 }
 
-impl Desk<'_> {
+impl ScriptHost<'_> {
     /// Runs one command, and leaves its reply in the buffers, encoded as for a client.
     pub(super) fn serve(
         &mut self,

@@ -9,7 +9,7 @@ use mlua::{Lua, MultiValue, Table, Value};
 use super::super::operation::Workspace;
 use super::super::reply::Reply;
 use super::call::{ScriptCall, no_script};
-use super::host::Desk;
+use super::host::ScriptHost;
 use super::meter::NAME;
 use super::source::{Script, failed, not_compiled, out_of_memory};
 use super::state::{LuaState, NEW_STATE_STEPS};
@@ -55,12 +55,12 @@ pub(in super::super) fn run(
         Some(state) => state,
         None => budget.pay(NEW_STATE_STEPS).and_then(|()| LuaState::new(org).map_err(|why| failed(&why)))?,
     };
-    let desk = Desk { copy, caller, is_read_only, buffer, keyspace, supply };
+    let host = ScriptHost { copy, caller, is_read_only, buffer, keyspace, supply };
     let has_panicked = Cell::new(false);
     state.meter.has_all_memory.set(has_all_memory);
     let ended =
         state.meter.begin(&state.lua, caller, budget).and_then(|()| match state.prepare(script, bytes_max)? {
-            Ok(()) => perform(&state, (call, script), desk, budget, &has_panicked, reply),
+            Ok(()) => perform(&state, (call, script), host, budget, &has_panicked, reply),
             Err(why) => {
                 reply.error(&not_compiled(&why).line);
                 Ok(())
@@ -92,7 +92,7 @@ pub(in super::super) fn run(
 fn perform(
     state: &LuaState,
     (call, script): (&ScriptCall, &Script),
-    mut desk: Desk<'_>,
+    mut host: ScriptHost<'_>,
     budget: &Budget,
     has_panicked: &Cell<bool>,
     reply: &mut Reply<'_>,
@@ -105,7 +105,7 @@ fn perform(
         let buffers = &mut *state.buffers.borrow_mut();
         meter.lend(budget, || {
             // Lua would turn a panic into an error, which a script can catch.
-            let served = catch_unwind(AssertUnwindSafe(|| desk.serve(&arguments, version.get(), buffers, budget)));
+            let served = catch_unwind(AssertUnwindSafe(|| host.serve(&arguments, version.get(), buffers, budget)));
             served.unwrap_or_else(|_| {
                 has_panicked.set(true);
                 Err(failed(&mlua::Error::runtime("a command panicked")))
@@ -120,7 +120,7 @@ fn perform(
     let (is_done, value): (bool, Value) = lua
         .scope(|scope| state.guard.call((state.loaded(script)?, scope.create_function_mut(serve)?, keys, arguments)))?;
     match (is_done, &value) {
-        (true, value) => values::write(value, version.get(), meter, &desk.supply.memory, reply),
+        (true, value) => values::write(value, version.get(), meter, &host.supply.memory, reply),
         (false, Value::Table(why)) => {
             reply.error(&told(why, &String::from_utf8_lossy(&call.digest_text()))?);
             Ok(())
