@@ -241,8 +241,8 @@ async fn a_reader_that_is_too_slow_is_cut_off_and_told() {
 async fn watchers_are_bounded() {
     let node = Node::start().await;
     let shard = ShardId::parse("_", "default").unwrap();
-    let bell = Arc::new(Notify::new());
-    let watch = |_| node.manager.feed().watch(&shard, vec![String::new()], None, Arc::clone(&bell)).unwrap();
+    let notifier = Arc::new(Notify::new());
+    let watch = |_| node.manager.feed().watch(&shard, vec![String::new()], None, Arc::clone(&notifier)).unwrap();
     let mut watches: Vec<_> = (0..WATCHERS_MAX).map(watch).collect();
     let full = node.http("GET /v1/watch/_/default", b"").await;
     assert_eq!(full.problem(), (503, "busy".to_owned(), "no".to_owned()));

@@ -66,7 +66,7 @@ const PURE: &[&str] = &[
     "src/replication/patch",
     "src/cluster/gossip/star.rs",
     "src/api/messages/duplicates.rs",
-    "src/store/feed/alarms.rs",
+    "src/store/feed/key_watches.rs",
     "src/store/feed/ring.rs",
     "src/traces/context.rs",
     "src/traces/otlp.rs",

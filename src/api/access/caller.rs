@@ -29,7 +29,7 @@ use crate::api::quota::state::ShardBound;
 use crate::clock::Lead;
 use crate::cluster::change::VoterChange;
 use crate::cluster::status::{ClusterReport, ClusterStatus, ShardStatus};
-use crate::store::feed::{EventId, Feed, KeyAlarm, Watch};
+use crate::store::feed::{EventId, Feed, KeyWatch, Watch};
 use crate::store::update::{Change, Outcome, Row};
 use crate::store::{ListQuery, Page, PageQuery, ROW_OVERHEAD_BYTES, Shard, Walked};
 use crate::token::TokenDigest;
@@ -556,19 +556,19 @@ impl Caller {
         self.service.watch(shard, prefix, since).await
     }
 
-    /// A watch that notifies `bell` when it has changes. Its rights must also be checked again before each delivery.
+    /// A watch that notifies `notifier` when it has changes. Its rights must also be checked again before each delivery.
     pub(crate) fn subscribe(
         &self,
         shard: &ShardId,
         prefixes: Vec<String>,
-        bell: &Arc<Notify>,
+        notifier: &Arc<Notify>,
     ) -> Result<Watch, ApiError> {
-        self.follow(shard, |feed| feed.watch(shard, prefixes, None, Arc::clone(bell)))
+        self.follow(shard, |feed| feed.watch(shard, prefixes, None, Arc::clone(notifier)))
     }
 
-    /// Notifies `bell` whenever the key may have changed.
-    pub(crate) fn alarm(&self, at: &Address, bell: &Arc<Notify>) -> Result<KeyAlarm, ApiError> {
-        self.follow(&at.shard, |feed| feed.alarm(&at.shard, &at.key, Arc::clone(bell)))
+    /// Notifies `notifier` whenever the key may have changed.
+    pub(crate) fn watch_key(&self, at: &Address, notifier: &Arc<Notify>) -> Result<KeyWatch, ApiError> {
+        self.follow(&at.shard, |feed| feed.watch_key(&at.shard, &at.key, Arc::clone(notifier)))
     }
 
     fn follow<T>(

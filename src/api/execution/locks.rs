@@ -72,12 +72,12 @@ impl Caller {
             if has_given_up() {
                 return Err(client_left());
             }
-            let bell = Arc::new(Notify::new());
+            let notifier = Arc::new(Notify::new());
             // Start watching before the attempt, so that a release right after it is not missed.
             let watch = if left().is_zero() {
                 None
             } else {
-                Some(self.subscribe(&at.shard, vec![at.key.to_string()], &bell)?)
+                Some(self.subscribe(&at.shard, vec![at.key.to_string()], &notifier)?)
             };
             let lease = self.lease(at, ttl)?;
             let change = Change::Put(holder.clone().expiring(Some(lease.expires)));

@@ -84,8 +84,8 @@ impl Service {
     /// Fails with [`ApiError::Busy`] if there are too many watchers, or the node is stopping.
     pub async fn watch(&self, shard: &ShardId, prefix: &str, since: Option<EventId>) -> Result<Watching, ApiError> {
         let _token = self.begin_unless_draining()?;
-        let bell = Arc::new(Notify::new());
-        let watch = self.feed().watch(shard, vec![prefix.to_owned()], since, bell);
+        let notifier = Arc::new(Notify::new());
+        let watch = self.feed().watch(shard, vec![prefix.to_owned()], since, notifier);
         let watch = Arc::new(watch.map_err(|error| ApiError::from_store(error, Written::No))?);
         if watch.is_resumed() {
             return Ok(Watching { watch, stage: WatchStage::Live });

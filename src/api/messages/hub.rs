@@ -13,7 +13,7 @@ use super::duplicates::{DuplicateFilter, MessageId};
 use super::mailbox::{Delivery, Mailbox, Posted, Publication};
 use super::remote::{CountOf, RemoteTopics};
 use super::routes::{Routes, Subscribed};
-use super::send_queue::{Outlet, RelayItem};
+use super::send_queue::{PeerQueue, RelayItem};
 use super::table::{By, Topic, TopicEntry};
 use crate::api::admission::budget::{ITEM_STEPS, Slice, copy_steps};
 use crate::api::admission::pool::Pool;
@@ -39,7 +39,7 @@ pub(crate) struct Hub {
     /// Accounts for the messages in all mailboxes.
     bytes: Arc<Pool>,
     /// The limit on the bytes of messages queued for one peer.
-    outlet_bytes_max: usize,
+    send_queue_bytes_max: usize,
     pub(super) commits: Arc<RecentCommits>,
 }
 
@@ -59,7 +59,7 @@ impl Hub {
             last: Mutex::new(MessageId { origin: rand::random(), ..MessageId::default() }),
             duplicates: Mutex::default(),
             bytes: Arc::clone(&pools.mailboxes),
-            outlet_bytes_max: memory.peer_messages,
+            send_queue_bytes_max: memory.peer_messages,
             commits: Arc::default(),
         })
     }
@@ -69,9 +69,9 @@ impl Hub {
         let found = routes.matching(&message.channel, slice)?;
         let (mut id, mut is_congested) = (self.last.lock(), false);
         id.number += 1;
-        for (peer, outlet) in &routes.outlets {
+        for (peer, send_queue) in &routes.send_queues {
             if let Some(deliveries) = routes.deliveries_through(peer, &found) {
-                is_congested |= outlet.put_message(message.clone(), *id, deliveries);
+                is_congested |= send_queue.put_message(message.clone(), *id, deliveries);
                 slice.spend(deliveries * ITEM_STEPS);
             }
         }
@@ -137,8 +137,8 @@ impl Hub {
 
     /// Waits until the peers have processed everything that this node has queued for them so far.
     pub(in crate::api) async fn flush(&self) {
-        let outlets: Vec<_> = self.routes.read().outlets.values().cloned().collect();
-        join_all(outlets.iter().map(|outlet| outlet.flush())).await;
+        let send_queues: Vec<_> = self.routes.read().send_queues.values().cloned().collect();
+        join_all(send_queues.iter().map(|send_queue| send_queue.flush())).await;
     }
 
     /// The number of subscribers of exactly this channel or pattern, on all nodes.
@@ -163,20 +163,25 @@ impl Hub {
 /// For the relay.
 impl Hub {
     /// Opens a send queue for the peer, replacing any earlier one.
-    pub(super) fn open(&self, peer: &NodeId, commits: Option<(Arc<RecentCommits>, Arc<Store>)>) -> Arc<Outlet> {
-        let outlet = Arc::new(Outlet::new(self.outlet_bytes_max, commits));
-        self.routes.write().open(peer, Arc::clone(&outlet));
-        outlet
+    pub(super) fn open(&self, peer: &NodeId, commits: Option<(Arc<RecentCommits>, Arc<Store>)>) -> Arc<PeerQueue> {
+        let send_queue = Arc::new(PeerQueue::new(self.send_queue_bytes_max, commits));
+        self.routes.write().open(peer, Arc::clone(&send_queue));
+        send_queue
     }
 
-    pub(super) fn close(&self, outlet: &Arc<Outlet>) {
-        self.routes.write().outlets.retain(|_, other| !Arc::ptr_eq(other, outlet));
-        outlet.close();
+    pub(super) fn close(&self, send_queue: &Arc<PeerQueue>) {
+        self.routes.write().send_queues.retain(|_, other| !Arc::ptr_eq(other, send_queue));
+        send_queue.close();
     }
 
     /// Announces one page of this node's subscriptions on a new send queue. Returns where the next page starts.
-    pub(super) fn introduce(&self, peer: &NodeId, outlet: &Arc<Outlet>, from: Bound<&Topic>) -> Option<Bound<Topic>> {
-        self.visit(from, |routes, entry| routes.introduce(peer, outlet, entry))
+    pub(super) fn introduce(
+        &self,
+        peer: &NodeId,
+        send_queue: &Arc<PeerQueue>,
+        from: Bound<&Topic>,
+    ) -> Option<Bound<Topic>> {
+        self.visit(from, |routes, entry| routes.introduce(peer, send_queue, entry))
     }
 
     fn visit(
@@ -195,7 +200,10 @@ impl Hub {
         while let Some(from) = next {
             next = self.visit(from.as_ref(), |routes, (topic, audience)| {
                 if !audience.remote.is_empty() {
-                    routes.tell_observers(topic, routes.outlets.iter().filter(|(_, outlet)| outlet.is_current()));
+                    routes.tell_observers(
+                        topic,
+                        routes.send_queues.iter().filter(|(_, send_queue)| send_queue.is_current()),
+                    );
                 }
             });
             tokio::task::yield_now().await;
@@ -221,7 +229,7 @@ impl Hub {
             }
             RelayItem::Overflow(is_so) => self.routes.write().set_overflowing(peer, is_so),
             RelayItem::Confirmed(mark) => {
-                self.routes.read().outlets.get(peer).into_iter().for_each(|outlet| outlet.confirm(mark));
+                self.routes.read().send_queues.get(peer).into_iter().for_each(|send_queue| send_queue.confirm(mark));
             }
             // The relay handles these.
             RelayItem::Mark(_) | RelayItem::Commits(_) => {}
@@ -233,9 +241,9 @@ impl Hub {
         let Ok(found) = routes.matching(&message.channel, slice) else { return };
         // A message is never forwarded twice, as two nodes may each consider the other an observer.
         if id.call == 0 && routes.forwards_for(peer) {
-            for (other, outlet) in routes.observers().filter(|(other, _)| *other != peer) {
+            for (other, send_queue) in routes.observers().filter(|(other, _)| *other != peer) {
                 if let Some(deliveries) = routes.deliveries_at(other, &found) {
-                    outlet.put_message(message.clone(), MessageId { call, ..id }, deliveries);
+                    send_queue.put_message(message.clone(), MessageId { call, ..id }, deliveries);
                     slice.spend(ITEM_STEPS);
                 }
             }
@@ -255,15 +263,20 @@ impl Hub {
         let others: Vec<_> = {
             let routes = self.routes.read();
             let others = routes.observers().filter(|(other, _)| *other != peer && routes.forwards_for(peer));
-            others.map(|(_, outlet)| Arc::clone(outlet)).collect()
+            others.map(|(_, send_queue)| Arc::clone(send_queue)).collect()
         };
-        join_all(others.iter().map(|outlet| outlet.flush())).await;
-        self.routes.read().outlets.get(peer).into_iter().for_each(|outlet| outlet.put(RelayItem::Confirmed(mark)));
+        join_all(others.iter().map(|send_queue| send_queue.flush())).await;
+        self.routes
+            .read()
+            .send_queues
+            .get(peer)
+            .into_iter()
+            .for_each(|send_queue| send_queue.put(RelayItem::Confirmed(mark)));
     }
 
     fn set_remote(&self, peer: &NodeId, of: CountOf, topic: &Topic, count: u32, slice: &mut Slice) {
         let mut routes = self.routes.write();
-        slice.spend(CHANGE_STEPS + topic.weight() + routes.outlets.len() * ITEM_STEPS);
+        slice.spend(CHANGE_STEPS + topic.weight() + routes.send_queues.len() * ITEM_STEPS);
         routes.set_remote(peer, of, topic, count);
     }
 
@@ -299,11 +312,11 @@ mod tests {
         let memory = MemoryBounds { peer_subscriptions: 3_000, ..MemoryBounds::UNLIMITED };
         let (pools, peer) = (Pools::new(&memory), NodeId::parse("b").unwrap());
         let hub = Hub::new(&pools, &memory);
-        let outlet = hub.open(&peer, None);
+        let send_queue = hub.open(&peer, None);
         let topic = |name: &'static str| Topic::new(ShardId::parse("acme", "a").unwrap(), By::Channel, name.into());
         let is_sent = |name| {
             hub.publish(Publication { channel: topic(name), payload: "m".into() }, &mut Slice::default()).unwrap();
-            !outlet.take().unwrap().is_empty()
+            !send_queue.take().unwrap().is_empty()
         };
         let subscribe = |name, count| hub.set_remote(&peer, CountOf::Peer, &topic(name), count, &mut Slice::default());
         for name in ["1", "2", "3", "3"] {

@@ -80,7 +80,7 @@ impl Delivery {
 pub(in crate::api) struct Mailbox {
     waiting: Mutex<Deliveries>,
     /// Notified when the first message is queued, and while many bytes are queued.
-    pub(in crate::api) bell: Arc<Notify>,
+    pub(in crate::api) notifier: Arc<Notify>,
 }
 
 #[derive(Debug, Default)]
@@ -103,7 +103,7 @@ impl Mailbox {
             waiting.queue.push(delivery.message().weight(), delivery);
         }
         if waiting.queue.len() <= 1 || waiting.queue.bytes() > GATHERED_BYTES_MAX {
-            self.bell.notify_one();
+            self.notifier.notify_one();
         }
     }
 
@@ -141,7 +141,7 @@ mod tests {
         let rings = [1, 1, GATHERED_BYTES_MAX, 1].map(|bytes| {
             let message = Publication { channel: channel.clone(), payload: vec![0; bytes].into() };
             mailbox.put(Delivery { posted: Posted::new(message, 1, &total), pattern: None });
-            mailbox.bell.notified().now_or_never().is_some()
+            mailbox.notifier.notified().now_or_never().is_some()
         });
         assert_eq!(rings, [true, false, true, true]);
     }

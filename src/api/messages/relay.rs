@@ -17,7 +17,7 @@ use tokio::task::JoinSet;
 use super::causality::WAIT_MAX;
 use super::held::{CommitWait, HeldMessages, RelayStep};
 use super::hub::Hub;
-use super::send_queue::{Outlet, RelayItem};
+use super::send_queue::{PeerQueue, RelayItem};
 use crate::api::admission::budget::Slice;
 use crate::api::execution::service::Service;
 use crate::transport::{Call, CallError, Transport};
@@ -49,14 +49,14 @@ async fn answer_calls(service: Arc<Service>, mut calls: mpsc::Receiver<Call>, ot
         while streams.try_join_next().is_some() {}
         if call.request == REQUEST || call.request == OLDER_REQUEST {
             let commits = (call.request == REQUEST).then(|| (Arc::clone(&hub.commits), Arc::clone(service.store())));
-            let (hub, outlet) = (Arc::clone(hub), hub.open(&call.node, commits));
+            let (hub, send_queue) = (Arc::clone(hub), hub.open(&call.node, commits));
             streams.spawn(async move {
                 tokio::select! {
                     biased;
-                    _ = stream(&hub, &call.node, &outlet, &call.answers) => {}
+                    _ = stream(&hub, &call.node, &send_queue, &call.answers) => {}
                     () = call.answers.closed() => {}
                 }
-                hub.close(&outlet);
+                hub.close(&send_queue);
             });
         } else if others.send(call).await.is_err() {
             return;
@@ -64,19 +64,19 @@ async fn answer_calls(service: Arc<Service>, mut calls: mpsc::Receiver<Call>, ot
     }
 }
 
-async fn stream(hub: &Hub, peer: &NodeId, outlet: &Arc<Outlet>, answers: &mpsc::Sender<Bytes>) -> Option<()> {
+async fn stream(hub: &Hub, peer: &NodeId, send_queue: &Arc<PeerQueue>, answers: &mpsc::Sender<Bytes>) -> Option<()> {
     let mut unintroduced = Some(Bound::Unbounded);
     loop {
-        if !outlet.is_congested() {
-            unintroduced = unintroduced.and_then(|from| hub.introduce(peer, outlet, from.as_ref()));
+        if !send_queue.is_congested() {
+            unintroduced = unintroduced.and_then(|from| hub.introduce(peer, send_queue, from.as_ref()));
         }
-        let batch = outlet.take()?;
+        let batch = send_queue.take()?;
         if !batch.is_empty() {
             answers.send(rmp_serde::to_vec(&batch).ok()?.into()).await.ok()?;
         } else if unintroduced.is_some() {
             tokio::task::yield_now().await;
         } else {
-            outlet.bell.notified().await;
+            send_queue.notifier.notified().await;
             // A woken task runs next. Yield to let other publishers go first, so that their messages leave in the same packet.
             tokio::task::yield_now().await;
         }
@@ -191,14 +191,15 @@ mod tests {
         let memory = MemoryBounds::UNLIMITED;
         let (hub, (answers, mut batches)) = (Hub::new(&Pools::new(&memory), &memory), mpsc::channel(PUBLISHERS));
         let peer = NodeId::parse("b").unwrap();
-        let outlet = hub.open(&peer, None);
+        let send_queue = hub.open(&peer, None);
         let channel = Topic::new(ShardId::parse("acme", "a").unwrap(), By::Channel, Bytes::new());
         tokio::spawn(async move {
             for _ in 0..PUBLISHERS {
-                let (outlet, message) = (outlet.clone(), Publication { channel: channel.clone(), payload: "m".into() });
-                tokio::spawn(async move { outlet.put_message(message, Default::default(), 1) });
+                let (send_queue, message) =
+                    (send_queue.clone(), Publication { channel: channel.clone(), payload: "m".into() });
+                tokio::spawn(async move { send_queue.put_message(message, Default::default(), 1) });
             }
-            stream(&hub, &peer, &outlet, &answers).await
+            stream(&hub, &peer, &send_queue, &answers).await
         });
         let mut sizes = Vec::new();
         while sizes.iter().sum::<usize>() < PUBLISHERS {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::mailbox::Mailbox;
 use super::remote::{CountOf, RemoteTopics};
-use super::send_queue::{Outlet, RelayItem};
+use super::send_queue::{PeerQueue, RelayItem};
 use super::table::{Audience, Topic, TopicEntry, TopicTable};
 use crate::api::admission::budget::{Budget, SLICE_STEPS, Slice};
 use crate::api::error::ApiError;
@@ -20,7 +20,7 @@ pub(super) type Subscribed<'a> = [TopicEntry<'a, Arc<Mailbox>>];
 #[derive(Debug)]
 pub(super) struct Routes {
     pub(super) table: TopicTable<Arc<Mailbox>>,
-    pub(super) outlets: BTreeMap<NodeId, Arc<Outlet>>,
+    pub(super) send_queues: BTreeMap<NodeId, Arc<PeerQueue>>,
     remote: RemoteTopics,
     voters: Vec<NodeId>,
     is_voter: bool,
@@ -32,8 +32,16 @@ pub(super) struct Routes {
 
 impl Routes {
     pub(super) fn new(remote: RemoteTopics) -> Self {
-        let (outlets, voters, overflowing) = Default::default();
-        Self { table: TopicTable::new(), outlets, remote, voters, is_voter: false, overflowing, is_overflowing: false }
+        let (send_queues, voters, overflowing) = Default::default();
+        Self {
+            table: TopicTable::new(),
+            send_queues,
+            remote,
+            voters,
+            is_voter: false,
+            overflowing,
+            is_overflowing: false,
+        }
     }
 
     /// Sets the voters. Returns false if they are unchanged. Otherwise every topic must be [announced again](Self::tell_observers).
@@ -48,8 +56,8 @@ impl Routes {
     /// The send queues of all observers together get the limit of one queue.
     fn share_bounds(&self) {
         let others = self.observers().count().saturating_sub(1);
-        for (peer, outlet) in &self.outlets {
-            outlet.share_with(if self.voters.contains(peer) { 0 } else { others });
+        for (peer, send_queue) in &self.send_queues {
+            send_queue.share_with(if self.voters.contains(peer) { 0 } else { others });
         }
     }
 
@@ -59,8 +67,8 @@ impl Routes {
     }
 
     /// The send queues of the observers that can deduplicate messages.
-    pub(super) fn observers(&self) -> impl Iterator<Item = (&NodeId, &Arc<Outlet>)> {
-        self.outlets.iter().filter(|(peer, outlet)| outlet.is_current() && !self.voters.contains(peer))
+    pub(super) fn observers(&self) -> impl Iterator<Item = (&NodeId, &Arc<PeerQueue>)> {
+        self.send_queues.iter().filter(|(peer, send_queue)| send_queue.is_current() && !self.voters.contains(peer))
     }
 
     pub(super) fn matching(
@@ -81,8 +89,8 @@ impl Routes {
 
     pub(super) fn change_local(&mut self, topic: &Topic, change: impl FnOnce(&mut Vec<Arc<Mailbox>>)) {
         let count = self.table.change(topic, |audience| change(&mut audience.local));
-        for outlet in self.outlets.values() {
-            outlet.put(RelayItem::subscribers(topic, count));
+        for send_queue in self.send_queues.values() {
+            send_queue.put(RelayItem::subscribers(topic, count));
         }
     }
 
@@ -90,7 +98,7 @@ impl Routes {
     pub(super) fn count(&self, audience: &Audience<Arc<Mailbox>>) -> usize {
         let forwarded = audience.forwarded.values().max().filter(|_| !self.is_voter).map_or(0, |count| *count as usize);
         // A peer's subscriptions may come before its call, without which it gets no message.
-        let reached = self.voters.iter().filter(|voter| self.outlets.contains_key(*voter));
+        let reached = self.voters.iter().filter(|voter| self.send_queues.contains_key(*voter));
         let on_voters: usize = reached.map(|voter| audience.at(voter)).sum();
         audience.local.len() + on_voters + self.on_observers(audience).max(forwarded)
     }
@@ -130,12 +138,16 @@ impl Routes {
     }
 
     /// Announces to these peers how many subscribers this node forwards their messages to.
-    pub(super) fn tell_observers<'a>(&self, topic: &Topic, told: impl Iterator<Item = (&'a NodeId, &'a Arc<Outlet>)>) {
+    pub(super) fn tell_observers<'a>(
+        &self,
+        topic: &Topic,
+        told: impl Iterator<Item = (&'a NodeId, &'a Arc<PeerQueue>)>,
+    ) {
         let audience = self.table.get(topic);
         let all = audience.map_or(0, |audience| self.on_observers(audience));
-        for (peer, outlet) in told {
+        for (peer, send_queue) in told {
             let others = audience.filter(|_| self.forwards_for(peer)).map_or(0, |audience| all - audience.at(peer));
-            outlet.put(RelayItem::OtherObservers(topic.clone(), u32::try_from(others).unwrap_or(u32::MAX)));
+            send_queue.put(RelayItem::OtherObservers(topic.clone(), u32::try_from(others).unwrap_or(u32::MAX)));
         }
     }
 
@@ -143,23 +155,23 @@ impl Routes {
     pub(super) fn introduce(
         &self,
         peer: &NodeId,
-        outlet: &Arc<Outlet>,
+        send_queue: &Arc<PeerQueue>,
         (topic, audience): TopicEntry<'_, Arc<Mailbox>>,
     ) {
         if !audience.local.is_empty() {
-            outlet.put(RelayItem::subscribers(topic, audience.local.len()));
+            send_queue.put(RelayItem::subscribers(topic, audience.local.len()));
         }
-        if self.forwards_for(peer) && outlet.is_current() && self.on_observers(audience) > 0 {
-            self.tell_observers(topic, std::iter::once((peer, outlet)));
+        if self.forwards_for(peer) && send_queue.is_current() && self.on_observers(audience) > 0 {
+            self.tell_observers(topic, std::iter::once((peer, send_queue)));
         }
     }
 
     /// Sets the peer's send queue, replacing any earlier one.
-    pub(super) fn open(&mut self, peer: &NodeId, outlet: Arc<Outlet>) {
-        if self.is_overflowing && outlet.is_current() {
-            outlet.put(RelayItem::Overflow(true));
+    pub(super) fn open(&mut self, peer: &NodeId, send_queue: Arc<PeerQueue>) {
+        if self.is_overflowing && send_queue.is_current() {
+            send_queue.put(RelayItem::Overflow(true));
         }
-        if let Some(before) = self.outlets.insert(peer.clone(), outlet) {
+        if let Some(before) = self.send_queues.insert(peer.clone(), send_queue) {
             before.close();
         }
         self.share_bounds();
@@ -168,8 +180,8 @@ impl Routes {
     fn tell_overflow(&mut self) {
         let is_so = self.remote.wanting_all().any(|peer| self.forwards_for(peer));
         if std::mem::replace(&mut self.is_overflowing, is_so) != is_so {
-            let told = self.outlets.values().filter(|outlet| outlet.is_current());
-            told.for_each(|outlet| outlet.put(RelayItem::Overflow(is_so)));
+            let told = self.send_queues.values().filter(|send_queue| send_queue.is_current());
+            told.for_each(|send_queue| send_queue.put(RelayItem::Overflow(is_so)));
         }
     }
 

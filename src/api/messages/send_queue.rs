@@ -74,11 +74,11 @@ impl RelayItem {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Outlet {
+pub(super) struct PeerQueue {
     /// With this many bytes queued, further messages are dropped.
     bytes_max: usize,
     waiting: Mutex<Items>,
-    pub(super) bell: Notify,
+    pub(super) notifier: Notify,
     confirmed: watch::Sender<u64>,
     is_lagging: AtomicBool,
     /// The source of the commits that precede messages, and of the time. `None` if the peer does not support them.
@@ -100,7 +100,7 @@ struct Items {
     is_closed: bool,
 }
 
-impl Outlet {
+impl PeerQueue {
     pub(super) fn new(bytes_max: usize, commits: Option<(Arc<RecentCommits>, Arc<Store>)>) -> Self {
         Self { bytes_max, commits, ..Self::default() }
     }
@@ -161,7 +161,7 @@ impl Outlet {
         } else if !waiting.is_closed {
             waiting.is_unmarked |= !matches!(item, RelayItem::Mark(_) | RelayItem::Confirmed(_));
             waiting.queue.push(item.weight(), item);
-            self.bell.notify_one();
+            self.notifier.notify_one();
         }
     }
 
@@ -173,7 +173,7 @@ impl Outlet {
 
     pub(super) fn close(&self) {
         self.waiting.lock().is_closed = true;
-        self.bell.notify_one();
+        self.notifier.notify_one();
         self.confirm(u64::MAX);
     }
 

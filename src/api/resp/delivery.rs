@@ -66,7 +66,7 @@ impl Connection {
                 self.answer(|reply| untold.write(version, reply));
             }
         }
-        while self.subscriptions.as_ref().is_some_and(|some| some.is_rung)
+        while self.subscriptions.as_ref().is_some_and(|some| some.is_notified)
             && !self.is_output_full()
             && !self.session.ended
         {

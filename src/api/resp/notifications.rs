@@ -99,7 +99,7 @@ impl Notifications {
         if by == By::Pattern { &mut self.patterns } else { &mut self.channels }
     }
 
-    /// Subscribes to all `names` that can match keyspace notifications, or on an error to none. `bell` is notified when there are
+    /// Subscribes to all `names` that can match keyspace notifications, or on an error to none. `notifier` is notified when there are
     /// changes.
     pub(super) fn subscribe<'a>(
         &mut self,
@@ -107,7 +107,7 @@ impl Notifications {
         names: impl Iterator<Item = &'a Bytes>,
         keyspace: &Keyspace,
         caller: &Caller,
-        bell: &Arc<Notify>,
+        notifier: &Arc<Notify>,
     ) -> Result<(), Refusal> {
         let (mut count, mut sources) = (self.len(), BTreeMap::new());
         for name in names.filter(|_| by != By::ShardChannel) {
@@ -129,30 +129,30 @@ impl Notifications {
         }
         let before: Vec<_> =
             sources.into_iter().map(|(name, source)| (name.clone(), self.of(by).insert(name, source))).collect();
-        let Err(why) = self.watch(caller, bell) else { return Ok(()) };
+        let Err(why) = self.watch(caller, notifier) else { return Ok(()) };
         for (name, source) in before {
             self.of(by).remove(&name);
             self.of(by).extend(source.map(|source| (name, source)));
         }
         // The previous subscriptions are within the limits, so this cannot fail.
-        let _ = self.watch(caller, bell);
+        let _ = self.watch(caller, notifier);
         Err(why.into())
     }
 
     /// Ends the subscriptions that are not to be kept.
-    pub(super) fn retain(&mut self, is_kept: impl Fn(By, &Bytes) -> bool, caller: &Caller, bell: &Arc<Notify>) {
+    pub(super) fn retain(&mut self, is_kept: impl Fn(By, &Bytes) -> bool, caller: &Caller, notifier: &Arc<Notify>) {
         let before = self.len();
         for by in [By::Channel, By::Pattern] {
             self.of(by).retain(|name, _| is_kept(by, name));
         }
         if self.len() < before {
             // Fewer subscriptions than before are always within the limits.
-            let _ = self.watch(caller, bell);
+            let _ = self.watch(caller, notifier);
         }
     }
 
     /// Watches what is subscribed to, and nothing else.
-    fn watch(&mut self, caller: &Caller, bell: &Arc<Notify>) -> Result<(), ApiError> {
+    fn watch(&mut self, caller: &Caller, notifier: &Arc<Notify>) -> Result<(), ApiError> {
         let mut wanted: BTreeMap<Origin, Vec<String>> = BTreeMap::new();
         for source in self.channels.values().chain(self.patterns.values()) {
             wanted.entry(source.origin.clone()).or_default().push(source.prefix.clone());
@@ -165,7 +165,7 @@ impl Notifications {
             match self.watches.get(&origin) {
                 Some(watch) => watch.set_prefixes(prefixes).map_err(failed)?,
                 None => {
-                    let watch = caller.subscribe(&origin.shard, prefixes, bell)?;
+                    let watch = caller.subscribe(&origin.shard, prefixes, notifier)?;
                     self.watches.insert(origin, watch);
                 }
             }

@@ -113,13 +113,13 @@ pub(super) struct Subscriptions {
     /// How many messages still have to be sent before the connection may unsubscribe.
     owed: usize,
     /// There may be something to deliver.
-    pub(super) is_rung: bool,
+    pub(super) is_notified: bool,
 }
 
 impl Subscriptions {
     pub(super) fn new(hub: &Arc<Hub>, share: Share) -> Self {
         let (mailbox, scopes, notifications) = Default::default();
-        Self { hub: Arc::clone(hub), mailbox, scopes, notifications, bytes: 0, share, owed: 0, is_rung: false }
+        Self { hub: Arc::clone(hub), mailbox, scopes, notifications, bytes: 0, share, owed: 0, is_notified: false }
     }
 
     pub(super) fn count(&self, by: By) -> usize {
@@ -139,16 +139,16 @@ impl Subscriptions {
     }
 
     /// Waits for a new notification that there is something to deliver.
-    pub(super) async fn rung(&mut self) {
-        if self.is_rung {
+    pub(super) async fn notified(&mut self) {
+        if self.is_notified {
             return std::future::pending().await;
         }
-        self.mailbox.bell.notified().await;
-        self.is_rung = true;
+        self.mailbox.notifier.notified().await;
+        self.is_notified = true;
         // A task that is woken runs next. Yield to other publishers first, so that their messages are sent in the same write.
         tokio::select! {
             biased;
-            () = self.mailbox.bell.notified() => {}
+            () = self.mailbox.notifier.notified() => {}
             () = tokio::task::yield_now() => {}
         }
     }
@@ -172,7 +172,7 @@ impl Subscriptions {
     ) -> Result<(), Refusal> {
         let (by, scope) = (change.by, keyspace.home());
         if change.step == PubsubStep::Check {
-            self.notifications.subscribe(by, change.names.iter(), keyspace, caller, &self.mailbox.bell)?;
+            self.notifications.subscribe(by, change.names.iter(), keyspace, caller, &self.mailbox.notifier)?;
             change.step = PubsubStep::Subscribe;
         } else if change.is_done() {
             change.names.extend(self.scopes.entry(by).or_default().keys().cloned());
@@ -199,7 +199,7 @@ impl Subscriptions {
         }
         if outcome.is_err() || change.ends_some() {
             let is_kept = |by, name: &Bytes| self.scopes.get(&by).is_some_and(|names| names.contains_key(name));
-            self.notifications.retain(is_kept, caller, &self.mailbox.bell);
+            self.notifications.retain(is_kept, caller, &self.mailbox.notifier);
             // The share only shrinks, so this cannot fail.
             let _ = self.share.resize(self.bytes);
         }
@@ -278,7 +278,7 @@ impl Subscriptions {
             reply.push(parts.len());
             parts.iter().for_each(|part| reply.bulk(part));
         }
-        self.is_rung = self.notifications.deliver(caller, slice, reply)? || has_more;
+        self.is_notified = self.notifications.deliver(caller, slice, reply)? || has_more;
         Ok(())
     }
 }

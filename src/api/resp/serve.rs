@@ -118,7 +118,7 @@ async fn converse<S: AsyncRead + AsyncWrite + Unpin>(
                 }
             }
             () = connection.client.invalidations.arrival(), if takes_invalidations => {}
-            () = or_never(connection.subscriptions.as_deref_mut().map(Subscriptions::rung)) => {}
+            () = or_never(connection.subscriptions.as_deref_mut().map(Subscriptions::notified)) => {}
             () = or_never(unauthenticated.as_mut().as_pin_mut()) => {
                 connection.refuse(&Refusal::new("NOAUTH no token was shown in time"));
                 connection.session.ended = true;

@@ -17,7 +17,7 @@
 //! Changes from before a restart are deliberately not kept. Event numbers start at a random value, so that an [`EventId`] of
 //! an earlier process is never taken for a current one.
 
-mod alarms;
+mod key_watches;
 mod ring;
 #[cfg(test)]
 mod tests;
@@ -32,7 +32,7 @@ use metrics::{Counter, Gauge, counter, gauge};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use self::alarms::AlarmId;
+use self::key_watches::KeyWatchId;
 pub(in crate::store) use self::ring::Previous;
 use self::ring::{Bounds, Full, Ring, WatcherId};
 pub use self::ring::{Cut, Event, Taken};
@@ -49,8 +49,8 @@ pub const FEED_EVENTS_MAX: usize = 65_536;
 pub const FEED_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// The most watchers at once. It is below the socket's connection limit, so that connections are left for requests.
 pub const WATCHERS_MAX: usize = 1_536;
-/// The most [alarms](Feed::alarm) at once: 32 keys for each connection that the socket allows.
-const ALARMS_MAX: usize = 65_536;
+/// The most [alarms](Feed::watch_key) at once: 32 keys for each connection that the socket allows.
+const KEY_WATCHES_MAX: usize = 65_536;
 /// The most prefixes that all watchers watch together.
 pub const WATCHED_PREFIXES_MAX: usize = 16_384;
 /// The most shards whose changes are kept.
@@ -63,7 +63,7 @@ const BOUNDS: Bounds = Bounds {
     bytes_max: FEED_BYTES_MAX,
     shards_max: RECORDED_SHARDS_MAX,
     watchers_max: WATCHERS_MAX,
-    alarms_max: ALARMS_MAX,
+    key_watches_max: KEY_WATCHES_MAX,
     prefixes_max: WATCHED_PREFIXES_MAX,
     kept_for: KEPT_FOR,
 };
@@ -142,8 +142,8 @@ impl Feed {
 
     /// Ends every watch: each is told that the node stops.
     pub fn close(&self) {
-        let bells = self.ring.lock().close();
-        bells.iter().for_each(|bell| bell.notify_one());
+        let notifiers = self.ring.lock().close();
+        notifiers.iter().for_each(|notifier| notifier.notify_one());
     }
 
     /// The id of the position after event `number`.
@@ -153,7 +153,7 @@ impl Feed {
     }
 
     /// Adds a watcher of the keys of `shard` under any of `prefixes`. It resumes after `since` if all later events are
-    /// still here, and otherwise starts now. `bell` is notified whenever there are new events.
+    /// still here, and otherwise starts now. `notifier` is notified whenever there are new events.
     ///
     /// [`Rejection::Busy`] if there are too many watchers.
     pub fn watch(
@@ -161,26 +161,31 @@ impl Feed {
         shard: &ShardId,
         prefixes: Vec<String>,
         since: Option<EventId>,
-        bell: Arc<Notify>,
+        notifier: Arc<Notify>,
     ) -> Result<Watch, Error> {
         let ours = since.filter(|since| *since == self.id(since.number)).map(|since| since.number);
         let mut ring = self.ring.lock();
-        let (id, resumed) = ring.watch(shard, prefixes, ours, Arc::clone(&bell)).map_err(busy)?;
+        let (id, resumed) = ring.watch(shard, prefixes, ours, Arc::clone(&notifier)).map_err(busy)?;
         self.is_recording.store(true, Ordering::Release);
         drop(ring);
         self.watchers.increment(1.0);
-        Ok(Watch { feed: Arc::clone(self), id, resumed, bell })
+        Ok(Watch { feed: Arc::clone(self), id, resumed, notifier })
     }
 
-    /// Adds a watch on one key: notifies `bell` whenever the key may have changed, and when the node stops. The shard
+    /// Adds a watch on one key: notifies `notifier` whenever the key may have changed, and when the node stops. The shard
     /// counts as watched meanwhile.
     ///
     /// [`Rejection::Busy`] if there are too many key watches. They do not count toward the limit on watchers.
-    pub(crate) fn alarm(self: &Arc<Self>, shard: &ShardId, key: &Key, bell: Arc<Notify>) -> Result<KeyAlarm, Error> {
+    pub(crate) fn watch_key(
+        self: &Arc<Self>,
+        shard: &ShardId,
+        key: &Key,
+        notifier: Arc<Notify>,
+    ) -> Result<KeyWatch, Error> {
         let mut ring = self.ring.lock();
-        let id = ring.set_alarm(shard, key, bell).map_err(busy)?;
+        let id = ring.add_key_watch(shard, key, notifier).map_err(busy)?;
         self.is_recording.store(true, Ordering::Release);
-        Ok(KeyAlarm { feed: Arc::clone(self), shard: shard.clone(), key: key.clone(), id })
+        Ok(KeyWatch { feed: Arc::clone(self), shard: shard.clone(), key: key.clone(), id })
     }
 
     /// Whether [`Feed::push`] needs the key's previous version for this frame.
@@ -194,23 +199,23 @@ impl Feed {
         let mut ring = None;
         move |frame, before| {
             if self.is_recording.load(Ordering::Acquire) && !frame.key.is_internal() {
-                let bells = ring.get_or_insert_with(|| self.ring.lock()).push(frame, before);
-                bells.iter().for_each(|bell| bell.notify_one());
+                let notifiers = ring.get_or_insert_with(|| self.ring.lock()).push(frame, before);
+                notifiers.iter().for_each(|notifier| notifier.notify_one());
             }
         }
     }
 
     /// Withholds the shard's events from its watchers from now on, or releases them.
     pub(super) fn hold(&self, shard: &ShardId, is_held: bool) {
-        let bells = self.ring.lock().hold(shard, is_held);
-        bells.iter().for_each(|bell| bell.notify_one());
+        let notifiers = self.ring.lock().hold(shard, is_held);
+        notifiers.iter().for_each(|notifier| notifier.notify_one());
     }
 
     /// Records a local write that has just become visible. Call it under the lock of its shard's overlay.
     pub(super) fn push_own(&self, shard: &ShardId, key: &Key, op: &Op, upd: Ballot) {
         if self.is_recording.load(Ordering::Acquire) {
-            let bells = self.ring.lock().push_own(shard, key, op, upd);
-            bells.iter().for_each(|bell| bell.notify_one());
+            let notifiers = self.ring.lock().push_own(shard, key, op, upd);
+            notifiers.iter().for_each(|notifier| notifier.notify_one());
         }
     }
 
@@ -218,8 +223,8 @@ impl Feed {
     /// the shard's overlay.
     pub(super) fn lose_track(&self, shard: &ShardId, key: &Key) {
         if self.is_recording.load(Ordering::Acquire) {
-            let bells = self.ring.lock().lose_track(shard, key);
-            bells.iter().for_each(|bell| bell.notify_one());
+            let notifiers = self.ring.lock().lose_track(shard, key);
+            notifiers.iter().for_each(|notifier| notifier.notify_one());
         }
     }
 
@@ -237,8 +242,8 @@ impl Feed {
 
     /// Makes the shard's watchers start over, because rows have changed without events.
     pub(super) fn lose_shard(&self, shard: &ShardId) {
-        let bells = self.ring.lock().lose_shard(shard);
-        bells.iter().for_each(|bell| bell.notify_one());
+        let notifiers = self.ring.lock().lose_shard(shard);
+        notifiers.iter().for_each(|notifier| notifier.notify_one());
     }
 
     /// Drops the events of shards that have not been watched for a long time.
@@ -254,19 +259,19 @@ fn busy(full: Full) -> Error {
     Rejection::Busy(format!("this node has all of the {max} {what} that it may have; try again later")).into()
 }
 
-/// See [`Feed::alarm`]. Dropping it ends the alarm.
+/// See [`Feed::watch_key`]. Dropping it ends the alarm.
 #[derive(Debug)]
-pub(crate) struct KeyAlarm {
+pub(crate) struct KeyWatch {
     feed: Arc<Feed>,
     shard: ShardId,
     key: Key,
-    id: AlarmId,
+    id: KeyWatchId,
 }
 
-impl Drop for KeyAlarm {
+impl Drop for KeyWatch {
     fn drop(&mut self) {
         let now = self.feed.clock.monotonic();
-        self.feed.ring.lock().clear_alarm(&self.shard, &self.key, self.id, now);
+        self.feed.ring.lock().remove_key_watch(&self.shard, &self.key, self.id, now);
     }
 }
 
@@ -276,7 +281,7 @@ pub struct Watch {
     feed: Arc<Feed>,
     id: WatcherId,
     resumed: bool,
-    bell: Arc<Notify>,
+    notifier: Arc<Notify>,
 }
 
 impl Watch {
@@ -302,7 +307,7 @@ impl Watch {
     pub async fn changed(&self) {
         // A notification that came before this wait is not lost.
         while !self.feed.ring.lock().is_pending(self.id) {
-            self.bell.notified().await;
+            self.notifier.notified().await;
         }
     }
 

@@ -17,7 +17,7 @@
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::time::Duration;
 
-use super::alarms::{AlarmId, Alarms};
+use super::key_watches::{KeyWatchId, KeyWatches};
 use crate::store::Frame;
 use crate::store::update::Op;
 use crate::types::{Ballot, Expiry, Key, ShardId, Value};
@@ -38,7 +38,7 @@ pub(super) struct Bounds {
     pub(super) shards_max: usize,
     pub(super) watchers_max: usize,
     /// The limit on key watches. One org may have half of them.
-    pub(super) alarms_max: usize,
+    pub(super) key_watches_max: usize,
     /// Prefixes of all watchers together.
     pub(super) prefixes_max: usize,
     /// How long the events of a shard are kept once nobody watches it.
@@ -177,7 +177,7 @@ struct Watcher<B> {
     /// The watcher's first unread event. `None` if no event that concerns it is left.
     next: Option<u64>,
     is_lost: bool,
-    bell: B,
+    notifier: B,
 }
 
 /// All channels and watchers. `B` is what wakes a watcher.
@@ -188,7 +188,7 @@ pub(super) struct Ring<B> {
     last: u64,
     channels: HashMap<ShardId, Channel>,
     watchers: HashMap<WatcherId, Watcher<B>>,
-    alarms: Alarms<B>,
+    key_watches: KeyWatches<B>,
     /// Events of these shards after this number are not given out yet: they may be a part of a transaction.
     held_after: HashMap<ShardId, u64>,
     /// The shard of each event, oldest first. This is the order of eviction.
@@ -207,7 +207,7 @@ impl<B: Clone> Ring<B> {
             last,
             channels: HashMap::new(),
             watchers: HashMap::new(),
-            alarms: Alarms::new(),
+            key_watches: KeyWatches::new(),
             held_after: HashMap::new(),
             order: VecDeque::new(),
             bytes: 0,
@@ -292,19 +292,19 @@ impl<B: Clone> Ring<B> {
         self.bytes += event.cost();
         channel.events.push_back(event);
         self.order.push_back(shard.clone());
-        let mut bells: Vec<_> = self.alarms.of_key(shard, key).collect();
+        let mut notifiers: Vec<_> = self.key_watches.of_key(shard, key).collect();
         for id in channel.index.of(key.as_str()) {
             if let Some(watcher) = self.watchers.get_mut(&id)
                 && watcher.next.is_none()
             {
                 watcher.next = Some(number);
-                bells.push(watcher.bell.clone());
+                notifiers.push(watcher.notifier.clone());
             }
         }
         while self.order.len() > self.bounds.events_max || self.bytes > self.bounds.bytes_max {
             self.drop_oldest();
         }
-        bells
+        notifiers
     }
 
     /// Withholds the shard's events from now on, or releases them. Returns the notifications of the watchers that may have waited for
@@ -318,7 +318,7 @@ impl<B: Clone> Ring<B> {
             return Vec::new();
         }
         let waits = |watcher: &&Watcher<B>| watcher.next.is_some() && watcher.shard == *shard;
-        self.watchers.values().filter(waits).map(|watcher| watcher.bell.clone()).collect()
+        self.watchers.values().filter(waits).map(|watcher| watcher.notifier.clone()).collect()
     }
 
     fn drop_oldest(&mut self) {
@@ -337,7 +337,7 @@ impl<B: Clone> Ring<B> {
         self.forget_story(shard);
         let Some(channel) = self.channels.get(shard) else { return Vec::new() };
         let ids: Vec<_> = channel.index.of(key.as_str()).collect();
-        self.lose(ids).into_iter().chain(self.alarms.of_key(shard, key)).collect()
+        self.lose(ids).into_iter().chain(self.key_watches.of_key(shard, key)).collect()
     }
 
     /// Any key of the shard may have changed: all its watchers begin again.
@@ -345,7 +345,7 @@ impl<B: Clone> Ring<B> {
         self.forget_story(shard);
         let of_shard = self.watchers.iter().filter(|(_, watcher)| watcher.shard == *shard);
         let ids: Vec<_> = of_shard.map(|(id, _)| *id).collect();
-        self.lose(ids).into_iter().chain(self.alarms.of_shard(shard)).collect()
+        self.lose(ids).into_iter().chain(self.key_watches.of_shard(shard)).collect()
     }
 
     /// Drops a shard's events because its history is incomplete. No watcher can resume from an earlier position.
@@ -358,14 +358,14 @@ impl<B: Clone> Ring<B> {
     }
 
     fn lose(&mut self, ids: Vec<WatcherId>) -> Vec<B> {
-        let mut bells = Vec::new();
+        let mut notifiers = Vec::new();
         for id in ids {
             if let Some(watcher) = self.watchers.get_mut(&id) {
                 watcher.is_lost = true;
-                bells.push(watcher.bell.clone());
+                notifiers.push(watcher.notifier.clone());
             }
         }
-        bells
+        notifiers
     }
 
     fn forget_events(&mut self, shard: &ShardId) {
@@ -386,7 +386,7 @@ impl<B: Clone> Ring<B> {
         shard: &ShardId,
         prefixes: Vec<String>,
         since: Option<u64>,
-        bell: B,
+        notifier: B,
     ) -> Result<(WatcherId, bool), Full> {
         if self.watchers.len() >= self.bounds.watchers_max {
             return Err(Full { what: "watchers", max: self.bounds.watchers_max });
@@ -394,7 +394,7 @@ impl<B: Clone> Ring<B> {
         let floor = self.enter_channel(shard)?;
         self.next_watcher += 1;
         let id = WatcherId(self.next_watcher);
-        let watcher = Watcher { shard: shard.clone(), prefixes: Vec::new(), next: None, is_lost: false, bell };
+        let watcher = Watcher { shard: shard.clone(), prefixes: Vec::new(), next: None, is_lost: false, notifier };
         self.watchers.insert(id, watcher);
         let resumed = since.filter(|since| (floor..=self.last).contains(since));
         if let Err(full) = self.set_prefixes(id, prefixes) {
@@ -407,20 +407,20 @@ impl<B: Clone> Ring<B> {
         Ok((id, resumed.is_some()))
     }
 
-    /// Adds a key watch: `bell` is returned with every change of the key.
-    pub(super) fn set_alarm(&mut self, shard: &ShardId, key: &Key, bell: B) -> Result<AlarmId, Full> {
-        if self.alarms.len_of(&shard.org) >= self.bounds.alarms_max / 2 {
-            return Err(Full { what: "keys with blocked clients of one org", max: self.bounds.alarms_max / 2 });
+    /// Adds a key watch: `notifier` is returned with every change of the key.
+    pub(super) fn add_key_watch(&mut self, shard: &ShardId, key: &Key, notifier: B) -> Result<KeyWatchId, Full> {
+        if self.key_watches.len_of(&shard.org) >= self.bounds.key_watches_max / 2 {
+            return Err(Full { what: "keys with blocked clients of one org", max: self.bounds.key_watches_max / 2 });
         }
-        if self.alarms.len() >= self.bounds.alarms_max {
-            return Err(Full { what: "keys with blocked clients", max: self.bounds.alarms_max });
+        if self.key_watches.len() >= self.bounds.key_watches_max {
+            return Err(Full { what: "keys with blocked clients", max: self.bounds.key_watches_max });
         }
         self.enter_channel(shard)?;
-        Ok(self.alarms.add(shard, key, bell))
+        Ok(self.key_watches.add(shard, key, notifier))
     }
 
-    pub(super) fn clear_alarm(&mut self, shard: &ShardId, key: &Key, id: AlarmId, now: Duration) {
-        self.alarms.remove(shard, key, id);
+    pub(super) fn remove_key_watch(&mut self, shard: &ShardId, key: &Key, id: KeyWatchId, now: Duration) {
+        self.key_watches.remove(shard, key, id);
         self.leave_channel(shard, now);
     }
 
@@ -562,7 +562,7 @@ impl<B: Clone> Ring<B> {
     /// Ends all current and future watches. Returns all their notifications.
     pub(super) fn close(&mut self) -> Vec<B> {
         self.is_closed = true;
-        self.watchers.values().map(|watcher| watcher.bell.clone()).chain(self.alarms.all()).collect()
+        self.watchers.values().map(|watcher| watcher.notifier.clone()).chain(self.key_watches.all()).collect()
     }
 }
 

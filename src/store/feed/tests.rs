@@ -37,7 +37,7 @@ fn bounds() -> Bounds {
         bytes_max: 1 << 20,
         shards_max: 2,
         watchers_max: 4,
-        alarms_max: 4,
+        key_watches_max: 4,
         prefixes_max: 6,
         kept_for: KEPT_FOR,
     }
@@ -55,16 +55,16 @@ fn watch(ring: &mut Ring<u32>, on: usize, prefix: &str) -> WatcherId {
 fn alarms_ring_for_their_key_alone_and_have_a_bound_of_their_own() {
     let mut ring = Ring::new(bounds(), 100);
     let (Frame { shard, key, .. }, other) = (put((0, 0), 1), Key::parse("ab").unwrap());
-    let first = ring.set_alarm(&shard, &key, 1).unwrap();
-    let second = ring.set_alarm(&shard, &other, 2).unwrap();
-    assert_eq!(ring.set_alarm(&shard, &key, 3).unwrap_err().max, 2);
+    let first = ring.add_key_watch(&shard, &key, 1).unwrap();
+    let second = ring.add_key_watch(&shard, &other, 2).unwrap();
+    assert_eq!(ring.add_key_watch(&shard, &key, 3).unwrap_err().max, 2);
     assert_eq!((ring.watchers(), ring.is_watched(&shard)), (0, true));
     assert_eq!([1, 2].map(|upd| ring.push(&put((0, 0), upd), NOTHING)), [[1], [1]]);
     assert_eq!(ring.lose_track(&shard, &other), [2]);
-    ring.clear_alarm(&shard, &key, first, Duration::ZERO);
+    ring.remove_key_watch(&shard, &key, first, Duration::ZERO);
     assert!(ring.push(&put((0, 0), 3), NOTHING).is_empty());
     assert_eq!([ring.lose_shard(&shard), ring.close()], [[2], [2]]);
-    ring.clear_alarm(&shard, &other, second, Duration::ZERO);
+    ring.remove_key_watch(&shard, &other, second, Duration::ZERO);
     assert!(!ring.is_watched(&shard) && ring.close().is_empty());
 }
 
@@ -73,10 +73,10 @@ fn alarms_ring_for_their_key_alone_and_have_a_bound_of_their_own() {
 fn an_org_gets_half_of_the_alarms() {
     let (mut ring, key) = (Ring::new(bounds(), 100), Key::parse("k").unwrap());
     let [a, b] = ["a", "b"].map(|org| ShardId::parse(org, "jobs").unwrap());
-    let set = [&a, &a, &a, &b].map(|shard| ring.set_alarm(shard, &key, 1).ok());
+    let set = [&a, &a, &a, &b].map(|shard| ring.add_key_watch(shard, &key, 1).ok());
     assert_eq!(set.map(|id| id.is_some()), [true, true, false, true]);
-    ring.clear_alarm(&a, &key, set[0].unwrap(), Duration::ZERO);
-    assert!(ring.set_alarm(&a, &key, 1).is_ok());
+    ring.remove_key_watch(&a, &key, set[0].unwrap(), Duration::ZERO);
+    assert!(ring.add_key_watch(&a, &key, 1).is_ok());
 }
 
 #[test]
@@ -117,17 +117,17 @@ fn changes_that_concern_nobody_overrun_nobody() {
 #[test]
 fn a_bell_rings_once_for_all_that_waits() {
     let mut ring = Ring::new(bounds(), 0);
-    for (bell, prefix) in [(1, "a"), (2, "ab"), (3, "")] {
-        ring.watch(&shard(0), vec![prefix.to_owned()], None, bell).unwrap();
+    for (notifier, prefix) in [(1, "a"), (2, "ab"), (3, "")] {
+        ring.watch(&shard(0), vec![prefix.to_owned()], None, notifier).unwrap();
     }
-    let mut rung = |frame| {
-        let mut bells = ring.push(&frame, NOTHING);
-        bells.sort_unstable();
-        bells
+    let mut notified = |frame| {
+        let mut notifiers = ring.push(&frame, NOTHING);
+        notifiers.sort_unstable();
+        notifiers
     };
-    assert_eq!(rung(put((0, 0), 1)), [1, 3]);
-    assert_eq!(rung(put((0, 1), 2)), [2]);
-    assert_eq!(rung(put((1, 0), 3)), [] as [u32; 0]);
+    assert_eq!(notified(put((0, 0), 1)), [1, 3]);
+    assert_eq!(notified(put((0, 1), 2)), [2]);
+    assert_eq!(notified(put((1, 0), 3)), [] as [u32; 0]);
     assert_eq!(ring.close().len(), 3);
 }
 
@@ -284,15 +284,15 @@ impl Model {
         let Some((ballot, upd)) = self.shown.get_mut(&at) else { return };
         self.clock += 1;
         *ballot = self.clock;
-        let bells = self.ring.push(&frame(at, Op::Del, *upd, *ballot), before);
-        assert!(bells.is_empty());
+        let notifiers = self.ring.push(&frame(at, Op::Del, *upd, *ballot), before);
+        assert!(notifiers.is_empty());
     }
 
     fn late(&mut self, at: (usize, usize)) {
         let Some((_, upd)) = self.shown.get(&at).copied() else { return };
         let before = self.before(at);
-        let bells = self.ring.push(&put(at, upd - 1), before);
-        assert!(bells.is_empty());
+        let notifiers = self.ring.push(&put(at, upd - 1), before);
+        assert!(notifiers.is_empty());
     }
 
     fn watch(&mut self, on: usize, prefixes: usize, since: Option<usize>) {

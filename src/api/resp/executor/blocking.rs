@@ -68,7 +68,7 @@ impl Context {
             Err(why) if !is_transient(&why) => return Err(why),
             _ => {}
         }
-        let watch = |at: &Address, bell| spawn_unless_stopped(self.clone().watch_key(at.clone(), bell));
+        let watch = |at: &Address, notifier| spawn_unless_stopped(self.clone().watch_key(at.clone(), notifier));
         let (place, mut answer) = table.block(self, &pop, sources, begun.ticket, watch)?;
         let time_over = async {
             match pop.wait.timeout {
@@ -203,7 +203,7 @@ impl Context {
 
     /// Serves a key's waiters for as long as there are any. This context only gives access to the service: each try runs with the
     /// rights of its own waiter.
-    async fn watch_key(self, at: Address, bell: Arc<Notify>) {
+    async fn watch_key(self, at: Address, notifier: Arc<Notify>) {
         let mut fruitless = 0;
         while let Some(waiters) = self.shared.executor.blocked.line_or_close(&at) {
             if self.caller.is_draining() {
@@ -213,7 +213,7 @@ impl Context {
                 Look::Idle => {
                     fruitless = 0;
                     drop(waiters);
-                    bell.notified().await;
+                    notifier.notified().await;
                 }
                 Look::Served => fruitless = 0,
                 Look::Fruitless if fruitless < FRUITLESS_LOOKS_MAX => fruitless += 1,

@@ -224,7 +224,7 @@ impl Forwarder {
         number: u64,
     ) -> CallEnd {
         let (listening, patience) =
-            (self.shared.executor.outbound.bells.listen(key), SILENCE_MAX + 2 * home.round_trip);
+            (self.shared.executor.outbound.notifiers.listen(key), SILENCE_MAX + 2 * home.round_trip);
         let Some(peers) = self.service.peers.get() else { return CallEnd::Lost };
         let Ok(Ok(mut answers)) = tokio::time::timeout(patience, peers.call(&home.node, request)).await else {
             return CallEnd::Lost;
@@ -234,7 +234,7 @@ impl Forwarder {
         while !deadline.left().is_zero() {
             tokio::select! {
                 biased;
-                () = listening.bell.notified() => {
+                () = listening.notifier.notified() => {
                     if let Some(row) = self.local_row(key).await
                         && let ForwardOutcome::Ended(receipt) = Receipt::fate(Some(&row.value), number)
                     {

@@ -32,7 +32,7 @@ const HEARTBEAT: Duration = Duration::from_millis(25);
 /// Makes this node serve as a home, and subscribes it to commits of its own receipts, for as long as `shared` lives.
 pub(in crate::api::resp) fn serve_origins(shared: &Arc<Shared>, service: &Arc<Service>) {
     let Some(peers) = service.peers.get() else { return };
-    service.replicator.subscribe(Arc::clone(&shared.executor.outbound.bells) as _);
+    service.replicator.subscribe(Arc::clone(&shared.executor.outbound.notifiers) as _);
     let (shared, service, authorizer) = (Arc::downgrade(shared), Arc::downgrade(service), Authorizer::open());
     peers.answer_with(move |call| {
         let Some((shared, service)) = shared.upgrade().zip(service.upgrade()) else { return };

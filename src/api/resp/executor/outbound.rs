@@ -25,7 +25,7 @@ pub(super) struct Outbound {
     by_shard: Mutex<HashMap<ShardId, ShardOutbound>>,
     /// For each home that is avoided: until when, and the length of that back-off.
     passed_over: Mutex<HashMap<NodeId, (Duration, Duration)>>,
-    pub(super) bells: Arc<ReceiptBells>,
+    pub(super) notifiers: Arc<ReceiptWatches>,
 }
 
 #[derive(Default)]
@@ -139,35 +139,35 @@ impl Outbound {
 
 /// Notifies a forwarder when this node's copy gets a new version of the receipt that it waits for.
 #[derive(Default)]
-pub(super) struct ReceiptBells(Mutex<KeyMap<Key, Arc<Notify>>>);
+pub(super) struct ReceiptWatches(Mutex<KeyMap<Key, Arc<Notify>>>);
 
-pub(super) struct ReceiptBell<'a> {
-    bells: &'a ReceiptBells,
+pub(super) struct ReceiptWatch<'a> {
+    notifiers: &'a ReceiptWatches,
     key: Key,
-    pub(super) bell: Arc<Notify>,
+    pub(super) notifier: Arc<Notify>,
 }
 
-impl ReceiptBells {
-    pub(super) fn listen(&self, key: &Key) -> ReceiptBell<'_> {
-        let bell = Arc::<Notify>::default();
-        self.0.lock().insert(key.clone(), Arc::clone(&bell));
-        ReceiptBell { bells: self, key: key.clone(), bell }
+impl ReceiptWatches {
+    pub(super) fn listen(&self, key: &Key) -> ReceiptWatch<'_> {
+        let notifier = Arc::<Notify>::default();
+        self.0.lock().insert(key.clone(), Arc::clone(&notifier));
+        ReceiptWatch { notifiers: self, key: key.clone(), notifier }
     }
 }
 
-impl Subscriber for ReceiptBells {
+impl Subscriber for ReceiptWatches {
     fn on_commit(&self, frame: &Frame) {
         if frame.key.is_internal()
-            && let Some(bell) = self.0.lock().get(&frame.key)
+            && let Some(notifier) = self.0.lock().get(&frame.key)
         {
-            bell.notify_one();
+            notifier.notify_one();
         }
     }
 }
 
-impl Drop for ReceiptBell<'_> {
+impl Drop for ReceiptWatch<'_> {
     fn drop(&mut self) {
-        self.bells.0.lock().remove(&self.key);
+        self.notifiers.0.lock().remove(&self.key);
     }
 }
 

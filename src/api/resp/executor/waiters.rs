@@ -15,7 +15,7 @@ use crate::api::error::{ApiError, Written};
 use crate::api::execution::command::Address;
 use crate::api::resp::context::{Answered, Context};
 use crate::api::resp::operation::{Awaited, BlockingPop};
-use crate::store::feed::KeyAlarm;
+use crate::store::feed::KeyWatch;
 use crate::types::{KeyMap, ShardId, ValueType};
 
 type AnswerSender = oneshot::Sender<CommandResult>;
@@ -38,8 +38,8 @@ struct WaiterLine {
     /// By ticket.
     waiters: BTreeMap<u64, Arc<Waiter>>,
     /// Wakes the task that watches the key.
-    bell: Arc<Notify>,
-    _alarm: KeyAlarm,
+    notifier: Arc<Notify>,
+    _key_watch: KeyWatch,
 }
 
 /// A blocked client. It waits in the queues of all its keys, and is served from one of them.
@@ -50,7 +50,7 @@ pub(super) struct Waiter {
     pub(super) sources: Vec<Address>,
     /// Locked while a try may be taking an element for the client. `None` once the client has its reply.
     answer: Arc<tokio::sync::Mutex<Option<AnswerSender>>>,
-    bells: Vec<Arc<Notify>>,
+    notifiers: Vec<Arc<Notify>>,
     /// The waiter is reserved for a try that is queued in the schedule. No batch serves a later waiter before that try has run.
     has_queued_try: AtomicBool,
 }
@@ -111,7 +111,7 @@ impl Drop for ReservedWaiter {
         self.waiter.has_queued_try.store(false, Ordering::Relaxed);
         // Unlock first, then notify: the waiter may have been skipped while it was reserved.
         if self.answer.take().is_some() {
-            self.waiter.bells.iter().for_each(|bell| bell.notify_one());
+            self.waiter.notifiers.iter().for_each(|notifier| notifier.notify_one());
         }
     }
 }
@@ -153,14 +153,17 @@ impl BlockedClients {
     ) -> Result<(WaitingPlace<'_>, oneshot::Receiver<CommandResult>), ApiError> {
         let mut by_key = self.by_key.lock();
         let line = |at: &Address| {
-            let bell = Arc::default();
-            Ok((at.clone(), WaiterLine { waiters: BTreeMap::new(), _alarm: context.caller.alarm(at, &bell)?, bell }))
+            let notifier = Arc::default();
+            Ok((
+                at.clone(),
+                WaiterLine { waiters: BTreeMap::new(), _key_watch: context.caller.watch_key(at, &notifier)?, notifier },
+            ))
         };
         let new: Vec<_> =
             sources.iter().filter(|at| !by_key.contains_key(*at)).map(line).collect::<Result<_, ApiError>>()?;
-        let unwatched: Vec<_> = new.iter().map(|(at, line)| (at.clone(), Arc::clone(&line.bell))).collect();
+        let unwatched: Vec<_> = new.iter().map(|(at, line)| (at.clone(), Arc::clone(&line.notifier))).collect();
         by_key.extend(new);
-        let bells = sources.iter().filter_map(|at| Some(Arc::clone(&by_key.get(at)?.bell))).collect();
+        let notifiers = sources.iter().filter_map(|at| Some(Arc::clone(&by_key.get(at)?.notifier))).collect();
         let (answer, pending) = oneshot::channel();
         let answer = Arc::new(tokio::sync::Mutex::new(Some(answer)));
         let waiter = Arc::new(Waiter {
@@ -168,7 +171,7 @@ impl BlockedClients {
             pop: Arc::clone(pop),
             sources,
             answer,
-            bells,
+            notifiers,
             has_queued_try: AtomicBool::new(false),
         });
         for at in &waiter.sources {
@@ -176,8 +179,8 @@ impl BlockedClients {
         }
         self.count.fetch_add(1, Ordering::Relaxed);
         drop(by_key);
-        unwatched.into_iter().for_each(|(at, bell)| watch(&at, bell));
-        waiter.bells.iter().for_each(|bell| bell.notify_one());
+        unwatched.into_iter().for_each(|(at, notifier)| watch(&at, notifier));
+        waiter.notifiers.iter().for_each(|notifier| notifier.notify_one());
         Ok((WaitingPlace { table: self, ticket, waiter }, pending))
     }
 
@@ -305,7 +308,7 @@ impl Drop for WaitingPlace<'_> {
             let Some(line) = by_key.get_mut(at) else { continue };
             line.waiters.remove(&self.ticket);
             if line.waiters.is_empty() {
-                line.bell.notify_one();
+                line.notifier.notify_one();
             }
         }
     }

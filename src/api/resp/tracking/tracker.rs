@@ -54,8 +54,8 @@ impl Trackers {
         if let Some(tracker) = shards.get(shard).and_then(Weak::upgrade) {
             return Ok(tracker);
         }
-        let bell = Arc::new(Notify::new());
-        let watch = caller.subscribe(shard, vec![String::new()], &bell)?;
+        let notifier = Arc::new(Notify::new());
+        let watch = caller.subscribe(shard, vec![String::new()], &notifier)?;
         let (interests, followers) = Default::default();
         let state = TrackerState {
             shard: shard.clone(),
@@ -63,27 +63,27 @@ impl Trackers {
             followers,
             share: caller.service().pools.tracking.share_for(&shard.org),
         };
-        let tracker = Arc::new(Tracker { watch, bell: Arc::clone(&bell), state: Mutex::new(state) });
+        let tracker = Arc::new(Tracker { watch, notifier: Arc::clone(&notifier), state: Mutex::new(state) });
         shards.retain(|_, tracker| tracker.strong_count() > 0);
         shards.insert(shard.clone(), Arc::downgrade(&tracker));
-        tokio::spawn(tell_all_changes(Arc::downgrade(&tracker), bell));
+        tokio::spawn(tell_all_changes(Arc::downgrade(&tracker), notifier));
         Ok(tracker)
     }
 }
 
-async fn tell_all_changes(tracker: Weak<Tracker>, bell: Arc<Notify>) {
+async fn tell_all_changes(tracker: Weak<Tracker>, notifier: Arc<Notify>) {
     while let Some(has_more) = tracker.upgrade().map(|tracker| tracker.tell_changes()) {
         if has_more {
             tokio::task::yield_now().await;
         } else {
-            bell.notified().await;
+            notifier.notified().await;
         }
     }
 }
 
 pub(super) struct Tracker {
     watch: Watch,
-    bell: Arc<Notify>,
+    notifier: Arc<Notify>,
     state: Mutex<TrackerState>,
 }
 
@@ -165,6 +165,6 @@ impl Tracker {
 impl Drop for Tracker {
     /// Ends the tracker's task.
     fn drop(&mut self) {
-        self.bell.notify_one();
+        self.notifier.notify_one();
     }
 }

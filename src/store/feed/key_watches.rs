@@ -7,17 +7,17 @@ use crate::types::{Key, Org, ShardId};
 
 /// Names an alarm among those of its key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct AlarmId(u64);
+pub(super) struct KeyWatchId(u64);
 
 #[derive(Debug)]
-pub(super) struct Alarms<B> {
-    by_shard: HashMap<ShardId, HashMap<Key, BTreeMap<AlarmId, B>>>,
+pub(super) struct KeyWatches<B> {
+    by_shard: HashMap<ShardId, HashMap<Key, BTreeMap<KeyWatchId, B>>>,
     of_orgs: HashMap<Org, usize>,
     len: usize,
     last_id: u64,
 }
 
-impl<B: Clone> Alarms<B> {
+impl<B: Clone> KeyWatches<B> {
     pub(super) fn new() -> Self {
         Self { by_shard: HashMap::new(), of_orgs: HashMap::new(), len: 0, last_id: 0 }
     }
@@ -30,25 +30,25 @@ impl<B: Clone> Alarms<B> {
         self.of_orgs.get(org).copied().unwrap_or(0)
     }
 
-    pub(super) fn add(&mut self, shard: &ShardId, key: &Key, bell: B) -> AlarmId {
+    pub(super) fn add(&mut self, shard: &ShardId, key: &Key, notifier: B) -> KeyWatchId {
         (self.len, self.last_id) = (self.len + 1, self.last_id + 1);
         *self.of_orgs.entry(shard.org.clone()).or_default() += 1;
-        let id = AlarmId(self.last_id);
-        self.by_shard.entry(shard.clone()).or_default().entry(key.clone()).or_default().insert(id, bell);
+        let id = KeyWatchId(self.last_id);
+        self.by_shard.entry(shard.clone()).or_default().entry(key.clone()).or_default().insert(id, notifier);
         id
     }
 
-    pub(super) fn remove(&mut self, shard: &ShardId, key: &Key, id: AlarmId) {
+    pub(super) fn remove(&mut self, shard: &ShardId, key: &Key, id: KeyWatchId) {
         let Some(by_key) = self.by_shard.get_mut(shard) else { return };
-        let Some(bells) = by_key.get_mut(key) else { return };
-        if bells.remove(&id).is_some() {
+        let Some(notifiers) = by_key.get_mut(key) else { return };
+        if notifiers.remove(&id).is_some() {
             self.len -= 1;
             match self.of_orgs.get_mut(&shard.org) {
                 Some(count @ 2..) => *count -= 1,
                 _ => drop(self.of_orgs.remove(&shard.org)),
             }
         }
-        if bells.is_empty() {
+        if notifiers.is_empty() {
             by_key.remove(key);
         }
         if by_key.is_empty() {
@@ -57,8 +57,8 @@ impl<B: Clone> Alarms<B> {
     }
 
     pub(super) fn of_key(&self, shard: &ShardId, key: &Key) -> impl Iterator<Item = B> {
-        let bells = self.by_shard.get(shard).and_then(|by_key| by_key.get(key));
-        bells.into_iter().flat_map(BTreeMap::values).cloned()
+        let notifiers = self.by_shard.get(shard).and_then(|by_key| by_key.get(key));
+        notifiers.into_iter().flat_map(BTreeMap::values).cloned()
     }
 
     pub(super) fn of_shard(&self, shard: &ShardId) -> impl Iterator<Item = B> {
