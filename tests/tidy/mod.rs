@@ -61,7 +61,7 @@ const PURE: &[&str] = &[
     "src/backup/slips.rs",
     "src/collections",
     "src/memory.rs",
-    "src/replication/quorum/garbage/rota.rs",
+    "src/replication/quorum/garbage/round_robin.rs",
     "src/replication/quorum/garbage/sweep_plan.rs",
     "src/replication/patch",
     "src/cluster/gossip/star.rs",

@@ -18,7 +18,7 @@ use crate::api::error::{ApiError, Written};
 use crate::api::execution::backup::Copied;
 use crate::api::execution::batch::Replaced;
 use crate::api::execution::command::{Address, Batch, BatchOp, Consistency, Get, List, Scope, Write};
-use crate::api::execution::key_locks::Queues;
+use crate::api::execution::key_locks::KeyLocks;
 use crate::api::execution::list::{Listing, Whole};
 use crate::api::execution::service::{Service, ServiceConfig};
 use crate::api::execution::watch::Watching;
@@ -153,7 +153,7 @@ impl Caller {
         &self.service.messages
     }
 
-    pub(crate) fn lock_queues(&self) -> &Queues {
+    pub(crate) fn lock_queues(&self) -> &KeyLocks {
         &self.service.lock_queues
     }
 

@@ -13,7 +13,7 @@ use crate::store::ShardCopy;
 use crate::types::{Flaw, Org, ShardId};
 
 /// How long a copy waits for a permit before it is refused as busy.
-const COPY_TURN_TIMEOUT: Duration = Duration::from_secs(60);
+const COPY_PERMIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long a copy waits while this node may hold only part of a transaction in the shard. Comparing a large shard takes seconds.
 const MENDED_TIMEOUT: Duration = Duration::from_secs(20);
@@ -22,7 +22,7 @@ const MENDED_TIMEOUT: Duration = Duration::from_secs(20);
 pub struct Copied {
     pub copy: ShardCopy,
     pub(in crate::api) flaw: Option<Flaw>,
-    _turn: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
 }
 
 impl Service {
@@ -48,18 +48,18 @@ impl Service {
     /// [`Consistency::Local`]. `None` if the shard is stored nowhere.
     pub async fn copy(&self, shard: &ShardId, consistency: Consistency) -> Result<Option<Copied>, ApiError> {
         let _token = self.begin_unless_draining()?;
-        let turn = self.copy_turn().await?;
+        let permit = self.copy_permit().await?;
         self.catch_up(shard, consistency).await?;
         let Some(found) = self.find(shard).await? else { return Ok(None) };
         self.store().mended(shard, MENDED_TIMEOUT).await?;
         let copy = self.blocking(Some(&shard.org), move |wanted| found.copy(&|| wanted.still())).await?;
-        Ok(Some(Copied { copy, flaw: None, _turn: turn }))
+        Ok(Some(Copied { copy, flaw: None, _permit: permit }))
     }
 
     /// Whatever this node has of a shard, with a note of its flaws. Waits for other replicas only if a majority is reachable.
     pub(in crate::api) async fn salvage(&self, shard: &ShardId) -> Result<Option<Copied>, ApiError> {
         let _token = self.begin_unless_draining()?;
-        let turn = self.copy_turn().await?;
+        let permit = self.copy_permit().await?;
         let within = if self.has_majority(shard) { MENDED_TIMEOUT } else { self.timeout(None) };
         let is_whole = matches!(tokio::time::timeout(within, self.fetch_copy(shard)).await, Ok(Ok(())));
         let (store, id) = (Arc::clone(self.store()), shard.clone());
@@ -70,7 +70,7 @@ impl Service {
         let salvaged =
             self.blocking(Some(&shard.org), move |wanted| store.shard(&id).salvage(can_mend, &|| wanted.still()));
         let (copy, flaw) = salvaged.await?;
-        Ok(Some(Copied { copy, flaw: flaw.or((!is_whole).then_some(Flaw::Behind)), _turn: turn }))
+        Ok(Some(Copied { copy, flaw: flaw.or((!is_whole).then_some(Flaw::Behind)), _permit: permit }))
     }
 
     fn has_majority(&self, shard: &ShardId) -> bool {
@@ -81,9 +81,9 @@ impl Service {
         membership.quorums_on(shard).is_met(|slot| there.contains(&slot))
     }
 
-    async fn copy_turn(&self) -> Result<OwnedSemaphorePermit, ApiError> {
-        match tokio::time::timeout(COPY_TURN_TIMEOUT, Arc::clone(&self.copies).acquire_owned()).await {
-            Ok(Ok(turn)) => Ok(turn),
+    async fn copy_permit(&self) -> Result<OwnedSemaphorePermit, ApiError> {
+        match tokio::time::timeout(COPY_PERMIT_TIMEOUT, Arc::clone(&self.copies).acquire_owned()).await {
+            Ok(Ok(permit)) => Ok(permit),
             _ => Err(ApiError::Busy(format!("{COPIES_MAX} copies of shards are being read already; try again"))),
         }
     }

@@ -9,27 +9,27 @@ use crate::types::KeyMap;
 
 /// The queues by key, each with the number of requests in it.
 #[derive(Debug, Default)]
-pub(in crate::api) struct Queues(parking_lot::Mutex<KeyMap<Address, (KeyMutex, usize)>>);
+pub(in crate::api) struct KeyLocks(parking_lot::Mutex<KeyMap<Address, (KeyMutex, usize)>>);
 
 type KeyMutex = Arc<Mutex<()>>;
 
 /// A request's membership in the queue for one key. Dropping it leaves the queue.
-pub(in crate::api) struct QueuePlace<'a> {
-    queues: &'a Queues,
+pub(in crate::api) struct KeyLockWaiter<'a> {
+    queues: &'a KeyLocks,
     at: Address,
     pub(in crate::api) queue: KeyMutex,
 }
 
-impl Queues {
-    pub(in crate::api) fn join(&self, at: &Address) -> QueuePlace<'_> {
+impl KeyLocks {
+    pub(in crate::api) fn join(&self, at: &Address) -> KeyLockWaiter<'_> {
         let mut queues = self.0.lock();
         let (queue, places) = queues.entry(at.clone()).or_default();
         *places += 1;
-        QueuePlace { queues: self, at: at.clone(), queue: Arc::clone(queue) }
+        KeyLockWaiter { queues: self, at: at.clone(), queue: Arc::clone(queue) }
     }
 }
 
-impl Drop for QueuePlace<'_> {
+impl Drop for KeyLockWaiter<'_> {
     fn drop(&mut self) {
         let mut queues = self.queues.0.lock();
         match queues.get_mut(&self.at) {

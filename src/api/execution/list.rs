@@ -33,7 +33,7 @@ pub const PAGE_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// The most bytes of keys and values that a whole list of an org may have.
 pub const ORG_LIST_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// How long a snapshot waits for a permit.
-const SNAPSHOT_TURN_TIMEOUT: Duration = Duration::from_secs(5);
+const SNAPSHOT_PERMIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How many rows of an org's shard are merged at once.
 const MERGE_ROWS: usize = 1_024;
 /// A chunk of rows ends once its keys and values reach this many bytes.
@@ -86,7 +86,7 @@ pub(in crate::api) enum Whole {
         /// The time, on the service's monotonic clock, at which the list is abandoned.
         until: Duration,
         clock: Arc<dyn Clock>,
-        _turn: OwnedSemaphorePermit,
+        _permit: OwnedSemaphorePermit,
         _memory: WorkMemory,
     },
 }
@@ -123,7 +123,7 @@ impl Service {
         mark: impl FnMut() + Send + 'static,
     ) -> Result<Option<HeldRows>, ApiError> {
         self.fetch_copy(shard).await.map_err(|error| ApiError::from_store(error, Written::No))?;
-        let permit = tokio::time::timeout(SNAPSHOT_TURN_TIMEOUT, self.snapshots.take(Some(&shard.org))).await;
+        let permit = tokio::time::timeout(SNAPSHOT_PERMIT_TIMEOUT, self.snapshots.take(Some(&shard.org))).await;
         let _permit = permit.map_err(|_| {
             let max = self.store().open_shards_max().div_ceil(2);
             ApiError::Busy(format!(
@@ -147,7 +147,7 @@ impl Service {
             Scope::Shard(shard) => Ok(self.hold(&shard, query, || ()).await?.map_or(Whole::Nothing, Whole::Shard)),
             Scope::Org(org) => {
                 check_spans_namespaces(&query.prefix)?;
-                let _turn = self.org_list_turn().await?;
+                let _permit = self.org_list_permit().await?;
                 let shards = self.every_shard_of(org.clone()).await?.into_iter().filter(shows).collect();
                 let memory = self.pools.work.memory();
                 memory.wait_for(2 * self.memory().transaction, &org, &self.deadline(self.timeout(None))).await?;
@@ -156,7 +156,7 @@ impl Service {
                 let items: Vec<_> = listing.items.into_iter().map(|(_, item)| item).collect();
                 let clock = Arc::clone(&self.clock);
                 let until = clock.monotonic() + LIST_WAIT_MAX;
-                Ok(Whole::Org { items: items.into_iter(), until, clock, _turn, _memory: memory })
+                Ok(Whole::Org { items: items.into_iter(), until, clock, _permit, _memory: memory })
             }
         }
     }

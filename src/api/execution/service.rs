@@ -10,7 +10,7 @@ use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use super::command::{Address, Consistency, Get, Scope, Write};
-use super::key_locks::Queues;
+use super::key_locks::KeyLocks;
 use super::peers::Peers;
 use crate::api::admission::fair::FairSemaphore;
 use crate::api::admission::load::{Demand, Load, LoadPermit};
@@ -90,7 +90,7 @@ pub struct Service {
     pub(super) wide_commands: FairSemaphore,
     org_lists: Arc<Semaphore>,
     pub(super) copies: Arc<Semaphore>,
-    pub(in crate::api) lock_queues: Queues,
+    pub(in crate::api) lock_queues: KeyLocks,
     pub(crate) messages: Arc<Hub>,
     pub(crate) quotas: ShardQuotas,
     /// None without a cluster.
@@ -144,7 +144,7 @@ impl Service {
             wide_commands: pools.permits("wide_commands", COMPUTATIONS_MAX),
             org_lists: Arc::new(Semaphore::new(ORG_LISTS_MAX)),
             copies: Arc::new(Semaphore::new(COPIES_MAX)),
-            lock_queues: Queues::default(),
+            lock_queues: KeyLocks::default(),
             messages,
             quotas: ShardQuotas::default(),
             peers: OnceLock::new(),
@@ -529,9 +529,9 @@ impl Service {
     }
 
     /// Waits for a permit to hold an org's full list in memory.
-    pub(super) async fn org_list_turn(&self) -> Result<OwnedSemaphorePermit, ApiError> {
+    pub(super) async fn org_list_permit(&self) -> Result<OwnedSemaphorePermit, ApiError> {
         match tokio::time::timeout(self.config.timeout_default, Arc::clone(&self.org_lists).acquire_owned()).await {
-            Ok(Ok(turn)) => Ok(turn),
+            Ok(Ok(permit)) => Ok(permit),
             _ => Err(ApiError::Busy("too many lists of orgs are under way; try again".to_owned())),
         }
     }

@@ -73,7 +73,7 @@ impl ShardFile {
         self.readers.lend_for_scan().map_err(|error| self.closed_or(error))
     }
 
-    pub(super) fn list_turns(&self) -> Arc<Semaphore> {
+    pub(super) fn list_permits(&self) -> Arc<Semaphore> {
         Arc::clone(&self.readers.lists)
     }
 

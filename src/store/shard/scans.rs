@@ -17,7 +17,7 @@ use crate::store::{Item, PAGE_ITEMS_MAX, Page, PageQuery, ShardStats};
 use crate::types::Key;
 
 /// How long a list waits for one of the connections that lists may hold.
-const LIST_TURN_TIMEOUT: Duration = Duration::from_secs(5);
+const LIST_PERMIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Shard {
     /// Some live rows in key order, as they all were at one moment. Blocking.
@@ -78,13 +78,13 @@ impl Shard {
     /// shard. `mark` may be called more than once; the last call counts.
     pub async fn rows_as_of(&self, query: ListQuery, mut mark: impl FnMut() + Send + 'static) -> Result<Rows, Error> {
         let clock = Arc::clone(&self.check()?.clock);
-        let turn = tokio::time::timeout(LIST_TURN_TIMEOUT, self.file()?.list_turns().acquire_owned()).await;
-        let Ok(Ok(turn)) = turn else {
+        let permit = tokio::time::timeout(LIST_PERMIT_TIMEOUT, self.file()?.list_permits().acquire_owned()).await;
+        let Ok(Ok(permit)) = permit else {
             return Err(Rejection::Busy(format!("too many lists of {} run already", self.id())).into());
         };
         let shard = self.share();
         Ok(Rows::begin(clock, move |send| {
-            let _turn = turn;
+            let _permit = permit;
             shard.stream(&query, &mut mark, send)
         }))
     }

@@ -16,14 +16,14 @@ const LATCHES_MAX: usize = 256;
 
 pub(super) struct LatchTable<L, E> {
     /// The queue of each latch that is held or waited for.
-    lines: KeyMap<L, LatchLine>,
+    lines: KeyMap<L, LatchQueue>,
     waiting: KeyMap<u64, Ticketed<L, E>>,
     /// The last number given to an entry or a batch.
     counter: u64,
 }
 
 #[derive(Default)]
-struct LatchLine {
+struct LatchQueue {
     /// The number of the batch that holds the latch.
     holder: Option<u64>,
     /// The tickets of the waiting entries, in ascending order.

@@ -23,7 +23,7 @@ type AnswerSender = oneshot::Sender<CommandResult>;
 #[derive(Default)]
 pub(in crate::api::resp) struct BlockedClients {
     /// A key is here exactly while a task watches it.
-    by_key: Mutex<KeyMap<Address, WaiterLine>>,
+    by_key: Mutex<KeyMap<Address, WaiterQueue>>,
     /// The unblocker of each pop in progress, by the number of its connection.
     unblockers: Mutex<HashMap<i64, Arc<Unblocker>>>,
     /// How many clients are waiting.
@@ -34,7 +34,7 @@ pub(in crate::api::resp) struct BlockedClients {
     dismissed: CancellationToken,
 }
 
-struct WaiterLine {
+struct WaiterQueue {
     /// By ticket.
     waiters: BTreeMap<u64, Arc<Waiter>>,
     /// Wakes the task that watches the key.
@@ -150,13 +150,17 @@ impl BlockedClients {
         sources: Vec<Address>,
         ticket: u64,
         watch: impl Fn(&Address, Arc<Notify>),
-    ) -> Result<(WaitingPlace<'_>, oneshot::Receiver<CommandResult>), ApiError> {
+    ) -> Result<(WaiterGuard<'_>, oneshot::Receiver<CommandResult>), ApiError> {
         let mut by_key = self.by_key.lock();
         let line = |at: &Address| {
             let notifier = Arc::default();
             Ok((
                 at.clone(),
-                WaiterLine { waiters: BTreeMap::new(), _key_watch: context.caller.watch_key(at, &notifier)?, notifier },
+                WaiterQueue {
+                    waiters: BTreeMap::new(),
+                    _key_watch: context.caller.watch_key(at, &notifier)?,
+                    notifier,
+                },
             ))
         };
         let new: Vec<_> =
@@ -181,7 +185,7 @@ impl BlockedClients {
         drop(by_key);
         unwatched.into_iter().for_each(|(at, notifier)| watch(&at, notifier));
         waiter.notifiers.iter().for_each(|notifier| notifier.notify_one());
-        Ok((WaitingPlace { table: self, ticket, waiter }, pending))
+        Ok((WaiterGuard { table: self, ticket, waiter }, pending))
     }
 
     pub(in crate::api::resp) fn count(&self) -> usize {
@@ -294,13 +298,13 @@ impl Drop for BegunPop<'_> {
 }
 
 /// A waiter's entries in the queues of its keys. Dropping it removes them.
-pub(super) struct WaitingPlace<'a> {
+pub(super) struct WaiterGuard<'a> {
     table: &'a BlockedClients,
     ticket: u64,
     pub(super) waiter: Arc<Waiter>,
 }
 
-impl Drop for WaitingPlace<'_> {
+impl Drop for WaiterGuard<'_> {
     fn drop(&mut self) {
         self.table.count.fetch_sub(1, Ordering::Relaxed);
         let mut by_key = self.table.by_key.lock();

@@ -36,7 +36,7 @@ const RETRY: Duration = Duration::from_secs(1);
 /// Pause between two passes of one comparison, so that commits in flight can arrive.
 const LOOK_AGAIN: Duration = Duration::from_millis(300);
 /// Timeout for the fetch lock, which keeps comparisons with different peers from fetching the same rows.
-const TURN_MAX: Duration = Duration::from_secs(30);
+const TIME_SLICE_MAX: Duration = Duration::from_secs(30);
 /// How long a caught-up node lets a newly connected peer compare first, since that peer's rows are probably the older
 /// ones.
 const NEWCOMER_FIRST: Duration = Duration::from_millis(300);
@@ -402,7 +402,7 @@ impl<'a> With<'a> {
 
     /// Takes the fetch lock, because other comparisons may be fetching the same rows.
     async fn turn(&self) -> Option<OwnedMutexGuard<()>> {
-        tokio::time::timeout(TURN_MAX, self.handles.fetching.clone().lock_owned()).await.ok()
+        tokio::time::timeout(TIME_SLICE_MAX, self.handles.fetching.clone().lock_owned()).await.ok()
     }
 
     async fn fetch_missed(&mut self, open: &Arc<Shard>, shard: &ShardId, buckets: Buckets) -> Result<(), HelperError> {
@@ -540,7 +540,7 @@ fn deleted_since(open: &Shard, theirs: &Versions, floor: Ballot) -> Result<Vec<K
 pub(in crate::replication::quorum) async fn fetches_ended(handles: &Handles, of: Option<&ShardId>) {
     let mut fetches = handles.fetches.subscribe();
     let have_ended = |shards: &Vec<ShardId>| of.map_or(shards.is_empty(), |of| !shards.contains(of));
-    let _ = tokio::time::timeout(TURN_MAX, fetches.wait_for(have_ended)).await;
+    let _ = tokio::time::timeout(TIME_SLICE_MAX, fetches.wait_for(have_ended)).await;
 }
 
 /// A guard that marks a shard as being fetched.

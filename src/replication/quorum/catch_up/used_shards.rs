@@ -24,7 +24,7 @@ const FETCHES_MAX: usize = 8;
 /// How long a reader waits for a first copy.
 const FETCH_WITHIN: Duration = Duration::from_secs(30);
 /// How long one fetch may keep others waiting. A retry keeps the rows fetched so far, but compares all of them again.
-const TURN_MAX: Duration = Duration::from_secs(600);
+const TIME_SLICE_MAX: Duration = Duration::from_secs(600);
 
 /// Interval between attempts to drop unneeded copies.
 const LOOK_AGAIN: Duration = Duration::from_secs(5);
@@ -185,8 +185,8 @@ async fn first_copy(shard: &ShardId, handles: &Handles) -> Result<(), Rejection>
     if !handles.copies.use_from_now_on(shard) {
         return Err(Rejection::Busy(format!("{USED_MAX} shards are used on this node already; try again later")));
     }
-    let made = tokio::time::timeout(TURN_MAX, make_whole(shard, handles)).await;
-    made.map_err(|_| Rejection::no_copy_within(shard, TURN_MAX))??;
+    let made = tokio::time::timeout(TIME_SLICE_MAX, make_whole(shard, handles)).await;
+    made.map_err(|_| Rejection::no_copy_within(shard, TIME_SLICE_MAX))??;
     handles.copies.set_whole(shard);
     Ok(())
 }

@@ -11,7 +11,7 @@
 //!                                 └──► backlog: one group in each turn, then a rest
 //! ```
 //!
-//! First turns and backlogs each have a round-robin queue, a [`Rota`], so no first turn waits for a backlog. After each group of a
+//! First turns and backlogs each have a round-robin queue, a [`RoundRobin`], so no first turn waits for a backlog. After each group of a
 //! backlog, the task sleeps many times as long as the deletion took. That leaves most of a node's time to its clients, and slows
 //! deletions under load. It does not sleep if disk space is tight.
 
@@ -22,7 +22,7 @@ use std::time::Duration;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use metrics::counter;
 
-use super::rota::Rota;
+use super::round_robin::RoundRobin;
 use crate::clock::Clock as _;
 use crate::replication::Decision;
 use crate::replication::quorum::Input;
@@ -79,9 +79,9 @@ pub(super) struct ExpiredKeys {
 /// Deletes what has expired, until the driver ends.
 pub(in crate::replication::quorum) async fn delete_expired(handles: Handles) {
     let handles = &handles;
-    let (mut due, mut backlogs) = (Rota::from_both_ends(FIRST_TURNS_MAX), Rota::in_order());
+    let (mut due, mut backlogs) = (RoundRobin::from_both_ends(FIRST_TURNS_MAX), RoundRobin::in_order());
     let (mut first_turns, mut backlog_turns) = (FuturesUnordered::new(), FuturesUnordered::new());
-    let (mut in_a_rota, mut kept) = (BTreeSet::new(), BTreeMap::new());
+    let (mut in_round_robin, mut kept) = (BTreeSet::new(), BTreeMap::new());
     let mut looks = tokio::time::interval(LOOK_EVERY);
     looks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     looks.reset();
@@ -98,7 +98,7 @@ pub(in crate::replication::quorum) async fn delete_expired(handles: Handles) {
             biased;
             _ = looks.tick() => {
                 let shards = handles.manager.shards_with_expired().into_iter();
-                shards.filter(|shard| in_a_rota.insert(shard.clone())).for_each(|shard| due.join(shard));
+                shards.filter(|shard| in_round_robin.insert(shard.clone())).for_each(|shard| due.join(shard));
                 continue;
             }
             Some(ended) = backlog_turns.next() => ended,
@@ -114,7 +114,7 @@ pub(in crate::replication::quorum) async fn delete_expired(handles: Handles) {
         let left = left.inspect_err(|error| tracing::debug!(%shard, %error, "expired values are deleted later"));
         let left = left.unwrap_or_default();
         if left.groups.is_empty() && !left.has_more {
-            in_a_rota.remove(&shard);
+            in_round_robin.remove(&shard);
             continue;
         }
         if !left.groups.is_empty() && kept.len() < KEPT_MAX {

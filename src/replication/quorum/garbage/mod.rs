@@ -10,5 +10,5 @@ pub(super) mod expiry_backlog;
 pub(super) mod floors;
 pub(super) mod orphans;
 mod pacing;
-mod rota;
+mod round_robin;
 mod sweep_plan;

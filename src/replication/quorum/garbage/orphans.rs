@@ -14,7 +14,7 @@ use futures_util::stream::{self, StreamExt};
 use metrics::counter;
 
 use super::pacing::follow_deletions;
-use super::sweep_plan::{SweepPlan, SweepTurn};
+use super::sweep_plan::{SweepOutcome, SweepPlan};
 use crate::clock::Clock as _;
 use crate::collections::paged::{Life, ROOT_PAGES, children_of, life_of};
 use crate::replication::quorum::Input;
@@ -40,7 +40,7 @@ const AT_ONCE_MAX: usize = 8;
 /// With at least this many anchors, the sweep does not pause, and the shard's writers are throttled to its pace.
 const BACKLOG_MIN: usize = 256;
 /// The time slice of one shard.
-const TURN_MAX: Duration = Duration::from_secs(10);
+const TIME_SLICE_MAX: Duration = Duration::from_secs(10);
 /// A deletion takes no further pages once it has this many bytes, because votes carry them.
 const GROUP_BYTES: u64 = 256 * 1024;
 /// The bytes that a node assumes to be freed when it only hears of a page's deletion.
@@ -75,7 +75,7 @@ pub(in crate::replication::quorum) async fn sweep_orphans(handles: Handles) {
         };
         let turn = turn(&handles, &shard).await.unwrap_or_else(|error| {
             tracing::debug!(%shard, %error, "the pages of deleted collections are deleted later");
-            SweepTurn { look_took: Duration::ZERO, again_after: Some(LOOK_AGAIN_AFTER) }
+            SweepOutcome { look_took: Duration::ZERO, again_after: Some(LOOK_AGAIN_AFTER) }
         });
         plan.end(now(), shard, turn);
         if !turn.has_left_some() && handles.manager.room() == Room::Plenty {
@@ -84,8 +84,8 @@ pub(in crate::replication::quorum) async fn sweep_orphans(handles: Handles) {
     }
 }
 
-async fn turn(handles: &Handles, shard: &ShardId) -> Result<SweepTurn, HelperError> {
-    let without_look = |again_after| Ok(SweepTurn { look_took: Duration::ZERO, again_after });
+async fn turn(handles: &Handles, shard: &ShardId) -> Result<SweepOutcome, HelperError> {
+    let without_look = |again_after| Ok(SweepOutcome { look_took: Duration::ZERO, again_after });
     if !handles.manager.exists(shard) {
         return without_look(None);
     }
@@ -114,7 +114,7 @@ async fn turn(handles: &Handles, shard: &ShardId) -> Result<SweepTurn, HelperErr
     // One failed sweep does not stop the others. Many failures mean that there is no quorum.
     let ended = stream::iter(orphans).map(sweep).buffer_unordered(AT_ONCE_MAX);
     let failures = ended.filter_map(|ended| std::future::ready(ended.err())).take(AT_ONCE_MAX);
-    let again_after = match tokio::time::timeout(TURN_MAX, failures.collect::<Vec<_>>()).await.as_deref() {
+    let again_after = match tokio::time::timeout(TIME_SLICE_MAX, failures.collect::<Vec<_>>()).await.as_deref() {
         Ok([error, ..]) => {
             tracing::debug!(%shard, %error, "the pages of deleted collections are deleted later");
             Some(LOOK_AGAIN_AFTER)
@@ -122,13 +122,13 @@ async fn turn(handles: &Handles, shard: &ShardId) -> Result<SweepTurn, HelperErr
         Ok([]) if throttle.is_none() => has_others.then_some(LOOK_AGAIN_AFTER),
         Ok([]) | Err(_) => Some(Duration::ZERO),
     };
-    Ok(SweepTurn { look_took, again_after })
+    Ok(SweepOutcome { look_took, again_after })
 }
 
 /// Throttles writers on a node that is not a replica. Its copy shows the backlog of all homes.
-async fn slow_writers(handles: &Handles, shard: &ShardId) -> Result<SweepTurn, HelperError> {
+async fn slow_writers(handles: &Handles, shard: &ShardId) -> Result<SweepOutcome, HelperError> {
     let (began, mut throttle) = (handles.clock.monotonic(), None);
-    let mut turn = SweepTurn { look_took: Duration::ZERO, again_after: Some(LOOK_AGAIN_AFTER) };
+    let mut turn = SweepOutcome { look_took: Duration::ZERO, again_after: Some(LOOK_AGAIN_AFTER) };
     while let Some(open) = handles.manager.cached(shard) {
         let (copy, looked) = (Arc::clone(&open), handles.clock.monotonic());
         let (orphans, _) = blocking(move || copy.orphans(ANCHORS_MAX, |_| true)).await?;
@@ -136,8 +136,8 @@ async fn slow_writers(handles: &Handles, shard: &ShardId) -> Result<SweepTurn, H
         if orphans.len() < BACKLOG_MIN {
             break;
         }
-        if looked >= began + TURN_MAX {
-            return Ok(SweepTurn { again_after: Some(Duration::ZERO), ..turn });
+        if looked >= began + TIME_SLICE_MAX {
+            return Ok(SweepOutcome { again_after: Some(Duration::ZERO), ..turn });
         }
         let throttle = throttle.get_or_insert_with(|| handles.manager.throttles().begin(shard));
         follow_deletions(&open, throttle, true, PAGE_BYTES_USUAL).await;

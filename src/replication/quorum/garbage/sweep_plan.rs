@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::rota::Rota;
+use super::round_robin::RoundRobin;
 use crate::types::ShardId;
 
 /// A scan reads all anchors of a shard. The shard's next scan waits this many times as long as that took.
@@ -13,7 +13,7 @@ const LOOK_REST_MAX: Duration = Duration::from_secs(5 * 60);
 
 pub(super) struct SweepPlan {
     shards: BTreeMap<ShardId, NextLook>,
-    rota: Rota,
+    round_robin: RoundRobin,
 }
 
 #[derive(Default)]
@@ -21,18 +21,18 @@ struct NextLook {
     not_before: Duration,
     /// None until the shard changes again.
     due: Option<Duration>,
-    is_in_rota: bool,
+    is_queued: bool,
 }
 
 /// The result of one shard's time slice.
 #[derive(Clone, Copy)]
-pub(super) struct SweepTurn {
+pub(super) struct SweepOutcome {
     pub(super) look_took: Duration,
     /// How soon it needs another, even if it does not change.
     pub(super) again_after: Option<Duration>,
 }
 
-impl SweepTurn {
+impl SweepOutcome {
     pub(super) fn has_left_some(self) -> bool {
         self.again_after == Some(Duration::ZERO)
     }
@@ -40,7 +40,7 @@ impl SweepTurn {
 
 impl SweepPlan {
     pub(super) fn new() -> Self {
-        Self { shards: BTreeMap::new(), rota: Rota::in_order() }
+        Self { shards: BTreeMap::new(), round_robin: RoundRobin::in_order() }
     }
 
     /// Records the shards that have `changed`, and queues all that are due.
@@ -49,9 +49,9 @@ impl SweepPlan {
             self.shards.entry(shard).or_default().due = Some(now);
         }
         self.shards.retain(|shard, look| {
-            if !look.is_in_rota && look.due.is_some_and(|due| due.max(look.not_before) <= now) {
-                look.is_in_rota = true;
-                self.rota.join(shard.clone());
+            if !look.is_queued && look.due.is_some_and(|due| due.max(look.not_before) <= now) {
+                look.is_queued = true;
+                self.round_robin.join(shard.clone());
             }
             look.due.is_some() || look.not_before > now
         });
@@ -59,14 +59,14 @@ impl SweepPlan {
 
     /// The shard whose turn begins now. No [update](Self::update) may come before its end.
     pub(super) fn begin(&mut self) -> Option<ShardId> {
-        self.rota.begin()
+        self.round_robin.begin()
     }
 
-    pub(super) fn end(&mut self, now: Duration, shard: ShardId, turn: SweepTurn) {
-        self.rota.end(&shard);
+    pub(super) fn end(&mut self, now: Duration, shard: ShardId, turn: SweepOutcome) {
+        self.round_robin.end(&shard);
         let rest = if turn.has_left_some() { Duration::ZERO } else { (turn.look_took * LOOK_REST).min(LOOK_REST_MAX) };
         let due = turn.again_after.map(|after| now + after);
-        self.shards.insert(shard, NextLook { not_before: now + rest, due, is_in_rota: false });
+        self.shards.insert(shard, NextLook { not_before: now + rest, due, is_queued: false });
     }
 }
 
@@ -82,7 +82,9 @@ mod tests {
         let (mut plan, shard) = (SweepPlan::new(), ShardId::parse("acme", "a").unwrap());
         let is_looked_at = |second: &u32| {
             plan.update(SECOND * *second, changes.contains(second).then(|| shard.clone()));
-            plan.begin().map(|shard| plan.end(SECOND * *second, shard, SweepTurn { look_took, again_after })).is_some()
+            plan.begin()
+                .map(|shard| plan.end(SECOND * *second, shard, SweepOutcome { look_took, again_after }))
+                .is_some()
         };
         ((0..seconds).filter(is_looked_at).collect(), !plan.shards.is_empty())
     }
@@ -104,7 +106,7 @@ mod tests {
         let (mut plan, shard) = (SweepPlan::new(), ShardId::parse("acme", "a").unwrap());
         (0..3).for_each(|second| plan.update(SECOND * second, [shard.clone()]));
         assert_eq!(plan.begin(), Some(shard.clone()));
-        plan.end(SECOND * 3, shard, SweepTurn { look_took: Duration::ZERO, again_after: None });
+        plan.end(SECOND * 3, shard, SweepOutcome { look_took: Duration::ZERO, again_after: None });
         assert_eq!(plan.begin(), None);
     }
 }

@@ -7,7 +7,7 @@ use crate::types::{Org, ShardId};
 
 /// Shards that wait for a turn, or have one.
 #[derive(Debug, Default)]
-pub(super) struct Rota {
+pub(super) struct RoundRobin {
     /// The orgs that have a shard waiting, the next one first.
     orgs: VecDeque<Org>,
     lines: BTreeMap<Org, OrgQueue>,
@@ -23,7 +23,7 @@ struct OrgQueue {
     is_last_next: bool,
 }
 
-impl Rota {
+impl RoundRobin {
     /// One turn at a time, and an org's shards in the order in which they came.
     pub(super) fn in_order() -> Self {
         Self { running_max: 1, ..Self::default() }
@@ -79,14 +79,14 @@ mod tests {
     use super::*;
 
     /// The turns that begin where one org has four shards and another has one.
-    fn turns(mut rota: Rota, do_they_end: bool) -> Vec<String> {
+    fn turns(mut round_robin: RoundRobin, do_they_end: bool) -> Vec<String> {
         for (org, namespace) in [("a", "1"), ("a", "2"), ("a", "3"), ("a", "4"), ("b", "1")] {
-            rota.join(ShardId::parse(org, namespace).unwrap());
+            round_robin.join(ShardId::parse(org, namespace).unwrap());
         }
         let mut turns = Vec::new();
-        while let Some(shard) = rota.begin() {
+        while let Some(shard) = round_robin.begin() {
             if do_they_end {
-                rota.end(&shard);
+                round_robin.end(&shard);
             }
             turns.push(shard.to_string());
         }
@@ -95,13 +95,13 @@ mod tests {
 
     #[test]
     fn many_shards_give_an_org_no_more_turns() {
-        assert_eq!(turns(Rota::in_order(), true), ["a/1", "b/1", "a/2", "a/3", "a/4"]);
-        assert_eq!(turns(Rota::from_both_ends(4), true), ["a/1", "b/1", "a/4", "a/2", "a/3"]);
+        assert_eq!(turns(RoundRobin::in_order(), true), ["a/1", "b/1", "a/2", "a/3", "a/4"]);
+        assert_eq!(turns(RoundRobin::from_both_ends(4), true), ["a/1", "b/1", "a/4", "a/2", "a/3"]);
     }
 
     #[test]
     fn an_org_whose_turns_hang_has_half_of_them() {
-        assert_eq!(turns(Rota::from_both_ends(4), false), ["a/1", "b/1", "a/4"]);
-        assert_eq!(turns(Rota::in_order(), false), ["a/1"]);
+        assert_eq!(turns(RoundRobin::from_both_ends(4), false), ["a/1", "b/1", "a/4"]);
+        assert_eq!(turns(RoundRobin::in_order(), false), ["a/1"]);
     }
 }
