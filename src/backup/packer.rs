@@ -123,7 +123,7 @@ impl ChunkPacker {
             self.memory_bytes += bytes;
             return Ok(Spooled::Memory(object));
         }
-        scratch::check_room(directory, bytes)?;
+        scratch::check_free_space(directory, bytes)?;
         let (file, at) = match self.file.take() {
             Some(begun) => begun,
             None => (scratch::nameless(directory, |file, _| Ok(Arc::new(file)))?, 0),

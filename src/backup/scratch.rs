@@ -22,7 +22,7 @@ pub(super) fn nameless<T>(
 }
 
 /// Refuses `bytes` more if they would take the free space that shards need to grow.
-pub(super) fn check_room(directory: &Path, bytes: usize) -> Result<(), BackupError> {
+pub(super) fn check_free_space(directory: &Path, bytes: usize) -> Result<(), BackupError> {
     let free = OsDisk::shared().free_bytes(directory);
     let free = free.map_err(|error| BackupError::file("look for room in", directory, &error))?;
     if free >= COPY_ROOM_KEPT_BYTES.saturating_add(bytes as u64) {

@@ -65,7 +65,10 @@ impl StagingFile {
     }
 
     fn apply(&mut self, changes: Vec<(ShardId, Vec<SavedRow>)>) -> Result<(), BackupError> {
-        scratch::check_room(&self.directory, changes.iter().flat_map(|(_, rows)| rows).map(SavedRow::bytes).sum())?;
+        scratch::check_free_space(
+            &self.directory,
+            changes.iter().flat_map(|(_, rows)| rows).map(SavedRow::bytes).sum(),
+        )?;
         let mut put = self.connection.prepare_cached("REPLACE INTO kv VALUES (?, ?, ?, ?, ?)").map_err(unusable)?;
         let mut delete =
             self.connection.prepare_cached("DELETE FROM kv WHERE shard = ? AND key = ?").map_err(unusable)?;

@@ -29,7 +29,7 @@ use crate::replication::journal::{self, Journal, JournalConfig};
 use crate::replication::outbox::OutboxBounds;
 use crate::replication::quorum::{Foundations, Greeter, Installed, QuorumConfig, QuorumStatus, ScrubConfig};
 use crate::replication::{QuorumReplicator, Replicator};
-use crate::store::{Store, StoreConfig, make_room_to_start};
+use crate::store::{Store, StoreConfig, free_space_to_start};
 use crate::transport::{INBOX_CALLS_MAX, Inbox, Transport, alone, memory, quic};
 use crate::types::NodeId;
 use crate::{blocking, telemetry};
@@ -122,7 +122,7 @@ impl Member {
                 first.with_replication_factor(config.cluster.replication_factor)?
             }
         };
-        make_room_to_start(&*disk, data_dir);
+        free_space_to_start(&*disk, data_dir);
         let (journal, recovered) = open_journal(start, config, &disk, segment_bytes).await?;
         let is_marked = is_marked(&*disk, data_dir, node)?;
         let manager = Store::without_evictor(store_config(config, &disk, open_shards_max), clock.clone(), memory)?;

@@ -39,10 +39,10 @@ mod throttle;
 mod tests;
 
 pub use config::{IDLE_EVICT_AFTER, KEY_BYTES_MAX, OPEN_SHARDS_MAX, StoreConfig, VALUE_BYTES_MAX};
+pub(crate) use directory::disk_budget::{DISK_FULL_MESSAGE, FreeSpace};
 pub(crate) use directory::files::OWN_DIRECTORY;
 pub use directory::files::copy_file;
-pub(crate) use directory::room::{NO_ROOM, Room};
-pub(crate) use directory::spare::make_room_to_start;
+pub(crate) use directory::reserve::free_space_to_start;
 pub use error::Error;
 pub use keys::{CANONICAL_KINDS, CROSS_NAMESPACE_KINDS, is_cross_namespace_prefix, ns_from_key, split_prefix};
 pub(crate) use manager::census::{Census, Holdings};

@@ -79,7 +79,7 @@ impl Refusals {
 }
 
 /// The reason given to a peer that exceeds the limit on peers.
-pub(super) fn no_room() -> String {
+pub(super) fn too_many_peers() -> String {
     format!("no room for another peer: a node has at most {PEERS_MAX}; run fewer nodes in one cluster")
 }
 

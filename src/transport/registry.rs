@@ -77,7 +77,7 @@ struct PeerEntry<L> {
 
 impl<L> RegistryState<L> {
     /// Disconnected peers are evicted if others need their slot.
-    fn has_room(&self, node: &NodeId) -> bool {
+    fn has_capacity(&self, node: &NodeId) -> bool {
         self.peers.len() < PEERS_MAX
             || self.peers.contains_key(node)
             || self.peers.values().any(|peer| !peer.is_connected())
@@ -138,8 +138,8 @@ impl<L: LiveConnection> Registry<L> {
     }
 
     /// Whether a connection to `node` fits within the limit. A peer over the limit is refused before it relies on the connection.
-    pub(super) fn has_room(&self, node: &NodeId) -> bool {
-        self.inner.read().has_room(node)
+    pub(super) fn has_capacity(&self, node: &NodeId) -> bool {
+        self.inner.read().has_capacity(node)
     }
 
     /// Decides, being the smaller node, whether to keep `link`, whose other end knows `theirs`.
@@ -157,7 +157,7 @@ impl<L: LiveConnection> Registry<L> {
 
     fn put(&self, link: &Arc<L>, gives_way: impl FnOnce(&L) -> bool) -> Registration<L> {
         let mut inner = self.inner.write();
-        if !inner.has_room(link.node()) {
+        if !inner.has_capacity(link.node()) {
             return Registration::TooMany;
         }
         if inner.peers.len() >= PEERS_MAX && !inner.peers.contains_key(link.node()) {
@@ -294,15 +294,16 @@ mod tests {
         let (one_more, others) = peers.split_last().unwrap();
         for peer in others {
             assert!(
-                registry.has_room(peer.node()) && matches!(registry.admit(peer, UNKNOWING), Registration::Kept(None))
+                registry.has_capacity(peer.node())
+                    && matches!(registry.admit(peer, UNKNOWING), Registration::Kept(None))
             );
         }
-        assert!(!registry.has_room(one_more.node()));
+        assert!(!registry.has_capacity(one_more.node()));
         assert!(matches!(registry.admit(one_more, UNKNOWING), Registration::TooMany));
-        assert!(registry.has_room(others[7].node()), "it has its place");
+        assert!(registry.has_capacity(others[7].node()), "it has its place");
         registry.remove(&others[7]);
         registry.over(&others[7]);
-        assert!(registry.has_room(one_more.node()));
+        assert!(registry.has_capacity(one_more.node()));
         assert!(matches!(registry.admit(one_more, UNKNOWING), Registration::Kept(None)));
     }
 

@@ -10,7 +10,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// The storeys, top first. A room may import what is below its own storey, and itself.
-const STOREYS: &[&[&str]] = &[
+const LAYERS: &[&[&str]] = &[
     &["main"],
     &["cli"],
     &["node"],
@@ -103,7 +103,7 @@ impl Source {
     }
 
     /// The room that it belongs to.
-    fn room(&self) -> &str {
+    fn module(&self) -> &str {
         self.inside().split('/').next().unwrap()
     }
 
@@ -220,27 +220,28 @@ fn words(code: &str) -> impl Iterator<Item = &str> {
     code.split(|c: char| !is_word(c)).filter(|word| !word.is_empty())
 }
 
-fn storey(room: &str) -> Option<usize> {
-    STOREYS.iter().position(|rooms| rooms.contains(&room))
+fn layer(module: &str) -> Option<usize> {
+    LAYERS.iter().position(|modules| modules.contains(&module))
 }
 
 /// The imports of a source that do not run downward.
 fn upward(source: &Source) -> Vec<String> {
-    let room = source.room();
-    let own = storey(room).unwrap_or_else(|| panic!("{}: no storey; give {room} its place in tests/tidy", source.path));
+    let module = source.module();
+    let own =
+        layer(module).unwrap_or_else(|| panic!("{}: no layer; give {module} its place in tests/tidy", source.path));
     // The program names the library's rooms through the library.
     let roots = [vec!["crate"], vec!["super"; source.depth()], vec!["outrigger"], vec!["outrigger_protocol"]];
     let paths = circles::paths(source);
     let named =
         paths.iter().filter_map(|path| roots.iter().find_map(|root| path.strip_prefix(&root[..])?.first().copied()));
-    let is_wrong = |other: &&str| *other != room && storey(other).is_some_and(|theirs| theirs <= own);
+    let is_wrong = |other: &&str| *other != module && layer(other).is_some_and(|theirs| theirs <= own);
     let wrong: BTreeSet<&str> = named.filter(is_wrong).collect();
     wrong.into_iter().map(|other| format!("{} imports {other}", source.path)).collect()
 }
 
 #[test]
 fn imports_run_downward() {
-    let wrong: Vec<String> = sources().iter().filter(|source| source.room() != MAP).flat_map(upward).collect();
+    let wrong: Vec<String> = sources().iter().filter(|source| source.module() != MAP).flat_map(upward).collect();
     assert!(wrong.is_empty(), "these run upward or sideways: {wrong:#?}");
 }
 
@@ -265,7 +266,7 @@ fn files_stay_small() {
         (lines > FILE_LINES_MAX).then(|| format!("{} has {lines} lines", source.path))
     };
     let long: Vec<String> = sources().iter().filter_map(long).collect();
-    assert!(long.is_empty(), "more than {FILE_LINES_MAX}; what are the two rooms called? {long:#?}");
+    assert!(long.is_empty(), "more than {FILE_LINES_MAX}; what are its two parts called? {long:#?}");
 }
 
 #[test]

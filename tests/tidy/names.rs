@@ -18,7 +18,7 @@ fn declared(line: &str) -> Option<(&str, bool)> {
 }
 
 fn crate_of(source: &Source) -> &'static str {
-    match source.room() {
+    match source.module() {
         _ if source.path.starts_with("client/") => "client",
         _ if source.path.contains("/register/model/") => "model",
         "main" | "cli" | "allocator" => "program",

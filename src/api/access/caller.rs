@@ -295,11 +295,11 @@ impl Caller {
     /// Reads a key, and reserves memory for the value until it is sent. If none is free, drops the value, waits, and reads again.
     pub(crate) async fn get_to_send(&self, mut get: Get) -> Result<(Option<Row>, Share), ApiError> {
         self.admit_get(&mut get)?;
-        self.read_with_room(&get, || self.service.get(get.clone())).await
+        self.read_within_budget(&get, || self.service.get(get.clone())).await
     }
 
     /// [`Caller::get_to_send`] with a custom `read` function.
-    pub(crate) async fn read_with_room<F: Future<Output = Result<Option<Row>, ApiError>>>(
+    pub(crate) async fn read_within_budget<F: Future<Output = Result<Option<Row>, ApiError>>>(
         &self,
         get: &Get,
         read: impl Fn() -> F,

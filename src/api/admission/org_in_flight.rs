@@ -37,7 +37,7 @@ impl PipelineLimit {
         Self { commands: self.commands.part_of(org.clone()), pipelines: self.pipelines.part_of(org.clone()) }
     }
 
-    fn has_room(&self, counted: usize) -> bool {
+    fn has_capacity(&self, counted: usize) -> bool {
         let max = self.commands.max();
         self.commands.taken() < max || counted < max / SURE_PART / self.pipelines.taken().max(1)
     }
@@ -90,7 +90,7 @@ impl PipelineShare {
         let Some((counted, (_, of_org))) = self.len.checked_sub(FREE_COMMANDS).zip(self.org.as_ref()) else {
             return false;
         };
-        !of_org.has_room(counted) || !self.pipeline_limit.has_room(counted)
+        !of_org.has_capacity(counted) || !self.pipeline_limit.has_capacity(counted)
     }
 }
 

@@ -240,9 +240,9 @@ impl<S: AsyncRead + AsyncWrite + Incoming + Unpin> Guarded<S> {
     }
 
     /// Whether more may be queued.
-    fn has_room(&self) -> bool {
-        let has_room = || self.backlog.is_sending() && self.backlog.met().is_none();
-        self.backlog.is_over() || self.backlog.queued() < ALLOWANCE_BYTES || has_room()
+    fn has_capacity(&self) -> bool {
+        let has_capacity = || self.backlog.is_sending() && self.backlog.met().is_none();
+        self.backlog.is_over() || self.backlog.queued() < ALLOWANCE_BYTES || has_capacity()
     }
 
     /// Queues all of `bufs`, even beyond the limits. hyper reads no request until its response is accepted, and a stuck client can only be
@@ -279,7 +279,7 @@ impl<S: AsyncRead + AsyncWrite + Incoming + Unpin> Guarded<S> {
             }
         }
         self.wait(context)?;
-        if !self.has_room() {
+        if !self.has_capacity() {
             return Poll::Pending;
         }
         let put = self.put(bufs);

@@ -292,7 +292,7 @@ impl Connection {
         if self.held_back.is_none() {
             (self.span, self.words) = (None, None);
         }
-        let resized = self.take_room();
+        let resized = self.reserve_memory();
         if resized.is_err() {
             self.admission.spoil();
             self.reads_ahead = false;
@@ -306,7 +306,7 @@ impl Connection {
             self.turned_away = Some(busy);
             self.begin_all();
             // Releases the memory that the command had reserved.
-            let _ = self.take_room();
+            let _ = self.reserve_memory();
         }
         self.input.resize(self.input_wanted());
     }
@@ -321,7 +321,7 @@ impl Connection {
     }
 
     /// Reserves memory for the size that the input buffer is about to have, filled or not, minus the size of one read.
-    fn take_room(&mut self) -> Result<(), ApiError> {
+    fn reserve_memory(&mut self) -> Result<(), ApiError> {
         let input_bytes = self.input_wanted().saturating_sub(READ_BYTES).max(self.input.len());
         let held_bytes = self.held_back.as_ref().map_or(0, |(_, bytes)| *bytes);
         let kept_bytes = held_bytes + self.in_flight.input_bytes + self.admission.queued_bytes();
@@ -540,7 +540,7 @@ impl Connection {
             Some(share) if matches!(finished.order, Order::Sequence) && share.taken() > 0 && self.is_output_full() => {
                 self.sequence.unread.push(share);
             }
-            share => share.into_iter().for_each(|share| self.keep_room(share)),
+            share => share.into_iter().for_each(|share| self.keep_memory(share)),
         }
         self.replies.fill(finished.slot, finished.answered.out);
     }
@@ -582,7 +582,7 @@ impl Connection {
     }
 
     /// Keeps the memory share of the largest reply until all replies are sent. The [`Backlog`] bounds how many replies there are.
-    pub(super) fn keep_room(&mut self, share: Share) {
+    pub(super) fn keep_memory(&mut self, share: Share) {
         self.answer_share = self.answer_share.take().into_iter().chain([share]).max_by_key(Share::taken);
     }
 

@@ -29,7 +29,7 @@ impl Connection {
     /// Starts a request whose command had this many `bytes`, unless it has to wait for earlier commands.
     pub(super) fn begin(&mut self, request: Request, bytes: usize) -> Begun {
         let is_sequenced = fits_sequence(&request, bytes) && self.may_sequence();
-        let follows = is_sequenced && !self.sequence.is_empty() && self.sequence.has_room();
+        let follows = is_sequenced && !self.sequence.is_empty() && self.sequence.has_capacity();
         if self.alone || !(self.sequence.is_empty() || follows || passes_sequence(&request)) {
             return Begun::NotYet(request);
         }

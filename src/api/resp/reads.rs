@@ -25,7 +25,7 @@ enum Deferred {
     /// The value is the head of a paged collection, and the reply needs the pages.
     Paged(Value),
     /// The reply has to wait until the memory budget has this many bytes.
-    NoRoom(usize),
+    NoMemory(usize),
 }
 
 impl Connection {
@@ -94,7 +94,7 @@ impl Connection {
     fn look_up(&mut self, shard: &ShardId, value: Option<&Value>, view: &dyn View) -> Option<Deferred> {
         let deferred = self.answer_read(shard, value, view);
         // A read that has to wait for memory is repeated, and counted then.
-        if !matches!(deferred, Some(Deferred::NoRoom(_))) {
+        if !matches!(deferred, Some(Deferred::NoMemory(_))) {
             self.shared.statistics.note_lookup(value.is_some());
         }
         deferred
@@ -112,9 +112,9 @@ impl Connection {
         }
         if length > self.caller.service().pools.answers.allowance()
             && view.sends_value()
-            && !self.finds_room(shard, length)
+            && !self.finds_memory(shard, length)
         {
-            return Some(Deferred::NoRoom(length));
+            return Some(Deferred::NoMemory(length));
         }
         self.answer(|reply| view.answer(value, reply));
         None
@@ -131,13 +131,15 @@ impl Connection {
                 let weight = CommandCost::from(head.as_bytes().len()).at_least(reply_bytes);
                 self.start(Order::Key(at.clone()), Class::Read, weight, context.view_paged(at, head, view));
             }
-            Deferred::NoRoom(length) => self.start(Order::Key(at.clone()), Class::Read, length, context.read(at, view)),
+            Deferred::NoMemory(length) => {
+                self.start(Order::Key(at.clone()), Class::Read, length, context.read(at, view))
+            }
         }
     }
 
-    fn finds_room(&mut self, shard: &ShardId, bytes: usize) -> bool {
+    fn finds_memory(&mut self, shard: &ShardId, bytes: usize) -> bool {
         let mut share = self.caller.answer_share(&shard.org);
-        share.resize(bytes).map(|()| self.keep_room(share)).is_ok()
+        share.resize(bytes).map(|()| self.keep_memory(share)).is_ok()
     }
 
     /// True if `key` lives in `shard`, and no command on it is in flight.

@@ -47,7 +47,7 @@ impl Sequence {
         self.len == 0
     }
 
-    pub(super) fn has_room(&self) -> bool {
+    pub(super) fn has_capacity(&self) -> bool {
         self.len.saturating_mul(self.reply_bytes) < ORG_BYTES_MAX
     }
 

@@ -74,11 +74,11 @@ impl Context {
             budget.pay(view.steps(value.as_bytes().len()))?;
             Ok(Answered::new(version, |reply| view.answer(Some(&value), reply)))
         };
-        self.with_room(self.compute_read(SMALL_STEPS_MAX, work).await?)
+        self.within_budget(self.compute_read(SMALL_STEPS_MAX, work).await?)
     }
 
     /// Charges a reply whose length was not known in advance to the memory budget for replies.
-    fn with_room(&self, answered: Answered) -> Result<Answered, ApiError> {
+    fn within_budget(&self, answered: Answered) -> Result<Answered, ApiError> {
         let mut share = self.caller.answer_share(&self.keyspace.shard.org);
         share.resize(answered.out.len())?;
         Ok(Answered { share: Some(share), ..answered })
@@ -185,7 +185,7 @@ impl Context {
                 Answered::unless_stopped(version, |reply| work.command(|work| program(work, reply)))
             };
             match self.compute(SMALL_STEPS_MAX, &deadline, work).await {
-                Ok(answered) => return self.with_room(answered),
+                Ok(answered) => return self.within_budget(answered),
                 Err(stop) => {
                     Box::pin(pages.before_retry(stop, "the command", &deadline, &mut self.consistency)).await?;
                 }

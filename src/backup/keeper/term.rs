@@ -81,7 +81,7 @@ impl<'a> Term<'a> {
             ended = Box::pin(self.keep_schedule()) => ended?,
             () = self.follow() => {}
             () = Box::pin(self.answer_requests()) => {}
-            () = Box::pin(self.make_room()) => {}
+            () = Box::pin(self.free_up_space()) => {}
             () = stop.cancelled() => {}
         }
         self.persist(|| self.flush()).await
@@ -305,7 +305,7 @@ impl<'a> Term<'a> {
 
     /// If backups fail, deletes expired ones once, because lowering `keep` is the remedy for a full store. Age is counted up to the last
     /// backup, so that a long failure deletes nothing. Never returns.
-    async fn make_room(&self) {
+    async fn free_up_space(&self) {
         let last_if_failing = || {
             let ledger = self.lease.ledger.lock();
             ledger.failure.as_ref().and(ledger.history.zip(ledger.run))

@@ -22,7 +22,7 @@ const PASSING_CODES: [&str; 6] = [
     "KMS.ThrottlingException",
     "IDPCommunicationError",
 ];
-const MAKE_ROOM: &str = "the store is full: give it more room, or lower backup.keep";
+const STORE_FULL_ADVICE: &str = "the store is full: give it more room, or lower backup.keep";
 
 pub(super) struct CloudBucket {
     pub(super) store: Box<dyn CloudStore>,
@@ -109,10 +109,10 @@ impl CloudBucket {
             (404, _) if is_from_gateway(error) => {
                 return BackupError::Unreachable(format!("{said}, and not from a store; {check_address}"));
             }
-            (507, _) => MAKE_ROOM,
+            (507, _) => STORE_FULL_ADVICE,
             (408 | 429 | 500 | 502.., _) => return BackupError::Busy(said),
             (_, code) if PASSING_CODES.contains(&code) => return BackupError::Busy(said),
-            (_, code) if code.ends_with("QuotaExceeded") => MAKE_ROOM,
+            (_, code) if code.ends_with("QuotaExceeded") => STORE_FULL_ADVICE,
             (_, code) if code.starts_with("KMS.") => "check the store's own key for it",
             (_, "ExpiredToken") if self.renews_keys => return BackupError::Busy(said),
             (_, "RequestTimeTooSkewed") => "set the clock of this machine, or that of the store",

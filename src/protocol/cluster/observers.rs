@@ -44,10 +44,10 @@ impl Membership {
         let mut next = self.without_observers(leaves);
         for change in changes {
             let MemberChange::Join(node, disk) = change else { continue };
-            if !next.has_room_for(node) {
+            if !next.has_capacity_for(node) {
                 next = next.without_observers(|member| absent.contains(member));
             }
-            if next.has_room_for(node)
+            if next.has_capacity_for(node)
                 && let Ok(Some(joined)) = next.register(node, *disk)
             {
                 next = joined;
@@ -56,7 +56,7 @@ impl Membership {
         next
     }
 
-    fn has_room_for(&self, node: &NodeId) -> bool {
+    fn has_capacity_for(&self, node: &NodeId) -> bool {
         self.members.len() < MEMBERS_MAX || self.observer_of(node).is_some()
     }
 }

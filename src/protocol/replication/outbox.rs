@@ -227,13 +227,13 @@ impl Outbox {
         let room = DRAINED_AT_ONCE.saturating_sub(self.proposed.len());
         let due = self.due.iter().take_while(|((due, _), _)| *due <= now).take(room);
         let mut bytes = self.proposed_bytes;
-        let has_room = |(_, write): &(Address, LocalWrite)| {
-            let has_room = bytes < DRAINED_BYTES_MAX;
+        let has_capacity = |(_, write): &(Address, LocalWrite)| {
+            let has_capacity = bytes < DRAINED_BYTES_MAX;
             bytes += write.op.weight();
-            has_room
+            has_capacity
         };
         due.filter_map(|(_, address)| Some((address.clone(), self.get(address)?.clone())))
-            .take_while(has_room)
+            .take_while(has_capacity)
             .collect()
     }
 

@@ -98,13 +98,13 @@ impl Suspects {
         self.0.retain(|_, suspect| now < suspect.verified.unwrap_or(suspect.since) + VERIFY_AGAIN_AFTER);
         let mut due = Vec::new();
         for shard in shards {
-            let has_room = self.0.len() < SUSPECTS_MAX;
+            let has_capacity = self.0.len() < SUSPECTS_MAX;
             match self.0.get_mut(&shard) {
                 Some(suspect) if suspect.verified.is_none() => {
                     suspect.verified = Some(now);
                     due.push(shard);
                 }
-                None if has_room => {
+                None if has_capacity => {
                     self.0.insert(shard, Suspect { since: now, verified: None });
                 }
                 Some(_) | None => {}

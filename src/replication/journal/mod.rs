@@ -50,7 +50,7 @@ pub const DIRECTORY: &str = ".outrigger";
 pub const SEGMENT_BYTES_MIN: u64 = 1024 * 1024;
 
 /// A new segment takes at most one such part of the free space: several segments exist at once, and the shard files need space too.
-const SEGMENTS_PER_FREE_ROOM: u64 = 12;
+const SEGMENTS_PER_FREE_SPACE: u64 = 12;
 /// A segment may always take this much, which holds a few hundred deletions.
 const SHARE_BYTES_MIN: u64 = 128 * 1024;
 
@@ -283,7 +283,7 @@ impl Journal {
         }
         let (batch, durability) = (segment::encode(self.next_number, entries)?, self.config.durability);
         let current = match &mut self.current {
-            Some(current) if current.has_room(batch.len()) => current,
+            Some(current) if current.has_capacity(batch.len()) => current,
             _ => self.begin_segment(batch.len())?,
         };
         let written = current.write(&batch, durability);
@@ -303,7 +303,7 @@ impl Journal {
     }
 
     fn begin_segment(&mut self, room: usize) -> Result<&mut segment::Segment, JournalError> {
-        let fresh = self.current.take_if(|current| current.is_empty() && current.has_room(room));
+        let fresh = self.current.take_if(|current| current.is_empty() && current.has_capacity(room));
         // An empty segment has the same name as the new one, which replaces it. Any other segment is closed now, even if there
         // is no space for the new one, because the new one's name may be on the disk from now on.
         let last = self.current.take().filter(|last| !last.is_empty());
@@ -316,7 +316,7 @@ impl Journal {
     }
 
     fn create_segment(&mut self, room: usize) -> Result<segment::Segment, JournalError> {
-        let share = self.config.disk.free_bytes(&self.directory).unwrap_or(u64::MAX) / SEGMENTS_PER_FREE_ROOM;
+        let share = self.config.disk.free_bytes(&self.directory).unwrap_or(u64::MAX) / SEGMENTS_PER_FREE_SPACE;
         let bytes = self.config.segment_bytes.min(share.max(SHARE_BYTES_MIN)).max(room as u64);
         let create = |bytes| segment::Segment::create(&*self.config.disk, &self.directory, self.next_number, bytes);
         let created = match create(bytes) {

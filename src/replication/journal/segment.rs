@@ -75,7 +75,7 @@ impl Segment {
         self.end == 0
     }
 
-    pub(super) fn has_room(&self, bytes: usize) -> bool {
+    pub(super) fn has_capacity(&self, bytes: usize) -> bool {
         self.end + bytes as u64 <= self.capacity
     }
 

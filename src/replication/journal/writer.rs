@@ -113,7 +113,7 @@ impl WriterThread {
     async fn run(mut self, mut inbox: mpsc::UnboundedReceiver<Submission>) {
         self.bytes.set(self.journal.bytes() as f64);
         while let Some(submission) = inbox.recv().await {
-            let Some(done) = self.until_there_is_room(&submission).await else { return };
+            let Some(done) = self.until_there_is_space(&submission).await else { return };
             self.bytes.set(self.journal.bytes() as f64);
             match done {
                 Ok(None) => {}
@@ -133,7 +133,7 @@ impl WriterThread {
     }
 
     /// Carries out a submission, and retries while the disk is full. Returns `None` if nothing waits for the result any more.
-    async fn until_there_is_room(
+    async fn until_there_is_space(
         &mut self,
         submission: &Submission,
     ) -> Option<Result<Option<WriterEvent>, JournalError>> {

@@ -132,11 +132,11 @@ impl Copies {
     /// Marks the shard as used. Returns false if the limit on used shards is reached.
     pub(super) fn use_from_now_on(&self, shard: &ShardId) -> bool {
         let mut used = self.used.write();
-        let has_room = used.len() < USED_MAX || used.contains_key(shard);
-        if has_room {
+        let has_capacity = used.len() < USED_MAX || used.contains_key(shard);
+        if has_capacity {
             used.entry(shard.clone()).or_default().is_used.store(true, Ordering::Relaxed);
         }
-        has_room
+        has_capacity
     }
 
     pub(super) fn is_used(&self, shard: &ShardId) -> bool {

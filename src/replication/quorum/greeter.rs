@@ -103,7 +103,7 @@ impl GreeterState {
         self.connected.len() - voters.iter().filter(|voter| self.connected.contains_key(*voter)).count()
     }
 
-    fn check_room_for(&self, peer: &NodeId) -> Result<(), String> {
+    fn check_capacity_for(&self, peer: &NodeId) -> Result<(), String> {
         let Local { node, membership, .. } = &self.local;
         if self.connected_without_vote() < OBSERVERS_MAX
             || self.connected.contains_key(peer)
@@ -450,7 +450,7 @@ impl transport::Greeter for Greeter {
             ));
         }
         hello::judge(&state.local, &theirs, peer).map_err(|refusal| refusal.to_string())?;
-        state.check_room_for(peer)?;
+        state.check_capacity_for(peer)?;
         if let Some(lead) = state.lead_to_keep.filter(|_| theirs.versions.max < hello::VERSION_WITH_STEADY_TIME) {
             return Err(format!(
                 "{peer} runs an earlier version, which goes by the date, and the cluster's time is {} s off that since clocks were set: \

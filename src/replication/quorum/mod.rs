@@ -15,7 +15,7 @@
 //!   serve          answers peers' calls to any of these
 //!   voters         loads and changes the set of voters
 //!   garbage        collects old tombstones, expired values and orphaned pages
-//!   room           measures free disk space, and shrinks files
+//!   free_space     measures free disk space, and shrinks files
 //!   lead           saves the offset of the cluster's time from the date
 //!   scrub          reads all rows to find outside changes to the files
 //!   catch_up       fetches missed rows and first copies of shards from peers
@@ -30,6 +30,7 @@ mod config;
 mod copies;
 mod core;
 mod driver;
+mod free_space;
 mod garbage;
 mod greeter;
 mod handles;
@@ -38,7 +39,6 @@ mod input;
 mod lag;
 mod lead;
 mod parcels;
-mod room;
 mod scrub;
 mod serve;
 mod status;
@@ -161,7 +161,7 @@ impl QuorumReplicator {
 
         // 2. The files. Lost shard files must be detected before the first vote.
         manager.keep_roster().await?;
-        room::keep_margin(manager.clone(), journal.segment_bytes()).await;
+        free_space::keep_margin(manager.clone(), journal.segment_bytes()).await;
         let (writer_events, written) = mpsc::unbounded_channel();
         let writer = JournalWriter::spawn(journal, clock.clone(), writer_events)?;
 
@@ -265,8 +265,8 @@ impl QuorumReplicator {
         helpers.spawn(garbage::orphans::sweep_orphans(handles.clone()));
         helpers.spawn(lost::regain_lost(handles.clone()));
         helpers.spawn(lead::save(handles.manager.clone(), leads));
-        helpers.spawn(room::look(handles.manager.clone(), handles.idle.clone()));
-        helpers.spawn(room::shrink(handles.manager.clone(), handles.idle.clone()));
+        helpers.spawn(free_space::look(handles.manager.clone(), handles.idle.clone()));
+        helpers.spawn(free_space::shrink(handles.manager.clone(), handles.idle.clone()));
         helpers.spawn(collect::collect_early(handles.clone(), self.early_collections.clone()));
         helpers.spawn(collect::collect(handles, config.tombstone_grace));
         helpers

@@ -174,10 +174,10 @@ pub(crate) fn bytes(disk: &dyn Disk, path: &Path) -> u64 {
 }
 
 /// Whether the file system of `path` has too little free space to write `bytes`.
-pub(crate) fn is_out_of_room(disk: &dyn Disk, path: &Path, bytes: usize) -> bool {
+pub(crate) fn is_out_of_space(disk: &dyn Disk, path: &Path, bytes: usize) -> bool {
     /// What a small transaction and its index pages may take.
-    const ROOM_BYTES_MIN: u64 = 64 * 1024;
-    let wanted = u64::try_from(bytes).unwrap_or(u64::MAX / 4) * 2 + ROOM_BYTES_MIN;
+    const FREE_BYTES_MIN: u64 = 64 * 1024;
+    let wanted = u64::try_from(bytes).unwrap_or(u64::MAX / 4) * 2 + FREE_BYTES_MIN;
     let free = path.ancestors().skip(1).find_map(|directory| disk.free_bytes(directory).ok());
     free.is_some_and(|free| free < wanted)
 }

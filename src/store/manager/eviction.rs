@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::{Residents, Store, handles};
 use crate::blocking::{self, Worker};
 use crate::store::Error;
-use crate::store::directory::room::Room;
+use crate::store::directory::disk_budget::FreeSpace;
 use crate::store::shard::Shard;
 use crate::store::shard::context::StoreContext;
 use crate::store::sqlite::writer::LeftLog;
@@ -81,8 +81,9 @@ fn evict_idle(context: &StoreContext, residents: &Residents) {
     context.open.trim();
     // Keeping a closed shard's state saves reads of its file.
     let is_worth_it = |shard: &Shard| {
-        let has_room = context.budget.room() != Room::Plenty && shard.state.reusable_bytes.load(Ordering::Relaxed) > 0;
-        !shard.is_idle() || !(are_many || (is_unused(shard) && !has_room))
+        let has_space =
+            context.budget.free_space() != FreeSpace::Plenty && shard.state.reusable_bytes.load(Ordering::Relaxed) > 0;
+        !shard.is_idle() || !(are_many || (is_unused(shard) && !has_space))
     };
     residents.write().retain(|_, shard| Arc::strong_count(&shard.state) > 1 || is_worth_it(shard));
 }

@@ -1,4 +1,4 @@
-//! Monitors the free disk space (`room.rs`), and shrinks shard files.
+//! Monitors the free disk space (`free_space.rs`), and shrinks shard files.
 //!
 //! With plenty of space, only the pages that large deletions left free in open files are released. Otherwise every free
 //! page and every log is.
@@ -7,8 +7,8 @@ use std::sync::atomic::Ordering;
 
 use super::Store;
 use crate::store::Error;
+use crate::store::directory::disk_budget::FreeSpace;
 use crate::store::directory::files;
-use crate::store::directory::room::Room;
 use crate::store::shard::Shard;
 use crate::store::sqlite::writer::Shrunk;
 use crate::types::ShardId;
@@ -19,27 +19,27 @@ const CLOSED_BYTES_MIN: u64 = 128 * 1024;
 const STEPS_MAX: usize = 32;
 
 impl Store {
-    /// Reserves a margin of the disk for deletions from now on. The caller must keep calling [`Store::look_at_room`].
+    /// Reserves a margin of the disk for deletions from now on. The caller must keep calling [`Store::check_free_space`].
     /// Blocking.
     pub(crate) fn keep_margin(&self, bytes_max: u64) {
         self.context.budget.begin(bytes_max);
     }
 
-    /// Brings [`Store::room`] up to date. Blocking.
-    pub(crate) fn look_at_room(&self) {
+    /// Brings [`Store::free_space`] up to date. Blocking.
+    pub(crate) fn check_free_space(&self) {
         if self.context.is_closed() {
             return;
         }
         // A failed write reports that itself, so with plenty of space the shards need not be checked.
-        let shards = if self.room() == Room::Plenty { Vec::new() } else { self.residents() };
-        let is_stuck = shards.iter().any(|shard| shard.lacks_room());
+        let shards = if self.free_space() == FreeSpace::Plenty { Vec::new() } else { self.residents() };
+        let is_stuck = shards.iter().any(|shard| shard.lacks_space());
         let reusable = shards.iter().map(|shard| shard.state.reusable_bytes.load(Ordering::Relaxed)).max();
         self.context.budget.look(is_stuck, reusable.unwrap_or(0));
     }
 
     /// The state of the disk space at the last check.
-    pub(crate) fn room(&self) -> Room {
-        self.context.budget.room()
+    pub(crate) fn free_space(&self) -> FreeSpace {
+        self.context.budget.free_space()
     }
 
     /// The free bytes at the last check.
@@ -48,8 +48,8 @@ impl Store {
     }
 
     /// Records that the journal found the disk full.
-    pub(crate) fn on_no_room(&self) {
-        self.context.budget.on_no_room(true);
+    pub(crate) fn on_disk_full(&self) {
+        self.context.budget.on_disk_full(true);
     }
 
     /// Makes [`Store::shrink`] check every file, recently written or not. Blocking.
@@ -76,7 +76,7 @@ impl Store {
 
     fn is_worth_a_look(&self, id: &ShardId) -> bool {
         let bytes = || files::bytes_on_disk(&*self.context.config.disk, &self.shard_path(id));
-        self.context.open.has(id) || (self.room() != Room::Plenty && bytes() >= CLOSED_BYTES_MIN)
+        self.context.open.has(id) || (self.free_space() != FreeSpace::Plenty && bytes() >= CLOSED_BYTES_MIN)
     }
 
     fn shrink_once(&self, shard: &Shard) -> Shrunk {

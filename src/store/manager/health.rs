@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering;
 use super::Store;
 use crate::store::Error;
 use crate::store::StoredRow;
-use crate::store::directory::room::Room;
+use crate::store::directory::disk_budget::FreeSpace;
 use crate::store::memory::overlay::Eyes;
 use crate::store::shard::Shard;
 use crate::store::sqlite::writer::FileFault;
@@ -31,7 +31,7 @@ impl Store {
     /// Whether values come faster than files take them, so that the store is on its way to being overloaded.
     pub(crate) fn is_falling_behind(&self) -> bool {
         self.context.backlog.bytes.load(Ordering::Relaxed) >= self.memory().overlay as u64 / 4
-            && self.room() == Room::Plenty
+            && self.free_space() == FreeSpace::Plenty
     }
 
     /// A description of what is wrong, such as a disk that is too full to apply frames, or `None` if all is well. It is shown

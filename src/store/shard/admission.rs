@@ -3,8 +3,8 @@
 use std::sync::atomic::Ordering;
 
 use super::Shard;
+use crate::store::directory::disk_budget::{Admitted, DISK_FULL_MESSAGE, ROW_BYTES};
 use crate::store::directory::files;
-use crate::store::directory::room::{Admitted, NO_ROOM, ROW_BYTES};
 use crate::store::transaction::Transaction;
 use crate::store::update::{Change, Writes};
 use crate::store::{Error, Rejection};
@@ -15,7 +15,7 @@ impl Shard {
     pub(crate) fn admit_update(&self, key: &Key, change: &Change) -> Result<Option<Admitted<'_>>, Error> {
         self.check()?;
         self.check_sizes(key, change)?;
-        Ok(self.reserve_room(change.may_write(), change.weight())?)
+        Ok(self.reserve_space(change.may_write(), change.weight())?)
     }
 
     /// Checks a transaction, and reserves disk space for it. Opens no file.
@@ -26,7 +26,7 @@ impl Shard {
             self.check_sizes(key, change)?;
         }
         let further_rows = transaction.then.len().max(transaction.otherwise.len()).saturating_sub(1);
-        Ok(self.reserve_room(transaction.may_write(), transaction.weight() + further_rows * ROW_BYTES as usize)?)
+        Ok(self.reserve_space(transaction.may_write(), transaction.weight() + further_rows * ROW_BYTES as usize)?)
     }
 
     /// Refuses a write while the store is overloaded.
@@ -55,12 +55,12 @@ impl Shard {
 
     /// Reserves disk space for a write of `bytes`. Refuses a write that would only get stuck, on a full disk or a
     /// locked file.
-    fn reserve_room(&self, writes: Writes, bytes: usize) -> Result<Option<Admitted<'_>>, Rejection> {
+    fn reserve_space(&self, writes: Writes, bytes: usize) -> Result<Option<Admitted<'_>>, Rejection> {
         if writes == Writes::Nothing {
             return Ok(None);
         }
         // The cluster's configuration is small, and may have to change so that a shard leaves this disk.
-        let needs_room = writes == Writes::Values && !self.id().is_system();
+        let needs_space = writes == Writes::Values && !self.id().is_system();
         match self.stuck() {
             Some(stuck) if !stuck.is_full && self.context().is_backlog_long() => {
                 let why =
@@ -69,18 +69,18 @@ impl Shard {
             }
             Some(stuck) if !stuck.is_full => {}
             Some(stuck) if self.context().files_carry_durability() => return Err(Rejection::DiskFull(stuck.why)),
-            Some(_) if needs_room => return Err(Rejection::DiskFull(NO_ROOM.to_owned())),
+            Some(_) if needs_space => return Err(Rejection::DiskFull(DISK_FULL_MESSAGE.to_owned())),
             _ => {}
         }
         // Without a journal, it is better to refuse now than to leave the write in memory with an unknown outcome.
         if self.context().files_carry_durability() {
             let path = self.path();
-            if files::is_out_of_room(&*self.config().disk, path, bytes) {
+            if files::is_out_of_space(&*self.config().disk, path, bytes) {
                 return Err(Rejection::DiskFull(format!("no room in {} for {bytes} bytes more", path.display())));
             }
         }
 
-        needs_room
+        needs_space
             .then(|| self.context().budget.admit(bytes, self.state.reusable_bytes.load(Ordering::Relaxed)))
             .transpose()
     }

@@ -138,7 +138,7 @@ pub(super) fn or_full(error: Error) -> Error {
     }
 }
 
-fn check_room(disk: &dyn Disk, root: &Path, path: &Path) -> Result<(), Error> {
+fn check_free_space(disk: &dyn Disk, root: &Path, path: &Path) -> Result<(), Error> {
     let bytes = files::bytes_on_disk(disk, path);
     let free = disk.free_bytes(root).map_err(|source| Error::io("looking for room in", root, source))?;
     if free >= bytes.saturating_add(COPY_ROOM_KEPT_BYTES) {
@@ -206,7 +206,7 @@ impl<'a> Named<'a> {
     /// Picks the path for a copy of these files, if there is enough disk space.
     pub(super) fn beside(config: &'a StoreConfig, files: &[&Path]) -> Result<Self, Error> {
         let (disk, root) = (&*config.disk, &*config.root_dir);
-        files.iter().try_for_each(|path| check_room(disk, root, path))?;
+        files.iter().try_for_each(|path| check_free_space(disk, root, path))?;
         let directory = root.join(DIRECTORY);
         // Nothing in the directory has to outlive the process. So if it exists, skip the sync, which would cost more than a small
         // copy.

@@ -16,8 +16,8 @@ use crate::memory::MemoryBounds;
 use crate::store::Error;
 use crate::store::attachment::Attachment;
 use crate::store::config::StoreConfig;
+use crate::store::directory::disk_budget::{DiskBudget, FreeSpace};
 use crate::store::directory::files;
-use crate::store::directory::room::{DiskBudget, Room};
 use crate::store::directory::roster::FileRoster;
 use crate::store::feed::Feed;
 use crate::store::memory::cache::RowCache;
@@ -117,7 +117,7 @@ impl StoreContext {
     pub(in crate::store) fn is_overloaded(&self) -> bool {
         // Values that wait for disk space must not block the deletions that would free it. No further values arrive in
         // that state.
-        let times = if self.budget.room() == Room::Exhausted { 2 } else { 1 };
+        let times = if self.budget.free_space() == FreeSpace::Exhausted { 2 } else { 1 };
         self.backlog.frames.load(Ordering::Relaxed) >= times * APPLY_BACKLOG_FRAMES_MAX
             || self.backlog.bytes.load(Ordering::Relaxed) >= times * self.memory.overlay as u64
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::Shard;
 use super::state::Stuck;
 use crate::blocking;
-use crate::store::directory::room::Room;
+use crate::store::directory::disk_budget::FreeSpace;
 use crate::store::feed::Previous;
 use crate::store::memory::overlay::FrameBatch;
 use crate::store::sqlite::writer::{FileFault, Writer};
@@ -102,7 +102,7 @@ impl Shard {
         }
         // Take all frames if space is short, as deletions that free it may be queued behind any number of values. Also without a
         // journal, where a batch must not end within a transaction.
-        let (frames_max, bytes_max) = if self.lacks_room() || self.context().files_carry_durability() {
+        let (frames_max, bytes_max) = if self.lacks_space() || self.context().files_carry_durability() {
             (usize::MAX, u64::MAX)
         } else {
             (APPLY_BATCH_FRAMES_MAX, APPLY_BATCH_BYTES_SOFT_MAX)
@@ -123,7 +123,7 @@ impl Shard {
         }
         let is_full = fault == FileFault::Full;
         if is_full {
-            self.context().budget.on_no_room(false);
+            self.context().budget.on_disk_full(false);
         }
         let why = error.without_path();
         let why = if is_full { format!("disk full: {why}") } else { why };
@@ -151,8 +151,8 @@ impl Shard {
         let mut writer = self.file.get()?.writer().ok()?;
         let (filed, budget) = (self.state.overlay.in_file_before(batch), &self.context().budget);
         let patience = if self.is_stalled() { Duration::ZERO } else { LOCK_WAIT_MAX };
-        let apply = |writer: &mut Writer| match budget.room() {
-            Room::Plenty => writer.apply(batch, filed, durable),
+        let apply = |writer: &mut Writer| match budget.free_space() {
+            FreeSpace::Plenty => writer.apply(batch, filed, durable),
             _ => writer.apply_sparingly(batch, filed, budget, self.id().is_system()),
         };
         // SQLite would keep writing to a file that has been unlinked.

@@ -215,7 +215,7 @@ impl Shard {
     fn on_failed_open(&self, error: Error, opener: OpenedBy) -> Error {
         match FileFault::of(&*self.config().disk, &error) {
             FileFault::Full if opener == OpenedBy::Client => {
-                self.context().budget.on_no_room(true);
+                self.context().budget.on_disk_full(true);
                 Rejection::DiskFull(error.to_string()).into()
             }
             // Poison the shard now. Otherwise reads would fail until a round detects the failure.

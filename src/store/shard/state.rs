@@ -287,7 +287,7 @@ impl Shard {
     }
 
     /// Whether the shard's frames wait for disk space.
-    pub(in crate::store) fn lacks_room(&self) -> bool {
+    pub(in crate::store) fn lacks_space(&self) -> bool {
         self.state.stuck.lock().as_ref().is_some_and(|stuck| stuck.is_full)
             && !self.state.is_poisoned.load(Ordering::Acquire)
     }

@@ -22,7 +22,7 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use super::dialer::{Connector, DialOutcome, Dialer};
-use super::refusal::{ConnectionStage, Refusals, no_room};
+use super::refusal::{ConnectionStage, Refusals, too_many_peers};
 use super::registry::{Registration, Registry};
 use super::{
     CALL_ANSWERS_MAX, CallError, Greeter, HELLO_BYTES_MAX, Inbox, InboxSender, Lane, Link, REQUEST_BYTES_MAX, Refusal,
@@ -254,8 +254,8 @@ impl NetworkState {
             Err(format!("two nodes are called {}", self.node))
         } else if hello.len() > HELLO_BYTES_MAX {
             Err(format!("a hello of {} bytes", hello.len()))
-        } else if !self.registry.has_room(&peer.node) {
-            Err(no_room())
+        } else if !self.registry.has_capacity(&peer.node) {
+            Err(too_many_peers())
         } else {
             self.greeter.check(&peer.node, hello)
         };

@@ -2,7 +2,7 @@
 
 use quinn::{ConnectionError, VarInt};
 
-use crate::transport::refusal::no_room;
+use crate::transport::refusal::too_many_peers;
 
 /// The hellos are incompatible.
 pub(super) const REFUSED: u32 = 1;
@@ -57,7 +57,7 @@ impl CloseCause {
                 let reason = String::from_utf8_lossy(&close.reason).into_owned();
                 match u32::try_from(close.error_code.into_inner()).unwrap_or(0) {
                     REFUSED => Self::Refused(reason),
-                    TOO_MANY => Self::Refused(no_room()),
+                    TOO_MANY => Self::Refused(too_many_peers()),
                     DUPLICATE => Self::Duplicate,
                     MYSELF => Self::Myself,
                     _ => Self::Broken(reason),

@@ -29,7 +29,7 @@ use super::lanes;
 use super::link::{QuicLink, say};
 use super::shared::QuicState;
 use crate::transport::dialer::{Connector, DialOutcome};
-use crate::transport::refusal::{ConnectionStage, no_room};
+use crate::transport::refusal::{ConnectionStage, too_many_peers};
 use crate::transport::registry::{Knowledge, Registration, Registry};
 use crate::transport::{HELLO_BYTES_MAX, canonical, certificate, wire};
 use crate::types::NodeId;
@@ -158,8 +158,8 @@ impl QuicState {
                 DialOutcome::Refused
             }
             HandshakeStop::TooMany => {
-                close(&connection, TOO_MANY, &no_room());
-                self.refusals.note(ConnectionStage::Hello, addr, Some(&node), &no_room());
+                close(&connection, TOO_MANY, &too_many_peers());
+                self.refusals.note(ConnectionStage::Hello, addr, Some(&node), &too_many_peers());
                 DialOutcome::Refused
             }
             HandshakeStop::Malformed(reason) => {
@@ -216,7 +216,7 @@ impl QuicState {
             ))),
             (order, _) => {
                 self.greeter.check(node, &hello).map_err(HandshakeStop::Refuse)?;
-                if !self.registry.has_room(node) {
+                if !self.registry.has_capacity(node) {
                     return Err(HandshakeStop::TooMany);
                 }
                 if order == Ordering::Greater {

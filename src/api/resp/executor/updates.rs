@@ -32,7 +32,7 @@ impl Shared {
         if !self.is_hot(caller, &get.at, caller.consistency_of(&get)) {
             return caller.get_to_send(get).await;
         }
-        Box::pin(caller.read_with_room(&get, || self.get_hot(caller, get.clone()))).await
+        Box::pin(caller.read_within_budget(&get, || self.get_hot(caller, get.clone()))).await
     }
 
     /// In the outcome only the verdict and the versions are meaningful, and `before` only if the condition has failed.

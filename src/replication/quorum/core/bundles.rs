@@ -227,7 +227,7 @@ impl Core {
             // The first key is in memory, but another one needs the closed file.
             Ok(None) => return settling(bundle, ended).into_iter().for_each(|task| self.park(now, task)),
             // A local client's bundle is always committed, because the client waits until it can read its write here.
-            Ok(Some(stored)) if ended.is_some() || (fits && self.rounds.has_room(&self.files)) => {
+            Ok(Some(stored)) if ended.is_some() || (fits && self.rounds.has_capacity(&self.files)) => {
                 if let Some(group) = self.rounds.seal_bundle(now, bundle, &stored, &self.files) {
                     // The answer does not wait for the bundle's own `Settled` entry. If that is lost, a restart settles the keys
                     // before they are read.

@@ -161,7 +161,7 @@ impl Core {
                     // A copy may get the record without an earlier Commit, so observe its ballot here.
                     self.rounds.observe(now, record.ballot);
                 }
-                if self.rounds.has_room(&self.files) && self.files.fits(&message.address.shard, [&record.op]) {
+                if self.rounds.has_capacity(&self.files) && self.files.fits(&message.address.shard, [&record.op]) {
                     self.install(now, &message.address, record, stored);
                 } else {
                     self.files.note_missed();
@@ -231,7 +231,7 @@ impl Core {
             Learned::Known => {}
             Learned::Commit(commit) => self.take_commit(now, commit, stored),
             // Records that cannot be stored must not pile up in memory either.
-            Learned::Missing if !self.rounds.has_room(&self.files) => self.files.note_missed(),
+            Learned::Missing if !self.rounds.has_capacity(&self.files) => self.files.note_missed(),
             // The record may be a deletion, but without a local row it would free nothing.
             Learned::Missing if stored.row.is_none() && self.files.is_exhausted(&address.shard) => {
                 self.files.note_missed();

@@ -215,7 +215,7 @@ impl Core {
                 }
             }
             WriterEvent::Full(error) => self.files.on_journal_full(now, &error),
-            WriterEvent::RoomAgain => self.files.on_journal_room(),
+            WriterEvent::RoomAgain => self.files.on_journal_space(),
             WriterEvent::Remembered => self.members.on_remembered(self.files.on_remembered(), &mut self.rounds),
             WriterEvent::Failed(error) => {
                 self.files.on_journal_failed();
@@ -239,7 +239,7 @@ impl Core {
         requests.settle_stale(now, members, rounds);
         rounds.note_mended();
         rounds.mend_torn(now, &reachable, handles);
-        if rounds.has_room(files) && files.take_missed() {
+        if rounds.has_capacity(files) && files.take_missed() {
             members.compare_anew(files);
         }
         members.compare_if_missed(files);
@@ -247,7 +247,7 @@ impl Core {
         members.on_slow_tick(now, rounds);
         members.save_figures(Some(now), files);
         files.on_slow_tick(now);
-        members.tell_room(now, files);
+        members.announce_free_space(now, files);
         for (shard, failure) in self.handles.manager.failures() {
             self.on_file_failed(&shard, &failure);
         }

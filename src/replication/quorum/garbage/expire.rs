@@ -28,7 +28,7 @@ use crate::replication::Decision;
 use crate::replication::quorum::Input;
 use crate::replication::quorum::handles::{Handles, HelperError, blocking, connected};
 use crate::replication::register::OnLoss;
-use crate::store::Room;
+use crate::store::FreeSpace;
 use crate::store::expiry::Expired;
 use crate::store::transaction::Transaction;
 use crate::store::update::{Change, Condition};
@@ -189,7 +189,7 @@ pub(super) async fn delete(
 }
 
 async fn pause(handles: &Handles, rest: Duration) {
-    if handles.manager.room() == Room::Plenty {
+    if handles.manager.free_space() == FreeSpace::Plenty {
         tokio::time::sleep(rest).await;
     }
 }

@@ -23,7 +23,7 @@ use crate::replication::register::OnLoss;
 use crate::replication::{Decision, Proposal};
 use crate::store::transaction::{Transacted, Transaction};
 use crate::store::update::{Change, Condition, Row, Update, Verdict};
-use crate::store::{Item, ROW_OVERHEAD_BYTES, Room, Shard, Throttle, owner_in};
+use crate::store::{FreeSpace, Item, ROW_OVERHEAD_BYTES, Shard, Throttle, owner_in};
 use crate::telemetry;
 use crate::types::{Ballot, Key, ShardId, Value};
 
@@ -78,7 +78,7 @@ pub(in crate::replication::quorum) async fn sweep_orphans(handles: Handles) {
             SweepOutcome { look_took: Duration::ZERO, again_after: Some(LOOK_AGAIN_AFTER) }
         });
         plan.end(now(), shard, turn);
-        if !turn.has_left_some() && handles.manager.room() == Room::Plenty {
+        if !turn.has_left_some() && handles.manager.free_space() == FreeSpace::Plenty {
             tokio::time::sleep((turn.look_took * NODE_REST).min(NODE_REST_MAX)).await;
         }
     }
@@ -254,7 +254,7 @@ impl Sweep<'_> {
         let freed: u64 = freed.map(|row| row.value.as_bytes().len() as u64).sum();
         // Grant half of what was freed, so that the backlog shrinks.
         self.throttle.iter().for_each(|throttle| throttle.grant(freed / 2 + ROW_OVERHEAD_BYTES));
-        if self.throttle.is_none() && self.handles.manager.room() == Room::Plenty {
+        if self.throttle.is_none() && self.handles.manager.free_space() == FreeSpace::Plenty {
             tokio::time::sleep((self.handles.clock.monotonic().saturating_sub(began) * REST).min(REST_MAX)).await;
         }
         Ok(())

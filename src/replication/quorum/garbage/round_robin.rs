@@ -48,8 +48,9 @@ impl RoundRobin {
         if self.running.len() >= self.running_max {
             return None;
         }
-        let has_room = |org: &Org| 2 * self.running.iter().filter(|shard| shard.org == *org).count() < self.running_max;
-        let org = self.orgs.remove(self.orgs.iter().position(has_room)?)?;
+        let has_capacity =
+            |org: &Org| 2 * self.running.iter().filter(|shard| shard.org == *org).count() < self.running_max;
+        let org = self.orgs.remove(self.orgs.iter().position(has_capacity)?)?;
         let line = self.lines.get_mut(&org)?;
         let shard = if line.is_last_next { line.shards.pop_back() } else { line.shards.pop_front() }?;
         line.is_last_next ^= self.serves_both_ends;

@@ -29,7 +29,7 @@ impl FileFault {
                 std::io::ErrorKind::InvalidData => Self::Fatal,
                 _ if disk::is_full(source) => Self::Full,
                 _ if source.raw_os_error() == Some(rustix::io::Errno::MFILE.raw_os_error()) => Self::Passing,
-                _ if files::is_out_of_room(disk, path, 0) => Self::Full,
+                _ if files::is_out_of_space(disk, path, 0) => Self::Full,
                 _ => Self::Fatal,
             },
             // A file that this build may not use, such as a newer version's, waits for an operator.
@@ -43,7 +43,7 @@ impl FileFault {
         match (error.code, error.extended_code) {
             (ErrorCode::DiskFull, _) | (_, ffi::SQLITE_IOERR_SHMSIZE) => Self::Full,
             (ErrorCode::DatabaseBusy | ErrorCode::DatabaseLocked | ErrorCode::OutOfMemory, _) => Self::Passing,
-            (ErrorCode::SystemIoFailure | ErrorCode::CannotOpen, _) if files::is_out_of_room(disk, path, 0) => {
+            (ErrorCode::SystemIoFailure | ErrorCode::CannotOpen, _) if files::is_out_of_space(disk, path, 0) => {
                 Self::Full
             }
             // The last two codes mean that another program repeatedly won a race for the log's locks, or changed the

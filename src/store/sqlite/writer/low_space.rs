@@ -7,8 +7,8 @@ use std::io;
 use std::time::Duration;
 
 use super::{FileFault, Writer};
+use crate::store::directory::disk_budget::{DiskBudget, FreeSpace};
 use crate::store::directory::files;
-use crate::store::directory::room::{DiskBudget, Room};
 use crate::store::error::Error;
 use crate::store::memory::cache::InFile;
 use crate::store::memory::overlay::FrameBatch;
@@ -112,7 +112,7 @@ impl Writer {
         let [page, used, free] = [1, used, free].map(|pages| u64::from(pages) * u64::from(page));
         let is_large = free > FREE_BYTES_KEPT.max(used / FREE_SHARE_KEPT);
         let reusable = if is_incremental { 0 } else { free };
-        if budget.room() == Room::Plenty && !(is_incremental && is_large) {
+        if budget.free_space() == FreeSpace::Plenty && !(is_incremental && is_large) {
             return Ok((Shrunk::Fully, reusable));
         }
         let is_emptied = match self.empty_log() {

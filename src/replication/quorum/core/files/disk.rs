@@ -88,10 +88,10 @@ impl Appender {
         self.full().filter(|_| self.is_blocked)
     }
 
-    /// If `room_is_wanted`, compacts however few old segments there are. Returns the same as [`Appender::on_durable`].
-    pub(super) fn on_slow_tick(&mut self, now: Now, room_is_wanted: bool) -> Option<u64> {
+    /// If `space_is_wanted`, compacts however few old segments there are. Returns the same as [`Appender::on_durable`].
+    pub(super) fn on_slow_tick(&mut self, now: Now, space_is_wanted: bool) -> Option<u64> {
         self.is_blocked = self.full.as_ref().is_some_and(|(_, since)| now.monotonic >= *since + BLOCKED_AFTER);
-        let is_time = room_is_wanted && now.monotonic >= self.compacted_at + COMPACT_TIGHT_EVERY;
+        let is_time = space_is_wanted && now.monotonic >= self.compacted_at + COMPACT_TIGHT_EVERY;
         if is_time { self.compact(self.has_grown) } else { None }
     }
 
@@ -191,15 +191,15 @@ impl Appender {
     }
 
     pub(super) fn on_full(&mut self, now: Now, error: &JournalError) {
-        tracing::error!(%error, "the disk is full: the journal waits for room");
+        tracing::error!(%error, "the disk is full: the journal waits for free space");
         self.full = Some((
             format!("disk full, even for deletions: remove other files, or enlarge the volume ({error})"),
             now.monotonic,
         ));
     }
 
-    pub(super) fn on_room(&mut self) {
-        tracing::info!("the journal has room again");
+    pub(super) fn on_free_space(&mut self) {
+        tracing::info!("the journal has free space again");
         (self.full, self.is_blocked) = (None, false);
     }
 

@@ -68,8 +68,8 @@ impl Files {
         self.has_news = true;
     }
 
-    pub(crate) fn on_journal_room(&mut self) {
-        self.disk.on_room();
+    pub(crate) fn on_journal_space(&mut self) {
+        self.disk.on_free_space();
         self.has_news = true;
     }
 

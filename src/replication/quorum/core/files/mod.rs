@@ -2,9 +2,9 @@
 //! depends on no other part of the core.
 
 mod disk;
+mod free_space;
 mod journal;
 mod parked;
-mod room;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -6,11 +6,11 @@ mod announcements;
 mod comparisons;
 mod configuration;
 mod date;
+mod free_space;
 mod links;
 mod mail;
 mod peer;
 mod reach;
-mod room;
 mod spares;
 mod time;
 
@@ -21,8 +21,8 @@ use metrics::Gauge;
 use tokio::sync::oneshot;
 
 use self::configuration::Configuration;
+pub(super) use self::free_space::IS_FULL;
 use self::peer::PeerState;
-pub(super) use self::room::IS_FULL;
 pub(in crate::replication::quorum) use self::time::Time;
 use super::files::Files;
 use super::rounds::Rounds;

@@ -289,12 +289,12 @@ impl PeerState {
             let courier = self.courier.get_or_insert_with(|| Courier::start(self.node.clone(), Arc::clone(transport)));
             return courier.send(Batch { bundles: vec![message], ..stamp.batch(Vec::new()) });
         }
-        let has_room =
+        let has_capacity =
             self.bundles.len() < self.untold_max() && self.outbox_bytes < UNTOLD_BUNDLES_BYTES_MAX / self.sharing;
-        if !has_room {
+        if !has_capacity {
             self.flush(stamp, &**transport);
         }
-        if self.is_blocked && (message.is_of_epoch() || !has_room) {
+        if self.is_blocked && (message.is_of_epoch() || !has_capacity) {
             self.note_missed(!message.is_of_epoch());
             return self.dropped.increment(1);
         }

@@ -87,7 +87,7 @@ impl Rounds {
 
     /// Whether a record chosen by others can be accepted now and will soon be on this disk, provided that it
     /// [fits](Files::fits).
-    pub(crate) fn has_room(&self, files: &Files) -> bool {
+    pub(crate) fn has_capacity(&self, files: &Files) -> bool {
         !files.is_journal_dead() && files.blocked().is_none() && !self.is_overloaded(files)
     }
 

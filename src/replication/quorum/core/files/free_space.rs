@@ -5,7 +5,7 @@ use super::Files;
 use crate::clock::Now;
 use crate::replication::journal::SEGMENT_BYTES_MIN;
 use crate::store::update::Op;
-use crate::store::{NO_ROOM, Room};
+use crate::store::{DISK_FULL_MESSAGE, FreeSpace};
 use crate::types::ShardId;
 
 impl Files {
@@ -13,13 +13,13 @@ impl Files {
     pub(crate) fn on_slow_tick(&mut self, now: Now) {
         let manager = &self.manager;
         if self.disk.full().is_some() {
-            manager.on_no_room();
+            manager.on_disk_full();
         }
         // Old segments go only after a new one is begun, and once all frames are in their files.
-        let may_compact = match manager.room() {
-            Room::Plenty => false,
-            Room::Tight | Room::Short => true,
-            Room::Exhausted => manager.apply_backlog() == 0 && manager.free_bytes() >= 2 * SEGMENT_BYTES_MIN,
+        let may_compact = match manager.free_space() {
+            FreeSpace::Plenty => false,
+            FreeSpace::Tight | FreeSpace::Short => true,
+            FreeSpace::Exhausted => manager.apply_backlog() == 0 && manager.free_bytes() >= 2 * SEGMENT_BYTES_MIN,
         };
         if let Some(before) = self.disk.on_slow_tick(now, may_compact) {
             self.sync(before);
@@ -27,12 +27,12 @@ impl Files {
     }
 
     pub(crate) fn is_full(&self) -> bool {
-        self.disk.full().is_some() || self.manager.room() >= Room::Short
+        self.disk.full().is_some() || self.manager.free_space() >= FreeSpace::Short
     }
 
     /// Why this node takes no values from its clients.
     pub(crate) fn full(&self) -> Option<String> {
-        self.is_full().then(|| self.disk.blocked().unwrap_or(NO_ROOM).to_owned())
+        self.is_full().then(|| self.disk.blocked().unwrap_or(DISK_FULL_MESSAGE).to_owned())
     }
 
     /// True while a batch of the journal waits for disk space.
@@ -61,7 +61,7 @@ impl Files {
 
     /// Whether values of this shard would use up the space that is reserved for deletions.
     pub(crate) fn is_exhausted(&self, shard: &ShardId) -> bool {
-        (self.disk.full().is_some() || self.manager.room() == Room::Exhausted) && !shard.is_system()
+        (self.disk.full().is_some() || self.manager.free_space() == FreeSpace::Exhausted) && !shard.is_system()
     }
 
     /// Whether there is space for these operations, which other nodes have chosen.

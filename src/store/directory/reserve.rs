@@ -45,7 +45,7 @@ pub(crate) fn release(disk: &dyn Disk, root: &Path) {
 }
 
 /// Releases all reserved space in the data directory `root`, if a node could not start there otherwise.
-pub(crate) fn make_room_to_start(disk: &dyn Disk, root: &Path) {
+pub(crate) fn free_space_to_start(disk: &dyn Disk, root: &Path) {
     let is_ours = matches!(disk.is_link(&root.join(files::OWN_DIRECTORY)), Ok(false));
     if is_ours && !fits(disk, root, START_BYTES) {
         [PROBE, FOR_DELETIONS, FOR_A_START].iter().for_each(|name| remove(disk, &path(root, name)));
@@ -67,6 +67,6 @@ fn remove(disk: &dyn Disk, path: &Path) {
     if let Err(error) = disk.remove(path)
         && error.kind() != io::ErrorKind::NotFound
     {
-        tracing::warn!(path = %path.display(), %error, "room that was held back cannot be given back");
+        tracing::warn!(path = %path.display(), %error, "reserved space cannot be released");
     }
 }

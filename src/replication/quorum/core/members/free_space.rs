@@ -12,7 +12,7 @@ use super::{Files, Members, Rounds};
 use crate::clock::Now;
 use crate::replication::register::{Address, Body, Message, Refusal};
 use crate::store::update::Op;
-use crate::store::{NO_ROOM, Rejection};
+use crate::store::{DISK_FULL_MESSAGE, Rejection};
 use crate::types::{Ballot, Key, ShardId};
 
 /// For how long a peer counts as full after it last said so.
@@ -22,7 +22,7 @@ pub(crate) const IS_FULL: Body = Body::Refused { ballot: Ballot::ZERO, above: Ba
 
 impl Members {
     /// At each slow tick: expires the peers' old "disk full" announcements, and sends one if this disk is full.
-    pub(crate) fn tell_room(&mut self, now: Now, files: &Files) {
+    pub(crate) fn announce_free_space(&mut self, now: Now, files: &Files) {
         for peer in self.peers.values_mut() {
             peer.full_until.take_if(|until| *until <= now.monotonic);
         }
@@ -44,23 +44,23 @@ impl Members {
         let mut full = self.peers.values().filter(|peer| peer.full_until.is_some()).peekable();
         full.peek()?;
         if shard.is_system()
-            || self.has_quorum_with_room(shard, rounds, files)
+            || self.has_quorum_with_space(shard, rounds, files)
             || rounds.proposer().find_quorum(shard).is_err()
         {
             return None;
         }
         let names: Vec<_> = full.map(|peer| peer.node.as_str()).collect();
-        Some(Rejection::DiskFull(format!("on {}: {NO_ROOM}", names.join(", "))))
+        Some(Rejection::DiskFull(format!("on {}: {DISK_FULL_MESSAGE}", names.join(", "))))
     }
 
-    fn has_quorum_with_room(&self, shard: &ShardId, rounds: &Rounds, files: &Files) -> bool {
-        let has_room = |peer: &PeerState| peer.votes() && peer.full_until.is_none();
+    fn has_quorum_with_space(&self, shard: &ShardId, rounds: &Rounds, files: &Files) -> bool {
+        let has_space = |peer: &PeerState| peer.votes() && peer.full_until.is_none();
         let here = self.me.filter(|_| !files.is_full());
         rounds
             .proposer()
             .electors(shard)
             .quorums
-            .is_met(|slot| here == Some(slot) || self.peers.get(&slot).is_some_and(has_room))
+            .is_met(|slot| here == Some(slot) || self.peers.get(&slot).is_some_and(has_space))
     }
 
     /// Whether this node may vote for these operations, as far as disk space goes.
@@ -71,6 +71,6 @@ impl Members {
         rounds: &Rounds,
         files: &Files,
     ) -> bool {
-        files.fits(shard, ops) || !self.has_quorum_with_room(shard, rounds, files)
+        files.fits(shard, ops) || !self.has_quorum_with_space(shard, rounds, files)
     }
 }

@@ -1,11 +1,11 @@
-//! Helper tasks that make the store measure free disk space and reclaim it. See `store/directory/room.rs`.
+//! Helper tasks that make the store measure free disk space and reclaim it. See `store/directory/disk_budget.rs`.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::idle::IdleTimer;
 use crate::blocking;
-use crate::store::{Room, Store};
+use crate::store::{FreeSpace, Store};
 
 const LOOK_EVERY: Duration = Duration::from_millis(200);
 const SHRINK_EVERY: Duration = Duration::from_millis(500);
@@ -23,7 +23,7 @@ pub(super) async fn look(manager: Arc<Store>, idle: IdleTimer) {
     loop {
         idle.sleep(LOOK_EVERY).await;
         let manager = Arc::clone(&manager);
-        if blocking::spawn(move || manager.look_at_room()).await.is_err() {
+        if blocking::spawn(move || manager.check_free_space()).await.is_err() {
             return;
         }
     }
@@ -35,7 +35,8 @@ pub(super) async fn shrink(manager: Arc<Store>, idle: IdleTimer) {
     loop {
         let manager = Arc::clone(&manager);
         let shrunk = blocking::spawn(move || {
-            let has_listed = manager.room() != Room::Plenty && (has_listed || manager.shrink_all_next().is_ok());
+            let has_listed =
+                manager.free_space() != FreeSpace::Plenty && (has_listed || manager.shrink_all_next().is_ok());
             (has_listed, manager.shrink())
         });
         let Ok((listed, has_more)) = shrunk.await else { return };

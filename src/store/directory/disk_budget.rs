@@ -1,10 +1,10 @@
 //! Tracks the free disk space, and decides which writes may use it.
 //!
 //! Values are refused early enough to leave space for all acknowledged writes, plus a *margin* for deletions. A second margin is
-//! reserved in a *spare* file (`spare.rs`), for what the accounting cannot foresee: another program that fills the disk, or a
+//! reserved in a *spare* file (`reserve.rs`), for what the accounting cannot foresee: another program that fills the disk, or a
 //! quota.
 //!
-//! | [`Room`] | free, less what frames in memory will take | from here on |
+//! | [`FreeSpace`] | free, less what frames in memory will take | from here on |
 //! | --- | --- | --- |
 //! | `Plenty` | | |
 //! | `Tight` | below 5 margins | frames are applied at once, logs are kept short, files give back free pages (`free_space.rs`) |
@@ -15,14 +15,14 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 
-use super::spare;
+use super::reserve;
 use crate::disk::{self, Disk};
 use crate::store::Rejection;
 use crate::store::config::StoreConfig;
 use crate::store::memory::overlay::ApplyBacklog;
 
 /// The error message for clients.
-pub(crate) const NO_ROOM: &str = "disk full: no room for more values. Deletions still work, and what they free can be used \
+pub(crate) const DISK_FULL_MESSAGE: &str = "disk full: no room for more values. Deletions still work, and what they free can be used \
     within seconds; or enlarge the volume";
 
 /// The margin is at most this share of the disk.
@@ -36,12 +36,12 @@ const LARGE_BYTES: u64 = 256 * 1024;
 
 /// The spare file is released after this many checks that found the disk exhausted, or after the minimum if a request waits for
 /// the space. By then a program that fills the disk quickly has failed, and does not take that space too.
-const SPARE_KEPT_LOOKS: u64 = 10;
-const SPARE_KEPT_LOOKS_MIN: u64 = 2;
+const RESERVE_KEPT_CHECKS: u64 = 10;
+const RESERVE_KEPT_CHECKS_MIN: u64 = 2;
 
 /// See the [module](self).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Room {
+pub(crate) enum FreeSpace {
     Plenty,
     Tight,
     Short,
@@ -55,20 +55,20 @@ pub(crate) struct DiskBudget {
     root: PathBuf,
     backlog: Arc<ApplyBacklog>,
     margin_bytes: AtomicU64,
-    room: AtomicU8,
+    free_space: AtomicU8,
     /// As of the last measurement.
     free_bytes: AtomicU64,
     /// The bytes that may be admitted before the free space is measured again.
     unasked_bytes: AtomicU64,
     /// The bytes of admitted writes that are still in flight.
     admitted_bytes: AtomicU64,
-    has_spare: AtomicBool,
+    has_reserve: AtomicBool,
     /// A write has found the disk full since the last check.
     has_failed: AtomicBool,
     /// A client or a peer waits for that write.
     is_waited_for: AtomicBool,
     /// The number of consecutive checks that found the disk exhausted.
-    exhausted_looks: AtomicU64,
+    exhausted_checks: AtomicU64,
 }
 
 /// A reservation of disk space for one write in flight.
@@ -90,14 +90,14 @@ impl DiskBudget {
             root: config.root_dir.clone(),
             backlog,
             margin_bytes: AtomicU64::new(0),
-            room: AtomicU8::new(Room::Plenty as u8),
+            free_space: AtomicU8::new(FreeSpace::Plenty as u8),
             free_bytes: AtomicU64::new(u64::MAX),
             unasked_bytes: AtomicU64::new(0),
             admitted_bytes: AtomicU64::new(0),
-            has_spare: AtomicBool::new(false),
+            has_reserve: AtomicBool::new(false),
             has_failed: AtomicBool::new(false),
             is_waited_for: AtomicBool::new(false),
-            exhausted_looks: AtomicU64::new(0),
+            exhausted_checks: AtomicU64::new(0),
         }
     }
 
@@ -105,7 +105,7 @@ impl DiskBudget {
     pub(crate) fn begin(&self, margin_bytes_max: u64) {
         let total = self.disk.total_bytes(&self.root).unwrap_or(u64::MAX);
         let margin = margin_bytes_max.min(total / MARGINS_PER_DISK);
-        self.has_spare.store(spare::is_held(&*self.disk, &self.root, margin), Ordering::Relaxed);
+        self.has_reserve.store(reserve::is_held(&*self.disk, &self.root, margin), Ordering::Relaxed);
         self.margin_bytes.store(margin, Ordering::Relaxed);
         self.look(false, 0);
     }
@@ -118,12 +118,12 @@ impl DiskBudget {
         self.free_bytes.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn room(&self) -> Room {
-        let room = usize::from(self.room.load(Ordering::Relaxed));
-        [Room::Plenty, Room::Tight, Room::Short].get(room).copied().unwrap_or(Room::Exhausted)
+    pub(crate) fn free_space(&self) -> FreeSpace {
+        let free_space = usize::from(self.free_space.load(Ordering::Relaxed));
+        [FreeSpace::Plenty, FreeSpace::Tight, FreeSpace::Short].get(free_space).copied().unwrap_or(FreeSpace::Exhausted)
     }
 
-    pub(crate) fn on_no_room(&self, is_waited_for: bool) {
+    pub(crate) fn on_disk_full(&self, is_waited_for: bool) {
         self.is_waited_for.fetch_or(is_waited_for, Ordering::Relaxed);
         self.has_failed.store(true, Ordering::Relaxed);
     }
@@ -140,7 +140,7 @@ impl DiskBudget {
             return Ok(admitted);
         }
         let fits = self.measure() >= all + self.kept_free(reusable_bytes);
-        if fits { Ok(admitted) } else { Err(Rejection::DiskFull(NO_ROOM.to_owned())) }
+        if fits { Ok(admitted) } else { Err(Rejection::DiskFull(DISK_FULL_MESSAGE.to_owned())) }
     }
 
     /// The bytes that must stay free. A write that ends up in a file's free pages needs new space only briefly, so it
@@ -163,84 +163,84 @@ impl DiskBudget {
 
     /// Whether `bytes` of committed values fit into a log and its file, and leave enough space for deletions. Blocking.
     pub(crate) fn may_apply(&self, bytes: u64) -> bool {
-        self.room() != Room::Exhausted || self.fits(2 * bytes + self.margin_bytes() / 2)
+        self.free_space() != FreeSpace::Exhausted || self.fits(2 * bytes + self.margin_bytes() / 2)
     }
 
     /// Whether almost nothing is free beyond the margin. Even the short logs of many shards could then use the margin
     /// up.
     pub(crate) fn is_near_margin(&self) -> bool {
-        self.room() >= Room::Short || self.free_bytes() < 2 * self.margin_bytes()
+        self.free_space() >= FreeSpace::Short || self.free_bytes() < 2 * self.margin_bytes()
     }
 
     /// Whether this many bytes fit on the disk now. Blocking.
     pub(crate) fn fits(&self, bytes: u64) -> bool {
-        spare::fits(&*self.disk, &self.root, bytes)
+        reserve::fits(&*self.disk, &self.root, bytes)
     }
 
     /// Measures the free space, and releases or recreates the spare file. `is_stuck`: frames wait for space.
     /// `reusable_bytes`: the most free pages that any one file has. Blocking, and for one caller at a time.
     pub(crate) fn look(&self, is_stuck: bool, reusable_bytes: u64) {
-        let (margin, left, before) = (self.margin_bytes(), self.measure(), self.room());
+        let (margin, left, before) = (self.margin_bytes(), self.measure(), self.free_space());
         let is_out = self.has_failed.swap(false, Ordering::Relaxed) || is_stuck || left < margin / 8;
         // Hysteresis, because each time that space gets tight, all files are checked.
-        let tight_below = margin * if before == Room::Plenty { 5 } else { 8 };
-        let room = if is_out || !self.hold_spare(left) {
-            Room::Exhausted
+        let tight_below = margin * if before == FreeSpace::Plenty { 5 } else { 8 };
+        let free_space = if is_out || !self.hold_reserve(left) {
+            FreeSpace::Exhausted
         } else if left < self.kept_free(reusable_bytes) + margin / 64 {
-            Room::Short
+            FreeSpace::Short
         } else if left < tight_below {
-            Room::Tight
+            FreeSpace::Tight
         } else {
-            Room::Plenty
+            FreeSpace::Plenty
         };
         // Publish the state before the spare file is released, so that no applier uses its space for values.
-        self.room.store(room as u8, Ordering::Relaxed);
-        if room == Room::Exhausted {
-            let looks = self.exhausted_looks.fetch_add(1, Ordering::Relaxed);
-            let is_wanted = looks >= SPARE_KEPT_LOOKS_MIN && self.is_waited_for.swap(false, Ordering::Relaxed);
-            if is_wanted || looks == SPARE_KEPT_LOOKS {
-                self.has_spare.store(false, Ordering::Relaxed);
-                spare::release(&*self.disk, &self.root);
+        self.free_space.store(free_space as u8, Ordering::Relaxed);
+        if free_space == FreeSpace::Exhausted {
+            let looks = self.exhausted_checks.fetch_add(1, Ordering::Relaxed);
+            let is_wanted = looks >= RESERVE_KEPT_CHECKS_MIN && self.is_waited_for.swap(false, Ordering::Relaxed);
+            if is_wanted || looks == RESERVE_KEPT_CHECKS {
+                self.has_reserve.store(false, Ordering::Relaxed);
+                reserve::release(&*self.disk, &self.root);
             }
         } else {
-            self.exhausted_looks.store(0, Ordering::Relaxed);
+            self.exhausted_checks.store(0, Ordering::Relaxed);
         }
-        self.on_change(before, room);
+        self.on_change(before, free_space);
     }
 
     /// Creates the spare file if it is missing. Returns false if there is no space for it.
-    fn hold_spare(&self, left: u64) -> bool {
-        if self.has_spare.load(Ordering::Relaxed) {
+    fn hold_reserve(&self, left: u64) -> bool {
+        if self.has_reserve.load(Ordering::Relaxed) {
             return true;
         }
         let wanted = self.margin_bytes() * 3 / 2;
         if left < wanted || !self.fits(wanted) {
             return false;
         }
-        match spare::hold(&*self.disk, &self.root, self.margin_bytes()) {
+        match reserve::hold(&*self.disk, &self.root, self.margin_bytes()) {
             Err(error) if disk::is_full(&error) => return false,
             // A failed precaution is no reason to refuse writes.
-            Err(error) => tracing::warn!(%error, "no room is held back for deletions on a full disk"),
+            Err(error) => tracing::warn!(%error, "no space is reserved for deletions on a full disk"),
             Ok(()) => {}
         }
-        self.has_spare.store(true, Ordering::Relaxed);
+        self.has_reserve.store(true, Ordering::Relaxed);
         true
     }
 
-    fn on_change(&self, before: Room, room: Room) {
+    fn on_change(&self, before: FreeSpace, free_space: FreeSpace) {
         // Apply frames at once while space is tight: deletions in memory free nothing, and the size of values is only
         // an estimate.
-        if before == Room::Plenty && room != Room::Plenty {
+        if before == FreeSpace::Plenty && free_space != FreeSpace::Plenty {
             self.backlog.waited_for.fetch_add(1, Ordering::SeqCst);
             self.backlog.hurried.notify_waiters();
-        } else if before != Room::Plenty && room == Room::Plenty {
+        } else if before != FreeSpace::Plenty && free_space == FreeSpace::Plenty {
             self.backlog.waited_for.fetch_sub(1, Ordering::SeqCst);
         }
         let free_bytes = self.free_bytes();
-        if before < Room::Short && room >= Room::Short {
-            tracing::error!(free_bytes, "the disk is full: only deletions are accepted until there is room");
-        } else if before >= Room::Short && room < Room::Short {
-            tracing::info!(free_bytes, "the disk has room again");
+        if before < FreeSpace::Short && free_space >= FreeSpace::Short {
+            tracing::error!(free_bytes, "the disk is full: only deletions are accepted until there is free space");
+        } else if before >= FreeSpace::Short && free_space < FreeSpace::Short {
+            tracing::info!(free_bytes, "the disk has free space again");
         }
     }
 }
