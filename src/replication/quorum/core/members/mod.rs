@@ -7,11 +7,11 @@ mod comparisons;
 mod configuration;
 mod date;
 mod free_space;
+mod lagging;
 mod links;
 mod mail;
 mod peer;
 mod reach;
-mod spares;
 mod time;
 
 use std::collections::{BTreeMap, VecDeque};

@@ -80,7 +80,7 @@ pub(super) struct PeerState {
     /// Until when its disk counts as full.
     pub(super) full_until: Option<Duration>,
     /// See [`spares`](super::spares).
-    pub(super) is_spare: bool,
+    pub(super) is_lagging: bool,
     outbox: Vec<Message>,
     bundles: Vec<BundleMessage>,
     /// How many of the messages in those two queues are only announcements to a copy.
@@ -153,7 +153,7 @@ impl PeerState {
             heard_date_at: Duration::ZERO,
             is_leaving: false,
             full_until: None,
-            is_spare: false,
+            is_lagging: false,
             outbox: Vec::new(),
             bundles: Vec::new(),
             patches: PatchLink::default(),
@@ -379,13 +379,13 @@ impl PeerState {
             return;
         }
         let may_wait = |message: &Message| match message.body {
-            Body::Prepare { .. } | Body::Accept { .. } => self.is_spare,
+            Body::Prepare { .. } | Body::Accept { .. } => self.is_lagging,
             _ => is_told_once(message),
         };
         let is_urgent = std::mem::take(&mut self.is_urgent) || !self.bundles.is_empty() || self.patches.has_to_tell();
         if !self.outbox.is_empty() && !is_urgent && self.outbox.iter().rev().all(may_wait) {
             let since = *self.held_since.get_or_insert(now);
-            let is_stream = self.is_spare && self.outbox.len() >= STREAM_MESSAGES_MIN;
+            let is_stream = self.is_lagging && self.outbox.len() >= STREAM_MESSAGES_MIN;
             if now.saturating_sub(since) < if is_stream { STREAM_HELD_MAX } else { COMMITS_HELD_MAX } {
                 return;
             }
@@ -558,9 +558,9 @@ mod tests {
 
     #[tokio::test]
     async fn only_a_spare_peer_is_asked_later() {
-        for (is_spare, questions, millis) in [(false, 100, 0), (true, 1, 2), (true, 100, 6)] {
+        for (is_lagging, questions, millis) in [(false, 100, 0), (true, 1, 2), (true, 100, 6)] {
             let (mut peer, transport) = connected();
-            peer.is_spare = is_spare;
+            peer.is_lagging = is_lagging;
             let question = message(Body::Prepare { ballot: Ballot(1), holds: None });
             (0..questions).for_each(|_| peer.queue(question.clone(), None, STAMP, &*transport));
             let left_at = (0..10).find(|at| {

@@ -18,10 +18,10 @@ impl Members {
         });
         let Some((address, ballot)) = oldest else { return };
         let is_other = |slot| slot != from && self.is_prompt(slot);
-        let is_spare = !rounds.proposer().is_asking(address, ballot)
+        let is_lagging = !rounds.proposer().is_asking(address, ballot)
             && rounds.proposer().electors(&address.shard).quorums.is_met(is_other);
         if let Some(peer) = self.peers.get_mut(&from) {
-            peer.is_spare = is_spare;
+            peer.is_lagging = is_lagging;
         }
     }
 
@@ -29,17 +29,17 @@ impl Members {
     pub(crate) fn keep_majority_prompt(&mut self, electors: &Electors) {
         if !electors.quorums.is_met(|slot| self.is_prompt(slot)) {
             let replicas = self.peers.iter_mut().filter(|(slot, _)| electors.replicas.contains(slot));
-            replicas.for_each(|(_, peer)| peer.is_spare = false);
+            replicas.for_each(|(_, peer)| peer.is_lagging = false);
         }
     }
 
     /// Makes all peers prompt: after a refusal, when every vote may count, and periodically, to find the fastest peers
     /// again.
     pub(crate) fn ask_all_promptly(&mut self) {
-        self.peers.values_mut().for_each(|peer| peer.is_spare = false);
+        self.peers.values_mut().for_each(|peer| peer.is_lagging = false);
     }
 
     fn is_prompt(&self, slot: usize) -> bool {
-        self.me == Some(slot) || self.peers.get(&slot).is_some_and(|peer| peer.votes() && !peer.is_spare)
+        self.me == Some(slot) || self.peers.get(&slot).is_some_and(|peer| peer.votes() && !peer.is_lagging)
     }
 }
