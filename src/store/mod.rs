@@ -46,7 +46,7 @@ pub(crate) use directory::reserve::free_space_to_start;
 pub use error::Error;
 pub use keys::{CANONICAL_KINDS, CROSS_NAMESPACE_KINDS, is_cross_namespace_prefix, ns_from_key, split_prefix};
 pub(crate) use manager::census::{Census, Holdings};
-pub(crate) use manager::tear::Tear;
+pub(crate) use manager::inconsistency::InconsistencyFlag;
 pub use manager::{Store, Store as Manager};
 pub use memory::overlay::GATHERED_FRAMES_MAX;
 pub(crate) use outrigger_protocol::store::ShardFigures;

@@ -509,7 +509,7 @@ impl Service {
     pub(in crate::api) fn late(&self, scope: &Scope, within: Duration) -> ApiError {
         match scope {
             Scope::Shard(shard) if !self.replicator.has_copy(shard) => Rejection::no_copy_within(shard, within).into(),
-            Scope::Shard(shard) if self.store.is_torn(shard) => Rejection::torn(shard).into(),
+            Scope::Shard(shard) if self.store.is_inconsistent(shard) => Rejection::inconsistent(shard).into(),
             _ => ApiError::Timeout(Written::No),
         }
     }

@@ -165,7 +165,7 @@ impl<'a> Shipper<'a> {
             replicator.want_copy(&shard);
             whole.extend(replicator.has_copy(&shard).then_some(shard));
         }
-        let ready = |shard: &ShardId| (holds_all || whole.contains(shard)) && !store.is_torn(shard);
+        let ready = |shard: &ShardId| (holds_all || whole.contains(shard)) && !store.is_inconsistent(shard);
         let Some((shards, bytes, mut left)) = self.tap.take(ready, store.lead()) else { return };
         let unchanged_until = queue.held.iter().map(|(_, since)| *since).min().unwrap_or(queue.cut);
         let cut = queue.cut;

@@ -26,7 +26,7 @@ pub enum Rejection {
 impl Rejection {
     /// The rejection of a list, snapshot or backup of a copy that may hold only part of a transaction.
     #[doc(hidden)]
-    pub fn torn(shard: &ShardId) -> Self {
+    pub fn inconsistent(shard: &ShardId) -> Self {
         Self::Busy(format!(
             "this node is catching up on {shard}, and its copy may hold a part of a transaction; try again, or ask another node. It \
              needs a majority in reach: where that is lost for good, see `outrigger cluster recover --help`"

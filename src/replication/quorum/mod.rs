@@ -55,7 +55,7 @@ use async_trait::async_trait;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 
-use self::catch_up::{level, lost, roots, torn, used_shards};
+use self::catch_up::{inconsistent, level, lost, roots, used_shards};
 pub use self::config::{QuorumConfig, ScrubConfig};
 use self::copies::Copies;
 use self::core::{Appender, Core, Time};
@@ -181,8 +181,8 @@ impl QuorumReplicator {
         let mut core =
             Core::new(config.clone(), installed, handles.clone(), acceptor, proposer, Appender::new(writer), time);
         core.recover(chosen, open);
-        for shard in torn::torn_at_start(&restored, &handles.manager).await {
-            core.recover_torn(handles.clock.now(), &shard);
+        for shard in inconsistent::inconsistent_at_start(&restored, &handles.manager).await {
+            core.recover_inconsistent(handles.clock.now(), &shard);
         }
         restore(&mut core, &handles.manager, outbox).await;
 

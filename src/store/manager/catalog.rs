@@ -65,7 +65,7 @@ impl Store {
         let is_in_memory = self.resident(id).is_some_and(|shard| shard.has_pending());
         match self.context.summaries.get(id).filter(|_| !is_in_memory && !self.context.may_hold_expired(id)) {
             Some(summary) => summary.sum.live != 0,
-            None if self.resident(id).is_some_and(|shard| shard.state.torn.is_set()) => self.exists(id),
+            None if self.resident(id).is_some_and(|shard| shard.state.inconsistent.is_set()) => self.exists(id),
             None => {
                 let first = PageQuery { limit: 1, keys_only: true, ..PageQuery::prefix("") };
                 let is_empty = |page: Page| page.items.is_empty();

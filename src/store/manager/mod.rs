@@ -13,9 +13,9 @@ mod durability;
 mod eviction;
 mod free_space;
 mod health;
+pub(super) mod inconsistency;
 mod lost_files;
 mod replica;
-pub(super) mod tear;
 mod time;
 
 use std::fmt;

@@ -102,13 +102,14 @@ pub(in crate::store) fn copy(shard: &Shard, is_wanted: &dyn Fn() -> bool) -> Res
     let made = Named::beside(shard.config(), &[shard.path()])?;
     // Use a separate connection: the pooled ones are for reads that take microseconds.
     let from = schema::open_reader(made.disk, shard.path())?;
-    let untorn = || snapshot(shard, &from).map(|(snapshot, was_torn)| (!was_torn).then_some(snapshot));
-    let format = fill(&shard.untorn(untorn)?, &made, shard.context().lead(), is_wanted).map_err(or_full)?;
+    let consistent =
+        || snapshot(shard, &from).map(|(snapshot, was_inconsistent)| (!was_inconsistent).then_some(snapshot));
+    let format = fill(&shard.consistent(consistent)?, &made, shard.context().lead(), is_wanted).map_err(or_full)?;
     made.into_copy(format)
 }
 
 /// Copies `shard` even if it stays inconsistent. The flag says whether it was.
-pub(super) fn copy_even_if_torn(
+pub(super) fn copy_even_if_inconsistent(
     shard: &Shard,
     can_mend: bool,
     is_wanted: &dyn Fn() -> bool,
@@ -118,17 +119,18 @@ pub(super) fn copy_even_if_torn(
     }
     let made = Named::beside(shard.config(), &[shard.path()])?;
     let from = schema::open_reader(made.disk, shard.path())?;
-    let (snapshot, was_torn) = snapshot(shard, &from)?;
+    let (snapshot, was_inconsistent) = snapshot(shard, &from)?;
     let format = fill(&snapshot, &made, shard.context().lead(), is_wanted).map_err(or_full)?;
-    Ok((made.into_copy(format)?, was_torn))
+    Ok((made.into_copy(format)?, was_inconsistent))
 }
 
 /// A snapshot of the whole shard, and whether the shard was inconsistent at that moment.
 fn snapshot<'a>(shard: &'a Shard, from: &'a Connection) -> Result<(Snapshot<'a>, bool), Error> {
-    let (everything, state, mut was_torn) = (KeyRange::new("", None), &shard.state, false);
-    let excerpt = || everything.of(Eyes::Protocol, &state.overlay, usize::MAX, || was_torn = state.torn.is_set());
+    let (everything, state, mut was_inconsistent) = (KeyRange::new("", None), &shard.state, false);
+    let excerpt =
+        || everything.of(Eyes::Protocol, &state.overlay, usize::MAX, || was_inconsistent = state.inconsistent.is_set());
     let snapshot = Snapshot::open(from, shard.path(), i64::MIN, excerpt)?;
-    Ok((snapshot, was_torn))
+    Ok((snapshot, was_inconsistent))
 }
 
 pub(super) fn or_full(error: Error) -> Error {

@@ -14,7 +14,7 @@ use std::sync::atomic::AtomicBool;
 use rusqlite::{Connection, ErrorCode, OpenFlags};
 
 use super::Shard;
-use super::backup::{Named, ShardCopy, copy_even_if_torn, or_full, tell_dates};
+use super::backup::{Named, ShardCopy, copy_even_if_inconsistent, or_full, tell_dates};
 use crate::disk::Disk;
 use crate::store::Error;
 use crate::store::directory::files;
@@ -49,9 +49,9 @@ impl Shard {
         if !self.is_lacking() && self.poisoned().is_ok() {
             match self.damage_on_disk() {
                 Ok(None) => {
-                    let (copy, was_torn) = copy_even_if_torn(self, can_mend, is_wanted)?;
+                    let (copy, was_inconsistent) = copy_even_if_inconsistent(self, can_mend, is_wanted)?;
                     if !self.is_lacking() {
-                        return Ok((copy, was_torn.then_some(Flaw::Torn)));
+                        return Ok((copy, was_inconsistent.then_some(Flaw::Torn)));
                     }
                 }
                 Err(error) if FileFault::of(&*self.config().disk, &error) != FileFault::Fatal => return Err(error),

@@ -152,14 +152,15 @@ impl Shard {
         if want.eyes() == Eyes::Protocol {
             return self.snapshot(Eyes::Protocol, range, frames_max, mark, |snapshot| snapshot.scan(range, want, emit));
         }
-        let was_torn = Cell::new(false);
+        let was_inconsistent = Cell::new(false);
         let mut mark = || {
-            was_torn.set(self.state.torn.is_set());
+            was_inconsistent.set(self.state.inconsistent.is_set());
             mark();
         };
-        self.untorn(|| {
-            let scan =
-                |snapshot: &Snapshot<'_>| (!was_torn.get()).then(|| snapshot.scan(range, want, &mut emit)).transpose();
+        self.consistent(|| {
+            let scan = |snapshot: &Snapshot<'_>| {
+                (!was_inconsistent.get()).then(|| snapshot.scan(range, want, &mut emit)).transpose()
+            };
             self.snapshot(Eyes::Client, range, frames_max, &mut mark, scan)
         })
     }

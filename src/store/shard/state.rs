@@ -38,8 +38,8 @@ pub(in crate::store) struct ShardState {
     unsettled: Mutex<Unsettled>,
     /// The number of entries in `unsettled`, so that reads can skip its lock while there are none.
     unsettled_count: AtomicUsize,
-    /// Set while the copy may hold only part of a transaction. See `tear.rs`.
-    pub(in crate::store) torn: Latch,
+    /// Set while the copy may hold only part of a transaction. See `inconsistency.rs`.
+    pub(in crate::store) inconsistent: Latch,
     pub(super) pages: PageState,
     pub(super) file_tag: FileTag,
     /// When a value with a time to live was last committed, by the monotonic clock.
@@ -97,7 +97,7 @@ impl ShardState {
             context,
             unsettled: Mutex::default(),
             unsettled_count: AtomicUsize::new(0),
-            torn: Latch::default(),
+            inconsistent: Latch::default(),
             pages: PageState::default(),
             file_tag: FileTag::new(),
             got_expiring: Mutex::default(),
@@ -118,18 +118,18 @@ impl ShardState {
 
 impl Shard {
     /// Retries `read` until it runs while the copy is consistent. `read` returns `None` if the copy was not. Blocking.
-    pub(super) fn untorn<T>(&self, mut read: impl FnMut() -> Result<Option<T>, Error>) -> Result<T, Error> {
+    pub(super) fn consistent<T>(&self, mut read: impl FnMut() -> Result<Option<T>, Error>) -> Result<T, Error> {
         for _ in 0..UNTORN_TRIES_MAX {
             if !crate::blocking::is_inline() {
-                self.state.torn.block(UNTORN_WITHIN);
+                self.state.inconsistent.block(UNTORN_WITHIN);
             }
-            if !self.state.torn.is_set()
+            if !self.state.inconsistent.is_set()
                 && let Some(found) = read()?
             {
                 return Ok(found);
             }
         }
-        Err(Rejection::torn(&self.state.id).into())
+        Err(Rejection::inconsistent(&self.state.id).into())
     }
 
     /// Whether any connection to the file may be open.

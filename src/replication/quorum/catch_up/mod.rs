@@ -4,14 +4,14 @@
 //! - `level` does that with a majority.
 //! - `used_shards` fetches the shards that the application uses.
 //! - `lost` refetches shards whose file failed.
-//! - `torn` repairs copies that hold only part of a transaction.
+//! - `inconsistent` repairs copies that hold only part of a transaction.
 //! - `roots` checks whether two nodes that hold different sets of shards differ in those that both hold.
 //!
 //! `../serve.rs` answers all of them.
 
+pub(super) mod inconsistent;
 pub(super) mod level;
 pub(super) mod lost;
 pub(super) mod roots;
 pub(super) mod rows;
-pub(super) mod torn;
 pub(super) mod used_shards;

@@ -117,8 +117,8 @@ impl Core {
         self.members.start(&mut self.rounds, &mut self.files);
     }
 
-    pub(super) fn recover_torn(&mut self, now: Now, shard: &ShardId) {
-        self.rounds.recover_torn(now, shard, &self.files);
+    pub(super) fn recover_inconsistent(&mut self, now: Now, shard: &ShardId) {
+        self.rounds.recover_inconsistent(now, shard, &self.files);
     }
 
     pub(super) fn restore(&mut self, address: &Address, write: LocalWrite, stored: Ballot) {
@@ -154,7 +154,7 @@ impl Core {
         self.members.is_observer()
             && status.ready().is_ok()
             && status.pending + status.outbox.entries == 0
-            && !self.rounds.has_torn()
+            && !self.rounds.has_inconsistent()
     }
 
     /// Whether announcements wait for [`Core::flush_paced`].
@@ -238,7 +238,7 @@ impl Core {
         rounds.expire_claims(now, &reachable);
         requests.settle_stale(now, members, rounds);
         rounds.note_mended();
-        rounds.mend_torn(now, &reachable, handles);
+        rounds.repair_inconsistent(now, &reachable, handles);
         if rounds.has_capacity(files) && files.take_missed() {
             members.compare_anew(files);
         }

@@ -75,7 +75,7 @@ pub struct Gaps {
 }
 
 impl Gaps {
-    pub fn is_torn(&self) -> bool {
+    pub fn is_inconsistent(&self) -> bool {
         !self.fetched_for.is_empty() || !self.since.is_empty()
     }
 
@@ -125,7 +125,7 @@ impl Bundle {
 impl Entry {
     /// Marks the copy of this shard as possibly inconsistent. The mark is an unsettled bundle with id zero and no keys, which
     /// a build without gap tracking ignores.
-    pub fn torn(shard: &ShardId) -> Self {
+    pub fn inconsistent(shard: &ShardId) -> Self {
         Self::Bundled(Bundle { shard: shard.clone(), id: Ballot::ZERO, ballot: Ballot::ZERO, records: Vec::new() })
     }
 }
@@ -138,8 +138,8 @@ impl Acceptor {
     }
 
     /// Journals that the copy may be inconsistent. Returns the journal position of that entry.
-    pub fn note_torn(&mut self, shard: &ShardId) -> Lsn {
-        self.append(Entry::torn(shard))
+    pub fn note_inconsistent(&mut self, shard: &ShardId) -> Lsn {
+        self.append(Entry::inconsistent(shard))
     }
 
     pub fn note_mended(&mut self, shard: &ShardId) {
@@ -149,7 +149,7 @@ impl Acceptor {
 
 impl Restored {
     /// The shards whose copies may have been inconsistent when the node stopped.
-    pub fn torn(&self) -> BTreeSet<ShardId> {
+    pub fn inconsistent(&self) -> BTreeSet<ShardId> {
         let notes = self.bundles.iter().filter(|(bundle, _)| bundle.records.is_empty());
         notes.map(|(bundle, _)| bundle.shard.clone()).collect()
     }

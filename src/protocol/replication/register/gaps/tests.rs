@@ -110,7 +110,7 @@ fn search(fault: Option<Fault>) -> Result<usize, usize> {
         while let Some(copy) = left.pop() {
             states += 1;
             let is_part = |write: &Write| write.iter().any(|part| copy.has(part) != copy.has(&write[0]));
-            if !copy.gaps.is_torn() && history.iter().any(is_part) {
+            if !copy.gaps.is_inconsistent() && history.iter().any(is_part) {
                 return Err(states);
             }
             left.extend(copy.next(&history, fault).into_iter().filter(|next| seen.insert(next.clone())));
@@ -135,8 +135,8 @@ fn writes_that_overtake_each_other_need_no_fetch() {
         let mut copy = Copy::default();
         for write in history.iter().rev() {
             copy = copy.take(write, &[write[0].1.ballot], None);
-            assert!(has_bundles || !copy.gaps.is_torn(), "single writes tear nothing");
+            assert!(has_bundles || !copy.gaps.is_inconsistent(), "single writes tear nothing");
         }
-        assert!(!copy.gaps.is_torn(), "{history:?}");
+        assert!(!copy.gaps.is_inconsistent(), "{history:?}");
     }
 }

@@ -19,7 +19,7 @@ use crate::replication::quorum::handles::{Handles, Subscribers};
 use crate::replication::quorum::input::Input;
 use crate::replication::register::{Address, Commit, LocalWrite, Record};
 use crate::store::transaction::{FOUND_BYTES_MAX, SMALL_KEYS_MAX};
-use crate::store::{self, Frame, Store, Stored, StoredRow, Tear};
+use crate::store::{self, Frame, InconsistencyFlag, Store, Stored, StoredRow};
 use crate::telemetry;
 use crate::types::{Ballot, Key, KeyMap, ShardId};
 
@@ -133,8 +133,8 @@ impl Files {
     }
 
     /// The flag that marks the store's copy of the shard as inconsistent.
-    pub(crate) fn tear(&self, shard: &ShardId) -> Tear {
-        self.manager.tear(shard)
+    pub(crate) fn inconsistency_flag(&self, shard: &ShardId) -> InconsistencyFlag {
+        self.manager.inconsistency_flag(shard)
     }
 
     /// Makes local reads of these keys wait, because their last votes were undecided at the restart.

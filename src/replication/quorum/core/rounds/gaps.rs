@@ -12,13 +12,13 @@ use tokio::task::JoinSet;
 use super::Rounds;
 use crate::clock::Now;
 use crate::cluster::hello::{VERSION_WITH_GAPS, Versions};
-use crate::replication::quorum::catch_up::torn::mend;
+use crate::replication::quorum::catch_up::inconsistent::mend;
 use crate::replication::quorum::core::effect::{Effect, Group};
 use crate::replication::quorum::core::files::Files;
 use crate::replication::quorum::handles::Handles;
 use crate::replication::quorum::input::Mending;
 use crate::replication::register::{Bundle, Commit, Entry, Gap, Gaps, Lsn, Sealed};
-use crate::store::{Stored, Tear};
+use crate::store::{InconsistencyFlag, Stored};
 use crate::types::{Ballot, NodeId, ShardId};
 
 /// How long to wait for a gap's missing bundles to arrive by themselves before fetching.
@@ -34,8 +34,8 @@ const TASKS_MAX: usize = 8;
 
 /// The copies that the journal marks as possibly inconsistent, at most one per shard.
 #[derive(Debug, Default)]
-pub(super) struct TornCopies {
-    by_shard: BTreeMap<ShardId, TornCopy>,
+pub(super) struct InconsistentCopies {
+    by_shard: BTreeMap<ShardId, InconsistentCopy>,
     fetches: JoinSet<()>,
     /// The number of fetches that have not reported their end.
     fetching: usize,
@@ -44,77 +44,77 @@ pub(super) struct TornCopies {
 }
 
 #[derive(Debug)]
-struct TornCopy {
+struct InconsistentCopy {
     /// The journal position of the mark.
     noted: Lsn,
     /// Groups that may leave a gap, and wait for the journal.
     sealed: usize,
     gaps: Gaps,
-    tear: Tear,
+    inconsistency_flag: InconsistencyFlag,
     is_fetching: bool,
     fetch_after: Duration,
     retry: Duration,
 }
 
-impl TornCopies {
+impl InconsistentCopies {
     /// The marks that a new segment has to repeat when the journal is compacted.
     pub(super) fn entries(&self) -> impl Iterator<Item = Entry> {
-        self.by_shard.keys().map(Entry::torn)
+        self.by_shard.keys().map(Entry::inconsistent)
     }
 }
 
-impl TornCopy {
+impl InconsistentCopy {
     fn open(&mut self, now: Now, gap: Gap) {
-        let (was_torn, had_unknown) = (self.gaps.is_torn(), self.gaps.has_unknown());
+        let (was_inconsistent, had_unknown) = (self.gaps.is_inconsistent(), self.gaps.has_unknown());
         self.gaps.open(gap);
         if self.gaps.has_unknown() && !had_unknown {
             self.fetch_after = now.monotonic;
-        } else if !was_torn {
+        } else if !was_inconsistent {
             self.fetch_after = now.monotonic + COMES_WITHIN;
         }
         self.tell_store();
     }
 
     fn is_due(&self, now: Now) -> bool {
-        self.gaps.is_torn() && !self.is_fetching && self.fetch_after <= now.monotonic
+        self.gaps.is_inconsistent() && !self.is_fetching && self.fetch_after <= now.monotonic
     }
 
     fn tell_store(&self) {
-        self.tear.set(self.gaps.is_torn());
+        self.inconsistency_flag.set(self.gaps.is_inconsistent());
     }
 }
 
 impl Rounds {
     pub(crate) fn on_peer_up(&mut self, node: &NodeId, speaks: Versions) {
         self.on_peer_down(node);
-        self.torn.older.extend((speaks.max < VERSION_WITH_GAPS).then(|| node.clone()));
+        self.inconsistent.older.extend((speaks.max < VERSION_WITH_GAPS).then(|| node.clone()));
     }
 
     pub(crate) fn on_peer_down(&mut self, node: &NodeId) {
-        self.torn.older.remove(node);
+        self.inconsistent.older.remove(node);
     }
 
-    pub(crate) fn has_torn(&self) -> bool {
-        !self.torn.by_shard.is_empty()
+    pub(crate) fn has_inconsistent(&self) -> bool {
+        !self.inconsistent.by_shard.is_empty()
     }
 
     /// Whether gaps are tracked for the shard. The cluster's own shard has no transactions, and with an older node
     /// connected, copies would look inconsistent all the time.
     fn minds_gaps(&self, shard: &ShardId) -> bool {
-        !shard.is_system() && self.torn.older.is_empty()
+        !shard.is_system() && self.inconsistent.older.is_empty()
     }
 
     /// Seals the effect that replaces `stored` with a chosen record once that is durable.
     pub(crate) fn seal_commit(&mut self, commit: Sealed<Commit>, stored: &Stored, files: &Files) -> Sealed<Effect> {
-        let mut torn = None;
+        let mut inconsistent = None;
         let effect = commit.map(|commit| {
             if Gap::left_by(&commit.record, stored, &[]).is_empty() || !self.minds_gaps(&commit.address.shard) {
                 return Effect::Commit(commit);
             }
-            let shard = torn.insert(commit.address.shard.clone()).clone();
+            let shard = inconsistent.insert(commit.address.shard.clone()).clone();
             Effect::Together(Group { shard, commits: vec![commit], whole: Vec::new(), may_leave_gap: true })
         });
-        let noted = torn.map(|shard| self.expect_gap(&shard, files));
+        let noted = inconsistent.map(|shard| self.expect_gap(&shard, files));
         effect.not_before(noted.unwrap_or_default())
     }
 
@@ -135,7 +135,7 @@ impl Rounds {
         let commits = match self.acceptor.settle(now, bundle, stored) {
             Some(commits) => commits,
             // The bundle's records have arrived one by one, each with a gap that waits for this bundle.
-            None if self.torn.by_shard.contains_key(&shard) => self.acceptor.after_all(Vec::new()),
+            None if self.inconsistent.by_shard.contains_key(&shard) => self.acceptor.after_all(Vec::new()),
             None => return None,
         };
         let noted = may_leave_gap.then(|| self.expect_gap(&shard, files));
@@ -146,17 +146,17 @@ impl Rounds {
     /// Registers a group that may leave a gap before it is sealed. Returns the journal position that the group has to
     /// wait for.
     fn expect_gap(&mut self, shard: &ShardId, files: &Files) -> Lsn {
-        let copy = self.torn_copy(shard, files);
+        let copy = self.inconsistent_copy(shard, files);
         copy.sealed += 1;
         copy.noted
     }
 
-    fn torn_copy(&mut self, shard: &ShardId, files: &Files) -> &mut TornCopy {
-        self.torn.by_shard.entry(shard.clone()).or_insert_with(|| TornCopy {
-            noted: self.acceptor.note_torn(shard),
+    fn inconsistent_copy(&mut self, shard: &ShardId, files: &Files) -> &mut InconsistentCopy {
+        self.inconsistent.by_shard.entry(shard.clone()).or_insert_with(|| InconsistentCopy {
+            noted: self.acceptor.note_inconsistent(shard),
             sealed: 0,
             gaps: Gaps::default(),
-            tear: files.tear(shard),
+            inconsistency_flag: files.inconsistency_flag(shard),
             is_fetching: false,
             fetch_after: Duration::ZERO,
             retry: Duration::ZERO,
@@ -164,8 +164,8 @@ impl Rounds {
     }
 
     /// Marks a copy that the previous process left inconsistent.
-    pub(crate) fn recover_torn(&mut self, now: Now, shard: &ShardId, files: &Files) {
-        self.torn_copy(shard, files).open(now, Gap::unknown());
+    pub(crate) fn recover_inconsistent(&mut self, now: Now, shard: &ShardId, files: &Files) {
+        self.inconsistent_copy(shard, files).open(now, Gap::unknown());
     }
 
     /// The group is about to become visible: notes the gaps that it leaves.
@@ -176,14 +176,14 @@ impl Rounds {
                 let named =
                     self.acceptor.floor_named_by(&group.shard, record).filter(|_| self.is_replica(me, &group.shard));
                 stored.floor = named.unwrap_or(stored.floor);
-                self.torn_copy(&group.shard, files).open(now, Gap::left_by(record, &stored, &group.whole));
+                self.inconsistent_copy(&group.shard, files).open(now, Gap::left_by(record, &stored, &group.whole));
             }
         }
     }
 
     /// The group has become visible: closes the gaps that waited for it.
     pub(crate) fn close_gaps(&mut self, group: &Group) {
-        if let Some(copy) = self.torn.by_shard.get_mut(&group.shard) {
+        if let Some(copy) = self.inconsistent.by_shard.get_mut(&group.shard) {
             copy.sealed -= usize::from(group.may_leave_gap);
             copy.gaps.close(&group.whole);
             copy.tell_store();
@@ -198,7 +198,7 @@ impl Rounds {
         reachable: &BTreeSet<usize>,
         handles: &Handles,
     ) {
-        let Some(copy) = self.torn.by_shard.get_mut(shard) else { return };
+        let Some(copy) = self.inconsistent.by_shard.get_mut(shard) else { return };
         match step {
             Mending::Begins => return copy.gaps.begin_fetch(),
             Mending::Done => copy.gaps.end_fetch(),
@@ -211,23 +211,26 @@ impl Rounds {
             _ if copy.gaps.has_unknown() => now.monotonic,
             _ => now.monotonic + COMES_WITHIN,
         };
-        self.torn.fetching -= 1;
+        self.inconsistent.fetching -= 1;
         self.begin_fetches(now, FETCHES_MAX, |_| true, reachable, handles);
     }
 
     /// Records in the journal which copies are consistent again.
     pub(crate) fn note_mended(&mut self) {
-        let is_mended =
-            |_: &ShardId, copy: &mut TornCopy| !copy.gaps.is_torn() && copy.sealed == 0 && !copy.is_fetching;
-        for (shard, _) in self.torn.by_shard.extract_if(.., is_mended) {
+        let is_mended = |_: &ShardId, copy: &mut InconsistentCopy| {
+            !copy.gaps.is_inconsistent() && copy.sealed == 0 && !copy.is_fetching
+        };
+        for (shard, _) in self.inconsistent.by_shard.extract_if(.., is_mended) {
             self.acceptor.note_mended(&shard);
         }
-        self.metrics.torn_shards.set(self.torn.by_shard.values().filter(|copy| copy.gaps.is_torn()).count() as f64);
+        self.metrics
+            .inconsistent_shards
+            .set(self.inconsistent.by_shard.values().filter(|copy| copy.gaps.is_inconsistent()).count() as f64);
     }
 
     /// Starts fetches from a majority for copies whose gaps do not close by themselves.
-    pub(crate) fn mend_torn(&mut self, now: Now, reachable: &BTreeSet<usize>, handles: &Handles) {
-        self.begin_fetches(now, 2 * FETCHES_MAX, Tear::is_waited_for, reachable, handles);
+    pub(crate) fn repair_inconsistent(&mut self, now: Now, reachable: &BTreeSet<usize>, handles: &Handles) {
+        self.begin_fetches(now, 2 * FETCHES_MAX, InconsistencyFlag::is_waited_for, reachable, handles);
         self.begin_fetches(now, FETCHES_MAX, |_| true, reachable, handles);
     }
 
@@ -235,15 +238,16 @@ impl Rounds {
         &mut self,
         now: Now,
         fetches_max: usize,
-        is_meant: impl Fn(&Tear) -> bool,
+        is_meant: impl Fn(&InconsistencyFlag) -> bool,
         reachable: &BTreeSet<usize>,
         handles: &Handles,
     ) {
-        let TornCopies { by_shard, fetches, fetching, .. } = &mut self.torn;
+        let InconsistentCopies { by_shard, fetches, fetching, .. } = &mut self.inconsistent;
         while fetches.try_join_next().is_some() {}
         let has_quorum = |shard| self.proposer.electors(shard).quorums.is_met(|slot| reachable.contains(&slot));
-        let due =
-            by_shard.iter_mut().filter(|(shard, copy)| copy.is_due(now) && is_meant(&copy.tear) && has_quorum(*shard));
+        let due = by_shard
+            .iter_mut()
+            .filter(|(shard, copy)| copy.is_due(now) && is_meant(&copy.inconsistency_flag) && has_quorum(*shard));
         for (shard, copy) in
             due.take(fetches_max.saturating_sub(*fetching).min(TASKS_MAX.saturating_sub(fetches.len())))
         {

@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use metrics::{Counter, Gauge};
 use tokio::sync::oneshot;
 
-use self::gaps::TornCopies;
+use self::gaps::InconsistentCopies;
 use self::open::Waiters;
 use super::effect::Effect;
 use super::files::Files;
@@ -32,7 +32,7 @@ pub(super) struct Rounds {
     /// The peers that wait for a record that is chosen but not on this disk yet, each with the lowest ballot that it
     /// needs.
     pulls: KeyMap<Address, BTreeMap<usize, Ballot>>,
-    torn: TornCopies,
+    inconsistent: InconsistentCopies,
     /// The votes that were undecided when the joint epoch was installed, and still are.
     inherited: BTreeMap<Address, Ballot>,
     waiters: Waiters,
@@ -47,7 +47,7 @@ struct RoundMetrics {
     refused: Counter,
     clock_refused: Counter,
     pending: Gauge,
-    torn_shards: Gauge,
+    inconsistent_shards: Gauge,
 }
 
 impl Rounds {
@@ -58,7 +58,7 @@ impl Rounds {
             sealed: SealedQueue::default(),
             claims: Claims::default(),
             pulls: KeyMap::default(),
-            torn: TornCopies::default(),
+            inconsistent: InconsistentCopies::default(),
             inherited: BTreeMap::new(),
             waiters: Waiters::default(),
             has_read_ahead: false,
@@ -68,7 +68,7 @@ impl Rounds {
                 refused: metrics::counter!(telemetry::ROUNDS_REFUSED),
                 clock_refused: metrics::counter!(telemetry::CLOCK_REFUSED),
                 pending: metrics::gauge!(telemetry::PENDING_FRAMES),
-                torn_shards: metrics::gauge!(telemetry::TORN_SHARDS),
+                inconsistent_shards: metrics::gauge!(telemetry::TORN_SHARDS),
             },
         }
     }
@@ -150,7 +150,7 @@ impl Rounds {
 
     /// Submits the pending entries to the journal. `outbox` is called if a new segment has to repeat the local writes.
     pub(crate) fn append(&mut self, now: Option<Now>, outbox: impl FnOnce() -> Vec<Entry>, files: &mut Files) {
-        files.append(now, &mut self.acceptor, || self.torn.entries().chain(outbox()).collect());
+        files.append(now, &mut self.acceptor, || self.inconsistent.entries().chain(outbox()).collect());
     }
 
     /// Returns the effects that waited for this much of the journal.
@@ -185,7 +185,7 @@ impl Rounds {
     /// Ends the fetches for inconsistent copies, and hands the journal its last entries.
     pub(crate) fn finish(&mut self, files: &mut Files) {
         self.note_mended();
-        self.torn = TornCopies::default();
+        self.inconsistent = InconsistentCopies::default();
         files.append_last(&mut self.acceptor);
     }
 }

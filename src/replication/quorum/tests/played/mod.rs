@@ -5,7 +5,7 @@
 //! succeeds. To check that something has not happened *yet*, a test waits for the answer to a later message, not for some time.
 
 mod assurances;
-mod torn;
+mod inconsistent;
 mod votes;
 mod waits;
 

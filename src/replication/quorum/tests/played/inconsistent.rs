@@ -37,7 +37,7 @@ impl Real {
     async fn listed(&self) -> Option<String> {
         match self.node.open().await.page(&PageQuery::prefix("")) {
             Ok(page) => Some(page.items.iter().map(|item| item.key.as_str()).collect()),
-            Err(store::Error::Rejected(why)) if why == Rejection::torn(&shard()) => None,
+            Err(store::Error::Rejected(why)) if why == Rejection::inconsistent(&shard()) => None,
             Err(other) => panic!("{other}"),
         }
     }

@@ -27,7 +27,7 @@ pub(in crate::replication::quorum) async fn mend(shard: ShardId, handles: Handle
     let peers = match level::rows(&shard, &handles.with_own_turn()).await {
         Ok(peers) => peers,
         Err(why) => {
-            tracing::debug!(%shard, %why, "a torn copy is mended later");
+            tracing::debug!(%shard, %why, "an inconsistent copy is repaired later");
             return tell(Mending::Failed).await;
         }
     };
@@ -44,14 +44,17 @@ pub(in crate::replication::quorum) async fn mend(shard: ShardId, handles: Handle
 
 /// The copies that are inconsistent at startup: those that the journal marks so, and those whose file got part of a bundle before the
 /// journal recorded the bundle as settled.
-pub(in crate::replication::quorum) async fn torn_at_start(restored: &Restored, manager: &Store) -> BTreeSet<ShardId> {
-    let mut torn = restored.torn();
+pub(in crate::replication::quorum) async fn inconsistent_at_start(
+    restored: &Restored,
+    manager: &Store,
+) -> BTreeSet<ShardId> {
+    let mut inconsistent = restored.inconsistent();
     for (bundle, _) in &restored.bundles {
-        if !torn.contains(&bundle.shard) && holds_a_part(bundle, manager).await.unwrap_or(true) {
-            torn.insert(bundle.shard.clone());
+        if !inconsistent.contains(&bundle.shard) && holds_a_part(bundle, manager).await.unwrap_or(true) {
+            inconsistent.insert(bundle.shard.clone());
         }
     }
-    torn
+    inconsistent
 }
 
 async fn holds_a_part(bundle: &Bundle, manager: &Store) -> Result<bool, HelperError> {

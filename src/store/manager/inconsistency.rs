@@ -13,35 +13,35 @@ use crate::types::ShardId;
 
 /// The replicator's handle on one shard's flag. The flag is kept for as long as this handle lives.
 #[derive(Debug)]
-pub(crate) struct Tear {
+pub(crate) struct InconsistencyFlag {
     shard: Shard,
     feed: Arc<Feed>,
 }
 
-impl Tear {
-    pub(crate) fn set(&self, is_torn: bool) {
-        if self.shard.state.torn.set(is_torn) {
-            self.feed.hold(self.shard.id(), is_torn);
+impl InconsistencyFlag {
+    pub(crate) fn set(&self, is_inconsistent: bool) {
+        if self.shard.state.inconsistent.set(is_inconsistent) {
+            self.feed.hold(self.shard.id(), is_inconsistent);
         }
     }
 
     pub(crate) fn is_waited_for(&self) -> bool {
-        self.shard.state.torn.is_waited_for() || self.feed.is_watched(self.shard.id())
+        self.shard.state.inconsistent.is_waited_for() || self.feed.is_watched(self.shard.id())
     }
 }
 
 impl Store {
-    pub(crate) fn tear(&self, id: &ShardId) -> Tear {
-        Tear { shard: self.shard(id), feed: Arc::clone(self.feed()) }
+    pub(crate) fn inconsistency_flag(&self, id: &ShardId) -> InconsistencyFlag {
+        InconsistencyFlag { shard: self.shard(id), feed: Arc::clone(self.feed()) }
     }
 
-    pub(crate) fn is_torn(&self, id: &ShardId) -> bool {
-        self.resident(id).is_some_and(|shard| shard.state.torn.is_set())
+    pub(crate) fn is_inconsistent(&self, id: &ShardId) -> bool {
+        self.resident(id).is_some_and(|shard| shard.state.inconsistent.is_set())
     }
 
     /// Waits until the copy is consistent, at most for the given time.
     pub(crate) async fn mended(&self, id: &ShardId, within: Duration) -> Result<(), Rejection> {
         let Some(shard) = self.resident(id) else { return Ok(()) };
-        tokio::time::timeout(within, shard.state.torn.fallen()).await.map_err(|_| Rejection::torn(id))
+        tokio::time::timeout(within, shard.state.inconsistent.fallen()).await.map_err(|_| Rejection::inconsistent(id))
     }
 }
