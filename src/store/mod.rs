@@ -68,8 +68,12 @@ pub(crate) use shard::victims::{Footprint, Victim};
 pub use shard::{Shard, compare, expiry};
 pub(crate) use sqlite::queries::KeyCounts;
 pub use sqlite::readers::FILES_PER_SHARD_MAX;
-pub use sqlite::writer::Mend;
+pub use sqlite::writer::RowRepair;
 pub(crate) use throttle::{ROW_OVERHEAD_BYTES, Throttle};
+
+// The name that was released.
+#[doc(hidden)]
+pub use sqlite::writer::RowRepair as Mend;
 
 pub use crate::released::replicator;
 pub use crate::types::SENTINEL_ORG;

@@ -16,7 +16,7 @@ use crate::types::{Flaw, Org, ShardId};
 const COPY_PERMIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long a copy waits while this node may hold only part of a transaction in the shard. Comparing a large shard takes seconds.
-const MENDED_TIMEOUT: Duration = Duration::from_secs(20);
+const REPAIR_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A copy of a shard, and the permit that limits how many copies exist at once.
 pub struct Copied {
@@ -51,7 +51,7 @@ impl Service {
         let permit = self.copy_permit().await?;
         self.catch_up(shard, consistency).await?;
         let Some(found) = self.find(shard).await? else { return Ok(None) };
-        self.store().mended(shard, MENDED_TIMEOUT).await?;
+        self.store().wait_for_repair(shard, REPAIR_TIMEOUT).await?;
         let copy = self.blocking(Some(&shard.org), move |wanted| found.copy(&|| wanted.still())).await?;
         Ok(Some(Copied { copy, flaw: None, _permit: permit }))
     }
@@ -60,15 +60,15 @@ impl Service {
     pub(in crate::api) async fn salvage(&self, shard: &ShardId) -> Result<Option<Copied>, ApiError> {
         let _token = self.begin_unless_draining()?;
         let permit = self.copy_permit().await?;
-        let within = if self.has_majority(shard) { MENDED_TIMEOUT } else { self.timeout(None) };
+        let within = if self.has_majority(shard) { REPAIR_TIMEOUT } else { self.timeout(None) };
         let is_whole = matches!(tokio::time::timeout(within, self.fetch_copy(shard)).await, Ok(Ok(())));
         let (store, id) = (Arc::clone(self.store()), shard.clone());
         if !store.exists(shard) && !store.lacking().contains(shard) {
             return Ok(None);
         }
-        let can_mend = self.has_majority(shard) && store.mended(shard, MENDED_TIMEOUT).await.is_ok();
+        let can_repair = self.has_majority(shard) && store.wait_for_repair(shard, REPAIR_TIMEOUT).await.is_ok();
         let salvaged =
-            self.blocking(Some(&shard.org), move |wanted| store.shard(&id).salvage(can_mend, &|| wanted.still()));
+            self.blocking(Some(&shard.org), move |wanted| store.shard(&id).salvage(can_repair, &|| wanted.still()));
         let (copy, flaw) = salvaged.await?;
         Ok(Some(Copied { copy, flaw: flaw.or((!is_whole).then_some(Flaw::Behind)), _permit: permit }))
     }

@@ -25,7 +25,7 @@ use crate::types::ShardId;
 
 /// How many shards are being fetched, read or uploaded at once. Only one is read at a time.
 pub(super) const SHARDS_AT_ONCE: usize = 4;
-const MENDED_TIMEOUT: Duration = Duration::from_secs(20);
+const REPAIR_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(super) struct ShardSaver<'a> {
     pub(super) run: BackupRun,
@@ -89,7 +89,7 @@ impl<'a> ShardSaver<'a> {
             replicator.catch_up(&id).await.map_err(|why| of_shard(&why))?;
         }
         let turn = self.reading.acquire().await.map_err(BackupError::failed)?;
-        store.mended(&id, MENDED_TIMEOUT).await.map_err(|why| of_shard(&why))?;
+        store.wait_for_repair(&id, REPAIR_TIMEOUT).await.map_err(|why| of_shard(&why))?;
         let Some(shard) = store.find(&id).await.map_err(|why| of_shard(&why))? else { return Ok(()) };
         let (packer, tap, wanted) = (run.packer(&id), Arc::clone(self.tap), CancellationToken::new());
         let _ends_with_this = wanted.clone().drop_guard();

@@ -38,7 +38,7 @@ enum Phase {
     FirstPass,
     Following,
     /// Comparing all keys after a gap in the notifications that began at this time.
-    Mending(Duration),
+    RepairProgress(Duration),
     LastComparison,
 }
 
@@ -96,7 +96,7 @@ impl<'a> Follow<'a> {
         match self.phase.get() {
             Phase::FirstPass => format!("{}; {waiting} to copy", first_pass()),
             Phase::Following => format!("following: {}, {waiting} to copy", behind(since)),
-            Phase::Mending(gap) => format!("following: {}, {compared} compared", behind(since.min(gap))),
+            Phase::RepairProgress(gap) => format!("following: {}, {compared} compared", behind(since.min(gap))),
             Phase::LastComparison => format!("comparing both sides: {compared}"),
         }
     }
@@ -179,7 +179,7 @@ impl<'a> Follow<'a> {
             let gap = self.backlog.borrow_mut().gap.take();
             if let Some((since, why)) = gap {
                 complain(&format!("{why}; comparing all keys"));
-                self.phase.set(Phase::Mending(since));
+                self.phase.set(Phase::RepairProgress(since));
                 self.ends.to.tally.begin_comparison();
                 pass::run(self.ends, Task::Reconcile, None).await?;
                 self.sweep(false).await?;

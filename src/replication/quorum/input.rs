@@ -103,7 +103,7 @@ pub(super) enum Input {
         rows: Vec<(Key, store::StoredRow)>,
         reply: oneshot::Sender<Vec<(Key, Record)>>,
     },
-    Mending(ShardId, Mending),
+    RepairProgress(ShardId, RepairProgress),
     Floors(Floors),
     Lost(Lost),
     Voters {
@@ -121,7 +121,7 @@ pub(super) enum Input {
 
 /// The progress of the fetch that repairs an inconsistent copy.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Mending {
+pub(super) enum RepairProgress {
     Begins,
     Done,
     Failed,

@@ -41,7 +41,7 @@ use crate::cluster::membership::majority;
 use crate::cluster::status::ScrubStatus;
 use crate::replication::repair::portions;
 use crate::replication::scrub::{Told, Verdict, judge};
-use crate::store::{self, Agreed, Mend, Seen, Shard, StoredRow};
+use crate::store::{self, Agreed, RowRepair, Seen, Shard, StoredRow};
 use crate::telemetry;
 use crate::types::{Ballot, Key, NodeId, ShardId};
 use metrics::{Counter, counter, gauge};
@@ -428,7 +428,7 @@ impl Scrubber {
             Ok((verdicts, heard))
         })
         .await?;
-        let mut from: BTreeMap<NodeId, Vec<RowRepair>> = BTreeMap::new();
+        let mut from: BTreeMap<NodeId, Vec<PlannedRepair>> = BTreeMap::new();
         let (mut gone, mut unclear) = (Vec::new(), 0);
         for (key, seen, verdict) in verdicts {
             match verdict {
@@ -439,13 +439,13 @@ impl Scrubber {
                         findings.wrong.rows.push((key, seen.map_or(floor, |seen| seen.upd)));
                     }
                 }
-                Verdict::Mend(None) => gone.push(Mend { key, floor, seen, to: None }),
+                Verdict::Mend(None) => gone.push(RowRepair { key, floor, seen, to: None }),
                 Verdict::Mend(to @ Some(_)) => {
                     let holds = |(_, heard): &&(NodeId, Heard)| {
                         heard.rows.as_ref().and_then(|rows| rows.get(&key)) == to.as_ref()
                     };
                     let Some((node, _)) = heard.iter().find(holds) else { continue };
-                    from.entry(node.clone()).or_default().push(RowRepair { key, seen, to });
+                    from.entry(node.clone()).or_default().push(PlannedRepair { key, seen, to });
                 }
             }
         }
@@ -487,24 +487,24 @@ impl Scrubber {
         shard: &ShardId,
         floor: Ballot,
         node: &NodeId,
-        rows: Vec<RowRepair>,
-    ) -> Result<Vec<Mend>, HelperError> {
-        let mut wanted: BTreeMap<Key, RowRepair> = rows.into_iter().map(|row| (row.key.clone(), row)).collect();
+        rows: Vec<PlannedRepair>,
+    ) -> Result<Vec<RowRepair>, HelperError> {
+        let mut wanted: BTreeMap<Key, PlannedRepair> = rows.into_iter().map(|row| (row.key.clone(), row)).collect();
         let mut mends = Vec::new();
         for keys in portions(wanted.keys().cloned().collect()) {
             for (key, record) in With::new(node, &self.handles).rows_of(shard, keys).await? {
-                let Some(RowRepair { key, seen, to }) = wanted.remove(&key) else { continue };
+                let Some(PlannedRepair { key, seen, to }) = wanted.remove(&key) else { continue };
                 let row = StoredRow { op: record.op, upd: record.upd, ballot: record.ballot };
                 // It may have been written since.
                 if Seen::of(&key, Some(&row), floor) == to {
-                    mends.push(Mend { key, floor, seen, to: Some(row) });
+                    mends.push(RowRepair { key, floor, seen, to: Some(row) });
                 }
             }
         }
         Ok(mends)
     }
 
-    async fn mend(&self, open: &Arc<Shard>, mends: Vec<Mend>) -> Result<u64, HelperError> {
+    async fn mend(&self, open: &Arc<Shard>, mends: Vec<RowRepair>) -> Result<u64, HelperError> {
         let open = open.clone();
         blocking(move || {
             let mut mended = 0;
@@ -544,7 +544,7 @@ impl Jury {
 }
 
 /// A row to be repaired.
-struct RowRepair {
+struct PlannedRepair {
     key: Key,
     seen: Option<Seen>,
     to: Option<Seen>,

@@ -40,7 +40,7 @@ impl Store {
     }
 
     /// Waits until the copy is consistent, at most for the given time.
-    pub(crate) async fn mended(&self, id: &ShardId, within: Duration) -> Result<(), Rejection> {
+    pub(crate) async fn wait_for_repair(&self, id: &ShardId, within: Duration) -> Result<(), Rejection> {
         let Some(shard) = self.resident(id) else { return Ok(()) };
         tokio::time::timeout(within, shard.state.inconsistent.fallen()).await.map_err(|_| Rejection::inconsistent(id))
     }

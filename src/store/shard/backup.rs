@@ -111,10 +111,10 @@ pub(in crate::store) fn copy(shard: &Shard, is_wanted: &dyn Fn() -> bool) -> Res
 /// Copies `shard` even if it stays inconsistent. The flag says whether it was.
 pub(super) fn copy_even_if_inconsistent(
     shard: &Shard,
-    can_mend: bool,
+    can_repair: bool,
     is_wanted: &dyn Fn() -> bool,
 ) -> Result<(ShardCopy, bool), Error> {
-    if can_mend && let Ok(copy) = copy(shard, is_wanted) {
+    if can_repair && let Ok(copy) = copy(shard, is_wanted) {
         return Ok((copy, false));
     }
     let made = Named::beside(shard.config(), &[shard.path()])?;

@@ -37,11 +37,11 @@ const TYPE: &str = "SELECT type FROM outrigger_type WHERE key = ?1 AND upd = ?2"
 const TRIED_ONE_BY_ONE: i64 = 1024;
 
 impl Shard {
-    /// Copies what can be read of a shard now, and reports any flaw of the result. If other replicas `can_mend` an
+    /// Copies what can be read of a shard now, and reports any flaw of the result. If other replicas `can_repair` an
     /// inconsistent copy, it waits briefly for that. Blocking.
     pub(crate) fn salvage(
         &self,
-        can_mend: bool,
+        can_repair: bool,
         is_wanted: &dyn Fn() -> bool,
     ) -> Result<(ShardCopy, Option<Flaw>), Error> {
         self.context().check_open()?;
@@ -49,7 +49,7 @@ impl Shard {
         if !self.is_lacking() && self.poisoned().is_ok() {
             match self.damage_on_disk() {
                 Ok(None) => {
-                    let (copy, was_inconsistent) = copy_even_if_inconsistent(self, can_mend, is_wanted)?;
+                    let (copy, was_inconsistent) = copy_even_if_inconsistent(self, can_repair, is_wanted)?;
                     if !self.is_lacking() {
                         return Ok((copy, was_inconsistent.then_some(Flaw::Torn)));
                     }

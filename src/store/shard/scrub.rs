@@ -21,7 +21,7 @@ use crate::store::directory::files;
 use crate::store::memory::overlay::Eyes;
 use crate::store::sqlite::queries::{self, End, KeyRange, ScanFor};
 use crate::store::sqlite::schema;
-use crate::store::sqlite::writer::Mend;
+use crate::store::sqlite::writer::RowRepair;
 use crate::store::update::Op;
 use crate::types::{Ballot, Key};
 
@@ -135,7 +135,7 @@ impl Shard {
 
     /// Repairs one row. Returns false and changes nothing if the row has changed since it was compared. The shard's
     /// watchers start over, because what they saw was never written. Blocking.
-    pub fn mend(&self, mend: &Mend) -> Result<bool, Error> {
+    pub fn mend(&self, mend: &RowRepair) -> Result<bool, Error> {
         let context = self.check()?;
         let overlay = &self.state.overlay;
         // While the writer is held, no frame moves from the overlay to the file.

@@ -1,7 +1,7 @@
 //! Tests of scrubbing one shard's file: reading, verifying and repairing it.
 
 use super::*;
-use crate::store::{Mend, Seen, StoredRow};
+use crate::store::{RowRepair, Seen, StoredRow};
 
 fn tamper(shard: &Shard, sql: &str) {
     shard.wait_applied();
@@ -52,7 +52,7 @@ fn a_row_is_mended_if_it_is_what_was_compared_and_never_to_an_older_version() {
     let (_dir, manager, shard) = opened();
     commit(&manager, &put(&a(), "k", "bad", 5));
     shard.wait_applied();
-    let mend = |name: &str, to: Option<StoredRow>| Mend {
+    let mend = |name: &str, to: Option<StoredRow>| RowRepair {
         key: key(name),
         floor: shard.gc_floor(),
         seen: seen(&shard, name),
@@ -62,7 +62,7 @@ fn a_row_is_mended_if_it_is_what_was_compared_and_never_to_an_older_version() {
     assert!(!shard.mend(&mend("k", Some(row("older", 4)))).unwrap(), "a version never sinks");
     assert!(!shard.mend(&mend("k", Some(row("newer", 6)))).unwrap(), "it comes as ever");
     assert!(!shard.mend(&mend("k", None)).unwrap(), "it is above the floor");
-    assert!(!shard.mend(&Mend { floor: Ballot(3), ..stale.clone() }).unwrap(), "the floor is another");
+    assert!(!shard.mend(&RowRepair { floor: Ballot(3), ..stale.clone() }).unwrap(), "the floor is another");
     assert!(shard.mend(&stale).unwrap());
     assert_eq!(shard.read(&key("k")).unwrap().unwrap().value, "good".into());
     assert!(!shard.mend(&stale).unwrap(), "it is not what was compared any more");
@@ -87,8 +87,12 @@ fn below_the_floor_rows_are_brought_back_and_taken_away() {
     let (dir, manager, shard) = opened();
     commit(&manager, &put(&a(), "added", "v", 5));
     shard.raise_floor(Ballot(100), &[]).unwrap();
-    let mend =
-        |name: &str, to: Option<StoredRow>| Mend { key: key(name), floor: Ballot(100), seen: seen(&shard, name), to };
+    let mend = |name: &str, to: Option<StoredRow>| RowRepair {
+        key: key(name),
+        floor: Ballot(100),
+        seen: seen(&shard, name),
+        to,
+    };
     assert!(shard.mend(&mend("added", None)).unwrap());
     assert!(shard.mend(&mend("gone", Some(row("v", 7)))).unwrap());
     assert!(!shard.mend(&mend("new", Some(row("v", 107)))).unwrap(), "it comes as ever");

@@ -7,31 +7,31 @@ use super::level;
 use super::rows::{With, fetches_ended};
 use crate::replication::quorum::Input;
 use crate::replication::quorum::handles::{Handles, HelperError, blocking};
-use crate::replication::quorum::input::Mending;
+use crate::replication::quorum::input::RepairProgress;
 use crate::replication::register::{Bundle, Restored};
 use crate::store::Store;
 use crate::types::ShardId;
 
 /// Fetches the shard from a majority, and reports the start and the outcome to the driver.
-pub(in crate::replication::quorum) async fn mend(shard: ShardId, handles: Handles) {
+pub(in crate::replication::quorum) async fn repair(shard: ShardId, handles: Handles) {
     // The send fails only during shutdown.
-    let tell = async |step| drop(handles.inputs.send(Input::Mending(shard.clone(), step)).await);
+    let tell = async |step| drop(handles.inputs.send(Input::RepairProgress(shard.clone(), step)).await);
     // Rows from a fetch in progress would open new gaps, and require yet another fetch.
     fetches_ended(&handles, Some(&shard)).await;
     // The fetch starts with a request to the driver, so the driver handles this message first.
-    tell(Mending::Begins).await;
+    tell(RepairProgress::Begins).await;
     if !handles.holding().is_mine(&shard) {
         // This node gets no commits for the shard. The copy is about to be dropped, or to be replicated here.
-        return tell(if handles.manager.exists(&shard) { Mending::Failed } else { Mending::Done }).await;
+        return tell(if handles.manager.exists(&shard) { RepairProgress::Failed } else { RepairProgress::Done }).await;
     }
     let peers = match level::rows(&shard, &handles.with_own_turn()).await {
         Ok(peers) => peers,
         Err(why) => {
             tracing::debug!(%shard, %why, "an inconsistent copy is repaired later");
-            return tell(Mending::Failed).await;
+            return tell(RepairProgress::Failed).await;
         }
     };
-    tell(Mending::Done).await;
+    tell(RepairProgress::Done).await;
     let Some(peer) = peers.first() else {
         return tracing::warn!(%shard, "this copy counts as it is, as there is no other; after `cluster recover` it may hold a part of a transaction");
     };

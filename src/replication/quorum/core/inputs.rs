@@ -56,7 +56,9 @@ impl Core {
             }
             Input::Lost(asked) => self.on_lost(asked),
             Input::Records { shard, rows, reply } => drop(reply.send(rounds.records(&shard, rows, files))),
-            Input::Mending(shard, step) => rounds.on_mending(now, &shard, step, &members.reachable(), handles),
+            Input::RepairProgress(shard, step) => {
+                rounds.on_repair_progress(now, &shard, step, &members.reachable(), handles)
+            }
             Input::Floors(asked) => self.on_floors(now, asked),
             Input::PromiseAbove { ballot, done } => {
                 if let Some(sealed) = rounds.promise_above(now, ballot, self.ceiling_lead, done) {

@@ -237,7 +237,7 @@ impl Core {
         requests.end_overdue(now, members, files);
         rounds.expire_claims(now, &reachable);
         requests.settle_stale(now, members, rounds);
-        rounds.note_mended();
+        rounds.note_repaired();
         rounds.repair_inconsistent(now, &reachable, handles);
         if rounds.has_capacity(files) && files.take_missed() {
             members.compare_anew(files);

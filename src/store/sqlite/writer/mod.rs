@@ -323,12 +323,12 @@ impl Writer {
     }
 
     /// Repairs one row, if the file still holds what was `seen`. See `scrub.rs`.
-    pub(crate) fn mend(&mut self, mend: &Mend) -> Result<bool, Error> {
+    pub(crate) fn mend(&mut self, mend: &RowRepair) -> Result<bool, Error> {
         if mend.floor != self.gc_floor {
             return Ok(false);
         }
         self.is_unsynced = true;
-        let mended = self.try_mend(mend);
+        let mended = self.try_repair(mend);
         let Some(change) = self.rows_written(mended)? else { return Ok(false) };
         self.digest.change(&[(bucket_of(mend.key.as_str()), change)]);
         (self.is_digest_saved, self.may_hold_digest) = (false, false);
@@ -336,10 +336,10 @@ impl Writer {
         Ok(true)
     }
 
-    fn try_mend(&mut self, Mend { key, floor, seen, to }: &Mend) -> rusqlite::Result<Option<Sum>> {
+    fn try_repair(&mut self, RowRepair { key, floor, seen, to }: &RowRepair) -> rusqlite::Result<Option<Sum>> {
         let tx = self.conn.transaction_with_behavior(TransactionBehavior::Immediate)?;
         let stored = queries::point(&tx, key)?;
-        if Seen::of(key, stored.as_ref(), *floor) != *seen || !is_mendable(stored.as_ref(), to.as_ref(), *floor) {
+        if Seen::of(key, stored.as_ref(), *floor) != *seen || !is_repairable(stored.as_ref(), to.as_ref(), *floor) {
             return Ok(None);
         }
         let run = |sql: &str| tx.prepare_cached(sql)?.execute([key.as_str()]).map(drop);
@@ -509,7 +509,7 @@ impl Writer {
 
 /// The repair of one row.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Mend {
+pub struct RowRepair {
     /// Its key.
     pub key: Key,
     /// The GC floor as of which it was compared.
@@ -522,7 +522,7 @@ pub struct Mend {
 
 /// Whether the stored row may be replaced with `to`. It may not if that would lower a version or undo a write above the floor,
 /// or if a newer row is simply still on its way here.
-pub(crate) fn is_mendable(stored: Option<&StoredRow>, to: Option<&StoredRow>, floor: Ballot) -> bool {
+pub(crate) fn is_repairable(stored: Option<&StoredRow>, to: Option<&StoredRow>, floor: Ballot) -> bool {
     match (stored, to) {
         (Some(row), None) => row.ballot <= floor,
         (Some(row), Some(to)) => to.upd == row.upd || (to.upd > row.upd && to.ballot <= row.ballot),

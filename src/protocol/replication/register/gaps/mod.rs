@@ -142,7 +142,7 @@ impl Acceptor {
         self.append(Entry::inconsistent(shard))
     }
 
-    pub fn note_mended(&mut self, shard: &ShardId) {
+    pub fn note_repaired(&mut self, shard: &ShardId) {
         self.append(Entry::Settled(shard.clone(), Ballot::ZERO));
     }
 }

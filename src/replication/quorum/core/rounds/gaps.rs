@@ -12,11 +12,11 @@ use tokio::task::JoinSet;
 use super::Rounds;
 use crate::clock::Now;
 use crate::cluster::hello::{VERSION_WITH_GAPS, Versions};
-use crate::replication::quorum::catch_up::inconsistent::mend;
+use crate::replication::quorum::catch_up::inconsistent::repair;
 use crate::replication::quorum::core::effect::{Effect, Group};
 use crate::replication::quorum::core::files::Files;
 use crate::replication::quorum::handles::Handles;
-use crate::replication::quorum::input::Mending;
+use crate::replication::quorum::input::RepairProgress;
 use crate::replication::register::{Bundle, Commit, Entry, Gap, Gaps, Lsn, Sealed};
 use crate::store::{InconsistencyFlag, Stored};
 use crate::types::{Ballot, NodeId, ShardId};
@@ -190,24 +190,24 @@ impl Rounds {
         }
     }
 
-    pub(crate) fn on_mending(
+    pub(crate) fn on_repair_progress(
         &mut self,
         now: Now,
         shard: &ShardId,
-        step: Mending,
+        step: RepairProgress,
         reachable: &BTreeSet<usize>,
         handles: &Handles,
     ) {
         let Some(copy) = self.inconsistent.by_shard.get_mut(shard) else { return };
         match step {
-            Mending::Begins => return copy.gaps.begin_fetch(),
-            Mending::Done => copy.gaps.end_fetch(),
-            Mending::Failed => copy.retry = (copy.retry * 2).clamp(RETRY_MIN, RETRY_MAX),
+            RepairProgress::Begins => return copy.gaps.begin_fetch(),
+            RepairProgress::Done => copy.gaps.end_fetch(),
+            RepairProgress::Failed => copy.retry = (copy.retry * 2).clamp(RETRY_MIN, RETRY_MAX),
         }
         copy.tell_store();
         copy.is_fetching = false;
         copy.fetch_after = match step {
-            Mending::Failed => now.monotonic + copy.retry,
+            RepairProgress::Failed => now.monotonic + copy.retry,
             _ if copy.gaps.has_unknown() => now.monotonic,
             _ => now.monotonic + COMES_WITHIN,
         };
@@ -216,12 +216,12 @@ impl Rounds {
     }
 
     /// Records in the journal which copies are consistent again.
-    pub(crate) fn note_mended(&mut self) {
-        let is_mended = |_: &ShardId, copy: &mut InconsistentCopy| {
+    pub(crate) fn note_repaired(&mut self) {
+        let is_repaired = |_: &ShardId, copy: &mut InconsistentCopy| {
             !copy.gaps.is_inconsistent() && copy.sealed == 0 && !copy.is_fetching
         };
-        for (shard, _) in self.inconsistent.by_shard.extract_if(.., is_mended) {
-            self.acceptor.note_mended(&shard);
+        for (shard, _) in self.inconsistent.by_shard.extract_if(.., is_repaired) {
+            self.acceptor.note_repaired(&shard);
         }
         self.metrics
             .inconsistent_shards
@@ -252,7 +252,7 @@ impl Rounds {
             due.take(fetches_max.saturating_sub(*fetching).min(TASKS_MAX.saturating_sub(fetches.len())))
         {
             (copy.is_fetching, *fetching) = (true, *fetching + 1);
-            fetches.spawn(mend(shard.clone(), handles.clone()));
+            fetches.spawn(repair(shard.clone(), handles.clone()));
         }
     }
 }

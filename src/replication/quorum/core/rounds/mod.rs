@@ -184,7 +184,7 @@ impl Rounds {
 
     /// Ends the fetches for inconsistent copies, and hands the journal its last entries.
     pub(crate) fn finish(&mut self, files: &mut Files) {
-        self.note_mended();
+        self.note_repaired();
         self.inconsistent = InconsistentCopies::default();
         files.append_last(&mut self.acceptor);
     }

@@ -76,7 +76,7 @@ async fn a_copy_stays_torn_over_a_restart_until_a_majority_has_told_its_rows() {
     let real = real.restart().await;
     assert_eq!(real.listed().await, None);
     let _c = Played::join_as(&real, 2, Role { rows: one.records, ..Role::default() }).await;
-    real.node.manager.mended(&shard(), PATIENCE).await.unwrap();
+    real.node.manager.wait_for_repair(&shard(), PATIENCE).await.unwrap();
     assert_eq!(real.listed().await.unwrap(), "kl");
 }
 
