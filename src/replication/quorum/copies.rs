@@ -53,10 +53,10 @@ pub(super) struct Copies {
     replicates_all: AtomicBool,
     /// This node is caught up: it has compared rows with enough peers that none of the shards it replicates lacks
     /// anything.
-    pub(super) is_level: AtomicBool,
+    pub(super) is_caught_up: AtomicBool,
     /// This node has become a replica of more shards and has not caught up since, so most of their rows may still be missing.
     /// This survives a restart, because the node header records the epoch since which the node is caught up.
-    awaits_level: AtomicBool,
+    awaits_catch_up: AtomicBool,
     /// Held while a copy is being dropped.
     pub(super) giving_up: tokio::sync::Mutex<()>,
 }
@@ -87,7 +87,7 @@ impl Copies {
 
     /// Whether this node replicates every shard and has caught up on all of them.
     pub(super) fn holds_every_shard(&self) -> bool {
-        self.replicates_all.load(Ordering::Relaxed) && !self.awaits_level()
+        self.replicates_all.load(Ordering::Relaxed) && !self.awaits_catch_up()
     }
 
     /// Recomputes whether this node replicates every shard. Needed after a change of voters, or if its disk turns out to have no
@@ -101,21 +101,21 @@ impl Copies {
 
     /// Records whether this node has compared all shards that it replicates with enough peers since it became their
     /// replica.
-    pub(super) fn set_level(&self, is_level: bool) {
-        self.is_level.store(is_level, Ordering::Relaxed);
-        if is_level {
-            self.awaits_level.store(false, Ordering::Relaxed);
+    pub(super) fn set_caught_up(&self, is_caught_up: bool) {
+        self.is_caught_up.store(is_caught_up, Ordering::Relaxed);
+        if is_caught_up {
+            self.awaits_catch_up.store(false, Ordering::Relaxed);
         }
     }
 
     /// Records that this node has become a replica of more shards. Their rows are complete only once it has caught up.
     pub(super) fn has_gained(&self) {
-        self.awaits_level.store(true, Ordering::Relaxed);
+        self.awaits_catch_up.store(true, Ordering::Relaxed);
     }
 
     /// True from [`Copies::has_gained`] until this node has caught up.
-    pub(super) fn awaits_level(&self) -> bool {
-        self.awaits_level.load(Ordering::Relaxed)
+    pub(super) fn awaits_catch_up(&self) -> bool {
+        self.awaits_catch_up.load(Ordering::Relaxed)
     }
 
     /// Waits until no copy is being dropped. If the caller has first recorded which shards this node is to hold, each of their

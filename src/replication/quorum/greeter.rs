@@ -33,8 +33,8 @@ const LABELLED_OBSERVERS_MAX: usize = 8;
 #[derive(Debug)]
 pub struct Greeter {
     boot: u64,
-    was_level: bool,
-    level_epoch: Option<u64>,
+    was_caught_up: bool,
+    caught_up_epoch: Option<u64>,
     clock: Arc<dyn Clock>,
     /// [`GreeterState::protocol_level`], which requests read without the lock.
     protocol_level: AtomicU16,
@@ -171,13 +171,13 @@ impl Greeter {
             reading: None,
             lead_to_keep: None,
         };
-        let was_level = header.was_level(membership.epoch());
+        let was_caught_up = header.was_level(membership.epoch());
         state.go_by(membership);
         let protocol_level = AtomicU16::new(state.protocol_level().0);
         Self {
             boot: header.boot(),
-            was_level,
-            level_epoch: header.level(),
+            was_caught_up,
+            caught_up_epoch: header.level(),
             clock,
             protocol_level,
             connections: watch::Sender::new(()),
@@ -301,13 +301,13 @@ impl Greeter {
 
     /// Whether this disk was caught up on all shards that the node replicates, under the configuration that this
     /// process started with.
-    pub(super) fn was_level(&self) -> bool {
-        self.was_level
+    pub(super) fn was_caught_up(&self) -> bool {
+        self.was_caught_up
     }
 
     /// The epoch since which this node is caught up, as recorded on disk.
-    pub(super) fn level_epoch(&self) -> Option<u64> {
-        self.level_epoch
+    pub(super) fn caught_up_epoch(&self) -> Option<u64> {
+        self.caught_up_epoch
     }
 
     /// Records the ceiling and the journal position that are now durable.

@@ -40,7 +40,7 @@ pub(super) struct Handles {
     /// Which shards are used here, and on the peers.
     pub(super) copies: Arc<Copies>,
     /// The voters with which this node has compared rows in a joint epoch.
-    pub(super) level_with: Arc<Mutex<LevelWith>>,
+    pub(super) caught_up_with: Arc<Mutex<CaughtUpWith>>,
     /// The status of the change of voters that this node drives.
     pub(super) progress: watch::Sender<Option<ChangeStatus>>,
     /// Held by the comparison that fetches rows.
@@ -75,7 +75,7 @@ impl Handles {
             subscribers: Arc::default(),
             membership: watch::Sender::new(membership),
             copies: Arc::default(),
-            level_with: Arc::default(),
+            caught_up_with: Arc::default(),
             progress: watch::Sender::default(),
             observer_comparisons: Arc::new(Semaphore::new(OBSERVER_COMPARISONS_MAX)),
             fetching: Arc::default(),
@@ -135,7 +135,7 @@ impl Handles {
 
 /// With which old voters this node has compared its rows.
 #[derive(Debug, Clone, Default)]
-pub(super) struct LevelWith {
+pub(super) struct CaughtUpWith {
     /// In this joint epoch.
     pub(super) epoch: u64,
     pub(super) with: BTreeSet<usize>,

@@ -53,7 +53,7 @@ pub(super) enum Input {
         from: NodeId,
         batch: Batch,
     },
-    Level {
+    CaughtUp {
         peer: usize,
         task: tokio::task::Id,
         rows: u64,

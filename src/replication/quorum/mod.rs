@@ -55,7 +55,7 @@ use async_trait::async_trait;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 
-use self::catch_up::{inconsistent, level, lost, roots, used_shards};
+use self::catch_up::{inconsistent, lost, on_demand, roots, used_shards};
 pub use self::config::{QuorumConfig, ScrubConfig};
 use self::copies::Copies;
 use self::core::{Appender, Core, Time};
@@ -119,7 +119,7 @@ pub struct QuorumReplicator {
     membership: watch::Receiver<Membership>,
     progress: watch::Receiver<Option<ChangeStatus>>,
     lost: watch::Receiver<BTreeSet<ShardId>>,
-    levels: mpsc::Sender<level::LevelOrder>,
+    levels: mpsc::Sender<on_demand::CatchUpOrder>,
     orders: mpsc::Sender<changes::VoterOrder>,
     greeter: Arc<Greeter>,
     raises: mpsc::Sender<protocol_level::RaiseOrder>,
@@ -135,7 +135,7 @@ pub struct QuorumReplicator {
 
 /// The helpers' ends of the channels of a [`QuorumReplicator`].
 struct HelperChannels {
-    wanted: mpsc::Receiver<level::LevelOrder>,
+    wanted: mpsc::Receiver<on_demand::CatchUpOrder>,
     ordered: mpsc::Receiver<changes::VoterOrder>,
     raise_orders: mpsc::Receiver<protocol_level::RaiseOrder>,
     leave_orders: mpsc::Receiver<oneshot::Sender<()>>,
@@ -204,7 +204,7 @@ impl QuorumReplicator {
         lag: LagWatch,
         scrub: ScrubConfig,
     ) -> (Arc<Self>, HelperChannels) {
-        let (levels, wanted) = mpsc::channel(level::WANTED_MAX);
+        let (levels, wanted) = mpsc::channel(on_demand::WANTED_MAX);
         let (orders, ordered) = mpsc::channel(changes::ORDERS_MAX);
         let (raises, raise_orders) = mpsc::channel(protocol_level::ORDERS_MAX);
         let (leaves, leave_orders) = mpsc::channel(1);
@@ -251,7 +251,7 @@ impl QuorumReplicator {
         helpers.spawn(registrar::serve(member_orders, handles.clone()));
         helpers.spawn(registrar::strike_vanished(handles.clone()));
         helpers.spawn(registrar::leave(leave_orders, handles.clone()));
-        helpers.spawn(level::serve(wanted, handles.clone()));
+        helpers.spawn(on_demand::serve(wanted, handles.clone()));
         helpers.spawn(scan::follow(handles.clone()));
         helpers.spawn(changes::serve(ordered, handles.clone()));
         helpers.spawn(protocol_level::serve(raise_orders, handles.clone()));
@@ -538,11 +538,11 @@ impl Replicator for QuorumReplicator {
 
     async fn catch_up(&self, shard: &ShardId) -> Result<(), Rejection> {
         self.note_use(shard);
-        level::ask(&self.levels, |reply| level::LevelOrder::Rows(shard.clone(), reply)).await
+        on_demand::ask(&self.levels, |reply| on_demand::CatchUpOrder::Rows(shard.clone(), reply)).await
     }
 
     async fn shards(&self) -> Result<Vec<ShardId>, Rejection> {
-        level::ask(&self.levels, level::LevelOrder::Shards).await
+        on_demand::ask(&self.levels, on_demand::CatchUpOrder::Shards).await
     }
 
     async fn close(&self) {

@@ -6,11 +6,11 @@ use std::sync::Arc;
 use tokio::sync::{Semaphore, SemaphorePermit, mpsc};
 
 use super::Input;
-use super::catch_up::level::settle;
+use super::catch_up::on_demand::settle;
 use super::catch_up::rows::{fetches_ended, own_digest};
-use super::catch_up::{level, roots};
+use super::catch_up::{on_demand, roots};
 use super::garbage::floors;
-use super::handles::{Handles, HelperError, LevelWith, PRINTS_MAX, blocking, connected};
+use super::handles::{CaughtUpWith, Handles, HelperError, PRINTS_MAX, blocking, connected};
 use super::parcels::ParcelPiece;
 use super::scrub::{PAGE_BYTES_MAX, PAGE_ROWS_MAX};
 use super::voters::changes;
@@ -109,12 +109,12 @@ async fn answer(
         }
         Request::Raised(shard) => raised(call, manager, &shard).await,
         Request::Scanned => {
-            let LevelWith { epoch, with } = handles.level_with.lock().clone();
+            let CaughtUpWith { epoch, with } = handles.caught_up_with.lock().clone();
             say(call, &Answer::Scanned(epoch, with)).await
         }
         Request::Level(next) => {
             let next = Membership::decode(next.as_bytes()).map_err(|why| HelperError::Change(why.to_string()))?;
-            level::all(handles, &next).await.map_err(|why| HelperError::Change(why.to_string()))
+            on_demand::all(handles, &next).await.map_err(|why| HelperError::Change(why.to_string()))
         }
         Request::Follow { shards, anew } => {
             handles.copies.follow(&call.node, shards, anew);

@@ -10,8 +10,8 @@
 //! `../serve.rs` answers all of them.
 
 pub(super) mod inconsistent;
-pub(super) mod level;
 pub(super) mod lost;
+pub(super) mod on_demand;
 pub(super) mod roots;
 pub(super) mod rows;
 pub(super) mod used_shards;

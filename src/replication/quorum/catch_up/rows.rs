@@ -19,7 +19,7 @@ use crate::clock::Clock as _;
 use crate::cluster::membership::Membership;
 use crate::replication::quorum::Input;
 use crate::replication::quorum::garbage::floors;
-use crate::replication::quorum::handles::{Handles, HelperError, LevelWith, PRINTS_MAX, SHARDS_MAX, blocking};
+use crate::replication::quorum::handles::{CaughtUpWith, Handles, HelperError, PRINTS_MAX, SHARDS_MAX, blocking};
 use crate::replication::register::{Address, Record};
 use crate::replication::repair::{Comparison, KEYS_PER_REQUEST_MAX, Next, portions};
 use crate::replication::wire::{self, Answer, Collection, Refused, Request, SHARDS_PER_ANSWER_MAX};
@@ -50,11 +50,11 @@ const FORGOTTEN_MAX: usize = 1 << 20;
 const INSTALLS_MAX: usize = 4;
 
 /// Compares all shards with the peer in this slot and fetches the missed rows. Reports to the driver when this node has
-/// caught up, and then whether the peer has missed anything. A node that `is_level` with a quorum starts after a delay.
+/// caught up, and then whether the peer has missed anything. A node that `is_caught_up` with a quorum starts after a delay.
 /// Retries on failure. The task is aborted when the peer disconnects.
-pub(in crate::replication::quorum) async fn catch_up(peer: usize, node: NodeId, handles: Handles, is_level: bool) {
+pub(in crate::replication::quorum) async fn catch_up(peer: usize, node: NodeId, handles: Handles, is_caught_up: bool) {
     let task = tokio::task::id();
-    if is_level {
+    if is_caught_up {
         tokio::time::sleep(NEWCOMER_FIRST).await;
     }
     // An observer seldom has anything new, and a fleet of them must not keep the comparisons with voters waiting.
@@ -69,7 +69,7 @@ pub(in crate::replication::quorum) async fn catch_up(peer: usize, node: NodeId, 
             let took = handles.clock.monotonic().saturating_sub(began);
             metrics::histogram!(telemetry::COMPARISON_SECONDS).record(took.as_secs_f64());
             // The send fails only during shutdown.
-            let _ = handles.inputs.send(Input::Level { peer, task, rows }).await;
+            let _ = handles.inputs.send(Input::CaughtUp { peer, task, rows }).await;
         });
         match compared.await {
             Ok(same) => {
@@ -106,9 +106,9 @@ impl<'a> With<'a> {
         Self { node, handles, rows: 0, installing: VecDeque::new(), bytes, compared }
     }
 
-    /// Returns true if both nodes turn out to hold the same rows. Calls `on_level` with the number of fetched rows once
+    /// Returns true if both nodes turn out to hold the same rows. Calls `on_caught_up` with the number of fetched rows once
     /// this node has everything that the peer had at the start.
-    async fn compare(&mut self, on_level: impl AsyncFnOnce(u64)) -> Result<bool, HelperError> {
+    async fn compare(&mut self, on_caught_up: impl AsyncFnOnce(u64)) -> Result<bool, HelperError> {
         self.follow(&self.handles.followed(), true).await?;
         let mut comparison = Comparison::default();
         let differing = {
@@ -116,7 +116,7 @@ impl<'a> With<'a> {
             self.differing_shards(|shard| holding.is_mine(shard) && holding.is_of(self.node, shard)).await?
         };
         let mut next = self.look(&mut comparison, differing).await?;
-        on_level(self.rows).await;
+        on_caught_up(self.rows).await;
         while next == Next::Again {
             tokio::time::sleep(LOOK_AGAIN).await;
             let shards = comparison.shards();
@@ -235,9 +235,9 @@ impl<'a> With<'a> {
     }
 
     /// The voters with which the peer has compared its rows in a joint epoch.
-    pub(in crate::replication::quorum) async fn level_with(&self) -> Result<LevelWith, HelperError> {
+    pub(in crate::replication::quorum) async fn caught_up_with(&self) -> Result<CaughtUpWith, HelperError> {
         match self.ask_once(&Request::Scanned).await? {
-            Answer::Scanned(epoch, with) => Ok(LevelWith { epoch, with }),
+            Answer::Scanned(epoch, with) => Ok(CaughtUpWith { epoch, with }),
             _ => Err(HelperError::Incomplete),
         }
     }
@@ -262,7 +262,7 @@ impl<'a> With<'a> {
     }
 
     /// Waits until the peer has caught up with a majority on the shards that it replicates under `next`.
-    pub(in crate::replication::quorum) async fn wait_level(&self, next: &Membership) -> Result<(), HelperError> {
+    pub(in crate::replication::quorum) async fn wait_caught_up(&self, next: &Membership) -> Result<(), HelperError> {
         self.tell(&Request::Level(Value::from(next.encode()))).await
     }
 

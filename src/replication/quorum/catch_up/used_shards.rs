@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::{mpsc, oneshot};
 
-use super::level;
+use super::on_demand;
 use super::rows::With;
 use crate::cluster::membership::{Membership, Quorums};
 use crate::replication::quorum::Input;
@@ -43,7 +43,7 @@ pub(in crate::replication::quorum) struct CopyOrder {
 /// Registers the shards that are on disk at startup. The node keeps holding them until they turn out to be unused.
 pub(in crate::replication::quorum) async fn begin(handles: &Handles) {
     handles.copies.set_replicates_all(&handles.holding());
-    if !handles.greeter.was_level() && handles.membership.borrow().voters().count() > 1 {
+    if !handles.greeter.was_caught_up() && handles.membership.borrow().voters().count() > 1 {
         // The node may have got its vote just before the restart. Or only its configuration file makes it a voter: then the
         // voter's real disk may be another one, and much may have been written since.
         handles.copies.has_gained();
@@ -207,9 +207,9 @@ async fn make_whole(shard: &ShardId, handles: &Handles) -> Result<(), Rejection>
     // Hold the shard from before the comparison, so that its file cannot be replaced. A complete copy that went unused is compared
     // too, because peers did not have to announce its commits since then.
     let _held = handles.manager.find(shard).await.map_err(|error| no_copy(error.to_string()))?;
-    let is_level = is_alone || (replicates && handles.copies.is_level.load(Ordering::Relaxed));
-    if !is_level {
-        level::rows(shard, &handles.with_own_turn()).await.map_err(|why| match why {
+    let is_caught_up = is_alone || (replicates && handles.copies.is_caught_up.load(Ordering::Relaxed));
+    if !is_caught_up {
+        on_demand::rows(shard, &handles.with_own_turn()).await.map_err(|why| match why {
             Rejection::NoQuorum(why) => no_copy(why),
             other => other,
         })?;

@@ -141,7 +141,7 @@ impl Core {
             "the file of this shard is lost: this node does not vote on the shard until it has from others what was in it"
         );
         // This node no longer has all the rows that it had compared for a change of voters.
-        self.handles.level_with.lock().with.clear();
+        self.handles.caught_up_with.lock().with.clear();
         self.files.show_lost();
     }
 

@@ -152,7 +152,7 @@ async fn a_new_voter_is_ready_when_its_reads_do_not_wait() {
     cluster.wipe(2).await;
     let waiting = &cluster.nodes[2];
     waiting.goes_by(|membership| membership.epoch() == 2).await;
-    until("level", async || !waiting.replicator.copies.awaits_level()).await;
+    until("level", async || !waiting.replicator.copies.awaits_catch_up()).await;
     deaf.are(&["c"]);
     waiting.goes_by(|membership| membership.epoch() == 3).await;
     for _ in 0..LOOKS {

@@ -2,13 +2,13 @@
 //!
 //! Tests run on a paused clock (`paused.rs`). The few that ask for threads have real time and real syncs, and wait for events alone.
 
+mod catch_up;
 mod changes;
 mod departures;
 mod expiry;
 mod gains;
 mod heavy;
 mod latency;
-mod level;
 mod lost;
 mod outbox;
 mod pages;

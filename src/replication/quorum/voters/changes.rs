@@ -345,15 +345,15 @@ async fn prepare(
 /// Waits until a node has caught up with a majority on the shards that it gains.
 async fn level(handles: &Handles, next: &Membership, node: &NodeId) -> Result<(), String> {
     if handles.greeter.node() == *node {
-        return catch_up::level::all(handles, next).await.map_err(|why| why.to_string());
+        return catch_up::on_demand::all(handles, next).await.map_err(|why| why.to_string());
     }
-    With::new(node, handles).wait_level(next).await.map_err(|error| error.to_string())
+    With::new(node, handles).wait_caught_up(next).await.map_err(|error| error.to_string())
 }
 
 /// Ends a joint epoch if its new voters know what the old ones chose.
 async fn finish(handles: &Handles, membership: &Membership) -> Result<(), ChangeError> {
-    let level_with = scan::ask_all(handles, membership).await;
-    let has_compared = |new, old| scan::has_compared(&level_with, membership.epoch(), new, old);
+    let caught_up_with = scan::ask_all(handles, membership).await;
+    let has_compared = |new, old| scan::has_compared(&caught_up_with, membership.epoch(), new, old);
     let new = membership.new_voters();
     let step = format!(
         "epoch {}: {} of {} new voters have compared their rows with a majority of the old ones",

@@ -255,8 +255,8 @@ impl Recovery<'_> {
             given_up.clone().note(handles).await.map_err(unavailable)?;
             let tell = async |peer| tokio::time::timeout(ASK_TIMEOUT, With::new(peer, handles).tell(&given_up)).await;
             join_all(now.peers.iter().map(|(_, peer)| tell(peer))).await;
-            let level_with = scan::ask_all(handles, joint).await;
-            let left = joint.not_compared(lost, |new, old| scan::has_compared(&level_with, epoch, new, old));
+            let caught_up_with = scan::ask_all(handles, joint).await;
+            let left = joint.not_compared(lost, |new, old| scan::has_compared(&caught_up_with, epoch, new, old));
             if left.is_empty() {
                 return Ok(());
             }

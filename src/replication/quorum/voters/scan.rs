@@ -19,7 +19,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use crate::cluster::membership::{Member, Membership};
 use crate::replication::quorum::Input;
 use crate::replication::quorum::catch_up::rows::With;
-use crate::replication::quorum::handles::{Handles, HelperError, LevelWith};
+use crate::replication::quorum::handles::{CaughtUpWith, Handles, HelperError};
 use crate::types::{Ballot, ShardId};
 
 /// How long after a failed comparison the next is tried.
@@ -53,13 +53,13 @@ pub(in crate::replication::quorum) async fn follow(handles: Handles) {
 
 async fn scan(membership: &Membership, me: Option<usize>, handles: &Handles) {
     let epoch = membership.epoch();
-    *handles.level_with.lock() = LevelWith { epoch, with: BTreeSet::new() };
+    *handles.caught_up_with.lock() = CaughtUpWith { epoch, with: BTreeSet::new() };
     let Some(me) = me.filter(|me| membership.is_joint() && membership.will_vote(*me)) else { return };
     handles.copies.none_given_up().await;
     let old = membership.voters().filter(|voter| membership.old_voters().contains(&voter.replica()));
     let mut comparing: FuturesUnordered<_> = old.map(|old| compare(old, membership, me, handles)).collect();
     while let Some(slot) = comparing.next().await {
-        handles.level_with.lock().with.insert(slot);
+        handles.caught_up_with.lock().with.insert(slot);
         tracing::info!(epoch, slot, "rows compared with a voter of the old epoch");
     }
 }
@@ -107,26 +107,28 @@ async fn promise_above(handles: &Handles, ballot: Ballot) -> Result<(), HelperEr
 }
 
 /// Asks all new voters for their progress.
-pub(super) async fn ask_all(handles: &Handles, membership: &Membership) -> BTreeMap<usize, LevelWith> {
+pub(super) async fn ask_all(handles: &Handles, membership: &Membership) -> BTreeMap<usize, CaughtUpWith> {
     let new = membership.new_voters().iter().filter_map(|slot| membership.member(*slot));
     futures_util::future::join_all(new.map(|new| how_far(handles, new))).await.into_iter().flatten().collect()
 }
 
 /// The old voters with which a new voter has compared its rows, if it answers.
-async fn how_far(handles: &Handles, new: &Member) -> Option<(usize, LevelWith)> {
+async fn how_far(handles: &Handles, new: &Member) -> Option<(usize, CaughtUpWith)> {
     let slot = new.replica();
     if handles.greeter.slot() == Some(new.slot) {
-        return Some((slot, handles.level_with.lock().clone()));
+        return Some((slot, handles.caught_up_with.lock().clone()));
     }
-    let asked = tokio::time::timeout(ASK_TIMEOUT, With::new(&new.node, handles).level_with()).await;
+    let asked = tokio::time::timeout(ASK_TIMEOUT, With::new(&new.node, handles).caught_up_with()).await;
     let asked = asked.unwrap_or(Err(HelperError::Unsettled));
     let asked = asked.inspect_err(|error| tracing::debug!(peer = %new.node, %error, "asking how far a new voter is"));
     Some((slot, asked.ok()?))
 }
 
 /// Whether a new voter has compared with an old one.
-pub(super) fn has_compared(level_with: &BTreeMap<usize, LevelWith>, epoch: u64, new: usize, old: usize) -> bool {
-    level_with.get(&new).is_some_and(|level_with| level_with.epoch == epoch && level_with.with.contains(&old))
+pub(super) fn has_compared(caught_up_with: &BTreeMap<usize, CaughtUpWith>, epoch: u64, new: usize, old: usize) -> bool {
+    caught_up_with
+        .get(&new)
+        .is_some_and(|caught_up_with| caught_up_with.epoch == epoch && caught_up_with.with.contains(&old))
 }
 
 #[cfg(test)]
@@ -140,15 +142,15 @@ mod tests {
     fn a_new_voter_is_level_once_it_has_compared_with_a_majority_of_the_old_in_this_epoch() {
         let four = cluster(3, None).register(&node("d"), StorageId(4)).unwrap().unwrap();
         let joint = four.begin(&VoterChange::Add(node("d"))).unwrap().unwrap();
-        let with = |epoch, slots: &[usize]| LevelWith { epoch, with: slots.iter().copied().collect() };
-        let level_with = BTreeMap::from([
+        let with = |epoch, slots: &[usize]| CaughtUpWith { epoch, with: slots.iter().copied().collect() };
+        let caught_up_with = BTreeMap::from([
             (0, with(2, &[0, 2])),
             (1, with(2, &[1])),
             (2, with(1, &[0, 1, 2])),
             (3, with(2, &[1, 2])),
             (9, with(2, &[0, 1, 2])),
         ]);
-        let has = |new, old| has_compared(&level_with, 2, new, old);
+        let has = |new, old| has_compared(&caught_up_with, 2, new, old);
         let level = joint.new_voters().iter().filter(|new| joint.is_level(**new, has));
         assert_eq!(level.copied().collect::<Vec<_>>(), [0, 3]);
     }

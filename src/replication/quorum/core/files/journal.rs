@@ -96,7 +96,7 @@ impl Files {
         self.disk.note(Submission::Displace(why));
     }
 
-    pub(crate) fn note_level(&mut self, epoch: u64) {
+    pub(crate) fn note_caught_up(&mut self, epoch: u64) {
         self.disk.note(Submission::Level(epoch));
     }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::task::Id;
 
-use super::peer::{Level, LinkState, PeerState};
+use super::peer::{CaughtUp, LinkState, PeerState};
 use super::{Files, Members};
 use crate::clock::Now;
 use crate::cluster::membership::Member;
@@ -20,17 +20,17 @@ const LOSS_NOTICED_WITHIN: Duration = Duration::from_secs(10);
 impl Members {
     /// Starts a comparison with a peer, replacing the one in progress.
     pub(super) fn catch_up(&mut self, index: usize, node: NodeId, files: &Files) {
-        let is_level = self.is_serving_and_level(files);
+        let is_caught_up = self.is_serving_and_caught_up(files);
         let Some(peer) = self.peers.get_mut(&index).filter(|peer| peer.is_live() && peer.link != LinkState::Forgot)
         else {
             return;
         };
         peer.stop_comparing();
-        peer.comparing = Some(tokio::spawn(catch_up(index, node, self.handles.clone(), is_level)).abort_handle());
+        peer.comparing = Some(tokio::spawn(catch_up(index, node, self.handles.clone(), is_caught_up)).abort_handle());
     }
 
     /// What `QuorumStatus::level` would say now.
-    fn is_serving_and_level(&self, files: &Files) -> bool {
+    fn is_serving_and_caught_up(&self, files: &Files) -> bool {
         let has_quorum = self.barred.is_none() && self.not_joined().is_none() && self.missing_voters().is_none();
         has_quorum && !files.is_full() && files.unsettled() == 0 && self.not_compared().is_none()
     }
@@ -91,39 +91,39 @@ impl Members {
     }
 
     /// Records that this node has fetched all rows that it had missed from a peer.
-    pub(crate) fn on_level(&mut self, peer: usize, task: Id, rows: u64, files: &mut Files) {
+    pub(crate) fn on_caught_up(&mut self, peer: usize, task: Id, rows: u64, files: &mut Files) {
         let Some(peer) = self.compared_by(peer, task) else { return };
-        if peer.level == Level::No || rows > 0 {
+        if peer.caught_up == CaughtUp::No || rows > 0 {
             tracing::info!(peer = %peer.node, rows, "caught up");
         }
-        peer.level = Level::Yes;
+        peer.caught_up = CaughtUp::Yes;
         self.has_news = true;
-        self.see_whether_level(files);
+        self.check_caught_up(files);
     }
 
     /// Checks whether this node has now caught up on all shards that it replicates.
-    pub(super) fn see_whether_level(&mut self, files: &mut Files) {
+    pub(super) fn check_caught_up(&mut self, files: &mut Files) {
         if self.is_level_since_it_gained() {
-            self.handles.copies.set_level(true);
+            self.handles.copies.set_caught_up(true);
         }
-        self.note_level(files);
+        self.note_caught_up(files);
     }
 
     /// Records in the node header that this node is caught up, if it is and the header may not say so yet. A restart relies
     /// on that.
-    fn note_level(&mut self, files: &mut Files) {
+    fn note_caught_up(&mut self, files: &mut Files) {
         let epoch = self.membership().epoch();
         let votes = self.me.is_some_and(|me| self.membership().is_voter(me));
-        if votes && !self.handles.copies.awaits_level() && self.level_epoch.replace(epoch) != Some(epoch) {
-            files.note_level(epoch);
+        if votes && !self.handles.copies.awaits_catch_up() && self.caught_up_epoch.replace(epoch) != Some(epoch) {
+            files.note_caught_up(epoch);
         }
     }
 
     /// Whether this node, since it last gained shards, has compared rows with enough voters to include a majority of every
     /// shard's replicas.
     fn is_level_since_it_gained(&self) -> bool {
-        let is_level = |peer: &PeerState| peer.level == Level::Yes;
-        let has = |slot| self.me == Some(slot) || self.peers.get(&slot).is_some_and(is_level);
+        let is_caught_up = |peer: &PeerState| peer.caught_up == CaughtUp::Yes;
+        let has = |slot| self.me == Some(slot) || self.peers.get(&slot).is_some_and(is_caught_up);
         self.membership().placement().is_enough(has)
     }
 
@@ -131,16 +131,17 @@ impl Members {
     pub(crate) fn not_compared(&self) -> Option<String> {
         let (quorums, is_everywhere) = (self.membership().quorums(), self.membership().is_everywhere());
         // If shards are not on every voter, any change may give all voters new shards. Only reads wait for those, not readiness.
-        let is_level =
-            |peer: &PeerState| peer.level == Level::Yes || (peer.level == Level::BeforeGain && !is_everywhere);
-        let has = |slot| self.me == Some(slot) || self.peers.get(&slot).is_some_and(is_level);
+        let is_caught_up = |peer: &PeerState| {
+            peer.caught_up == CaughtUp::Yes || (peer.caught_up == CaughtUp::BeforeGain && !is_everywhere)
+        };
+        let has = |slot| self.me == Some(slot) || self.peers.get(&slot).is_some_and(is_caught_up);
         (!quorums.is_met(has)).then(|| format!("comparing rows with the other replicas: {}", quorums.tell(has)))
     }
 
     /// Whether a reachable voter that has not been compared with yet may have rows that this node lacks.
     pub(crate) fn has_to_compare(&self) -> bool {
-        let is_level = |peer: &PeerState| peer.level != Level::No;
-        let has = |slot| self.me == Some(slot) || self.peers.get(&slot).is_some_and(is_level);
+        let is_caught_up = |peer: &PeerState| peer.caught_up != CaughtUp::No;
+        let has = |slot| self.me == Some(slot) || self.peers.get(&slot).is_some_and(is_caught_up);
         let is_left = |voter: &Member| self.peer_votes(voter.replica()) && !has(voter.replica());
         // A majority of the voters need not include a majority of each shard's replicas.
         self.not_compared().is_some() || (!self.membership().is_enough(has) && self.membership().voters().any(is_left))
@@ -179,7 +180,7 @@ impl Members {
     pub(crate) fn look_at(&mut self, now: Now, node: &NodeId, mine: Option<Root>, theirs: Option<Root>, files: &Files) {
         let Some(index) = self.slot_of(node) else { return };
         let Some(peer) = self.peers.get_mut(&index) else { return };
-        if peer.is_comparing() || peer.level == Level::No {
+        if peer.is_comparing() || peer.caught_up == CaughtUp::No {
             return;
         }
         // Under load, roots that keep changing are excused: the observer checks for what it has missed, and the voters

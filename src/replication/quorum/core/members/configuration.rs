@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use super::peer::{Level, LinkState, PeerState};
+use super::peer::{CaughtUp, LinkState, PeerState};
 use super::{Files, Members, Rounds};
 use crate::clock::Now;
 use crate::cluster::membership::Membership;
@@ -190,7 +190,7 @@ impl Members {
             self.compare_anew(files);
         }
         // A lone node has no peer to compare with.
-        self.see_whether_level(files);
+        self.check_caught_up(files);
         self.configuration.early.extract_if(.., |(_, batch)| batch.epoch <= epoch).collect()
     }
 
@@ -204,12 +204,12 @@ impl Members {
         if !gains && self.membership().follows_on(former) {
             return None;
         }
-        self.handles.copies.set_level(false);
+        self.handles.copies.set_caught_up(false);
         if gains {
             self.handles.copies.has_gained();
         }
-        for peer in self.peers.values_mut().filter(|peer| peer.level == Level::Yes) {
-            peer.level = Level::BeforeGain;
+        for peer in self.peers.values_mut().filter(|peer| peer.caught_up == CaughtUp::Yes) {
+            peer.caught_up = CaughtUp::BeforeGain;
         }
         Some(if is_new { Came::Vote } else { Came::Shards })
     }

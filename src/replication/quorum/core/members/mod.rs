@@ -55,7 +55,7 @@ pub(super) struct Members {
     local: VecDeque<Message>,
     local_bundles: VecDeque<BundleMessage>,
     /// The epoch since which this node is caught up, according to the node header.
-    level_epoch: Option<u64>,
+    caught_up_epoch: Option<u64>,
     /// What [`Members::save_figures`] wrote last, and when it checks again.
     saved_figures: Option<PeerMemory>,
     figures_due: Duration,
@@ -85,7 +85,7 @@ impl Members {
             unmet: Vec::new(),
             local: VecDeque::new(),
             local_bundles: VecDeque::new(),
-            level_epoch: handles.greeter.level_epoch(),
+            caught_up_epoch: handles.greeter.caught_up_epoch(),
             saved_figures: None,
             figures_due: Duration::ZERO,
             time,
@@ -100,7 +100,7 @@ impl Members {
     /// Initializes the time, and checks whether this node is caught up and a quorum by itself.
     pub(crate) fn start(&mut self, rounds: &mut Rounds, files: &mut Files) {
         self.keep_time(rounds);
-        self.see_whether_level(files);
+        self.check_caught_up(files);
         self.update_reachable(rounds);
     }
 

@@ -55,7 +55,7 @@ pub(super) struct PeerState {
     pub(super) connected_at: Duration,
     /// When this node last relayed a write for the peer.
     pub(super) relayed_at: Option<Duration>,
-    pub(super) level: Level,
+    pub(super) caught_up: CaughtUp,
     /// The last comparison found the same rows on both.
     pub(super) in_step: bool,
     /// The peer's last known epoch.
@@ -108,7 +108,7 @@ pub(super) struct PeerState {
 
 /// Whether this node has fetched all that a peer had, since the peer last connected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Level {
+pub(super) enum CaughtUp {
     No,
     /// Caught up, but this node may have gained shards since.
     BeforeGain,
@@ -140,7 +140,7 @@ impl PeerState {
             relayed_at: None,
             announcements: 0,
             for_relay: (Vec::new(), 0),
-            level: Level::No,
+            caught_up: CaughtUp::No,
             in_step: false,
             doubt: Doubt::default(),
             storage_id: None,
@@ -245,7 +245,7 @@ impl PeerState {
 
     /// Resets the results of comparing rows with the peer.
     pub(super) fn not_compared(&mut self) {
-        (self.level, self.in_step, self.doubt) = (Level::No, false, Doubt::default());
+        (self.caught_up, self.in_step, self.doubt) = (CaughtUp::No, false, Doubt::default());
     }
 
     /// Puts a message into the next batch; a full batch leaves at once.

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use super::peer::{Level, LinkState, PeerState};
+use super::peer::{CaughtUp, LinkState, PeerState};
 use super::{Members, Rounds};
 use crate::cluster::hello::VERSION_WITH_PROMISES_BELOW_FLOOR;
 use crate::cluster::membership::{Member, NO_EPOCH};
@@ -205,7 +205,7 @@ impl Members {
             is_voter: self.membership().is_voter(*slot),
             live: peer.is_live(),
             forgot: peer.link == LinkState::Forgot,
-            caught_up: peer.level != Level::No,
+            caught_up: peer.caught_up != CaughtUp::No,
             in_step: peer.in_step,
             storage_id: peer.storage_id,
             clock_skew_us: peer.skew.map(|nanos| nanos / 1_000),

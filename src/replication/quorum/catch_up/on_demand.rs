@@ -26,18 +26,18 @@ use crate::types::{NodeId, Org, ShardId};
 pub(in crate::replication::quorum) const WANTED_MAX: usize = 4_096;
 const AT_ONCE_MAX: usize = 4;
 
-type LevelReply<T> = oneshot::Sender<Result<T, Rejection>>;
+type CatchUpReply<T> = oneshot::Sender<Result<T, Rejection>>;
 
 /// A request to catch up.
 #[derive(Debug)]
-pub(in crate::replication::quorum) enum LevelOrder {
+pub(in crate::replication::quorum) enum CatchUpOrder {
     /// All rows of a shard.
-    Rows(ShardId, LevelReply<()>),
+    Rows(ShardId, CatchUpReply<()>),
     /// The names of all shards that have a key with a value.
-    Shards(LevelReply<Vec<ShardId>>),
+    Shards(CatchUpReply<Vec<ShardId>>),
 }
 
-impl LevelOrder {
+impl CatchUpOrder {
     fn org(&self) -> Option<Org> {
         match self {
             Self::Rows(shard, _) => Some(shard.org.clone()),
@@ -48,8 +48,8 @@ impl LevelOrder {
 
 /// Asks, and waits for the answer.
 pub(in crate::replication::quorum) async fn ask<T>(
-    to: &mpsc::Sender<LevelOrder>,
-    wanted: impl FnOnce(LevelReply<T>) -> LevelOrder,
+    to: &mpsc::Sender<CatchUpOrder>,
+    wanted: impl FnOnce(CatchUpReply<T>) -> CatchUpOrder,
 ) -> Result<T, Rejection> {
     let (reply, answer) = oneshot::channel();
     let busy = |why: &str| Rejection::Busy(why.to_owned());
@@ -59,19 +59,19 @@ pub(in crate::replication::quorum) async fn ask<T>(
 
 /// Serves a few requests at once, at most one per org. One comparison serves all requests for its shard that arrived
 /// before it began.
-pub(in crate::replication::quorum) async fn serve(mut wanted: mpsc::Receiver<LevelOrder>, handles: Handles) {
+pub(in crate::replication::quorum) async fn serve(mut wanted: mpsc::Receiver<CatchUpOrder>, handles: Handles) {
     let (mut waiting, mut busy, mut running) = (VecDeque::new(), BTreeSet::new(), FuturesUnordered::new());
     loop {
         let room = WANTED_MAX - waiting.len();
         waiting.extend(std::iter::from_fn(|| wanted.try_recv().ok()).take(room));
         while running.len() < AT_ONCE_MAX
-            && let Some(place) = waiting.iter().position(|order: &LevelOrder| !busy.contains(&order.org()))
+            && let Some(place) = waiting.iter().position(|order: &CatchUpOrder| !busy.contains(&order.org()))
             && let Some(order) = waiting.remove(place)
         {
             let (org, mut replies) = (order.org(), Vec::new());
             for other in std::mem::take(&mut waiting) {
                 match (&order, other) {
-                    (LevelOrder::Rows(shard, _), LevelOrder::Rows(same, reply)) if same == *shard => {
+                    (CatchUpOrder::Rows(shard, _), CatchUpOrder::Rows(same, reply)) if same == *shard => {
                         replies.push(reply);
                     }
                     (_, other) => waiting.push_back(other),
@@ -92,21 +92,21 @@ pub(in crate::replication::quorum) async fn serve(mut wanted: mpsc::Receiver<Lev
 }
 
 /// `replies` belong to other callers that want the same shard.
-async fn carry_out(order: LevelOrder, mut replies: Vec<LevelReply<()>>, handles: &Handles) {
+async fn carry_out(order: CatchUpOrder, mut replies: Vec<CatchUpReply<()>>, handles: &Handles) {
     match order {
-        LevelOrder::Rows(shard, first) => {
+        CatchUpOrder::Rows(shard, first) => {
             replies.push(first);
             let handles = &handles.with_own_turn();
             let done = tokio::select! {
                 biased;
                 // Callers that have gone need no answer.
-                _ = join_all(replies.iter_mut().map(LevelReply::closed)) => return,
+                _ = join_all(replies.iter_mut().map(CatchUpReply::closed)) => return,
                 done = rows(&shard, handles) => done.map(drop),
             };
             replies.into_iter().for_each(|reply| drop(reply.send(done.clone())));
         }
-        LevelOrder::Shards(reply) if reply.is_closed() => {}
-        LevelOrder::Shards(reply) => drop(reply.send(shards(handles).await)),
+        CatchUpOrder::Shards(reply) if reply.is_closed() => {}
+        CatchUpOrder::Shards(reply) => drop(reply.send(shards(handles).await)),
     }
 }
 
