@@ -19,7 +19,7 @@ use crate::api::execution::backup::Copied;
 use crate::api::execution::batch::Replaced;
 use crate::api::execution::command::{Address, Batch, BatchOp, Consistency, Get, List, Scope, Write};
 use crate::api::execution::key_locks::KeyLocks;
-use crate::api::execution::list::{Listing, Whole};
+use crate::api::execution::list::{FullListing, Listing};
 use crate::api::execution::service::{Service, ServiceConfig};
 use crate::api::execution::watch::Watching;
 use crate::api::listening::presence::Presence;
@@ -508,7 +508,7 @@ impl Caller {
         self.service.list_of(list, &|shard| self.can_read(shard)).await
     }
 
-    pub(crate) async fn whole(&self, scope: Scope, query: ListQuery, rows_max: usize) -> Result<Whole, ApiError> {
+    pub(crate) async fn whole(&self, scope: Scope, query: ListQuery, rows_max: usize) -> Result<FullListing, ApiError> {
         self.admit_list(&scope)?;
         self.service.whole(scope, query, rows_max, &|shard| self.can_read(shard)).await
     }

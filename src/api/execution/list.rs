@@ -76,7 +76,7 @@ impl std::fmt::Debug for HeldRows {
 
 /// A full list, consumed chunk by chunk.
 #[derive(Debug)]
-pub(in crate::api) enum Whole {
+pub(in crate::api) enum FullListing {
     /// The shard is not stored here.
     Nothing,
     Shard(HeldRows),
@@ -91,7 +91,7 @@ pub(in crate::api) enum Whole {
     },
 }
 
-impl Whole {
+impl FullListing {
     /// The next rows in key order, at least one; none at the end.
     pub(in crate::api) async fn next(&mut self) -> Result<Option<Vec<Item>>, ApiError> {
         match self {
@@ -142,9 +142,11 @@ impl Service {
         query: ListQuery,
         rows_max: usize,
         shows: &(impl Fn(&ShardId) -> bool + Sync),
-    ) -> Result<Whole, ApiError> {
+    ) -> Result<FullListing, ApiError> {
         match scope {
-            Scope::Shard(shard) => Ok(self.hold(&shard, query, || ()).await?.map_or(Whole::Nothing, Whole::Shard)),
+            Scope::Shard(shard) => {
+                Ok(self.hold(&shard, query, || ()).await?.map_or(FullListing::Nothing, FullListing::Shard))
+            }
             Scope::Org(org) => {
                 check_spans_namespaces(&query.prefix)?;
                 let _permit = self.org_list_permit().await?;
@@ -156,7 +158,7 @@ impl Service {
                 let items: Vec<_> = listing.items.into_iter().map(|(_, item)| item).collect();
                 let clock = Arc::clone(&self.clock);
                 let until = clock.monotonic() + LIST_WAIT_MAX;
-                Ok(Whole::Org { items: items.into_iter(), until, clock, _permit, _memory: memory })
+                Ok(FullListing::Org { items: items.into_iter(), until, clock, _permit, _memory: memory })
             }
         }
     }

@@ -30,7 +30,7 @@ const FOLLOWED_MAX: usize = 65_536;
 pub(super) struct UsedCopy {
     /// The copy is complete: it has every write that was acknowledged before some moment at which the shard was already
     /// followed.
-    pub(super) is_whole: bool,
+    pub(super) is_complete: bool,
     /// The shard was used since the last check for unused copies.
     pub(super) is_used: AtomicBool,
 }
@@ -63,21 +63,21 @@ pub(super) struct Copies {
 
 impl Copies {
     /// Whether the copy is complete, so that local reads may use it. Counts as a use of the shard.
-    pub(super) fn is_whole(&self, shard: &ShardId) -> bool {
+    pub(super) fn is_complete(&self, shard: &ShardId) -> bool {
         if let Some(copy) = self.used.read().get(shard) {
             if !copy.is_used.load(Ordering::Relaxed) {
                 copy.is_used.store(true, Ordering::Relaxed);
             }
-            return copy.is_whole || self.holds_every_shard();
+            return copy.is_complete || self.holds_every_shard();
         }
-        let is_whole = self.holds_every_shard();
-        if is_whole {
+        let is_complete = self.holds_every_shard();
+        if is_complete {
             let mut used = self.used.write();
             if used.len() < USED_MAX {
-                used.insert(shard.clone(), UsedCopy { is_whole: true, is_used: AtomicBool::new(true) });
+                used.insert(shard.clone(), UsedCopy { is_complete: true, is_used: AtomicBool::new(true) });
             }
         }
-        is_whole
+        is_complete
     }
 
     /// Whether this node has a copy of the shard, or is fetching one. Does not count as a use.
@@ -126,7 +126,7 @@ impl Copies {
 
     /// Counts as a use of the shard. Returns false if this is the first use, so that a copy has to be fetched.
     pub(super) fn note_use(&self, shard: &ShardId) -> bool {
-        self.is_whole(shard) || self.is_used(shard) || !self.use_from_now_on(shard)
+        self.is_complete(shard) || self.is_used(shard) || !self.use_from_now_on(shard)
     }
 
     /// Marks the shard as used. Returns false if the limit on used shards is reached.
@@ -143,9 +143,9 @@ impl Copies {
         self.used.read().contains_key(shard)
     }
 
-    pub(super) fn set_whole(&self, shard: &ShardId) {
+    pub(super) fn set_complete(&self, shard: &ShardId) {
         if let Some(copy) = self.used.write().get_mut(shard) {
-            copy.is_whole = true;
+            copy.is_complete = true;
         }
     }
 
@@ -240,20 +240,20 @@ mod tests {
     #[test]
     fn what_is_not_used_between_two_looks_is_let_go() {
         let copies = Copies::default();
-        assert!(!copies.is_whole(&shard("a")) && !copies.is_used(&shard("a")));
+        assert!(!copies.is_complete(&shard("a")) && !copies.is_used(&shard("a")));
         copies.use_from_now_on(&shard("a"));
-        assert!(copies.is_used(&shard("a")) && !copies.is_whole(&shard("a")), "not whole yet");
-        copies.set_whole(&shard("a"));
-        assert!(copies.is_whole(&shard("a")));
+        assert!(copies.is_used(&shard("a")) && !copies.is_complete(&shard("a")), "not whole yet");
+        copies.set_complete(&shard("a"));
+        assert!(copies.is_complete(&shard("a")));
         copies.let_unused_go(|_| false);
-        assert!(copies.is_whole(&shard("a")), "a use");
+        assert!(copies.is_complete(&shard("a")), "a use");
         copies.let_unused_go(|_| false);
         copies.let_unused_go(|_| true);
         assert!(copies.is_used(&shard("a")), "it is watched");
         copies.let_unused_go(|_| false);
         assert!(!copies.is_used(&shard("a")));
         copies.replicates_all.store(true, Ordering::Relaxed);
-        assert!(copies.is_whole(&shard("b")) && copies.is_used(&shard("b")));
+        assert!(copies.is_complete(&shard("b")) && copies.is_used(&shard("b")));
     }
 
     #[test]

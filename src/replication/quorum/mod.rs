@@ -493,7 +493,7 @@ impl Replicator for QuorumReplicator {
     }
 
     fn has_copy(&self, shard: &ShardId) -> bool {
-        self.copies.is_whole(shard)
+        self.copies.is_complete(shard)
     }
 
     fn holds(&self, shard: &ShardId) -> bool {

@@ -65,7 +65,7 @@ impl Store {
     /// Whether this node's copy of a shard was [marked](Store::mark_whole) as complete on this disk; false if there is no file.
     /// Blocking, and creates nothing.
     pub fn is_whole(&self, id: &ShardId, on: StorageId) -> Result<bool, Error> {
-        self.at_file(id, |writer| writer.is_whole(on)).map(|whole| whole.unwrap_or(false))
+        self.at_file(id, |writer| writer.is_complete(on)).map(|whole| whole.unwrap_or(false))
     }
 
     /// Durably marks this node's copy of a shard as complete, in its file, after everything committed before the call. Does
@@ -81,7 +81,7 @@ impl Store {
         if let Some(shard) = self.resident(id) {
             shard.wait_for_applier()?;
         }
-        self.at_file(id, |writer| writer.mark_whole(on)).map(drop)
+        self.at_file(id, |writer| writer.mark_complete(on)).map(drop)
     }
 
     /// Runs `work` with the shard's writer, which is opened just for that if the shard is closed. Returns `None` if

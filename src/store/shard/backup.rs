@@ -180,7 +180,7 @@ fn fill(from: &Snapshot<'_>, to: &Named<'_>, lead: Lead, is_wanted: &dyn Fn() ->
     tell_dates(&conn, lead).map_err(failed())?;
     let format = queries::format_of_rows(&conn).map_err(failed())?;
     // The "complete" mark applied to this node's copy. A node that restores the backup has to compare rows again.
-    schema::unmark_whole(&conn).map_err(failed())?;
+    schema::unmark_complete(&conn).map_err(failed())?;
     let mode: String = conn.query_row("PRAGMA journal_mode = DELETE", [], |row| row.get(0)).map_err(failed())?;
     if mode != "delete" {
         let why = format!("its journal mode stays {mode:?}, want \"delete\"");

@@ -199,18 +199,18 @@ pub(crate) fn save_digest(conn: &Connection, digest: &Digest) -> rusqlite::Resul
 }
 
 /// Whether the file is marked as a complete copy of its shard, for this disk ID.
-pub(crate) fn is_whole(conn: &Connection, on: StorageId) -> rusqlite::Result<bool> {
+pub(crate) fn is_complete(conn: &Connection, on: StorageId) -> rusqlite::Result<bool> {
     let mut get = conn.prepare_cached("SELECT 1 FROM outrigger_meta WHERE key = ?1 AND value = ?2")?;
     get.exists((WHOLE, on.to_string()))
 }
 
 /// Marks the file as a complete copy.
-pub(crate) fn mark_whole(conn: &Connection, on: StorageId) -> rusqlite::Result<()> {
+pub(crate) fn mark_complete(conn: &Connection, on: StorageId) -> rusqlite::Result<()> {
     set_meta(conn, WHOLE, on.to_string())
 }
 
 /// Removes the mark of a complete copy.
-pub(crate) fn unmark_whole(conn: &Connection) -> rusqlite::Result<()> {
+pub(crate) fn unmark_complete(conn: &Connection) -> rusqlite::Result<()> {
     conn.execute("DELETE FROM outrigger_meta WHERE key = ?1", [WHOLE]).map(drop)
 }
 

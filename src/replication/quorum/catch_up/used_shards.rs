@@ -68,11 +68,11 @@ async fn keep_for_now(handles: &Handles) {
     for shard in kept {
         let (manager, of, disk) = (handles.manager.clone(), shard.clone(), handles.greeter.figures().storage_id);
         // If that is unknown, keep the copy anyway. It is fetched again when it is used.
-        let is_whole = blocking(move || manager.is_whole(&of, disk)).await.unwrap_or_else(|error| {
-            tracing::warn!(%shard, %error, "whether this copy is whole could not be told");
+        let is_complete = blocking(move || manager.is_whole(&of, disk)).await.unwrap_or_else(|error| {
+            tracing::warn!(%shard, %error, "could not find out whether this copy is complete");
             false
         });
-        let kept = UsedCopy { is_whole, is_used: AtomicBool::new(true) };
+        let kept = UsedCopy { is_complete, is_used: AtomicBool::new(true) };
         handles.copies.used.write().entry(shard).or_insert(kept);
     }
 }
@@ -172,7 +172,7 @@ pub(in crate::replication::quorum) async fn follow(
             _ = look.tick() => {
                 // A watched shard counts as used for as long as the watch lasts.
                 let watched = handles.manager.feed().watched().into_iter().filter(|shard| !shard.is_system());
-                watched.filter(|shard| !handles.copies.is_whole(shard)).for_each(|shard| prefetch(&wanted, &shard));
+                watched.filter(|shard| !handles.copies.is_complete(shard)).for_each(|shard| prefetch(&wanted, &shard));
                 // Use the configuration that was handled above: a newer one may leave shards here that have to be kept.
                 give_up(&handles, &known).await;
             }
@@ -185,13 +185,13 @@ async fn first_copy(shard: &ShardId, handles: &Handles) -> Result<(), Rejection>
     if !handles.copies.use_from_now_on(shard) {
         return Err(Rejection::Busy(format!("{USED_MAX} shards are used on this node already; try again later")));
     }
-    let made = tokio::time::timeout(TIME_SLICE_MAX, make_whole(shard, handles)).await;
+    let made = tokio::time::timeout(TIME_SLICE_MAX, make_complete(shard, handles)).await;
     made.map_err(|_| Rejection::no_copy_within(shard, TIME_SLICE_MAX))??;
-    handles.copies.set_whole(shard);
+    handles.copies.set_complete(shard);
     Ok(())
 }
 
-async fn make_whole(shard: &ShardId, handles: &Handles) -> Result<(), Rejection> {
+async fn make_complete(shard: &ShardId, handles: &Handles) -> Result<(), Rejection> {
     let no_copy = |why: String| Rejection::NoQuorum(format!("this node has no copy of {shard} yet: {why}"));
     let (replicates, is_alone) = {
         let holding = handles.holding();

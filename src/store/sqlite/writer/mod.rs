@@ -414,17 +414,17 @@ impl Writer {
     }
 
     /// Whether the file is marked as a complete copy of its shard, for this disk ID.
-    pub(crate) fn is_whole(&self, on: StorageId) -> Result<bool, Error> {
-        schema::is_whole(&self.conn, on).map_err(Error::sqlite("reading", &self.path))
+    pub(crate) fn is_complete(&self, on: StorageId) -> Result<bool, Error> {
+        schema::is_complete(&self.conn, on).map_err(Error::sqlite("reading", &self.path))
     }
 
     /// Durably marks the file as a complete copy.
-    pub(crate) fn mark_whole(&mut self, on: StorageId) -> Result<(), Error> {
-        if self.is_whole(on)? {
+    pub(crate) fn mark_complete(&mut self, on: StorageId) -> Result<(), Error> {
+        if self.is_complete(on)? {
             return Ok(());
         }
         self.is_unsynced = true;
-        schema::mark_whole(&self.conn, on).map_err(Error::sqlite("writing", &self.path))?;
+        schema::mark_complete(&self.conn, on).map_err(Error::sqlite("writing", &self.path))?;
         self.sync()
     }
 
