@@ -13,7 +13,7 @@ use bytes::Bytes;
 use divan::Bencher;
 use divan::counter::{BytesCount, ItemsCount};
 use outrigger::transport::quic::{Config, QuicTransport};
-use outrigger::transport::{Event, Greeter, Inbox, SendError, Transport as _, tls};
+use outrigger::transport::{Event, Handshake, Inbox, SendError, Transport as _, tls};
 use outrigger::types::NodeId;
 use tokio::runtime::Runtime;
 
@@ -23,7 +23,7 @@ fn main() {
 
 struct Anyone;
 
-impl Greeter for Anyone {
+impl Handshake for Anyone {
     fn hello(&self, _peer: &NodeId) -> Bytes {
         Bytes::new()
     }

@@ -133,7 +133,7 @@ impl Admin {
         let listener = TcpListener::bind(listen).await.map_err(|source| Error::Listen { listen, source })?;
         let local_addr = listener.local_addr().map_err(|source| Error::Listen { listen, source })?;
         let ready = metrics::gauge!(telemetry::READY);
-        let door = Arc::new(AdminState {
+        let admin_state = Arc::new(AdminState {
             observe,
             metrics,
             ready,
@@ -141,8 +141,8 @@ impl Admin {
             socket: socket.map(SocketProbe::at),
         });
         let (stop, tasks) = (CancellationToken::new(), TaskTracker::new());
-        tasks.spawn(upkeep(door.metrics.clone(), stop.clone()));
-        tasks.spawn(accept(listener, door, stop.clone(), tasks.clone()));
+        tasks.spawn(upkeep(admin_state.metrics.clone(), stop.clone()));
+        tasks.spawn(accept(listener, admin_state, stop.clone(), tasks.clone()));
         tasks.close();
         Ok(Self { local_addr, stop, tasks })
     }
@@ -175,10 +175,10 @@ async fn upkeep(metrics: PrometheusHandle, stop: CancellationToken) {
     }
 }
 
-async fn accept(listener: TcpListener, door: Arc<AdminState>, stop: CancellationToken, tasks: TaskTracker) {
+async fn accept(listener: TcpListener, admin_state: Arc<AdminState>, stop: CancellationToken, tasks: TaskTracker) {
     while let Some(accepted) = stop.run_until_cancelled(listener.accept()).await {
         match accepted {
-            Ok((stream, _)) => admit(stream, &door, &stop, &tasks),
+            Ok((stream, _)) => admit(stream, &admin_state, &stop, &tasks),
             Err(error) => {
                 tracing::debug!(%error, "could not accept an admin connection");
                 tokio::time::sleep(ACCEPT_PAUSE).await;
@@ -187,11 +187,11 @@ async fn accept(listener: TcpListener, door: Arc<AdminState>, stop: Cancellation
     }
 }
 
-fn admit(stream: TcpStream, door: &Arc<AdminState>, stop: &CancellationToken, tasks: &TaskTracker) {
-    let permit = Arc::new(door.limit.take());
-    let (door, stop) = (door.clone(), stop.clone());
+fn admit(stream: TcpStream, admin_state: &Arc<AdminState>, stop: &CancellationToken, tasks: &TaskTracker) {
+    let permit = Arc::new(admin_state.limit.take());
+    let (admin_state, stop) = (admin_state.clone(), stop.clone());
     tasks.spawn(async move {
-        let serving = tokio::time::timeout(CONNECTION_LIFETIME, serve(stream, door, permit.clone(), stop));
+        let serving = tokio::time::timeout(CONNECTION_LIFETIME, serve(stream, admin_state, permit.clone(), stop));
         tokio::select! {
             served = serving => if let Ok(Err(error)) = served {
                 tracing::trace!(%error, "an admin connection broke");
@@ -203,14 +203,14 @@ fn admit(stream: TcpStream, door: &Arc<AdminState>, stop: &CancellationToken, ta
 
 async fn serve(
     stream: TcpStream,
-    door: Arc<AdminState>,
+    admin_state: Arc<AdminState>,
     permit: Arc<ConnectionPermit>,
     stop: CancellationToken,
 ) -> Result<(), hyper::Error> {
     let service = service_fn(move |request: Request<Incoming>| {
         permit.asks();
-        let (door, (head, _)) = (Arc::clone(&door), request.into_parts());
-        async move { Ok::<_, Infallible>(door.answer(&head.method, &head.uri).await) }
+        let (admin_state, (head, _)) = (Arc::clone(&admin_state), request.into_parts());
+        async move { Ok::<_, Infallible>(admin_state.answer(&head.method, &head.uri).await) }
     });
     let connection = hyper::server::conn::http1::Builder::new()
         .timer(TokioTimer::new())

@@ -27,7 +27,7 @@ use crate::disk::{self, Disk, OsDisk};
 use crate::memory::MemoryBounds;
 use crate::replication::journal::{self, Journal, JournalConfig};
 use crate::replication::outbox::OutboxBounds;
-use crate::replication::quorum::{Foundations, Greeter, Installed, QuorumConfig, QuorumStatus, ScrubConfig};
+use crate::replication::quorum::{Foundations, Installed, NodeHandshake, QuorumConfig, QuorumStatus, ScrubConfig};
 use crate::replication::{QuorumReplicator, Replicator};
 use crate::store::{Store, StoreConfig, free_space_to_start};
 use crate::transport::{INBOX_CALLS_MAX, Inbox, Transport, alone, memory, quic};
@@ -135,10 +135,10 @@ impl Member {
         };
         let ceiling = recovered.restored.ceiling;
         let run = rand::random();
-        let greeter = Arc::new(Greeter::new(local, journal.header(), ceiling, run, clock.clone()));
+        let handshake = Arc::new(NodeHandshake::new(local, journal.header(), ceiling, run, clock.clone()));
         let is_reached_within = matches!(network, Network::Memory(_));
-        let (transport, inbox) = connect(config, &memory, network, &greeter)?;
-        manager.feed().set_storage_id(greeter.figures().storage_id);
+        let (transport, inbox) = connect(config, &memory, network, &handshake)?;
+        manager.feed().set_storage_id(handshake.figures().storage_id);
         if !is_marked {
             mark(&*disk, data_dir, node);
         }
@@ -156,7 +156,7 @@ impl Member {
         let since_ms = u64::try_from(clock.now().wall / 1_000_000).unwrap_or(0);
         let foundations = Foundations {
             clock,
-            greeter: greeter.clone(),
+            greeter: handshake.clone(),
             manager: manager.clone(),
             transport: transport.clone(),
             events,
@@ -176,7 +176,7 @@ impl Member {
             cluster: config.cluster.id.clone(),
             node: node.clone(),
             advertise,
-            greeter,
+            handshake,
             manager,
             replicator,
             transport,
@@ -204,11 +204,11 @@ impl Member {
             housekeeping.spawn(messages::follow_peers(
                 service.clone(),
                 view.transport.clone(),
-                view.greeter.connections(),
+                view.handshake.connections(),
             ));
         }
         if let Some((calls, to_driver)) = shipped {
-            let peers = Peers::new(view.transport.clone(), view.greeter.clone());
+            let peers = Peers::new(view.transport.clone(), view.handshake.clone());
             service.set_peers(Arc::clone(&peers));
             housekeeping.spawn(peers.serve(calls, to_driver));
         }
@@ -237,11 +237,11 @@ impl Member {
         let view = self.view.clone();
         async move {
             // Require two misses in a row: one listing may miss both a new segment and the old one that is being deleted.
-            let (first, mut misses) = (view.greeter.figures().position, 0);
+            let (first, mut misses) = (view.handshake.figures().position, 0);
             while misses < 2 {
                 view.replicator.idle.sleep(DIRECTORY_LOOK).await;
                 let (disk, path, has_batches) =
-                    (disk.clone(), data_dir.clone(), view.greeter.figures().position > first);
+                    (disk.clone(), data_dir.clone(), view.handshake.figures().position > first);
                 let is_gone = blocking::spawn(move || journal::is_gone(&*disk, &path, has_batches)).await;
                 misses = if is_gone.unwrap_or(false) { misses + 1 } else { 0 };
             }
@@ -317,7 +317,7 @@ impl Member {
             let _guard = guard;
             let mut status = view.replicator.watch();
             // An observer learns that it is still a member only from its first comparison with the voters.
-            let has_vote = view.greeter.membership().has_vote(&view.node);
+            let has_vote = view.handshake.membership().has_vote(&view.node);
             let takes_writes =
                 |status: &QuorumStatus| status.health().is_ok() && (has_vote || status.not_compared.is_none());
             drop(tokio::time::timeout(config.timeout_default, status.wait_for(takes_writes)).await);
@@ -451,10 +451,10 @@ fn connect(
     config: &Config,
     memory: &MemoryBounds,
     network: Network,
-    greeter: &Arc<Greeter>,
+    handshake: &Arc<NodeHandshake>,
 ) -> Result<(Arc<dyn Transport>, Inbox), Error> {
     if let Network::Memory(within) = network {
-        let (transport, inbox) = within.join(config.node.name.clone(), greeter.clone());
+        let (transport, inbox) = within.join(config.node.name.clone(), handshake.clone());
         return Ok((transport, inbox));
     }
     if config.is_alone() {
@@ -463,7 +463,7 @@ fn connect(
     let identity = config.cluster.identity.clone().ok_or(Error::NoIdentity)?;
     let reset_key = reset_key(&config.node.data_dir)?;
     let endpoint = quic::Config::new(config.node.name.clone(), config.peer.listen, identity, reset_key);
-    let (transport, inbox) = quic::QuicTransport::start_with_queues(endpoint, greeter.clone(), memory.peer_queue)?;
+    let (transport, inbox) = quic::QuicTransport::start_with_queues(endpoint, handshake.clone(), memory.peer_queue)?;
     Ok((transport, inbox))
 }
 
@@ -508,7 +508,7 @@ async fn follow_voters(node: NodeId, gossip: Arc<Gossip>, service: Arc<Service>,
 
 /// Publishes the state of the voters as metrics.
 fn show_votes(view: &NodeView) {
-    let (membership, role) = (view.greeter.membership(), view.me(&view.replicator.status()).role);
+    let (membership, role) = (view.handshake.membership(), view.me(&view.replicator.status()).role);
     metrics::gauge!(telemetry::EPOCH).set(membership.epoch() as f64);
     metrics::gauge!(telemetry::JOINT).set(f64::from(u8::from(membership.is_joint())));
     metrics::gauge!(telemetry::VOTES).set(f64::from(u8::from(role == Role::Voter)));
@@ -525,18 +525,18 @@ async fn keep_house(view: Arc<NodeView>) {
         ready.set(if view.ready().is_ok() { 1.0 } else { 0.0 });
         show_votes(&view);
         for link in view.transport.links() {
-            let Some(peer) = view.greeter.metric_label(&link.node) else { continue };
+            let Some(peer) = view.handshake.metric_label(&link.node) else { continue };
             let seconds = link.round_trip.as_secs_f64();
             metrics::gauge!(telemetry::PEER_ROUND_TRIP, "peer" => peer).set(seconds);
         }
         if let Some(gossip) = view.gossip.read().clone() {
             let card = view.card();
             let root = card.root;
-            gossip.set_observers(view.greeter.observers_expected());
+            gossip.set_observers(view.handshake.observers_expected());
             gossip.say(card);
             let peers = gossip.peers();
             for peer in &peers {
-                view.greeter.heard(&peer.node, &peer.card.figures());
+                view.handshake.heard(&peer.node, &peer.card.figures());
             }
             let roots = peers.into_iter().filter(|peer| peer.live).map(|peer| (peer.node, peer.card.root));
             view.replicator.look(root, roots.collect());

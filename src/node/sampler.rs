@@ -56,7 +56,7 @@ impl Sampler {
                 (vitals.keys, vitals.stored_bytes) = readings.stored.map(|held| (held.keys, held.bytes)).unzip();
                 (readings.vitals, readings.cpu) = (Some(vitals), totals.cpu);
             }
-            let turns = view.greeter.membership().members().len().div_ceil(VITALS_HEARD_PER_SAMPLE_MAX).max(1);
+            let turns = view.handshake.membership().members().len().div_ceil(VITALS_HEARD_PER_SAMPLE_MAX).max(1);
             if let Some(gossip) = view.gossip.read().as_ref().filter(|_| turn.is_multiple_of(turns)) {
                 gossip.set_vitals(&vitals);
             }

@@ -10,7 +10,7 @@ use crate::cluster::status::{Observe, Role, Scaling};
 use crate::cluster::wanted::ordinal;
 use crate::config::StatefulSet;
 use crate::replication::QuorumReplicator;
-use crate::replication::quorum::{Greeter, Reconciler};
+use crate::replication::quorum::{NodeHandshake, Reconciler};
 use crate::types::NodeId;
 
 /// How long a scale-down may keep a node from stopping. Usually the pod's grace period ends first.
@@ -53,8 +53,9 @@ impl PodScaling {
     }
 
     /// A pod of the set is ready only if it votes, because disruption budgets and rollouts count each ready pod as a vote.
-    pub(super) fn check_ready(&self, greeter: &Greeter) -> Result<(), String> {
-        let votes = || greeter.slot().is_some_and(|slot| greeter.membership().old_voters().contains(&slot.replica()));
+    pub(super) fn check_ready(&self, handshake: &NodeHandshake) -> Result<(), String> {
+        let votes =
+            || handshake.slot().is_some_and(|slot| handshake.membership().old_voters().contains(&slot.replica()));
         let Some(status) = self.status().filter(|_| !votes()) else { return Ok(()) };
         Err(format!("this pod has no vote{}", status.mismatch.map_or_else(String::new, |why| format!(": {why}"))))
     }

@@ -17,7 +17,7 @@ use crate::cluster::hello::PROTOCOL_VERSIONS;
 use crate::cluster::membership::Membership;
 use crate::cluster::status::{ClusterStatus, Govern, NodeStatus, Observe, OutboxFigures, Pin, Role, Scaling, Vitals};
 use crate::replication::QuorumReplicator;
-use crate::replication::quorum::{Greeter, PeerStatus, QuorumStatus};
+use crate::replication::quorum::{NodeHandshake, PeerStatus, QuorumStatus};
 use crate::store::Store;
 use crate::transport::{self, Transport};
 use crate::types::{NodeId, ShardId, Slot};
@@ -27,7 +27,7 @@ pub(super) struct NodeView {
     pub(super) cluster: String,
     pub(super) node: NodeId,
     pub(super) advertise: SocketAddr,
-    pub(super) greeter: Arc<Greeter>,
+    pub(super) handshake: Arc<NodeHandshake>,
     pub(super) manager: Arc<Store>,
     pub(super) replicator: Arc<QuorumReplicator>,
     pub(super) transport: Arc<dyn Transport>,
@@ -68,17 +68,17 @@ impl NodeView {
     }
 
     pub(super) fn card(&self) -> Card {
-        let figures = self.greeter.figures();
+        let figures = self.handshake.figures();
         Card {
             address: self.advertise,
             storage_id: figures.storage_id,
-            slot: self.greeter.slot(),
-            epoch: self.greeter.membership().epoch(),
+            slot: self.handshake.slot(),
+            epoch: self.handshake.membership().epoch(),
             run: figures.run,
             ceiling: figures.ceiling,
             position: figures.position,
             protocol: PROTOCOL_VERSIONS.max,
-            boot: self.greeter.boot(),
+            boot: self.handshake.boot(),
             open_shards: self.manager.open_shard_count() as u64,
             pending_frames: self.replicator.status().pending as u64,
             lag_frames: self.manager.apply_backlog(),
@@ -88,17 +88,17 @@ impl NodeView {
     }
 
     pub(super) fn me(&self, status: &QuorumStatus) -> NodeStatus {
-        let membership = self.greeter.membership();
+        let membership = self.handshake.membership();
         NodeStatus {
             node: self.node.clone(),
             me: true,
             live: true,
-            role: match (&status.barred, self.greeter.slot()) {
+            role: match (&status.barred, self.handshake.slot()) {
                 (Some(_), _) => Role::Barred,
                 (None, Some(slot)) if membership.is_voter(slot.replica()) => Role::Voter,
                 (None, _) => Role::Observer,
             },
-            storage_id: Some(self.greeter.figures().storage_id),
+            storage_id: Some(self.handshake.figures().storage_id),
             // A node that is alone listens for no peers.
             address: self.gossip.read().is_some().then(|| self.advertise.to_string()),
             round_trip_us: None,
@@ -112,9 +112,9 @@ impl NodeView {
     }
 
     fn short_of_replicas(&self, status: &QuorumStatus) -> Option<String> {
-        let me = self.greeter.slot().map(Slot::replica);
+        let me = self.handshake.slot().map(Slot::replica);
         let votes = |slot| status.peers.iter().any(|peer| peer.slot == slot && peer.live && !peer.forgot);
-        self.greeter.membership().short_of_replicas(|slot| me == Some(slot) || votes(slot))
+        self.handshake.membership().short_of_replicas(|slot| me == Some(slot) || votes(slot))
     }
 
     /// Adds a possible reason why peers are missing, such as a different cluster key.
@@ -180,7 +180,7 @@ impl Govern for NodeView {
 impl Observe for NodeView {
     fn cluster(&self) -> ClusterStatus {
         let status = self.replicator.status();
-        let membership = self.greeter.membership();
+        let membership = self.handshake.membership();
         let placement = membership.next_placement();
         let links = self.transport.links();
         let gossiped = self.gossip.read().as_ref().map(|gossip| gossip.peers()).unwrap_or_default();
@@ -239,7 +239,7 @@ impl Observe for NodeView {
     }
 
     fn protocol_level(&self) -> Option<u16> {
-        Some(self.greeter.protocol_level().0)
+        Some(self.handshake.protocol_level().0)
     }
 
     fn vitals(&self) -> BTreeMap<NodeId, Vitals> {
@@ -261,7 +261,7 @@ impl Observe for NodeView {
     }
 
     fn membership(&self) -> Membership {
-        self.greeter.membership()
+        self.handshake.membership()
     }
 
     fn health(&self) -> Result<(), String> {
@@ -285,7 +285,7 @@ impl Observe for NodeView {
             .map_err(|why| self.with_refusal(&status, why))
             .and(self.replay.check(self.manager.is_overloaded()))
             .and(self.backups.check_filled())
-            .and(self.scaling.iter().try_for_each(|scaling| scaling.check_ready(&self.greeter)))
+            .and(self.scaling.iter().try_for_each(|scaling| scaling.check_ready(&self.handshake)))
     }
 
     fn notes(&self) -> Vec<String> {

@@ -1,7 +1,7 @@
 //! Moves opaque bytes between nodes, over connections on which both ends have proved their names.
 //!
 //! This module does not interpret messages. It identifies peers by the name in their certificate, holds at most one
-//! connection to each, and asks a [`Greeter`] for the hello to send and whether to accept the peer's. Two
+//! connection to each, and asks a [`Handshake`] for the hello to send and whether to accept the peer's. Two
 //! implementations pass one conformance suite: [`quic`] for production, and [`memory`] for tests in one process.
 //!
 //! ```text
@@ -102,7 +102,7 @@ pub enum Event {
     Up {
         /// The peer, as its certificate names it.
         node: NodeId,
-        /// Its hello, already approved by the [`Greeter`].
+        /// Its hello, already approved by the [`Handshake`].
         hello: Bytes,
     },
     /// The connection is gone and messages queued for it are lost.
@@ -153,13 +153,17 @@ impl Inbox {
 }
 
 /// The application's part of the handshake: supplies this node's hello, and checks the peer's. The bytes are opaque to the transport.
-pub trait Greeter: Send + Sync + 'static {
+pub trait Handshake: Send + Sync + 'static {
     /// What to say to `peer`.
     fn hello(&self, peer: &NodeId) -> Bytes;
 
     /// Judges the hello of `peer`; `Err` is the reason for refusing it, shown in both ends' logs.
     fn check(&self, peer: &NodeId, hello: &[u8]) -> Result<(), String>;
 }
+
+// The name that was released.
+#[doc(hidden)]
+pub use self::Handshake as Greeter;
 
 /// One connection as `status` shows it.
 #[derive(Debug, Clone)]

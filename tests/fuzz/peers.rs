@@ -16,7 +16,7 @@ use outrigger::cluster::membership::Membership;
 use outrigger::replication::QuorumReplicator;
 use outrigger::replication::journal::{Durability, Journal, JournalConfig};
 use outrigger::replication::outbox::OutboxBounds;
-use outrigger::replication::quorum::{Foundations, Greeter, Installed, QuorumConfig, QuorumStatus};
+use outrigger::replication::quorum::{Foundations, Installed, NodeHandshake, QuorumConfig, QuorumStatus};
 use outrigger::replication::register::{
     Address, Body, Bundle, BundleBody, BundleMessage, Lineage, Message, Record, Refusal, Vote,
 };
@@ -208,9 +208,9 @@ impl Sound {
             membership: membership(),
         };
         let ceiling = recovered.restored.ceiling;
-        let greeter = Greeter::new(local, journal.header(), ceiling, rand::random(), clock.clone());
-        let greeter = Arc::new(greeter);
-        let (transport, Inbox { events, calls, .. }) = network.join(node(name), greeter.clone());
+        let handshake = NodeHandshake::new(local, journal.header(), ceiling, rand::random(), clock.clone());
+        let handshake = Arc::new(handshake);
+        let (transport, Inbox { events, calls, .. }) = network.join(node(name), handshake.clone());
         let config = QuorumConfig {
             node: node(name),
             max_skew: Duration::from_secs(10),
@@ -225,7 +225,7 @@ impl Sound {
         };
         let (manager_too, transport_too) = (manager.clone(), transport.clone());
         let foundations =
-            Foundations { clock, greeter, manager, transport, events, calls, journal, recovered, installed };
+            Foundations { clock, greeter: handshake, manager, transport, events, calls, journal, recovered, installed };
         let replicator = QuorumReplicator::start(config, foundations).await.unwrap();
         Self { dir, manager: manager_too, replicator, transport: transport_too }
     }
@@ -259,7 +259,7 @@ impl Sound {
 /// Says what the third node says first; believes everything.
 struct Hostile;
 
-impl transport::Greeter for Hostile {
+impl transport::Handshake for Hostile {
     fn hello(&self, _: &NodeId) -> Bytes {
         hello().encode()
     }

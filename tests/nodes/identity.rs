@@ -7,7 +7,7 @@ use bytes::Bytes;
 use outrigger::config::{Config, Environment};
 use outrigger::node::Node;
 use outrigger::transport::quic::{self, QuicTransport};
-use outrigger::transport::{Greeter, Transport as _, tls};
+use outrigger::transport::{Handshake, Transport as _, tls};
 use outrigger::types::NodeId;
 use outrigger::{clock::OsClock, cluster::hello};
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, date_time_ymd};
@@ -68,7 +68,7 @@ struct Thief {
     claims: &'static str,
 }
 
-impl Greeter for Thief {
+impl Handshake for Thief {
     fn hello(&self, _: &NodeId) -> Bytes {
         let voters: Vec<NodeId> = ["a", "b", "c"].map(|name| NodeId::parse(name).unwrap()).to_vec();
         let node = NodeId::parse(self.claims).unwrap();

@@ -10,7 +10,7 @@ use serde::Serialize;
 use tokio::sync::mpsc;
 
 use crate::cluster::hello::VERSION_WITH_FORWARDING;
-use crate::replication::quorum::Greeter;
+use crate::replication::quorum::NodeHandshake;
 use crate::transport::{Call, CallError, Transport};
 use crate::types::{Ballot, Key, NodeId, ShardId};
 
@@ -21,7 +21,7 @@ type CallHandler = Box<dyn Fn(Call) + Send + Sync>;
 
 pub(crate) struct Peers {
     transport: Arc<dyn Transport>,
-    greeter: Arc<Greeter>,
+    handshake: Arc<NodeHandshake>,
     /// None until the node serves clients.
     handler: RwLock<Option<CallHandler>>,
 }
@@ -32,8 +32,8 @@ pub(in crate::api) struct Home {
 }
 
 impl Peers {
-    pub(crate) fn new(transport: Arc<dyn Transport>, greeter: Arc<Greeter>) -> Arc<Self> {
-        Arc::new(Self { transport, greeter, handler: RwLock::new(None) })
+    pub(crate) fn new(transport: Arc<dyn Transport>, handshake: Arc<NodeHandshake>) -> Arc<Self> {
+        Arc::new(Self { transport, handshake, handler: RwLock::new(None) })
     }
 
     /// Handles the calls that forward commands, and passes all others on, until the transport ends.
@@ -59,7 +59,7 @@ impl Peers {
         node: &NodeId,
         request: &impl Serialize,
     ) -> Result<mpsc::Receiver<Result<Bytes, CallError>>, CallError> {
-        if self.greeter.older_than(VERSION_WITH_FORWARDING).contains(node) {
+        if self.handshake.older_than(VERSION_WITH_FORWARDING).contains(node) {
             return Err(CallError::NotConnected(node.clone()));
         }
         let mut bytes = REQUEST.to_vec();
@@ -70,9 +70,9 @@ impl Peers {
 
     /// The shard's best replica by rendezvous hash, among those that are reachable and `is_fit`. `None` if that is this node.
     pub(in crate::api) fn home(&self, shard: &ShardId, is_fit: impl Fn(&NodeId) -> bool) -> Option<Home> {
-        let (membership, links, me) = (self.greeter.membership(), self.transport.links(), self.greeter.node());
+        let (membership, links, me) = (self.handshake.membership(), self.transport.links(), self.handshake.node());
         let link = |node: &NodeId| links.iter().find(|link| link.node == *node);
-        let older = self.greeter.older_than(VERSION_WITH_FORWARDING);
+        let older = self.handshake.older_than(VERSION_WITH_FORWARDING);
         let is_candidate =
             |node: &NodeId| *node == me || (link(node).is_some() && !older.contains(node) && is_fit(node));
         let home = membership.home(shard, &Key::internal(format_args!("home")), |member| is_candidate(&member.node))?;
@@ -85,29 +85,29 @@ impl Peers {
 
     /// Whether this node votes on the shard, as far as it knows. Only a replica can be a home, so forwarded batches never wait in a cycle.
     pub(in crate::api) fn is_replica(&self, shard: &ShardId) -> bool {
-        self.greeter.slot().is_some_and(|slot| self.greeter.membership().is_replica(shard, slot.replica()))
+        self.handshake.slot().is_some_and(|slot| self.handshake.membership().is_replica(shard, slot.replica()))
     }
 
     pub(in crate::api) fn other_replicas(&self, shard: &ShardId) -> Vec<NodeId> {
-        let (membership, me) = (self.greeter.membership(), self.greeter.node());
+        let (membership, me) = (self.handshake.membership(), self.handshake.node());
         let members = membership.members().iter().filter(|member| membership.is_replica(shard, member.replica()));
         members.map(|member| member.node.clone()).filter(|node| *node != me).collect()
     }
 
     /// The longest round trip to any peer, if an older peer that does not forward commands is connected.
     pub(in crate::api) fn round_trip_beside_older(&self) -> Option<Duration> {
-        if self.greeter.older_than(VERSION_WITH_FORWARDING).is_empty() {
+        if self.handshake.older_than(VERSION_WITH_FORWARDING).is_empty() {
             return None;
         }
         self.transport.links().iter().map(|link| link.round_trip).max()
     }
 
     pub(in crate::api) fn is_own(&self, version: Ballot) -> bool {
-        self.greeter.slot() == Some(version.slot())
+        self.handshake.slot() == Some(version.slot())
     }
 
     /// The node whose round wrote this version.
     pub(in crate::api) fn writer_of(&self, version: Ballot) -> Option<NodeId> {
-        Some(self.greeter.membership().member(version.slot().replica())?.node.clone())
+        Some(self.handshake.membership().member(version.slot().replica())?.node.clone())
     }
 }

@@ -97,7 +97,7 @@ impl Config {
 pub struct Server {
     path: PathBuf,
     obstacle: watch::Receiver<Option<String>>,
-    door: Door,
+    accept_context: AcceptContext,
     accepting: JoinHandle<()>,
     tls: Option<PortIdentity>,
 }
@@ -113,7 +113,7 @@ pub async fn serve(config: Config, service: Arc<Service>) -> Result<Server, Erro
     let (blocked, obstacle) = watch::channel(None);
     let shared = Shared::new(&config.path, config.connections_max, &service);
     let replies = WaitingReplies::new(config.replies_bytes_max, service.pools.replies(config.replies_total_bytes_max));
-    let door = Door {
+    let accept_context = AcceptContext {
         service,
         authorizer: config.gate,
         shared,
@@ -130,22 +130,26 @@ pub async fn serve(config: Config, service: Arc<Service>) -> Result<Server, Erro
         tls: None,
         bound: None,
     };
-    let accepting = tokio::spawn(door.clone().accept(socket_file, listener, blocked));
-    Ok(Server { path: config.path, obstacle, door, accepting, tls: None })
+    let accepting = tokio::spawn(accept_context.clone().accept(socket_file, listener, blocked));
+    Ok(Server { path: config.path, obstacle, accept_context, accepting, tls: None })
 }
 
 impl Server {
     /// Serves clients over TCP too. Returns the address, with the port that the system chose for a 0.
     pub fn listen(&self, address: SocketAddr) -> Result<SocketAddr, PortError> {
-        self.door.authorizer.guard(address)?;
+        self.accept_context.authorizer.guard(address)?;
         let tls = self.tls.clone().map(PortTls::load).transpose().map_err(|why| PortError::Tls(why.to_string()))?;
         let (listener, bound) = port::bind(address).map_err(|why| PortError::Listen(address, why))?;
-        self.door.shared.port.store(bound.port(), Ordering::Relaxed);
+        self.accept_context.shared.port.store(bound.port(), Ordering::Relaxed);
         let tls = tls.map(|(tls, follow_files)| {
-            self.door.connections.spawn(self.door.stop.clone().run_until_cancelled_owned(follow_files));
+            self.accept_context
+                .connections
+                .spawn(self.accept_context.stop.clone().run_until_cancelled_owned(follow_files));
             tls
         });
-        self.door.connections.spawn(Door { tls, bound: Some(bound), ..self.door.clone() }.accept_tcp(listener));
+        self.accept_context
+            .connections
+            .spawn(AcceptContext { tls, bound: Some(bound), ..self.accept_context.clone() }.accept_tcp(listener));
         Ok(bound)
     }
 
@@ -169,7 +173,7 @@ impl Server {
     /// Stops listening, and closes the connections of Redis clients while their commands still succeed: these clients handle a closed
     /// connection, but not the errors of a stopping node. First, queue workers get no more jobs, and have `lame_duck` to finish theirs.
     pub(crate) async fn dismiss_redis_clients(&self, lame_duck: Duration, deadline: Duration) {
-        let Door { shared, stop, not_http, .. } = &self.door;
+        let AcceptContext { shared, stop, not_http, .. } = &self.accept_context;
         if shared.withhold_jobs() {
             tokio::time::sleep(lame_duck).await;
         }
@@ -183,7 +187,7 @@ impl Server {
     /// Every request that was sent gets an answer, and later sends fail at once with a broken pipe. Returns how many connections had to be
     /// closed.
     pub async fn shutdown(self, deadline: Duration) -> usize {
-        let Door { stop, stop_http, abort, connections, shared, .. } = self.door;
+        let AcceptContext { stop, stop_http, abort, connections, shared, .. } = self.accept_context;
         stop.cancel();
         stop_http.cancel();
         shared.dismiss_blocked();
@@ -201,7 +205,7 @@ impl Server {
 
 /// The state of an accept loop, which is passed to every connection.
 #[derive(Clone)]
-struct Door {
+struct AcceptContext {
     service: Arc<Service>,
     authorizer: Arc<Authorizer>,
     shared: Arc<Shared>,
@@ -222,13 +226,13 @@ struct Door {
     bound: Option<SocketAddr>,
 }
 
-impl std::fmt::Debug for Door {
+impl std::fmt::Debug for AcceptContext {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Door").field("connections", &self.connections).finish_non_exhaustive()
     }
 }
 
-impl Door {
+impl AcceptContext {
     async fn accept(
         self,
         mut socket_file: SocketFile,
@@ -285,9 +289,11 @@ impl Door {
 
     /// Closes a listener after accepting the connections in its backlog.
     fn retire(&self, listener: UnixListener) {
-        let door = self.clone();
+        let accept_context = self.clone();
         self.connections.spawn(async move {
-            if let Some(Err(error)) = door.abort.run_until_cancelled(door.admit_waiting(listener)).await {
+            if let Some(Err(error)) =
+                accept_context.abort.run_until_cancelled(accept_context.admit_waiting(listener)).await
+            {
                 tracing::warn!(%error, "cannot accept the last connections of a socket");
             }
         });
@@ -318,17 +324,17 @@ impl Door {
         let stream = GracefulStream::new(stream, self.stop.clone());
         let caller = Caller::new(Arc::clone(&self.service), Arc::clone(&self.authorizer), peer, stream.presence());
         if let Some(permits) = self.take_permits(&caller) {
-            let door = self.clone();
+            let accept_context = self.clone();
             self.connections.spawn(async move {
-                let abort = Cancellation::of(door.abort.clone());
-                let _ = abort.or(pin!(door.serve(stream, caller, permits))).await;
+                let abort = Cancellation::of(accept_context.abort.clone());
+                let _ = abort.or(pin!(accept_context.serve(stream, caller, permits))).await;
             });
         } else if let Ok(refusal) = Arc::clone(&self.refusals).try_acquire_owned() {
-            let (why, door) = (self.too_many(&caller), self.clone());
+            let (why, accept_context) = (self.too_many(&caller), self.clone());
             self.connections.spawn(async move {
                 let _refusal = refusal;
                 let refused = async {
-                    let (stream, dialect) = door.open(stream, &mut BytesMut::new()).await?;
+                    let (stream, dialect) = accept_context.open(stream, &mut BytesMut::new()).await?;
                     refuse(stream, dialect, why).await
                 };
                 let _ = tokio::time::timeout(REFUSAL_TIMEOUT, refused).await;
@@ -464,10 +470,10 @@ async fn look_after(socket_file: &mut SocketFile, blocked: &watch::Sender<Option
 struct Counted(Arc<Service>, Arc<Shared>);
 
 impl Counted {
-    fn new(door: &Door) -> Self {
-        door.shared.connections.fetch_add(1, Ordering::Relaxed);
-        door.service.metrics.connections.increment(1.0);
-        Self(Arc::clone(&door.service), Arc::clone(&door.shared))
+    fn new(accept_context: &AcceptContext) -> Self {
+        accept_context.shared.connections.fetch_add(1, Ordering::Relaxed);
+        accept_context.service.metrics.connections.increment(1.0);
+        Self(Arc::clone(&accept_context.service), Arc::clone(&accept_context.shared))
     }
 }
 

@@ -39,7 +39,7 @@ const SYN_ACK: u8 = 1;
 const NO_NEWS: u8 = 0;
 
 /// A message with a digest.
-pub(super) struct Greeting<'a> {
+pub(super) struct DigestMessage<'a> {
     /// The cluster that the message is for. Only a SYN has this.
     pub(super) cluster: Option<String>,
     entries: Vec<(ChitchatId, Cow<'a, [u8]>)>,
@@ -56,12 +56,12 @@ pub(super) enum Unfit {
 }
 
 /// True for messages that have a digest.
-pub(super) fn is_greeting(message: &[u8]) -> bool {
+pub(super) fn is_digest_message(message: &[u8]) -> bool {
     message.strip_prefix(&HEAD).is_some_and(|rest| matches!(rest, [SYN | SYN_ACK, ..]))
 }
 
-impl<'a> Greeting<'a> {
-    /// Reads a message that [`is_greeting`].
+impl<'a> DigestMessage<'a> {
+    /// Reads a message that [`is_digest_message`].
     pub(super) fn read(message: &'a [u8]) -> anyhow::Result<Self> {
         let mut rest = message.get(HEAD.len()..).unwrap_or_default();
         let kind = u8::deserialize(&mut rest)?;
@@ -176,7 +176,7 @@ mod tests {
         message
     }
 
-    fn fitted(greeting: &mut Greeting<'_>, known: &Known) -> Vec<(String, Unfit)> {
+    fn fitted(greeting: &mut DigestMessage<'_>, known: &Known) -> Vec<(String, Unfit)> {
         let mut left_out = Vec::new();
         greeting.fit(known, |node, unfit| left_out.push((node.trim_start_matches('0').to_owned(), unfit)));
         left_out
@@ -188,8 +188,8 @@ mod tests {
             let known = known(nodes, generations);
             let answer = answer(known.iter());
             assert!(answer.len() + REST_BYTES_MAX <= GOSSIP_BYTES_MAX + 1, "{nodes} nodes: {} bytes", answer.len());
-            assert!(is_greeting(&answer));
-            let mut greeting = Greeting::read(&answer).unwrap();
+            assert!(is_digest_message(&answer));
+            let mut greeting = DigestMessage::read(&answer).unwrap();
             assert_eq!((greeting.entries.len(), &greeting.cluster), (known.len(), &None));
             assert_eq!(fitted(&mut greeting, &Known::new()), []);
             let message = greeting.into_message().unwrap();
@@ -203,7 +203,7 @@ mod tests {
         let known = known(3, 1);
         let syn = syn(&known, "blue");
         assert!(matches!(ChitchatMessage::deserialize(&mut &syn[..]), Ok(ChitchatMessage::Syn { .. })));
-        let greeting = Greeting::read(&syn).unwrap();
+        let greeting = DigestMessage::read(&syn).unwrap();
         assert_eq!(greeting.cluster.as_deref(), Some("blue"));
         assert_eq!(greeting.into_message().unwrap().serialize_to_vec(), answer(known.iter()));
     }
@@ -215,10 +215,10 @@ mod tests {
         more.insert(id(5000, 0), NodeState::for_test());
         let bytes = syn(&more, "blue");
         // What is written keeps to the bound, too.
-        assert!(Greeting::read(&bytes).unwrap().entries.len() == INCARNATIONS_MAX);
+        assert!(DigestMessage::read(&bytes).unwrap().entries.len() == INCARNATIONS_MAX);
 
         let bytes = syn(&Known::from([id(7, 1), id(5000, 0)].map(|id| (id, NodeState::for_test()))), "blue");
-        let mut greeting = Greeting::read(&bytes).unwrap();
+        let mut greeting = DigestMessage::read(&bytes).unwrap();
         assert_eq!(fitted(&mut greeting, &full), [("5000".to_owned(), Unfit::TooMany)]);
         assert_eq!(greeting.entries.len(), 1, "the other is known");
     }
@@ -229,7 +229,7 @@ mod tests {
         let long = "x".repeat(NAME_BYTES_MAX + 1);
         let bad = [long.as_str(), "a b", ""].map(|name| (ChitchatId::new(name, 1, address), NodeState::for_test()));
         let bytes = syn(&Known::from(bad), "blue");
-        let mut greeting = Greeting::read(&bytes).unwrap();
+        let mut greeting = DigestMessage::read(&bytes).unwrap();
         assert!(fitted(&mut greeting, &Known::new()).iter().all(|(_, unfit)| *unfit == Unfit::Name));
         assert!(greeting.entries.is_empty());
     }
@@ -243,8 +243,8 @@ mod tests {
             let mut damaged = syn(&known(1, 1), "blue");
             *at.get_mut(&mut damaged) = to;
             for message in [bytes, damaged] {
-                let _ = is_greeting(&message);
-                let _ = Greeting::read(&message).map(Greeting::into_message);
+                let _ = is_digest_message(&message);
+                let _ = DigestMessage::read(&message).map(DigestMessage::into_message);
             }
         }
     }

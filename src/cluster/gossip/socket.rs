@@ -14,7 +14,7 @@ use tokio::sync::{SetOnce, mpsc};
 
 use super::super::hello::CLUSTER_ID_BYTES_MAX;
 use super::PEERS_MAX;
-use super::digest::{self, GOSSIP_BYTES_MAX, Greeting, Unfit};
+use super::digest::{self, DigestMessage, GOSSIP_BYTES_MAX, Unfit};
 use super::star::Star;
 use crate::telemetry;
 use crate::transport::{Link, Transport};
@@ -117,8 +117,8 @@ impl GossipLine {
             self.count_malformed();
             return None;
         }
-        let read = if digest::is_greeting(bytes) {
-            Greeting::read(bytes).and_then(|greeting| self.greeted(from, greeting, chitchat))
+        let read = if digest::is_digest_message(bytes) {
+            DigestMessage::read(bytes).and_then(|greeting| self.greeted(from, greeting, chitchat))
         } else {
             ChitchatMessage::deserialize(&mut &bytes[..]).map(Some)
         };
@@ -133,7 +133,7 @@ impl GossipLine {
     fn greeted(
         &self,
         from: SocketAddr,
-        mut greeting: Greeting<'_>,
+        mut greeting: DigestMessage<'_>,
         chitchat: &Chitchat,
     ) -> anyhow::Result<Option<ChitchatMessage>> {
         let scope = self.star.lock().as_ref().and_then(|star| {

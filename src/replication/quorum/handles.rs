@@ -8,7 +8,7 @@ use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 
 use super::copies::{Copies, Holding};
-use super::greeter::Greeter;
+use super::handshake::NodeHandshake;
 use super::idle::IdleTimer;
 use super::input::Input;
 use super::parcels::{Arrivals, StrayPiece};
@@ -30,7 +30,7 @@ pub(super) type Subscribers = Arc<RwLock<Vec<Arc<dyn Subscriber>>>>;
 #[derive(Clone)]
 pub(super) struct Handles {
     pub(super) clock: Arc<SteadyClock>,
-    pub(super) greeter: Arc<Greeter>,
+    pub(super) handshake: Arc<NodeHandshake>,
     pub(super) manager: Arc<Store>,
     pub(super) transport: Arc<dyn Transport>,
     pub(super) inputs: mpsc::Sender<Input>,
@@ -60,7 +60,7 @@ pub(super) struct Handles {
 impl Handles {
     pub(super) fn new(
         clock: Arc<SteadyClock>,
-        greeter: Arc<Greeter>,
+        handshake: Arc<NodeHandshake>,
         manager: Arc<Store>,
         transport: Arc<dyn Transport>,
         inputs: mpsc::Sender<Input>,
@@ -68,7 +68,7 @@ impl Handles {
     ) -> Self {
         Self {
             clock,
-            greeter,
+            handshake,
             manager,
             transport,
             inputs,
@@ -117,7 +117,7 @@ impl Handles {
 
     /// This node's own slot, if it has one.
     pub(super) fn me(&self) -> Option<usize> {
-        self.greeter.slot().map(Slot::replica)
+        self.handshake.slot().map(Slot::replica)
     }
 
     pub(super) fn holding(&self) -> Holding<'_> {

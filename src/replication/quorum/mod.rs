@@ -20,7 +20,7 @@
 //!   scrub          reads all rows to find outside changes to the files
 //!   catch_up       fetches missed rows and first copies of shards from peers
 //!   core           the driver's state: rounds, journal, each peer's queue
-//!   handles        shared state; beside it `input`, `copies`, `greeter`, `parcels`, `config`, `status`, `lag`, `idle` and `traced`
+//!   handles        shared state; beside it `input`, `copies`, `handshake`, `parcels`, `config`, `status`, `lag`, `idle` and `traced`
 //! ```
 //!
 //! There is deliberately no leader, and no decision depends on gossip or on which nodes happen to be alive.
@@ -32,8 +32,8 @@ mod core;
 mod driver;
 mod free_space;
 mod garbage;
-mod greeter;
 mod handles;
+mod handshake;
 mod idle;
 mod input;
 mod lag;
@@ -61,8 +61,8 @@ use self::copies::Copies;
 use self::core::{Appender, Core, Time};
 use self::driver::Driver;
 use self::garbage::{collect, expire};
-pub use self::greeter::Greeter;
 use self::handles::{Handles, Subscribers};
+pub use self::handshake::NodeHandshake;
 use self::idle::IdleTimer;
 use self::input::Input;
 use self::lag::{Lag, LagWatch};
@@ -86,6 +86,10 @@ use crate::store::{Rejection, Store, Subscriber};
 use crate::transport::{Call, Event, Transport};
 use crate::types::{Ballot, NodeId, ShardId, Slot};
 
+// The name that was released.
+#[doc(hidden)]
+pub use self::handshake::NodeHandshake as Greeter;
+
 /// Capacity of the driver's inbox: proposals and other inputs.
 const INPUTS_MAX: usize = 16_384;
 
@@ -93,7 +97,7 @@ const INPUTS_MAX: usize = 16_384;
 pub struct Foundations {
     pub clock: Arc<dyn Clock>,
     /// The handshake handler, shared with the transport.
-    pub greeter: Arc<Greeter>,
+    pub greeter: Arc<NodeHandshake>,
     /// The shards: rows are looked up in them, and the driver installs itself as their replicator.
     pub manager: Arc<Store>,
     /// The connections to the peers.
@@ -121,7 +125,7 @@ pub struct QuorumReplicator {
     lost: watch::Receiver<BTreeSet<ShardId>>,
     levels: mpsc::Sender<on_demand::CatchUpOrder>,
     orders: mpsc::Sender<changes::VoterOrder>,
-    greeter: Arc<Greeter>,
+    handshake: Arc<NodeHandshake>,
     raises: mpsc::Sender<protocol_level::RaiseOrder>,
     leaves: mpsc::Sender<oneshot::Sender<()>>,
     copies: Arc<Copies>,
@@ -149,7 +153,8 @@ impl QuorumReplicator {
     /// are settled as soon as a quorum answers. Waits, at most `ceiling_lead`, for the clock to pass every ballot that
     /// may have been promised before the restart (rule 2).
     pub async fn start(config: QuorumConfig, on: Foundations) -> Result<Arc<Self>, StartError> {
-        let Foundations { clock, greeter, manager, transport, events, calls, journal, recovered, installed } = on;
+        let Foundations { clock, greeter: handshake, manager, transport, events, calls, journal, recovered, installed } =
+            on;
         // 1. The clock, which must pass every ballot that may have been promised.
         let ceiling = recovered.restored.ceiling;
         let (lead, leads) = watch::channel(crate::blocking::timed(|| manager.saved_lead()).await);
@@ -169,7 +174,7 @@ impl QuorumReplicator {
         let (inputs, inbox) = mpsc::channel(INPUTS_MAX);
         let (shown, status) = watch::channel(QuorumStatus::default());
         let (lag, lag_watch) = Lag::new(clock.clone());
-        let handles = Handles::new(clock, greeter, manager, transport, inputs, installed.membership.clone());
+        let handles = Handles::new(clock, handshake, manager, transport, inputs, installed.membership.clone());
         let (this, channels) = Self::new(&handles, status, lag_watch, config.scrub);
         handles.manager.with_replicator(this.clone());
         used_shards::begin(&handles).await;
@@ -221,7 +226,7 @@ impl QuorumReplicator {
             lost: handles.lost.subscribe(),
             levels,
             orders,
-            greeter: handles.greeter.clone(),
+            handshake: handles.handshake.clone(),
             raises,
             leaves,
             copies: handles.copies.clone(),
@@ -469,7 +474,7 @@ impl Replicator for QuorumReplicator {
     }
 
     fn protocol_level(&self) -> ProtocolLevel {
-        self.greeter.protocol_level()
+        self.handshake.protocol_level()
     }
 
     async fn raise_protocol(&self, level: ProtocolLevel) -> Result<(), Rejection> {
@@ -498,7 +503,7 @@ impl Replicator for QuorumReplicator {
 
     fn holds(&self, shard: &ShardId) -> bool {
         let is_replica = |slot: Slot| self.membership.borrow().is_replica(shard, slot.replica());
-        self.copies.holds(shard) || self.greeter.slot().is_some_and(is_replica)
+        self.copies.holds(shard) || self.handshake.slot().is_some_and(is_replica)
     }
 
     fn flush_to(&self, peer: &NodeId) {
@@ -556,7 +561,7 @@ impl Replicator for QuorumReplicator {
 
 fn registers(config: &QuorumConfig, handles: &Handles, restored: Restored) -> (Acceptor, Proposer) {
     // A non-member proposes nothing, so its slot number does not matter.
-    let slot = handles.greeter.slot().unwrap_or_default();
+    let slot = handles.handshake.slot().unwrap_or_default();
     let electorate = Electorate::of(&handles.membership.borrow());
     let mut proposing = ProposerConfig::new(slot.replica(), electorate, config.seed);
     proposing.value_bytes_max = config.value_bytes_max;

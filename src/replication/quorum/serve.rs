@@ -105,7 +105,7 @@ async fn answer(
         Request::Settle(shard) => settle(handles, shard).await,
         Request::Inherited { epoch, slot } => {
             settle_inherited(handles, epoch, slot).await?;
-            say(call, &Answer::Ceiling(handles.greeter.figures().ceiling)).await
+            say(call, &Answer::Ceiling(handles.handshake.figures().ceiling)).await
         }
         Request::Raised(shard) => raised(call, manager, &shard).await,
         Request::Scanned => {
@@ -124,7 +124,7 @@ async fn answer(
         Request::Register(disk) => changes::register(handles, registrar, &call.node, disk)
             .await
             .map_err(|why| HelperError::Change(why.to_string())),
-        Request::DiskOf(node) => say(call, &Answer::Disk(handles.greeter.connected(&node))).await,
+        Request::DiskOf(node) => say(call, &Answer::Disk(handles.handshake.connected(&node))).await,
         Request::Refuse(collection) => say(call, &Answer::Refused(floors::refuse(handles, &collection).await?)).await,
         Request::Old(collection, above) => {
             let digest = floors::old(handles, &collection, above).await?;

@@ -25,8 +25,8 @@ use super::dialer::{Connector, DialOutcome, Dialer};
 use super::refusal::{ConnectionStage, Refusals, too_many_peers};
 use super::registry::{Registration, Registry};
 use super::{
-    CALL_ANSWERS_MAX, CallError, Greeter, HELLO_BYTES_MAX, Inbox, InboxSender, Lane, Link, REQUEST_BYTES_MAX, Refusal,
-    SendError, Transport,
+    CALL_ANSWERS_MAX, CallError, HELLO_BYTES_MAX, Handshake, Inbox, InboxSender, Lane, Link, REQUEST_BYTES_MAX,
+    Refusal, SendError, Transport,
 };
 use crate::types::NodeId;
 use link::{MemoryLink, Wire, carry, run};
@@ -76,7 +76,7 @@ struct NetworkState {
     node: NodeId,
     run: u64,
     addr: SocketAddr,
-    greeter: Arc<dyn Greeter>,
+    handshake: Arc<dyn Handshake>,
     registry: Registry<MemoryLink>,
     dialer: Dialer,
     refusals: Refusals,
@@ -101,7 +101,7 @@ impl Network {
     ///
     /// # Panics
     /// Outside of a runtime.
-    pub fn join(self: &Arc<Self>, node: NodeId, greeter: Arc<dyn Greeter>) -> (Arc<MemoryTransport>, Inbox) {
+    pub fn join(self: &Arc<Self>, node: NodeId, handshake: Arc<dyn Handshake>) -> (Arc<MemoryTransport>, Inbox) {
         let (to_inbox, inbox) = Inbox::channel();
         let mut world = self.world.lock();
         let addr = world.address_for(&node);
@@ -112,7 +112,7 @@ impl Network {
             node,
             run: rand::random(),
             addr,
-            greeter,
+            handshake,
             registry: Registry::new(),
             dialer: Dialer::new(BACKOFF_MAX),
             refusals: Refusals::new(),
@@ -215,7 +215,7 @@ impl NetworkState {
     }
 
     fn hello(&self, peer: &NodeId) -> Bytes {
-        self.said(Words::Hello, self.greeter.hello(peer))
+        self.said(Words::Hello, self.handshake.hello(peer))
     }
 
     fn is_dead(&self) -> bool {
@@ -257,7 +257,7 @@ impl NetworkState {
         } else if !self.registry.has_capacity(&peer.node) {
             Err(too_many_peers())
         } else {
-            self.greeter.check(&peer.node, hello)
+            self.handshake.check(&peer.node, hello)
         };
         if let Err(reason) = &verdict {
             self.refusals.note(ConnectionStage::Hello, peer.addr, Some(&peer.node), reason);

@@ -24,7 +24,7 @@ use rustls::pki_types::CertificateDer;
 use tokio::time::timeout;
 
 use super::close::{CloseCause, DUPLICATE, MALFORMED, MYSELF, REFUSED, TOO_MANY, close};
-use super::doorway::{DoorVerdict, Doorway};
+use super::handshake_limiter::{HandshakeLimiter, HandshakeVerdict};
 use super::lanes;
 use super::link::{QuicLink, say};
 use super::shared::QuicState;
@@ -46,17 +46,17 @@ const TOKEN_BYTES: usize = 8;
 
 /// The accept loop: takes incoming connections until the endpoint closes.
 pub(super) async fn accept(shared: Arc<QuicState>) {
-    let doorway = Arc::new(Doorway::default());
+    let limiter = Arc::new(HandshakeLimiter::default());
     while let Some(incoming) = shared.endpoint.accept().await {
         let from = canonical(incoming.remote_address()).ip();
-        let visit = match doorway.enter(from, !incoming.may_retry()) {
-            DoorVerdict::Comes(visit) => visit,
-            DoorVerdict::MustProve => {
+        let visit = match limiter.enter(from, !incoming.may_retry()) {
+            HandshakeVerdict::Comes(visit) => visit,
+            HandshakeVerdict::MustProve => {
                 // Fails only if the connection may not be asked to retry again.
                 let _ = incoming.retry();
                 continue;
             }
-            DoorVerdict::Ignored => {
+            HandshakeVerdict::Ignored => {
                 incoming.ignore();
                 continue;
             }
@@ -94,7 +94,7 @@ impl Connector for QuicState {
 }
 
 /// Both ends of a connection's first stream, and what was learnt on it.
-struct Talk<'a> {
+struct HandshakeStream<'a> {
     connection: &'a Connection,
     addr: SocketAddr,
     node: NodeId,
@@ -200,11 +200,11 @@ impl QuicState {
     ) -> Result<(), HandshakeStop> {
         let streams = if dialled { connection.open_bi().await } else { connection.accept_bi().await };
         let (send, recv) = streams.map_err(|_| HandshakeStop::Theirs)?;
-        let mut talk = Talk { connection, addr, node: node.clone(), send, recv };
+        let mut talk = HandshakeStream { connection, addr, node: node.clone(), send, recv };
 
         let mut ours = BytesMut::new();
         ours.put_u64(self.run);
-        ours.put(self.greeter.hello(node));
+        ours.put(self.handshake.hello(node));
         talk.say(&ours).await?;
         let mut hello = talk.hear(RUN_BYTES + HELLO_BYTES_MAX).await?;
         let run = hello.try_get_u64().map_err(|_| HandshakeStop::Malformed("a hello without a number".to_owned()))?;
@@ -215,7 +215,7 @@ impl QuicState {
                 "two nodes are called {node}: give each node its own [node] name, and run it once"
             ))),
             (order, _) => {
-                self.greeter.check(node, &hello).map_err(HandshakeStop::Refuse)?;
+                self.handshake.check(node, &hello).map_err(HandshakeStop::Refuse)?;
                 if !self.registry.has_capacity(node) {
                     return Err(HandshakeStop::TooMany);
                 }
@@ -229,7 +229,12 @@ impl QuicState {
     }
 
     /// Decides whether to keep the connection. Runs on the node with the smaller name.
-    async fn decide(self: &Arc<Self>, mut talk: Talk<'_>, run: u64, hello: Bytes) -> Result<(), HandshakeStop> {
+    async fn decide(
+        self: &Arc<Self>,
+        mut talk: HandshakeStream<'_>,
+        run: u64,
+        hello: Bytes,
+    ) -> Result<(), HandshakeStop> {
         let mut verdict = talk.hear(VERDICT_BYTES).await?;
         let (Ok(learnt), Ok(stands)) = (verdict.try_get_u64(), verdict.try_get_u8()) else {
             return Err(HandshakeStop::Malformed("a verdict that is cut short".to_owned()));
@@ -242,7 +247,7 @@ impl QuicState {
     }
 
     /// Asks the peer whether to keep the connection. Runs on the node with the larger name.
-    async fn ask(self: &Arc<Self>, mut talk: Talk<'_>, run: u64, hello: Bytes) -> Result<(), HandshakeStop> {
+    async fn ask(self: &Arc<Self>, mut talk: HandshakeStream<'_>, run: u64, hello: Bytes) -> Result<(), HandshakeStop> {
         let known = self.registry.knowledge(&talk.node);
         let mut verdict = BytesMut::with_capacity(VERDICT_BYTES);
         verdict.put_u64(known.learnt);
@@ -257,7 +262,7 @@ impl QuicState {
         Ok(())
     }
 
-    fn link(&self, talk: &Talk<'_>, run: u64, token: u64) -> QuicLink {
+    fn link(&self, talk: &HandshakeStream<'_>, run: u64, token: u64) -> QuicLink {
         let dropped = self.metrics.dropped.clone();
         QuicLink::new(talk.connection.clone(), talk.node.clone(), talk.addr, run, token, &dropped, self.queue_bytes_max)
     }
@@ -271,7 +276,7 @@ fn admitted(admission: Registration<QuicLink>) -> Result<Option<Arc<QuicLink>>, 
     }
 }
 
-impl Talk<'_> {
+impl HandshakeStream<'_> {
     async fn say(&mut self, message: &[u8]) -> Result<(), HandshakeStop> {
         say(&mut self.send, message).await.map_err(|_| HandshakeStop::Theirs)
     }

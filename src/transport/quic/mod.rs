@@ -13,9 +13,9 @@
 
 mod calls;
 mod close;
-mod doorway;
 mod endpoint;
 mod handshake;
+mod handshake_limiter;
 mod lanes;
 mod link;
 mod shared;
@@ -39,7 +39,7 @@ use self::shared::{QuicMetrics, QuicState};
 use super::dialer::{BACKOFF_MAX, Dialer};
 use super::refusal::Refusals;
 use super::registry::Registry;
-use super::{CallError, Greeter, Inbox, Lane, Link, Refusal, SendError, Transport, canonical};
+use super::{CallError, Handshake, Inbox, Lane, Link, Refusal, SendError, Transport, canonical};
 use crate::types::NodeId;
 
 /// How long [`Transport::close`] takes at most.
@@ -52,14 +52,14 @@ pub struct QuicTransport {
 
 impl QuicTransport {
     /// Listens, and accepts peers from now on. Must be called on a tokio runtime.
-    pub fn start(config: Config, greeter: Arc<dyn Greeter>) -> Result<(Arc<Self>, Inbox), Error> {
-        Self::start_with_queues(config, greeter, super::LANE_BYTES_MAX)
+    pub fn start(config: Config, handshake: Arc<dyn Handshake>) -> Result<(Arc<Self>, Inbox), Error> {
+        Self::start_with_queues(config, handshake, super::LANE_BYTES_MAX)
     }
 
     /// [`QuicTransport::start`], with this limit on the bytes that wait in each lane to a peer.
     pub(crate) fn start_with_queues(
         config: Config,
-        greeter: Arc<dyn Greeter>,
+        handshake: Arc<dyn Handshake>,
         queue_bytes_max: usize,
     ) -> Result<(Arc<Self>, Inbox), Error> {
         let sources = config.identity.read()?;
@@ -74,7 +74,7 @@ impl QuicTransport {
             local_addr,
             endpoint,
             client: RwLock::new(configs.client),
-            greeter,
+            handshake,
             registry: Registry::new(),
             dialer: Dialer::new(BACKOFF_MAX),
             refusals: Refusals::new(),

@@ -15,7 +15,7 @@ use crate::telemetry::{
 use crate::transport::dialer::Dialer;
 use crate::transport::refusal::Refusals;
 use crate::transport::registry::Registry;
-use crate::transport::{Greeter, InboxSender, tls};
+use crate::transport::{Handshake, InboxSender, tls};
 use crate::types::NodeId;
 
 /// What a node's transport needs to know.
@@ -73,7 +73,7 @@ pub(super) struct QuicState {
     pub(super) endpoint: quinn::Endpoint,
     /// What the next connection is dialled with; changes with the identity's files.
     pub(super) client: RwLock<quinn::ClientConfig>,
-    pub(super) greeter: Arc<dyn Greeter>,
+    pub(super) handshake: Arc<dyn Handshake>,
     pub(super) registry: Registry<QuicLink>,
     pub(super) dialer: Dialer,
     pub(super) refusals: Refusals,

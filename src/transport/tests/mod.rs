@@ -19,7 +19,7 @@ use tokio::time::timeout;
 
 use super::memory::{MemoryTransport, Network};
 use super::quic::{Config, Error, QuicTransport};
-use super::{Event, Greeter, Inbox, Refusal, Transport, tls};
+use super::{Event, Handshake, Inbox, Refusal, Transport, tls};
 use crate::types::NodeId;
 
 /// Longer than any of it takes on a busy machine; only a failing test waits so long.
@@ -52,7 +52,7 @@ pub(in crate::transport) struct Words {
     pub(in crate::transport) refuses: &'static str,
 }
 
-impl Greeter for Words {
+impl Handshake for Words {
     fn hello(&self, peer: &NodeId) -> Bytes {
         format!("{} to {peer}", self.says).into()
     }
@@ -63,7 +63,7 @@ impl Greeter for Words {
     }
 }
 
-pub(in crate::transport) fn polite() -> Arc<dyn Greeter> {
+pub(in crate::transport) fn polite() -> Arc<dyn Handshake> {
     Arc::new(Words { says: "hello", refuses: "go away" })
 }
 
@@ -135,7 +135,7 @@ impl<T: Transport> Peer<T> {
 pub(in crate::transport) trait Harness: Default {
     type Door: Transport;
 
-    async fn start_greeting(&self, name: &str, greeter: Arc<dyn Greeter>) -> Peer<Self::Door>;
+    async fn start_greeting(&self, name: &str, handshake: Arc<dyn Handshake>) -> Peer<Self::Door>;
 
     async fn start(&self, name: &str) -> Peer<Self::Door> {
         self.start_greeting(name, polite()).await
@@ -165,8 +165,8 @@ impl Default for OverMemory {
 impl Harness for OverMemory {
     type Door = MemoryTransport;
 
-    async fn start_greeting(&self, name: &str, greeter: Arc<dyn Greeter>) -> Peer<MemoryTransport> {
-        Peer::new(name, self.0.join(node(name), greeter))
+    async fn start_greeting(&self, name: &str, handshake: Arc<dyn Handshake>) -> Peer<MemoryTransport> {
+        Peer::new(name, self.0.join(node(name), handshake))
     }
 }
 
@@ -219,8 +219,8 @@ impl OverQuic {
     }
 
     /// A former holder's socket closes a moment after its last connection.
-    async fn listen(&self, config: Config, greeter: Arc<dyn Greeter>) -> QuicPeer {
-        let start = || match QuicTransport::start(config.clone(), Arc::clone(&greeter)) {
+    async fn listen(&self, config: Config, handshake: Arc<dyn Handshake>) -> QuicPeer {
+        let start = || match QuicTransport::start(config.clone(), Arc::clone(&handshake)) {
             Err(Error::Listen { .. }) => None,
             started => Some(started.unwrap()),
         };
@@ -233,8 +233,8 @@ impl OverQuic {
 impl Harness for OverQuic {
     type Door = QuicTransport;
 
-    async fn start_greeting(&self, name: &str, greeter: Arc<dyn Greeter>) -> QuicPeer {
-        self.listen(self.config(name), greeter).await
+    async fn start_greeting(&self, name: &str, handshake: Arc<dyn Handshake>) -> QuicPeer {
+        self.listen(self.config(name), handshake).await
     }
 
     async fn twin(&self, name: &str) -> QuicPeer {

@@ -18,7 +18,7 @@ use super::*;
 use crate::cluster::membership::fixtures::node;
 use crate::transport::memory::Network;
 use crate::transport::quic::{self, QuicTransport};
-use crate::transport::{CallError, Greeter, Inbox, Link, Refusal, SendError, tls};
+use crate::transport::{CallError, Handshake, Inbox, Link, Refusal, SendError, tls};
 use crate::types::{Ballot, Slot, StorageId};
 
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -491,7 +491,7 @@ fn bad_ack(name: &str, key: &str, version: u64, max_version: u64) -> Bytes {
 /// Lets everyone in.
 struct Host;
 
-impl Greeter for Host {
+impl Handshake for Host {
     fn hello(&self, _peer: &NodeId) -> Bytes {
         Bytes::new()
     }

@@ -43,7 +43,7 @@ pub(in crate::replication::quorum) struct CopyOrder {
 /// Registers the shards that are on disk at startup. The node keeps holding them until they turn out to be unused.
 pub(in crate::replication::quorum) async fn begin(handles: &Handles) {
     handles.copies.set_replicates_all(&handles.holding());
-    if !handles.greeter.was_caught_up() && handles.membership.borrow().voters().count() > 1 {
+    if !handles.handshake.was_caught_up() && handles.membership.borrow().voters().count() > 1 {
         // The node may have got its vote just before the restart. Or only its configuration file makes it a voter: then the
         // voter's real disk may be another one, and much may have been written since.
         handles.copies.has_gained();
@@ -66,7 +66,7 @@ async fn keep_for_now(handles: &Handles) {
         listed.into_iter().filter(|shard| !holding.replicates(holding.me, shard)).collect()
     };
     for shard in kept {
-        let (manager, of, disk) = (handles.manager.clone(), shard.clone(), handles.greeter.figures().storage_id);
+        let (manager, of, disk) = (handles.manager.clone(), shard.clone(), handles.handshake.figures().storage_id);
         // If that is unknown, keep the copy anyway. It is fetched again when it is used.
         let is_complete = blocking(move || manager.is_whole(&of, disk)).await.unwrap_or_else(|error| {
             tracing::warn!(%shard, %error, "could not find out whether this copy is complete");
@@ -157,7 +157,7 @@ pub(in crate::replication::quorum) async fn follow(
                     return;
                 }
                 let before = std::mem::replace(&mut known, changes.borrow_and_update().clone());
-                handles.copies.on_membership(&before, &known, |node| handles.greeter.connected(node).is_some());
+                handles.copies.on_membership(&before, &known, |node| handles.handshake.connected(node).is_some());
                 handles.copies.set_replicates_all(&handles.holding());
                 if !known.follows_on(&before) {
                     keep_for_now(&handles).await;
@@ -214,7 +214,7 @@ async fn make_complete(shard: &ShardId, handles: &Handles) -> Result<(), Rejecti
             other => other,
         })?;
     }
-    let (manager, of, disk) = (handles.manager.clone(), shard.clone(), handles.greeter.figures().storage_id);
+    let (manager, of, disk) = (handles.manager.clone(), shard.clone(), handles.handshake.figures().storage_id);
     blocking(move || manager.mark_whole(&of, disk)).await.map_err(|error| no_copy(error.to_string()))
 }
 

@@ -52,7 +52,7 @@ impl Core {
     /// A large `Learn` without its records: a majority has just accepted them.
     fn learn_by_name(&self, message: &BundleMessage) -> Option<BundleMessage> {
         let BundleBody::Learn(bundle) = &message.body else { return None };
-        let is_known = self.handles.greeter.protocol_level() >= ProtocolLevel::LARGE_TRANSACTIONS;
+        let is_known = self.handles.handshake.protocol_level() >= ProtocolLevel::LARGE_TRANSACTIONS;
         (is_known && message.weight() >= LEARN_BY_NAME_BYTES_MIN).then(|| {
             let name = Bundle { shard: bundle.shard.clone(), records: Vec::new(), ..*bundle };
             BundleMessage { shard: message.shard.clone(), body: BundleBody::Learn(name) }

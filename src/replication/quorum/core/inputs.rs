@@ -71,7 +71,7 @@ impl Core {
             Input::Synced { before, result } => files.on_synced(now, before, result),
             Input::Connected { reply } => drop(reply.send(members.live().chain(members.me()).collect())),
             Input::RaiseIfLone(level, reply) => {
-                let _ = reply.send(handles.greeter.raise_if_lone(level));
+                let _ = reply.send(handles.handshake.raise_if_lone(level));
                 members.enforce_protocol_level(files);
             }
             Input::Avoid(nodes) => members.avoid(&nodes),

@@ -89,7 +89,7 @@ impl Core {
     ) -> Self {
         Self {
             ceiling_lead: config.ceiling_lead,
-            requests: Requests::new(&config, handles.greeter.boot()),
+            requests: Requests::new(&config, handles.handshake.boot()),
             members: Members::new(config, installed, time, handles.clone()),
             rounds: Rounds::new(acceptor, proposer),
             files: Files::new(disk, &handles),
@@ -204,7 +204,7 @@ impl Core {
         match event {
             WriterEvent::Durable { durable, position, rotated_at, closed_segments } => {
                 let released = self.rounds.on_durable(durable);
-                self.handles.greeter.set_durable(self.rounds.acceptor().ceiling(), position);
+                self.handles.handshake.set_durable(self.rounds.acceptor().ceiling(), position);
                 let synced_before = self.files.on_durable(now, rotated_at, closed_segments);
                 for effect in released {
                     self.effect(now, effect);

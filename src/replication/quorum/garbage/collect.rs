@@ -66,7 +66,7 @@ pub(in crate::replication::quorum) async fn collect(handles: Handles, grace: Dur
         tokio::time::sleep(every).await;
         collector.count().await;
         let now = collector.handles.clock.now();
-        collector.schedule.note(now, collector.handles.greeter.figures().ceiling);
+        collector.schedule.note(now, collector.handles.handshake.figures().ceiling);
         let (due, floor) = collector.schedule.due(now);
         for shard in due {
             see_to(&collector.handles, &shard, floor).await;

@@ -162,10 +162,10 @@ pub(super) async fn look(handles: &Handles, shard: &ShardId, limit: usize) -> Re
     let Some(first) = expired.first() else { return Ok(ExpiredKeys::default()) };
     let age = Duration::from_nanos(u64::try_from(handles.manager.time().saturating_sub(first.expires.0)).unwrap_or(0));
     let has_more = expired.len() >= limit;
-    let (here, membership) = (connected(handles).await, handles.greeter.membership());
+    let (here, membership) = (connected(handles).await, handles.handshake.membership());
     expired.retain(|value| {
         let home = membership.home(shard, &value.key, |member| here.contains(&member.replica()));
-        home.is_some_and(|home| home.node == handles.greeter.node())
+        home.is_some_and(|home| home.node == handles.handshake.node())
     });
     let bytes = expired.iter().map(|value| value.bytes).sum();
     Ok(ExpiredKeys { groups: groups(expired).into(), bytes, age, has_more })

@@ -22,7 +22,7 @@ pub(in crate::replication::quorum) async fn refuse(
 ) -> Result<Refused, HelperError> {
     refuse_upto(handles, shard, *floor, Some(*epoch)).await?;
     let floor = handles.manager.find(shard).await?.map_or(Ballot::ZERO, |open| open.gc_floor());
-    Ok(Refused { floor, storage_id: handles.greeter.figures().storage_id })
+    Ok(Refused { floor, storage_id: handles.handshake.figures().storage_id })
 }
 
 async fn refuse_upto(handles: &Handles, shard: &ShardId, floor: Ballot, epoch: Option<u64>) -> Result<(), HelperError> {
@@ -51,7 +51,7 @@ pub(in crate::replication::quorum) async fn forget(
     collection: &Collection,
     storage_id: StorageId,
 ) -> Result<(), HelperError> {
-    if storage_id != handles.greeter.figures().storage_id {
+    if storage_id != handles.handshake.figures().storage_id {
         return Err(HelperError::NotRefused);
     }
     let open = handles.manager.get(&collection.shard).await?;

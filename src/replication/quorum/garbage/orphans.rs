@@ -89,13 +89,13 @@ async fn turn(handles: &Handles, shard: &ShardId) -> Result<SweepOutcome, Helper
     if !handles.manager.exists(shard) {
         return without_look(None);
     }
-    let membership = handles.greeter.membership();
+    let membership = handles.handshake.membership();
     // Only a replica is a home. This node may become one.
     if !handles.me().is_some_and(|me| membership.is_replica(shard, me)) {
         return slow_writers(handles, shard).await;
     }
     let Some(open) = handles.manager.find(shard).await? else { return without_look(None) };
-    let (here, me, began) = (connected(handles).await, handles.greeter.node(), handles.clock.monotonic());
+    let (here, me, began) = (connected(handles).await, handles.handshake.node(), handles.clock.monotonic());
     let is_home = {
         let shard = shard.clone();
         move |key: &Key| {

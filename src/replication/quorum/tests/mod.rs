@@ -232,9 +232,9 @@ impl Node {
         let local =
             Local { versions, cluster: "test".to_owned(), node: node(name), membership: installed.membership.clone() };
         let ceiling = recovered.restored.ceiling;
-        let greeter = Greeter::new(local, journal.header(), ceiling, rand::random(), clock.clone());
-        let greeter = Arc::new(greeter);
-        let (transport, inbox) = network.join(node(name), greeter.clone());
+        let handshake = NodeHandshake::new(local, journal.header(), ceiling, rand::random(), clock.clone());
+        let handshake = Arc::new(handshake);
+        let (transport, inbox) = network.join(node(name), handshake.clone());
         let config = QuorumConfig {
             node: node(name),
             max_skew: Duration::from_secs(10),
@@ -249,7 +249,7 @@ impl Node {
         };
         let foundations = Foundations {
             clock: clock.clone(),
-            greeter,
+            greeter: handshake,
             manager: manager.clone(),
             transport: transport.clone(),
             events: events(inbox.events),

@@ -125,7 +125,7 @@ impl Due {
         let membership = handles.membership.borrow().clone();
         let Some(me) = handles.me() else {
             self.0 = None;
-            return match handles.greeter.founding() {
+            return match handles.handshake.founding() {
                 Some(founding) => {
                     if self.1.as_ref() != Some(&founding) {
                         tracing::info!("this node's disk is new and knows of no cluster yet: {founding}");
@@ -194,7 +194,7 @@ fn task(membership: &Membership, connected: &BTreeSet<usize>) -> Option<Chore> {
 /// Writes the first configuration, if that is this node's job and no other node has heard of one since it connected. No node
 /// votes without a configuration, so this one can be treated as chosen.
 async fn found(handles: &Handles, membership: &Membership) {
-    let (before, me) = (handles.greeter.founding(), handles.greeter.node());
+    let (before, me) = (handles.handshake.founding(), handles.handshake.node());
     let voters = match &before {
         // This includes a voter that disconnected a moment ago.
         Some(Founding::Found(first)) => first.voter_names().into_iter().filter(|voter| *voter != me).collect(),
@@ -209,7 +209,7 @@ async fn found(handles: &Handles, membership: &Membership) {
     let has_heard_all = futures_util::future::join_all(asked).await.iter().all(Result::is_ok);
     // A node that connected while the others were being asked has not been asked yet.
     let is_as_before = |now: &Founding| before.as_ref() == Some(now);
-    let founding = handles.greeter.founding().filter(|now| has_heard_all && is_as_before(now));
+    let founding = handles.handshake.founding().filter(|now| has_heard_all && is_as_before(now));
     let Some(Founding::Found(first)) = founding else { return };
     tracing::info!(voters = ?first.voter_names(), "all first voters are there, on new disks: a new cluster");
     if let Err(error) = decree(handles, &first, 0).await {
@@ -226,18 +226,18 @@ fn known_voters(handles: &Handles, membership: &Membership) -> Vec<NodeId> {
 
 /// Asks one voter after the other for a slot.
 async fn have_registered(handles: &Handles, membership: &Membership) {
-    let disk = handles.greeter.figures().storage_id;
+    let disk = handles.handshake.figures().storage_id;
     for peer in known_voters(handles, membership) {
         let why = match tokio::time::timeout(REGISTER_TIMEOUT, With::new(&peer, handles).register(disk)).await {
             Ok(Ok(())) => {
-                handles.greeter.set_unregistered(None);
+                handles.handshake.set_unregistered(None);
                 return tracing::info!(%peer, "registered as a member");
             }
             Ok(Err(error)) => error.to_string(),
             Err(_) => "it took too long".to_owned(),
         };
         tracing::debug!(%peer, why, "registering as a member");
-        handles.greeter.set_unregistered(Some(format!("{peer} was asked: {why}")));
+        handles.handshake.set_unregistered(Some(format!("{peer} was asked: {why}")));
     }
 }
 
@@ -344,7 +344,7 @@ async fn prepare(
 
 /// Waits until a node has caught up with a majority on the shards that it gains.
 async fn level(handles: &Handles, next: &Membership, node: &NodeId) -> Result<(), String> {
-    if handles.greeter.node() == *node {
+    if handles.handshake.node() == *node {
         return catch_up::on_demand::all(handles, next).await.map_err(|why| why.to_string());
     }
     With::new(node, handles).wait_caught_up(next).await.map_err(|error| error.to_string())

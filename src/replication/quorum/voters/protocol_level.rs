@@ -46,7 +46,7 @@ pub(in crate::replication::quorum) struct HellosSeen {
 
 impl HellosSeen {
     pub(in crate::replication::quorum) fn here(handles: &Handles) -> Self {
-        Self { hellos: handles.greeter.spoken() }
+        Self { hellos: handles.handshake.spoken() }
     }
 
     async fn by(voter: &NodeId, handles: &Handles) -> Option<Self> {
@@ -94,7 +94,7 @@ pub(in crate::replication::quorum) async fn serve(mut orders: mpsc::Receiver<Rai
 }
 
 async fn raise(handles: &Handles, level: ProtocolLevel) -> Result<(), Rejection> {
-    if handles.greeter.protocol_level() >= level {
+    if handles.handshake.protocol_level() >= level {
         return Ok(());
     }
     if !matches!(handles.ask(|reply| Input::RaiseIfLone(level, reply)).await, Ok(Some(true))) {
@@ -112,9 +112,10 @@ async fn raise(handles: &Handles, level: ProtocolLevel) -> Result<(), Rejection>
 
 /// Finds out which version each member spoke last. Refuses at once if a connected one is too old.
 async fn take_census(handles: &Handles, level: ProtocolLevel) -> Result<VersionCensus, Rejection> {
-    let (membership, me, mut census) = (handles.greeter.membership(), handles.greeter.node(), VersionCensus::default());
+    let (membership, me, mut census) =
+        (handles.handshake.membership(), handles.handshake.node(), VersionCensus::default());
     HellosSeen::here(handles).add_to(&mut census, &membership);
-    let slot_of = |node: &NodeId| membership.slot_of(node, handles.greeter.connected(node)?);
+    let slot_of = |node: &NodeId| membership.slot_of(node, handles.handshake.connected(node)?);
     let others = membership.members().iter().map(|member| &member.node).filter(|node| **node != me);
     let (connected, away): (BTreeSet<_>, BTreeSet<_>) = others.partition(|node| slot_of(node).is_some());
     check(&census, connected, level)?;

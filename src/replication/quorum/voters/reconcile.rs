@@ -106,7 +106,7 @@ impl Reconciler {
         read: Result<usize, String>,
         is_stopping: bool,
     ) -> bool {
-        let (membership, slot) = (replicator.greeter.membership(), replicator.greeter.slot().map(Slot::replica));
+        let (membership, slot) = (replicator.handshake.membership(), replicator.handshake.slot().map(Slot::replica));
         let peers = replicator.status().peers.into_iter().filter(|peer| peer.live && !peer.forgot);
         let connected: BTreeSet<_> = peers.map(|peer| peer.slot).chain(slot).collect();
         memory.replicas = *read.as_ref().unwrap_or(&memory.replicas);

@@ -98,20 +98,20 @@ impl Recovery<'_> {
     }
 
     async fn way_out(&self, voters: &Voters) -> Result<WayOut, ChangeError> {
-        let (greeter, membership, away) = (&self.handles.greeter, &voters.membership, voters.away());
-        if voters.me.is_none() && greeter.slot().is_some() {
+        let (handshake, membership, away) = (&self.handles.handshake, &voters.membership, voters.away());
+        if voters.me.is_none() && handshake.slot().is_some() {
             return Err(ChangeError::NotLost(BARRED));
         }
         let is_there = |slot| !away.contains(&slot);
         // New disks do not vote, though they are there.
-        if greeter.founding().is_some() || !membership.quorums().is_met(is_there) {
+        if handshake.founding().is_some() || !membership.quorums().is_met(is_there) {
             return self.refuse_if_seen(voters).await.map(|()| WayOut::Alone);
         }
         if !membership.is_enough(is_there) {
             return self.refuse_if_seen(voters).await.map(|()| WayOut::Survivors);
         }
         let has_other_disk =
-            |voter: &Member| greeter.connected(&voter.node).is_some_and(|disk| !voter.is(&voter.node, disk));
+            |voter: &Member| handshake.connected(&voter.node).is_some_and(|disk| !voter.is(&voter.node, disk));
         let may_come = membership.voters().any(|voter| !is_there(voter.replica()) && !has_other_disk(voter));
         let has_lost = !self.handles.lost.borrow().is_empty();
         // Damage that is not yet detected would be repaired without loss (rule 13).
@@ -131,7 +131,7 @@ impl Recovery<'_> {
     /// The connected nodes with a voter's name. One whose disk has no vote may still have its rows.
     fn survivors(&self, voters: &Voters) -> BTreeSet<NodeId> {
         let names = voters.membership.voters().map(|voter| voter.node.clone());
-        names.filter(|node| self.handles.greeter.connected(node).is_some()).collect()
+        names.filter(|node| self.handles.handshake.connected(node).is_some()).collect()
     }
 
     fn step(&self, step: String) {
@@ -160,7 +160,7 @@ impl Recovery<'_> {
     /// Makes this node the only voter.
     async fn decide_alone(&mut self, voters: &Voters) -> Result<(), ChangeError> {
         let handles = self.handles;
-        let alone = voters.membership.forced(&handles.greeter.node(), handles.greeter.figures().storage_id);
+        let alone = voters.membership.forced(&handles.handshake.node(), handles.handshake.figures().storage_id);
         let alone = alone.ok_or(ChangeError::NotLost("this node has not heard of any configuration"))?;
         self.renew_lost().await?;
         handles.copies.expect(alone.clone());
@@ -174,7 +174,7 @@ impl Recovery<'_> {
         // The operator's decision takes the place of a vote.
         decree(handles, &alone, handles.clock.now().wall).await?;
         let mut away = voters.membership.names_of(&voters.away());
-        away.retain(|node| *node != handles.greeter.node());
+        away.retain(|node| *node != handles.handshake.node());
         let away = listed(away);
         self.give_up(format!(
             "This node decides alone. Writes that were only on other disks (away: {away}) are lost, and so may be parts of transactions"
@@ -205,8 +205,8 @@ impl Recovery<'_> {
     /// give up live disks.
     async fn refuse_if_seen(&self, voters: &Voters) -> Result<(), ChangeError> {
         for lost in voters.away().iter().filter_map(|slot| voters.membership.member(*slot)) {
-            let greeter = &self.handles.greeter;
-            if lost.node == greeter.node() || greeter.connected(&lost.node).is_some() {
+            let handshake = &self.handles.handshake;
+            if lost.node == handshake.node() || handshake.connected(&lost.node).is_some() {
                 // This node knows for itself that the disk has no vote.
                 continue;
             }

@@ -29,7 +29,7 @@ pub(super) struct Registered {
 /// Installs and spreads this configuration without a vote. Its ballot is of the given time, or above the stored one if
 /// that is higher.
 pub(super) async fn decree(handles: &Handles, membership: &Membership, wall: i64) -> Result<(), ChangeError> {
-    let slot = membership.slot_of(&handles.greeter.node(), handles.greeter.figures().storage_id);
+    let slot = membership.slot_of(&handles.handshake.node(), handles.handshake.figures().storage_id);
     let Some(slot) = slot else { return Err(ChangeError::NotLost("this node would have no slot")) };
     let address = configuration_address();
     let known = match handles.manager.find(&address.shard).await.map_err(unavailable)? {
@@ -47,7 +47,7 @@ pub(super) async fn decree(handles: &Handles, membership: &Membership, wall: i64
 /// Reads the configuration from the register, or returns the initial one if the register is empty.
 pub(super) async fn read(handles: &Handles) -> Result<Registered, ChangeError> {
     let outcome = propose(handles, Update::read()).await?;
-    let first = handles.greeter.membership().raised_to(handles.greeter.protocol_level());
+    let first = handles.handshake.membership().raised_to(handles.handshake.protocol_level());
     match outcome.before {
         None => Ok(Registered { membership: first, upd: None }),
         Some(row) => {
@@ -65,7 +65,7 @@ pub(super) async fn write(
 ) -> Result<Membership, ChangeError> {
     for _ in 0..WRITES_MAX {
         let Registered { membership, upd } = read(handles).await?;
-        let known = membership.with_disks(|node| handles.greeter.disk_of(node));
+        let known = membership.with_disks(|node| handles.handshake.disk_of(node));
         let next = match change(&known)? {
             Some(next) if next != membership => next,
             _ => return Ok(membership),

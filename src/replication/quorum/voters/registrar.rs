@@ -55,7 +55,7 @@ pub(in crate::replication::quorum) async fn serve(mut orders: mpsc::Receiver<Mem
     let mut waiting = Vec::new();
     while orders.recv_many(&mut waiting, ORDERS_MAX).await > 0 {
         let (changes, replies): (Vec<_>, Vec<_>) = waiting.drain(..).unzip();
-        let known = handles.greeter.membership();
+        let known = handles.handshake.membership();
         let mut absent = Vec::new();
         if known.members().len() + changes.len() > MEMBERS_MAX
             && let Some(present) = present_anywhere(&handles, &known).await
@@ -84,7 +84,7 @@ pub(in crate::replication::quorum) async fn strike_vanished(handles: Handles) {
     let mut absences = Absences::default();
     loop {
         tokio::time::sleep(LOOK_EVERY).await;
-        let (known, now) = (handles.greeter.membership(), handles.clock.monotonic());
+        let (known, now) = (handles.handshake.membership(), handles.clock.monotonic());
         if !handles.me().is_some_and(|me| known.is_voter(me)) {
             absences = Absences::default();
             continue;
@@ -122,11 +122,11 @@ async fn present_at(voter: NodeId, handles: &Handles) -> Option<Vec<usize>> {
 /// Deregisters this node once it `ends`, unless it has a vote. If that fails, it is later removed as vanished.
 pub(in crate::replication::quorum) async fn leave(mut ends: mpsc::Receiver<oneshot::Sender<()>>, handles: Handles) {
     let Some(_done) = ends.recv().await else { return };
-    let membership = handles.greeter.membership();
-    if membership.has_vote(&handles.greeter.node()) || handles.me().is_none() {
+    let membership = handles.handshake.membership();
+    if membership.has_vote(&handles.handshake.node()) || handles.me().is_none() {
         return;
     }
-    let request = MemberRequest::Leave(handles.greeter.figures().storage_id);
+    let request = MemberRequest::Leave(handles.handshake.figures().storage_id);
     for voter in membership.voter_names() {
         if let Ok(Ok(())) = tokio::time::timeout(ASK_TIMEOUT, With::new(&voter, &handles).tell(&request)).await {
             return tracing::info!("this observer has left the list of members");

@@ -115,7 +115,7 @@ pub(super) async fn ask_all(handles: &Handles, membership: &Membership) -> BTree
 /// The old voters with which a new voter has compared its rows, if it answers.
 async fn how_far(handles: &Handles, new: &Member) -> Option<(usize, CaughtUpWith)> {
     let slot = new.replica();
-    if handles.greeter.slot() == Some(new.slot) {
+    if handles.handshake.slot() == Some(new.slot) {
         return Some((slot, handles.caught_up_with.lock().clone()));
     }
     let asked = tokio::time::timeout(ASK_TIMEOUT, With::new(&new.node, handles).caught_up_with()).await;

@@ -1,6 +1,6 @@
 //! Tests that need real QUIC: which peers are admitted, the effect of garbage packets, and how a restart looks to a peer.
 
-mod doors;
+mod handshakes;
 mod rotation;
 mod slow;
 
@@ -12,7 +12,7 @@ use bytes::Bytes;
 use rcgen::{BasicConstraints, Certificate, CertificateParams, IsCa, Issuer, KeyPair};
 use tokio::runtime::Runtime;
 
-use super::doorway::HANDSHAKES_PER_HOST_MAX;
+use super::handshake_limiter::HANDSHAKES_PER_HOST_MAX;
 use super::link::QuicLink;
 use super::{Config, Error, QuicTransport};
 use crate::transport::tests::{Harness, OverQuic, PATIENCE, QuicPeer, node, polite, soon, step_the_clock, until};

@@ -52,7 +52,7 @@ impl Files {
             inputs: handles.inputs.clone(),
             disk,
             // The boot count is in the high bits, so the sequence rises across restarts without being saved.
-            seq: handles.greeter.boot() << 40,
+            seq: handles.handshake.boot() << 40,
             parked: KeyMap::default(),
             parked_tasks: 0,
             missed: false,

@@ -120,8 +120,8 @@ impl Members {
             self.flush(now);
         }
         let former = std::mem::replace(&mut self.configuration.membership, membership);
-        let was_new = self.handles.greeter.founding().is_some();
-        self.handles.greeter.set_membership(self.membership().clone());
+        let was_new = self.handles.handshake.founding().is_some();
+        self.handles.handshake.set_membership(self.membership().clone());
         if epoch != former.epoch() {
             self.peers.values_mut().for_each(PeerState::forget_votes);
             self.local.retain(|message| !message.body.is_of_epoch());
@@ -147,7 +147,7 @@ impl Members {
             // The node may have connected with another disk than before, or than expected.
             let disk = connected.filter(|disk| membership.slot_of(&member.node, *disk) == Some(member.slot));
             let peer = self.peers.entry(member.replica()).or_insert_with(|| PeerState::new(member.node.clone()));
-            peer.set_role(!membership.is_voter(member.replica()), observers, &self.handles.greeter);
+            peer.set_role(!membership.is_voter(member.replica()), observers, &self.handles.handshake);
             match disk {
                 None if peer.is_live() => peer.down(),
                 // If a peer whose disk had lost state is still a member, it counts as a different disk by now.
@@ -228,7 +228,7 @@ impl Members {
 
     /// Updates the slot under which this node proposes. It has none if the configuration names another disk.
     pub(super) fn find_own_slot(&mut self, rounds: &mut Rounds) {
-        let slot = self.handles.greeter.slot();
+        let slot = self.handles.handshake.slot();
         let was_member = std::mem::replace(&mut self.me, slot.map(Slot::replica)).is_some();
         match slot {
             Some(slot) => rounds.set_slot(slot),

@@ -17,10 +17,10 @@ const SAVE_FIGURES_EVERY: Duration = Duration::from_secs(5);
 
 impl Members {
     pub(crate) fn on_up(&mut self, node: &NodeId, said: &[u8], rounds: &mut Rounds, files: &mut Files) {
-        if let Some(accused) = self.handles.greeter.accused() {
+        if let Some(accused) = self.handles.handshake.accused() {
             self.bar(accused, rounds, files);
         }
-        if self.me.is_some() && self.handles.greeter.slot().is_none() {
+        if self.me.is_some() && self.handles.handshake.slot().is_none() {
             self.displaced(rounds, files);
         }
         // Record the votes of the peer's previous disk first, in case it has another one now.
@@ -29,7 +29,7 @@ impl Members {
         let Ok(hello) = Hello::decode(said) else { return };
         self.connected.insert(node.clone(), hello.storage_id);
         self.versions.insert(node.clone(), hello.versions.max);
-        self.handles.greeter.met(node, &hello);
+        self.handles.handshake.met(node, &hello);
         self.enforce_protocol_level(files);
         rounds.on_peer_up(node, hello.versions);
         self.time.meet(node, hello.versions);
@@ -54,8 +54,8 @@ impl Members {
     /// Writes the protocol level to the node header, ahead of all later journal batches. Disconnects older nodes whose hello
     /// was accepted before the level was raised.
     pub(crate) fn enforce_protocol_level(&self, files: &mut Files) {
-        files.remember(self.handles.greeter.take_unsaved());
-        for node in self.handles.greeter.outdated() {
+        files.remember(self.handles.handshake.take_unsaved());
+        for node in self.handles.handshake.outdated() {
             self.handles.transport.greet_again(&node);
         }
     }
@@ -70,14 +70,14 @@ impl Members {
         rounds: &mut Rounds,
         files: &mut Files,
     ) {
-        let memories = files.remember(self.handles.greeter.take_unsaved());
+        let memories = files.remember(self.handles.handshake.take_unsaved());
         let Some(index) = self.slot_of(node) else { return };
-        let standing = self.handles.greeter.standing(node);
+        let standing = self.handles.handshake.standing(node);
         let Some(peer) = self.peers.get_mut(&index) else { return };
         peer.storage_id = Some(disk);
         (peer.version, peer.connected_at) = (self.versions.get(node).copied().unwrap_or(0), now.monotonic);
         peer.patches.agree(peer.version >= VERSION_WITH_PATCHES);
-        peer.label_metrics(&self.handles.greeter);
+        peer.label_metrics(&self.handles.handshake);
         // The peer followed shards before it was a member here, so it has missed their commits.
         peer.note_missed(wall.is_none() && self.handles.copies.follows_any(node));
         if let Some(wall) = wall {
@@ -108,7 +108,7 @@ impl Members {
         self.connected.remove(node);
         self.versions.remove(node);
         self.configuration.reconnected(node);
-        self.handles.greeter.lost(node);
+        self.handles.handshake.lost(node);
         self.handles.arrivals.forget(node);
         self.time.lose(node);
         let slot = slot?;
@@ -149,7 +149,7 @@ impl Members {
     pub(super) fn note_votes(&mut self) {
         for peer in self.peers.values_mut() {
             if let (Some(at), Some(disk)) = (peer.voted.take(), peer.storage_id) {
-                self.handles.greeter.voted(&peer.node, disk, at);
+                self.handles.handshake.voted(&peer.node, disk, at);
             }
         }
     }
@@ -161,7 +161,7 @@ impl Members {
             return;
         }
         self.note_votes();
-        if let Some(memory) = self.handles.greeter.memory_unless(self.saved_figures.as_ref()) {
+        if let Some(memory) = self.handles.handshake.memory_unless(self.saved_figures.as_ref()) {
             files.remember(Some(memory.clone()));
             self.saved_figures = Some(memory);
         }
@@ -171,7 +171,7 @@ impl Members {
     /// Handles the discovery that this disk is not the one that the node's name stands for. The node neither votes nor
     /// proposes until the disk has its own slot.
     fn displaced(&mut self, rounds: &mut Rounds, files: &mut Files) {
-        let Some(why) = self.handles.greeter.displaced() else { return };
+        let Some(why) = self.handles.handshake.displaced() else { return };
         tracing::error!(why, "this node came back on another disk");
         files.note_displaced(why);
         self.find_own_slot(rounds);

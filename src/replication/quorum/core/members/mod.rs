@@ -72,7 +72,7 @@ impl Members {
         let others = membership.members().iter().filter(|member| member.node != config.node);
         let new_peer = |member: &Member| {
             let mut peer = PeerState::new(member.node.clone());
-            peer.set_role(!membership.is_voter(member.replica()), membership.observer_count(), &handles.greeter);
+            peer.set_role(!membership.is_voter(member.replica()), membership.observer_count(), &handles.handshake);
             peer
         };
         Self {
@@ -85,7 +85,7 @@ impl Members {
             unmet: Vec::new(),
             local: VecDeque::new(),
             local_bundles: VecDeque::new(),
-            caught_up_epoch: handles.greeter.caught_up_epoch(),
+            caught_up_epoch: handles.handshake.caught_up_epoch(),
             saved_figures: None,
             figures_due: Duration::ZERO,
             time,

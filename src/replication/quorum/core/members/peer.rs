@@ -9,7 +9,7 @@ use tokio::task::AbortHandle;
 
 use crate::clock::Now;
 use crate::replication::patch::{AnyMessage, PatchLink, PatchedMessage};
-use crate::replication::quorum::greeter::Greeter;
+use crate::replication::quorum::handshake::NodeHandshake;
 use crate::replication::quorum::parcels::{Courier, PARCEL_BYTES_MIN};
 use crate::replication::register::{Body, BundleMessage, Message};
 use crate::replication::repair::Doubt;
@@ -173,15 +173,15 @@ impl PeerState {
     }
 
     /// All `observers` together may have as much waiting as one voter.
-    pub(super) fn set_role(&mut self, is_observer: bool, observers: usize, greeter: &Greeter) {
+    pub(super) fn set_role(&mut self, is_observer: bool, observers: usize, handshake: &NodeHandshake) {
         (self.is_observer, self.sharing) = (is_observer, if is_observer { observers } else { 1 });
         if !is_observer {
-            self.label_metrics(greeter);
+            self.label_metrics(handshake);
         }
     }
 
-    pub(super) fn label_metrics(&mut self, greeter: &Greeter) {
-        (self.skew_seconds, self.dropped) = match greeter.metric_label(&self.node) {
+    pub(super) fn label_metrics(&mut self, handshake: &NodeHandshake) {
+        (self.skew_seconds, self.dropped) = match handshake.metric_label(&self.node) {
             Some(label) => (
                 metrics::gauge!(telemetry::CLOCK_SKEW, "peer" => label.clone()),
                 metrics::counter!(telemetry::MESSAGES_DROPPED, "peer" => label),
@@ -484,13 +484,13 @@ mod tests {
     use super::*;
     use crate::replication::register::{Address, Bundle, BundleBody, Lineage, Record};
     use crate::store::update::Op;
-    use crate::transport::Greeter;
+    use crate::transport::Handshake;
     use crate::transport::memory::Network;
     use crate::types::{Ballot, Key, ShardId};
 
     struct Silent;
 
-    impl Greeter for Silent {
+    impl Handshake for Silent {
         fn hello(&self, _: &NodeId) -> bytes::Bytes {
             bytes::Bytes::new()
         }

@@ -43,7 +43,7 @@ impl Members {
 
     /// Whether the peer answers a Prepare even if its disk is ahead of time. If it does not, its votes can only be overwritten.
     pub(crate) fn promises_below_floor(&self, slot: usize) -> bool {
-        let older = self.handles.greeter.older_than(VERSION_WITH_PROMISES_BELOW_FLOOR);
+        let older = self.handles.handshake.older_than(VERSION_WITH_PROMISES_BELOW_FLOOR);
         self.peers.get(&slot).is_some_and(|peer| !older.contains(&peer.node))
     }
 
@@ -170,10 +170,10 @@ impl Members {
         if self.me.is_some() {
             return None;
         }
-        if let Some(founding) = self.handles.greeter.founding() {
+        if let Some(founding) = self.handles.handshake.founding() {
             return Some(format!("this node's disk is new and knows of no cluster yet: {founding}"));
         }
-        let why = self.handles.greeter.displaced().map(|why| format!(" ({why})")).unwrap_or_default();
+        let why = self.handles.handshake.displaced().map(|why| format!(" ({why})")).unwrap_or_default();
         Some(format!("this node is no member yet: it registers as soon as a majority of the voters is in reach{why}"))
     }
 
@@ -181,7 +181,7 @@ impl Members {
     /// the reasons that they are sent.
     pub(crate) fn not_registered(&self) -> Option<String> {
         let why = self.not_joined()?;
-        Some(match self.handles.greeter.unregistered() {
+        Some(match self.handles.handshake.unregistered() {
             Some(told) => format!("{why}; {told}"),
             None => why,
         })

@@ -127,7 +127,7 @@ impl Members {
         if std::mem::replace(&mut self.time.is_too_far_ahead, is_too_far_ahead) != is_too_far_ahead {
             self.update_reachable(rounds);
         }
-        self.handles.greeter.set_reading(reading, now.monotonic, self.config.max_skew);
+        self.handles.handshake.set_reading(reading, now.monotonic, self.config.max_skew);
         // Other nodes propose for one whose disk alone is ahead, so its values expire by their ballots.
         let is_ahead = rounds.proposer().overshoot(now).is_some();
         self.handles.manager.set_time(0, if is_ahead { Ballot(seen.horizon) } else { rounds.proposer().reached() });
@@ -190,7 +190,7 @@ impl Members {
         let known = |member: &Member| {
             let slot = member.replica();
             let peer = self.peers.get(&slot);
-            let of_peer = || self.handles.greeter.ceiling(&member.node, member.storage_id);
+            let of_peer = || self.handles.handshake.ceiling(&member.node, member.storage_id);
             let is_me = self.me == Some(slot);
             Known {
                 slot,

@@ -145,7 +145,7 @@ impl Manner {
 
 struct Says(Hello, Arc<Mutex<Option<Hello>>>);
 
-impl crate::transport::Greeter for Says {
+impl crate::transport::Handshake for Says {
     fn hello(&self, _: &NodeId) -> Bytes {
         Hello { wall: now(), ..self.0.clone() }.encode()
     }

@@ -14,7 +14,7 @@ use tokio::net::UdpSocket;
 use tokio::task::JoinSet;
 
 use super::super::Config;
-use super::super::doorway::HANDSHAKES_PER_HOST_MAX;
+use super::super::handshake_limiter::HANDSHAKES_PER_HOST_MAX;
 use super::Authority;
 use crate::transport::tests::{Harness as _, OverQuic, QuicPeer, soon, until};
 use crate::transport::{HELLO_BYTES_MAX, Transport as _, tls};

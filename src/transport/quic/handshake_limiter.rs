@@ -19,19 +19,19 @@ pub(super) const HANDSHAKES_MAX: usize = 64;
 pub(super) const HANDSHAKES_PER_HOST_MAX: usize = 16;
 
 #[derive(Debug, Default)]
-pub(super) struct Doorway(Mutex<DoorCounts>);
+pub(super) struct HandshakeLimiter(Mutex<HandshakeCounts>);
 
 #[derive(Debug, Default)]
-struct DoorCounts {
+struct HandshakeCounts {
     all: usize,
     by_host: HashMap<IpAddr, usize>,
 }
 
 /// The limiter's decision on an incoming connection.
 #[derive(Debug)]
-pub(super) enum DoorVerdict {
+pub(super) enum HandshakeVerdict {
     /// Admitted. It counts against the limits until this is dropped.
-    Comes(Visit),
+    Comes(HandshakePermit),
     /// Must show first that it receives at the address that it sends from.
     MustProve,
     /// Not now.
@@ -39,31 +39,31 @@ pub(super) enum DoorVerdict {
 }
 
 #[derive(Debug)]
-pub(super) struct Visit {
-    doorway: Arc<Doorway>,
+pub(super) struct HandshakePermit {
+    limiter: Arc<HandshakeLimiter>,
     host: IpAddr,
 }
 
-impl Doorway {
-    pub(super) fn enter(self: &Arc<Self>, from: IpAddr, is_proven: bool) -> DoorVerdict {
+impl HandshakeLimiter {
+    pub(super) fn enter(self: &Arc<Self>, from: IpAddr, is_proven: bool) -> HandshakeVerdict {
         let host = host(from);
         let mut counts = self.0.lock();
         let here = counts.by_host.get(&host).copied().unwrap_or(0);
         if counts.all >= HANDSHAKES_MAX || here >= HANDSHAKES_PER_HOST_MAX {
-            return DoorVerdict::Ignored;
+            return HandshakeVerdict::Ignored;
         }
         if !is_proven && (counts.all >= HANDSHAKES_MAX / 2 || here >= HANDSHAKES_PER_HOST_MAX / 2) {
-            return DoorVerdict::MustProve;
+            return HandshakeVerdict::MustProve;
         }
         counts.all += 1;
         *counts.by_host.entry(host).or_default() += 1;
-        DoorVerdict::Comes(Visit { doorway: Arc::clone(self), host })
+        HandshakeVerdict::Comes(HandshakePermit { limiter: Arc::clone(self), host })
     }
 }
 
-impl Drop for Visit {
+impl Drop for HandshakePermit {
     fn drop(&mut self) {
-        let mut counts = self.doorway.0.lock();
+        let mut counts = self.limiter.0.lock();
         counts.all = counts.all.saturating_sub(1);
         if let Some(here) = counts.by_host.get_mut(&self.host) {
             *here = here.saturating_sub(1);
@@ -86,36 +86,36 @@ fn host(addr: IpAddr) -> IpAddr {
 mod tests {
     use super::*;
 
-    fn come(doorway: &Arc<Doorway>, from: &str, is_proven: bool) -> Option<Visit> {
-        match doorway.enter(from.parse().unwrap(), is_proven) {
-            DoorVerdict::Comes(visit) => Some(visit),
-            DoorVerdict::MustProve | DoorVerdict::Ignored => None,
+    fn come(limiter: &Arc<HandshakeLimiter>, from: &str, is_proven: bool) -> Option<HandshakePermit> {
+        match limiter.enter(from.parse().unwrap(), is_proven) {
+            HandshakeVerdict::Comes(visit) => Some(visit),
+            HandshakeVerdict::MustProve | HandshakeVerdict::Ignored => None,
         }
     }
 
     #[test]
     fn one_host_leaves_room_for_others_and_forged_addresses_for_the_one_they_name() {
-        let doorway = Arc::new(Doorway::default());
+        let limiter = Arc::new(HandshakeLimiter::default());
         let crowd = |from: &str, is_proven| -> Vec<_> {
-            std::iter::from_fn(|| come(&doorway, from, is_proven)).take(HANDSHAKES_MAX + 1).collect()
+            std::iter::from_fn(|| come(&limiter, from, is_proven)).take(HANDSHAKES_MAX + 1).collect()
         };
         let forged = crowd("10.0.0.1", false);
         assert_eq!(forged.len(), HANDSHAKES_PER_HOST_MAX / 2);
-        assert!(matches!(doorway.enter([10, 0, 0, 1].into(), false), DoorVerdict::MustProve));
+        assert!(matches!(limiter.enter([10, 0, 0, 1].into(), false), HandshakeVerdict::MustProve));
         let proven = crowd("10.0.0.1", true);
         assert_eq!(forged.len() + proven.len(), HANDSHAKES_PER_HOST_MAX);
-        assert!(matches!(doorway.enter([10, 0, 0, 1].into(), true), DoorVerdict::Ignored));
+        assert!(matches!(limiter.enter([10, 0, 0, 1].into(), true), HandshakeVerdict::Ignored));
         // The addresses of one IPv6 network are one host's.
         let six = crowd("fd00::1", true);
         assert_eq!(six.len(), HANDSHAKES_PER_HOST_MAX);
-        assert!(come(&doorway, "fd00::ffff:2", true).is_none());
+        assert!(come(&limiter, "fd00::ffff:2", true).is_none());
         // Half of the limit is in use, so new connections from any host must validate their address.
-        assert!(matches!(doorway.enter([10, 0, 0, 2].into(), false), DoorVerdict::MustProve));
+        assert!(matches!(limiter.enter([10, 0, 0, 2].into(), false), HandshakeVerdict::MustProve));
         let others = ["10.0.0.3", "fd00:0:0:1::1", "10.0.0.4"].map(|from| crowd(from, true));
         assert_eq!(others.each_ref().map(Vec::len), [HANDSHAKES_PER_HOST_MAX, HANDSHAKES_PER_HOST_MAX, 0]);
         drop(proven);
         assert_eq!(crowd("10.0.0.1", true).len(), HANDSHAKES_PER_HOST_MAX / 2);
         drop((forged, six, others));
-        assert!(doorway.0.lock().by_host.is_empty() && doorway.0.lock().all == 0);
+        assert!(limiter.0.lock().by_host.is_empty() && limiter.0.lock().all == 0);
     }
 }

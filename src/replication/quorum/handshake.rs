@@ -31,20 +31,20 @@ const LABELLED_OBSERVERS_MAX: usize = 8;
 
 /// Builds this node's hellos and validates those of its peers.
 #[derive(Debug)]
-pub struct Greeter {
+pub struct NodeHandshake {
     boot: u64,
     was_caught_up: bool,
     caught_up_epoch: Option<u64>,
     clock: Arc<dyn Clock>,
-    /// [`GreeterState::protocol_level`], which requests read without the lock.
+    /// [`HandshakeState::protocol_level`], which requests read without the lock.
     protocol_level: AtomicU16,
     /// Changes when a peer connects.
     connections: watch::Sender<()>,
-    state: Mutex<GreeterState>,
+    state: Mutex<HandshakeState>,
 }
 
 #[derive(Debug)]
-struct GreeterState {
+struct HandshakeState {
     local: Local,
     mine: Figures,
     memory: PeerMemory,
@@ -54,7 +54,7 @@ struct GreeterState {
     connected: BTreeMap<NodeId, (StorageId, Spoken)>,
     /// The connected nodes whose hello said that they are new.
     new: BTreeSet<NodeId>,
-    /// See [`Greeter::metric_label`].
+    /// See [`NodeHandshake::metric_label`].
     labelled: BTreeSet<NodeId>,
     /// This disk votes only by a configuration that the cluster has written down.
     needs_configuration: bool,
@@ -71,7 +71,7 @@ struct GreeterState {
     lead_to_keep: Option<Lead>,
 }
 
-impl GreeterState {
+impl HandshakeState {
     fn go_by(&mut self, membership: Membership) {
         let is_connected = |node: &NodeId| self.connected.contains_key(node);
         self.memory = self.memory.only(|node| is_connected(node) || !membership.members_named(node).is_empty());
@@ -147,7 +147,7 @@ impl GreeterState {
     }
 }
 
-impl Greeter {
+impl NodeHandshake {
     /// Creates the handshake state for the node `local` on the disk that `header` describes. `run` is a random ID of
     /// this process.
     #[must_use]
@@ -156,7 +156,7 @@ impl Greeter {
         let displaced = header.displaced().map(str::to_owned);
         let membership = local.membership.clone();
         let (memory, connected) = (header.peers().clone(), BTreeMap::new());
-        let mut state = GreeterState {
+        let mut state = HandshakeState {
             local,
             mine,
             memory,
@@ -413,7 +413,7 @@ impl Greeter {
     }
 }
 
-impl transport::Greeter for Greeter {
+impl transport::Handshake for NodeHandshake {
     fn hello(&self, peer: &NodeId) -> Bytes {
         let state = self.state.lock();
         let now = self.clock.now();
@@ -495,7 +495,7 @@ mod tests {
     use crate::clock::OsClock;
     use crate::cluster::hello::PROTOCOL_VERSIONS;
     use crate::replication::journal::{Journal, JournalConfig};
-    use crate::transport::Greeter as _;
+    use crate::transport::Handshake as _;
 
     const NAMES: [&str; 2] = ["a", "b"];
 
@@ -527,9 +527,9 @@ mod tests {
             remembered: None,
         };
         let local = Local { versions: PROTOCOL_VERSIONS, cluster: "x".to_owned(), node: a, membership };
-        let greeter = Greeter::new(local, journal.header(), Ballot::ZERO, 1, OsClock::shared());
-        greeter.check(&b, &hello.encode()).unwrap();
-        greeter.standing(&b)
+        let handshake = NodeHandshake::new(local, journal.header(), Ballot::ZERO, 1, OsClock::shared());
+        handshake.check(&b, &hello.encode()).unwrap();
+        handshake.standing(&b)
     }
 
     /// One node that was rolled back made the cluster's time jump: values were deleted, and a lock had two holders.
@@ -537,14 +537,14 @@ mod tests {
     fn a_peer_that_goes_by_the_date_is_refused_while_the_time_is_far_from_it() {
         let dirs = NAMES.map(|_| tempfile::tempdir().unwrap());
         let names = NAMES.map(|name| NodeId::parse(name).unwrap());
-        let greeter = |n: usize, max| {
+        let handshake = |n: usize, max| {
             let (journal, _) = Journal::open(JournalConfig::at(dirs[n].path()), n as u64).unwrap();
             let (versions, membership) =
                 (hello::Versions { min: 1, max }, Membership::epoch_one(names.to_vec()).unwrap());
             let local = Local { versions, cluster: "x".to_owned(), node: names[n].clone(), membership };
-            Greeter::new(local, journal.header(), Ballot::ZERO, 1, OsClock::shared())
+            NodeHandshake::new(local, journal.header(), Ballot::ZERO, 1, OsClock::shared())
         };
-        let a = greeter(0, 3);
+        let a = handshake(0, 3);
         for (version, lead, is_agreed, is_let_in) in [
             (2, -3600, true, false),
             (1, 60, true, false),
@@ -554,7 +554,7 @@ mod tests {
         ] {
             let reading = Reading { time: 0, past: 0, lead: Lead::of_seconds(lead), is_agreed };
             a.set_reading(reading, Duration::ZERO, Duration::from_secs(1));
-            let checked = a.check(&names[1], &greeter(1, version).hello(&names[0]));
+            let checked = a.check(&names[1], &handshake(1, version).hello(&names[0]));
             assert_eq!(checked.is_ok(), is_let_in, "version {version}, lead {lead}: {checked:?}");
         }
     }
@@ -577,20 +577,20 @@ mod tests {
         let first = crate::cluster::membership::fixtures::cluster(3, None);
         let local =
             |node| Local { versions: PROTOCOL_VERSIONS, cluster: "x".to_owned(), node, membership: first.clone() };
-        let of = |node| Greeter::new(local(node), journal.header(), Ballot::ZERO, 1, OsClock::shared());
-        let (greeter, pod) = (of(a.clone()), |n| NodeId::parse(&format!("web-7d9c5b6f44-{n:05}")).unwrap());
+        let of = |node| NodeHandshake::new(local(node), journal.header(), Ballot::ZERO, 1, OsClock::shared());
+        let (handshake, pod) = (of(a.clone()), |n| NodeId::parse(&format!("web-7d9c5b6f44-{n:05}")).unwrap());
         for pod in (0..OBSERVERS_MAX).map(pod) {
             let hello = of(pod.clone()).hello(&a);
-            greeter.check(&pod, &hello).unwrap();
-            greeter.met(&pod, &Hello::decode(&hello).unwrap());
+            handshake.check(&pod, &hello).unwrap();
+            handshake.met(&pod, &Hello::decode(&hello).unwrap());
         }
-        let check = |node: NodeId| greeter.check(&node, &of(node.clone()).hello(&a));
+        let check = |node: NodeId| handshake.check(&node, &of(node.clone()).hello(&a));
         assert!(check(pod(OBSERVERS_MAX)).is_err() && check(NodeId::parse("b").unwrap()).is_ok());
-        assert_eq!((0..OBSERVERS_MAX).filter_map(|n| greeter.metric_label(&pod(n))).count(), LABELLED_OBSERVERS_MAX);
-        journal.header_mut().set_peers(greeter.memory_unless(None).unwrap()).unwrap();
-        greeter.lost(&pod(0));
-        greeter.set_membership(first);
-        assert_eq!(greeter.disk_of(&pod(0)), None);
+        assert_eq!((0..OBSERVERS_MAX).filter_map(|n| handshake.metric_label(&pod(n))).count(), LABELLED_OBSERVERS_MAX);
+        journal.header_mut().set_peers(handshake.memory_unless(None).unwrap()).unwrap();
+        handshake.lost(&pod(0));
+        handshake.set_membership(first);
+        assert_eq!(handshake.disk_of(&pod(0)), None);
     }
 
     /// An empty disk that reports itself as new has promised nothing to other new nodes. For a node that knew its predecessor, it
