@@ -10,7 +10,7 @@ use super::Store;
 use crate::store::Error;
 use crate::store::StoredRow;
 use crate::store::directory::disk_budget::FreeSpace;
-use crate::store::memory::overlay::Eyes;
+use crate::store::memory::overlay::Visibility;
 use crate::store::shard::Shard;
 use crate::store::sqlite::writer::FileFault;
 use crate::types::{Key, ShardId};
@@ -77,7 +77,7 @@ impl Store {
     /// What was committed to a shard and is not in its file.
     pub(crate) fn unapplied(&self, id: &ShardId) -> Vec<(Key, StoredRow)> {
         let Some(shard) = self.resident(id) else { return Vec::new() };
-        let frames = shard.state.overlay.excerpt(Eyes::Protocol, "", None, usize::MAX, || ()).frames;
+        let frames = shard.state.overlay.excerpt(Visibility::Protocol, "", None, usize::MAX, || ()).frames;
         frames.into_iter().map(|(key, pending)| (key, pending.to_stored())).collect()
     }
 

@@ -227,7 +227,7 @@ pub(crate) struct FrameBatch {
 
 /// Which rows a read can see.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Eyes {
+pub(crate) enum Visibility {
     /// A client's view, which includes uncommitted local writes.
     Client,
     /// The protocol's view: committed rows only.
@@ -351,8 +351,8 @@ impl Overlay {
         !self.slots.lock().own.is_empty()
     }
 
-    pub(crate) fn get(&self, eyes: Eyes, key: &Key) -> Option<Arc<PendingFrame>> {
-        self.look(eyes, key).0
+    pub(crate) fn get(&self, visibility: Visibility, key: &Key) -> Option<Arc<PendingFrame>> {
+        self.look(visibility, key).0
     }
 
     pub(crate) fn moment(&self) -> Moment {
@@ -360,9 +360,9 @@ impl Overlay {
     }
 
     /// The key's frame, and the file's state at the time of this lookup.
-    pub(crate) fn look(&self, eyes: Eyes, key: &Key) -> (Option<Arc<PendingFrame>>, Moment) {
+    pub(crate) fn look(&self, visibility: Visibility, key: &Key) -> (Option<Arc<PendingFrame>>, Moment) {
         let slots = self.slots.lock();
-        let own = slots.own.get(key).filter(|_| eyes == Eyes::Client);
+        let own = slots.own.get(key).filter(|_| visibility == Visibility::Client);
         let shown = own.or_else(|| slots.by_key.get(key).map(|slot| &slot.pending));
         (shown.map(Arc::clone), slots.moment)
     }
@@ -425,7 +425,7 @@ impl Overlay {
     /// At most `limit` frames from `start` on and before `end`, in key order; calls `also` under the same lock.
     pub(crate) fn excerpt(
         &self,
-        eyes: Eyes,
+        visibility: Visibility,
         start: &str,
         end: Option<&str>,
         limit: usize,
@@ -437,7 +437,10 @@ impl Overlay {
         let bounds = (Bound::Included(start), end.map_or(Bound::Unbounded, Bound::Excluded));
         let range = (!nothing).then(|| slots.in_order.range::<str, _>(bounds)).into_iter().flatten();
         let range = range.filter_map(|key| Some((key, &slots.by_key.get(key)?.pending)));
-        let own = (!nothing && eyes == Eyes::Client).then(|| slots.own.range::<str, _>(bounds)).into_iter().flatten();
+        let own = (!nothing && visibility == Visibility::Client)
+            .then(|| slots.own.range::<str, _>(bounds))
+            .into_iter()
+            .flatten();
         let (mut range, mut own) = (range.peekable(), own.peekable());
         let mut next = || match (range.peek(), own.peek()) {
             (Some((key, _)), Some((above, _))) if key < above => range.next(),
@@ -598,7 +601,7 @@ mod tests {
     }
 
     fn ballot(overlay: &Overlay, name: &str) -> Option<i64> {
-        overlay.get(Eyes::Protocol, &Key::parse(name).unwrap()).map(|pending| pending.ballot.0)
+        overlay.get(Visibility::Protocol, &Key::parse(name).unwrap()).map(|pending| pending.ballot.0)
     }
 
     #[test]
@@ -709,7 +712,7 @@ mod tests {
                     let stored = file.get(key).copied().unwrap_or(0);
                     prop_assert!(!overlay.is_past(u64::try_from(number).unwrap() + 1)
                         || arrived[..=number].iter().all(|(key, ballot)| file.get(key).is_some_and(|at| at >= ballot)));
-                    let seen = overlay.get(Eyes::Protocol, key).map_or(0, |pending| pending.ballot.0).max(stored);
+                    let seen = overlay.get(Visibility::Protocol, key).map_or(0, |pending| pending.ballot.0).max(stored);
                     prop_assert!(seen >= *ballot);
                 }
             }

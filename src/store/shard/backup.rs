@@ -20,7 +20,7 @@ use crate::clock::Lead;
 use crate::disk::{self, Disk, File, Kind};
 use crate::store::config::StoreConfig;
 use crate::store::directory::files;
-use crate::store::memory::overlay::Eyes;
+use crate::store::memory::overlay::Visibility;
 use crate::store::sqlite::queries::{self, KeyRange, Snapshot};
 use crate::store::sqlite::schema;
 use crate::store::sqlite::upserts::lay_over;
@@ -127,8 +127,10 @@ pub(super) fn copy_even_if_inconsistent(
 /// A snapshot of the whole shard, and whether the shard was inconsistent at that moment.
 fn snapshot<'a>(shard: &'a Shard, from: &'a Connection) -> Result<(Snapshot<'a>, bool), Error> {
     let (everything, state, mut was_inconsistent) = (KeyRange::new("", None), &shard.state, false);
-    let excerpt =
-        || everything.of(Eyes::Protocol, &state.overlay, usize::MAX, || was_inconsistent = state.inconsistent.is_set());
+    let excerpt = || {
+        everything
+            .of(Visibility::Protocol, &state.overlay, usize::MAX, || was_inconsistent = state.inconsistent.is_set())
+    };
     let snapshot = Snapshot::open(from, shard.path(), i64::MIN, excerpt)?;
     Ok((snapshot, was_inconsistent))
 }

@@ -18,7 +18,7 @@ use std::ops::ControlFlow;
 
 use super::Shard;
 use crate::store::digest::{BUCKETS, Buckets, Digest, bucket_of};
-use crate::store::memory::overlay::Eyes;
+use crate::store::memory::overlay::Visibility;
 use crate::store::memory::summaries::Tracked;
 pub use crate::store::sqlite::queries::Table;
 use crate::store::sqlite::queries::{self, End, KeyRange, ScanFor};
@@ -115,7 +115,7 @@ impl Shard {
         match place {
             Place::Start if buckets.len() >= MANY_BUCKETS && self.has_rowids()? => {
                 *place = Place::Row(Table::Live, i64::MIN);
-                let excerpt = KeyRange::new("", None).of(Eyes::Protocol, &self.state.overlay, usize::MAX, || ());
+                let excerpt = KeyRange::new("", None).of(Visibility::Protocol, &self.state.overlay, usize::MAX, || ());
                 let pairs = excerpt.frames.into_iter().map(|(key, pending)| (key, pending.upd));
                 Ok(pairs.filter(|(key, _)| buckets.hold(key)).collect())
             }
@@ -214,7 +214,7 @@ impl Shard {
     fn kept_digest(&self) -> Result<Option<Digest>, Error> {
         let writer = self.file()?.writer()?;
         // While the writer is locked, no frame moves from the overlay to the file, so the two are consistent.
-        let excerpt = KeyRange::new("", None).of(Eyes::Protocol, &self.state.overlay, usize::MAX, || ());
+        let excerpt = KeyRange::new("", None).of(Visibility::Protocol, &self.state.overlay, usize::MAX, || ());
         let digest = writer.digest_above(&excerpt, self.state.overlay.in_file_under_writer());
         drop(writer);
         self.noticed(digest)

@@ -15,7 +15,7 @@ use std::collections::HashSet;
 use super::Shard;
 use super::list::ListQuery;
 use crate::store::Error;
-use crate::store::memory::overlay::Eyes;
+use crate::store::memory::overlay::Visibility;
 use crate::store::sqlite::queries::{self, KeyRange};
 use crate::store::update::Op;
 use crate::types::{Key, ValueType};
@@ -56,7 +56,7 @@ impl Shard {
         let overlay = &self.state.overlay;
         let mut keys: HashSet<Key> = HashSet::new();
         if cursor == 0 {
-            let waiting = overlay.excerpt(Eyes::Client, "", None, usize::MAX, || ()).frames;
+            let waiting = overlay.excerpt(Visibility::Client, "", None, usize::MAX, || ()).frames;
             let live = waiting.into_iter().filter(|(key, pending)| !key.is_internal() && is_live(&pending.op));
             keys.extend(live.map(|(key, _)| key));
         }
@@ -65,12 +65,12 @@ impl Shard {
         let (found, next) = self.query("scanning", |conn| queries::keys_lying(conn, from, limit))?;
         for (key, expires, kind) in found {
             let is_live_in_file = is_wanted(kind) && expires.is_none_or(|expires| !expires.is_past(time));
-            let is_there = match overlay.get(Eyes::Client, &key) {
+            let is_there = match overlay.get(Visibility::Client, &key) {
                 Some(pending) if is_live_in_file && is_live(&pending.op) => true,
                 None if is_live_in_file || overlay.moment() == moment => is_live_in_file,
                 // A waiting frame may be older than the file's row, or a frame that extended the expiry may just have been
                 // applied.
-                _ => self.row(Eyes::Client, &key)?.is_some_and(|row| is_live(&row.op)),
+                _ => self.row(Visibility::Client, &key)?.is_some_and(|row| is_live(&row.op)),
             };
             if is_there {
                 keys.insert(key);

@@ -9,7 +9,7 @@
 use super::Shard;
 use super::context::LOOK_AGAIN_NANOS;
 use crate::store::Error;
-use crate::store::memory::overlay::Eyes;
+use crate::store::memory::overlay::Visibility;
 use crate::store::sqlite::queries;
 pub use crate::store::sqlite::queries::Expired;
 use crate::types::Expiry;
@@ -44,7 +44,7 @@ impl Shard {
     /// shards.
     fn expired_at(&self, time: i64, limit: usize) -> Result<(Vec<Expired>, Option<Expiry>), Error> {
         // Read the overlay first: a frame that leaves it meanwhile is in the file by then.
-        let waiting = self.state.overlay.excerpt(Eyes::Protocol, "", None, usize::MAX, || ()).frames;
+        let waiting = self.state.overlay.excerpt(Visibility::Protocol, "", None, usize::MAX, || ()).frames;
         let mut has_filed = false;
         let is_unchanged = |key: &str| {
             has_filed = true;

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use super::Shard;
 use crate::blocking;
 use crate::store::Error;
-use crate::store::memory::overlay::{Eyes, Moment};
+use crate::store::memory::overlay::{Moment, Visibility};
 use crate::store::sqlite::queries;
 use crate::store::sqlite::readers::LentReader;
 use crate::store::update::Row;
@@ -65,14 +65,14 @@ impl Shard {
         if !self.is_settled(key) {
             return Err(Error::Unsettled);
         }
-        let row = self.row(Eyes::Client, key)?.and_then(StoredRow::into_row);
+        let row = self.row(Visibility::Client, key)?.and_then(StoredRow::into_row);
         Ok(row.filter(|row| !context.has_expired(&row.value)))
     }
 
     /// What [`Shard::read`] would return, if the row is in memory. Opens no file.
     pub(crate) fn read_from_memory(&self, key: &Key) -> Option<Row> {
         let context = self.check().ok().filter(|_| self.is_settled(key))?;
-        let row = self.row_by(Eyes::Client, key, |_| Err(Error::Closed)).ok()??.into_row();
+        let row = self.row_by(Visibility::Client, key, |_| Err(Error::Closed)).ok()??.into_row();
         row.filter(|row| !context.has_expired(&row.value))
     }
 
@@ -89,7 +89,7 @@ impl Shard {
     /// The committed row of `key` as the protocol sees it: deletions included, settled or not.
     pub fn stored(&self, key: &Key) -> Result<Option<StoredRow>, Error> {
         self.check()?;
-        self.row(Eyes::Protocol, key)
+        self.row(Visibility::Protocol, key)
     }
 
     /// The committed row of `key`, and the GC floor, which gives meaning to a missing row.
@@ -121,19 +121,21 @@ impl Shard {
     }
 
     /// The row of `key`, deletions included.
-    pub(super) fn row(&self, eyes: Eyes, key: &Key) -> Result<Option<StoredRow>, Error> {
-        self.row_by(eyes, key, |_| self.context().pace.read(|| self.query("reading", |conn| queries::point(conn, key))))
+    pub(super) fn row(&self, visibility: Visibility, key: &Key) -> Result<Option<StoredRow>, Error> {
+        self.row_by(visibility, key, |_| {
+            self.context().pace.read(|| self.query("reading", |conn| queries::point(conn, key)))
+        })
     }
 
     /// The row of `key`. If it is not in memory, `read` must get it from the file, as of the given moment or later.
     pub(super) fn row_by(
         &self,
-        eyes: Eyes,
+        visibility: Visibility,
         key: &Key,
         read: impl FnOnce(Moment) -> Result<Option<StoredRow>, Error>,
     ) -> Result<Option<StoredRow>, Error> {
         let overlay = &self.state.overlay;
-        let (pending, moment) = overlay.look(eyes, key);
+        let (pending, moment) = overlay.look(visibility, key);
         let filed =
             || overlay.in_file(moment, key).or_read(|| read(moment).inspect(|row| overlay.remember(moment, key, row)));
         match pending {
@@ -166,7 +168,7 @@ impl<'a> Reads<'a> {
         if !self.shard.is_settled(key) {
             return Err(Error::Unsettled);
         }
-        let row = self.shard.row_by(Eyes::Client, key, |moment| self.read(moment, key))?;
+        let row = self.shard.row_by(Visibility::Client, key, |moment| self.read(moment, key))?;
         let shown = row.as_ref().and_then(|row| Some((row.op.value()?, row.upd)));
         Ok(show(shown.filter(|(value, _)| !self.shard.context().has_expired(value))))
     }

@@ -18,7 +18,7 @@ use super::backup::{Named, ShardCopy, copy_even_if_inconsistent, or_full, tell_d
 use crate::disk::Disk;
 use crate::store::Error;
 use crate::store::directory::files;
-use crate::store::memory::overlay::{Eyes, PendingFrame};
+use crate::store::memory::overlay::{PendingFrame, Visibility};
 use crate::store::sqlite::upserts::{PlacedFrame, apply_one, lay_over};
 use crate::store::sqlite::writer::FileFault;
 use crate::store::sqlite::{queries, schema};
@@ -90,7 +90,7 @@ impl Shard {
         drop(changing);
         let sources: &[&Path] = if is_aside { &[path, &aside] } else { &[path] };
         // Read the overlay before the file: a frame leaves the overlay once it is in the file.
-        let overlay = self.state.overlay.excerpt(Eyes::Protocol, "", None, usize::MAX, || ());
+        let overlay = self.state.overlay.excerpt(Visibility::Protocol, "", None, usize::MAX, || ());
         let made = Named::beside(config, sources)?;
         let (mut to, _) = schema::open_writer(&*config.disk, &config.root_dir, &made.path)?;
         let fill = move || {

@@ -9,7 +9,7 @@ use std::time::Duration;
 use super::Shard;
 use super::list::{LIST_PORTION_BYTES, LIST_PORTION_ITEMS, ListQuery, Rows};
 use crate::store::directory::files;
-use crate::store::memory::overlay::Eyes;
+use crate::store::memory::overlay::Visibility;
 use crate::store::sqlite::queries::{End, KeyRange, ScanFor, Snapshot};
 use crate::store::update::Row;
 use crate::store::{Error, Rejection};
@@ -99,7 +99,7 @@ impl Shard {
     pub fn stats(&self) -> Result<ShardStats, Error> {
         let range = KeyRange::for_clients("", None);
         let (keys, last_upd) =
-            self.snapshot(Eyes::Client, &range, usize::MAX, &mut || (), |snapshot| snapshot.count())?;
+            self.snapshot(Visibility::Client, &range, usize::MAX, &mut || (), |snapshot| snapshot.count())?;
         let bytes = files::bytes_on_disk(&*self.config().disk, self.path());
         Ok(ShardStats { keys, bytes, last_upd, tombstones: self.tombstones()?.count })
     }
@@ -107,7 +107,7 @@ impl Shard {
     /// Blocking: it reads the index of keys, and the times of those that expire.
     pub(crate) fn key_counts(&self) -> Result<crate::store::KeyCounts, Error> {
         let range = KeyRange::for_clients("", None);
-        self.snapshot(Eyes::Client, &range, usize::MAX, &mut || (), |snapshot| snapshot.key_counts())
+        self.snapshot(Visibility::Client, &range, usize::MAX, &mut || (), |snapshot| snapshot.key_counts())
     }
 
     pub(super) fn check_settled(&self, range: &KeyRange, last: Option<&Key>) -> Result<(), Error> {
@@ -116,7 +116,7 @@ impl Shard {
 
     fn snapshot<T>(
         &self,
-        eyes: Eyes,
+        visibility: Visibility,
         range: &KeyRange,
         frames_max: usize,
         mark: &mut dyn FnMut(),
@@ -124,9 +124,9 @@ impl Shard {
     ) -> Result<T, Error> {
         let context = self.check()?;
         // The protocol sees what has expired: it is there until its deletion is agreed on.
-        let time = if eyes == Eyes::Client { context.time() } else { i64::MIN };
+        let time = if visibility == Visibility::Client { context.time() } else { i64::MIN };
         let reader = self.noticed(self.file()?.scanner())?;
-        let excerpt = || range.of(eyes, &self.state.overlay, frames_max, &mut *mark);
+        let excerpt = || range.of(visibility, &self.state.overlay, frames_max, &mut *mark);
         self.noticed(reader.run(|conn| read(&Snapshot::open(conn, self.path(), time, excerpt)?)))
     }
 
@@ -149,8 +149,9 @@ impl Shard {
         mark: &mut dyn FnMut(),
         mut emit: impl FnMut(Item) -> ControlFlow<()>,
     ) -> Result<End, Error> {
-        if want.eyes() == Eyes::Protocol {
-            return self.snapshot(Eyes::Protocol, range, frames_max, mark, |snapshot| snapshot.scan(range, want, emit));
+        if want.visibility() == Visibility::Protocol {
+            return self
+                .snapshot(Visibility::Protocol, range, frames_max, mark, |snapshot| snapshot.scan(range, want, emit));
         }
         let was_inconsistent = Cell::new(false);
         let mut mark = || {
@@ -161,7 +162,7 @@ impl Shard {
             let scan = |snapshot: &Snapshot<'_>| {
                 (!was_inconsistent.get()).then(|| snapshot.scan(range, want, &mut emit)).transpose()
             };
-            self.snapshot(Eyes::Client, range, frames_max, &mut mark, scan)
+            self.snapshot(Visibility::Client, range, frames_max, &mut mark, scan)
         })
     }
 

@@ -18,7 +18,7 @@ use super::Shard;
 use crate::store::Error;
 use crate::store::digest::{Buckets, Fingerprint};
 use crate::store::directory::files;
-use crate::store::memory::overlay::Eyes;
+use crate::store::memory::overlay::Visibility;
 use crate::store::sqlite::queries::{self, End, KeyRange, ScanFor};
 use crate::store::sqlite::schema;
 use crate::store::sqlite::writer::RowRepair;
@@ -139,7 +139,7 @@ impl Shard {
         let context = self.check()?;
         let overlay = &self.state.overlay;
         // While the writer is held, no frame moves from the overlay to the file.
-        let mended = self.with_writer(|writer| match overlay.get(Eyes::Protocol, &mend.key) {
+        let mended = self.with_writer(|writer| match overlay.get(Visibility::Protocol, &mend.key) {
             Some(_) => Ok(false),
             None => {
                 let mended = writer.mend(mend);

@@ -16,7 +16,7 @@ use super::context::StoreContext;
 use super::latch::Latch;
 use super::pages::PageState;
 use super::portable_scan::FileTag;
-use crate::store::memory::overlay::{Eyes, Overlay, PendingFrame};
+use crate::store::memory::overlay::{Overlay, PendingFrame, Visibility};
 use crate::store::sqlite::queries::KeyRange;
 use crate::store::sqlite::writer::{FileFault, LeftLog};
 use crate::store::{Error, Rejection};
@@ -187,7 +187,7 @@ impl Shard {
 
     /// The key's committed row and the GC floor, if they are in memory. The file may be closed.
     pub(crate) fn recall(&self, key: &Key) -> Option<Stored> {
-        let (pending, moment) = self.state.overlay.look(Eyes::Protocol, key);
+        let (pending, moment) = self.state.overlay.look(Visibility::Protocol, key);
         let filed = || self.state.overlay.in_file(moment, key).or_read(|| Err(()));
         let row = match pending {
             Some(pending) => self.newest_of(&pending, filed),

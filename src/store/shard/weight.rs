@@ -5,7 +5,7 @@
 
 use super::Shard;
 use crate::store::Error;
-use crate::store::memory::overlay::Eyes;
+use crate::store::memory::overlay::Visibility;
 use crate::store::sqlite::queries::{self, Weighed};
 use crate::store::update::Op;
 use crate::types::Key;
@@ -26,7 +26,7 @@ impl Shard {
     /// The bytes of the committed value. Blocking. An unreadable row counts as 0, and the round that follows reports
     /// the error.
     pub(crate) fn value_bytes(&self, key: &Key) -> usize {
-        let (pending, moment) = self.state.overlay.look(Eyes::Protocol, key);
+        let (pending, moment) = self.state.overlay.look(Visibility::Protocol, key);
         let weigh = |conn: &_| queries::weigh(conn, key, READ_BYTES_MAX).map_err(Error::sqlite("reading", self.path()));
         let filed = match self.check().and_then(|context| context.pace.read(|| self.file()?.reader()?.run(weigh))) {
             Ok(Weighed::Small(row)) => {

@@ -16,7 +16,7 @@ use super::schema;
 use crate::collections::paged::ANCHORS_PREFIX;
 use crate::store::digest::{Buckets, Digest, Sum, bucket_of};
 use crate::store::error::Error;
-use crate::store::memory::overlay::{Excerpt, Eyes, Overlay, PendingFrame};
+use crate::store::memory::overlay::{Excerpt, Overlay, PendingFrame, Visibility};
 use crate::store::update::Op;
 use crate::store::{Item, StoredRow};
 use crate::store::{Rejection, keys};
@@ -83,10 +83,10 @@ pub(crate) enum ScanFor<'a> {
 
 impl ScanFor<'_> {
     /// Whether that is a client's view or the protocol's.
-    pub(crate) fn eyes(self) -> Eyes {
+    pub(crate) fn visibility(self) -> Visibility {
         match self {
-            Self::Rows | Self::Keys => Eyes::Client,
-            Self::Agreed | Self::Pairs(_) => Eyes::Protocol,
+            Self::Rows | Self::Keys => Visibility::Client,
+            Self::Agreed | Self::Pairs(_) => Visibility::Protocol,
         }
     }
 
@@ -376,8 +376,8 @@ pub(crate) struct KeyRange {
 
 impl KeyRange {
     /// The overlay's excerpt of this range, with at most `frames_max` frames. Calls `also` under the overlay's lock.
-    pub(crate) fn of(&self, eyes: Eyes, overlay: &Overlay, frames_max: usize, also: impl FnOnce()) -> Excerpt {
-        overlay.excerpt(eyes, &self.start, self.end.as_deref(), frames_max, also)
+    pub(crate) fn of(&self, view: Visibility, overlay: &Overlay, frames_max: usize, also: impl FnOnce()) -> Excerpt {
+        overlay.excerpt(view, &self.start, self.end.as_deref(), frames_max, also)
     }
 
     /// The keys under `prefix` and after `after`.

@@ -5,7 +5,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::clock::OsClock;
 use crate::store::compare::Place;
-use crate::store::memory::overlay::Eyes;
+use crate::store::memory::overlay::Visibility;
 use crate::store::sqlite::queries::{KeyRange, ScanFor, Snapshot};
 use crate::store::sqlite::schema;
 use crate::store::{PageQuery, StoredRow};
@@ -305,7 +305,7 @@ fn a_snapshot_newer_than_its_excerpt_is_opened_again() {
     let mut tries = 0;
     let snapshot = Snapshot::open(&conn, shard.path(), i64::MIN, || {
         tries += 1;
-        let excerpt = range.of(Eyes::Protocol, shard.overlay(), usize::MAX, || ());
+        let excerpt = range.of(Visibility::Protocol, shard.overlay(), usize::MAX, || ());
         if tries <= 2 {
             commit(&manager, &put(&a(), "k", "v", 1 + tries));
             shard.wait_applied();

@@ -14,7 +14,7 @@ use super::message::{Address, Body, Message, Refusal};
 use super::proposer_config::ProposerConfig;
 use super::record::Record;
 use super::round::{
-    Attempt, AttemptFate, Ballotting, Base, Carried, KeyQueue, OpId, Pending, Phase, Round, Try, VoteTally,
+    Attempt, AttemptOutcome, Base, Carried, KeyQueue, OpId, Pending, Phase, RecordInVote, Round, Try, VoteTally,
     WithoutWrite, decisions, fold,
 };
 use crate::clock::{HybridClock, Now};
@@ -123,7 +123,7 @@ impl Proposer {
             self.begin_with_prepares();
         }
         self.reachable = Arc::new(replicas);
-        self.look_at_transactions();
+        self.check_transactions();
         for (address, queue) in &mut self.keys {
             if let Some(round) = &mut queue.round {
                 round.lose_all_but(&self.reachable);
@@ -278,7 +278,7 @@ impl Proposer {
     /// Learns of a chosen record, which may show what became of earlier tries.
     pub fn on_chosen(&mut self, address: &Address, record: &Record) {
         if let Some(round) = self.keys.get_mut(address).and_then(|queue| queue.round.as_mut()) {
-            round.look_back(record);
+            round.resolve_earlier_tries(record);
         }
         self.transactions.on_chosen(address, record);
     }
@@ -364,17 +364,17 @@ impl Proposer {
     fn build_on(&mut self, now: Now, address: &Address, round: &mut Round, base: &Base) -> bool {
         let mut attempt = round.attempt.take().unwrap_or_default();
         match attempt.fate(base) {
-            AttemptFate::TookEffect(index) if base.proven => {
+            AttemptOutcome::TookEffect(index) if base.proven => {
                 self.chosen(address, base, attempt.outcomes(index));
                 return false;
             }
-            AttemptFate::TookEffect(index) => return self.resume(now, address, round, base, attempt, index),
-            AttemptFate::Unknown => {
+            AttemptOutcome::TookEffect(index) => return self.resume(now, address, round, base, attempt, index),
+            AttemptOutcome::Unknown => {
                 let ids = attempt.updates().into_iter().map(|pending| pending.id);
                 self.actions.extend(ids.map(|id| Action::Decide(id, Decision::Timeout)));
                 return false;
             }
-            AttemptFate::Bypassed => {}
+            AttemptOutcome::Bypassed => {}
         }
         let updates = if attempt.tries.is_empty() { std::mem::take(&mut round.updates) } else { attempt.updates() };
         attempt = attempt.still_open_after(base);
@@ -442,7 +442,7 @@ impl Proposer {
 
     fn accept(&mut self, now: Now, address: &Address, round: &mut Round, record: Record, carried: Carried) {
         let body = Body::Accept { record: record.clone(), next: None };
-        round.phase = Phase::Accepting(Ballotting {
+        round.phase = Phase::Accepting(RecordInVote {
             record,
             votes: BTreeSet::new(),
             refused: std::collections::BTreeMap::new(),
@@ -468,7 +468,7 @@ impl Proposer {
         let Entry::Occupied(mut queue) = self.keys.entry(address) else { return };
         let is_chosen = |round: &mut Box<Round>| round.ballot == ballot && round.count_vote(voter);
         let Some(round) = queue.get_mut().round.take_if(is_chosen) else { return };
-        let Phase::Accepting(Ballotting { record, carried, .. }) = round.phase else { return };
+        let Phase::Accepting(RecordInVote { record, carried, .. }) = round.phase else { return };
         let outcomes = match carried {
             Carried::Write(attempt, took_effect) => attempt.outcomes(took_effect),
             Carried::Answers(outcomes) => outcomes,

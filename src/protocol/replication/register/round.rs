@@ -218,7 +218,7 @@ pub(super) struct Attempt {
 
 /// What the promises of a new majority show about an attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum AttemptFate {
+pub(super) enum AttemptOutcome {
     /// The base is this try itself, or builds on it: once the base is chosen, so is the try.
     TookEffect(usize),
     /// The base includes no try, so only the write that is now built on it will count.
@@ -229,16 +229,16 @@ pub(super) enum AttemptFate {
 
 impl Attempt {
     /// Checks every ballot that was sent out, not only the latest (rule 4).
-    pub(super) fn fate(&self, base: &Base) -> AttemptFate {
+    pub(super) fn fate(&self, base: &Base) -> AttemptOutcome {
         if let Some(index) = self.took_effect {
-            return AttemptFate::TookEffect(index);
+            return AttemptOutcome::TookEffect(index);
         }
-        let mut fate = AttemptFate::Bypassed;
+        let mut fate = AttemptOutcome::Bypassed;
         for (index, one) in self.tries.iter().enumerate() {
             // A version that is kept across rounds, as that of a local write is, does not show which round wrote it.
             let is_own = one.ballots.contains(&one.upd);
             if is_own && base.record.as_ref().is_some_and(|(upd, _)| *upd == one.upd) {
-                return AttemptFate::TookEffect(index);
+                return AttemptOutcome::TookEffect(index);
             }
             for ballot in one.ballots.iter().filter(|ballot| **ballot <= base.ballot) {
                 // The key is absent as of a GC floor, so the fate of earlier rounds can no longer be known.
@@ -247,8 +247,8 @@ impl Attempt {
                     None => Descent::Unknown,
                 };
                 match descent {
-                    Descent::Descends => return AttemptFate::TookEffect(index),
-                    Descent::Unknown => fate = AttemptFate::Unknown,
+                    Descent::Descends => return AttemptOutcome::TookEffect(index),
+                    Descent::Unknown => fate = AttemptOutcome::Unknown,
                     Descent::Bypassed => {}
                 }
             }
@@ -258,8 +258,8 @@ impl Attempt {
 
     /// Notes what a chosen record proves: which try took effect, and which never will. This is done at once, before further writes
     /// push the tries out of the lineage.
-    fn look_back(&mut self, chosen: &Base) {
-        if let AttemptFate::TookEffect(index) = self.fate(chosen) {
+    fn resolve_earlier_tries(&mut self, chosen: &Base) {
+        if let AttemptOutcome::TookEffect(index) = self.fate(chosen) {
             self.took_effect = Some(index);
         }
         let Base { ballot, lineage, .. } = chosen;
@@ -273,7 +273,7 @@ impl Attempt {
     /// The attempt that remains once this base is known. It is empty if no try can take effect any more.
     pub(super) fn still_open_after(mut self, base: &Base) -> Self {
         if base.proven {
-            self.look_back(base);
+            self.resolve_earlier_tries(base);
         }
         if self.is_open() { self } else { Self::default() }
     }
@@ -324,7 +324,7 @@ pub(super) enum Carried {
 /// A record that was sent out to be voted on.
 #[derive(Debug)]
 #[cfg_attr(test, derive(Clone))]
-pub(super) struct Ballotting {
+pub(super) struct RecordInVote {
     pub(super) record: Record,
     /// The replicas that said yes.
     pub(super) votes: BTreeSet<usize>,
@@ -343,7 +343,7 @@ pub(super) enum Phase {
     /// Asks for promises.
     Preparing(VoteTally),
     /// Asks for votes.
-    Accepting(Ballotting),
+    Accepting(RecordInVote),
 }
 
 /// A round in flight.
@@ -407,14 +407,14 @@ impl Round {
         ids
     }
 
-    /// See [`Attempt::look_back`].
-    pub(super) fn look_back(&mut self, chosen: &Record) {
+    /// See [`Attempt::resolve_earlier_tries`].
+    pub(super) fn resolve_earlier_tries(&mut self, chosen: &Record) {
         let attempt = match &mut self.phase {
-            Phase::Accepting(Ballotting { carried: Carried::Write(attempt, _), .. }) => Some(attempt),
+            Phase::Accepting(RecordInVote { carried: Carried::Write(attempt, _), .. }) => Some(attempt),
             _ => self.attempt.as_mut(),
         };
         if let Some(attempt) = attempt {
-            attempt.look_back(&Base::chosen(chosen));
+            attempt.resolve_earlier_tries(&Base::chosen(chosen));
         }
     }
 
@@ -443,8 +443,8 @@ impl Round {
     /// Whether the step has timed out, the round has no client left, or a client's deadline has passed.
     pub(super) fn is_due(&self, now: Duration) -> bool {
         let carried = match &self.phase {
-            Phase::Accepting(Ballotting { carried: Carried::Write(attempt, _), .. }) => attempt.clients(),
-            Phase::Accepting(Ballotting { carried: Carried::Answers(outcomes), .. }) => outcomes.as_slice(),
+            Phase::Accepting(RecordInVote { carried: Carried::Write(attempt, _), .. }) => attempt.clients(),
+            Phase::Accepting(RecordInVote { carried: Carried::Answers(outcomes), .. }) => outcomes.as_slice(),
             _ => &[],
         };
         let open = self.attempt.as_ref().map_or(&[][..], Attempt::clients);
@@ -458,7 +458,7 @@ impl Round {
         let mut nothing: Vec<OpId> =
             self.updates.extract_if(.., |pending| late(pending)).map(|pending| pending.id).collect();
         let mut unknown = self.attempt.as_mut().map(|attempt| attempt.expire(late)).unwrap_or_default();
-        if let Phase::Accepting(Ballotting { carried, .. }) = &mut self.phase {
+        if let Phase::Accepting(RecordInVote { carried, .. }) = &mut self.phase {
             match carried {
                 Carried::Write(attempt, _) => unknown.extend(attempt.expire(late)),
                 Carried::Answers(outcomes) => {
@@ -473,8 +473,8 @@ impl Round {
     /// Whether no client waits for the round any more.
     pub(super) fn is_idle(&self) -> bool {
         let is_accepting = match &self.phase {
-            Phase::Accepting(Ballotting { carried: Carried::Write(attempt, _), .. }) => !attempt.is_idle(),
-            Phase::Accepting(Ballotting { carried: Carried::Answers(outcomes), .. }) => !outcomes.is_empty(),
+            Phase::Accepting(RecordInVote { carried: Carried::Write(attempt, _), .. }) => !attempt.is_idle(),
+            Phase::Accepting(RecordInVote { carried: Carried::Answers(outcomes), .. }) => !outcomes.is_empty(),
             _ => false,
         };
         self.updates.is_empty() && self.attempt.as_ref().is_none_or(Attempt::is_idle) && !is_accepting
@@ -520,10 +520,10 @@ mod tests {
             proven: true,
             flagged: true,
         };
-        assert_eq!(attempt(5, 30).fate(&base(5, &[20, 0])), AttemptFate::Bypassed, "written by round 20");
-        assert_eq!(attempt(5, 30).fate(&base(5, &[30, 0])), AttemptFate::TookEffect(0));
-        assert_eq!(attempt(5, 30).fate(&base(5, &[])), AttemptFate::Unknown);
-        assert_eq!(attempt(30, 30).fate(&base(30, &[])), AttemptFate::TookEffect(0), "a version of its own does");
+        assert_eq!(attempt(5, 30).fate(&base(5, &[20, 0])), AttemptOutcome::Bypassed, "written by round 20");
+        assert_eq!(attempt(5, 30).fate(&base(5, &[30, 0])), AttemptOutcome::TookEffect(0));
+        assert_eq!(attempt(5, 30).fate(&base(5, &[])), AttemptOutcome::Unknown);
+        assert_eq!(attempt(30, 30).fate(&base(30, &[])), AttemptOutcome::TookEffect(0), "a version of its own does");
     }
 
     /// Regression: six clients incremented a counter with `WATCH`. While a loser waited, the others wrote more records than a lineage
@@ -538,11 +538,11 @@ mod tests {
         let fate = |lineage: &[i64]| {
             let one = Try { upd: Ballot(30), ballots: ballots(&[30]), outcomes: Vec::new() };
             let mut attempt = Attempt { tries: vec![one], took_effect: None };
-            attempt.look_back(&chosen(40, lineage));
+            attempt.resolve_earlier_tries(&chosen(40, lineage));
             (attempt.fate(&chosen(900, &[800, 700])), attempt.is_open())
         };
-        assert_eq!(fate(&[20, 0]), (AttemptFate::Bypassed, false));
-        assert_eq!(fate(&[30, 20]), (AttemptFate::TookEffect(0), true));
-        assert_eq!(fate(&[]), (AttemptFate::Unknown, true), "a row without its lineage tells nothing");
+        assert_eq!(fate(&[20, 0]), (AttemptOutcome::Bypassed, false));
+        assert_eq!(fate(&[30, 20]), (AttemptOutcome::TookEffect(0), true));
+        assert_eq!(fate(&[]), (AttemptOutcome::Unknown, true), "a row without its lineage tells nothing");
     }
 }

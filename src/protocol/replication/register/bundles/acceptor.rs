@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use super::index::Lying;
+use super::index::WriteIntent;
 use super::{Bundle, BundleBody, address};
 use crate::clock::Now;
 use crate::replication::register::acceptor::{Acceptor, Commit, Entry, PendingVote};
@@ -51,7 +51,7 @@ impl Acceptor {
         let mut barriers = Barriers::default();
         for (key, stored) in bundle.keys().zip(stored) {
             let address = address(&bundle.shard, key);
-            let other = self.bundles.lying_on(&address).filter(|lying| lying.bundle.id != bundle.id);
+            let other = self.bundles.intents_on(&address).filter(|lying| lying.bundle.id != bundle.id);
             let beneath = other.map_or(Ballot::ZERO, |lying| lying.bundle.ballot);
             let promised = self.keys.get(&address).map_or(Ballot::ZERO, |state| state.promised);
             let accepted = self.voted_alone(&address).max(stored.ballot()).max(beneath);
@@ -107,7 +107,7 @@ impl Acceptor {
             let (vote, on_disk) = self.vote(address, None, stored);
             votes.push(vote);
             after = after.max(on_disk);
-            if let Some(lying) = self.bundles.lying_on(address) {
+            if let Some(lying) = self.bundles.intents_on(address) {
                 after = after.max(lying.lsn).max(lying.noted.unwrap_or_default());
                 if told.insert(lying.bundle.id) {
                     bundles.push((lying.bundle.clone(), lying.noted.is_some()));
@@ -174,7 +174,7 @@ impl Acceptor {
         let lsn = self.append(Entry::Bundled(bundle.clone()));
         let addresses: Vec<Address> = bundle.keys().map(|key| address(&bundle.shard, key)).collect();
         self.promise_all(now, &addresses, bundle.ballot)?;
-        self.bundles.put(Lying::new(bundle.clone(), lsn, noted, now.monotonic));
+        self.bundles.put(WriteIntent::new(bundle.clone(), lsn, noted, now.monotonic));
         Ok(lsn)
     }
 
@@ -187,7 +187,7 @@ impl Acceptor {
     /// The value with this version, if this node has voted for it, either for the single key or in a bundle.
     pub fn voted_for(&self, address: &Address, upd: Ballot) -> Option<&Value> {
         let alone = self.keys.get(address).and_then(|state| state.pending.as_ref()).map(|pending| &pending.record);
-        let bundled = self.bundles.lying_on(address).and_then(|lying| lying.bundle.record(&address.key));
+        let bundled = self.bundles.intents_on(address).and_then(|lying| lying.bundle.record(&address.key));
         alone.into_iter().chain(bundled).find(|record| record.upd == upd)?.op.value()
     }
 
@@ -195,7 +195,7 @@ impl Acceptor {
     /// this ballot is either part of that bundle or was built on it, so the bundle is settled.
     #[must_use]
     pub fn known_beneath(&self, address: &Address, ballot: Ballot) -> Option<&Bundle> {
-        let lying = self.bundles.lying_on(address)?;
+        let lying = self.bundles.intents_on(address)?;
         (lying.noted.is_some() && lying.bundle.ballot <= ballot).then_some(&lying.bundle)
     }
 
@@ -252,7 +252,7 @@ impl Acceptor {
     ) -> Vec<(Address, Ballot)> {
         let vain = self.bundles.by_id.keys().filter(|(shard, _)| !decides(shard)).cloned().collect::<Vec<_>>();
         let gone = vain.into_iter().filter_map(|(shard, id)| self.bundles.remove(&shard, id));
-        gone.flat_map(|Lying { bundle: Bundle { shard, ballot, records, .. }, .. }| {
+        gone.flat_map(|WriteIntent { bundle: Bundle { shard, ballot, records, .. }, .. }| {
             records.into_iter().map(move |(key, _)| (Address { shard: shard.clone(), key }, ballot))
         })
         .collect()
@@ -270,7 +270,7 @@ impl Acceptor {
         limit: usize,
         is_attended: impl Fn(&ShardId, &Key) -> bool,
     ) -> Vec<(ShardId, Vec<Key>)> {
-        let is_stale = |Lying { bundle, since, grace, .. }: &&Lying| {
+        let is_stale = |WriteIntent { bundle, since, grace, .. }: &&WriteIntent| {
             *since <= before.saturating_sub(*grace) && !bundle.keys().take(1).any(|key| is_attended(&bundle.shard, key))
         };
         let stale = self.bundles.by_id.values().filter(is_stale).take(limit);
@@ -279,7 +279,7 @@ impl Acceptor {
 
     /// The ballot of the bundle that has an intent on the key, if any.
     pub fn bundled_at(&self, address: &Address) -> Option<Ballot> {
-        self.bundles.lying_on(address).map(|lying| lying.bundle.ballot)
+        self.bundles.intents_on(address).map(|lying| lying.bundle.ballot)
     }
 
     /// Every key that has a write intent, with the intent's ballot.

@@ -11,7 +11,7 @@ use crate::types::{Ballot, Key, KeyMap, ShardId};
 
 /// A bundle that this node accepted, or knows to be chosen, and that is not settled here.
 #[derive(Debug, Clone)]
-pub(super) struct Lying {
+pub(super) struct WriteIntent {
     pub(super) bundle: Bundle,
     /// The journal position of the bundle.
     pub(super) lsn: Lsn,
@@ -24,7 +24,7 @@ pub(super) struct Lying {
     covers: usize,
 }
 
-impl Lying {
+impl WriteIntent {
     pub(super) fn new(bundle: Bundle, lsn: Lsn, noted: Option<Lsn>, since: Duration) -> Self {
         let grace = journey(bundle.cost()) + handling(bundle.records.len(), 0) / 2;
         Self { bundle, lsn, noted, since, grace, covers: 0 }
@@ -35,7 +35,7 @@ impl Lying {
 #[derive(Debug, Default)]
 #[cfg_attr(test, derive(Clone))]
 pub(in crate::replication::register) struct Bundles {
-    pub(super) by_id: HashMap<(ShardId, Ballot), Lying>,
+    pub(super) by_id: HashMap<(ShardId, Ballot), WriteIntent>,
     pub(super) on_key: KeyMap<Address, Ballot>,
 }
 
@@ -43,7 +43,7 @@ pub(in crate::replication::register) struct Bundles {
 impl std::hash::Hash for Bundles {
     /// Hashes the state that decides future behaviour. The age of the bundles is left out.
     fn hash<H: std::hash::Hasher>(&self, into: &mut H) {
-        let of = |lying: &Lying| (lying.bundle.clone(), lying.noted.is_some());
+        let of = |lying: &WriteIntent| (lying.bundle.clone(), lying.noted.is_some());
         let lying: std::collections::BTreeMap<_, _> = self.by_id.iter().map(|(id, lying)| (id, of(lying))).collect();
         let on_key: std::collections::BTreeMap<_, _> = self.on_key.iter().map(|(on, id)| (&on.key, id)).collect();
         (lying, on_key).hash(into);
@@ -56,12 +56,12 @@ impl Bundles {
         let mut restored = Self::default();
         for (bundle, is_known) in bundles {
             let noted = is_known.then_some(Lsn(0));
-            restored.put(Lying::new(bundle, Lsn(0), noted, Duration::ZERO));
+            restored.put(WriteIntent::new(bundle, Lsn(0), noted, Duration::ZERO));
         }
         restored
     }
 
-    pub(super) fn lying_on(&self, address: &Address) -> Option<&Lying> {
+    pub(super) fn intents_on(&self, address: &Address) -> Option<&WriteIntent> {
         // The map is nearly always empty, and a lookup in an empty map does no hashing.
         let id = self.on_key.get(address)?;
         self.by_id.get(&(address.shard.clone(), *id))
@@ -69,11 +69,11 @@ impl Bundles {
 
     /// The ballot of the key's intent, or zero if it has none.
     pub(in crate::replication::register) fn ballot_on(&self, address: &Address) -> Ballot {
-        self.lying_on(address).map_or(Ballot::ZERO, |lying| lying.bundle.ballot)
+        self.intents_on(address).map_or(Ballot::ZERO, |lying| lying.bundle.ballot)
     }
 
     /// Adds the bundle, with an intent on each of its keys that has no newer intent.
-    pub(super) fn put(&mut self, mut lying: Lying) {
+    pub(super) fn put(&mut self, mut lying: WriteIntent) {
         let (shard, id, ballot) = (lying.bundle.shard.clone(), lying.bundle.id, lying.bundle.ballot);
         for key in lying.bundle.keys() {
             let address = address(&shard, key);
@@ -107,7 +107,7 @@ impl Bundles {
 
     /// Removes the key's intent, unless it is above `ballot`.
     pub(super) fn lift(&mut self, address: &Address, ballot: Ballot) {
-        if self.lying_on(address).is_some_and(|lying| lying.bundle.ballot <= ballot)
+        if self.intents_on(address).is_some_and(|lying| lying.bundle.ballot <= ballot)
             && let Some(id) = self.on_key.remove(address)
         {
             self.uncover(&address.shard, id);
@@ -124,7 +124,7 @@ impl Bundles {
         }
     }
 
-    pub(super) fn remove(&mut self, shard: &ShardId, id: Ballot) -> Option<Lying> {
+    pub(super) fn remove(&mut self, shard: &ShardId, id: Ballot) -> Option<WriteIntent> {
         let lying = self.by_id.remove(&(shard.clone(), id))?;
         for key in lying.bundle.keys() {
             let address = address(shard, key);

@@ -8,8 +8,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::heavy::{BUNDLE_BYTES_MAX, longest_journey, too_heavy};
-use super::resolve::{Ground, Promise, Resolved, resolve, snapshot};
-use super::round::{BundleFate, BundlePhase, BundleRound, BundleTry, Goal, Payload, Purpose, Transactions, Voting};
+use super::resolve::{BaseState, Promise, Resolved, resolve, snapshot};
+use super::round::{
+    BundleAttempt, BundleOutcome, BundlePhase, BundleRound, Payload, PendingTransaction, Purpose, Transactions, Voting,
+};
 use super::timing::end_of_claim;
 use super::waiting::Reserved;
 use super::{Bundle, BundleBody, BundleMessage, address};
@@ -59,13 +61,16 @@ impl Proposer {
         }
         // A large transaction claims its keys, so an outbid first Prepare does not count as a loss.
         let (purpose, on_loss) = (Purpose::Client(id), if transaction.is_large() { OnLoss::Retry } else { on_loss });
-        self.transactions.waiting.push_back(Goal { on_loss, ..Goal::new(shard, transaction, purpose, deadline) });
+        self.transactions.waiting.push_back(PendingTransaction {
+            on_loss,
+            ..PendingTransaction::new(shard, transaction, purpose, deadline)
+        });
         self.begin_waiting(now);
     }
 
     /// Settles the bundles with intents on these keys, unless a round of this node already has one of the keys. No client waits for it.
     pub fn settle_bundles(&mut self, now: Now, shard: &ShardId, keys: Vec<Key>, here: bool, deadline: Duration) {
-        self.begin_settling(now, Goal::settling(shard, keys, here.then_some(self.config.me), deadline));
+        self.begin_settling(now, PendingTransaction::settling(shard, keys, here.then_some(self.config.me), deadline));
     }
 
     /// The same, for the bundle that has an intent on this key on another replica.
@@ -76,10 +81,13 @@ impl Proposer {
         address: Address,
         deadline: Duration,
     ) {
-        self.begin_settling(now, Goal::settling(&address.shard, vec![address.key], Some(voter), deadline));
+        self.begin_settling(
+            now,
+            PendingTransaction::settling(&address.shard, vec![address.key], Some(voter), deadline),
+        );
     }
 
-    fn begin_settling(&mut self, now: Now, wanted: Goal) {
+    fn begin_settling(&mut self, now: Now, wanted: PendingTransaction) {
         let is_free = wanted.addresses().all(|address| !self.transactions.is_busy(&address));
         if is_free && self.find_quorum(&wanted.shard).is_ok() {
             self.begin(now, wanted);
@@ -113,7 +121,7 @@ impl Proposer {
         }
     }
 
-    fn begin(&mut self, now: Now, wanted: Goal) {
+    fn begin(&mut self, now: Now, wanted: PendingTransaction) {
         let keys = wanted.keys.to_vec();
         self.transactions.busy.extend(wanted.addresses());
         let electors = self.config.electorate.on(&wanted.shard);
@@ -199,7 +207,7 @@ impl Proposer {
         match (message.body, &mut round.phase) {
             (BundleBody::Held { votes, .. }, BundlePhase::Reading(held)) => {
                 held.insert(voter, votes);
-                return self.look_at_held(now, ballot, round);
+                return self.try_answer_read(now, ballot, round);
             }
             (BundleBody::Promised { votes, bundles, .. }, BundlePhase::Preparing(promises)) => {
                 promises.insert(voter, Promise { votes, bundles });
@@ -208,7 +216,7 @@ impl Proposer {
                     if !round.load.is_heavy() {
                         self.transactions.step_time.note(now.monotonic.saturating_sub(round.step_began));
                     }
-                    return self.go_on(now, ballot, round);
+                    return self.on_promised(now, ballot, round);
                 }
             }
             (BundleBody::Accepted(_), BundlePhase::Accepting(voting)) => {
@@ -232,7 +240,7 @@ impl Proposer {
                 let is_preparing = matches!(phase, BundlePhase::Preparing(_));
                 round.refused.insert(voter);
                 if matches!(phase, BundlePhase::Reading(_)) {
-                    return self.look_at_held(now, ballot, round);
+                    return self.try_answer_read(now, ballot, round);
                 }
                 let holds_up_others = round.load.claim.is_some() && must_hear == Some(voter);
                 if must_hear == Some(voter) && voter != self.config.me && is_preparing {
@@ -276,7 +284,7 @@ impl Proposer {
     }
 
     /// Answers a read-only transaction as soon as a majority agrees on what its keys hold. This needs no promises.
-    fn look_at_held(&mut self, now: Now, ballot: Ballot, mut round: BundleRound) {
+    fn try_answer_read(&mut self, now: Now, ballot: Ballot, mut round: BundleRound) {
         let BundlePhase::Reading(held) = &round.phase else { return };
         let bases = snapshot(&round.keys, held, &round.electors.quorums);
         if let Some(bases) = bases {
@@ -312,7 +320,7 @@ impl Proposer {
     }
 
     /// Takes the next step after a majority has promised.
-    fn go_on(&mut self, now: Now, ballot: Ballot, mut round: BundleRound) {
+    fn on_promised(&mut self, now: Now, ballot: Ballot, mut round: BundleRound) {
         let BundlePhase::Preparing(promises) = &round.phase else { return };
         let quorums = &round.electors.quorums;
         match resolve(&round.keys, promises, quorums) {
@@ -322,9 +330,9 @@ impl Proposer {
                 round.keys = all.into_iter().collect();
                 self.prepare_all(now, round);
             }
-            Some(Resolved::Complete(found, ground)) => {
-                let bases = self.stand_on(&round, ground);
-                if let Some(transacted) = round.look_back(&bases) {
+            Some(Resolved::Complete(found, base_state)) => {
+                let bases = self.adopt_base_state(&round, base_state);
+                if let Some(transacted) = round.resolve_earlier_tries(&bases) {
                     return self.answer_from(now, &round, &bases, transacted);
                 }
                 let own = round.tries.iter_mut().enumerate().find(|(_, one)| one.ballots.first() == Some(&found.id));
@@ -334,9 +342,9 @@ impl Proposer {
                 });
                 self.accept_all(now, ballot, round, found.again(ballot), answers);
             }
-            Some(Resolved::Ready(ground)) => self.decide_on(now, ballot, round, ground),
-            Some(Resolved::Wider { latest, .. }) if self.may_step_aside(&round, &latest) => {
-                self.step_aside(now, round, &latest);
+            Some(Resolved::Ready(base_state)) => self.decide_on(now, ballot, round, base_state),
+            Some(Resolved::Wider { latest, .. }) if self.may_yield(&round, &latest) => {
+                self.yield_to(now, round, &latest);
             }
             Some(Resolved::Wider { .. }) | None => {
                 self.back_off(now, &mut round);
@@ -348,21 +356,22 @@ impl Proposer {
     /// Whether the round may yield to one that settles this bundle. Only a round that has sent no try can start over. A round
     /// that is itself clearing a bundle backs off first: if different majorities report two bundles, it would alternate between
     /// them without a pause.
-    fn may_step_aside(&self, round: &BundleRound, bundle: &Bundle) -> bool {
+    fn may_yield(&self, round: &BundleRound, bundle: &Bundle) -> bool {
         let is_free = |key: &Key| round.wanted.has(key) || !self.is_bundling(&round.wanted.shard, key);
         round.tries.is_empty() && (round.wanted.clears.is_none() || round.retries > 0) && bundle.keys().all(is_free)
     }
 
     /// The blocking bundles have too many keys for one Prepare. The round waits while the latest is settled, using only that bundle's keys.
-    fn step_aside(&mut self, now: Now, round: BundleRound, latest: &Bundle) {
+    fn yield_to(&mut self, now: Now, round: BundleRound, latest: &Bundle) {
         self.free_keys(now, &round);
-        let settling = Goal::settling(&latest.shard, latest.keys().cloned().collect(), None, round.wanted.deadline);
+        let settling =
+            PendingTransaction::settling(&latest.shard, latest.keys().cloned().collect(), None, round.wanted.deadline);
         let clears = Some(latest.ballot);
         if round.wanted.clears.is_some() {
             // The new round replaces this one and inherits its deadline, so that clearing rounds do not pile up.
-            self.begin_settling(now, Goal { clears, deadline: round.wanted.deadline, ..settling });
+            self.begin_settling(now, PendingTransaction { clears, deadline: round.wanted.deadline, ..settling });
         } else {
-            self.begin_settling(now, Goal { clears, ..settling });
+            self.begin_settling(now, PendingTransaction { clears, ..settling });
             self.transactions.waiting.push_front(round.wanted);
         }
         self.begin_waiting(now);
@@ -370,8 +379,8 @@ impl Proposer {
 
     /// Returns the base state of the transaction's own keys. Also announces the bundles that took effect, since some replicas
     /// may still have their intents.
-    fn stand_on(&mut self, round: &BundleRound, ground: Ground) -> BTreeMap<Key, Base> {
-        let Ground { mut bases, took, .. } = ground;
+    fn adopt_base_state(&mut self, round: &BundleRound, base_state: BaseState) -> BTreeMap<Key, Base> {
+        let BaseState { mut bases, took, .. } = base_state;
         let told = took.into_iter().map(|bundle| Action::Settled { bundle, noted: BTreeSet::new(), ended: None });
         self.actions.extend(told);
         // Leave out the other keys. If every round wrote them again, their lineages would soon be too short to show the fate of any try.
@@ -385,17 +394,17 @@ impl Proposer {
     }
 
     /// Evaluates the transaction on what its keys hold.
-    fn decide_on(&mut self, now: Now, ballot: Ballot, mut round: BundleRound, ground: Ground) {
-        let (is_certain, is_snapshot) = (ground.is_certain, ground.is_snapshot);
-        let bases = self.stand_on(&round, ground);
+    fn decide_on(&mut self, now: Now, ballot: Ballot, mut round: BundleRound, base_state: BaseState) {
+        let (is_certain, is_snapshot) = (base_state.is_certain, base_state.is_snapshot);
+        let bases = self.adopt_base_state(&round, base_state);
         let fate = round.fate(&bases);
-        if let BundleFate::Unknown = fate {
+        if let BundleOutcome::Unknown = fate {
             return self.end(now, &round, Some(Decision::Timeout));
         }
         let has_expired = bases.values().any(|base| base.has_expired(ballot));
         let (transacted, mut writes) = match fate {
             // An earlier try took effect, so its writes are already there.
-            BundleFate::TookEffect(index) => match round.tries.get(index) {
+            BundleOutcome::TookEffect(index) => match round.tries.get(index) {
                 Some(one) => (one.transacted.clone(), BTreeMap::new()),
                 None => return,
             },
@@ -405,7 +414,7 @@ impl Proposer {
                 (transacted, writes)
             }
         };
-        let took_effect = matches!(fate, BundleFate::TookEffect(_));
+        let took_effect = matches!(fate, BundleOutcome::TookEffect(_));
         // An answer must reflect the state at one moment. A round that only settles has no client to answer.
         let is_certain =
             is_certain && (is_snapshot || took_effect || matches!(round.wanted.purpose, Purpose::Settle { .. }));
@@ -431,7 +440,7 @@ impl Proposer {
             let decision = if is_unsent { Decision::Reject(too_heavy(bundle.weight())) } else { Decision::Timeout };
             return self.end(now, &round, Some(decision));
         }
-        round.tries.push(BundleTry { ballots: vec![ballot], transacted, took_effect: None });
+        round.tries.push(BundleAttempt { ballots: vec![ballot], transacted, took_effect: None });
         let answers = round.tries.len() - 1;
         self.accept_all(now, ballot, round, bundle, Some(answers));
     }
@@ -491,11 +500,11 @@ impl Proposer {
         if self.transactions.is_idle() {
             return;
         }
-        let is_late = |wanted: &Goal| wanted.deadline <= now.monotonic;
+        let is_late = |wanted: &PendingTransaction| wanted.deadline <= now.monotonic;
         let (late, waiting): (VecDeque<_>, _) =
             std::mem::take(&mut self.transactions.waiting).into_iter().partition(is_late);
         self.transactions.waiting = waiting;
-        for Goal { shard, purpose, .. } in late {
+        for PendingTransaction { shard, purpose, .. } in late {
             if let Purpose::Client(id) = purpose {
                 let why = self.find_quorum(&shard).err().unwrap_or_else(crowded_out);
                 self.actions.push(Action::Transacted(id, Decision::Reject(why)));
@@ -558,7 +567,7 @@ impl Proposer {
 
     /// Reacts to a change in the reachable replicas: see [`Proposer::set_reachable`]. If too few are left, a round that has not
     /// yet asked for votes ends at the next tick, even if they are back by then.
-    pub(in crate::replication::register) fn look_at_transactions(&mut self) {
+    pub(in crate::replication::register) fn check_transactions(&mut self) {
         let (electorate, reachable) = (&self.config.electorate, &self.reachable);
         for round in self.transactions.running.values_mut() {
             if !round.asked.is_subset(reachable) {

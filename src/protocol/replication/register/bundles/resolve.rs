@@ -87,14 +87,14 @@ pub(super) enum Resolved {
         latest: Bundle,
     },
     /// This bundle may be chosen, and none of its keys has anything newer, so it has to be completed. It comes with the base state beneath.
-    Complete(Bundle, Ground),
+    Complete(Bundle, BaseState),
     /// No bundle has to be completed. The transaction can be evaluated on this base state.
-    Ready(Ground),
+    Ready(BaseState),
 }
 
 /// The base state: what the keys hold, as the input of a transaction.
 #[derive(Debug)]
-pub(super) struct Ground {
+pub(super) struct BaseState {
     pub(super) bases: BTreeMap<Key, Base>,
     /// Bundles that are certainly chosen, but that some replicas may not know to be settled. Such a replica accepts nothing on
     /// their keys until it is notified.
@@ -170,10 +170,10 @@ pub(super) fn resolve(keys: &[Key], promises: &BTreeMap<usize, Promise>, quorums
     }
     let is_certain = !has_dead && bases.values().all(|base| base.proven);
     let is_snapshot = is_of_one_moment(keys, promises);
-    let ground = Ground { bases, took, is_certain, is_snapshot };
+    let base_state = BaseState { bases, took, is_certain, is_snapshot };
     Some(match open {
-        Some(bundle) => Resolved::Complete(bundle, ground),
-        None => Resolved::Ready(ground),
+        Some(bundle) => Resolved::Complete(bundle, base_state),
+        None => Resolved::Ready(base_state),
     })
 }
 

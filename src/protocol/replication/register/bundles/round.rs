@@ -23,7 +23,7 @@ use crate::types::{Ballot, Key, ShardId};
 pub(in crate::replication::register) struct Transactions {
     /// By their latest ballot.
     pub(super) running: BTreeMap<Ballot, BundleRound>,
-    pub(super) waiting: VecDeque<Goal>,
+    pub(super) waiting: VecDeque<PendingTransaction>,
     /// The keys of the running rounds.
     pub(super) busy: HashSet<Address>,
     pub(super) step_time: StepTime,
@@ -69,7 +69,7 @@ impl Transactions {
 
     /// How many keys a round may prepare after it has found a bundle with this many keys. Large bundles exist only from
     /// protocol level 4 on.
-    pub(super) fn width_for(&self, wanted: &Goal, met_keys: usize) -> usize {
+    pub(super) fn width_for(&self, wanted: &PendingTransaction, met_keys: usize) -> usize {
         #[cfg(test)]
         if let Some(width) = self.width_max {
             return width;
@@ -90,7 +90,7 @@ impl Transactions {
 
 /// A pending transaction: the work that a round is to do.
 #[derive(Debug, Clone)]
-pub(super) struct Goal {
+pub(super) struct PendingTransaction {
     pub(super) shard: ShardId,
     pub(super) transaction: Transaction,
     pub(super) purpose: Purpose,
@@ -106,7 +106,7 @@ pub(super) struct Goal {
     pub(super) held_at: usize,
 }
 
-impl Goal {
+impl PendingTransaction {
     pub(super) fn new(shard: ShardId, transaction: Transaction, purpose: Purpose, deadline: Duration) -> Self {
         let (keys, is_large) = (transaction.keys().into_iter().cloned().collect(), transaction.is_large());
         Self { shard, transaction, purpose, deadline, keys, is_large, on_loss: OnLoss::Retry, clears: None, held_at: 0 }
@@ -138,7 +138,7 @@ pub(super) enum Purpose {
 
 /// One evaluation of a transaction that was sent out for votes.
 #[derive(Debug, Clone, Hash)]
-pub(super) struct BundleTry {
+pub(super) struct BundleAttempt {
     /// Every ballot under which it was sent. The first is the id of its bundle.
     pub(super) ballots: Vec<Ballot>,
     pub(super) transacted: Transacted,
@@ -150,12 +150,12 @@ pub(super) struct BundleTry {
 #[derive(Debug)]
 #[cfg_attr(test, derive(Clone))]
 pub(super) struct BundleRound {
-    pub(super) wanted: Goal,
+    pub(super) wanted: PendingTransaction,
     pub(super) electors: Arc<Electors>,
     /// The keys to prepare: those of the transaction, plus those of bundles that were found on them.
     pub(super) keys: Vec<Key>,
     pub(super) phase: BundlePhase,
-    pub(super) tries: Vec<BundleTry>,
+    pub(super) tries: Vec<BundleAttempt>,
     /// How often the round has started over.
     pub(super) retries: u32,
     /// The last retry was caused by a loss to another round, not by missing answers.
@@ -232,14 +232,14 @@ impl BundlePhase {
 }
 
 /// What became of a transaction's earlier tries.
-pub(super) enum BundleFate {
+pub(super) enum BundleOutcome {
     TookEffect(usize),
     /// None of the tries took effect, and none ever will.
     Passed,
     Unknown,
 }
 
-impl BundleTry {
+impl BundleAttempt {
     /// Whether the try can never take effect, because this chosen record is above it and was not built on it.
     fn is_passed_by(&self, chosen: &Base) -> bool {
         self.ballots.iter().all(|ballot| *ballot < chosen.ballot) && self.descent(chosen) == Descent::Bypassed
@@ -292,7 +292,9 @@ impl BundleRound {
     /// The round's client and its answer, if the round is backing off and this bundle is one of its tries. Does not apply to a round whose
     /// caller cannot forward to a home: this node's next round would start at once, and outbid the node that has just done its work.
     pub(super) fn ended_by(&self, settled: &Bundle) -> Option<(OpId, Transacted)> {
-        let Goal { purpose: Purpose::Client(id), on_loss: OnLoss::Return, .. } = self.wanted else { return None };
+        let PendingTransaction { purpose: Purpose::Client(id), on_loss: OnLoss::Return, .. } = self.wanted else {
+            return None;
+        };
         if !matches!(self.phase, BundlePhase::BackingOff) {
             return None;
         }
@@ -301,18 +303,18 @@ impl BundleRound {
     }
 
     /// Finds out what became of the tries. Checks every key: all keys agree, but some lineages may no longer reach back far enough.
-    pub(super) fn fate(&self, bases: &BTreeMap<Key, Base>) -> BundleFate {
-        let mut fate = BundleFate::Passed;
+    pub(super) fn fate(&self, bases: &BTreeMap<Key, Base>) -> BundleOutcome {
+        let mut fate = BundleOutcome::Passed;
         for (index, one) in self.tries.iter().enumerate() {
             let told: Vec<_> = bases.values().map(|base| one.descent(base)).collect();
             if told.contains(&Descent::Descends) {
-                return BundleFate::TookEffect(index);
+                return BundleOutcome::TookEffect(index);
             }
             match one.took_effect {
                 _ if told.contains(&Descent::Bypassed) => {}
-                Some(true) => return BundleFate::TookEffect(index),
+                Some(true) => return BundleOutcome::TookEffect(index),
                 Some(false) => {}
-                None => fate = BundleFate::Unknown,
+                None => fate = BundleOutcome::Unknown,
             }
         }
         fate
@@ -320,9 +322,9 @@ impl BundleRound {
 
     /// Draws the final conclusions about earlier tries now, before further writes push them out of the lineages. Drops the tries
     /// that can never take effect. If one took effect, returns its answer.
-    pub(super) fn look_back(&mut self, bases: &BTreeMap<Key, Base>) -> Option<Transacted> {
+    pub(super) fn resolve_earlier_tries(&mut self, bases: &BTreeMap<Key, Base>) -> Option<Transacted> {
         let chosen = || bases.values().filter(|base| base.proven);
-        let took_effect = |one: &&BundleTry| chosen().any(|base| one.descent(base) == Descent::Descends);
+        let took_effect = |one: &&BundleAttempt| chosen().any(|base| one.descent(base) == Descent::Descends);
         if chosen().count() == bases.len()
             && let Some(one) = self.tries.iter().find(took_effect)
         {

@@ -5,7 +5,7 @@ use std::collections::HashSet;
 use std::sync::Arc;
 
 use super::address;
-use super::round::Goal;
+use super::round::PendingTransaction;
 use crate::replication::register::message::Address;
 use crate::types::{Key, ShardId};
 
@@ -16,7 +16,7 @@ pub(super) struct Reserved {
 }
 
 impl Reserved {
-    pub(super) fn add(&mut self, waiting: &Goal) {
+    pub(super) fn add(&mut self, waiting: &PendingTransaction) {
         if waiting.is_large {
             self.of_large.push((waiting.shard.clone(), Arc::clone(&waiting.keys)));
         } else {
@@ -25,7 +25,7 @@ impl Reserved {
     }
 
     /// Whether one of the transaction's keys is reserved or `busy`. The search resumes where the last one ended.
-    pub(super) fn holds_up(&self, wanted: &mut Goal, busy: &HashSet<Address>) -> bool {
+    pub(super) fn holds_up(&self, wanted: &mut PendingTransaction, busy: &HashSet<Address>) -> bool {
         let is_held = |key: &Key| {
             let address = address(&wanted.shard, key);
             busy.contains(&address)

@@ -475,7 +475,7 @@ fn what_lies_below_a_forgotten_deletion_is_written_over() {
     let is_certain = |left| {
         let promises = BTreeMap::from([(0, promise(0, left)), (1, promise(10, Vec::new()))]);
         match resolve(&keys, &promises, &Quorums::majority_of(0..VOTERS)) {
-            Some(Resolved::Ready(ground)) => ground.is_certain,
+            Some(Resolved::Ready(base_state)) => base_state.is_certain,
             other => panic!("{other:?}"),
         }
     };
