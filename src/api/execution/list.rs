@@ -101,7 +101,7 @@ impl FullListing {
                 Err(ApiError::from_store(StoreError::Stalled(LIST_WAIT_MAX), Written::No))
             }
             Self::Org { items, .. } => {
-                let mut portion = Portion::default();
+                let mut portion = ListChunk::default();
                 while !portion.is_full()
                     && let Some(item) = items.next()
                 {
@@ -293,12 +293,12 @@ fn check_spans_namespaces(prefix: &str) -> Result<(), ApiError> {
 
 /// A chunk of an org's list: rows that are merged or returned together.
 #[derive(Default)]
-struct Portion {
+struct ListChunk {
     items: Vec<Item>,
     bytes: usize,
 }
 
-impl Portion {
+impl ListChunk {
     fn push(&mut self, item: Item) {
         self.bytes += weight(&item);
         self.items.push(item);
@@ -345,7 +345,7 @@ impl Merge {
 
     /// Adds one shard's rows, which come in key order.
     fn take_in(&mut self, shard: &Shard, query: &ListQuery, wanted: &Wanted) -> Result<(), StoreError> {
-        let mut portion = Portion::default();
+        let mut portion = ListChunk::default();
         shard.walk(query, |item| {
             if !wanted.still() || self.horizon.as_ref().is_some_and(|horizon| item.key > *horizon) {
                 return ControlFlow::Break(());

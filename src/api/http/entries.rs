@@ -35,7 +35,7 @@ pub(super) struct Placeholder([(); 0]);
 
 /// Answers `frame` with `entries` in its [`Placeholder`]. `share` is given back once the last is encoded.
 pub(super) fn answer(format: Format, frame: &impl Serialize, entries: Vec<impl ListEntry>, share: Share) -> Response {
-    let begun = Pieces::new(format, frame, entries, share).and_then(Pieces::into_response);
+    let begun = BodyChunks::new(format, frame, entries, share).and_then(BodyChunks::into_response);
     accept::varying(begun.unwrap_or_else(|why| {
         let detail = format!("the answer cannot be encoded: {why}");
         ApiError::Internal { detail, written: Written::Unknown }.into_response()
@@ -43,7 +43,7 @@ pub(super) fn answer(format: Format, frame: &impl Serialize, entries: Vec<impl L
 }
 
 /// The chunks of a response that are still to be sent.
-struct Pieces<T> {
+struct BodyChunks<T> {
     format: Format,
     head: Vec<u8>,
     entries: std::vec::IntoIter<T>,
@@ -51,7 +51,7 @@ struct Pieces<T> {
     _share: Share,
 }
 
-impl<T: ListEntry> Pieces<T> {
+impl<T: ListEntry> BodyChunks<T> {
     fn new(format: Format, frame: &impl Serialize, entries: Vec<T>, share: Share) -> io::Result<Self> {
         let mut head = Vec::new();
         format.write(&mut head, frame)?;
@@ -166,7 +166,8 @@ mod tests {
 
                 let frame = Frame { is_good: true, entries: Placeholder::default() };
                 let mut pieces =
-                    Pieces::new(format, &frame, entries, Pool::new(PoolSpec::new("answers", 0), None).share()).unwrap();
+                    BodyChunks::new(format, &frame, entries, Pool::new(PoolSpec::new("answers", 0), None).share())
+                        .unwrap();
                 let mut all = vec![pieces.next_piece().unwrap()];
                 assert_eq!(all[0].len() + pieces.bytes_left().unwrap(), whole.len(), "{format:?}, {count}");
                 while !pieces.is_done() {

@@ -92,10 +92,10 @@ pub(super) async fn handle(caller: Caller, request: Request) -> Result<Response,
         let told = caller.presence().unless_left(watching.next()).await.ok()??;
         Some(match shown(told, &caller, &shard).await {
             Ok(told) => (written(told, caller.lead()), Some((watching, caller, shard))),
-            Err(error) => (vec![Piece::Text(last_words(&error))], None),
+            Err(error) => (vec![WatchChunk::Text(last_words(&error))], None),
         })
     });
-    let pieces = pieces.flat_map(futures_util::stream::iter).then(Piece::encoded);
+    let pieces = pieces.flat_map(futures_util::stream::iter).then(WatchChunk::encoded);
     let headers = [(CONTENT_TYPE, EVENT_STREAM), (CACHE_CONTROL, "no-store")];
     Ok((headers, Body::from_stream(pieces)).into_response())
 }
@@ -128,13 +128,13 @@ fn last_event_id(headers: &HeaderMap) -> Result<Option<EventId>, ApiError> {
 }
 
 /// A part of the stream.
-enum Piece {
+enum WatchChunk {
     Text(Bytes),
     /// Part of a large value. All watchers share these bytes until their clients have read them.
     Value(Bytes),
 }
 
-impl Piece {
+impl WatchChunk {
     async fn encoded(self) -> Result<Bytes, Infallible> {
         match self {
             Self::Text(text) => Ok(text),
@@ -146,7 +146,7 @@ impl Piece {
     }
 }
 
-fn written(told: Vec<Told>, lead: Lead) -> Vec<Piece> {
+fn written(told: Vec<Told>, lead: Lead) -> Vec<WatchChunk> {
     let (mut out, mut pieces) = (BytesMut::new(), Vec::new());
     for told in told {
         match told {
@@ -160,8 +160,8 @@ fn written(told: Vec<Told>, lead: Lead) -> Vec<Piece> {
                 if let Some(large) = large {
                     // The value goes into the last empty string, as only numbers follow it.
                     let place = memchr::memmem::rfind(&out, b"\"\"").unwrap_or_default() + 1;
-                    pieces.push(Piece::Text(out.split_to(place).freeze()));
-                    pieces.extend(large.chunks(PIECE_BYTES).map(|piece| Piece::Value(large.slice_ref(piece))));
+                    pieces.push(WatchChunk::Text(out.split_to(place).freeze()));
+                    pieces.extend(large.chunks(PIECE_BYTES).map(|piece| WatchChunk::Value(large.slice_ref(piece))));
                 }
             }
             Told::Del { key, upd, id, has_expired } => {
@@ -172,7 +172,7 @@ fn written(told: Vec<Told>, lead: Lead) -> Vec<Piece> {
             Told::Idle(id) => out.put_slice(format!(":\nid: {id}\n\n").as_bytes()),
         }
     }
-    pieces.push(Piece::Text(out.freeze()));
+    pieces.push(WatchChunk::Text(out.freeze()));
     pieces
 }
 

@@ -7,11 +7,11 @@ use std::time::Duration;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 
+use super::chunked::{Reassembly, StrayChunk};
 use super::copies::{Copies, Holding};
 use super::handshake::NodeHandshake;
 use super::idle::IdleTimer;
 use super::input::Input;
-use super::parcels::{Arrivals, StrayPiece};
 use crate::clock::SteadyClock;
 use crate::cluster::membership::Membership;
 use crate::cluster::status::ChangeStatus;
@@ -53,7 +53,7 @@ pub(super) struct Handles {
     /// The shards whose digests may be wrong.
     pub(super) suspects: Arc<Mutex<Suspects>>,
     /// Large messages that peers are sending.
-    pub(super) arrivals: Arc<Arrivals>,
+    pub(super) reassembly: Arc<Reassembly>,
     pub(super) idle: IdleTimer,
 }
 
@@ -82,7 +82,7 @@ impl Handles {
             fetches: watch::Sender::default(),
             lost: watch::Sender::default(),
             suspects: Arc::default(),
-            arrivals: Arc::default(),
+            reassembly: Arc::default(),
             idle: IdleTimer::default(),
         }
     }
@@ -160,7 +160,7 @@ pub(super) enum HelperError {
     #[error(transparent)]
     Store(#[from] store::Error),
     #[error(transparent)]
-    Parcel(#[from] StrayPiece),
+    Chunked(#[from] StrayChunk),
     #[error("the peer says: {0}")]
     Peer(String),
     #[error("the answer broke off or was of another kind")]

@@ -49,7 +49,7 @@ pub(super) enum Input {
         done: oneshot::Sender<()>,
     },
     /// A large message has arrived in chunks, outside the peer's normal send queue.
-    Parcel {
+    Chunked {
         from: NodeId,
         batch: Batch,
     },

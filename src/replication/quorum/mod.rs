@@ -20,12 +20,13 @@
 //!   scrub          reads all rows to find outside changes to the files
 //!   catch_up       fetches missed rows and first copies of shards from peers
 //!   core           the driver's state: rounds, journal, each peer's queue
-//!   handles        shared state; beside it `input`, `copies`, `handshake`, `parcels`, `config`, `status`, `lag`, `idle` and `traced`
+//!   handles        shared state; beside it `input`, `copies`, `handshake`, `chunked`, `config`, `status`, `lag`, `idle` and `traced`
 //! ```
 //!
 //! There is deliberately no leader, and no decision depends on gossip or on which nodes happen to be alive.
 
 mod catch_up;
+mod chunked;
 mod config;
 mod copies;
 mod core;
@@ -38,7 +39,6 @@ mod idle;
 mod input;
 mod lag;
 mod lead;
-mod parcels;
 mod scrub;
 mod serve;
 mod status;

@@ -9,9 +9,9 @@ use super::Input;
 use super::catch_up::on_demand::settle;
 use super::catch_up::rows::{fetches_ended, own_digest};
 use super::catch_up::{on_demand, roots};
+use super::chunked::MessageChunk;
 use super::garbage::floors;
 use super::handles::{CaughtUpWith, Handles, HelperError, PRINTS_MAX, blocking, connected};
-use super::parcels::ParcelPiece;
 use super::scrub::{PAGE_BYTES_MAX, PAGE_ROWS_MAX};
 use super::voters::changes;
 use super::voters::protocol_level::{CensusRequest, HellosSeen};
@@ -153,7 +153,7 @@ async fn answer_later_kinds(
     }
     let _permit = permit(call, &permits.others).await?;
     if let Ok(part) = wire::decode(&call.request) {
-        return piece(call, handles, part).await;
+        return chunk(call, handles, part).await;
     }
     if let Ok(CensusRequest::HellosSeen) = wire::decode(&call.request) {
         return say(call, &HellosSeen::here(handles)).await;
@@ -162,11 +162,11 @@ async fn answer_later_kinds(
 }
 
 /// Receives a chunk of a large message, and passes the message to the driver once it is complete.
-async fn piece(call: &Call, handles: &Handles, piece: ParcelPiece) -> Result<(), HelperError> {
-    let (arrivals, from) = (handles.arrivals.clone(), call.node.clone());
+async fn chunk(call: &Call, handles: &Handles, chunk: MessageChunk) -> Result<(), HelperError> {
+    let (reassembly, from) = (handles.reassembly.clone(), call.node.clone());
     let add = move || -> Result<Option<Input>, HelperError> {
-        let Some(whole) = arrivals.add(&from, &piece)? else { return Ok(None) };
-        Ok(Some(Input::Parcel { from, batch: wire::decode(&whole)? }))
+        let Some(whole) = reassembly.add(&from, &chunk)? else { return Ok(None) };
+        Ok(Some(Input::Chunked { from, batch: wire::decode(&whole)? }))
     };
     match crate::blocking::spawn(add).await.map_err(|_| HelperError::Stopping)?? {
         Some(parcel) => handles.inputs.send(parcel).await.map_err(|_| HelperError::Stopping),

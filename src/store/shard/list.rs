@@ -25,12 +25,12 @@ pub const LIST_STALL_MAX: Duration = Duration::from_secs(30);
 /// How long one list may wait for its receiver altogether.
 pub const LIST_WAIT_MAX: Duration = Duration::from_secs(10 * 60);
 /// About the size of a chunk, in bytes of keys and values.
-pub(super) const LIST_PORTION_BYTES: usize = 256 * 1024;
+pub(super) const LIST_CHUNK_BYTES: usize = 256 * 1024;
 /// The most rows of a chunk.
-pub(super) const LIST_PORTION_ITEMS: usize = 4_096;
+pub(super) const LIST_CHUNK_ITEMS: usize = 4_096;
 
 /// How many chunks a list in a simulation may have.
-const INLINE_PORTIONS_MAX: usize = 1_024;
+const INLINE_CHUNKS_MAX: usize = 1_024;
 
 /// Which rows a list has.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -66,10 +66,10 @@ impl Rows {
         walk: impl FnOnce(&mut dyn FnMut(Vec<Item>) -> Result<(), Error>) -> Result<(), Error> + Send + 'static,
     ) -> Self {
         // A simulation has no thread that could wait, so its channel holds the whole list.
-        let (sender, portions) = mpsc::channel(if blocking::is_inline() { INLINE_PORTIONS_MAX } else { 1 });
+        let (sender, portions) = mpsc::channel(if blocking::is_inline() { INLINE_CHUNKS_MAX } else { 1 });
         let runtime = tokio::runtime::Handle::current();
         let walk = blocking::spawn(move || {
-            let mut portions = PortionSender { sender, clock, left: LIST_WAIT_MAX };
+            let mut portions = ChunkOutput { sender, clock, left: LIST_WAIT_MAX };
             walk(&mut |portion| match portions.sender.try_send(portion) {
                 Ok(()) => Ok(()),
                 Err(TrySendError::Closed(_)) => Err(Error::Closed),
@@ -93,13 +93,13 @@ impl Rows {
 }
 
 /// The sending end: knows how long the receiver may still take.
-struct PortionSender {
+struct ChunkOutput {
     sender: mpsc::Sender<Vec<Item>>,
     clock: Arc<dyn Clock>,
     left: Duration,
 }
 
-impl PortionSender {
+impl ChunkOutput {
     /// Waits until the receiver can take `portion`, within the time limits.
     async fn send(&mut self, portion: Vec<Item>) -> Result<(), Error> {
         let began = self.clock.monotonic();

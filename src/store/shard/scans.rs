@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::Shard;
-use super::list::{LIST_PORTION_BYTES, LIST_PORTION_ITEMS, ListQuery, Rows};
+use super::list::{LIST_CHUNK_BYTES, LIST_CHUNK_ITEMS, ListQuery, Rows};
 use crate::store::directory::files;
 use crate::store::memory::overlay::Visibility;
 use crate::store::sqlite::queries::{End, KeyRange, ScanFor, Snapshot};
@@ -201,7 +201,7 @@ impl Shard {
         self.walk_as_of(query, mark, |item| {
             bytes += item.bytes();
             portion.push(item);
-            if bytes < LIST_PORTION_BYTES && portion.len() < LIST_PORTION_ITEMS {
+            if bytes < LIST_CHUNK_BYTES && portion.len() < LIST_CHUNK_ITEMS {
                 return ControlFlow::Continue(());
             }
             bytes = 0;

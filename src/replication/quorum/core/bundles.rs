@@ -107,7 +107,7 @@ impl Core {
     }
 
     /// Handles a chunked message. Its timestamp is ignored, because it was in transit for too long.
-    pub(super) fn on_parcel(&mut self, now: Now, from: &NodeId, batch: Batch) {
+    pub(super) fn on_chunked(&mut self, now: Now, from: &NodeId, batch: Batch) {
         let Some(from) = self.members.slot_of(from) else { return };
         let is_same_epoch = batch.epoch == self.members.epoch();
         for message in batch.bundles.into_iter().filter(|message| is_same_epoch || !message.is_of_epoch()) {

@@ -38,7 +38,7 @@ impl Core {
             }
             Input::ReadAhead { shard, result } => self.was_read(now, &shard, result),
             Input::Install { rows, done } => self.on_fetched(now, rows, done),
-            Input::Parcel { from, batch } => self.on_parcel(now, &from, batch),
+            Input::Chunked { from, batch } => self.on_chunked(now, &from, batch),
             Input::CaughtUp { peer, task, rows } => members.on_caught_up(peer, task, rows, files),
             Input::Compared { peer, task, same } => members.on_compared(peer, task, same),
             Input::Look { mine, theirs } => members.look(now, mine, &theirs, files),

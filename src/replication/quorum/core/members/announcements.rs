@@ -18,7 +18,7 @@ use super::{Members, Rounds};
 use crate::clock::Now;
 use crate::cluster::hello::VERSION_WITH_RELAYS;
 use crate::replication::patch::{AnyMessage, PatchedMessage};
-use crate::replication::quorum::parcels::PARCEL_BYTES_MIN;
+use crate::replication::quorum::chunked::CHUNKED_BYTES_MIN;
 use crate::replication::register::{Address, Body, Bundle, BundleBody, BundleMessage, Message, Record};
 use crate::replication::wire::Batch;
 use crate::types::{Ballot, ShardId};
@@ -84,7 +84,7 @@ impl Members {
 
     /// Hands a settled bundle to a relay. Call it before announcing the bundle to the replicas.
     pub(crate) fn have_bundle_relayed(&mut self, now: Now, bundle: &Bundle) {
-        if !is_parcel(bundle) {
+        if !is_chunked(bundle) {
             self.have_relayed(now, &bundle.shard, || AnyMessage::OfBundle(chosen(bundle)));
         }
     }
@@ -136,7 +136,7 @@ impl Members {
 
     /// The same for a bundle. The home also relays a bundle that is too large for the observer to send a second time.
     pub(crate) fn pass_on_bundle(&mut self, now: Now, from: usize, bundle: &Bundle) {
-        for to in self.told_by_home(from, &bundle.shard, || is_parcel(bundle)) {
+        for to in self.told_by_home(from, &bundle.shard, || is_chunked(bundle)) {
             self.announce_bundle_to(now, to, chosen(bundle), None);
         }
     }
@@ -170,8 +170,8 @@ impl Members {
     }
 }
 
-fn is_parcel(bundle: &Bundle) -> bool {
-    bundle.cost() >= PARCEL_BYTES_MIN
+fn is_chunked(bundle: &Bundle) -> bool {
+    bundle.cost() >= CHUNKED_BYTES_MIN
 }
 
 fn chosen(bundle: &Bundle) -> BundleMessage {

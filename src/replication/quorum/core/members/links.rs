@@ -109,7 +109,7 @@ impl Members {
         self.versions.remove(node);
         self.configuration.reconnected(node);
         self.handles.handshake.lost(node);
-        self.handles.arrivals.forget(node);
+        self.handles.reassembly.forget(node);
         self.time.lose(node);
         let slot = slot?;
         self.note_votes();

@@ -9,8 +9,8 @@ use tokio::task::AbortHandle;
 
 use crate::clock::Now;
 use crate::replication::patch::{AnyMessage, PatchLink, PatchedMessage};
+use crate::replication::quorum::chunked::{CHUNKED_BYTES_MIN, ChunkSender};
 use crate::replication::quorum::handshake::NodeHandshake;
-use crate::replication::quorum::parcels::{Courier, PARCEL_BYTES_MIN};
 use crate::replication::register::{Body, BundleMessage, Message};
 use crate::replication::repair::Doubt;
 use crate::replication::wire::{self, Batch};
@@ -29,7 +29,7 @@ const KEPT_MESSAGES_MAX: usize = 256;
 const UNTOLD_COMMITS_MAX: usize = wire::BATCH_MESSAGES_MAX / 2;
 
 /// Bytes of chosen bundles that wait for such a peer. They leave in one batch, which has to fit into a message.
-const UNTOLD_BUNDLES_BYTES_MAX: usize = 2 * PARCEL_BYTES_MIN;
+const UNTOLD_BUNDLES_BYTES_MAX: usize = 2 * CHUNKED_BYTES_MIN;
 
 /// How long a commit waits for other messages to share its batch. No client waits for it, and a batch costs more than its
 /// contents.
@@ -89,7 +89,7 @@ pub(super) struct PeerState {
     for_relay: (Vec<AnyMessage>, usize),
     pub(super) patches: PatchLink,
     /// The chunk sender. It lives from the first large message until the connection ends.
-    courier: Option<Courier>,
+    chunk_sender: Option<ChunkSender>,
     /// The IDs of forwarded updates that were dropped before they left this node.
     unsent: Vec<u64>,
     /// Since when the queued messages have been delayed, if they are.
@@ -157,7 +157,7 @@ impl PeerState {
             outbox: Vec::new(),
             bundles: Vec::new(),
             patches: PatchLink::default(),
-            courier: None,
+            chunk_sender: None,
             unsent: Vec::new(),
             held_since: None,
             is_blocked: false,
@@ -227,7 +227,7 @@ impl PeerState {
         self.bundles.clear();
         (self.announcements, self.for_relay) = Default::default();
         self.patches = PatchLink::default();
-        self.courier = None;
+        self.chunk_sender = None;
         self.held_since = None;
         self.is_blocked = false;
         self.outbox_bytes = 0;
@@ -285,9 +285,10 @@ impl PeerState {
             return;
         }
         let bytes = message.weight();
-        if bytes >= PARCEL_BYTES_MIN {
-            let courier = self.courier.get_or_insert_with(|| Courier::start(self.node.clone(), Arc::clone(transport)));
-            return courier.send(Batch { bundles: vec![message], ..stamp.batch(Vec::new()) });
+        if bytes >= CHUNKED_BYTES_MIN {
+            let chunk_sender =
+                self.chunk_sender.get_or_insert_with(|| ChunkSender::start(self.node.clone(), Arc::clone(transport)));
+            return chunk_sender.send(Batch { bundles: vec![message], ..stamp.batch(Vec::new()) });
         }
         let has_capacity =
             self.bundles.len() < self.untold_max() && self.outbox_bytes < UNTOLD_BUNDLES_BYTES_MAX / self.sharing;
@@ -327,7 +328,7 @@ impl PeerState {
     /// Queues a message for the peer to relay. It is sent after the next batch.
     pub(super) fn queue_for_relay(&mut self, message: AnyMessage) {
         let (messages, bytes) = &mut self.for_relay;
-        if *bytes >= PARCEL_BYTES_MIN || messages.len() >= UNTOLD_COMMITS_MAX {
+        if *bytes >= CHUNKED_BYTES_MIN || messages.len() >= UNTOLD_COMMITS_MAX {
             return self.dropped.increment(1);
         }
         *bytes += message.weight();

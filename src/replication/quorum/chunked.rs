@@ -23,18 +23,18 @@ use crate::transport::{REQUEST_BYTES_MAX, Transport};
 use crate::types::NodeId;
 
 /// A message of at least this size is sent in chunks. It is more than a small transaction writes.
-pub(super) const PARCEL_BYTES_MIN: usize = 8 << 20;
+pub(super) const CHUNKED_BYTES_MIN: usize = 8 << 20;
 /// Many times the largest promise that bounded transactions lead to.
-const PARCEL_BYTES_MAX: usize = 2 << 30;
+const CHUNKED_BYTES_MAX: usize = 2 << 30;
 /// Maximum number of chunked messages queued for one peer. The oldest is evicted first: its round is the most likely to
 /// be over.
 const WAITING_MAX: usize = 8;
-const PIECE_BYTES: usize = REQUEST_BYTES_MAX - 1024;
-const PIECE_TIMEOUT: Duration = Duration::from_secs(30);
+const CHUNK_BYTES: usize = REQUEST_BYTES_MAX - 1024;
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// One chunk of a large message, sent as the request of a call.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct ParcelPiece {
+pub(super) struct MessageChunk {
     /// The checksum of the whole message, which also identifies it.
     parcel: u32,
     /// The chunk's offset in the message.
@@ -45,24 +45,24 @@ pub(super) struct ParcelPiece {
 
 /// Sends chunked messages to one peer, until it is dropped.
 #[derive(Debug)]
-pub(super) struct Courier {
-    waiting: Arc<QueuedParcel>,
+pub(super) struct ChunkSender {
+    waiting: Arc<QueuedChunkedMessage>,
     _task: AbortOnDropHandle<()>,
 }
 
 #[derive(Debug, Default)]
-struct QueuedParcel {
-    parcels: Mutex<VecDeque<Batch>>,
+struct QueuedChunkedMessage {
+    messages: Mutex<VecDeque<Batch>>,
     filled: Notify,
 }
 
-impl Courier {
+impl ChunkSender {
     pub(super) fn start(to: NodeId, transport: Arc<dyn Transport>) -> Self {
-        let waiting = Arc::<QueuedParcel>::default();
+        let waiting = Arc::<QueuedChunkedMessage>::default();
         let taken = Arc::clone(&waiting);
         let task = tokio::spawn(async move {
             loop {
-                let next = taken.parcels.lock().pop_front();
+                let next = taken.messages.lock().pop_front();
                 let Some(parcel) = next else {
                     taken.filled.notified().await;
                     continue;
@@ -76,11 +76,11 @@ impl Courier {
     }
 
     pub(super) fn send(&self, parcel: Batch) {
-        let mut parcels = self.waiting.parcels.lock();
-        if parcels.len() == WAITING_MAX {
-            parcels.pop_front();
+        let mut messages = self.waiting.messages.lock();
+        if messages.len() == WAITING_MAX {
+            messages.pop_front();
         }
-        parcels.push_back(parcel);
+        messages.push_back(parcel);
         self.waiting.filled.notify_one();
     }
 }
@@ -90,10 +90,10 @@ type Undelivered = Box<dyn std::error::Error + Send + Sync>;
 async fn deliver(batch: Batch, to: &NodeId, transport: &dyn Transport) -> Result<(), Undelivered> {
     let encode = move || wire::encode(&batch).map(|whole| (crc32c::crc32c(&whole), whole));
     let (parcel, whole) = crate::blocking::spawn(encode).await??;
-    for at in (0..whole.len()).step_by(PIECE_BYTES) {
-        let end = whole.len().min(at + PIECE_BYTES);
-        let piece = ParcelPiece { parcel, at, is_last: end == whole.len(), bytes: whole.slice(at..end) };
-        match tokio::time::timeout(PIECE_TIMEOUT, hand_over(&piece, to, transport)).await?? {
+    for at in (0..whole.len()).step_by(CHUNK_BYTES) {
+        let end = whole.len().min(at + CHUNK_BYTES);
+        let chunk = MessageChunk { parcel, at, is_last: end == whole.len(), bytes: whole.slice(at..end) };
+        match tokio::time::timeout(CHUNK_TIMEOUT, hand_over(&chunk, to, transport)).await?? {
             Answer::Done => {}
             _ if at == 0 => return Ok(transport.send(to, whole)?),
             refused => return Err(format!("{refused:?}").into()),
@@ -102,30 +102,30 @@ async fn deliver(batch: Batch, to: &NodeId, transport: &dyn Transport) -> Result
     Ok(())
 }
 
-async fn hand_over(piece: &ParcelPiece, to: &NodeId, transport: &dyn Transport) -> Result<Answer, Undelivered> {
-    let mut answers = transport.call(to, wire::encode(piece)?).await?;
+async fn hand_over(chunk: &MessageChunk, to: &NodeId, transport: &dyn Transport) -> Result<Answer, Undelivered> {
+    let mut answers = transport.call(to, wire::encode(chunk)?).await?;
     Ok(wire::decode(&answers.recv().await.ok_or("no answer")??)?)
 }
 
 /// A chunk that does not start where the last one ended, or that makes its message too large.
 #[derive(Debug, thiserror::Error)]
-#[error("a piece of a large message came out of turn, or the message has more than {PARCEL_BYTES_MAX} bytes")]
-pub(super) struct StrayPiece;
+#[error("a piece of a large message came out of turn, or the message has more than {CHUNKED_BYTES_MAX} bytes")]
+pub(super) struct StrayChunk;
 
 /// The partly received message of each peer.
 #[derive(Debug, Default)]
-pub(super) struct Arrivals(Mutex<BTreeMap<NodeId, (u32, Vec<u8>)>>);
+pub(super) struct Reassembly(Mutex<BTreeMap<NodeId, (u32, Vec<u8>)>>);
 
-impl Arrivals {
+impl Reassembly {
     /// Adds a chunk. Returns the whole message after the last one.
-    pub(super) fn add(&self, from: &NodeId, piece: &ParcelPiece) -> Result<Option<Vec<u8>>, StrayPiece> {
-        let begun = self.0.lock().remove(from).filter(|_| piece.at > 0);
-        let (parcel, mut bytes) = begun.unwrap_or((piece.parcel, Vec::new()));
-        if (parcel, bytes.len()) != (piece.parcel, piece.at) || bytes.len() >= PARCEL_BYTES_MAX {
-            return Err(StrayPiece);
+    pub(super) fn add(&self, from: &NodeId, chunk: &MessageChunk) -> Result<Option<Vec<u8>>, StrayChunk> {
+        let begun = self.0.lock().remove(from).filter(|_| chunk.at > 0);
+        let (parcel, mut bytes) = begun.unwrap_or((chunk.parcel, Vec::new()));
+        if (parcel, bytes.len()) != (chunk.parcel, chunk.at) || bytes.len() >= CHUNKED_BYTES_MAX {
+            return Err(StrayChunk);
         }
-        bytes.extend_from_slice(&piece.bytes);
-        if piece.is_last {
+        bytes.extend_from_slice(&chunk.bytes);
+        if chunk.is_last {
             return Ok(Some(bytes));
         }
         self.0.lock().insert(from.clone(), (parcel, bytes));
@@ -144,9 +144,9 @@ mod tests {
 
     #[test]
     fn pieces_of_two_parcels_never_make_one() {
-        let (arrivals, from) = (Arrivals::default(), NodeId::parse("b").unwrap());
+        let (reassembly, from) = (Reassembly::default(), NodeId::parse("b").unwrap());
         let add =
-            |parcel, at, is_last| arrivals.add(&from, &ParcelPiece { parcel, at, is_last, bytes: "ab".into() }).ok();
+            |parcel, at, is_last| reassembly.add(&from, &MessageChunk { parcel, at, is_last, bytes: "ab".into() }).ok();
         assert_eq!([add(1, 0, false), add(2, 2, true)], [Some(None), None]);
         assert_eq!([add(1, 0, false), add(1, 4, true)], [Some(None), None], "one is missing");
         assert_eq!([add(1, 0, false), add(2, 0, false)], [Some(None), Some(None)], "the first was given up");
