@@ -7,7 +7,7 @@ use bytes::Bytes;
 use super::cells::{CELL_OVERHEAD_BYTES, Cells, CellsBuilder};
 use super::element::Element;
 use super::form::Form;
-use super::paged::{Life, PageWrites, Paged};
+use super::paged::{Generation, PageWrites, Paged};
 use super::stream::Stream;
 use super::{Collection, Hash, List, Set, SortedSet};
 use crate::types::ValueType;
@@ -58,7 +58,7 @@ impl Form {
         match self {
             Self::Flat(_) if self.wants_pages(kind, how.value_bytes_max) => {
                 let elements = (0..self.len(kind)).map(|place| self.element(kind, place));
-                with_pages(Paged::create(kind, &elements, Life(random()), random()))
+                with_pages(Paged::create(kind, &elements, Generation(random()), random()))
             }
             Self::Flat(cells) => (cells.bytes().clone(), None),
             Self::Paged(paged) if !paged.is_head_full(if how.is_contended { CONTENDED_PATIENCE } else { 1 }) => {

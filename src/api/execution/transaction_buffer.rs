@@ -10,7 +10,7 @@ use super::pages::WrittenPages;
 use crate::api::error::ApiError;
 use crate::api::messages::Publication;
 use crate::clock::Lead;
-use crate::collections::paged::{Life, PageWrites, life_of};
+use crate::collections::paged::{Generation, PageWrites, life_of};
 
 use crate::store::transaction::{FOUND_BYTES_MAX, Transaction};
 use crate::store::update::{Change, Condition, Outcome, Row, Update, Verdict};
@@ -45,7 +45,7 @@ fn bytes_of(row: Option<&Row>) -> usize {
 struct Cell {
     before: RowVersion,
     /// The generation of the key's original collection, if that was paged.
-    life: Option<Life>,
+    life: Option<Generation>,
     now: Option<Row>,
     /// The transaction depends on the key's original row.
     is_read: bool,
@@ -428,7 +428,7 @@ impl TransactionBuffer {
     }
 
     /// The keys whose original collection has one of the wanted generations.
-    pub(in crate::api) fn heads(&self, is_wanted: impl Fn(Life) -> bool) -> Vec<Key> {
+    pub(in crate::api) fn heads(&self, is_wanted: impl Fn(Generation) -> bool) -> Vec<Key> {
         let heads = self.cells.iter().filter(|(_, cell)| cell.life.is_some_and(&is_wanted));
         heads.map(|(key, _)| key.clone()).collect()
     }
@@ -549,6 +549,6 @@ mod tests {
         let moved = buffer.get(&key("from"));
         buffer.put(&key("from"), None);
         buffer.put(&key("to"), moved);
-        assert_eq!(buffer.page_changes(), [(Life(9).anchor_key(), Change::Put("to".into()))]);
+        assert_eq!(buffer.page_changes(), [(Generation(9).anchor_key(), Change::Put("to".into()))]);
     }
 }

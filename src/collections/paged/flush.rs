@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use super::changes::{Changes, ChangesBuilder};
-use super::names::Life;
+use super::names::Generation;
 use super::node::{PagePointer, PageSource, TreeChild, TreeNode, WantedPage};
 use crate::collections::cells::{CELL_OVERHEAD_BYTES, partition};
 
@@ -39,7 +39,7 @@ struct ChildSlot {
 
 /// The pages that one change of a collection writes.
 pub(super) struct Flush<'a> {
-    pub(super) life: Life,
+    pub(super) life: Generation,
     pub(super) source: &'a dyn PageSource,
     pub(super) bounds: NodeBounds,
     pub(super) is_sorted: bool,

@@ -39,13 +39,17 @@ use bytes::{Buf as _, Bytes};
 use self::changes::{Changes, ChangesBuilder};
 use self::flush::{Flush, NodeBounds, frees_much};
 use self::named::{name_and_value, named_cell};
-pub use self::names::{ANCHORS_PREFIX, Life, PAGES_PREFIX, upload_key};
+pub use self::names::{ANCHORS_PREFIX, Generation, PAGES_PREFIX, upload_key};
 pub use self::node::{ChildPage, PageSource, TreeNode, WantedPage, children_of};
 use self::scores::{score_and_member, scored_cell, sortable};
 use self::tree::Tree;
 use super::cells::{Cells, CellsBuilder, Malformed, narrow};
 use super::element::Element;
 use crate::types::{Key, Value, ValueType};
+
+// The name that was released.
+#[doc(hidden)]
+pub use self::names::Generation as Life;
 
 const FORMAT: u8 = Value::PAGED_FORMAT;
 const HEADER_BYTES: usize = 21;
@@ -76,15 +80,15 @@ pub struct Paged {
 /// The rows to write together with a head, in the same transaction.
 #[derive(Debug)]
 pub struct PageWrites {
-    pub life: Life,
+    pub life: Generation,
     /// `None` deletes the row.
     pub rows: Vec<(Key, Option<Bytes>)>,
 }
 
 /// The generation of a value that is the head of a paged collection.
-pub fn life_of(value: &Value) -> Option<Life> {
+pub fn life_of(value: &Value) -> Option<Generation> {
     let mut rest = value.as_bytes().get(1..).filter(|_| value.is_paged())?;
-    rest.try_get_u64().ok().map(Life)
+    rest.try_get_u64().ok().map(Generation)
 }
 
 /// A source without pages, for reading only what the head contains.
@@ -101,7 +105,7 @@ impl Paged {
         let damaged = Malformed("its head is damaged");
         let Some([FORMAT, numbers @ ..]) = head.first_chunk::<HEADER_BYTES>() else { return Err(damaged) };
         let mut numbers = numbers.as_slice();
-        let (life, next_page, carried) = (Life(numbers.get_u64()), numbers.get_u64(), numbers.get_u32() as usize);
+        let (life, next_page, carried) = (Generation(numbers.get_u64()), numbers.get_u64(), numbers.get_u32() as usize);
         let tops = Cells::open(head.slice(HEADER_BYTES..))?;
         let tree = |place| {
             let top = TreeNode::open(&tops.shared(place)).filter(|top| top.children() == 1).ok_or(damaged)?;
@@ -234,7 +238,7 @@ impl Paged {
     pub(super) fn create<'a>(
         kind: ValueType,
         elements: &(impl Iterator<Item = Element<'a>> + Clone),
-        life: Life,
+        life: Generation,
         stamp: u64,
     ) -> (Bytes, PageWrites) {
         let sorted = |cell: fn(Element<'_>) -> Vec<u8>| {
@@ -277,7 +281,7 @@ fn element_of(kind: ValueType, cell: &[u8]) -> Element<'_> {
 
 fn begin(
     kind: ValueType,
-    life: Life,
+    life: Generation,
     source: &dyn PageSource,
     bounds: NodeBounds,
     stamp: u64,
@@ -303,7 +307,7 @@ fn finish<'a>(
 }
 
 fn head_of(
-    life: Life,
+    life: Generation,
     next_page: u64,
     carried: usize,
     tops: impl Iterator<Item = Vec<u8>>,

@@ -11,14 +11,14 @@ use crate::types::Key;
 
 /// A generation: identifies the pages of one collection, from when it becomes paged until it is flat again, deleted or replaced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Life(pub u64);
+pub struct Generation(pub u64);
 
 /// The key prefix of anchors, and of the notes on detached pages.
 pub const ANCHORS_PREFIX: &str = "\0a";
 /// The key prefix of all pages.
 pub const PAGES_PREFIX: &str = "\0p";
 
-impl Life {
+impl Generation {
     pub fn page_key(self, page: u64) -> Key {
         Key::internal(format_args!("p{:016x}.{page:x}", self.0))
     }

@@ -14,7 +14,7 @@ use std::rc::Rc;
 use bytes::{Buf as _, Bytes};
 
 use super::changes::Changes;
-use super::names::Life;
+use super::names::Generation;
 use crate::collections::cells::{Cells, CellsBuilder, narrow};
 use crate::types::Key;
 
@@ -97,7 +97,7 @@ impl TreeNode {
 /// One version of a page.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct WantedPage {
-    pub life: Life,
+    pub life: Generation,
     pub(super) pointer: PagePointer,
     pub(super) height: u8,
 }

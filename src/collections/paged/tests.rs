@@ -11,7 +11,7 @@ use crate::collections::stream::{ConsumerGroup, PendingEntry, Stream, StreamCons
 use crate::collections::{Collection, Form, Hash, List, Set, SortedSet, Storing};
 
 const TINY: NodeBounds = NodeBounds { leaf_bytes_max: 96, changes_bytes_max: 120, children_max: 4 };
-const LIFE: Life = Life(7);
+const LIFE: Generation = Generation(7);
 
 #[derive(Default)]
 struct PageShelf {
@@ -50,7 +50,7 @@ impl PageShelf {
     /// Whether every page is reachable from exactly one root or note on a detached page.
     fn is_tidy(&self) -> bool {
         let rows = self.rows.borrow();
-        let notes = rows.keys().filter_map(Life::of_anchor).filter_map(|(_, page)| page);
+        let notes = rows.keys().filter_map(Generation::of_anchor).filter_map(|(_, page)| page);
         let roots = ROOT_PAGES.into_iter().filter(|root| rows.contains_key(&LIFE.page_key(*root)));
         let (mut left, mut seen): (Vec<_>, _) = (roots.chain(notes).collect(), BTreeSet::new());
         while let Some(page) = left.pop() {

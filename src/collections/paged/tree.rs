@@ -5,13 +5,13 @@ use std::ops::{ControlFlow, Range};
 use std::rc::Rc;
 
 use super::changes::{Changes, Stretch};
-use super::names::Life;
+use super::names::Generation;
 use super::node::{PageSource, TreeNode, WantedPage};
 use crate::collections::cells::partition;
 
 #[derive(Clone)]
 pub(in crate::collections) struct Tree {
-    pub(super) life: Life,
+    pub(super) life: Generation,
     pub(super) source: Rc<dyn PageSource>,
     /// The node that is stored in the head. Its only child is the root.
     pub(super) top: TreeNode,
@@ -31,7 +31,7 @@ type CellVisitor<'a> = &'a mut dyn FnMut(&[u8]) -> ControlFlow<()>;
 struct WalkedPath(Option<Box<(usize, Option<TreeNode>, Self)>>);
 
 impl Tree {
-    pub(super) fn new(life: Life, source: Rc<dyn PageSource>, top: TreeNode) -> Self {
+    pub(super) fn new(life: Generation, source: Rc<dyn PageSource>, top: TreeNode) -> Self {
         Self { life, source, len: top.changes.len_after(top.pointer(0).len), top }
     }
 

@@ -99,15 +99,15 @@ mod tests {
     #[test]
     fn rows_that_nobody_used_for_long_leave_memory() {
         let (_dir, clock, store) = store_at_noon();
-        let (edition, key) = (store.context.cache.new_edition(), Key::parse("k").unwrap());
+        let (generation, key) = (store.context.cache.new_generation(), Key::parse("k").unwrap());
         let [used, system] = [ShardId::parse("acme", "a").unwrap(), ShardId::system()].map(|id| store.shard(&id));
         used.touch();
         let op = Op::Put(Value::from(vec![0; 1 << 20]));
-        store.context.cache.insert(edition, &key, Some(StoredRow { ballot: Ballot(1), upd: Ballot(1), op }));
+        store.context.cache.insert(generation, &key, Some(StoredRow { ballot: Ballot(1), upd: Ballot(1), op }));
         for is_kept in [true, false] {
             system.touch();
             store.evict_idle();
-            assert_eq!(store.context.cache.get(edition, &key).known().is_some(), is_kept);
+            assert_eq!(store.context.cache.get(generation, &key).known().is_some(), is_kept);
             clock.advance(store.context.config.idle_evict_after);
         }
     }

@@ -72,10 +72,10 @@ impl InFile {
 
 /// The generation of a file's rows. It changes whenever they change other than through the overlay.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(crate) struct Edition(u64);
+pub(crate) struct CacheGeneration(u64);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct CacheKey(Edition, Key);
+struct CacheKey(CacheGeneration, Key);
 
 impl Hash for CacheKey {
     fn hash<H: Hasher>(&self, state: &mut H) {
@@ -85,7 +85,7 @@ impl Hash for CacheKey {
 
 /// A [`CacheKey`] that borrows its key.
 #[derive(Hash)]
-struct CacheKeyRef<'a>(Edition, &'a Key);
+struct CacheKeyRef<'a>(CacheGeneration, &'a Key);
 
 impl Equivalent<CacheKey> for CacheKeyRef<'_> {
     fn equivalent(&self, place: &CacheKey) -> bool {
@@ -141,24 +141,24 @@ impl RowCache {
     }
 
     /// Returns an unused edition.
-    pub(crate) fn new_edition(&self) -> Edition {
-        Edition(self.editions.fetch_add(1, Ordering::Relaxed))
+    pub(crate) fn new_generation(&self) -> CacheGeneration {
+        CacheGeneration(self.editions.fetch_add(1, Ordering::Relaxed))
     }
 
     /// What the file of this edition holds of the key.
-    pub(crate) fn get(&self, edition: Edition, key: &Key) -> InFile {
+    pub(crate) fn get(&self, generation: CacheGeneration, key: &Key) -> InFile {
         self.rows
             .read()
-            .get(&CacheKeyRef(edition, key))
+            .get(&CacheKeyRef(generation, key))
             .map_or(InFile::Unknown, |row| row.map_or(InFile::Absent, InFile::Row))
     }
 
-    pub(crate) fn insert(&self, edition: Edition, key: &Key, row: Option<StoredRow>) {
-        self.rows.read().insert(CacheKey(edition, key.clone()), row.map(on_its_own));
+    pub(crate) fn insert(&self, generation: CacheGeneration, key: &Key, row: Option<StoredRow>) {
+        self.rows.read().insert(CacheKey(generation, key.clone()), row.map(on_its_own));
     }
 
-    pub(crate) fn remove(&self, edition: Edition, key: &Key) {
-        self.rows.read().remove(&CacheKeyRef(edition, key));
+    pub(crate) fn remove(&self, generation: CacheGeneration, key: &Key) {
+        self.rows.read().remove(&CacheKeyRef(generation, key));
     }
 
     /// Releases the cache's memory, unless it holds very little.
@@ -238,18 +238,18 @@ mod tests {
     fn a_cache_that_was_cleared_is_as_small_as_a_new_one() {
         let cache = RowCache::new(1 << 20, 1 << 10);
         let table_bytes = || cache.rows.read().memory_used().total();
-        let (new, edition) = (table_bytes(), cache.new_edition());
+        let (new, generation) = (table_bytes(), cache.new_generation());
         for n in 0..20_000 {
-            cache.insert(edition, &Key::parse(&format!("key-{n}")).unwrap(), None);
+            cache.insert(generation, &Key::parse(&format!("key-{n}")).unwrap(), None);
         }
         assert!(table_bytes() > new);
         cache.clear();
         assert_eq!(table_bytes(), new);
         // An idle node made a new cache at each check for idle shards, and read its own few rows from the file again.
         let key = Key::parse("own").unwrap();
-        cache.insert(edition, &key, None);
+        cache.insert(generation, &key, None);
         cache.clear();
-        assert!(cache.get(edition, &key).known().is_some());
+        assert!(cache.get(generation, &key).known().is_some());
     }
 
     #[test]
@@ -263,7 +263,7 @@ mod tests {
     /// With 64 cores, values above 124 KiB were read from SQLite each time.
     #[test]
     fn the_largest_row_is_kept_however_many_cores_there_are() {
-        let place = CacheKey(Edition(0), Key::parse("k").unwrap());
+        let place = CacheKey(CacheGeneration(0), Key::parse("k").unwrap());
         for (cores, bytes) in [(1, 1 << 20), (16, 1 << 20), (192, 1 << 20), (2, 6 << 20)] {
             let rows = empty(CACHE_BYTES_MAX, parts(CACHE_BYTES_MAX, bytes + 1, cores));
             rows.insert(
@@ -277,12 +277,12 @@ mod tests {
     #[test]
     fn it_keeps_more_for_a_while_after_it_was_enlarged() {
         let cache = RowCache::new(64 * 1024, 64);
-        let (edition, keys) = (cache.new_edition(), || (0..2_000).map(|n| Key::parse(&n.to_string()).unwrap()));
+        let (generation, keys) = (cache.new_generation(), || (0..2_000).map(|n| Key::parse(&n.to_string()).unwrap()));
         cache.enlarge(96 << 20, Duration::ZERO);
-        keys().for_each(|key| cache.insert(edition, &key, None));
+        keys().for_each(|key| cache.insert(generation, &key, None));
         let kept_at = |now| {
             cache.shrink_if_due(now);
-            keys().filter_map(|key| cache.get(edition, &key).known()).count()
+            keys().filter_map(|key| cache.get(generation, &key).known()).count()
         };
         assert_eq!(kept_at(EXTRA_FOR / 2), 2_000);
         assert!(kept_at(EXTRA_FOR) <= 64 * 1024 / ENTRY_OVERHEAD_BYTES);

@@ -26,7 +26,7 @@ use std::time::Duration;
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::Notify;
 
-use super::cache::{Edition, InFile, RowCache};
+use super::cache::{CacheGeneration, InFile, RowCache};
 use crate::store::Frame;
 use crate::store::StoredRow;
 use crate::store::digest::Sum;
@@ -174,13 +174,13 @@ struct Slots {
 pub(crate) struct Moment {
     /// The number of batches written to the file. While this is unchanged, no frame has left the overlay.
     departed: u64,
-    edition: Edition,
+    generation: CacheGeneration,
     /// The file held no rows, or there was none.
     is_empty: bool,
 }
 
 impl Slots {
-    fn new(edition: Edition, is_empty: bool) -> Self {
+    fn new(generation: CacheGeneration, is_empty: bool) -> Self {
         Self {
             by_key: KeyMap::default(),
             in_order: BTreeSet::new(),
@@ -188,14 +188,14 @@ impl Slots {
             in_flight: None,
             batch: 0,
             last: 0,
-            moment: Moment { departed: 0, edition, is_empty },
+            moment: Moment { departed: 0, generation, is_empty },
             own: BTreeMap::new(),
         }
     }
 
     /// Invalidates what is cached of the file.
     fn forget_file(&mut self, cache: &RowCache) {
-        (self.moment.edition, self.moment.is_empty) = (cache.new_edition(), false);
+        (self.moment.generation, self.moment.is_empty) = (cache.new_generation(), false);
     }
 
     fn skip_void(&mut self) {
@@ -222,7 +222,7 @@ pub(crate) struct FrameBatch {
     pub(crate) number: u64,
     pub(crate) frames: Vec<(Key, Arc<PendingFrame>)>,
     since: Vec<u64>,
-    edition: Edition,
+    generation: CacheGeneration,
 }
 
 /// Which rows a read can see.
@@ -261,7 +261,7 @@ fn weight(key: &Key, op: &Op) -> u64 {
 impl Overlay {
     /// The overlay of a file that `is_empty`, as far as is known.
     pub(crate) fn new(backlog: Arc<ApplyBacklog>, cache: Arc<RowCache>, is_empty: bool) -> Self {
-        let slots = Mutex::new(Slots::new(cache.new_edition(), is_empty));
+        let slots = Mutex::new(Slots::new(cache.new_generation(), is_empty));
         Self { slots, moved: Condvar::new(), moved_async: Notify::new(), backlog, cache }
     }
 
@@ -369,13 +369,13 @@ impl Overlay {
 
     /// The cached row of the key, as the file held it at this moment or later. Does not need the overlay's lock.
     pub(crate) fn in_file(&self, moment: Moment, key: &Key) -> InFile {
-        if moment.is_empty { InFile::Absent } else { self.cache.get(moment.edition, key) }
+        if moment.is_empty { InFile::Absent } else { self.cache.get(moment.generation, key) }
     }
 
     /// What the file holds before `batch`. The caller applies that batch, and holds the writer.
     pub(crate) fn in_file_before(&self, batch: &FrameBatch) -> impl Fn(&Key) -> InFile {
         let moment = self.slots.lock().moment;
-        let is_same_file = moment.edition == batch.edition;
+        let is_same_file = moment.generation == batch.generation;
         move |key| if is_same_file { self.in_file(moment, key) } else { InFile::Unknown }
     }
 
@@ -392,7 +392,7 @@ impl Overlay {
         let slots = self.slots.lock();
         // A batch that was written since then may have changed the row.
         if slots.moment == moment {
-            self.cache.insert(moment.edition, key, row.clone());
+            self.cache.insert(moment.generation, key, row.clone());
         }
     }
 
@@ -468,8 +468,8 @@ impl Overlay {
         let mut slots = self.slots.lock();
         let slots = &mut *slots;
         debug_assert!(slots.in_flight.is_none(), "one batch at a time");
-        let edition = slots.moment.edition;
-        let mut batch = FrameBatch { number: slots.batch + 1, frames: Vec::new(), since: Vec::new(), edition };
+        let generation = slots.moment.generation;
+        let mut batch = FrameBatch { number: slots.batch + 1, frames: Vec::new(), since: Vec::new(), generation };
         let mut bytes = 0;
         while batch.frames.len() < frames_max && bytes < bytes_max {
             slots.skip_void();
@@ -492,18 +492,18 @@ impl Overlay {
         let mut slots = self.slots.lock();
         slots.moment.departed += 1;
         slots.moment.is_empty = false;
-        let is_same_file = slots.moment.edition == batch.edition;
+        let is_same_file = slots.moment.generation == batch.generation;
         if !is_same_file {
             // The file may have been reopened for this batch. Rows that were cached since then may be from before the
             // batch.
-            slots.moment.edition = self.cache.new_edition();
+            slots.moment.generation = self.cache.new_generation();
         }
         drop(slots);
         for (key, pending) in batch.frames.iter().filter(|_| is_same_file) {
             if pending.is_above_file() {
-                self.cache.insert(batch.edition, key, Some(pending.to_stored()));
+                self.cache.insert(batch.generation, key, Some(pending.to_stored()));
             } else {
-                self.cache.remove(batch.edition, key);
+                self.cache.remove(batch.generation, key);
             }
         }
         let mut slots = self.slots.lock();

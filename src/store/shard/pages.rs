@@ -13,7 +13,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::Shard;
-use crate::collections::paged::{ANCHORS_PREFIX, Life, life_of};
+use crate::collections::paged::{ANCHORS_PREFIX, Generation, life_of};
 use crate::store::Frame;
 use crate::store::error::Error;
 use crate::store::sqlite::queries::{KeyRange, ScanFor};
@@ -56,7 +56,7 @@ pub(crate) struct ReplacedRows(Mutex<KeptPages>);
 
 #[derive(Debug, Default)]
 struct KeptPages {
-    lives: BTreeSet<Life>,
+    lives: BTreeSet<Generation>,
     rows: BTreeMap<Key, Vec<Bytes>>,
     bytes: usize,
 }
@@ -66,7 +66,7 @@ impl ReplacedRows {
     pub(crate) const BYTES_MAX: usize = 64 * 1024 * 1024;
 
     /// Keeps the replaced pages of this generation from now on.
-    pub(crate) fn cover(&self, life: Life) {
+    pub(crate) fn cover(&self, life: Generation) {
         self.0.lock().lives.insert(life);
     }
 
@@ -80,7 +80,7 @@ impl ReplacedRows {
         self.0.lock().rows.get(key).cloned().unwrap_or_default()
     }
 
-    fn keep(&self, life: Life, key: &Key, before: impl FnOnce() -> Option<Bytes>) {
+    fn keep(&self, life: Generation, key: &Key, before: impl FnOnce() -> Option<Bytes>) {
         let KeptPages { lives, rows, bytes } = &mut *self.0.lock();
         if lives.contains(&life)
             && *bytes < Self::BYTES_MAX
@@ -119,7 +119,7 @@ impl Shard {
         }
         self.state.pages.has_pages.store(true, Ordering::Relaxed);
         let keepers: Vec<_> = self.state.pages.keepers.lock().iter().filter_map(Weak::upgrade).collect();
-        for (life, key) in keys.filter_map(|key| Some((Life::of_page(key)?, key))) {
+        for (life, key) in keys.filter_map(|key| Some((Generation::of_page(key)?, key))) {
             let before = || self.known_at_once(key).ok()??.row.and_then(StoredRow::into_row);
             for keeper in &keepers {
                 keeper.keep(life, key, || before().map(|row| row.value.into_bytes()));
@@ -171,7 +171,7 @@ impl Shard {
     }
 
     /// Some keys of the pages that a generation has here. Blocking.
-    pub(crate) fn some_pages_of(&self, life: Life) -> Result<Vec<Key>, Error> {
+    pub(crate) fn some_pages_of(&self, life: Generation) -> Result<Vec<Key>, Error> {
         let mut keys = Vec::new();
         self.scan(&KeyRange::new(&life.pages_prefix(), None), ScanFor::Agreed, usize::MAX, |page| {
             keys.push(page.key);
@@ -182,7 +182,7 @@ impl Shard {
 
     fn is_owned(&self, anchor: &Item) -> Result<bool, Error> {
         let owner = anchor.value.as_ref().and_then(owner_in);
-        let (Some((life, None)), Some(owner)) = (Life::of_anchor(&anchor.key), owner) else { return Ok(false) };
+        let (Some((life, None)), Some(owner)) = (Generation::of_anchor(&anchor.key), owner) else { return Ok(false) };
         Ok(self.stored(&owner)?.as_ref().and_then(|row| row.op.value()).and_then(life_of) == Some(life))
     }
 }

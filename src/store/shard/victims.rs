@@ -10,7 +10,7 @@ use rusqlite::Connection;
 
 use super::Shard;
 use super::pages::owner_in;
-use crate::collections::paged::{ANCHORS_PREFIX, Life, life_of};
+use crate::collections::paged::{ANCHORS_PREFIX, Generation, life_of};
 use crate::store::sqlite::queries;
 use crate::store::{Error, ROW_OVERHEAD_BYTES};
 use crate::types::{Ballot, Key, Value};
@@ -149,7 +149,7 @@ fn pages_by_key(conn: &Connection) -> rusqlite::Result<(BTreeMap<String, u64>, u
     let mut size = conn.prepare(&format!("SELECT coalesce(sum(octet_length(value)), 0) {WITH_PREFIX}"))?;
     let mut rows = anchors.query([ANCHORS_PREFIX])?;
     while let Some(row) = rows.next()? {
-        let anchor = row.get_ref(0)?.as_str().ok().and_then(|key| Life::of_anchor(&Key::parse_stored(key).ok()?));
+        let anchor = row.get_ref(0)?.as_str().ok().and_then(|key| Generation::of_anchor(&Key::parse_stored(key).ok()?));
         let (Some((life, None)), Some(owner)) = (anchor, owner_in(&Value::from(row.get::<_, Vec<u8>>(1)?))) else {
             continue;
         };

@@ -14,7 +14,7 @@ use crate::api::error::{ApiError, Written};
 use crate::api::execution::command::{Address, Consistency, Get};
 use crate::api::execution::service::Service;
 use crate::cluster::protocol::ProtocolLevel;
-use crate::collections::paged::{Life, PageWrites, WantedPage};
+use crate::collections::paged::{Generation, PageWrites, WantedPage};
 use crate::collections::{ELEMENTS_MAX, Form, Storing};
 use crate::memory::MemoryBounds;
 use crate::store::update::Row;
@@ -115,7 +115,7 @@ impl PageSupply {
     }
 
     /// Retains the pages of this generation that are replaced from now on, unless too many requests already retain pages.
-    pub(in crate::api) fn keep_replaced(&mut self, life: Life) {
+    pub(in crate::api) fn keep_replaced(&mut self, life: Generation) {
         if self.replaced.is_none() {
             self.replaced = self.service.store().shard(&self.shard).keep_replaced();
         }

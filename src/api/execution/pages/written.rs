@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::api::error::ApiError;
-use crate::collections::paged::{Life, PageWrites};
+use crate::collections::paged::{Generation, PageWrites};
 use crate::store::transaction::{TRANSACTION_BYTES_MAX, TRANSACTION_KEYS_MAX};
 use crate::store::update::Change;
 use crate::types::Key;
@@ -17,7 +17,7 @@ type PageRows = BTreeMap<Key, Option<Bytes>>;
 /// Cheap to copy.
 #[derive(Debug, Clone, Default)]
 pub(in crate::api) struct WrittenPages {
-    by_life: Option<Arc<BTreeMap<Life, PageRows>>>,
+    by_life: Option<Arc<BTreeMap<Generation, PageRows>>>,
     rows: usize,
     bytes: usize,
 }
@@ -31,7 +31,7 @@ impl WrittenPages {
         self.bytes
     }
 
-    pub(super) fn get(&self, life: Life, key: &Key) -> Option<&Bytes> {
+    pub(super) fn get(&self, life: Generation, key: &Key) -> Option<&Bytes> {
         self.by_life.as_ref()?.get(&life)?.get(key)?.as_ref()
     }
 
@@ -54,7 +54,7 @@ impl WrittenPages {
         Ok(())
     }
 
-    pub(in crate::api) fn changes_of(&self, life: Life) -> impl Iterator<Item = (Key, Change)> {
+    pub(in crate::api) fn changes_of(&self, life: Generation) -> impl Iterator<Item = (Key, Change)> {
         let change = |page: &Option<Bytes>| page.clone().map_or(Change::Del, |page| Change::Put(page.into()));
         let rows = self.by_life.as_ref().and_then(|by_life| by_life.get(&life));
         rows.into_iter().flatten().map(move |(key, page)| (key.clone(), change(page)))

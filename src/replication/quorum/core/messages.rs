@@ -53,7 +53,7 @@ impl Core {
     }
 
     pub(super) fn on_batch(&mut self, now: Now, from: usize, mut batch: Batch) {
-        self.members.hear_stamp(now, from, &batch, &mut self.rounds);
+        self.members.on_batch_header(now, from, &batch, &mut self.rounds);
         if batch.epoch != self.members.epoch() {
             let Some(rest) = self.members.on_other_epoch(now, from, batch) else { return };
             batch = rest;

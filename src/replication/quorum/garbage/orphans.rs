@@ -16,7 +16,7 @@ use metrics::counter;
 use super::pacing::follow_deletions;
 use super::sweep_plan::{SweepOutcome, SweepPlan};
 use crate::clock::Clock as _;
-use crate::collections::paged::{Life, ROOT_PAGES, children_of, life_of};
+use crate::collections::paged::{Generation, ROOT_PAGES, children_of, life_of};
 use crate::replication::quorum::Input;
 use crate::replication::quorum::handles::{Handles, HelperError, blocking, connected};
 use crate::replication::register::OnLoss;
@@ -163,7 +163,7 @@ struct Sweep<'a> {
 impl Sweep<'_> {
     async fn run(mut self, value: Value) -> Result<(), SweepError> {
         let (anchor, version) = self.anchor.clone();
-        match Life::of_anchor(&anchor) {
+        match Generation::of_anchor(&anchor) {
             Some((life, Some(page))) => self.pages(life, page, u8::MAX, Some(value.as_bytes().to_vec())).await?,
             Some((life, None)) => {
                 let Some(owner) = owner_in(&value) else { return Ok(()) };
@@ -188,7 +188,7 @@ impl Sweep<'_> {
     /// pages those are.
     fn pages(
         &mut self,
-        life: Life,
+        life: Generation,
         page: u64,
         height_max: u8,
         stamp: Option<Vec<u8>>,
@@ -218,7 +218,7 @@ impl Sweep<'_> {
 
     /// Deletes the remaining pages of an ended generation, which no other page points to, as in a tree that has lost a
     /// page.
-    async fn rest_of(&mut self, life: Life) -> Result<(), SweepError> {
+    async fn rest_of(&mut self, life: Generation) -> Result<(), SweepError> {
         loop {
             let copy = Arc::clone(self.open);
             let pages = blocking(move || copy.some_pages_of(life)).await?;

@@ -1,12 +1,12 @@
 //! Pages whose collection has gone are deleted, and kept for a reader that asks.
 
 use super::*;
-use crate::collections::paged::{Life, upload_key};
+use crate::collections::paged::{Generation, upload_key};
 use crate::collections::{Collection as _, List, Storing};
 use crate::types::{Expiry, ValueType};
 
 /// The head of a paged list at `owner`, its anchor, and its pages.
-fn rows_of(life: Life, owner: &Key, expires: Option<Expiry>) -> Vec<(Key, Value)> {
+fn rows_of(life: Generation, owner: &Key, expires: Option<Expiry>) -> Vec<(Key, Value)> {
     let list = List::default().spliced(0..0, std::iter::repeat_n(&[0; 100][..], 200));
     let how = Storing { value_bytes_max: 1 << 20, is_first_change: true, is_contended: false };
     let (head, writes) = list.form().stored(ValueType::List, how, || life.0);
@@ -33,8 +33,8 @@ async fn count_left(node: &Node, rows: &[(Key, Value)]) -> usize {
 #[tokio::test(start_paused = true)]
 async fn an_abandoned_upload_goes_with_its_pages() {
     let cluster = Cluster::start().await;
-    let abandoned = rows_of(Life(1), &upload_key(1), Some(Expiry(cluster.nodes[0].manager.time())));
-    let under_way = rows_of(Life(2), &upload_key(2), None);
+    let abandoned = rows_of(Generation(1), &upload_key(1), Some(Expiry(cluster.nodes[0].manager.time())));
+    let under_way = rows_of(Generation(2), &upload_key(2), None);
     commit(&cluster, Ballot(1), puts(&abandoned).chain(puts(&under_way)));
     for node in &cluster.nodes {
         until("the sweep", async || count_left(node, &abandoned).await == 0).await;
@@ -46,14 +46,14 @@ async fn an_abandoned_upload_goes_with_its_pages() {
 /// contents.
 #[tokio::test(start_paused = true)]
 async fn one_reader_has_the_pages_of_many_collections_kept() {
-    let (cluster, lives) = (Cluster::start().await, (0..100).map(Life));
+    let (cluster, lives) = (Cluster::start().await, (0..100).map(Generation));
     let rows: Vec<_> = lives.clone().flat_map(|life| rows_of(life, &key(&format!("k{}", life.0)), None)).collect();
     commit(&cluster, Ballot(1), puts(&rows));
     let kept = cluster.nodes[0].open().await.keep_replaced().unwrap();
     lives.skip(1).for_each(|life| kept.cover(life));
     commit(&cluster, Ballot(2), rows.iter().map(|(key, _)| (key.clone(), Op::Del)));
     for (key, value) in &rows {
-        let is_covered = Life::of_page(key).is_some_and(|life| life != Life(0));
+        let is_covered = Generation::of_page(key).is_some_and(|life| life != Generation(0));
         assert_eq!(kept.versions(key), Vec::from_iter(is_covered.then(|| value.clone().into_bytes())), "{key:?}");
     }
     kept.clear();

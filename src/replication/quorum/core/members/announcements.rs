@@ -161,9 +161,9 @@ impl Members {
 
     /// Sends the observers their announcements. Returns how long the next ones have to wait.
     pub(crate) fn flush_paced(&mut self, now: Now) -> Duration {
-        let (stamp, mut pause) = (self.stamp(now), Duration::ZERO);
+        let (batch_header, mut pause) = (self.batch_header(now), Duration::ZERO);
         for peer in self.peers.values_mut().filter(|peer| peer.is_paced()) {
-            peer.flush(stamp, &*self.handles.transport);
+            peer.flush(batch_header, &*self.handles.transport);
             pause += PAUSE_PER_OBSERVER;
         }
         pause.min(PAUSE_MAX)

@@ -259,7 +259,7 @@ impl Members {
         if theirs < ours {
             self.tell_configuration(now, node);
         } else if theirs > ours && self.configuration.is_time(now.monotonic, node, Ballot::ZERO) {
-            self.say(node, &self.stamp(now).batch(Vec::new()));
+            self.say(node, &self.batch_header(now).batch(Vec::new()));
         }
     }
 
@@ -302,7 +302,7 @@ impl Members {
         }
         let record = Record { ballot, upd, op, lineage: Lineage::default() };
         let message = Message { address: self.configuration.address.clone(), body: Body::Chosen { record } };
-        self.say(node, &self.stamp(now).batch(vec![message]));
+        self.say(node, &self.batch_header(now).batch(vec![message]));
     }
 
     /// Sends a batch directly, bypassing the per-member queues.

@@ -130,7 +130,7 @@ impl Members {
     }
 
     /// Learns a peer's date and epoch from its batch.
-    pub(crate) fn hear_stamp(&mut self, now: Now, from: usize, batch: &Batch, rounds: &mut Rounds) {
+    pub(crate) fn on_batch_header(&mut self, now: Now, from: usize, batch: &Batch, rounds: &mut Rounds) {
         if let Some(peer) = self.peers.get_mut(&from) {
             peer.hear_date(self.time.date.at(now.monotonic), batch.wall, batch.correction);
             peer.epoch = batch.epoch;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::Members;
-use super::peer::{PeerState, Stamp};
+use super::peer::{BatchHeader, PeerState};
 use crate::clock::Now;
 use crate::replication::patch::{AnyMessage, PatchedMessage};
 use crate::replication::register::{BundleMessage, Message, Record};
@@ -24,9 +24,9 @@ impl Members {
         message: Message,
         patched: Option<&Arc<PatchedMessage>>,
     ) {
-        let stamp = self.stamp(now);
+        let batch_header = self.batch_header(now);
         match self.peers.get_mut(&to) {
-            Some(peer) => peer.queue(message, patched, stamp, &*self.handles.transport),
+            Some(peer) => peer.queue(message, patched, batch_header, &*self.handles.transport),
             None if self.me == Some(to) => self.local.push_back(message),
             // The member was removed in the meantime.
             None => {}
@@ -44,9 +44,9 @@ impl Members {
         message: BundleMessage,
         patched: Option<&Arc<PatchedMessage>>,
     ) {
-        let stamp = self.stamp(now);
+        let batch_header = self.batch_header(now);
         match self.peers.get_mut(&to) {
-            Some(peer) => peer.queue_bundle(message, patched, stamp, &self.handles.transport),
+            Some(peer) => peer.queue_bundle(message, patched, batch_header, &self.handles.transport),
             None if self.me == Some(to) => self.local_bundles.push_back(message),
             // The member was removed in the meantime.
             None => {}
@@ -76,9 +76,13 @@ impl Members {
         }
     }
 
-    pub(super) fn stamp(&self, now: Now) -> Stamp {
+    pub(super) fn batch_header(&self, now: Now) -> BatchHeader {
         let date = &self.time.date;
-        Stamp { epoch: self.membership().epoch(), wall: date.at(now.monotonic).wall, correction: date.correction() }
+        BatchHeader {
+            epoch: self.membership().epoch(),
+            wall: date.at(now.monotonic).wall,
+            correction: date.correction(),
+        }
     }
 
     /// Whether messages of this node to itself can be taken.
@@ -97,20 +101,20 @@ impl Members {
 
     /// Sends each peer all that waits for it.
     pub(crate) fn flush(&mut self, now: Now) {
-        let stamp = self.stamp(now);
-        self.peers.values_mut().for_each(|peer| peer.flush(stamp, &*self.handles.transport));
+        let batch_header = self.batch_header(now);
+        self.peers.values_mut().for_each(|peer| peer.flush(batch_header, &*self.handles.transport));
     }
 
     /// Sends each peer its batch, but briefly delays commits, and the requests to a lagging replica.
     pub(crate) fn flush_due(&mut self, now: Now) {
-        let stamp = self.stamp(now);
-        self.peers.values_mut().for_each(|peer| peer.flush_due(now.monotonic, stamp, &*self.handles.transport));
+        let batch_header = self.batch_header(now);
+        self.peers.values_mut().for_each(|peer| peer.flush_due(now.monotonic, batch_header, &*self.handles.transport));
     }
 
     pub(crate) fn flush_to(&mut self, now: Now, node: &NodeId) {
-        let stamp = self.stamp(now);
+        let batch_header = self.batch_header(now);
         if let Some(peer) = self.slot_of(node).and_then(|slot| self.peers.get_mut(&slot)) {
-            peer.flush(stamp, &*self.handles.transport);
+            peer.flush(batch_header, &*self.handles.transport);
         }
     }
 

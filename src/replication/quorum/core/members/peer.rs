@@ -253,7 +253,7 @@ impl PeerState {
         &mut self,
         message: Message,
         patched: Option<&Arc<PatchedMessage>>,
-        stamp: Stamp,
+        batch_header: BatchHeader,
         transport: &dyn Transport,
     ) {
         if self.link == LinkState::Down {
@@ -269,7 +269,7 @@ impl PeerState {
         self.patches.offer(self.outbox.len(), patched);
         self.outbox.push(message);
         if self.outbox_bytes >= self.batch_bytes() || self.outbox.len() >= wire::BATCH_MESSAGES_MAX {
-            self.flush(stamp, transport);
+            self.flush(batch_header, transport);
         }
     }
 
@@ -278,7 +278,7 @@ impl PeerState {
         &mut self,
         message: BundleMessage,
         patched: Option<&Arc<PatchedMessage>>,
-        stamp: Stamp,
+        batch_header: BatchHeader,
         transport: &Arc<dyn Transport>,
     ) {
         if self.link == LinkState::Down {
@@ -288,12 +288,12 @@ impl PeerState {
         if bytes >= CHUNKED_BYTES_MIN {
             let chunk_sender =
                 self.chunk_sender.get_or_insert_with(|| ChunkSender::start(self.node.clone(), Arc::clone(transport)));
-            return chunk_sender.send(Batch { bundles: vec![message], ..stamp.batch(Vec::new()) });
+            return chunk_sender.send(Batch { bundles: vec![message], ..batch_header.batch(Vec::new()) });
         }
         let has_capacity =
             self.bundles.len() < self.untold_max() && self.outbox_bytes < UNTOLD_BUNDLES_BYTES_MAX / self.sharing;
         if !has_capacity {
-            self.flush(stamp, &**transport);
+            self.flush(batch_header, &**transport);
         }
         if self.is_blocked && (message.is_of_epoch() || !has_capacity) {
             self.note_missed(!message.is_of_epoch());
@@ -303,7 +303,7 @@ impl PeerState {
         self.patches.offer(self.bundles.len(), patched);
         self.bundles.push(message);
         if self.outbox_bytes >= self.batch_bytes() {
-            self.flush(stamp, &**transport);
+            self.flush(batch_header, &**transport);
         }
     }
 
@@ -336,8 +336,8 @@ impl PeerState {
         messages.push(message);
     }
 
-    fn flush_for_relay(&mut self, stamp: Stamp, transport: &dyn Transport) {
-        let mut relayed = stamp.batch(Vec::new());
+    fn flush_for_relay(&mut self, batch_header: BatchHeader, transport: &dyn Transport) {
+        let mut relayed = batch_header.batch(Vec::new());
         for message in self.for_relay.0.iter().cloned() {
             match message {
                 AnyMessage::OfKey(message) => relayed.messages.push(message),
@@ -375,7 +375,7 @@ impl PeerState {
     }
 
     /// Sends the queued messages. If no client waits for any of them, it first waits briefly for more.
-    pub(super) fn flush_due(&mut self, now: Duration, stamp: Stamp, transport: &dyn Transport) {
+    pub(super) fn flush_due(&mut self, now: Duration, batch_header: BatchHeader, transport: &dyn Transport) {
         if self.is_paced() {
             return;
         }
@@ -391,7 +391,7 @@ impl PeerState {
                 return;
             }
         }
-        self.flush(stamp, transport);
+        self.flush(batch_header, transport);
     }
 
     /// True while something is held back that has to leave soon.
@@ -400,14 +400,14 @@ impl PeerState {
     }
 
     /// Sends what waits.
-    pub(super) fn flush(&mut self, stamp: Stamp, transport: &dyn Transport) {
+    pub(super) fn flush(&mut self, batch_header: BatchHeader, transport: &dyn Transport) {
         if (self.outbox.is_empty() && self.bundles.is_empty() && !self.patches.has_to_tell()) || self.is_blocked {
             return;
         }
         let messages = std::mem::take(&mut self.outbox);
         let bytes = self.outbox_bytes + (messages.len() + 1) * LINEAGE_BYTES;
         (self.outbox_bytes, self.held_since, self.announcements) = (0, None, 0);
-        let mut batch = Batch { bundles: std::mem::take(&mut self.bundles), ..stamp.batch(messages) };
+        let mut batch = Batch { bundles: std::mem::take(&mut self.bundles), ..batch_header.batch(messages) };
         let encoded = self.patches.encode(&batch, bytes).map_err(|malformed| malformed.to_string());
         let send = |(bytes, patches)| {
             transport.send_sharing(&self.node, bytes, self.sharing).map(|()| patches).map_err(|error| error.to_string())
@@ -421,7 +421,7 @@ impl PeerState {
                 self.outbox.clear();
                 self.outbox.shrink_to(KEPT_MESSAGES_MAX);
                 if !self.for_relay.0.is_empty() {
-                    self.flush_for_relay(stamp, transport);
+                    self.flush_for_relay(batch_header, transport);
                 }
             }
             Err(reason) => {
@@ -468,13 +468,13 @@ fn is_told_once(message: &Message) -> bool {
 
 /// What every batch is stamped with.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Stamp {
+pub(super) struct BatchHeader {
     pub(super) epoch: u64,
     pub(super) wall: i64,
     pub(super) correction: i64,
 }
 
-impl Stamp {
+impl BatchHeader {
     pub(super) fn batch(self, messages: Vec<Message>) -> Batch {
         Batch { epoch: self.epoch, wall: self.wall, correction: self.correction, messages, bundles: Vec::new() }
     }
@@ -510,7 +510,7 @@ mod tests {
         assert_eq!(peer.system_skew_now(at(106).monotonic), None, "it may have been set since");
     }
 
-    const STAMP: Stamp = Stamp { epoch: 1, wall: 0, correction: 0 };
+    const BATCH_HEADER: BatchHeader = BatchHeader { epoch: 1, wall: 0, correction: 0 };
 
     fn message(body: Body) -> Message {
         let address = Address { shard: ShardId::parse("", "default").unwrap(), key: Key::parse("k").unwrap() };
@@ -529,10 +529,10 @@ mod tests {
     #[tokio::test]
     async fn a_commit_that_could_not_be_sent_is_kept() {
         let (mut peer, transport) = connected();
-        let queue = |peer: &mut PeerState, body| peer.queue(message(body), None, STAMP, &*transport);
+        let queue = |peer: &mut PeerState, body| peer.queue(message(body), None, BATCH_HEADER, &*transport);
         queue(&mut peer, Body::Read { round: Ballot(1), holds: None });
         queue(&mut peer, Body::Commit { ballot: Ballot(1) });
-        peer.flush(STAMP, &*transport);
+        peer.flush(BATCH_HEADER, &*transport);
         queue(&mut peer, Body::Read { round: Ballot(2), holds: None });
         queue(&mut peer, Body::Commit { ballot: Ballot(2) });
         let kept: Vec<_> = peer.outbox.iter().map(|message| message.body.clone()).collect();
@@ -550,7 +550,12 @@ mod tests {
         let records = vec![(key, Record { ballot, upd: ballot, op, lineage: Lineage::default() })];
         let body = BundleBody::Chosen(Bundle { shard: shard.clone(), id: ballot, ballot, records });
         for _ in 0..20 {
-            peer.queue_bundle(BundleMessage { shard: shard.clone(), body: body.clone() }, None, STAMP, &transport);
+            peer.queue_bundle(
+                BundleMessage { shard: shard.clone(), body: body.clone() },
+                None,
+                BATCH_HEADER,
+                &transport,
+            );
             peer.unblock();
         }
         let kept: usize = peer.bundles.iter().map(BundleMessage::weight).sum();
@@ -563,9 +568,9 @@ mod tests {
             let (mut peer, transport) = connected();
             peer.is_lagging = is_lagging;
             let question = message(Body::Prepare { ballot: Ballot(1), holds: None });
-            (0..questions).for_each(|_| peer.queue(question.clone(), None, STAMP, &*transport));
+            (0..questions).for_each(|_| peer.queue(question.clone(), None, BATCH_HEADER, &*transport));
             let left_at = (0..10).find(|at| {
-                peer.flush_due(Duration::from_millis(*at), STAMP, &*transport);
+                peer.flush_due(Duration::from_millis(*at), BATCH_HEADER, &*transport);
                 peer.outbox.is_empty()
             });
             assert_eq!(left_at, Some(millis));
@@ -576,8 +581,8 @@ mod tests {
     async fn what_is_chosen_waits_for_company_but_not_for_long() {
         let (mut peer, transport) = connected();
         let mut leaves = |body: Option<&Body>, millis| {
-            body.into_iter().for_each(|body| peer.queue(message(body.clone()), None, STAMP, &*transport));
-            peer.flush_due(Duration::from_millis(millis), STAMP, &*transport);
+            body.into_iter().for_each(|body| peer.queue(message(body.clone()), None, BATCH_HEADER, &*transport));
+            peer.flush_due(Duration::from_millis(millis), BATCH_HEADER, &*transport);
             let held = peer.holds_back();
             // Nobody takes it, which blocks the queue.
             let left = std::mem::take(&mut peer.is_blocked);

@@ -175,7 +175,7 @@ impl Members {
     pub(super) fn tell_time_to<'a>(&self, nodes: impl IntoIterator<Item = &'a NodeId>) {
         let date = self.time.date.now();
         let reading = self.time.keeper.reading(date);
-        let Ok(batch) = wire::encode(&self.stamp(date).batch(Vec::new())) else { return };
+        let Ok(batch) = wire::encode(&self.batch_header(date).batch(Vec::new())) else { return };
         let message = wire::with_reading(&batch, reading);
         for node in nodes {
             // A peer whose queue is full hears the next one.
