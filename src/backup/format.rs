@@ -22,7 +22,7 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::clock::Lead;
+use crate::clock::ClockOffset;
 use crate::messagepack::at_most;
 use crate::types::{Expiry, Key, ShardId, Value, ValueType};
 
@@ -308,9 +308,9 @@ pub(super) struct ChunkRows(#[serde(deserialize_with = "at_most::<_, _, CHUNK_RO
 pub(super) struct SavedRow(pub(super) Key, pub(super) Option<Bytes>, pub(super) ValueType, pub(super) Option<Expiry>);
 
 impl SavedRow {
-    pub(super) fn new(key: Key, value: Option<Value>, lead: Lead) -> Self {
+    pub(super) fn new(key: Key, value: Option<Value>, clock_offset: ClockOffset) -> Self {
         let Some(value) = value else { return Self(key, None, ValueType::String, None) };
-        let (kind, expires) = (value.value_type(), value.expires().map(|expires| lead.shown(expires)));
+        let (kind, expires) = (value.value_type(), value.expires().map(|expires| clock_offset.shown(expires)));
         Self(key, Some(value.into_bytes()), kind, expires)
     }
 

@@ -17,7 +17,7 @@ use super::error::BackupError;
 use super::format::{BackupId, CHUNK_ROWS_MAX, ChunkName, ChunkRows, FORMAT, SavedChunk, SavedRow};
 use super::scratch;
 use super::seal::Keyring;
-use crate::clock::Lead;
+use crate::clock::ClockOffset;
 use crate::types::{Key, Value, ValueType};
 
 /// The mean size of a chunk before it is compressed.
@@ -78,7 +78,7 @@ impl ChunkPacker {
 
     /// Adds a row whose expiry is a date.
     pub fn push(&mut self, key: Key, value: Value) -> Result<(), BackupError> {
-        self.add(SavedRow::new(key, Some(value), Lead::NONE))
+        self.add(SavedRow::new(key, Some(value), ClockOffset::NONE))
     }
 
     pub(super) fn add(&mut self, row: SavedRow) -> Result<(), BackupError> {

@@ -11,4 +11,4 @@ pub use os::OsClock;
 pub use outrigger_protocol::clock::{
     Clock, CorrectedClock, HybridClock, Now, TooFarAhead, correction, is_correction_obsolete, is_system_clock_right,
 };
-pub(crate) use outrigger_protocol::clock::{Lead, SteadyClock, nanos};
+pub(crate) use outrigger_protocol::clock::{ClockOffset, SteadyClock, nanos};

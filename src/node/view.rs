@@ -294,7 +294,7 @@ impl Observe for NodeView {
         notes.extend(self.replicator.lost_note());
         notes.extend(self.backups.notes.lock().iter().cloned());
         notes.extend(self.short_of_replicas(&status).into_iter().chain(self.replicator.scrub_note()));
-        if let Ok(seconds @ 1..) = u64::try_from(self.manager.lead().seconds().saturating_neg()) {
+        if let Ok(seconds @ 1..) = u64::try_from(self.manager.clock_offset().seconds().saturating_neg()) {
             let behind = humantime::format_duration(std::time::Duration::from_secs(seconds));
             notes.push(format!(
                 "versions are {behind} behind the date, as clocks were set ahead; they are not to be read as dates"

@@ -74,9 +74,9 @@ pub fn nanos(duration: Duration) -> i64 {
 /// is in whole seconds, so that all nodes arrive at exactly the same value. Values expire by the cluster's time, while clients use dates.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[doc(hidden)]
-pub struct Lead(i64);
+pub struct ClockOffset(i64);
 
-impl Lead {
+impl ClockOffset {
     pub const NONE: Self = Self(0);
     const SECOND: i64 = 1_000_000_000;
 
@@ -119,27 +119,27 @@ pub struct SteadyClock {
     inner: Arc<dyn Clock>,
     /// The time at which the monotonic clock showed zero.
     origin: AtomicI64,
-    lead: AtomicI64,
+    clock_offset: AtomicI64,
     is_in_doubt: AtomicBool,
 }
 
 impl SteadyClock {
-    /// Begins `lead` ahead of what `inner` shows.
-    pub fn new(inner: Arc<dyn Clock>, lead: Lead) -> Arc<Self> {
+    /// Begins `clock_offset` ahead of what `inner` shows.
+    pub fn new(inner: Arc<dyn Clock>, clock_offset: ClockOffset) -> Arc<Self> {
         let date = inner.now();
         let clock = Self {
             inner,
             origin: AtomicI64::default(),
-            lead: AtomicI64::default(),
+            clock_offset: AtomicI64::default(),
             is_in_doubt: AtomicBool::default(),
         };
-        clock.set(Now { wall: lead.time_at(date.wall), ..date }, lead, true);
+        clock.set(Now { wall: clock_offset.time_at(date.wall), ..date }, clock_offset, true);
         Arc::new(clock)
     }
 
-    pub fn set(&self, time: Now, lead: Lead, is_in_doubt: bool) {
+    pub fn set(&self, time: Now, clock_offset: ClockOffset, is_in_doubt: bool) {
         self.origin.store(time.wall.saturating_sub(nanos(time.monotonic)), Ordering::Relaxed);
-        self.lead.store(lead.0, Ordering::Relaxed);
+        self.clock_offset.store(clock_offset.0, Ordering::Relaxed);
         self.is_in_doubt.store(is_in_doubt, Ordering::Release);
     }
 
@@ -148,8 +148,8 @@ impl SteadyClock {
         self.is_in_doubt.load(Ordering::Acquire)
     }
 
-    pub fn lead(&self) -> Lead {
-        Lead(self.lead.load(Ordering::Relaxed))
+    pub fn clock_offset(&self) -> ClockOffset {
+        ClockOffset(self.clock_offset.load(Ordering::Relaxed))
     }
 
     /// What it shows when the monotonic clock shows this.

@@ -26,7 +26,7 @@ use crate::api::listening::presence::Presence;
 use crate::api::messages::Hub;
 use crate::api::metrics::Metrics;
 use crate::api::quota::state::ShardBound;
-use crate::clock::Lead;
+use crate::clock::ClockOffset;
 use crate::cluster::change::VoterChange;
 use crate::cluster::status::{ClusterReport, ClusterStatus, ShardStatus};
 use crate::store::feed::{EventId, Feed, KeyWatch, Watch};
@@ -105,8 +105,8 @@ impl Caller {
     }
 
     /// The clock offset: how far that time is ahead of the dates that clients send and receive.
-    pub(crate) fn lead(&self) -> Lead {
-        self.service.store().lead()
+    pub(crate) fn clock_offset(&self) -> ClockOffset {
+        self.service.store().clock_offset()
     }
 
     pub(crate) fn is_time_in_doubt(&self) -> bool {

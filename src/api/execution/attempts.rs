@@ -134,7 +134,7 @@ impl Attempts<'_> {
     /// A new transaction buffer for the next attempt.
     pub(in crate::api) fn buffer(&self) -> TransactionBuffer {
         let (store, rows) = (self.service.store(), self.rows.iter().map(|(key, row)| (key, row.as_ref())));
-        TransactionBuffer::new(rows, store.time(), store.lead(), self.service.config().value_bytes_max)
+        TransactionBuffer::new(rows, store.time(), store.clock_offset(), self.service.config().value_bytes_max)
     }
 
     /// Loads `keys` into the transaction buffer. A row that is not readily available is assumed to be absent. If that is wrong, the

@@ -187,7 +187,7 @@ impl Caller {
         let skipped = Duration::from_secs((since + ttl).saturating_sub(self.monotonic() + left).as_secs());
         TakenLock {
             token,
-            expires: self.lead().shown(expires),
+            expires: self.clock_offset().shown(expires),
             valid: (since + ttl).saturating_sub(asked + margin + skipped),
         }
     }
@@ -196,7 +196,7 @@ impl Caller {
         Box::new(Holder {
             lock: at.key.as_str().strip_prefix(PREFIX).unwrap_or_default().to_owned(),
             name: held.map(|row| String::from_utf8_lossy(row.value.as_bytes()).into_owned()),
-            expires: held.and_then(|row| row.value.expires()).map(|expires| self.lead().shown(expires)),
+            expires: held.and_then(|row| row.value.expires()).map(|expires| self.clock_offset().shown(expires)),
         })
     }
 }

@@ -9,7 +9,7 @@ use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use super::pages::WrittenPages;
 use crate::api::error::ApiError;
 use crate::api::messages::Publication;
-use crate::clock::Lead;
+use crate::clock::ClockOffset;
 use crate::collections::paged::{Generation, PageWrites, life_of};
 
 use crate::store::transaction::{FOUND_BYTES_MAX, Transaction};
@@ -118,7 +118,7 @@ struct UndoLog {
 pub(in crate::api) struct TransactionBuffer {
     /// In Unix nanoseconds. None of the rows has expired by then.
     time: i64,
-    lead: Lead,
+    clock_offset: ClockOffset,
     value_bytes_max: usize,
     cells: BTreeMap<Key, Cell>,
     /// The total size of the cells' current values.
@@ -139,7 +139,7 @@ impl TransactionBuffer {
     pub(in crate::api) fn new<'a>(
         rows: impl IntoIterator<Item = (&'a Key, impl Into<Option<&'a Row>>)>,
         mut time: i64,
-        lead: Lead,
+        clock_offset: ClockOffset,
         value_bytes_max: usize,
     ) -> Self {
         let (mut cells, mut held_bytes) = (BTreeMap::new(), 0);
@@ -153,7 +153,7 @@ impl TransactionBuffer {
         Self {
             held_bytes,
             time,
-            lead,
+            clock_offset,
             value_bytes_max,
             cells,
             adopted: 0,
@@ -169,8 +169,8 @@ impl TransactionBuffer {
         self.time
     }
 
-    pub(in crate::api) fn lead(&self) -> Lead {
-        self.lead
+    pub(in crate::api) fn clock_offset(&self) -> ClockOffset {
+        self.clock_offset
     }
 
     pub(in crate::api) fn value_bytes_max(&self) -> usize {
@@ -464,7 +464,7 @@ mod tests {
 
     fn buffer(rows: &[(&str, Value)]) -> TransactionBuffer {
         let row = |(name, value): &(&str, Value)| (key(name), Row { value: value.clone(), upd: Ballot(7) });
-        TransactionBuffer::new(&rows.iter().map(row).collect::<BTreeMap<_, _>>(), NOW, Lead::NONE, 100)
+        TransactionBuffer::new(&rows.iter().map(row).collect::<BTreeMap<_, _>>(), NOW, ClockOffset::NONE, 100)
     }
 
     #[test]

@@ -48,7 +48,7 @@ use crate::api::access::caller::Caller;
 use crate::api::error::{ApiError, Problem, Written};
 use crate::api::execution::command::{Batch, BatchOp, Consistency};
 use crate::api::execution::service::not_blind;
-use crate::clock::Lead;
+use crate::clock::ClockOffset;
 use crate::messagepack::{TOO_LONG, at_most};
 use crate::store::update::{Change, Condition, Outcome, Update};
 use crate::types::{Ballot, Expiry, Key, ValueType};
@@ -159,7 +159,7 @@ pub(super) async fn handle(caller: Caller, request: Request) -> Result<Response,
     for error in results.iter().filter_map(|result| result.as_ref().err()) {
         caller.metrics().http.count_error(error.row().label);
     }
-    let results = result_bodies(results, &is_get, caller.lead());
+    let results = result_bodies(results, &is_get, caller.clock_offset());
     Ok(entries::answer(answer_format, &ResultsBody { results: Placeholder::default() }, results, share))
 }
 
@@ -201,17 +201,21 @@ fn checked(op: BatchOpBody, caller: &Caller) -> Result<BatchOp, ApiError> {
     })
 }
 
-pub(super) fn result_bodies(results: Vec<Result<Outcome, ApiError>>, is_get: &[bool], lead: Lead) -> Vec<ResultBody> {
-    results.into_iter().zip(is_get).map(|(result, is_get)| result_body(result, *is_get, lead)).collect()
+pub(super) fn result_bodies(
+    results: Vec<Result<Outcome, ApiError>>,
+    is_get: &[bool],
+    clock_offset: ClockOffset,
+) -> Vec<ResultBody> {
+    results.into_iter().zip(is_get).map(|(result, is_get)| result_body(result, *is_get, clock_offset)).collect()
 }
 
-fn result_body(result: Result<Outcome, ApiError>, is_get: bool, lead: Lead) -> ResultBody {
+fn result_body(result: Result<Outcome, ApiError>, is_get: bool, clock_offset: ClockOffset) -> ResultBody {
     let checked = result.and_then(|outcome| check(&outcome).map(|()| outcome));
     match checked {
         Ok(Outcome { after: Some(row), .. }) if is_get => ResultBody {
             status: 200,
             kind: row.value.is_collection().then(|| row.value.value_type().to_string()),
-            expires: row.value.expires().map(|expires| lead.shown(expires)),
+            expires: row.value.expires().map(|expires| clock_offset.shown(expires)),
             value: Some(Blob(row.value.into_bytes())),
             upd: Some(row.upd),
             ..Default::default()

@@ -30,7 +30,7 @@ use crate::api::execution::list::{FullListing, PAGE_KEYS_DEFAULT, PAGE_KEYS_MAX}
 use crate::api::execution::pages::{ASSEMBLED_BYTES_MAX, Destination, Upload};
 use crate::api::execution::service::not_blind;
 use crate::api::resp::Shared;
-use crate::clock::Lead;
+use crate::clock::ClockOffset;
 use crate::collections;
 use crate::store::update::{Change, Condition, Outcome, Row, Update, Verdict};
 use crate::store::{Item, ListQuery};
@@ -111,7 +111,7 @@ async fn get(caller: &Caller, shared: &Arc<Shared>, at: Address, head: &Parts) -
         row = Box::pin(caller.assemble(get, paged)).await?;
     }
     let mut row = row.ok_or(not_found)?;
-    let expires = row.value.expires().map(|expires| caller.lead().shown(expires));
+    let expires = row.value.expires().map(|expires| caller.clock_offset().shown(expires));
     let mut response = match conditions.of_read(row.upd) {
         ReadVerdict::Failed => return Err(ApiError::ConditionFailed { current: Some(row.upd) }),
         ReadVerdict::NotModified => StatusCode::NOT_MODIFIED.into_response(),
@@ -277,10 +277,10 @@ async fn list(caller: &Caller, scope: Scope, head: &Parts) -> Result<Response, A
     let mut items = Vec::with_capacity(listing.items.len());
     for (_, mut item) in listing.items {
         items.push(if options.describe {
-            ItemBody { value: None, ..ItemBody::new(item, caller.lead()) }
+            ItemBody { value: None, ..ItemBody::new(item, caller.clock_offset()) }
         } else {
             view.show_item(&mut item).await?;
-            ItemBody::new(item, caller.lead())
+            ItemBody::new(item, caller.clock_offset())
         });
     }
     Ok(entries::answer(Format::Json, &PageBody { items: Placeholder::default(), next: listing.next }, items, share))
@@ -321,8 +321,8 @@ impl ListEntry for ItemBody {
 
 impl ItemBody {
     /// Builds the body of an item that has passed through a [`JsonView`].
-    pub(super) fn new(item: Item, lead: Lead) -> Self {
-        let expires = item.value.as_ref().and_then(Value::expires).map(|expires| lead.shown(expires));
+    pub(super) fn new(item: Item, clock_offset: ClockOffset) -> Self {
+        let expires = item.value.as_ref().and_then(Value::expires).map(|expires| clock_offset.shown(expires));
         let kind = item.value.as_ref().map(Value::value_type).unwrap_or_default();
         let paged = item.value.as_ref().filter(|value| value.is_paged());
         let length = paged.map(|head| collections::len_of(head).unwrap_or_default());
@@ -349,7 +349,7 @@ async fn stream(caller: &Caller, list: List, rows_max: Option<usize>) -> Result<
     let (Scope::Org(org) | Scope::Shard(ShardId { org, .. })) = list.scope.clone();
     let mut whole = ShownRows { rows: caller.whole(list.scope, query, rows_max).await?, caller: caller.clone(), org };
     // The first rows decide on the status.
-    let (first, lead) = (whole.next().await?, caller.lead());
+    let (first, clock_offset) = (whole.next().await?, caller.clock_offset());
     let pieces = futures_util::stream::unfold(Some((Ok(first), whole, rows_max)), move |state| async move {
         let (rows, mut whole, mut rows_left) = state?;
         let mut rows = match rows {
@@ -358,7 +358,7 @@ async fn stream(caller: &Caller, list: List, rows_max: Option<usize>) -> Result<
         };
         rows.truncate(rows_left);
         rows_left -= rows.len();
-        let piece = lines(rows, lead);
+        let piece = lines(rows, clock_offset);
         let state = if rows_left > 0 { Some((whole.next().await, whole, rows_left)) } else { None };
         Some((Ok(piece), state))
     });
@@ -389,11 +389,11 @@ fn last_line(error: &ApiError) -> Bytes {
     Bytes::from(line)
 }
 
-fn lines(rows: Vec<Item>, lead: Lead) -> Bytes {
+fn lines(rows: Vec<Item>, clock_offset: ClockOffset) -> Bytes {
     let mut out = BytesMut::new();
     for row in rows {
         // Writing into a growing buffer cannot fail, and every key is text.
-        let _ = serde_json::to_writer((&mut out).writer(), &ItemBody::new(row, lead));
+        let _ = serde_json::to_writer((&mut out).writer(), &ItemBody::new(row, clock_offset));
         out.put_u8(b'\n');
     }
     out.freeze()

@@ -182,7 +182,7 @@ pub(super) async fn handle(
     let mut share = caller.answer_share(&shard.org);
     Box::pin(assemble(&caller, assembler, &gets, &mut results, &mut share)).await;
     JsonView::new(&caller, &shard.org).show_reads(&mut results, &is_get).await;
-    let mut results = result_bodies(results, &is_get, caller.lead());
+    let mut results = result_bodies(results, &is_get, caller.clock_offset());
     let counted = share.resize(results.iter_mut().filter_map(ResultBody::value).map(|value| value.0.len()).sum());
     // A transaction that wrote is answered even if the memory pool is full, because the values that it read may be gone by now.
     if !is_get.contains(&false) {
@@ -314,7 +314,7 @@ impl TxnParser<'_> {
 mod tests {
     use super::*;
     use crate::api::execution::batch::BATCH_REPLY_BYTES_MAX;
-    use crate::clock::Lead;
+    use crate::clock::ClockOffset;
     use crate::store::update::Row;
 
     /// The writes have committed, so the response cannot be refused as a whole.
@@ -327,7 +327,7 @@ mod tests {
         let outcomes = vec![read(&large), write, read(&large), read(&row(1)), read(&None)];
         let is_get = [true, false, true, true, true];
         let (told, results) = told(Transacted { succeeded: true, outcomes }, &is_get);
-        let results = result_bodies(results, &is_get, Lead::NONE);
+        let results = result_bodies(results, &is_get, ClockOffset::NONE);
         let statuses: Vec<_> = results.iter().map(|result| result.status).collect();
         assert_eq!((told.upd, statuses), (Some(Ballot(7)), vec![200, 204, 200, 413, 404]));
     }

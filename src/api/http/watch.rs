@@ -46,7 +46,7 @@ use crate::api::access::caller::Caller;
 use crate::api::error::{ApiError, Written};
 use crate::api::execution::command::Consistency;
 use crate::api::execution::watch::Told;
-use crate::clock::Lead;
+use crate::clock::ClockOffset;
 use crate::store::Item;
 use crate::store::feed::EventId;
 use crate::types::ShardId;
@@ -91,7 +91,7 @@ pub(super) async fn handle(caller: Caller, request: Request) -> Result<Response,
         let (mut watching, caller, shard) = state?;
         let told = caller.presence().unless_left(watching.next()).await.ok()??;
         Some(match shown(told, &caller, &shard).await {
-            Ok(told) => (written(told, caller.lead()), Some((watching, caller, shard))),
+            Ok(told) => (written(told, caller.clock_offset()), Some((watching, caller, shard))),
             Err(error) => (vec![WatchChunk::Text(last_words(&error))], None),
         })
     });
@@ -146,14 +146,14 @@ impl WatchChunk {
     }
 }
 
-fn written(told: Vec<Told>, lead: Lead) -> Vec<WatchChunk> {
+fn written(told: Vec<Told>, clock_offset: ClockOffset) -> Vec<WatchChunk> {
     let (mut out, mut pieces) = (BytesMut::new(), Vec::new());
     for told in told {
         match told {
             Told::Snapshot => out.put_slice(b"event: snapshot\nid:\ndata: {}\n\n"),
             Told::SnapshotEnd(id) => out.put_slice(format!("event: snapshot-end\nid: {id}\ndata: {{}}\n\n").as_bytes()),
             Told::Put { key, value, upd, id } => {
-                let mut item = ItemBody::new(Item { key, value: Some(value), upd }, lead);
+                let mut item = ItemBody::new(Item { key, value: Some(value), upd }, clock_offset);
                 let large =
                     item.value().filter(|value| value.0.len() > PIECE_BYTES).map(|value| std::mem::take(&mut value.0));
                 event(&mut out, "put", id, &item);
@@ -165,7 +165,7 @@ fn written(told: Vec<Told>, lead: Lead) -> Vec<WatchChunk> {
                 }
             }
             Told::Del { key, upd, id, has_expired } => {
-                let mut deleted = ItemBody::new(Item { key, value: None, upd }, lead);
+                let mut deleted = ItemBody::new(Item { key, value: None, upd }, clock_offset);
                 deleted.reason = has_expired.then_some("expired");
                 event(&mut out, "del", Some(id), &deleted);
             }
@@ -204,12 +204,14 @@ mod tests {
         let (key, upd) = (Key::parse("\"value\":\"").unwrap(), Ballot(7));
         let value = Value::from((0..=u8::MAX).cycle().take(100_000).collect::<Vec<_>>());
         let mut sent = Vec::new();
-        for piece in written(vec![Told::Put { key: key.clone(), value: value.clone(), upd, id: None }; 2], Lead::NONE) {
+        for piece in
+            written(vec![Told::Put { key: key.clone(), value: value.clone(), upd, id: None }; 2], ClockOffset::NONE)
+        {
             sent.push(piece.encoded().await.unwrap());
         }
         assert!(sent.iter().all(|piece| piece.len() < 2 * PIECE_BYTES));
         let mut whole = BytesMut::new();
-        event(&mut whole, "put", None, &ItemBody::new(Item { key, value: Some(value), upd }, Lead::NONE));
+        event(&mut whole, "put", None, &ItemBody::new(Item { key, value: Some(value), upd }, ClockOffset::NONE));
         assert!(sent.concat() == whole.repeat(2));
     }
 }

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use super::parse::parse_i64;
 use super::spelling::key_of;
 use crate::api::error::ApiError;
-use crate::clock::Lead;
+use crate::clock::ClockOffset;
 use crate::types::{Key, Value};
 
 /// The arguments of one command, as ranges of the connection's input buffer.
@@ -91,7 +91,7 @@ pub(super) struct Limits<'a> {
     pub(super) key_bytes_max: usize,
     pub(super) value_bytes_max: usize,
     /// Returns the time by which values expire, and its clock offset. Called only if a command needs them.
-    pub(super) clock: &'a dyn Fn() -> (i64, Lead),
+    pub(super) clock: &'a dyn Fn() -> (i64, ClockOffset),
 }
 
 impl Limits<'_> {
@@ -100,7 +100,7 @@ impl Limits<'_> {
         (self.clock)().0
     }
 
-    pub(super) fn lead(&self) -> Lead {
+    pub(super) fn clock_offset(&self) -> ClockOffset {
         (self.clock)().1
     }
 

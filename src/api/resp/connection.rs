@@ -392,7 +392,8 @@ impl Connection {
                 return None;
             }
             let (key_bytes_max, value_bytes_max) = (self.key_bytes_max, self.value_bytes_max);
-            let limits = Limits { key_bytes_max, value_bytes_max, clock: &|| (self.caller.time(), self.caller.lead()) };
+            let limits =
+                Limits { key_bytes_max, value_bytes_max, clock: &|| (self.caller.time(), self.caller.clock_offset()) };
             let parsed = self.admission.understand(args, is_subscribed, limits);
             let weight = bytes + args.len() * ARG_BYTES;
             if weight <= FORWARDED_BYTES_MAX && parsed.as_ref().is_ok_and(|(_, request)| self.may_be_forwarded(request))
@@ -555,7 +556,7 @@ impl Connection {
         let [address, _] = self.shared.clients.addresses(&self.client);
         let command = SlowCommand {
             shard: shard.clone(),
-            unix_seconds: self.caller.lead().date_at(self.caller.time()) / 1_000_000_000,
+            unix_seconds: self.caller.clock_offset().date_at(self.caller.time()) / 1_000_000_000,
             took,
             words: finished.command.1.words(words_max),
             address: address.clone(),

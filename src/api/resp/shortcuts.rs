@@ -161,7 +161,12 @@ impl Context {
     }
 
     fn buffer(&self, rows: &BTreeMap<Key, Row>) -> TransactionBuffer {
-        TransactionBuffer::new(rows, self.caller.time(), self.caller.lead(), self.caller.config().value_bytes_max)
+        TransactionBuffer::new(
+            rows,
+            self.caller.time(),
+            self.caller.clock_offset(),
+            self.caller.config().value_bytes_max,
+        )
     }
 
     /// Runs a read on the `rows` of `keys`. If a page is missing, runs it again on newer rows. Has the timeout of

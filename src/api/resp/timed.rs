@@ -23,7 +23,7 @@ pub(super) fn parse_item<E: From<Refusal>>(
     let is_timed = Cell::new(false);
     let clock = || {
         is_timed.set(true);
-        (caller.time(), caller.lead())
+        (caller.time(), caller.clock_offset())
     };
     let parsed = parse(words.args(), Limits { key_bytes_max, value_bytes_max, clock: &clock });
     let steps = parse_steps(&parsed, words.weight());
@@ -34,7 +34,7 @@ pub(super) fn parse_item<E: From<Refusal>>(
     let words = Arc::clone(words);
     let again = move |work: &Workspace<'_>| {
         work.budget.pay(steps)?;
-        let clock = || (work.buffer.time(), work.buffer.lead());
+        let clock = || (work.buffer.time(), work.buffer.clock_offset());
         Ok(match parse(words.args(), Limits { key_bytes_max, value_bytes_max, clock: &clock }) {
             Ok((_, Request::OnKey(key, single))) => Some(Operation::Single(key, single)),
             Ok((_, Request::Alone(Alone::Keys(several)))) => Some(Operation::Several(several)),

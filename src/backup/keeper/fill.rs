@@ -209,7 +209,7 @@ async fn write_shard(
 
 /// The row with its expiry converted to the cluster's time. `None` if it must not be restored: it has expired, or is a lock.
 fn as_restored(parts: &KeeperParts, key: Key, value: Value) -> Option<(Key, Value)> {
-    let expires = value.expires().map(|Expiry(date)| Expiry(parts.store.lead().time_at(date)));
+    let expires = value.expires().map(|Expiry(date)| Expiry(parts.store.clock_offset().time_at(date)));
     let value = value.expiring(expires);
     (!value.has_expired(parts.store.time()) && !is_lock(key.as_str(), expires)).then_some((key, value))
 }

@@ -45,7 +45,7 @@ pub(crate) struct KeeperParts {
 impl KeeperParts {
     /// The current date, in Unix milliseconds.
     pub(super) fn date(&self) -> i64 {
-        self.store.lead().date_at(self.store.time()) / 1_000_000
+        self.store.clock_offset().date_at(self.store.time()) / 1_000_000
     }
 
     pub(super) fn monotonic(&self) -> Duration {

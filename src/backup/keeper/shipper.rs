@@ -166,7 +166,7 @@ impl<'a> Shipper<'a> {
             whole.extend(replicator.has_copy(&shard).then_some(shard));
         }
         let ready = |shard: &ShardId| (holds_all || whole.contains(shard)) && !store.is_inconsistent(shard);
-        let Some((shards, bytes, mut left)) = self.tap.take(ready, store.lead()) else { return };
+        let Some((shards, bytes, mut left)) = self.tap.take(ready, store.clock_offset()) else { return };
         let unchanged_until = queue.held.iter().map(|(_, since)| *since).min().unwrap_or(queue.cut);
         let cut = queue.cut;
         queue.held.retain(|(shard, _)| left.remove(shard));

@@ -17,7 +17,7 @@ use crate::backup::lineage::Maker;
 use crate::backup::packer::ChunkPacker;
 use crate::backup::repository::Repository;
 use crate::backup::run::BackupRun;
-use crate::clock::Lead;
+use crate::clock::ClockOffset;
 use crate::replication::Replicator as _;
 use crate::store::Shard;
 use crate::store::digest::{Sum, Summary};
@@ -58,13 +58,13 @@ impl<'a> ShardSaver<'a> {
     }
 
     /// Mixes the encryption key and the clock offset into a shard's sum, because either changes how the same rows are saved.
-    fn marked(&self, sum: Sum, lead: Lead) -> u64 {
-        sum.live ^ self.key_id ^ lead.seconds().cast_unsigned()
+    fn marked(&self, sum: Sum, clock_offset: ClockOffset) -> u64 {
+        sum.live ^ self.key_id ^ clock_offset.seconds().cast_unsigned()
     }
 
     /// Whether the previous backup has exactly what this node has.
     pub(super) fn is_unchanged(&self) -> bool {
-        let sum = |id| Some(self.marked(self.summaries.get(id)?.sum, self.parts.store.lead()));
+        let sum = |id| Some(self.marked(self.summaries.get(id)?.sum, self.parts.store.clock_offset()));
         self.run.parent_shards() == self.shards.len()
             && self.shards.iter().all(|id| sum(id).is_some_and(|sum| self.run.unchanged(id, sum).is_some()))
     }
@@ -79,9 +79,9 @@ impl<'a> ShardSaver<'a> {
         if store.is_lacking(&id) {
             return Err(of_shard(&"its file failed on this node, which has not got all rows back yet"));
         }
-        let lead = store.lead();
+        let clock_offset = store.clock_offset();
         if let Some(summary) = self.summaries.get(&id)
-            && run.carry_over(&id, self.marked(summary.sum, lead), self.position)?
+            && run.carry_over(&id, self.marked(summary.sum, clock_offset), self.position)?
         {
             return Ok(());
         }
@@ -93,10 +93,10 @@ impl<'a> ShardSaver<'a> {
         let Some(shard) = store.find(&id).await.map_err(|why| of_shard(&why))? else { return Ok(()) };
         let (packer, tap, wanted) = (run.packer(&id), Arc::clone(self.tap), CancellationToken::new());
         let _ends_with_this = wanted.clone().drop_guard();
-        let read = elsewhere(move || pack(&shard, packer, &tap, lead, &wanted)).await;
+        let read = elsewhere(move || pack(&shard, packer, &tap, clock_offset, &wanted)).await;
         let (packer, sum, position) = read.map_err(|why| of_shard(&why))?;
         drop(turn);
-        run.save_as_of(id, packer, Some(self.marked(sum, lead)), position).await
+        run.save_as_of(id, packer, Some(self.marked(sum, clock_offset)), position).await
     }
 }
 
@@ -105,7 +105,7 @@ fn pack(
     shard: &Shard,
     mut packer: ChunkPacker,
     tap: &ChangeTap,
-    lead: Lead,
+    clock_offset: ClockOffset,
     wanted: &CancellationToken,
 ) -> Result<(ChunkPacker, Sum, u64), BackupError> {
     let (mut position, mut sum, mut packed) = (0, Sum::default(), Ok(()));
@@ -113,7 +113,7 @@ fn pack(
         sum = sum.plus(Sum::of(item.key.as_str(), item.upd, true));
         packed = match wanted.is_cancelled() {
             true => Err(BackupError::failed("the backup was broken off")),
-            false => packer.add(SavedRow::new(item.key, Some(item.value.unwrap_or_default()), lead)),
+            false => packer.add(SavedRow::new(item.key, Some(item.value.unwrap_or_default()), clock_offset)),
         };
         if packed.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
     });

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 
 use super::lease::FLUSH_KEY;
 use crate::backup::format::SavedRow;
-use crate::clock::Lead;
+use crate::clock::ClockOffset;
 use crate::memory::MemoryBounds;
 use crate::store::{Frame, Store, Subscriber};
 use crate::types::{Ballot, Key, ShardId, Value};
@@ -119,7 +119,7 @@ impl ChangeTap {
     pub(super) fn take(
         &self,
         ready: impl Fn(&ShardId) -> bool,
-        lead: Lead,
+        clock_offset: ClockOffset,
     ) -> Option<(Vec<ShardChanges>, usize, HashSet<ShardId>)> {
         let mut tapped = self.tapped.lock();
         if !self.is_open() {
@@ -132,7 +132,8 @@ impl ChangeTap {
         let (mut bytes, mut shards) = (0, Vec::new());
         for (shard, changes) in taken {
             bytes += changes.iter().map(|(key, (_, value))| cost(key, value.as_ref())).sum::<usize>();
-            let rows = changes.into_iter().map(|(key, (position, value))| (position, SavedRow::new(key, value, lead)));
+            let rows =
+                changes.into_iter().map(|(key, (position, value))| (position, SavedRow::new(key, value, clock_offset)));
             shards.push((shard, rows.collect()));
         }
         self.tapped.lock().bytes -= bytes;
@@ -184,10 +185,10 @@ mod tests {
         tap.open();
         tap.on_commit_together(&[frame("torn", "a", Op::Put("1".into())), frame("torn", "b", Op::Put("1".into()))]);
         tap.on_commit(&frame("whole", "a", Op::Del));
-        let (taken, _, left) = tap.take(|shard| shard.namespace.as_str() == "whole", Lead::NONE).unwrap();
+        let (taken, _, left) = tap.take(|shard| shard.namespace.as_str() == "whole", ClockOffset::NONE).unwrap();
         assert_eq!((taken.len(), left.len()), (1, 1));
         tap.on_commit(&frame("torn", "a", Op::Del));
-        let (taken, ..) = tap.take(|_| true, Lead::NONE).unwrap();
+        let (taken, ..) = tap.take(|_| true, ClockOffset::NONE).unwrap();
         let mut rows: Vec<_> = taken[0].1.iter().map(|(at, row)| (*at, row.0.as_str(), row.1.is_some())).collect();
         rows.sort_unstable();
         assert_eq!(rows, [(1, "b", true), (3, "a", false)]);
@@ -206,7 +207,7 @@ mod tests {
             let frame = Frame { upd: ballot, ballot, ..frame("a", "k", Op::Put("v".into())) };
             store.on_commit(&frame);
             tap.on_commit(&frame);
-            tap.take(|_| true, Lead::NONE).unwrap().0.iter().map(|(_, rows)| rows.len()).sum::<usize>()
+            tap.take(|_| true, ClockOffset::NONE).unwrap().0.iter().map(|(_, rows)| rows.len()).sum::<usize>()
         };
         assert_eq!([2, 1, 3].map(rows_after), [1, 0, 1]);
         store.close().await.unwrap();
@@ -219,6 +220,6 @@ mod tests {
         (0..9).for_each(|_| tap.on_commit(&frame("a", "hot", Op::Put(value.clone()))));
         assert!(tap.is_open());
         (0..3).for_each(|n| tap.on_commit(&frame("a", &format!("k{n}"), Op::Put(value.clone()))));
-        assert!(tap.take(|_| true, Lead::NONE).is_none());
+        assert!(tap.take(|_| true, ClockOffset::NONE).is_none());
     }
 }

@@ -117,7 +117,8 @@ impl Life {
 
     async fn ship(&mut self, namespace: &str) {
         let (millis, value) = (self.date(), self.state.get(namespace).map(|value| value.clone().into_bytes().into()));
-        let shards = vec![(id(namespace), vec![(1, SavedRow::new(Key::parse("k").unwrap(), value, Lead::NONE))])];
+        let shards =
+            vec![(id(namespace), vec![(1, SavedRow::new(Key::parse("k").unwrap(), value, ClockOffset::NONE))])];
         let slices = vec![ChangeSlice { unchanged_until: millis - 1, millis, shards, behind: Vec::new() }];
         let name = SegmentName { place: self.next, millis }.within(self.maker.history.unwrap());
         self.site.repository.write(name, slices, super::super::format::FORMAT).await.unwrap();

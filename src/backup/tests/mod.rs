@@ -8,7 +8,7 @@ use std::sync::atomic::AtomicU64;
 
 use super::format::{ChangeSlice, SavedRow, SegmentName, SegmentNumber};
 use super::*;
-use crate::clock::Lead;
+use crate::clock::ClockOffset;
 use crate::types::{Key, ShardId, Value};
 
 type Content = BTreeMap<String, String>;
@@ -61,7 +61,7 @@ impl Site {
 
     /// A segment with one change, made within the 100 ms before `millis`.
     async fn ship(&self, number: u64, millis: i64, position: u64, key: &str, value: Option<&'static str>) {
-        let row = SavedRow::new(Key::parse(key).unwrap(), value.map(Value::from), Lead::NONE);
+        let row = SavedRow::new(Key::parse(key).unwrap(), value.map(Value::from), ClockOffset::NONE);
         let shards = vec![(shard(), vec![(position, row)])];
         let slices = vec![ChangeSlice { unchanged_until: millis - 100, millis, shards, behind: Vec::new() }];
         let name = SegmentName { place: segment(number), millis }.within(history(1));

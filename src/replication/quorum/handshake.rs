@@ -13,7 +13,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use crate::clock::{Clock, Lead};
+use crate::clock::{Clock, ClockOffset};
 use crate::cluster::founding::{Founding, founding};
 use crate::cluster::hello::{self, Hello, Local, Refusal};
 use crate::cluster::membership::{Member, Membership, OBSERVERS_MAX};
@@ -68,7 +68,7 @@ struct HandshakeState {
     reading: Option<(Reading, Duration)>,
     /// The agreed clock offset, if it exceeds the allowed skew. An older peer that uses the plain date would undo it at
     /// once.
-    lead_to_keep: Option<Lead>,
+    offset_to_keep: Option<ClockOffset>,
 }
 
 impl HandshakeState {
@@ -169,7 +169,7 @@ impl NodeHandshake {
             displaced,
             unregistered: None,
             reading: None,
-            lead_to_keep: None,
+            offset_to_keep: None,
         };
         let was_caught_up = header.was_level(membership.epoch());
         state.go_by(membership);
@@ -192,10 +192,10 @@ impl NodeHandshake {
     }
 
     pub(super) fn set_reading(&self, reading: Reading, monotonic: Duration, max_skew: Duration) {
-        let is_large = Duration::from_secs(reading.lead.seconds().unsigned_abs()) > max_skew;
+        let is_large = Duration::from_secs(reading.clock_offset.seconds().unsigned_abs()) > max_skew;
         let mut state = self.state.lock();
         state.reading = Some((reading, monotonic));
-        state.lead_to_keep = (reading.is_agreed && is_large).then_some(reading.lead);
+        state.offset_to_keep = (reading.is_agreed && is_large).then_some(reading.clock_offset);
     }
 
     /// Uses this configuration from now on.
@@ -451,11 +451,13 @@ impl transport::Handshake for NodeHandshake {
         }
         hello::judge(&state.local, &theirs, peer).map_err(|refusal| refusal.to_string())?;
         state.check_capacity_for(peer)?;
-        if let Some(lead) = state.lead_to_keep.filter(|_| theirs.versions.max < hello::VERSION_WITH_STEADY_TIME) {
+        if let Some(clock_offset) =
+            state.offset_to_keep.filter(|_| theirs.versions.max < hello::VERSION_WITH_STEADY_TIME)
+        {
             return Err(format!(
                 "{peer} runs an earlier version, which goes by the date, and the cluster's time is {} s off that since clocks were set: \
                  values and locks would end at the wrong time; upgrade {peer}, or stop all nodes before you downgrade them",
-                lead.seconds()
+                clock_offset.seconds()
             ));
         }
         if state.connected.get(peer).is_some_and(|(disk, _)| *disk != theirs.storage_id) {
@@ -545,17 +547,17 @@ mod tests {
             NodeHandshake::new(local, journal.header(), Ballot::ZERO, 1, OsClock::shared())
         };
         let a = handshake(0, 3);
-        for (version, lead, is_agreed, is_let_in) in [
+        for (version, clock_offset, is_agreed, is_let_in) in [
             (2, -3600, true, false),
             (1, 60, true, false),
             (3, 60, true, true),
             (2, 1, true, true),
             (2, 60, false, true),
         ] {
-            let reading = Reading { time: 0, past: 0, lead: Lead::of_seconds(lead), is_agreed };
+            let reading = Reading { time: 0, past: 0, clock_offset: ClockOffset::of_seconds(clock_offset), is_agreed };
             a.set_reading(reading, Duration::ZERO, Duration::from_secs(1));
             let checked = a.check(&names[1], &handshake(1, version).hello(&names[0]));
-            assert_eq!(checked.is_ok(), is_let_in, "version {version}, lead {lead}: {checked:?}");
+            assert_eq!(checked.is_ok(), is_let_in, "version {version}, lead {clock_offset}: {checked:?}");
         }
     }
 

@@ -16,7 +16,7 @@
 //!   voters         loads and changes the set of voters
 //!   garbage        collects old tombstones, expired values and orphaned pages
 //!   free_space     measures free disk space, and shrinks files
-//!   lead           saves the offset of the cluster's time from the date
+//!   clock_offset   saves the offset of the cluster's time from the date
 //!   scrub          reads all rows to find outside changes to the files
 //!   catch_up       fetches missed rows and first copies of shards from peers
 //!   core           the driver's state: rounds, journal, each peer's queue
@@ -27,6 +27,7 @@
 
 mod catch_up;
 mod chunked;
+mod clock_offset;
 mod config;
 mod copies;
 mod core;
@@ -38,7 +39,6 @@ mod handshake;
 mod idle;
 mod input;
 mod lag;
-mod lead;
 mod scrub;
 mod serve;
 mod status;
@@ -72,7 +72,7 @@ pub(crate) use self::voters::reconcile::Reconciler;
 use self::voters::{changes, protocol_level, registrar, scan};
 use super::journal::{Journal, JournalWriter, Recovered};
 use super::register::{Acceptor, AcceptorConfig, Address, LocalWrite, Proposer, ProposerConfig, Restored};
-use crate::clock::{Clock, HybridClock, Lead, SteadyClock};
+use crate::clock::{Clock, ClockOffset, HybridClock, SteadyClock};
 use crate::cluster::change::{ChangeError, VoterChange};
 use crate::cluster::membership::Membership;
 use crate::cluster::placement::Electorate;
@@ -157,9 +157,10 @@ impl QuorumReplicator {
             on;
         // 1. The clock, which must pass every ballot that may have been promised.
         let ceiling = recovered.restored.ceiling;
-        let (lead, leads) = watch::channel(crate::blocking::timed(|| manager.saved_lead()).await);
-        let (system, clock) = (clock.clone(), SteadyClock::new(clock, *leads.borrow()));
-        let time = Time::new(system, lead, config.max_skew);
+        let (clock_offset, clock_offsets) =
+            watch::channel(crate::blocking::timed(|| manager.saved_clock_offset()).await);
+        let (system, clock) = (clock.clone(), SteadyClock::new(clock, *clock_offsets.borrow()));
+        let time = Time::new(system, clock_offset, config.max_skew);
         manager.expire_by(clock.clone());
         let ahead = u64::try_from(ceiling.nanos().saturating_sub(clock.now().wall)).unwrap_or(0);
         tokio::time::sleep(Duration::from_nanos(ahead).min(config.ceiling_lead)).await;
@@ -192,7 +193,7 @@ impl QuorumReplicator {
         restore(&mut core, &handles.manager, outbox).await;
 
         // 5. The helpers, now that the chosen records are applied and can be compared. Then the driver.
-        let helpers = this.spawn_helpers(&config, handles, channels, calls, leads);
+        let helpers = this.spawn_helpers(&config, handles, channels, calls, clock_offsets);
         core.bar_at_start(damage);
         let driver = Driver::new(core, inbox, events, written, shown, lag, this.idle.clone());
         tokio::spawn(async move {
@@ -246,7 +247,7 @@ impl QuorumReplicator {
         handles: Handles,
         channels: HelperChannels,
         calls: mpsc::Receiver<Call>,
-        leads: watch::Receiver<Lead>,
+        clock_offsets: watch::Receiver<ClockOffset>,
     ) -> JoinSet<()> {
         let HelperChannels { wanted, ordered, raise_orders, leave_orders, wanted_copies, scrub_orders, scrub_shown } =
             channels;
@@ -269,7 +270,7 @@ impl QuorumReplicator {
         helpers.spawn(garbage::expiry_backlog::keep_up(handles.clone()));
         helpers.spawn(garbage::orphans::sweep_orphans(handles.clone()));
         helpers.spawn(lost::regain_lost(handles.clone()));
-        helpers.spawn(lead::save(handles.manager.clone(), leads));
+        helpers.spawn(clock_offset::save(handles.manager.clone(), clock_offsets));
         helpers.spawn(free_space::look(handles.manager.clone(), handles.idle.clone()));
         helpers.spawn(free_space::shrink(handles.manager.clone(), handles.idle.clone()));
         helpers.spawn(collect::collect_early(handles.clone(), self.early_collections.clone()));

@@ -273,7 +273,7 @@ impl Scrubber {
     }
 
     fn now(&self) -> i64 {
-        self.handles.clock.lead().date_at(self.handles.clock.now().wall) / 1_000_000_000
+        self.handles.clock.clock_offset().date_at(self.handles.clock.now().wall) / 1_000_000_000
     }
 
     async fn see_to(&mut self, shard: &ShardId) {

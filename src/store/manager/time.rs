@@ -9,14 +9,14 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use super::Store;
-use crate::clock::{Lead, SteadyClock};
+use crate::clock::{ClockOffset, SteadyClock};
 use crate::disk;
 use crate::store::Error;
 use crate::store::directory::files::OWN_DIRECTORY;
 use crate::types::{Ballot, ShardId};
 
 /// The largest plausible clock offset: 150 years.
-const LEAD_SECONDS_MAX: u64 = 150 * 365 * 24 * 3600;
+const OFFSET_SECONDS_MAX: u64 = 150 * 365 * 24 * 3600;
 
 impl Store {
     /// The time by which values expire on this node, in Unix nanoseconds. In a cluster it runs on steadily when clocks are set,
@@ -27,8 +27,8 @@ impl Store {
     }
 
     /// How far that time is ahead of the date.
-    pub(crate) fn lead(&self) -> Lead {
-        self.context.lead()
+    pub(crate) fn clock_offset(&self) -> ClockOffset {
+        self.context.clock_offset()
     }
 
     /// Whether that time may still turn out to be far from the cluster's.
@@ -71,29 +71,29 @@ impl Store {
 
     /// The last saved clock offset. A node also starts without it, and learns the offset from its peers or its journal.
     /// Blocking.
-    pub(crate) fn saved_lead(&self) -> Lead {
-        let path = self.lead_path();
+    pub(crate) fn saved_clock_offset(&self) -> ClockOffset {
+        let path = self.clock_offset_path();
         let read = || {
             let bytes = disk::read(&*self.context.config.disk.open(&path)?)?;
             let seconds = String::from_utf8_lossy(&bytes).trim().parse::<i64>().ok();
-            let seconds = seconds.filter(|seconds| seconds.unsigned_abs() <= LEAD_SECONDS_MAX);
-            seconds.map(Lead::of_seconds).ok_or_else(|| io::Error::other("want a number of seconds"))
+            let seconds = seconds.filter(|seconds| seconds.unsigned_abs() <= OFFSET_SECONDS_MAX);
+            seconds.map(ClockOffset::of_seconds).ok_or_else(|| io::Error::other("want a number of seconds"))
         };
         read().unwrap_or_else(|error| {
             if error.kind() != io::ErrorKind::NotFound {
-                tracing::warn!(%error, path = %path.display(), "the lead of the cluster's time counts as 0");
+                tracing::warn!(%error, path = %path.display(), "the cluster's clock offset counts as 0");
             }
-            Lead::NONE
+            ClockOffset::NONE
         })
     }
 
     /// Durably saves the clock offset. Blocking.
-    pub(crate) fn save_lead(&self, lead: Lead) -> Result<(), Error> {
-        let (config, path) = (&self.context.config, self.lead_path());
+    pub(crate) fn save_clock_offset(&self, clock_offset: ClockOffset) -> Result<(), Error> {
+        let (config, path) = (&self.context.config, self.clock_offset_path());
         let draft = path.with_extension("new");
         let write = || {
             let file = config.disk.create(&draft)?;
-            file.write_at(format!("{}\n", lead.seconds()).as_bytes(), 0)?;
+            file.write_at(format!("{}\n", clock_offset.seconds()).as_bytes(), 0)?;
             file.sync()?;
             config.disk.rename(&draft, &path)?;
             config.disk.sync_directory(&config.root_dir.join(OWN_DIRECTORY))
@@ -101,7 +101,7 @@ impl Store {
         write().map_err(|source| Error::io("writing", &path, source))
     }
 
-    fn lead_path(&self) -> PathBuf {
+    fn clock_offset_path(&self) -> PathBuf {
         self.context.config.root_dir.join(OWN_DIRECTORY).join("lead")
     }
 }

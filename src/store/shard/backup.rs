@@ -16,7 +16,7 @@ use rusqlite::backup::{Backup, StepResult};
 use rusqlite::{Connection, OpenFlags};
 
 use super::Shard;
-use crate::clock::Lead;
+use crate::clock::ClockOffset;
 use crate::disk::{self, Disk, File, Kind};
 use crate::store::config::StoreConfig;
 use crate::store::directory::files;
@@ -104,7 +104,8 @@ pub(in crate::store) fn copy(shard: &Shard, is_wanted: &dyn Fn() -> bool) -> Res
     let from = schema::open_reader(made.disk, shard.path())?;
     let consistent =
         || snapshot(shard, &from).map(|(snapshot, was_inconsistent)| (!was_inconsistent).then_some(snapshot));
-    let format = fill(&shard.consistent(consistent)?, &made, shard.context().lead(), is_wanted).map_err(or_full)?;
+    let format =
+        fill(&shard.consistent(consistent)?, &made, shard.context().clock_offset(), is_wanted).map_err(or_full)?;
     made.into_copy(format)
 }
 
@@ -120,7 +121,7 @@ pub(super) fn copy_even_if_inconsistent(
     let made = Named::beside(shard.config(), &[shard.path()])?;
     let from = schema::open_reader(made.disk, shard.path())?;
     let (snapshot, was_inconsistent) = snapshot(shard, &from)?;
-    let format = fill(&snapshot, &made, shard.context().lead(), is_wanted).map_err(or_full)?;
+    let format = fill(&snapshot, &made, shard.context().clock_offset(), is_wanted).map_err(or_full)?;
     Ok((made.into_copy(format)?, was_inconsistent))
 }
 
@@ -160,7 +161,12 @@ fn is_full(error: &rusqlite::Error) -> bool {
 }
 
 /// Copies all pages, in one read transaction, and makes the copy do without a log. Returns [`ShardCopy::format`].
-fn fill(from: &Snapshot<'_>, to: &Named<'_>, lead: Lead, is_wanted: &dyn Fn() -> bool) -> Result<Option<i64>, Error> {
+fn fill(
+    from: &Snapshot<'_>,
+    to: &Named<'_>,
+    clock_offset: ClockOffset,
+    is_wanted: &dyn Fn() -> bool,
+) -> Result<Option<i64>, Error> {
     let failed = || Error::sqlite("copying a shard to", &to.path);
     let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_CREATE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
     let mut conn = schema::open_on(to.disk, &to.path, flags).map_err(failed())?;
@@ -179,7 +185,7 @@ fn fill(from: &Snapshot<'_>, to: &Named<'_>, lead: Lead, is_wanted: &dyn Fn() ->
     }
     drop(backup);
     lay_over(&mut conn, overlay, gc_floor).map_err(failed())?;
-    tell_dates(&conn, lead).map_err(failed())?;
+    tell_dates(&conn, clock_offset).map_err(failed())?;
     let format = queries::format_of_rows(&conn).map_err(failed())?;
     // The "complete" mark applied to this node's copy. A node that restores the backup has to compare rows again.
     schema::unmark_complete(&conn).map_err(failed())?;
@@ -192,10 +198,10 @@ fn fill(from: &Snapshot<'_>, to: &Named<'_>, lead: Lead, is_wanted: &dyn Fn() ->
 }
 
 /// Converts the expiry times in the copy from the cluster's time to dates.
-pub(super) fn tell_dates(copy: &Connection, lead: Lead) -> rusqlite::Result<()> {
-    if lead != Lead::NONE {
+pub(super) fn tell_dates(copy: &Connection, clock_offset: ClockOffset) -> rusqlite::Result<()> {
+    if clock_offset != ClockOffset::NONE {
         // A difference that overflows is a real number, which the cast brings back into range.
-        copy.execute("UPDATE outrigger_expiry SET expires = CAST(expires - ?1 AS INTEGER)", [lead.nanos()])?;
+        copy.execute("UPDATE outrigger_expiry SET expires = CAST(expires - ?1 AS INTEGER)", [clock_offset.nanos()])?;
     }
     Ok(())
 }

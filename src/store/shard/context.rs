@@ -11,7 +11,7 @@ use parking_lot::{Mutex, RwLock};
 
 use super::open_files::OpenFiles;
 use super::queue::{ApplyQueue, GATHER_FOR};
-use crate::clock::{Clock, Lead, SteadyClock};
+use crate::clock::{Clock, ClockOffset, SteadyClock};
 use crate::memory::MemoryBounds;
 use crate::store::Error;
 use crate::store::attachment::Attachment;
@@ -161,8 +161,8 @@ impl StoreContext {
         wall.max(self.expiries.reached.load(Ordering::Relaxed))
     }
 
-    pub(in crate::store) fn lead(&self) -> Lead {
-        self.expiries.clock.read().as_ref().map_or(Lead::NONE, |steady| steady.lead())
+    pub(in crate::store) fn clock_offset(&self) -> ClockOffset {
+        self.expiries.clock.read().as_ref().map_or(ClockOffset::NONE, |steady| steady.clock_offset())
     }
 
     pub(super) fn has_expired(&self, value: &Value) -> bool {

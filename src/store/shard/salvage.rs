@@ -100,7 +100,7 @@ impl Shard {
             }
             to.execute_batch("COMMIT")?;
             lay_over(&mut to, &overlay, Ballot::ZERO)?;
-            tell_dates(&to, self.context().lead())?;
+            tell_dates(&to, self.context().clock_offset())?;
             let format = queries::format_of_rows(&to)?;
             to.close().map(|()| format).map_err(|(_, error)| error)
         };

@@ -158,7 +158,7 @@ impl Service {
 
     fn buffer_of(&self, row: Option<(Key, Row)>) -> TransactionBuffer {
         let rows: BTreeMap<_, _> = row.into_iter().collect();
-        TransactionBuffer::new(&rows, self.store().time(), self.store().lead(), self.config().value_bytes_max)
+        TransactionBuffer::new(&rows, self.store().time(), self.store().clock_offset(), self.config().value_bytes_max)
     }
 
     /// Runs all steps of an upload for a validated, flat collection. If a step fails, the key is unchanged.

@@ -90,7 +90,7 @@ pub(super) fn expiry(
     let millis = if unit == Unit::Seconds { count.checked_mul(1_000) } else { Some(count) };
     let millis = millis.ok_or_else(|| invalid(command))?;
     if since == Since::Epoch {
-        return Ok(Expiry(limits.lead().time_at(Expiry::at_millis(millis).0)));
+        return Ok(Expiry(limits.clock_offset().time_at(Expiry::at_millis(millis).0)));
     }
     let now = limits.time();
     Expiry(now).millis().checked_add(millis).ok_or_else(|| invalid(command))?;
@@ -132,7 +132,7 @@ fn expire(command: &str, args: Args<'_>, limits: Limits<'_>, unit: Unit, since: 
 }
 
 fn ask(args: Args<'_>, limits: Limits<'_>, unit: Unit, since: Since) -> Result<Request, Refusal> {
-    let since = if since == Since::Now { limits.time() } else { limits.lead().time_at(0) };
+    let since = if since == Since::Now { limits.time() } else { limits.clock_offset().time_at(0) };
     Ok(Request::read(limits.key(args.at(1))?, move |value, reply| {
         let Some(value) = value else { return reply.integer(-2) };
         let Some(expires) = value.expires() else { return reply.integer(-1) };

@@ -31,7 +31,7 @@ pub(super) static COMMANDS: &[Spec] = &[
         .about("server", "5.0.0", O_1, "The subcommands of CONFIG"),
     Spec::new("role", 1, "fast", NO_KEY, |_, _| Ok(Request::constant(role)))
         .about("server", "2.8.12", O_1, "Says that this node takes writes, as every node does"),
-    Spec::new("time", 1, "fast", NO_KEY, |_, l| Ok(time(l.lead().date_at(l.time()))))
+    Spec::new("time", 1, "fast", NO_KEY, |_, l| Ok(time(l.clock_offset().date_at(l.time()))))
         .about("server", "2.6.0", O_1, "The time by which values expire, in seconds and microseconds")
         .in_scripts(true),
 ];

@@ -248,17 +248,17 @@ impl<'a, 'b> BatchEvaluator<'a, 'b> {
 
     /// `is_extra` is true if the command is not an entry of the batch, and so has none of its latches yet.
     async fn try_command(&mut self, command: &Arc<QueuedCommand>, is_extra: bool) -> CommandRun {
-        let leads = self.place == 0 && !self.has_done_any;
-        let rows_before = if leads { 0 } else { self.execution.buffer.rows() };
+        let clock_offsets = self.place == 0 && !self.has_done_any;
+        let rows_before = if clock_offsets { 0 } else { self.execution.buffer.rows() };
         self.execution.buffer.begin_command();
-        let ran = match self.compute(command, leads).await {
+        let ran = match self.compute(command, clock_offsets).await {
             // The limit that was exceeded may be one on the whole transaction buffer.
-            Err(Stop::Failed(ApiError::TooLarge(_))) if !leads => CommandRun::Deferred,
+            Err(Stop::Failed(ApiError::TooLarge(_))) if !clock_offsets => CommandRun::Deferred,
             Err(Stop::Failed(why)) => CommandRun::Failed(why),
-            Err(stop) if leads => CommandRun::Needs(stop),
+            Err(stop) if clock_offsets => CommandRun::Needs(stop),
             Err(_) => CommandRun::Deferred,
             Ok(_) if self.execution.buffer.breaks_seal() => CommandRun::Deferred,
-            Ok(_) if !leads && self.has_outgrown(rows_before) => CommandRun::Deferred,
+            Ok(_) if !clock_offsets && self.has_outgrown(rows_before) => CommandRun::Deferred,
             Ok(_) if !self.latch_used_keys(if is_extra { None } else { Some(&command.keys) }) => CommandRun::Deferred,
             Ok(answered) => {
                 let effect = self.execution.buffer.effect();
@@ -278,7 +278,7 @@ impl<'a, 'b> BatchEvaluator<'a, 'b> {
     }
 
     /// Runs the command on this task. If that takes too long, starts it again on another thread.
-    async fn compute(&mut self, command: &Arc<QueuedCommand>, leads: bool) -> Result<Option<Answered>, Stop> {
+    async fn compute(&mut self, command: &Arc<QueuedCommand>, clock_offsets: bool) -> Result<Option<Answered>, Stop> {
         command.admit().await?;
         let (attempts, buffer) = (self.attempts, &mut self.execution.buffer);
         attempts.load(&command.keys, buffer).await?;
@@ -289,16 +289,20 @@ impl<'a, 'b> BatchEvaluator<'a, 'b> {
             return ran;
         }
         buffer.undo_command();
-        Box::pin(self.compute_beside(command, leads)).await
+        Box::pin(self.compute_beside(command, clock_offsets)).await
     }
 
-    async fn compute_beside(&mut self, command: &Arc<QueuedCommand>, leads: bool) -> Result<Option<Answered>, Stop> {
+    async fn compute_beside(
+        &mut self,
+        command: &Arc<QueuedCommand>,
+        clock_offsets: bool,
+    ) -> Result<Option<Answered>, Stop> {
         let (service, org) = (Arc::clone(&self.batch.service), self.batch.shard.org.clone());
-        let deadline = if leads { self.attempts.deadline.clone() } else { service.deadline(FOLLOWER_TIME) };
+        let deadline = if clock_offsets { self.attempts.deadline.clone() } else { service.deadline(FOLLOWER_TIME) };
         let since = self.batch.entries().nth(self.place).map_or(Duration::ZERO, QueueEntry::waits_since);
         let since = since.max(*self.batch.executor().last_outage.lock());
         // Otherwise each of a queue of endless scripts would hold the key for its full timeout.
-        if leads
+        if clock_offsets
             && command.has_script()
             && self.attempts.is_light()
             && self.attempts.refusals() == 0
@@ -306,14 +310,14 @@ impl<'a, 'b> BatchEvaluator<'a, 'b> {
         {
             return Err(Stop::Waited);
         }
-        let _long = leads.then(|| self.batch.executor().long_commands.add(self.batch.shard.clone()));
+        let _long = clock_offsets.then(|| self.batch.executor().long_commands.add(self.batch.shard.clone()));
         let (command, mut buffer) = (Arc::clone(command), self.execution.buffer.clone());
         let (copy, pages) = (self.attempts.local_copy().clone(), Arc::clone(self.attempts.pages()));
         let work = move |budget: &Budget| Ok((command.run(&mut buffer, &copy, &pages, budget)?, buffer));
         let Some(entry) = self.batch.entry_mut(self.place) else { return Err(Stop::Waited) };
         let (answered, buffer) = tokio::select! {
             biased;
-            () = entry.abandoned(), if leads => return Err(client_left().into()),
+            () = entry.abandoned(), if clock_offsets => return Err(client_left().into()),
             computed = service.compute(&org, &deadline, work) => computed?,
         };
         self.execution.buffer = buffer;

@@ -93,7 +93,7 @@ mod tests {
     use proptest::test_runner::RngSeed;
 
     use super::*;
-    use crate::clock::Lead;
+    use crate::clock::ClockOffset;
     use crate::types::Expiry;
 
     fn key() -> impl Strategy<Value = Key> {
@@ -120,7 +120,7 @@ mod tests {
 
     /// Executes a prefix of the waiting transactions, as a batch does, and commits it with this version.
     fn batch(rows: &mut BTreeMap<Key, Row>, waiting: &[Transaction], version: Ballot) -> Vec<Transacted> {
-        let (mut buffer, mut all) = (TransactionBuffer::new(&*rows, version.0, Lead::NONE, 100), Vec::new());
+        let (mut buffer, mut all) = (TransactionBuffer::new(&*rows, version.0, ClockOffset::NONE, 100), Vec::new());
         for transaction in waiting {
             buffer.begin_command();
             match EvaluatedTransaction::run(transaction, &mut buffer, &Budget::of_steps(usize::MAX)) {
@@ -149,7 +149,7 @@ mod tests {
         for (expires, is_evaluated) in [(11, true), (10, false)] {
             let put = Change::Put(Value::from("v").expiring(Some(Expiry(expires))));
             let transaction = Transaction { then: vec![(key.clone(), put)], ..Transaction::default() };
-            let mut buffer = TransactionBuffer::new(&BTreeMap::<Key, Row>::new(), 10, Lead::NONE, 100);
+            let mut buffer = TransactionBuffer::new(&BTreeMap::<Key, Row>::new(), 10, ClockOffset::NONE, 100);
             let evaluated = EvaluatedTransaction::run(&transaction, &mut buffer, &Budget::of_steps(usize::MAX));
             assert_eq!((evaluated.is_ok(), buffer.transaction().when.len()), (is_evaluated, 0));
         }

@@ -236,6 +236,6 @@ impl ForwardedItem {
 
 pub(super) fn parsed(words: &LineWords, Context { caller, .. }: &Context) -> Result<Request, UnpackError> {
     let (key_bytes_max, value_bytes_max) = (caller.config().key_bytes_max, caller.config().value_bytes_max);
-    let limits = Limits { key_bytes_max, value_bytes_max, clock: &|| (caller.time(), caller.lead()) };
+    let limits = Limits { key_bytes_max, value_bytes_max, clock: &|| (caller.time(), caller.clock_offset()) };
     Ok(parse(words.args(), limits)?.1)
 }

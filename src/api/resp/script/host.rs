@@ -114,7 +114,7 @@ impl ScriptHost<'_> {
         let args = Args::new(words, places);
         let spec = self.check(args)?;
         let (key_bytes_max, value_bytes_max) = (self.caller.config().key_bytes_max, self.buffer.value_bytes_max());
-        let clock = || (self.buffer.time(), self.buffer.lead());
+        let clock = || (self.buffer.time(), self.buffer.clock_offset());
         (spec.parse)(args, Limits { key_bytes_max, value_bytes_max, clock: &clock })
     }
 

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::clock::{Lead, Now, nanos};
+use crate::clock::{ClockOffset, Now, nanos};
 
 /// How much nearer to the other nodes a new offset must bring this node, in nanoseconds. A smaller gain may be just network delay.
 const GAIN_NANOS_MIN: u64 = 250_000_000;
@@ -31,7 +31,8 @@ pub struct Reading {
     /// How far the node is ahead of that, because it follows or followed a faster clock. This decays on every node that
     /// extrapolates it, or nodes would keep each other ahead for ever.
     pub past: i64,
-    pub lead: Lead,
+    #[serde(rename = "lead")]
+    pub clock_offset: ClockOffset,
     /// Whether it has found the cluster's time since it started.
     pub is_agreed: bool,
 }
@@ -75,23 +76,28 @@ impl TimeEvidence {
 #[derive(Debug)]
 pub struct Timekeeper {
     max_skew: i64,
-    lead: Lead,
+    clock_offset: ClockOffset,
     is_agreed: bool,
     /// The cluster's time at the last update.
     last: Now,
 }
 
 impl Timekeeper {
-    /// For a node that starts, and had `lead` before.
-    pub fn new(date: Now, lead: Lead, max_skew: Duration) -> Self {
-        Self { max_skew: nanos(max_skew), lead, is_agreed: false, last: Now { wall: lead.time_at(date.wall), ..date } }
+    /// For a node that starts, and had `clock_offset` before.
+    pub fn new(date: Now, clock_offset: ClockOffset, max_skew: Duration) -> Self {
+        Self {
+            max_skew: nanos(max_skew),
+            clock_offset,
+            is_agreed: false,
+            last: Now { wall: clock_offset.time_at(date.wall), ..date },
+        }
     }
 
     pub fn reading(&self, date: Now) -> Reading {
-        let time = self.lead.time_at(date.wall);
+        let time = self.clock_offset.time_at(date.wall);
         let passed = self.passed(date);
         let past = self.last.wall.saturating_add(passed - passed / SLOWER_BY_ONE_IN).saturating_sub(time).max(0);
-        Reading { time, past, lead: self.lead, is_agreed: self.is_agreed }
+        Reading { time, past, clock_offset: self.clock_offset, is_agreed: self.is_agreed }
     }
 
     /// Nanoseconds since the last update.
@@ -103,7 +109,7 @@ impl Timekeeper {
     /// the cluster's time yet.
     pub fn on_date_set(&mut self, by: i64) {
         if self.is_agreed {
-            self.lead = Lead::nearest(self.lead.nanos().saturating_sub(by));
+            self.clock_offset = ClockOffset::nearest(self.clock_offset.nanos().saturating_sub(by));
         }
     }
 
@@ -112,15 +118,17 @@ impl Timekeeper {
         let passed = self.passed(date);
         let mut time = self.last.wall.saturating_add(passed);
         if seen.has_older {
-            (self.lead, self.is_agreed, time) = (Lead::NONE, false, date.wall);
+            (self.clock_offset, self.is_agreed, time) = (ClockOffset::NONE, false, date.wall);
         } else if !self.is_agreed {
-            if let Some(lead) = self.lead_of_running(date.wall, seen).or_else(|| self.lead_of_starting(date, seen)) {
-                (self.lead, self.is_agreed) = (lead, true);
+            if let Some(clock_offset) =
+                self.offset_of_running(date.wall, seen).or_else(|| self.offset_of_starting(date, seen))
+            {
+                (self.clock_offset, self.is_agreed) = (clock_offset, true);
             }
-            time = self.lead.time_at(date.wall);
+            time = self.clock_offset.time_at(date.wall);
         }
         if let Some(middle) = self.middle(date, seen) {
-            self.choose_lead(date.wall, middle, time, seen);
+            self.choose_offset(date.wall, middle, time, seen);
             let fastest = self.fastest(date.wall, middle, seen);
             let faded = (time - passed / SLOWER_BY_ONE_IN).min(middle.saturating_add(self.max_skew));
             time = if self.is_near(time, fastest) { fastest.max(faded) } else { fastest };
@@ -132,25 +140,30 @@ impl Timekeeper {
     /// Whether this node has not found the cluster's time yet, and is so far ahead of the reachable voters that no majority admits
     /// its ballots. Issuing them would only push its own disk into the future.
     pub fn is_too_far_ahead(&self, date: Now, seen: &TimeEvidence) -> bool {
-        let earliest = self.lead.time_at(date.wall).saturating_sub(self.max_skew);
+        let earliest = self.clock_offset.time_at(date.wall).saturating_sub(self.max_skew);
         let (all, taking) =
             (self.voters(date, seen).count(), self.voters(date, seen).filter(|one| one.time >= earliest));
         !self.is_agreed && !seen.has_older && all >= seen.majority && taking.count() < seen.majority
     }
 
     /// A starting node takes the time of the running nodes, whatever its own clock shows.
-    fn lead_of_running(&self, date: i64, seen: &TimeEvidence) -> Option<Lead> {
+    fn offset_of_running(&self, date: i64, seen: &TimeEvidence) -> Option<ClockOffset> {
         let time = nth_lowest(seen.running().map(|other| other.time), seen.running().count() / 2 + 1)?;
-        let known = nearest(seen.running().map(|other| other.lead).chain([self.lead, Lead::NONE]), date, time);
-        let known = known.filter(|lead| self.is_near(lead.time_at(date), time));
-        Some(known.unwrap_or_else(|| Lead::nearest(time.saturating_sub(date))))
+        let known = nearest(
+            seen.running().map(|other| other.clock_offset).chain([self.clock_offset, ClockOffset::NONE]),
+            date,
+            time,
+        );
+        let known = known.filter(|clock_offset| self.is_near(clock_offset.time_at(date), time));
+        Some(known.unwrap_or_else(|| ClockOffset::nearest(time.saturating_sub(date))))
     }
 
     /// If no node runs yet, a majority must agree on the date. Takes their median offset, or the lower of two, which expires no lock early.
-    fn lead_of_starting(&self, date: Now, seen: &TimeEvidence) -> Option<Lead> {
-        let agreeing = || self.voters(date, seen).filter(|one| self.is_near(one.lead.date_at(one.time), date.wall));
+    fn offset_of_starting(&self, date: Now, seen: &TimeEvidence) -> Option<ClockOffset> {
+        let agreeing =
+            || self.voters(date, seen).filter(|one| self.is_near(one.clock_offset.date_at(one.time), date.wall));
         let count = agreeing().count();
-        nth_lowest(agreeing().map(|one| one.lead), count.div_ceil(2)).filter(|_| count >= seen.majority)
+        nth_lowest(agreeing().map(|one| one.clock_offset), count.div_ceil(2)).filter(|_| count >= seen.majority)
     }
 
     fn voters<'a>(&self, date: Now, seen: &'a TimeEvidence) -> impl Iterator<Item = Reading> + use<'a> {
@@ -164,23 +177,32 @@ impl Timekeeper {
     }
 
     /// Takes the offset that brings this node nearest to the `middle`, unless the voters' disks are far ahead of that.
-    fn choose_lead(&mut self, date: i64, middle: i64, time: i64, seen: &TimeEvidence) {
+    fn choose_offset(&mut self, date: i64, middle: i64, time: i64, seen: &TimeEvidence) {
         let earliest = seen.horizon.saturating_sub(self.max_skew);
-        let off = |lead: Lead| lead.time_at(date).abs_diff(middle);
-        let leads = seen.voters.iter().filter(|other| other.is_agreed).map(|other| other.lead).chain([Lead::NONE]);
-        let leads = leads.filter(|lead| lead.time_at(date) >= earliest && self.is_near(lead.time_at(date), middle));
-        if let Some(lead) = nearest(leads, date, middle).filter(|lead| off(*lead) + GAIN_NANOS_MIN < off(self.lead)) {
-            self.lead = lead;
+        let off = |clock_offset: ClockOffset| clock_offset.time_at(date).abs_diff(middle);
+        let clock_offsets = seen
+            .voters
+            .iter()
+            .filter(|other| other.is_agreed)
+            .map(|other| other.clock_offset)
+            .chain([ClockOffset::NONE]);
+        let clock_offsets = clock_offsets.filter(|clock_offset| {
+            clock_offset.time_at(date) >= earliest && self.is_near(clock_offset.time_at(date), middle)
+        });
+        if let Some(clock_offset) = nearest(clock_offsets, date, middle)
+            .filter(|clock_offset| off(*clock_offset) + GAIN_NANOS_MIN < off(self.clock_offset))
+        {
+            self.clock_offset = clock_offset;
         }
-        if time.max(self.lead.time_at(date)).max(self.fastest(date, middle, seen)) < earliest {
-            self.lead = Lead::nearest(seen.horizon.saturating_sub(date));
+        if time.max(self.clock_offset.time_at(date)).max(self.fastest(date, middle, seen)) < earliest {
+            self.clock_offset = ClockOffset::nearest(seen.horizon.saturating_sub(date));
         }
     }
 
     /// The time of the node that is furthest ahead, among those whose ballots a majority admits. Values expire by that time, so
     /// their time to live has to be counted from it.
     fn fastest(&self, date: i64, middle: i64, seen: &TimeEvidence) -> i64 {
-        let own = self.lead.time_at(date);
+        let own = self.clock_offset.time_at(date);
         let others = seen.voters.iter().chain(&seen.observers).filter(|other| other.is_agreed);
         let taken = others.filter(|other| self.is_near(own, middle) && self.is_near(other.time, middle));
         taken
@@ -201,8 +223,8 @@ fn nth_lowest<T: Ord>(all: impl Iterator<Item = T>, n: usize) -> Option<T> {
 }
 
 /// The offset that brings `date` nearest to `time`.
-fn nearest(leads: impl Iterator<Item = Lead>, date: i64, time: i64) -> Option<Lead> {
-    leads.min_by_key(|lead| lead.time_at(date).abs_diff(time))
+fn nearest(clock_offsets: impl Iterator<Item = ClockOffset>, date: i64, time: i64) -> Option<ClockOffset> {
+    clock_offsets.min_by_key(|clock_offset| clock_offset.time_at(date).abs_diff(time))
 }
 
 #[cfg(test)]

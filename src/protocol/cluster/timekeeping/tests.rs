@@ -20,7 +20,7 @@ impl Voters {
     fn start(wrong_by: &[i64]) -> Self {
         let mut all =
             Self { passed: Duration::ZERO, wrong_by: wrong_by.to_vec(), keepers: Vec::new(), horizon: 0, away: None };
-        all.keepers = (0..wrong_by.len()).map(|n| Timekeeper::new(all.date(n), Lead::NONE, MAX_SKEW)).collect();
+        all.keepers = (0..wrong_by.len()).map(|n| Timekeeper::new(all.date(n), ClockOffset::NONE, MAX_SKEW)).collect();
         all.run(3);
         all
     }
@@ -38,9 +38,9 @@ impl Voters {
         self.wrong_by[n] = wrong_by;
     }
 
-    fn restart(&mut self, n: usize, wrong_by: i64, lead: i64) {
+    fn restart(&mut self, n: usize, wrong_by: i64, clock_offset: i64) {
         self.wrong_by[n] = wrong_by;
-        self.keepers[n] = Timekeeper::new(self.date(n), Lead::nearest(lead * SECOND), MAX_SKEW);
+        self.keepers[n] = Timekeeper::new(self.date(n), ClockOffset::nearest(clock_offset * SECOND), MAX_SKEW);
     }
 
     /// How far one node's time is ahead of the true time, once it has heard readings that are `late`. Both are in nanoseconds.
@@ -70,8 +70,8 @@ impl Voters {
         ahead
     }
 
-    fn leads(&self) -> Vec<i64> {
-        self.keepers.iter().map(|keeper| keeper.lead.seconds()).collect()
+    fn clock_offsets(&self) -> Vec<i64> {
+        self.keepers.iter().map(|keeper| keeper.clock_offset.seconds()).collect()
     }
 }
 
@@ -114,7 +114,7 @@ fn a_restart_after_a_small_step_moves_nothing() {
     for (step, restarts) in [(9, 0), (-9, 1)] {
         let mut all = Voters { away: Some(2), ..Voters::start(&[0, 0, 0]) };
         all.set(0, step);
-        all.restart(restarts, all.wrong_by[restarts], all.leads()[restarts]);
+        all.restart(restarts, all.wrong_by[restarts], all.clock_offsets()[restarts]);
         assert_eq!(all.run(2), [0, 0, 0]);
     }
 }
@@ -136,7 +136,7 @@ fn nodes_that_hear_each_other_have_one_time() {
         for _ in 0..20 {
             let (n, wrong_by) = (random.random_range(0..3), random.random_range(-9..=9));
             match random.random_range(0..6) {
-                0 => all.restart(n, wrong_by, all.leads()[n]),
+                0 => all.restart(n, wrong_by, all.clock_offsets()[n]),
                 1 => all.set(n, wrong_by),
                 2 => all.away = Some(n),
                 _ => drop(all.look(n, 0)),
@@ -149,7 +149,12 @@ fn nodes_that_hear_each_other_have_one_time() {
         }
         all.run(3);
         let times = [0, 1, 2].map(|n| all.look(n, 0));
-        assert!(times.iter().all(|time| *time == times[0]), "{seed}: {times:?} {:?} {:?}", all.wrong_by, all.leads());
+        assert!(
+            times.iter().all(|time| *time == times[0]),
+            "{seed}: {times:?} {:?} {:?}",
+            all.wrong_by,
+            all.clock_offsets()
+        );
     }
 }
 
@@ -165,10 +170,10 @@ fn late_readings_move_nothing() {
 #[test]
 fn all_go_by_the_fastest_clock_that_is_taken_and_come_back_slowly() {
     let mut all = Voters::start(&[-9, 0, 9]);
-    assert_eq!((all.run(1), all.leads()), (vec![9, 9, 9], vec![0, 0, 0]));
+    assert_eq!((all.run(1), all.clock_offsets()), (vec![9, 9, 9], vec![0, 0, 0]));
     all.set(0, 0);
     all.set(2, 0);
-    assert_eq!((all.run(32), all.leads()), (vec![8, 8, 8], vec![0, 0, 0]));
+    assert_eq!((all.run(32), all.clock_offsets()), (vec![8, 8, 8], vec![0, 0, 0]));
     assert_eq!(all.run(300), [0, 0, 0]);
 }
 
@@ -188,7 +193,7 @@ fn a_machine_that_stood_still_catches_up_once_its_date_is_right() {
         all.wrong_by[0] = -60;
         assert_eq!(all.run(2), [-60, 0, 0]);
         all.set(0, 0);
-        assert_eq!((all.run(1), all.leads()), (vec![0, 0, 0], vec![0, 0, 0]));
+        assert_eq!((all.run(1), all.clock_offsets()), (vec![0, 0, 0], vec![0, 0, 0]));
     }
 }
 
@@ -198,7 +203,7 @@ fn time_runs_on_from_where_the_disks_are() {
     all.horizon = all.truth() + HOUR * SECOND;
     (0..3).for_each(|n| all.restart(n, 0, 0));
     assert_eq!(all.run(100), [HOUR - 1; 3], "less the second in which no node ran");
-    assert_eq!(all.leads(), [HOUR - 1; 3]);
+    assert_eq!(all.clock_offsets(), [HOUR - 1; 3]);
 }
 
 #[test]

@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use super::date::Date;
 use super::peer::{PeerState, TIME_IS_GOOD_FOR};
 use super::{Members, Rounds};
-use crate::clock::{Clock, Lead, Now, nanos};
+use crate::clock::{Clock, ClockOffset, Now, nanos};
 use crate::cluster::hello::{VERSION_WITH_STEADY_TIME, Versions};
 use crate::cluster::horizon::{Horizon, Known};
 use crate::cluster::membership::{Member, majority};
@@ -41,7 +41,7 @@ pub(in crate::replication::quorum) struct Time {
     /// When a reading was last sent to all peers, observers included.
     told_all: Duration,
     /// The clock offset, for the task that saves it.
-    lead: watch::Sender<Lead>,
+    clock_offset: watch::Sender<ClockOffset>,
     ahead_of_date: Option<Duration>,
     /// See [`Timekeeper::is_too_far_ahead`].
     pub(super) is_too_far_ahead: bool,
@@ -52,11 +52,11 @@ pub(in crate::replication::quorum) struct Time {
 impl Time {
     pub(in crate::replication::quorum) fn new(
         system: Arc<dyn Clock>,
-        lead: watch::Sender<Lead>,
+        clock_offset: watch::Sender<ClockOffset>,
         max_skew: Duration,
     ) -> Self {
         let date = Date::new(system);
-        let keeper = Timekeeper::new(date.now(), *lead.borrow(), max_skew);
+        let keeper = Timekeeper::new(date.now(), *clock_offset.borrow(), max_skew);
         let (horizon, heard, older) = Default::default();
         Self {
             date,
@@ -66,7 +66,7 @@ impl Time {
             older,
             told: None,
             told_all: Duration::ZERO,
-            lead,
+            clock_offset,
             ahead_of_date: None,
             is_too_far_ahead: false,
             ahead_seconds: metrics::gauge!(telemetry::AHEAD_OF_TIME),
@@ -122,7 +122,7 @@ impl Members {
         let reading = self.time.keeper.reading(date);
         let (is_in_doubt, is_too_far_ahead) =
             (!reading.is_agreed && !seen.has_older, self.time.keeper.is_too_far_ahead(date, &seen));
-        self.handles.clock.set(now, reading.lead, is_in_doubt);
+        self.handles.clock.set(now, reading.clock_offset, is_in_doubt);
         rounds.set_time_in_doubt(is_in_doubt);
         if std::mem::replace(&mut self.time.is_too_far_ahead, is_too_far_ahead) != is_too_far_ahead {
             self.update_reachable(rounds);
@@ -131,7 +131,7 @@ impl Members {
         // Other nodes propose for one whose disk alone is ahead, so its values expire by their ballots.
         let is_ahead = rounds.proposer().overshoot(now).is_some();
         self.handles.manager.set_time(0, if is_ahead { Ballot(seen.horizon) } else { rounds.proposer().reached() });
-        self.show_lead(reading.lead, seen.horizon.saturating_sub(date.wall));
+        self.show_clock_offset(reading.clock_offset, seen.horizon.saturating_sub(date.wall));
         let is_due = self.time.told.is_some_and(|(_, at)| now.monotonic >= at + TELL_EVERY);
         if self.time.told.is_none_or(|(told, _)| is_news(told, reading))
             || (is_due && now.monotonic >= self.time.told_all + TELL_OBSERVERS_EVERY)
@@ -208,20 +208,23 @@ impl Members {
 
     /// Publishes the offset of the cluster's time from the date. The voters' disks are `disks_ahead` of the date, in
     /// nanoseconds.
-    fn show_lead(&mut self, lead: Lead, disks_ahead: i64) {
-        if self.time.lead.send_if_modified(|known| std::mem::replace(known, lead) != lead) {
-            tracing::warn!(lead_seconds = lead.seconds(), "clocks were set; the cluster's time runs on steadily");
+    fn show_clock_offset(&mut self, clock_offset: ClockOffset, disks_ahead: i64) {
+        if self.time.clock_offset.send_if_modified(|known| std::mem::replace(known, clock_offset) != clock_offset) {
+            tracing::warn!(
+                lead_seconds = clock_offset.seconds(),
+                "clocks were set; the cluster's time runs on steadily"
+            );
         }
-        let ahead = Duration::from_nanos(u64::try_from(disks_ahead.max(lead.nanos())).unwrap_or(0));
+        let ahead = Duration::from_nanos(u64::try_from(disks_ahead.max(clock_offset.nanos())).unwrap_or(0));
         let ahead = (ahead > self.config.max_skew).then_some(ahead);
         self.has_news |= ahead.is_some() != self.time.ahead_of_date.is_some();
         self.time.ahead_of_date = ahead;
         self.time.ahead_seconds.set(ahead.unwrap_or_default().as_secs_f64());
-        self.time.lead_seconds.set(lead.seconds() as f64);
+        self.time.lead_seconds.set(clock_offset.seconds() as f64);
     }
 }
 
 /// Whether two readings of a node differ in more than the time that has passed.
 fn is_news(before: Reading, now: Reading) -> bool {
-    (before.lead, before.is_agreed) != (now.lead, now.is_agreed)
+    (before.clock_offset, before.is_agreed) != (now.clock_offset, now.is_agreed)
 }

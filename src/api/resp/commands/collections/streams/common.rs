@@ -118,7 +118,7 @@ impl AskingConsumer {
 impl Workspace<'_> {
     /// The date in Unix milliseconds.
     pub(super) fn millis(&self) -> i64 {
-        self.buffer.lead().date_at(self.buffer.time()).div_euclid(1_000_000)
+        self.buffer.clock_offset().date_at(self.buffer.time()).div_euclid(1_000_000)
     }
 
     /// Saves an edit, unless it changes nothing.
