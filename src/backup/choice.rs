@@ -58,7 +58,7 @@ impl RestorePlan {
 }
 
 /// The best candidate that one history has for a target.
-struct HistoryOffer {
+struct RestoreCandidate {
     /// The backup to begin with.
     name: BackupName,
     /// Why its manifest cannot be read.
@@ -68,7 +68,7 @@ struct HistoryOffer {
     keys: u64,
 }
 
-impl HistoryOffer {
+impl RestoreCandidate {
     fn reach(&self) -> i64 {
         let reach = self.point.as_ref().map_or(0, RestorePoint::reach);
         if self.fault.is_some() { reach.max(self.name.ended) } else { reach }
@@ -95,7 +95,7 @@ impl Repository {
             offers.into_iter().flatten().partition(|offer| offer.point.is_some());
         offers.retain(|offer| offer.fault.is_some() || offer.state().is_some_and(|state| !state.manifest.is_blank));
 
-        let states: Vec<_> = offers.iter().filter_map(HistoryOffer::state).collect();
+        let states: Vec<_> = offers.iter().filter_map(RestoreCandidate::state).collect();
         let shown =
             |places: &[usize]| -> Vec<_> { places.iter().filter_map(|at| Some(offers.get(*at)?.shown())).collect() };
         let decided = precedence::decide(&states, target.only.as_deref(), target.at.is_some()).map_err(|rivals| {
@@ -135,12 +135,12 @@ impl Repository {
         Ok(BackupId::new(date, rand::random()))
     }
 
-    async fn offer(&self, names: &[BackupName], at: Option<i64>) -> Result<Option<HistoryOffer>, BackupError> {
-        let mut best: Option<HistoryOffer> = None;
+    async fn offer(&self, names: &[BackupName], at: Option<i64>) -> Result<Option<RestoreCandidate>, BackupError> {
+        let mut best: Option<RestoreCandidate> = None;
         for start in precedence::starts(names, at) {
             let Some(names @ [.., name]) = names.get(..=start) else { continue };
             let (found, fault) = self.last_readable(names).await?;
-            let mut offer = HistoryOffer { name: *name, fault, point: None, keys: 0 };
+            let mut offer = RestoreCandidate { name: *name, fault, point: None, keys: 0 };
             if let Some((name, mut manifest)) = found {
                 (offer.keys, manifest.shards) = (manifest.size().0, Vec::new());
                 offer.point = Some(self.follow(name, manifest, at).await?);
@@ -154,7 +154,7 @@ impl Repository {
     /// The offer's restore point, with its shards. An earlier backup replaces a damaged one if its changes reach past the damaged one.
     async fn take(
         &self,
-        offer: &mut HistoryOffer,
+        offer: &mut RestoreCandidate,
         notes: &mut Vec<String>,
     ) -> Result<Option<RestorePoint>, BackupError> {
         let Some(point) = offer.point.take() else { return Ok(None) };
@@ -197,11 +197,11 @@ impl Repository {
                 "{place} has no finished backup, but rows of one: its manifests in backups/ are lost, or it was broken off"
             )));
         }
-        self.check_place().await
+        self.check_location().await
     }
 
     /// For a location that lists no backup: fails if it does not exist, or if another location seems to be meant.
-    pub async fn check_place(&self) -> Result<(), BackupError> {
+    pub async fn check_location(&self) -> Result<(), BackupError> {
         self.objects.check_present().await?;
         let mut list = self.objects.list(String::new());
         for _ in 0..SEARCHED_PAGES_MAX {
@@ -226,7 +226,7 @@ fn misplaced(place: &str, name: &str) -> Option<String> {
 }
 
 /// The note for a history without a readable manifest. Fails unless that history is older than `base`.
-fn pass_over(offer: HistoryOffer, base: Option<&RestorePoint>) -> Result<Option<String>, BackupError> {
+fn pass_over(offer: RestoreCandidate, base: Option<&RestorePoint>) -> Result<Option<String>, BackupError> {
     let (name, Some(fault)) = (offer.name, offer.fault) else { return Ok(None) };
     let Some(base) = base else { return Err(fault) };
     let is_ancestor = base.manifest.ancestors.iter().any(|it| it.history == name.history && name.run <= it.run);

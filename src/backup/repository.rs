@@ -8,8 +8,8 @@ use serde::de::DeserializeOwned;
 
 use super::error::{BackupError, elsewhere};
 use super::format::{BackupId, BackupManifest, BackupName, ChunkRows, SavedChunk, SegmentNumber};
+use super::location::Location;
 use super::objects::{ObjectStore, StorePatience};
-use super::place::Location;
 use super::seal::Keyring;
 use crate::messagepack;
 

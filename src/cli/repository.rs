@@ -14,7 +14,7 @@ use clap::Args;
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use outrigger::backup::{
     BackupError, BackupId, BackupName, BackupRun, ChunkPacker, Location, Maker, Repository, RestorePlan, RunFigures,
-    Staged, StorePatience, show_date, slip_in_place,
+    Staged, StorePatience, location_typo, show_date,
 };
 use outrigger::client::Client;
 use outrigger::clock::OsClock;
@@ -59,7 +59,7 @@ impl From<BackupError> for Failure {
 
 /// The repository that `place` names as a URL, or `None` if it is a path.
 pub(super) fn named(place: &Path) -> Result<Option<Location>, Failure> {
-    match place.to_str().and_then(slip_in_place) {
+    match place.to_str().and_then(location_typo) {
         Some(want) => {
             Err(Failure::Usage(format!("that is no place: want {want}; a folder of just that name takes ./ before it")))
         }
@@ -264,7 +264,7 @@ pub(super) async fn list(repository: &Repository, history: Option<BackupId>, jso
     let line = || "restore: listing the backups".to_owned();
     let mut names = show(repository, line, repository.backups()).await?;
     if names.is_empty() {
-        repository.check_place().await?;
+        repository.check_location().await?;
     }
     names.retain(|name| history.is_none_or(|history| name.history == history));
     let next = names.iter().skip(1).map(Some).chain([None]);

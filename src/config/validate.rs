@@ -14,7 +14,7 @@ use super::{
     SEEDS_MAX, SOCKET_PATH_BYTES_MAX, SocketConfig, StoreConfig, TimeoutConfig,
 };
 use crate::api::access::{RULE_ITEMS_MAX, Rule, ShardPattern, may_listen};
-use crate::backup::{BackupConfig, Location, Repository, slip_in_place};
+use crate::backup::{BackupConfig, Location, Repository, location_typo};
 use crate::cluster::hello::CLUSTER_ID_BYTES_MAX;
 use crate::cluster::membership::VOTERS_MAX;
 use crate::memory::{MEMORY_BYTES_MIN, MemoryBounds};
@@ -142,7 +142,7 @@ pub(super) fn backup(layers: &Layers) -> Result<Option<BackupConfig>, ConfigErro
     let verify_every = layers.duration("backup.verify_every", "1d", SECOND..=YEAR)?;
     let instance_credentials = layers.switch("backup.instance_credentials")?;
     let Some(to) = to else { return Ok(None) };
-    check_backup_place(layers, &to)?;
+    check_backup_location(layers, &to)?;
     if keep < every {
         let every = humantime::format_duration(every);
         let want = format!("at least backup.every, which is {every}; m means minutes, and six months are \"180d\"");
@@ -152,9 +152,9 @@ pub(super) fn backup(layers: &Layers) -> Result<Option<BackupConfig>, ConfigErro
 }
 
 /// Refuses a location that would hardly outlive this machine, or that looks like a typo.
-fn check_backup_place(layers: &Layers, to: &Location) -> Result<(), ConfigError> {
+fn check_backup_location(layers: &Layers, to: &Location) -> Result<(), ConfigError> {
     let wrong = |want| Err(layers.wrong("backup.to", want));
-    if let Some(want) = layers.parsed("backup.to", "", "", |text| Some(slip_in_place(text)))? {
+    if let Some(want) = layers.parsed("backup.to", "", "", |text| Some(location_typo(text)))? {
         return wrong(want);
     }
     // A directory that has backups already stays in use.

@@ -16,7 +16,7 @@ use super::kubernetes::PodResolver;
 use super::scaling::PodScaling;
 use super::view::{NodeView, ReplayProgress};
 use crate::api::{Peers, Service, ServiceConfig, messages};
-use crate::backup::{BackupConfig, Keeper, KeeperParts};
+use crate::backup::{BackupConfig, BackupScheduler, SchedulerParts};
 use crate::clock::{Clock, OsClock};
 use crate::cluster::gossip::{self, Gossip};
 use crate::cluster::hello::{Local, PROTOCOL_VERSIONS};
@@ -225,11 +225,18 @@ impl Member {
     }
 
     /// Starts this node's backup scheduler.
-    pub(super) async fn keep_backups(&self, config: BackupConfig) -> Keeper {
+    pub(super) async fn keep_backups(&self, config: BackupConfig) -> BackupScheduler {
         let NodeView { manager, replicator, backups, .. } = &*self.view;
         let (store, replicator, news) = (manager.clone(), replicator.clone(), backups.clone());
-        Keeper::start(KeeperParts { config, store, replicator, service: self.service(), observe: self.view(), news })
-            .await
+        BackupScheduler::start(SchedulerParts {
+            config,
+            store,
+            replicator,
+            service: self.service(),
+            observe: self.view(),
+            news,
+        })
+        .await
     }
 
     /// While the future runs, stops this node from voting if its data directory is deleted or moved away.

@@ -38,7 +38,7 @@ pub use crate::api::PortError;
 
 use crate::admin::{self, Admin};
 use crate::api::{self, Authorizer, Server};
-use crate::backup::{Keeper, give_up_fill};
+use crate::backup::{BackupScheduler, give_up_fill};
 use crate::clock::OsClock;
 use crate::cluster::gossip;
 use crate::cluster::membership::InvalidMembership;
@@ -153,7 +153,7 @@ pub struct Node {
     admin: Admin,
     authorizer: Arc<Authorizer>,
     exporter: Option<Exporter>,
-    keeper: Option<Keeper>,
+    backup_scheduler: Option<BackupScheduler>,
     is_stopping: bool,
     /// Ends with the node.
     following: JoinSet<()>,
@@ -191,7 +191,7 @@ impl Node {
         let disk = Arc::clone(&surroundings.disk);
         let member = Member::start_as(start, &config, memory, setup.stateful_set, surroundings).await?;
         let may_fill = backup.as_ref().is_some_and(|backup| backup.restore_if_new);
-        let keeper = match backup {
+        let backup_scheduler = match backup {
             Some(backup) => Some(member.keep_backups(backup).await),
             None => None,
         };
@@ -243,7 +243,7 @@ impl Node {
         following.spawn(sampler::show_pools(member.service()));
         following.spawn(sampler::count_stored(member.view.clone()));
         following.spawn(member.watch_directory(disk, config.node.data_dir.clone()));
-        Ok(Self { member, server, admin, authorizer, exporter, keeper, is_stopping: false, following })
+        Ok(Self { member, server, admin, authorizer, exporter, backup_scheduler, is_stopping: false, following })
     }
 
     /// Serves clients over TCP too. Returns the address, with the port that the system chose for a 0.
@@ -290,9 +290,9 @@ impl Node {
             self.member.become_unready();
             self.server.dismiss_redis_clients(LAME_DUCK, DRAIN_CONNECTIONS).await;
         }
-        let Some(keeper) = self.keeper.take() else { return Ok(()) };
+        let Some(backup_scheduler) = self.backup_scheduler.take() else { return Ok(()) };
         self.member.refuse_writes();
-        keeper.stop().await
+        backup_scheduler.stop().await
     }
 
     /// Stops: ends the connections of Redis clients, refuses new writes, finishes what is in flight (bounded), leaves, and closes every file.

@@ -10,7 +10,7 @@ use tokio::sync::watch;
 
 use super::readings::Readings;
 use super::scaling::PodScaling;
-use crate::backup::BackupNews;
+use crate::backup::BackupHealth;
 use crate::cluster::change::{ChangeError, VoterChange};
 use crate::cluster::gossip::{self, Card, Gossip};
 use crate::cluster::hello::PROTOCOL_VERSIONS;
@@ -35,7 +35,7 @@ pub(super) struct NodeView {
     pub(super) readings: parking_lot::Mutex<Readings>,
     pub(super) replay: ReplayProgress,
     pub(super) draining: AtomicBool,
-    pub(super) backups: Arc<BackupNews>,
+    pub(super) backups: Arc<BackupHealth>,
     pub(super) scaling: Option<Arc<PodScaling>>,
     /// Why clients cannot connect to the socket, if the node has one.
     pub(super) obstacle: parking_lot::RwLock<Option<watch::Receiver<Option<String>>>>,

@@ -10,7 +10,7 @@ use object_store::{ObjectStoreExt as _, RetryError};
 use super::ObjectPage;
 use super::clouds::CloudStore;
 use super::connector::{HostUnreachable, ListMarker};
-use super::xml::StoreComplaint;
+use super::xml::ErrorResponse;
 use crate::backup::error::BackupError;
 
 /// Error codes that mean "retry", whatever the HTTP status.
@@ -100,7 +100,7 @@ impl CloudBucket {
             let why = refusal.source().map(ToString::to_string).unwrap_or_default();
             return BackupError::Failed(format!("cannot {doing} {object}: {why}; {check_address}"));
         };
-        let complaint = StoreComplaint::of(refusal.body().unwrap_or_default());
+        let complaint = ErrorResponse::of(refusal.body().unwrap_or_default());
         let said = format!("cannot {doing} {object}: {status}{}", complaint.shown());
         let advice = match (status.as_u16(), complaint.code.as_str()) {
             (_, "InvalidObjectState" | "BlobArchived" | "BlobBeingRehydrated") => {
@@ -140,18 +140,18 @@ fn body(error: &object_store::Error) -> &str {
 
 /// A gateway whose store is down may answer 404 with its own page. A real store sends an error code, or no body.
 fn is_from_gateway(error: &object_store::Error) -> bool {
-    !body(error).trim().is_empty() && StoreComplaint::of(body(error)).code.is_empty()
+    !body(error).trim().is_empty() && ErrorResponse::of(body(error)).code.is_empty()
 }
 
 fn is_no_object(error: &object_store::Error) -> bool {
     matches!(error, object_store::Error::NotFound { .. })
         && !is_from_gateway(error)
-        && !matches!(StoreComplaint::of(body(error)).code.as_str(), "NoSuchBucket" | "ContainerNotFound")
+        && !matches!(ErrorResponse::of(body(error)).code.as_str(), "NoSuchBucket" | "ContainerNotFound")
 }
 
 /// Whether the refusal may apply to this object alone. Wrong credentials give other codes, and an STS refusal is another kind of error.
 fn is_withheld(error: &object_store::Error) -> bool {
-    let code = StoreComplaint::of(body(error)).code;
+    let code = ErrorResponse::of(body(error)).code;
     code.starts_with("KMS.")
         || (code == "AccessDenied" && matches!(error, object_store::Error::PermissionDenied { .. }))
 }

@@ -17,7 +17,7 @@ use self::bucket::CloudBucket;
 use self::clouds::CloudSettings;
 pub use self::patience::StorePatience;
 use super::error::{BackupError, elsewhere};
-use super::place::Location;
+use super::location::Location;
 
 /// The most names of one page.
 const PAGE_NAMES_MAX: usize = 1000;

@@ -87,12 +87,12 @@ pub(super) fn page(answer: &[u8]) -> Option<ObjectPage> {
 /// The code and message of an error response. The rest of its body is dropped, as it may echo the request's secrets.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
-pub(super) struct StoreComplaint {
+pub(super) struct ErrorResponse {
     pub(super) code: String,
     message: String,
 }
 
-impl StoreComplaint {
+impl ErrorResponse {
     pub(super) fn of(body: &str) -> Self {
         // STS wraps it in another element. OAuth answers in JSON.
         let element = body.find("<Error>").and_then(|at| body.get(at..)).unwrap_or(body);

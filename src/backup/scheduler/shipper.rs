@@ -1,4 +1,4 @@
-//! Log shipping for one term: cuts the changes from the change feed (`tap.rs`) into time slices, and uploads them as segments.
+//! Log shipping for one term: cuts the changes from the change feed (`change_feed.rs`) into time slices, and uploads them as segments.
 //!
 //! A shard's changes are held back while this node's copy is inconsistent or incomplete, so that no slice has only part of a transaction.
 
@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
+use super::change_feed::BackupFeed;
 use super::dates::TermDates;
 use super::lease::{BackupLease, RENEW_EVERY};
-use super::parts::{FAILING_MAX, KeeperParts, millis};
-use super::tap::ChangeTap;
+use super::parts::{FAILING_MAX, SchedulerParts, millis};
 use crate::backup::error::BackupError;
 use crate::backup::format::{BackupId, ChangeSlice, FORMAT, SegmentName, SegmentNumber};
 use crate::backup::repository::Repository;
@@ -30,10 +30,10 @@ const SLICES_BYTES_SOFT_MAX: usize = 8 * 1024 * 1024;
 const BEHIND_MILLIS: i64 = 2_000;
 
 pub(super) struct Shipper<'a> {
-    parts: &'a KeeperParts,
+    parts: &'a SchedulerParts,
     repository: &'a Repository,
     lease: &'a BackupLease,
-    tap: &'a ChangeTap,
+    change_feed: &'a BackupFeed,
     history: BackupId,
     dates: Mutex<TermDates>,
     queue: Mutex<SliceQueue>,
@@ -58,13 +58,13 @@ struct SliceQueue {
 impl<'a> Shipper<'a> {
     /// Begins a term.
     pub(super) fn new(
-        parts: &'a KeeperParts,
+        parts: &'a SchedulerParts,
         repository: &'a Repository,
         lease: &'a BackupLease,
-        tap: &'a ChangeTap,
+        change_feed: &'a BackupFeed,
         history: BackupId,
     ) -> Self {
-        tap.open();
+        change_feed.open();
         let mut dates = TermDates::default();
         let now = dates.at(parts.date(), millis(parts.monotonic()));
         let term = BackupId::new(lease.running_time(0), rand::random());
@@ -75,7 +75,7 @@ impl<'a> Shipper<'a> {
             parts,
             repository,
             lease,
-            tap,
+            change_feed,
             history,
             dates: dates.into(),
             queue: Mutex::new(queue),
@@ -145,14 +145,14 @@ impl<'a> Shipper<'a> {
     /// Ships what has been committed here, and returns whether nothing was held back. Needs no lease, as no other node writes to this term.
     pub(super) async fn flush(&self) -> Result<bool, BackupError> {
         self.cut(true);
-        let is_all = self.tap.is_open() && self.queue.lock().held.is_empty();
+        let is_all = self.change_feed.is_open() && self.queue.lock().held.is_empty();
         // Ship twice, as the first call may only resend an unconfirmed segment.
         self.ship().await?;
         self.ship().await.map(|()| is_all)
     }
 
     fn cut(&self, is_last: bool) {
-        let KeeperParts { store, replicator, .. } = self.parts;
+        let SchedulerParts { store, replicator, .. } = self.parts;
         let mut queue = self.queue.lock();
         // A partitioned node sees no changes, and must not record that there were none.
         let is_in_doubt = self.lease.unconfirmed_for() > 2 * RENEW_EVERY;
@@ -161,12 +161,12 @@ impl<'a> Shipper<'a> {
         }
         let (before, holds_all) = (self.date().max(queue.cut), replicator.holds_every_shard());
         let mut whole = HashSet::new();
-        for shard in if holds_all { Vec::new() } else { self.tap.shards() } {
+        for shard in if holds_all { Vec::new() } else { self.change_feed.shards() } {
             replicator.want_copy(&shard);
             whole.extend(replicator.has_copy(&shard).then_some(shard));
         }
         let ready = |shard: &ShardId| (holds_all || whole.contains(shard)) && !store.is_inconsistent(shard);
-        let Some((shards, bytes, mut left)) = self.tap.take(ready, store.clock_offset()) else { return };
+        let Some((shards, bytes, mut left)) = self.change_feed.take(ready, store.clock_offset()) else { return };
         let unchanged_until = queue.held.iter().map(|(_, since)| *since).min().unwrap_or(queue.cut);
         let cut = queue.cut;
         queue.held.retain(|(shard, _)| left.remove(shard));
@@ -218,6 +218,6 @@ impl<'a> Shipper<'a> {
 
 impl Drop for Shipper<'_> {
     fn drop(&mut self) {
-        self.tap.close();
+        self.change_feed.close();
     }
 }

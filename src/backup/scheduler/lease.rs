@@ -10,7 +10,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use super::parts::{KeeperParts, millis};
+use super::parts::{SchedulerParts, millis};
 use crate::backup::error::{BackupError, elsewhere};
 use crate::backup::format::BackupId;
 use crate::clock::Clock;
@@ -139,7 +139,7 @@ pub(super) struct BackupLease {
 }
 
 impl BackupLease {
-    pub(super) fn new(parts: &KeeperParts, node: String, ledger: Ledger, version: Option<Ballot>) -> Self {
+    pub(super) fn new(parts: &SchedulerParts, node: String, ledger: Ledger, version: Option<Ballot>) -> Self {
         let (holder, holder_decides) = ((node, rand::random()), parts.config.restore_if_new);
         let ledger = Mutex::new(Ledger { holder: Some(holder.clone()), holder_decides, ..ledger });
         let (replicator, clock) = (parts.replicator.clone(), parts.store.clock());

@@ -5,6 +5,7 @@
 //!   take the lease ─► fill a new cluster ─► term ─► term ─► …      until it is lost, or all fails for a minute
 //! ```
 
+mod change_feed;
 mod dates;
 mod fill;
 mod lease;
@@ -12,7 +13,6 @@ mod parts;
 mod shipper;
 mod snapshot;
 mod stop;
-mod tap;
 mod term;
 
 use std::sync::Arc;
@@ -24,10 +24,10 @@ use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
+use self::change_feed::BackupFeed;
 pub(crate) use self::fill::give_up_fill;
 use self::lease::{BackupLease, Filling, LEASE, LeaseError, Ledger, RENEW_EVERY};
-pub(crate) use self::parts::{BackupNews, KeeperParts};
-use self::tap::ChangeTap;
+pub(crate) use self::parts::{BackupHealth, SchedulerParts};
 use self::term::Term;
 use super::error::BackupError;
 use crate::cluster::status::Role;
@@ -46,14 +46,14 @@ const RELEASED_WITHIN: Duration = Duration::from_secs(2);
 const JOINED_WITHIN: Duration = Duration::from_secs(3);
 
 /// The backup scheduler of one node. Dropping it is as abrupt as a crash.
-pub(crate) struct Keeper {
-    state: Arc<KeeperState>,
+pub(crate) struct BackupScheduler {
+    state: Arc<SchedulerState>,
     task: AbortOnDropHandle<()>,
 }
 
-struct KeeperState {
-    parts: KeeperParts,
-    tap: Arc<ChangeTap>,
+struct SchedulerState {
+    parts: SchedulerParts,
+    change_feed: Arc<BackupFeed>,
     /// Cancelled when the node starts waiting for its last changes to be shipped.
     stopping: CancellationToken,
     /// Cancelled when the node stops waiting for other nodes. The current tenure then ends, and no new one begins.
@@ -66,15 +66,16 @@ struct KeeperState {
     had_everything: Mutex<Option<bool>>,
 }
 
-impl Keeper {
+impl BackupScheduler {
     /// Call this before clients are admitted: after a write, a new cluster would no longer count as new.
-    pub(crate) async fn start(parts: KeeperParts) -> Self {
-        let tap = Arc::new(ChangeTap::of(&parts.store));
-        parts.replicator.subscribe(tap.clone());
+    pub(crate) async fn start(parts: SchedulerParts) -> Self {
+        let change_feed = Arc::new(BackupFeed::of(&parts.store));
+        parts.replicator.subscribe(change_feed.clone());
         let may_be_new = parts.config.restore_if_new && !fill::has_shards(&parts).await.unwrap_or(false);
         show(&parts, &Ledger::read(&parts.store).await.unwrap_or_default().0, may_be_new);
         let (stopping, stop, last_ledger, is_flushed, had_everything) = Default::default();
-        let state = Arc::new(KeeperState { parts, tap, stopping, stop, last_ledger, is_flushed, had_everything });
+        let state =
+            Arc::new(SchedulerState { parts, change_feed, stopping, stop, last_ledger, is_flushed, had_everything });
         let own = Arc::clone(&state);
         let task = tokio::spawn(async move {
             tokio::select! {
@@ -106,7 +107,8 @@ impl Keeper {
     }
 
     async fn ship_last(&mut self) -> Result<(), BackupError> {
-        let KeeperState { parts, tap, stopping, stop, last_ledger, is_flushed, had_everything } = &*self.state;
+        let SchedulerState { parts, change_feed, stopping, stop, last_ledger, is_flushed, had_everything } =
+            &*self.state;
         stopping.cancel();
         if parts.news.check_filled().is_err() {
             return Ok(());
@@ -118,11 +120,12 @@ impl Keeper {
             );
         }
         parts.with_majority(parts.service.drained()).await;
-        let is_untouched = || tap.requests().last_change.is_none() && parts.replicator.status().outbox.entries == 0;
+        let is_untouched =
+            || change_feed.requests().last_change.is_none() && parts.replicator.status().outbox.entries == 0;
         if is_untouched() && parts.replicator.holds_every_shard() && !fill::has_shards(parts).await? {
             return Ok(());
         }
-        if parts.with_majority(Box::pin(stop::await_shipping(parts, tap))).await.is_some() {
+        if parts.with_majority(Box::pin(stop::await_shipping(parts, change_feed))).await.is_some() {
             return Ok(());
         }
         stop.cancel();
@@ -135,10 +138,10 @@ impl Keeper {
             _ => stored,
         };
         let had_everything = *had_everything.lock();
-        let is_done = is_flushed.load(Ordering::Relaxed) || ledger.has_answered(tap.requests().covering);
+        let is_done = is_flushed.load(Ordering::Relaxed) || ledger.has_answered(change_feed.requests().covering);
         // Even without new writes, the shards may have writes that were never shipped because of a crash.
         if !is_done && (had_everything.is_some() || !is_untouched() || fill::has_shards(parts).await?) {
-            Box::pin(stop::last_backup(parts, tap, &ledger, had_everything)).await?;
+            Box::pin(stop::last_backup(parts, change_feed, &ledger, had_everything)).await?;
         }
         match parts.replicator.status().outbox.entries {
             0 => Ok(()),
@@ -147,7 +150,7 @@ impl Keeper {
     }
 }
 
-async fn keep_showing(state: &KeeperState, may_be_new: bool) {
+async fn keep_showing(state: &SchedulerState, may_be_new: bool) {
     let parts = &state.parts;
     loop {
         tokio::time::sleep(LOOK_EVERY).await;
@@ -163,7 +166,7 @@ async fn keep_showing(state: &KeeperState, may_be_new: bool) {
 }
 
 /// Publishes the ledger's state: sets the metrics and the status notes, and whether clients are admitted.
-fn show(parts: &KeeperParts, ledger: &Ledger, may_be_new: bool) {
+fn show(parts: &SchedulerParts, ledger: &Ledger, may_be_new: bool) {
     gauge!(telemetry::BACKUP_LAST).set(ledger.backed_up as f64 / 1000.0);
     gauge!(telemetry::BACKUP_SHIPPED).set(ledger.shipped as f64 / 1000.0);
     gauge!(telemetry::BACKUP_INTERVAL).set(parts.config.every.as_secs_f64());
@@ -190,8 +193,8 @@ fn show(parts: &KeeperParts, ledger: &Ledger, may_be_new: bool) {
 }
 
 /// Takes the lease whenever it is free, until the node stops.
-async fn contend(state: &KeeperState) {
-    let KeeperState { parts, stopping, stop, .. } = state;
+async fn contend(state: &SchedulerState) {
+    let SchedulerState { parts, stopping, stop, .. } = state;
     let mut pause = PAUSE_MIN;
     while let Some(lease) = stop.run_until_cancelled(take_lease(parts, stopping)).await {
         tracing::info!(to = %parts.config.to, "this node makes the cluster's backups");
@@ -214,7 +217,7 @@ async fn contend(state: &KeeperState) {
     }
 }
 
-async fn take_lease(parts: &KeeperParts, stopping: &CancellationToken) -> BackupLease {
+async fn take_lease(parts: &SchedulerParts, stopping: &CancellationToken) -> BackupLease {
     gauge!(telemetry::BACKUP_HOLDER).set(0.0);
     let me = parts.observe.cluster().node.to_string();
     let mut seen: (Option<Ballot>, Duration) = (None, parts.monotonic());
@@ -256,8 +259,8 @@ async fn keep_renewing(lease: &BackupLease) -> LeaseError {
 }
 
 /// The work of one tenure. Returns `Ok` only when the node stops.
-async fn hold(state: &KeeperState, lease: &BackupLease) -> Result<(), BackupError> {
-    let KeeperState { parts, tap, stop, .. } = state;
+async fn hold(state: &SchedulerState, lease: &BackupLease) -> Result<(), BackupError> {
+    let SchedulerState { parts, change_feed, stop, .. } = state;
     let prepare = async {
         fill::settle(parts, lease).await?;
         let (repository, known) = (parts.open_repository().await?, lease.ledger.lock().clone());
@@ -278,7 +281,7 @@ async fn hold(state: &KeeperState, lease: &BackupLease) -> Result<(), BackupErro
     let Some(prepared) = stop.run_until_cancelled(Box::pin(prepare)).await else { return Ok(()) };
     let (repository, maker, history) = prepared?;
     while !stop.is_cancelled() {
-        let is_flushed = Term::begin(parts, &repository, lease, tap, &maker, history).run(stop).await?;
+        let is_flushed = Term::begin(parts, &repository, lease, change_feed, &maker, history).run(stop).await?;
         state.is_flushed.store(is_flushed && stop.is_cancelled(), Ordering::Relaxed);
     }
     Ok(())

@@ -11,7 +11,7 @@ use std::time::Duration;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
 use super::lease::{BackupLease, Filling, Ledger};
-use super::parts::{FAILING_MAX, KeeperParts, with_progress};
+use super::parts::{FAILING_MAX, SchedulerParts, with_progress};
 use crate::api::command::{Address, Consistency, Get, Write};
 use crate::api::{ApiError, Destination, Upload, is_lock};
 use crate::backup::choice::{RestorePlan, RestoreTarget};
@@ -37,7 +37,7 @@ const PROGRESS_EVERY: Duration = Duration::from_secs(5);
 const STORE_AWAY_MAX: Duration = Duration::from_secs(60 * 60);
 
 /// Whether this node has the file of any client shard, even one that is empty by now.
-pub(super) async fn has_shards(parts: &KeeperParts) -> Result<bool, BackupError> {
+pub(super) async fn has_shards(parts: &SchedulerParts) -> Result<bool, BackupError> {
     let store = Arc::clone(&parts.store);
     elsewhere(move || Ok(store.all_shards().map_err(BackupError::failed)?.iter().any(|shard| !shard.is_system()))).await
 }
@@ -64,7 +64,7 @@ pub(crate) async fn give_up_fill(store: Arc<Store>, replicator: Arc<QuorumReplic
 }
 
 /// If the fill is failing, a text that says why and what an operator can do. It begins with a semicolon.
-pub(super) fn failure_and_way_out(parts: &KeeperParts, ledger: &Ledger) -> Option<String> {
+pub(super) fn failure_and_way_out(parts: &SchedulerParts, ledger: &Ledger) -> Option<String> {
     let why = ledger.failure.as_ref()?;
     // A cluster that gives up a partial fill starts its own history, so `restore` must be told which history to use.
     let history = match ledger.filling {
@@ -83,7 +83,7 @@ pub(super) fn failure_and_way_out(parts: &KeeperParts, ledger: &Ledger) -> Optio
 }
 
 /// Decides whether to fill the cluster, and does so. Returns once there is nothing more to restore.
-pub(super) async fn settle(parts: &KeeperParts, lease: &BackupLease) -> Result<(), BackupError> {
+pub(super) async fn settle(parts: &SchedulerParts, lease: &BackupLease) -> Result<(), BackupError> {
     let Ledger { filling, filling_partial, .. } = lease.ledger.lock().clone();
     match filling {
         Filling::Over => return Ok(()),
@@ -132,7 +132,7 @@ async fn agreed_plan(
 }
 
 async fn carry_out(
-    parts: &KeeperParts,
+    parts: &SchedulerParts,
     repository: &Repository,
     lease: &BackupLease,
     plan: &RestorePlan,
@@ -154,7 +154,7 @@ async fn carry_out(
 }
 
 async fn fill(
-    parts: &KeeperParts,
+    parts: &SchedulerParts,
     repository: &Repository,
     lease: &BackupLease,
     plan: &RestorePlan,
@@ -185,7 +185,7 @@ async fn fill(
 }
 
 async fn write_shard(
-    parts: &KeeperParts,
+    parts: &SchedulerParts,
     staged: &Arc<Staged>,
     shard: &ShardId,
     written: &AtomicU64,
@@ -208,7 +208,7 @@ async fn write_shard(
 }
 
 /// The row with its expiry converted to the cluster's time. `None` if it must not be restored: it has expired, or is a lock.
-fn as_restored(parts: &KeeperParts, key: Key, value: Value) -> Option<(Key, Value)> {
+fn as_restored(parts: &SchedulerParts, key: Key, value: Value) -> Option<(Key, Value)> {
     let expires = value.expires().map(|Expiry(date)| Expiry(parts.store.clock_offset().time_at(date)));
     let value = value.expiring(expires);
     (!value.has_expired(parts.store.time()) && !is_lock(key.as_str(), expires)).then_some((key, value))
@@ -221,7 +221,7 @@ fn refused(shard: &ShardId, why: &dyn std::fmt::Display) -> BackupError {
 
 /// Retries a step, for a limited time, while the cluster is busy or has no quorum.
 async fn persist<T, F: Future<Output = Result<T, ApiError>>>(
-    parts: &KeeperParts,
+    parts: &SchedulerParts,
     step: impl Fn() -> F,
 ) -> Result<T, ApiError> {
     let began = parts.monotonic();
@@ -235,7 +235,7 @@ async fn persist<T, F: Future<Output = Result<T, ApiError>>>(
     }
 }
 
-async fn write_row(parts: &KeeperParts, shard: &ShardId, key: Key, value: Value) -> Result<(), BackupError> {
+async fn write_row(parts: &SchedulerParts, shard: &ShardId, key: Key, value: Value) -> Result<(), BackupError> {
     collections::check(value.value_type(), &value.clone().into_bytes()).map_err(|why| refused(shard, &why))?;
     let expires = value.expires();
     let write = Write {
@@ -253,7 +253,7 @@ async fn write_row(parts: &KeeperParts, shard: &ShardId, key: Key, value: Value)
 
 /// Restores a paged collection. If its pages are damaged it is skipped, because a retry would fail in the same way.
 async fn write_tree(
-    parts: &KeeperParts,
+    parts: &SchedulerParts,
     staged: &Staged,
     shard: &ShardId,
     key: Key,
@@ -293,7 +293,7 @@ async fn write_tree(
 }
 
 /// Returns the upload's length.
-async fn send_portions(parts: &KeeperParts, upload: &Upload, tree: &SavedTree) -> Result<usize, BackupError> {
+async fn send_portions(parts: &SchedulerParts, upload: &Upload, tree: &SavedTree) -> Result<usize, BackupError> {
     let (mut next, mut length) = (Some(0), 0);
     while let Some(start) = next {
         let tree = tree.clone();

@@ -11,11 +11,11 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
+use super::change_feed::BackupFeed;
 use super::lease::{BackupLease, Filling};
-use super::parts::{FAILING_MAX, KeeperParts, millis, with_progress};
+use super::parts::{FAILING_MAX, SchedulerParts, millis, with_progress};
 use super::shipper::Shipper;
 use super::snapshot::{SHARDS_AT_ONCE, ShardSaver};
-use super::tap::ChangeTap;
 use crate::api::command::Consistency;
 use crate::backup::choice::RestoreTarget;
 use crate::backup::error::BackupError;
@@ -37,11 +37,11 @@ const ASK_EVERY: Duration = Duration::from_secs(2);
 const LEVELLING_MAX: Duration = Duration::from_secs(3);
 
 pub(super) struct Term<'a> {
-    parts: &'a KeeperParts,
+    parts: &'a SchedulerParts,
     /// This handle retries while the object store is unavailable, unlike the shipper's.
     repository: Arc<Repository>,
     lease: &'a BackupLease,
-    tap: &'a Arc<ChangeTap>,
+    change_feed: &'a Arc<BackupFeed>,
     maker: &'a Mutex<Maker>,
     shipper: Shipper<'a>,
     /// The shards whose changes this node must keep receiving.
@@ -52,20 +52,20 @@ pub(super) struct Term<'a> {
 
 impl<'a> Term<'a> {
     pub(super) fn begin(
-        parts: &'a KeeperParts,
+        parts: &'a SchedulerParts,
         repository: &'a Repository,
         lease: &'a BackupLease,
-        tap: &'a Arc<ChangeTap>,
+        change_feed: &'a Arc<BackupFeed>,
         maker: &'a Mutex<Maker>,
         history: BackupId,
     ) -> Self {
-        let shipper = Shipper::new(parts, repository, lease, tap, history);
+        let shipper = Shipper::new(parts, repository, lease, change_feed, history);
         let repository = repository.with_patience(StorePatience::of(FAILING_MAX / 2));
         Self {
             parts,
             repository,
             lease,
-            tap,
+            change_feed,
             maker,
             shipper,
             followed: Mutex::default(),
@@ -88,7 +88,7 @@ impl<'a> Term<'a> {
     }
 
     fn is_restorable(&self) -> bool {
-        self.tap.is_open() && *self.restorable_until.lock() >= Some(self.tap.position())
+        self.change_feed.is_open() && *self.restorable_until.lock() >= Some(self.change_feed.position())
     }
 
     async fn flush(&self) -> Result<bool, BackupError> {
@@ -96,7 +96,7 @@ impl<'a> Term<'a> {
     }
 
     fn is_flush_requested(&self) -> bool {
-        self.tap.requests().latest > self.lease.ledger.lock().answered
+        self.change_feed.requests().latest > self.lease.ledger.lock().answered
     }
 
     /// Answers the flush requests of stopping nodes by shipping at once. Never returns.
@@ -106,7 +106,7 @@ impl<'a> Term<'a> {
             if !self.is_flush_requested() || !self.is_restorable() {
                 continue;
             }
-            let request = self.tap.requests().latest;
+            let request = self.change_feed.requests().latest;
             // A replica of every shard is sent every commit, so catching up only makes up for lost ones, and may time out.
             let holds_all = self.parts.replicator.holds_every_shard();
             let levelled =
@@ -122,7 +122,7 @@ impl<'a> Term<'a> {
 
     /// Fetches all that any node has acknowledged.
     async fn level(&self) -> Result<(), BackupError> {
-        let KeeperParts { service, replicator, .. } = self.parts;
+        let SchedulerParts { service, replicator, .. } = self.parts;
         let shards = service.shards_to_copy(None, Consistency::Quorum).await.map_err(BackupError::failed)?;
         let levelled = stream::iter(shards).map(|shard| async move {
             if !replicator.has_copy(&shard) {
@@ -188,7 +188,7 @@ impl<'a> Term<'a> {
                     tracing::warn!("the clocks were set; a backup with the new date follows");
                     return Ok(());
                 }
-                if !self.tap.is_open() {
+                if !self.change_feed.is_open() {
                     tracing::warn!(
                         "the record of changes broke off, as they came too fast or this node missed some; a backup follows"
                     );
@@ -243,7 +243,7 @@ impl<'a> Term<'a> {
             let (holds_all, began) = (replicator.holds_every_shard(), self.parts.monotonic());
             // Asking for a copy counts as using it, which keeps it on this node.
             if !holds_all && (held_all || !self.followed.lock().iter().all(|shard| replicator.has_copy(shard))) {
-                self.tap.close();
+                self.change_feed.close();
             }
             held_all = holds_all;
             // The rows of a new shard reach the change feed as they are fetched. Without a majority, the lease expires.
@@ -262,7 +262,7 @@ impl<'a> Term<'a> {
     /// Makes one backup, then deletes expired ones.
     async fn back_up(&self, is_thorough: bool) -> Result<BackupName, BackupError> {
         let (parts, first_segment, began) = (self.parts, self.shipper.next_segment(), self.parts.monotonic());
-        let position = self.tap.position();
+        let position = self.change_feed.position();
         let saver = &self.persist(|| self.prepare(is_thorough)).await?;
         let (run, of) = (&saver.run, saver.shards.len());
         let saved = stream::iter(saver.shards.clone()).map(|shard| async move {
@@ -340,7 +340,15 @@ impl<'a> Term<'a> {
             maker.manifest.disks = joined(&self.parts.maker(None, &[]).manifest.disks, &maker.manifest.disks);
             Maker { running_time: Some(self.lease.running_time(0)), is_thorough, ..maker.clone() }
         };
-        ShardSaver::begin(self.parts, self.tap, &self.repository, maker, Consistency::Quorum, self.shipper.date()).await
+        ShardSaver::begin(
+            self.parts,
+            self.change_feed,
+            &self.repository,
+            maker,
+            Consistency::Quorum,
+            self.shipper.date(),
+        )
+        .await
     }
 
     /// Ships the changes up to now, with which all shards restore to the same moment. Then writes the manifest.

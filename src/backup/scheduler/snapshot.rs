@@ -8,8 +8,8 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
-use super::parts::KeeperParts;
-use super::tap::ChangeTap;
+use super::change_feed::BackupFeed;
+use super::parts::SchedulerParts;
 use crate::api::command::Consistency;
 use crate::backup::error::{BackupError, elsewhere};
 use crate::backup::format::SavedRow;
@@ -30,8 +30,8 @@ const REPAIR_TIMEOUT: Duration = Duration::from_secs(20);
 pub(super) struct ShardSaver<'a> {
     pub(super) run: BackupRun,
     pub(super) shards: Vec<ShardId>,
-    parts: &'a KeeperParts,
-    tap: &'a Arc<ChangeTap>,
+    parts: &'a SchedulerParts,
+    change_feed: &'a Arc<BackupFeed>,
     consistency: Consistency,
     key_id: u64,
     /// A position in the change feed, and the summaries of the shards taken after that position.
@@ -43,8 +43,8 @@ pub(super) struct ShardSaver<'a> {
 impl<'a> ShardSaver<'a> {
     /// With [`Consistency::Local`] no other node is asked.
     pub(super) async fn begin(
-        parts: &'a KeeperParts,
-        tap: &'a Arc<ChangeTap>,
+        parts: &'a SchedulerParts,
+        change_feed: &'a Arc<BackupFeed>,
         repository: &Arc<Repository>,
         maker: Maker,
         consistency: Consistency,
@@ -52,9 +52,19 @@ impl<'a> ShardSaver<'a> {
     ) -> Result<Self, BackupError> {
         let run = BackupRun::begin(Arc::clone(repository), maker, parts.scratch(), now).await?;
         let shards = parts.service.shards_to_copy(None, consistency).await.map_err(BackupError::failed)?;
-        let (store, position, key_id) = (Arc::clone(&parts.store), tap.position(), repository.keys.id());
+        let (store, position, key_id) = (Arc::clone(&parts.store), change_feed.position(), repository.keys.id());
         let summaries = elsewhere(move || store.summaries().map_err(BackupError::failed)).await?;
-        Ok(Self { run, shards, parts, tap, consistency, key_id, position, summaries, reading: Semaphore::new(1) })
+        Ok(Self {
+            run,
+            shards,
+            parts,
+            change_feed,
+            consistency,
+            key_id,
+            position,
+            summaries,
+            reading: Semaphore::new(1),
+        })
     }
 
     /// Mixes the encryption key and the clock offset into a shard's sum, because either changes how the same rows are saved.
@@ -70,7 +80,7 @@ impl<'a> ShardSaver<'a> {
     }
 
     pub(super) async fn save(&self, id: ShardId) -> Result<(), BackupError> {
-        let (KeeperParts { store, replicator, .. }, run) = (self.parts, &self.run);
+        let (SchedulerParts { store, replicator, .. }, run) = (self.parts, &self.run);
         let of_shard = |why: &dyn std::fmt::Display| BackupError::Failed(format!("shard {id}: {why}"));
         let asks_others = self.consistency == Consistency::Quorum;
         if asks_others && !replicator.has_copy(&id) {
@@ -91,9 +101,9 @@ impl<'a> ShardSaver<'a> {
         let turn = self.reading.acquire().await.map_err(BackupError::failed)?;
         store.wait_for_repair(&id, REPAIR_TIMEOUT).await.map_err(|why| of_shard(&why))?;
         let Some(shard) = store.find(&id).await.map_err(|why| of_shard(&why))? else { return Ok(()) };
-        let (packer, tap, wanted) = (run.packer(&id), Arc::clone(self.tap), CancellationToken::new());
+        let (packer, change_feed, wanted) = (run.packer(&id), Arc::clone(self.change_feed), CancellationToken::new());
         let _ends_with_this = wanted.clone().drop_guard();
-        let read = elsewhere(move || pack(&shard, packer, &tap, clock_offset, &wanted)).await;
+        let read = elsewhere(move || pack(&shard, packer, &change_feed, clock_offset, &wanted)).await;
         let (packer, sum, position) = read.map_err(|why| of_shard(&why))?;
         drop(turn);
         run.save_as_of(id, packer, Some(self.marked(sum, clock_offset)), position).await
@@ -104,12 +114,12 @@ impl<'a> ShardSaver<'a> {
 fn pack(
     shard: &Shard,
     mut packer: ChunkPacker,
-    tap: &ChangeTap,
+    change_feed: &BackupFeed,
     clock_offset: ClockOffset,
     wanted: &CancellationToken,
 ) -> Result<(ChunkPacker, Sum, u64), BackupError> {
     let (mut position, mut sum, mut packed) = (0, Sum::default(), Ok(()));
-    let walked = shard.walk_all_as_of(&mut || position = tap.position(), |item| {
+    let walked = shard.walk_all_as_of(&mut || position = change_feed.position(), |item| {
         sum = sum.plus(Sum::of(item.key.as_str(), item.upd, true));
         packed = match wanted.is_cancelled() {
             true => Err(BackupError::failed("the backup was broken off")),

@@ -22,12 +22,12 @@ const CHANGE_OVERHEAD_BYTES: usize = 160;
 /// The changes of one shard, each with its position.
 pub(super) type ShardChanges = (ShardId, Vec<(u64, SavedRow)>);
 
-pub(super) struct ChangeTap {
+pub(super) struct BackupFeed {
     /// The buffer's limit. Beyond it the change log is interrupted, and a new backup has to close the gap.
     bytes_max: usize,
     store: Weak<Store>,
     is_open: AtomicBool,
-    tapped: Mutex<Tapped>,
+    collected: Mutex<CollectedChanges>,
     requests: Mutex<FlushRequests>,
 }
 
@@ -55,7 +55,7 @@ impl FlushRequests {
 }
 
 #[derive(Default)]
-struct Tapped {
+struct CollectedChanges {
     /// The position of the latest change.
     position: u64,
     bytes: usize,
@@ -67,14 +67,14 @@ fn cost(key: &Key, value: Option<&Value>) -> usize {
     CHANGE_OVERHEAD_BYTES + key.as_str().len() + value.map_or(0, |value| value.as_bytes().len())
 }
 
-impl Default for ChangeTap {
+impl Default for BackupFeed {
     fn default() -> Self {
-        let (store, is_open, tapped, requests) = Default::default();
-        Self { bytes_max: MemoryBounds::UNLIMITED.backup_changes, store, is_open, tapped, requests }
+        let (store, is_open, collected, requests) = Default::default();
+        Self { bytes_max: MemoryBounds::UNLIMITED.backup_changes, store, is_open, collected, requests }
     }
 }
 
-impl ChangeTap {
+impl BackupFeed {
     pub(super) fn of(store: &Arc<Store>) -> Self {
         Self { store: Arc::downgrade(store), bytes_max: store.memory().backup_changes, ..Self::default() }
     }
@@ -86,15 +86,15 @@ impl ChangeTap {
     }
 
     pub(super) fn open(&self) {
-        *self.tapped.lock() = Tapped::default();
+        *self.collected.lock() = CollectedChanges::default();
         self.is_open.store(true, Ordering::SeqCst);
     }
 
     /// Discards the buffered changes, and accepts no more.
     pub(super) fn close(&self) {
-        let mut tapped = self.tapped.lock();
+        let mut collected = self.collected.lock();
         self.is_open.store(false, Ordering::SeqCst);
-        tapped.shards = HashMap::new();
+        collected.shards = HashMap::new();
     }
 
     pub(super) fn is_open(&self) -> bool {
@@ -103,7 +103,7 @@ impl ChangeTap {
 
     /// The position of the latest change. The store has every change up to it, because the store is notified first.
     pub(super) fn position(&self) -> u64 {
-        self.tapped.lock().position
+        self.collected.lock().position
     }
 
     pub(super) fn requests(&self) -> FlushRequests {
@@ -111,7 +111,7 @@ impl ChangeTap {
     }
 
     pub(super) fn shards(&self) -> Vec<ShardId> {
-        self.tapped.lock().shards.keys().cloned().collect()
+        self.collected.lock().shards.keys().cloned().collect()
     }
 
     /// Takes the changes of the shards that are `ready`. `ready` is called under the lock, so no change arrives meanwhile. Returns the
@@ -121,14 +121,14 @@ impl ChangeTap {
         ready: impl Fn(&ShardId) -> bool,
         clock_offset: ClockOffset,
     ) -> Option<(Vec<ShardChanges>, usize, HashSet<ShardId>)> {
-        let mut tapped = self.tapped.lock();
+        let mut collected = self.collected.lock();
         if !self.is_open() {
             return None;
         }
-        let taken: Vec<_> = tapped.shards.extract_if(|shard, _| ready(shard)).collect();
-        let left = tapped.shards.keys().cloned().collect();
+        let taken: Vec<_> = collected.shards.extract_if(|shard, _| ready(shard)).collect();
+        let left = collected.shards.keys().cloned().collect();
         // Unlock, so that the driver does not wait for the conversion below.
-        drop(tapped);
+        drop(collected);
         let (mut bytes, mut shards) = (0, Vec::new());
         for (shard, changes) in taken {
             bytes += changes.iter().map(|(key, (_, value))| cost(key, value.as_ref())).sum::<usize>();
@@ -136,12 +136,12 @@ impl ChangeTap {
                 changes.into_iter().map(|(key, (position, value))| (position, SavedRow::new(key, value, clock_offset)));
             shards.push((shard, rows.collect()));
         }
-        self.tapped.lock().bytes -= bytes;
+        self.collected.lock().bytes -= bytes;
         Some((shards, bytes, left))
     }
 }
 
-impl Subscriber for ChangeTap {
+impl Subscriber for BackupFeed {
     fn on_commit(&self, frame: &Frame) {
         self.on_commit_together(std::slice::from_ref(frame));
     }
@@ -153,8 +153,8 @@ impl Subscriber for ChangeTap {
         if frames.is_empty() {
             return;
         }
-        let mut tapped = self.tapped.lock();
-        let Tapped { position, bytes, shards } = &mut *tapped;
+        let mut collected = self.collected.lock();
+        let CollectedChanges { position, bytes, shards } = &mut *collected;
         *position += 1;
         let changes = shards.entry(first.shard.clone()).or_default();
         for Frame { key, op, .. } in frames {
@@ -181,18 +181,20 @@ mod tests {
 
     #[test]
     fn a_shard_that_is_not_ready_keeps_its_changes_and_the_latest_of_a_key_counts() {
-        let tap = ChangeTap::default();
-        tap.open();
-        tap.on_commit_together(&[frame("torn", "a", Op::Put("1".into())), frame("torn", "b", Op::Put("1".into()))]);
-        tap.on_commit(&frame("whole", "a", Op::Del));
-        let (taken, _, left) = tap.take(|shard| shard.namespace.as_str() == "whole", ClockOffset::NONE).unwrap();
+        let change_feed = BackupFeed::default();
+        change_feed.open();
+        change_feed
+            .on_commit_together(&[frame("torn", "a", Op::Put("1".into())), frame("torn", "b", Op::Put("1".into()))]);
+        change_feed.on_commit(&frame("whole", "a", Op::Del));
+        let (taken, _, left) =
+            change_feed.take(|shard| shard.namespace.as_str() == "whole", ClockOffset::NONE).unwrap();
         assert_eq!((taken.len(), left.len()), (1, 1));
-        tap.on_commit(&frame("torn", "a", Op::Del));
-        let (taken, ..) = tap.take(|_| true, ClockOffset::NONE).unwrap();
+        change_feed.on_commit(&frame("torn", "a", Op::Del));
+        let (taken, ..) = change_feed.take(|_| true, ClockOffset::NONE).unwrap();
         let mut rows: Vec<_> = taken[0].1.iter().map(|(at, row)| (*at, row.0.as_str(), row.1.is_some())).collect();
         rows.sort_unstable();
         assert_eq!(rows, [(1, "b", true), (3, "a", false)]);
-        assert_eq!(tap.tapped.lock().bytes, 0);
+        assert_eq!(change_feed.collected.lock().bytes, 0);
     }
 
     /// If the older value were shipped last, a restore would lose the newer write.
@@ -200,14 +202,14 @@ mod tests {
     async fn a_frame_that_comes_after_a_newer_one_is_left_out() {
         let dir = tempfile::tempdir().unwrap();
         let store = Store::new(dir.path()).unwrap();
-        let tap = ChangeTap::of(&store);
-        tap.open();
+        let change_feed = BackupFeed::of(&store);
+        change_feed.open();
         let rows_after = |version: i64| {
             let ballot = Ballot(version << 12);
             let frame = Frame { upd: ballot, ballot, ..frame("a", "k", Op::Put("v".into())) };
             store.on_commit(&frame);
-            tap.on_commit(&frame);
-            tap.take(|_| true, ClockOffset::NONE).unwrap().0.iter().map(|(_, rows)| rows.len()).sum::<usize>()
+            change_feed.on_commit(&frame);
+            change_feed.take(|_| true, ClockOffset::NONE).unwrap().0.iter().map(|(_, rows)| rows.len()).sum::<usize>()
         };
         assert_eq!([2, 1, 3].map(rows_after), [1, 0, 1]);
         store.close().await.unwrap();
@@ -215,11 +217,12 @@ mod tests {
 
     #[test]
     fn one_that_has_run_over_gives_nothing_more() {
-        let (tap, value) = (ChangeTap::default(), Value::from(vec![0; MemoryBounds::UNLIMITED.backup_changes / 4]));
-        tap.open();
-        (0..9).for_each(|_| tap.on_commit(&frame("a", "hot", Op::Put(value.clone()))));
-        assert!(tap.is_open());
-        (0..3).for_each(|n| tap.on_commit(&frame("a", &format!("k{n}"), Op::Put(value.clone()))));
-        assert!(tap.take(|_| true, ClockOffset::NONE).is_none());
+        let (change_feed, value) =
+            (BackupFeed::default(), Value::from(vec![0; MemoryBounds::UNLIMITED.backup_changes / 4]));
+        change_feed.open();
+        (0..9).for_each(|_| change_feed.on_commit(&frame("a", "hot", Op::Put(value.clone()))));
+        assert!(change_feed.is_open());
+        (0..3).for_each(|n| change_feed.on_commit(&frame("a", &format!("k{n}"), Op::Put(value.clone()))));
+        assert!(change_feed.take(|_| true, ClockOffset::NONE).is_none());
     }
 }

@@ -17,7 +17,7 @@ const CLOUD_DOMAINS: [&str; 7] = [
 
 /// If `text` looks like a mistake, a description of what is expected instead.
 #[must_use]
-pub fn slip_in_place(text: &str) -> Option<&'static str> {
+pub fn location_typo(text: &str) -> Option<&'static str> {
     let (scheme, rest) = text.split_once("://").unwrap_or(("file", text));
     let first = rest.split('/').next().unwrap_or_default().to_ascii_lowercase();
     let is_host = CLOUD_DOMAINS.iter().any(|domain| first.ends_with(domain));
@@ -56,8 +56,8 @@ mod tests {
     fn slips_are_told_from_places() {
         let slips = "s3:/b/x s3:b/x S3:b s3//b/x s3;//b gs:b file:/x ~/b file://~/b $HOME/b /mnt/${POD} s3://b/$(NS) \
             b.s3.amazonaws.com/x s3://s3.amazonaws.com/b s3://b/x?region=eu nas:/share me@nas:share \\\\nas\\b 'x'";
-        assert_eq!(slips.split(' ').chain(["s3://b/x "]).find(|text| slip_in_place(text).is_none()), None);
+        assert_eq!(slips.split(' ').chain(["s3://b/x "]).find(|text| location_typo(text).is_none()), None);
         let places = "s3://b.c/x gs://b /mnt/s3:x ./s3:x s3/x backup-12:00 file://x file:///x /mnt/share$/x";
-        assert_eq!(places.split(' ').find(|text| slip_in_place(text).is_some()), None);
+        assert_eq!(places.split(' ').find(|text| location_typo(text).is_some()), None);
     }
 }

@@ -10,7 +10,7 @@ use crate::api::Service;
 use crate::backup::error::{BackupError, elsewhere};
 use crate::backup::format::BackupId;
 use crate::backup::lineage::Maker;
-use crate::backup::place::BackupConfig;
+use crate::backup::location::BackupConfig;
 use crate::backup::repository::Repository;
 use crate::cluster::status::Observe;
 use crate::replication::QuorumReplicator;
@@ -21,28 +21,28 @@ pub(super) const FAILING_MAX: Duration = Duration::from_secs(60);
 
 /// The state of backups, as the probes and `status` report it.
 #[derive(Debug, Default)]
-pub(crate) struct BackupNews {
+pub(crate) struct BackupHealth {
     /// Why this node is not ready.
     pub(crate) obstacle: tokio::sync::watch::Sender<Option<String>>,
     pub(crate) notes: Mutex<Vec<String>>,
 }
 
-impl BackupNews {
+impl BackupHealth {
     pub(crate) fn check_filled(&self) -> Result<(), String> {
         self.obstacle.borrow().clone().map_or(Ok(()), Err)
     }
 }
 
-pub(crate) struct KeeperParts {
+pub(crate) struct SchedulerParts {
     pub(crate) config: BackupConfig,
     pub(crate) store: Arc<Store>,
     pub(crate) replicator: Arc<QuorumReplicator>,
     pub(crate) service: Arc<Service>,
     pub(crate) observe: Arc<dyn Observe>,
-    pub(crate) news: Arc<BackupNews>,
+    pub(crate) news: Arc<BackupHealth>,
 }
 
-impl KeeperParts {
+impl SchedulerParts {
     /// The current date, in Unix milliseconds.
     pub(super) fn date(&self) -> i64 {
         self.store.clock_offset().date_at(self.store.time()) / 1_000_000

@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
+use super::change_feed::BackupFeed;
 use super::lease::{self, Ledger};
-use super::parts::KeeperParts;
+use super::parts::SchedulerParts;
 use super::snapshot::{SHARDS_AT_ONCE, ShardSaver};
-use super::tap::ChangeTap;
 use crate::api::command::Consistency;
 use crate::backup::error::BackupError;
 use crate::backup::format::SegmentNumber;
@@ -26,13 +26,14 @@ const QUIET_WAITED_FOR_MAX: Duration = Duration::from_millis(2_500);
 const SKEW_MILLIS_MAX: i64 = 1_000;
 
 /// Returns once the holder has shipped all that this node has acknowledged. Requires a majority.
-pub(super) async fn await_shipping(parts: &KeeperParts, tap: &ChangeTap) {
+pub(super) async fn await_shipping(parts: &SchedulerParts, change_feed: &BackupFeed) {
     parts.service.drained().await;
     // An error means that the driver has ended, and with it the majority.
     drop(parts.replicator.watch().wait_for(|status| status.outbox.entries == 0).await);
     let (began, date, mut position) = (parts.monotonic(), parts.date(), None);
-    while tap.is_open() && position != Some(tap.position()) && parts.since(began) < QUIET_WAITED_FOR_MAX {
-        position = Some(tap.position());
+    while change_feed.is_open() && position != Some(change_feed.position()) && parts.since(began) < QUIET_WAITED_FOR_MAX
+    {
+        position = Some(change_feed.position());
         tokio::time::sleep(QUIET_FOR).await;
     }
     let mut request = None;
@@ -40,7 +41,7 @@ pub(super) async fn await_shipping(parts: &KeeperParts, tap: &ChangeTap) {
         if let Ok((ledger, _)) = Ledger::read(&parts.store).await {
             // A holder of an earlier version keeps no running time, and answers no request.
             let is_past = ledger.running_time == 0 && ledger.shipped > date + SKEW_MILLIS_MAX;
-            if is_past || ledger.has_answered(request) || ledger.has_answered(tap.requests().covering) {
+            if is_past || ledger.has_answered(request) || ledger.has_answered(change_feed.requests().covering) {
                 return;
             }
         }
@@ -53,8 +54,8 @@ pub(super) async fn await_shipping(parts: &KeeperParts, tap: &ChangeTap) {
 
 /// Backs up this node's copy without a majority, unless that could hide newer data. `ledger` is the latest that this node knows.
 pub(super) async fn last_backup(
-    parts: &KeeperParts,
-    tap: &Arc<ChangeTap>,
+    parts: &SchedulerParts,
+    change_feed: &Arc<BackupFeed>,
     ledger: &Ledger,
     had_everything: Option<bool>,
 ) -> Result<(), BackupError> {
@@ -70,7 +71,7 @@ pub(super) async fn last_backup(
     // Take the lowest run id after the last backup, so that any backup that a holder makes sorts later.
     maker.running_time =
         if ledger.run.is_some() { Some(0) } else { Some(ledger.running_time).filter(|time| *time > 0) };
-    let saver = ShardSaver::begin(parts, tap, &repository, maker, Consistency::Local, parts.date()).await?;
+    let saver = ShardSaver::begin(parts, change_feed, &repository, maker, Consistency::Local, parts.date()).await?;
     let knows_latest = saver.run.latest.map(|latest| latest.run) == ledger.run;
     if !knows_latest {
         return if saver.is_unchanged() { Ok(()) } else { Err(alone("another node has made a backup meanwhile")) };
