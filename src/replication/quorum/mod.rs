@@ -194,7 +194,7 @@ impl QuorumReplicator {
 
         // 5. The helpers, now that the chosen records are applied and can be compared. Then the driver.
         let helpers = this.spawn_helpers(&config, handles, channels, calls, clock_offsets);
-        core.bar_at_start(damage);
+        core.fence_at_start(damage);
         let driver = Driver::new(core, inbox, events, written, shown, lag, this.idle.clone());
         tokio::spawn(async move {
             driver.run().await;

@@ -67,7 +67,7 @@ impl Core {
             }
             Input::Voters { reply } => drop(reply.send(members.voters())),
             // A directory failed to sync. That concerns more than one shard, and it is not retried.
-            Input::Synced { result: Err(error), .. } if error.is_of_disk() => self.bar(error.without_path()),
+            Input::Synced { result: Err(error), .. } if error.is_of_disk() => self.fence(error.without_path()),
             Input::Synced { before, result } => files.on_synced(now, before, result),
             Input::Connected { reply } => drop(reply.send(members.live().chain(members.me()).collect())),
             Input::RaiseIfLone(level, reply) => {
@@ -116,7 +116,7 @@ impl Core {
                 }
             }
             Floors::Vouch { shard, floor, epoch, done } => {
-                let is_same = epoch == members.epoch() && members.barred().is_none();
+                let is_same = epoch == members.epoch() && members.fenced().is_none();
                 if is_same && rounds.acceptor().is_settled(&shard, floor) {
                     rounds.confirm(done);
                 }

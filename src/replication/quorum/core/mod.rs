@@ -125,9 +125,9 @@ impl Core {
         self.requests.restore(address, write, stored, &self.rounds, &mut self.files);
     }
 
-    pub(super) fn bar_at_start(&mut self, damage: Option<String>) {
+    pub(super) fn fence_at_start(&mut self, damage: Option<String>) {
         if let Some(why) = damage {
-            self.bar(why);
+            self.fence(why);
         }
     }
 
@@ -186,7 +186,7 @@ impl Core {
             not_replaced: members.not_replaced(),
             no_quorum: members.missing_voters().map(|why| format!("no quorum: {why}")),
             not_compared: members.not_compared(),
-            barred: members.barred().map(str::to_owned),
+            barred: members.fenced().map(str::to_owned),
             full: files.full(),
             pending: rounds.acceptor().pending(),
             unsettled: files.unsettled(),
@@ -219,7 +219,7 @@ impl Core {
             WriterEvent::Remembered => self.members.on_remembered(self.files.on_remembered(), &mut self.rounds),
             WriterEvent::Failed(error) => {
                 self.files.on_journal_failed();
-                self.bar(error.to_string());
+                self.fence(error.to_string());
             }
         }
     }
@@ -344,14 +344,14 @@ impl Core {
         self.requests.decide(now, id, decision, on, &mut self.members, &mut self.files);
     }
 
-    fn bar(&mut self, why: String) {
-        self.members.bar(why, &mut self.rounds, &mut self.files);
+    fn fence(&mut self, why: String) {
+        self.members.fence(why, &mut self.rounds, &mut self.files);
     }
 
     /// Fences this node after a protocol invariant was violated, which is a bug. The key is named only in the log.
     fn broken(&mut self, rule: &BrokenRule) {
         tracing::error!(?rule, "a rule of the protocol is broken");
-        self.bar(rule.to_string());
+        self.fence(rule.to_string());
     }
 
     /// Ends the driver, and answers [`Input::Close`](super::Input::Close).

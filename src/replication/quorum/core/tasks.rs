@@ -124,17 +124,17 @@ impl Core {
     /// Handles a shard file that has become unusable (rule 13). This node keeps voting on all other shards. The shard is named only
     /// in the log, because any client may be sent the reason for a refusal.
     pub(super) fn on_file_failed(&mut self, shard: &ShardId, error: &store::Error) {
-        if self.members.barred().is_some() || (self.rounds.acceptor().has_lost(shard) && !error.is_of_disk()) {
+        if self.members.fenced().is_some() || (self.rounds.acceptor().has_lost(shard) && !error.is_of_disk()) {
             return;
         }
         // Without the cluster's own file the voters are unknown.
         if error.is_of_disk() || shard.is_system() {
             tracing::error!(%shard, %error, "a shard file cannot be used");
-            return self.bar(error.without_path());
+            return self.fence(error.without_path());
         }
         if let Err(why) = self.rounds.lose_shard(shard, &mut self.files) {
             tracing::error!(%shard, %error, "a shard file cannot be used");
-            return self.bar(why);
+            return self.fence(why);
         }
         tracing::error!(
             %shard, %error,

@@ -100,7 +100,7 @@ impl Files {
         self.disk.note(Submission::Level(epoch));
     }
 
-    pub(crate) fn note_barred(&mut self, why: &str) {
+    pub(crate) fn note_fenced(&mut self, why: &str) {
         self.disk.note(Submission::Bar(why.to_owned()));
     }
 }

@@ -31,7 +31,7 @@ impl Members {
 
     /// What `QuorumStatus::level` would say now.
     fn is_serving_and_caught_up(&self, files: &Files) -> bool {
-        let has_quorum = self.barred.is_none() && self.not_joined().is_none() && self.missing_voters().is_none();
+        let has_quorum = self.fenced.is_none() && self.not_joined().is_none() && self.missing_voters().is_none();
         has_quorum && !files.is_full() && files.unsettled() == 0 && self.not_compared().is_none()
     }
 

@@ -18,7 +18,7 @@ const SAVE_FIGURES_EVERY: Duration = Duration::from_secs(5);
 impl Members {
     pub(crate) fn on_up(&mut self, node: &NodeId, said: &[u8], rounds: &mut Rounds, files: &mut Files) {
         if let Some(accused) = self.handles.handshake.accused() {
-            self.bar(accused, rounds, files);
+            self.fence(accused, rounds, files);
         }
         if self.me.is_some() && self.handles.handshake.slot().is_none() {
             self.displaced(rounds, files);

@@ -42,7 +42,7 @@ pub(super) struct Members {
     /// This node's own slot; none as long as it is no member.
     me: Option<usize>,
     /// Why this node must not vote.
-    barred: Option<String>,
+    fenced: Option<String>,
     /// The other members, by their slots.
     peers: BTreeMap<usize, PeerState>,
     /// The connected nodes, members or not, and their disks.
@@ -77,7 +77,7 @@ impl Members {
         };
         Self {
             me: handles.me(),
-            barred: None,
+            fenced: None,
             peers: others.map(|member| (member.replica(), new_peer(member))).collect(),
             configuration: Configuration::new(membership, row),
             connected: BTreeMap::new(),
@@ -122,11 +122,11 @@ impl Members {
 
     /// This node's slot, unless it is fenced.
     pub(crate) fn active_slot(&self) -> Option<usize> {
-        self.me.filter(|_| self.barred.is_none())
+        self.me.filter(|_| self.fenced.is_none())
     }
 
-    pub(crate) fn barred(&self) -> Option<&str> {
-        self.barred.as_deref()
+    pub(crate) fn fenced(&self) -> Option<&str> {
+        self.fenced.as_deref()
     }
 
     /// The slot of the member that is connected as `node`.
@@ -135,20 +135,20 @@ impl Members {
     }
 
     /// Fences this node (rule 12): it stops voting permanently, and records why.
-    pub(crate) fn bar(&mut self, why: String, rounds: &mut Rounds, files: &mut Files) {
-        if self.barred.is_none() {
-            files.note_barred(&why);
+    pub(crate) fn fence(&mut self, why: String, rounds: &mut Rounds, files: &mut Files) {
+        if self.fenced.is_none() {
+            files.note_fenced(&why);
         }
         self.stop_voting(why, rounds);
     }
 
     /// Stops voting until the next start, which finds out what the disk still knows.
     pub(crate) fn stop_voting(&mut self, why: String, rounds: &mut Rounds) {
-        if self.barred.is_some() {
+        if self.fenced.is_some() {
             return;
         }
         tracing::error!(why, "this node stops voting");
-        self.barred = Some(why);
+        self.fenced = Some(why);
         self.update_reachable(rounds);
     }
 

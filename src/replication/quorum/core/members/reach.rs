@@ -21,7 +21,7 @@ impl Members {
     /// Tells the proposer which replicas it can ask.
     pub(crate) fn update_reachable(&mut self, rounds: &mut Rounds) {
         self.has_news = true;
-        let may_ask = self.barred.is_none() && self.me.is_some() && !self.time.is_too_far_ahead;
+        let may_ask = self.fenced.is_none() && self.me.is_some() && !self.time.is_too_far_ahead;
         rounds.set_reachable(if may_ask { self.reachable() } else { BTreeSet::new() });
     }
 
@@ -73,7 +73,7 @@ impl Members {
         let others = electors.replicas.iter().filter(|slot| Some(**slot) != self.me);
         let peers: Option<Vec<&PeerState>> =
             others.map(|slot| self.peers.get(slot).filter(|peer| peer.votes())).collect();
-        let is_settled = self.barred.is_none() && !membership.is_joint();
+        let is_settled = self.fenced.is_none() && !membership.is_joint();
         let peers = peers.filter(|_| is_home && is_settled)?;
         Some(Replicas { peers: peers.into_iter().map(|peer| peer.node.clone()).collect(), epoch: membership.epoch() })
     }

@@ -77,7 +77,7 @@ impl Requests {
         if self.is_leaving {
             return Some(Rejection::Busy("this node is shutting down".to_owned()));
         }
-        if let Some(why) = members.barred() {
+        if let Some(why) = members.fenced() {
             return Some(Rejection::NoQuorum(format!("this node must not vote: {why}")));
         }
         if let Some(why) = members.not_joined() {

@@ -142,7 +142,7 @@ impl Requests {
 
     /// Whether there is a local write whose quorum can be asked now.
     pub(super) fn can_drain(&self, members: &Members, rounds: &Rounds, files: &Files) -> bool {
-        if self.outbox.is_empty() || members.barred().is_some() || files.is_journal_full() {
+        if self.outbox.is_empty() || members.fenced().is_some() || files.is_journal_full() {
             return false;
         }
         let has_quorum = |address: &Address| rounds.proposer().find_quorum(&address.shard).is_ok();
