@@ -325,7 +325,7 @@ mod tests {
     use crate::cluster::status::ClusterStatus;
     use crate::types::{NodeId, ShardId, StorageId};
 
-    const PATIENCE: Duration = Duration::from_secs(60);
+    const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
     struct Observed(Mutex<Result<(), String>>);
 
@@ -384,7 +384,7 @@ mod tests {
         let mut stream = TcpStream::connect(addr).await.unwrap();
         stream.write_all(request.as_bytes()).await.unwrap();
         let mut answer = String::new();
-        tokio::time::timeout(PATIENCE, stream.read_to_string(&mut answer)).await.unwrap().unwrap();
+        tokio::time::timeout(TEST_TIMEOUT, stream.read_to_string(&mut answer)).await.unwrap().unwrap();
         answer
     }
 
@@ -510,7 +510,7 @@ mod tests {
             assert_eq!(get(&admin, "/livez").await.0, 200, "with {n} silent connections");
         }
         // The oldest connections are evicted, and one that has sent a request keeps its slot.
-        let gone = tokio::time::timeout(PATIENCE, silent[0].read(&mut [0; 8])).await.unwrap();
+        let gone = tokio::time::timeout(TEST_TIMEOUT, silent[0].read(&mut [0; 8])).await.unwrap();
         assert!(matches!(gone, Ok(0) | Err(_)), "{gone:?}");
         scraper.write_all(b"GET /livez HTTP/1.1\r\nhost: o\r\nconnection: close\r\n\r\n").await.unwrap();
         let mut rest = String::new();
@@ -524,9 +524,9 @@ mod tests {
         let mut idle = TcpStream::connect(admin.local_addr()).await.unwrap();
         idle.write_all(b"GET /livez HTTP/1.1\r\nhost: o\r\n\r\n").await.unwrap();
         assert_eq!(idle.read_u8().await.unwrap(), b'H');
-        tokio::time::timeout(PATIENCE, admin.shutdown()).await.unwrap();
+        tokio::time::timeout(TEST_TIMEOUT, admin.shutdown()).await.unwrap();
         let mut rest = Vec::new();
-        tokio::time::timeout(PATIENCE, idle.read_to_end(&mut rest)).await.unwrap().unwrap();
+        tokio::time::timeout(TEST_TIMEOUT, idle.read_to_end(&mut rest)).await.unwrap().unwrap();
         assert!(TcpStream::connect(admin.local_addr()).await.is_err());
     }
 

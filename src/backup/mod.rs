@@ -37,7 +37,7 @@ pub use error::BackupError;
 pub use format::{BackupId, BackupManifest, BackupName, show_date};
 pub use lineage::Maker;
 pub use location::{BackupConfig, Location};
-pub use objects::StorePatience;
+pub use objects::StoreRetries;
 pub use packer::ChunkPacker;
 pub use point::RestorePoint;
 pub use repository::Repository;

@@ -9,7 +9,7 @@ use serde::de::DeserializeOwned;
 use super::error::{BackupError, elsewhere};
 use super::format::{BackupId, BackupManifest, BackupName, ChunkRows, SavedChunk, SegmentNumber};
 use super::location::Location;
-use super::objects::{ObjectStore, StorePatience};
+use super::objects::{ObjectStore, StoreRetries};
 use super::seal::Keyring;
 use crate::messagepack;
 
@@ -39,16 +39,16 @@ impl Repository {
 
     /// The same repository, with retries while the store is unavailable.
     #[must_use]
-    pub fn with_patience(&self, patience: StorePatience) -> Arc<Self> {
+    pub fn with_retries(&self, retries: StoreRetries) -> Arc<Self> {
         let mut objects = self.objects.clone();
-        objects.patience = Arc::new(patience);
+        objects.retries = Arc::new(retries);
         Arc::new(Self { objects, keys: Arc::clone(&self.keys), place: self.place.clone() })
     }
 
     /// Why a request is waiting to be tried again, if one is.
     #[must_use]
     pub fn waits_for(&self) -> Option<String> {
-        self.objects.patience.waits_for()
+        self.objects.retries.waits_for()
     }
 
     /// Whether a directory has been used as a repository. Blocking.

@@ -14,7 +14,7 @@ use clap::Args;
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use outrigger::backup::{
     BackupError, BackupId, BackupName, BackupRun, ChunkPacker, Location, Maker, Repository, RestorePlan, RunFigures,
-    Staged, StorePatience, location_typo, show_date,
+    Staged, StoreRetries, location_typo, show_date,
 };
 use outrigger::client::Client;
 use outrigger::clock::OsClock;
@@ -133,7 +133,7 @@ impl RepositoryOptions {
             || std::env::var("OUTRIGGER__BACKUP__INSTANCE_CREDENTIALS").is_ok_and(|text| text == "true");
         let repository = Repository::open(location, self.key_file.clone().or_else(of_node).as_deref(), of_instance)?;
         Ok(repository
-            .with_patience(retry_for.map_or_else(|| StorePatience::once_answered(STORE_AWAY_MAX), StorePatience::of)))
+            .with_retries(retry_for.map_or_else(|| StoreRetries::once_answered(STORE_AWAY_MAX), StoreRetries::of)))
     }
 
     /// The directory for scratch files. It falls back to the working directory: in a pod only volumes are writable, and that is one.

@@ -23,7 +23,7 @@ pub const ELEMENTS_MAX: usize = u32::MAX as usize;
 
 /// A flush takes three steps, whereas a write of the head takes one, so a flush tends to lose to other writers. On a contended key, the
 /// head may therefore hold this many times more changes before it is flushed.
-const CONTENDED_PATIENCE: usize = 4;
+const CONTENDED_HEAD_FACTOR: usize = 4;
 
 /// The inputs that decide the form in which a changed collection is stored.
 #[derive(Debug, Clone, Copy)]
@@ -61,7 +61,7 @@ impl Form {
                 with_pages(Paged::create(kind, &elements, Generation(random()), random()))
             }
             Self::Flat(cells) => (cells.bytes().clone(), None),
-            Self::Paged(paged) if !paged.is_head_full(if how.is_contended { CONTENDED_PATIENCE } else { 1 }) => {
+            Self::Paged(paged) if !paged.is_head_full(if how.is_contended { CONTENDED_HEAD_FACTOR } else { 1 }) => {
                 (paged.to_head(how.is_first_change), None)
             }
             Self::Paged(paged) => {

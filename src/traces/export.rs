@@ -145,7 +145,7 @@ impl SpanPoster {
             }
             let further = std::iter::from_fn(|| ended.try_recv().ok());
             let batch: Vec<_> = std::iter::once(first).chain(further).take(BATCH_SPANS_MAX).collect();
-            match self.post_patiently(otlp::encode(&self.resource, &batch).into()).await {
+            match self.post_with_retries(otlp::encode(&self.resource, &batch).into()).await {
                 Ok(PartialSuccess { rejected_spans, message }) => {
                     let rejected = rejected_spans.min(batch.len() as u64);
                     self.sent.increment(batch.len() as u64 - rejected);
@@ -167,7 +167,7 @@ impl SpanPoster {
         }
     }
 
-    async fn post_patiently(&self, body: Bytes) -> Result<PartialSuccess, PostError> {
+    async fn post_with_retries(&self, body: Bytes) -> Result<PartialSuccess, PostError> {
         let mut pauses = RETRY_PAUSES.into_iter();
         loop {
             let posted = tokio::time::timeout(POST_WITHIN, self.post(body.clone())).await;

@@ -114,11 +114,11 @@ async fn keep_dialling<C: Connector>(connector: Arc<C>, addr: SocketAddr, backof
     }
 }
 
-/// Whether a connection to `addr` exists, or is established within `patience`.
-async fn registers<L: LiveConnection>(registry: &Registry<L>, addr: SocketAddr, patience: Duration) -> bool {
+/// Whether a connection to `addr` exists, or is established within `time_limit`.
+async fn registers<L: LiveConnection>(registry: &Registry<L>, addr: SocketAddr, time_limit: Duration) -> bool {
     let mut changes = registry.changes();
     let stands = async { while registry.at(addr).is_none() && changes.changed().await.is_ok() {} };
-    tokio::time::timeout(patience, stands).await.is_ok()
+    tokio::time::timeout(time_limit, stands).await.is_ok()
 }
 
 async fn wait_while_connected<L: LiveConnection>(registry: &Registry<L>, addr: SocketAddr) {

@@ -73,8 +73,8 @@ impl WebClient {
     pub(crate) async fn send(&self, mut request: Request<Bytes>) -> Result<Response<Incoming>, WebError> {
         let agent = HeaderValue::from_static(concat!("outrigger/", env!("CARGO_PKG_VERSION")));
         request.headers_mut().entry(USER_AGENT).or_insert(agent);
-        let patience = time_for(request.body().len());
-        let answer = tokio::time::timeout(patience, self.client.request(request.map(Full::new))).await;
+        let time_limit = time_for(request.body().len());
+        let answer = tokio::time::timeout(time_limit, self.client.request(request.map(Full::new))).await;
         answer.map_err(|_| WebError::Late)?.map_err(|error| {
             let cause = std::iter::successors(error.source(), |cause| (*cause).source()).last();
             WebError::Broken(self.with_advice(cause.map_or_else(|| error.to_string(), ToString::to_string)))

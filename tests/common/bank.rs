@@ -18,7 +18,7 @@ use tokio::task::JoinHandle;
 const ACCOUNTS: usize = 20;
 const AT_FIRST: i64 = 1_000;
 /// How long anything may take before it counts as lost.
-const PATIENCE: Duration = Duration::from_secs(120);
+const TEST_TIMEOUT: Duration = Duration::from_secs(120);
 /// What a client waits that was refused, as its node may be dead; and between two sums.
 const PAUSE: Duration = Duration::from_millis(10);
 
@@ -191,7 +191,7 @@ impl Bank {
     /// Waits for so many further transfers.
     pub(crate) async fn goes_on(&self, transfers: usize) {
         let until = self.work.done.load(Ordering::Relaxed) + transfers;
-        let waited = tokio::time::timeout(PATIENCE, async {
+        let waited = tokio::time::timeout(TEST_TIMEOUT, async {
             while self.work.done.load(Ordering::Relaxed) < until {
                 let has_ended = self.readers.iter().any(JoinHandle::is_finished);
                 assert!(
@@ -218,7 +218,7 @@ impl Bank {
         }
         for socket in &self.sockets {
             let client = client(socket);
-            let caught_up = tokio::time::timeout(PATIENCE, async {
+            let caught_up = tokio::time::timeout(TEST_TIMEOUT, async {
                 loop {
                     let rows = rows(&client, "").await.unwrap_or_default();
                     if acknowledged.iter().all(|receipt| rows.contains_key(receipt)) {

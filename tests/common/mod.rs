@@ -36,12 +36,12 @@ pub(crate) fn short_dir() -> tempfile::TempDir {
 }
 
 /// How long anything may take before a test calls it lost.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
+pub(crate) const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The variable that gives requests as long, on nodes whose configuration is not a test's.
 pub(crate) const PATIENT: (&str, &str) = ("OUTRIGGER__TIMEOUTS__PROPOSE", "60s");
 
-/// Waits for something that must not wait for a timeout: requests have [`PATIENCE`] here, and the fetch of a shard has 30 seconds.
+/// Waits for something that must not wait for a timeout: requests have [`TEST_TIMEOUT`] here, and the fetch of a shard has 30 seconds.
 pub(crate) async fn before_any_timeout<T>(what: &str, work: impl Future<Output = T>) -> T {
     let within = Duration::from_secs(25);
     tokio::time::timeout(within, work).await.unwrap_or_else(|_| panic!("{what} waited for a timeout"))
@@ -133,7 +133,7 @@ listen = "127.0.0.1:{admin_port}"
 [timeouts]
 propose = "{patience}s"
 "#,
-                patience = PATIENCE.as_secs(),
+                patience = TEST_TIMEOUT.as_secs(),
                 home = home.display(),
                 key = dir.path().join("cluster.key").display(),
             );
@@ -192,7 +192,7 @@ impl Node {
     /// For tests of what happens when a request's time is over.
     pub(crate) fn time_out_after(&self, timeout: Duration) {
         let line = |timeout: Duration| format!("propose = \"{}s\"", timeout.as_secs());
-        self.reconfigure(&line(PATIENCE), &line(timeout));
+        self.reconfigure(&line(TEST_TIMEOUT), &line(timeout));
     }
 
     /// Starts the process; its log goes to `log` in its directory.
@@ -279,7 +279,7 @@ impl Node {
 
     /// Waits until `/readyz` says so.
     pub(crate) async fn ready(&mut self) {
-        let until = Instant::now() + PATIENCE;
+        let until = Instant::now() + TEST_TIMEOUT;
         while !self.is_ready().await {
             if let Some(status) = self.child.as_mut().and_then(|child| child.try_wait().unwrap()) {
                 panic!("{} ended with {status}:\n{}", self.name, self.log());
@@ -367,7 +367,7 @@ pub(crate) async fn within(limit: Duration, mut is: impl AsyncFnMut() -> bool) -
 
 /// Looks again and again until it is so.
 pub(crate) async fn until(what: &str, is: impl AsyncFnMut() -> bool) {
-    assert!(within(PATIENCE, is).await, "never came true: {what}");
+    assert!(within(TEST_TIMEOUT, is).await, "never came true: {what}");
 }
 
 /// Asks again and again until there is an answer.

@@ -6,7 +6,7 @@ use std::process::{Command, Output, Stdio};
 use outrigger::cluster::status::ClusterStatus;
 use outrigger::types::NodeId;
 
-use crate::common::{Node, PATIENCE, PATIENT, REST, eventually, text};
+use crate::common::{Node, PATIENT, REST, TEST_TIMEOUT, eventually, text};
 
 /// The program, without the variables of who runs the tests.
 pub(crate) fn program(args: &[&str]) -> Command {
@@ -56,7 +56,7 @@ pub(crate) fn names(nodes: &[NodeId]) -> Vec<&str> {
 
 /// Waits until this node says so of its cluster.
 pub(crate) async fn sees(node: &Node, what: &str, is: impl Fn(&ClusterStatus) -> bool) -> ClusterStatus {
-    let until = std::time::Instant::now() + PATIENCE;
+    let until = std::time::Instant::now() + TEST_TIMEOUT;
     loop {
         let status = status(node).await;
         if is(&status) {

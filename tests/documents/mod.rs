@@ -19,7 +19,7 @@ use rustix::process::{Pid, Signal, kill_process_group};
 use crate::common::PATIENT;
 
 /// Far more than any page takes; only a failing test waits for it.
-const PATIENCE: Duration = Duration::from_secs(120);
+const TEST_TIMEOUT: Duration = Duration::from_secs(120);
 /// What examples need beside the program and a shell. An example whose tool is not installed is left out, and said so.
 const TOOLS: [&str; 4] = ["curl", "openssl", "redis-cli", "sqlite3"];
 
@@ -151,7 +151,7 @@ fn run(page: &str, examples: &[Example], dir: &Path, nodes: &BTreeMap<String, St
     shell.args(["-c", &script]).current_dir(dir).env("PATH", path).env("STEPS", &steps).env("BUILT", built_examples());
     shell.envs([PATIENT]);
     let mut shell = Group::start(shell.stdin(Stdio::null()).stderr(errors));
-    let ended = (0..PATIENCE.as_millis() / 20).find_map(|_| {
+    let ended = (0..TEST_TIMEOUT.as_millis() / 20).find_map(|_| {
         std::thread::park_timeout(Duration::from_millis(20));
         shell.0.try_wait().unwrap()
     });
@@ -180,7 +180,7 @@ fn examples_run_as_they_stand() {
     std::thread::spawn(move || BufReader::new(out).lines().map_while(Result::ok).try_for_each(|line| send.send(line)));
     let mut nodes = BTreeMap::new();
     loop {
-        let line = lines.recv_timeout(PATIENCE).unwrap();
+        let line = lines.recv_timeout(TEST_TIMEOUT).unwrap();
         let mut words = line.split_whitespace().map(str::to_owned);
         match (words.next(), words.next()) {
             (Some(node), Some(pid)) if pid.parse::<u32>().is_ok() => drop(nodes.insert(node, pid)),

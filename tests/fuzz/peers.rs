@@ -41,7 +41,7 @@ use crate::fuzz::socket::panics;
 
 /// The first byte of a batch that has patches before it.
 const PATCHES: u8 = 0xc1;
-const PATIENCE: Duration = Duration::from_secs(60);
+const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// Cases between two looks at how the sound nodes are.
 const CHECK_EVERY: u32 = 256;
 const WORDS: &[&[u8]] = &[
@@ -215,7 +215,7 @@ impl Sound {
             node: node(name),
             max_skew: Duration::from_secs(10),
             ceiling_lead: Duration::from_millis(100),
-            propose_timeout: PATIENCE,
+            propose_timeout: TEST_TIMEOUT,
             value_bytes_max: 1 << 20,
             outbox: OutboxBounds::default(),
             tombstone_grace: Duration::from_secs(3600),
@@ -250,9 +250,9 @@ impl Sound {
     }
 
     async fn update(&self, shard: &ShardId, key: &Key, update: Update) -> Decision {
-        let (shard, key, timeout) = (shard.clone(), key.clone(), Some(PATIENCE / 2));
+        let (shard, key, timeout) = (shard.clone(), key.clone(), Some(TEST_TIMEOUT / 2));
         let proposed = self.replicator.propose(Proposal { shard, key, update, timeout });
-        tokio::time::timeout(PATIENCE, proposed).await.expect("a proposal that never ended")
+        tokio::time::timeout(TEST_TIMEOUT, proposed).await.expect("a proposal that never ended")
     }
 }
 
@@ -309,7 +309,7 @@ impl World {
             }
             for one in &sound {
                 let mut status = one.replicator.watch();
-                let ready = tokio::time::timeout(PATIENCE, status.wait_for(|status| status.ready().is_ok())).await;
+                let ready = tokio::time::timeout(TEST_TIMEOUT, status.wait_for(|status| status.ready().is_ok())).await;
                 assert!(matches!(ready, Ok(Ok(_))), "{:?}", one.replicator.status());
             }
             sound.iter().for_each(Sound::keep_busy);
@@ -428,7 +428,7 @@ impl World {
     fn ask(&self, request: Bytes, rng: &mut StdRng) {
         let to = node(["a", "b"][rng.random_range(0..2)]);
         self.runtime.block_on(async {
-            let answered = tokio::time::timeout(PATIENCE, async {
+            let answered = tokio::time::timeout(TEST_TIMEOUT, async {
                 let Ok(mut answers) = self.transport.call(&to, request).await else { return };
                 while let Some(Ok(answer)) = answers.recv().await {
                     wire::decode::<Answer>(&answer).expect("an answer that is none");
@@ -448,7 +448,7 @@ impl World {
             let mut status = one.replicator.watch();
             let is_whole = |status: &QuorumStatus| status.peers.iter().filter(|peer| peer.live).count() == 2;
             let whole =
-                self.runtime.block_on(async { tokio::time::timeout(PATIENCE, status.wait_for(is_whole)).await });
+                self.runtime.block_on(async { tokio::time::timeout(TEST_TIMEOUT, status.wait_for(is_whole)).await });
             assert!(matches!(whole, Ok(Ok(_))), "{:?}", one.replicator.status());
         }
         let key = Key::parse(&format!("{:032x}", rng.random::<u128>())).unwrap();

@@ -20,7 +20,7 @@ use crate::fuzz::engine::fast_dir;
 use crate::told::Told;
 
 /// How long a connection may take to end once its client has said all.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 static PANICS: AtomicU64 = AtomicU64::new(0);
 
@@ -77,9 +77,9 @@ impl Node {
     /// Sends some bytes in these pieces, says that this was all, and returns everything that came back.
     pub(crate) fn send(&self, pieces: &[&[u8]]) -> Vec<u8> {
         let before = panics();
-        let answer = self.runtime.block_on(async { tokio::time::timeout(PATIENCE, self.exchange(pieces)).await });
+        let answer = self.runtime.block_on(async { tokio::time::timeout(TEST_TIMEOUT, self.exchange(pieces)).await });
         assert_eq!(panics(), before, "something panicked behind the socket");
-        answer.unwrap_or_else(|_| panic!("the connection did not end in {PATIENCE:?}"))
+        answer.unwrap_or_else(|_| panic!("the connection did not end in {TEST_TIMEOUT:?}"))
     }
 
     async fn exchange(&self, pieces: &[&[u8]]) -> Vec<u8> {

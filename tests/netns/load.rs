@@ -12,7 +12,7 @@ use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::UnixStream;
 use tokio::task::JoinHandle;
 
-use crate::common::{Node, PATIENCE};
+use crate::common::{Node, TEST_TIMEOUT};
 use crate::netns::history::{History, Op, Outcome, When};
 use crate::netns::monotone::Monotone;
 
@@ -153,7 +153,7 @@ impl Load {
         let number = LAST_READS + u32::try_from(node).unwrap();
         for key in KEYS {
             let id = self.shared.history.lock().call(number, key, Op::Get, self.shared.at_ns(Instant::now()));
-            let row = tokio::time::timeout(PATIENCE, async {
+            let row = tokio::time::timeout(TEST_TIMEOUT, async {
                 loop {
                     // On a busy machine even a whole cluster may be late.
                     match client.get(key).await {

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use outrigger::client::{Error, Written};
 
-use crate::common::{Node, PATIENCE, within};
+use crate::common::{Node, TEST_TIMEOUT, within};
 use crate::netns::network::say;
 use crate::netns::trial::Trial;
 
@@ -116,7 +116,7 @@ async fn a_clock_is_set() {
     for (times, seconds) in (1..).zip([300, 0, -3600]) {
         lie.tell(seconds);
         let node = &trial.cluster.nodes[0];
-        let noticed = within(PATIENCE, async || node.log().matches(NOTICED).count() >= times).await;
+        let noticed = within(TEST_TIMEOUT, async || node.log().matches(NOTICED).count() >= times).await;
         assert!(noticed, "a clock set to {seconds:+} s goes unnoticed:\n{}", node.log());
         trial.everybody_works().await;
         trial.everybody_is_ready().await;

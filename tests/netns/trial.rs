@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use outrigger::client::Client;
 use parking_lot::Mutex;
 
-use crate::common::{Cluster, Node, PATIENCE, within};
+use crate::common::{Cluster, Node, TEST_TIMEOUT, within};
 use crate::netns::linearizable::{Finals, Stats, Violation, check, check_final};
 use crate::netns::load::{End, KEYS, Load, TIMEOUT};
 use crate::netns::network::Network;
@@ -57,10 +57,10 @@ impl Trial {
     pub(crate) async fn work_goes_on(&self, nodes: &[usize]) {
         let since = Instant::now();
         let done = |node: &usize| self.load.count(*node, since, End::Done) >= PROGRESS_OPERATIONS;
-        if !within(PATIENCE, async || nodes.iter().all(done)).await {
+        if !within(TEST_TIMEOUT, async || nodes.iter().all(done)).await {
             let stuck: Vec<_> = nodes.iter().filter(|node| !done(node)).collect();
             let told = self.told(nodes, since);
-            panic!("no progress on {stuck:?} in {PATIENCE:?}: {told}{}", self.logs());
+            panic!("no progress on {stuck:?} in {TEST_TIMEOUT:?}: {told}{}", self.logs());
         }
         let mut longest = self.longest.lock();
         *longest = longest.max(since.elapsed());
@@ -74,7 +74,7 @@ impl Trial {
     pub(crate) async fn work_is_refused(&self, nodes: &[usize]) {
         let since = Instant::now();
         let refused = |node: &usize| self.load.count(*node, since, End::Refused) >= REFUSALS;
-        let noticed = within(PATIENCE, async || nodes.iter().all(refused)).await;
+        let noticed = within(TEST_TIMEOUT, async || nodes.iter().all(refused)).await;
         let told = || self.told(nodes, since);
         assert!(noticed, "{nodes:?} do not say that they have no quorum: {}{}", told(), self.logs());
     }
@@ -95,7 +95,7 @@ impl Trial {
             let status = client.cluster().await.unwrap();
             status.nodes.iter().any(|other| other.node.as_str() == name && !other.live)
         };
-        assert!(within(PATIENCE, is_gone).await, "n{node} still takes {name} for there{}", self.logs());
+        assert!(within(TEST_TIMEOUT, is_gone).await, "n{node} still takes {name} for there{}", self.logs());
     }
 
     /// Waits for `trouble` to end; these nodes make progress all the while, and at least once.
@@ -204,7 +204,7 @@ async fn ready(node: &Node) {
         let status = client.cluster().await;
         status.is_ok_and(|status| status.unready.is_none() && status.nodes.iter().all(|node| node.me || node.in_step))
     };
-    assert!(within(PATIENCE, is_ready).await, "{} does not get ready:\n{}", node.name, node.log());
+    assert!(within(TEST_TIMEOUT, is_ready).await, "{} does not get ready:\n{}", node.name, node.log());
 }
 
 /// Waits until all nodes' own copies are the same; these.
@@ -213,7 +213,7 @@ async fn agreed(nodes: &[Node]) -> Finals {
     let mut finals = Finals::new();
     for key in KEYS {
         let mut copies = Vec::new();
-        let same = within(PATIENCE, async || {
+        let same = within(TEST_TIMEOUT, async || {
             copies.clear();
             for client in &clients {
                 copies.push(client.get(key).await.map_err(|why| why.to_string()));

@@ -11,7 +11,7 @@ use crate::nodes::locks::state;
 use crate::operator::{err, program};
 
 /// Far more than any step takes; only a failing test waits for it.
-const PATIENCE: Duration = Duration::from_secs(90);
+const TEST_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// A running `dev`, its lines as they come.
 struct Dev {
@@ -30,7 +30,7 @@ impl Dev {
     }
 
     fn line(&self) -> String {
-        self.lines.recv_timeout(PATIENCE).expect("dev printed nothing more")
+        self.lines.recv_timeout(TEST_TIMEOUT).expect("dev printed nothing more")
     }
 
     fn lines_until(&self, wanted: &str) -> Vec<String> {
@@ -43,7 +43,7 @@ impl Dev {
 
     fn ends(&mut self) -> std::process::ExitStatus {
         // The reader of its lines ends with it.
-        while self.lines.recv_timeout(PATIENCE).is_ok() {}
+        while self.lines.recv_timeout(TEST_TIMEOUT).is_ok() {}
         self.child.wait().unwrap()
     }
 }
@@ -72,7 +72,7 @@ fn pids(lines: &[String]) -> Vec<String> {
 }
 
 fn wait_until(what: &str, holds: impl Fn() -> bool) {
-    for _ in 0..PATIENCE.as_millis() / 20 {
+    for _ in 0..TEST_TIMEOUT.as_millis() / 20 {
         if holds() {
             return;
         }

@@ -12,7 +12,7 @@ use outrigger::types::NodeId;
 use outrigger::{clock::OsClock, cluster::hello};
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, date_time_ymd};
 
-use crate::common::{self, PATIENCE, eventually, secret, short_dir};
+use crate::common::{self, TEST_TIMEOUT, eventually, secret, short_dir};
 use crate::nodes::ALONE;
 use crate::nodes::in_process::overrides;
 
@@ -124,7 +124,7 @@ async fn a_stolen_certificate_lets_nobody_in_as_another_node() {
     // As who it is for, it does: that is what a stolen certificate can do.
     let (transport, mut inbox) = QuicTransport::start(thief("b"), Arc::new(Thief { claims: "b" })).unwrap();
     transport.dial(node.member().peer_addr().unwrap());
-    let up = tokio::time::timeout(PATIENCE, inbox.events.recv()).await;
+    let up = tokio::time::timeout(TEST_TIMEOUT, inbox.events.recv()).await;
     assert!(matches!(up, Ok(Some(outrigger::transport::Event::Up { node, .. })) if node.as_str() == "a"));
     transport.close().await;
     node.drain().await;

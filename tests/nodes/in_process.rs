@@ -10,7 +10,7 @@ use outrigger::clock::{Clock, Now, OsClock};
 use outrigger::config::{Config, Environment, Overrides};
 use outrigger::node::{Node, Surroundings};
 
-use crate::common::{PATIENCE, admin, secret, short_dir, until};
+use crate::common::{TEST_TIMEOUT, admin, secret, short_dir, until};
 use crate::nodes::ALONE;
 
 const VOTERS: [&str; 3] = ["a", "b", "c"];
@@ -25,7 +25,7 @@ pub(crate) fn overrides(dir: &Path, name: &str) -> Overrides {
         .text("socket.path", Some(home.join("s").display().to_string()))
         .text("peer.listen", Some("127.0.0.1:0".to_owned()))
         .list("cluster.voters", VOTERS.map(str::to_owned).to_vec())
-        .text("timeouts.propose", Some(format!("{}s", PATIENCE.as_secs())))
+        .text("timeouts.propose", Some(format!("{}s", TEST_TIMEOUT.as_secs())))
         .text("admin.listen", Some("127.0.0.1:0".to_owned()))
 }
 
@@ -49,7 +49,7 @@ async fn start(dir: &Path, name: &str, seed_nodes: &[&Node]) -> Node {
 }
 
 pub(crate) async fn ready(node: &Node) {
-    assert!(tokio::time::timeout(PATIENCE, node.member().wait_ready()).await.is_ok(), "never ready");
+    assert!(tokio::time::timeout(TEST_TIMEOUT, node.member().wait_ready()).await.is_ok(), "never ready");
 }
 
 pub(crate) fn client(dir: &Path, name: &str) -> Client {
@@ -177,7 +177,7 @@ async fn rejected_and_busy_over_the_socket() {
     assert_eq!((status, written), (409, Some(Written::No)), "{kind}");
     assert!(kind.contains("frame-rejected"), "{kind}");
     assert_eq!(client(dir, "b").get("new").await.unwrap(), None, "nothing was written");
-    let unsure = client(dir, "b").lock("job", "b", PATIENCE, Duration::ZERO).await.unwrap_err();
+    let unsure = client(dir, "b").lock("job", "b", TEST_TIMEOUT, Duration::ZERO).await.unwrap_err();
     assert!(unsure.to_string().contains("agreed on the time"), "{unsure}");
 
     let writer = client(dir, "b");

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use outrigger::client::{Client, Consistency, Error, Written};
 use parking_lot::Mutex;
 
-use crate::common::{Node, PATIENCE, REST, eventually, text, until};
+use crate::common::{Node, REST, TEST_TIMEOUT, eventually, text, until};
 
 /// Writers of one load, each with keys of its own.
 const WRITERS: usize = 4;
@@ -92,7 +92,7 @@ impl Outcome {
     /// Nothing but "try again", and that not for ever.
     pub(crate) fn was_served(&self) {
         assert!(self.0.left_open.is_empty(), "writes of unknown fate: {:?}", self.0.left_open);
-        assert!(self.0.slowest <= PATIENCE, "a write took {:?}, refused were {:?}", self.0.slowest, self.0.refused);
+        assert!(self.0.slowest <= TEST_TIMEOUT, "a write took {:?}, refused were {:?}", self.0.slowest, self.0.refused);
     }
 }
 

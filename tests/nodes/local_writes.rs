@@ -5,7 +5,7 @@ use std::fs;
 
 use outrigger::client::{BatchOp, Change, Client, Consistency, Error, Expect, Watch};
 
-use crate::common::{Cluster, Node, PATIENCE, before_any_timeout, items, start_all, text, until};
+use crate::common::{Cluster, Node, TEST_TIMEOUT, before_any_timeout, items, start_all, text, until};
 use crate::operator::{done, out, outrigger};
 
 /// Keys that may have a local write, in the test that fills an outbox.
@@ -30,7 +30,7 @@ async fn has_no_quorum(node: &Node) {
 }
 
 async fn next(watch: &mut Watch) -> Change {
-    tokio::time::timeout(PATIENCE, watch.next()).await.unwrap().unwrap()
+    tokio::time::timeout(TEST_TIMEOUT, watch.next()).await.unwrap().unwrap()
 }
 
 fn status_of(error: &Error) -> (u16, String) {

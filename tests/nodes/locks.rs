@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::time::Duration;
 
-use crate::common::{Cluster, Node, PATIENCE, Signal, send, until};
+use crate::common::{Cluster, Node, Signal, TEST_TIMEOUT, send, until};
 use crate::operator::{command, out};
 
 const TTL: Duration = Duration::from_secs(30);
@@ -22,7 +22,7 @@ async fn fifty_who_want_one_lock_have_it_one_after_the_other() {
         let (client, inside, last) = (cluster.nodes[n % 3].client(), inside.clone(), last.clone());
         async move {
             let lock =
-                client.lock("one", &format!("worker-{n}"), TTL, PATIENCE).await.unwrap().expect("nobody starves");
+                client.lock("one", &format!("worker-{n}"), TTL, TEST_TIMEOUT).await.unwrap().expect("nobody starves");
             assert!(!inside.swap(true, Ordering::SeqCst), "two have it");
             assert!(last.swap(lock.token().0, Ordering::SeqCst) < lock.token().0, "tokens rise");
             tokio::task::yield_now().await;
@@ -73,7 +73,7 @@ async fn a_lock_whose_future_is_dropped_is_released() {
     assert!(futures_util::FutureExt::now_or_never(taking.as_mut()).is_none());
     until("it is granted", async || client.get("lock/job").await.unwrap().is_some()).await;
     drop(taking);
-    assert!(client.lock("job", "next", TTL, PATIENCE).await.unwrap().is_some());
+    assert!(client.lock("job", "next", TTL, TEST_TIMEOUT).await.unwrap().is_some());
 }
 
 /// It took the lock from its holder, and gave it to the one of the backup.

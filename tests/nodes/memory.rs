@@ -6,7 +6,7 @@ use std::os::unix::net::UnixStream;
 
 use crc::{CRC_64_REDIS, Crc};
 
-use crate::common::{Cluster, Node, PATIENCE, start_all, until};
+use crate::common::{Cluster, Node, TEST_TIMEOUT, start_all, until};
 use crate::operator::raw;
 
 const MEMORY_MAX_MIB: usize = 256;
@@ -25,7 +25,7 @@ struct Caller(BufReader<UnixStream>);
 impl Caller {
     fn of(node: &Node, org: usize) -> Self {
         let stream = UnixStream::connect(node.socket()).unwrap();
-        stream.set_read_timeout(Some(2 * PATIENCE)).unwrap();
+        stream.set_read_timeout(Some(2 * TEST_TIMEOUT)).unwrap();
         let mut caller = Self(BufReader::new(stream));
         assert_eq!(caller.ask(&[b"AUTH", format!("org{org}/app").as_bytes(), b"-"]), "+OK");
         caller

@@ -4,7 +4,7 @@ use std::io::{BufRead as _, BufReader, Write as _};
 use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant};
 
-use crate::common::{Cluster, Node, PATIENCE, Signal, until};
+use crate::common::{Cluster, Node, Signal, TEST_TIMEOUT, until};
 use crate::operator::raw;
 
 /// After so long a node confirms a subscription without its peers, and promises nothing about them.
@@ -15,7 +15,7 @@ struct Listener(BufReader<UnixStream>);
 impl Listener {
     fn on(node: &Node, channels: &[String]) -> Self {
         let stream = UnixStream::connect(node.socket()).unwrap();
-        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        stream.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
         let mut listener = Self(BufReader::new(stream));
         let names: String = channels.iter().map(|name| format!("${}\r\n{name}\r\n", name.len())).collect();
         write!(listener.0.get_mut(), "*{}\r\n$9\r\nSUBSCRIBE\r\n{names}", channels.len() + 1).unwrap();

@@ -8,7 +8,7 @@ use outrigger::store::replicator::{Frame, Subscriber};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::common::{PATIENCE, short_dir};
+use crate::common::{TEST_TIMEOUT, short_dir};
 use crate::nodes::ALONE;
 use crate::nodes::in_process::{config, ready};
 
@@ -28,7 +28,7 @@ impl Subscriber for Barrier {
         if frames.len() == KEYS {
             let release = self.release.lock().take().unwrap();
             self.reached.notify_one();
-            let _ = release.recv_timeout(PATIENCE);
+            let _ = release.recv_timeout(TEST_TIMEOUT);
         }
     }
 }
@@ -50,7 +50,7 @@ async fn local_reads_go_on_during_a_large_transaction() {
 
     let large = (0..KEYS).fold(writer.transaction(), |all, n| all.then(Operation::put(format!("key-{n}"), "v")));
     let read = async {
-        tokio::time::timeout(PATIENCE, barrier.reached.notified()).await.expect("the step is reached");
+        tokio::time::timeout(TEST_TIMEOUT, barrier.reached.notified()).await.expect("the step is reached");
         assert!(reader.get("other").await.unwrap().is_some());
         go_on.send(()).expect("the read is answered while the step is held");
     };

@@ -9,7 +9,8 @@ use futures_util::future::try_join_all;
 use outrigger::client::{Cas, Client, Expect, Health};
 
 use crate::common::{
-    Cluster, Node, PATIENCE, REST, Signal, before_any_timeout, items, rows_of, secret, start_all, text, until, within,
+    Cluster, Node, REST, Signal, TEST_TIMEOUT, before_any_timeout, items, rows_of, secret, start_all, text, until,
+    within,
 };
 use crate::operator::{out, program};
 
@@ -87,7 +88,7 @@ async fn killed_nodes_lose_nothing_acknowledged() {
         until("the deletion arrived", async || client.get("probe").await.unwrap().is_none()).await;
         // What another node acknowledged a moment ago may still be on its way here: completion is in the background.
         let mut found = HashMap::new();
-        within(PATIENCE, async || {
+        within(TEST_TIMEOUT, async || {
             found = rows(&client).await;
             ledgers.iter().flat_map(|ledger| &ledger.acknowledged).all(|(key, n)| found.get(key) >= Some(n))
         })

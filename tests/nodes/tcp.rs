@@ -4,7 +4,7 @@ use std::io::{Read as _, Write as _};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::time::Duration;
 
-use crate::common::{Cluster, Node, PATIENCE, secret, until};
+use crate::common::{Cluster, Node, TEST_TIMEOUT, secret, until};
 use crate::operator::{done, fails_with, outrigger, raw};
 
 const TOKEN: &str = "0123456789abcdef0123456789abcdef";
@@ -30,7 +30,7 @@ async fn start(rules: &str) -> Cluster {
 
 fn send(node: &Node, request: &str) -> TcpStream {
     let mut stream = TcpStream::connect(node.peer).unwrap();
-    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    stream.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
     stream.write_all(request.as_bytes()).unwrap();
     stream
 }
@@ -188,7 +188,7 @@ async fn a_blocked_client_that_has_left_behind_many_commands_takes_no_job() {
     let is_blocked = || ask(node, "INFO clients\r\n").contains("blocked_clients:1");
     let mut worker = send(node, "BLPOP jobs 0\r\n");
     until("it is blocked", async || is_blocked()).await;
-    worker.set_write_timeout(Some(PATIENCE)).unwrap();
+    worker.set_write_timeout(Some(TEST_TIMEOUT)).unwrap();
     worker.write_all("PING\r\n".repeat(200_000).as_bytes()).unwrap();
     drop(worker);
     until("it is gone", async || !is_blocked()).await;

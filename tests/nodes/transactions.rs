@@ -8,7 +8,7 @@ use outrigger::client::{Client, Operation};
 use rustix::process::Signal;
 
 use crate::bank::Bank;
-use crate::common::{Cluster, Node, PATIENCE, REST, start_all};
+use crate::common::{Cluster, Node, REST, TEST_TIMEOUT, start_all};
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long"]
@@ -61,7 +61,7 @@ async fn clients_of_all_nodes_write_the_same_keys_and_nobody_starves() {
         }
     };
     let all = join_all((0..24).map(|client| write(client % 3, client / 3)));
-    assert!(tokio::time::timeout(PATIENCE, all).await.is_ok(), "{done:?}");
+    assert!(tokio::time::timeout(TEST_TIMEOUT, all).await.is_ok(), "{done:?}");
 }
 
 /// More keys than a message held before protocol level 4, and so many bytes that they travel in pieces.

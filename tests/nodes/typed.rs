@@ -5,7 +5,7 @@ use std::time::Duration;
 use outrigger::types::Kind;
 use rusqlite::Connection;
 
-use crate::common::{Cluster, Node, PATIENCE, until};
+use crate::common::{Cluster, Node, TEST_TIMEOUT, until};
 use crate::operator::{done, outrigger, raw};
 
 /// Each under the name of its type.
@@ -41,7 +41,7 @@ fn file(node: &Node) -> Connection {
     let answer = raw(node, "POST /v1/shards/_/default/checkpoint HTTP/1.1\r\nhost: o\r\nconnection: close\r\n\r\n");
     assert!(answer.starts_with("HTTP/1.1 204"), "{answer}");
     let file = Connection::open(node.data().join("_/default.db")).unwrap();
-    file.busy_timeout(PATIENCE).unwrap();
+    file.busy_timeout(TEST_TIMEOUT).unwrap();
     file
 }
 

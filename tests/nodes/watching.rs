@@ -11,7 +11,7 @@ use outrigger::client::{Change, Client, Mirror};
 use outrigger::types::Ballot;
 use parking_lot::Mutex;
 
-use crate::common::{Cluster, Node, PATIENCE, REST, items, until};
+use crate::common::{Cluster, Node, REST, TEST_TIMEOUT, items, until};
 use crate::operator::command;
 
 const KEYS: u64 = 60;
@@ -289,7 +289,7 @@ async fn the_command_prints_changes_and_says_how_to_go_on() {
         while again_lines.next().unwrap() != "snapshot" {}
         again_lines.next().unwrap()
     });
-    let line = tokio::time::timeout(PATIENCE, read).await.unwrap().unwrap();
+    let line = tokio::time::timeout(TEST_TIMEOUT, read).await.unwrap().unwrap();
     assert_eq!(line, format!("put  {second}  ab  two\\nlines"));
     for mut child in [json, since, again] {
         let _ = child.kill();

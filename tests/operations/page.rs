@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 use std::process::{Command, Output};
 
-use crate::common::{Cluster, PATIENCE};
+use crate::common::{Cluster, TEST_TIMEOUT};
 use crate::operator::done;
 
 /// The pages that have procedures. A procedure is found by its heading, so no two of their headings may be the same.
@@ -112,7 +112,7 @@ impl Step {
         let line = self.0.replace("app-outrigger-", "n").replace("/backups/", "backups/");
         let program = env!("CARGO_BIN_EXE_outrigger");
         let script =
-            format!(r#"o() {{ n=$1; shift; timeout {} "$0" --socket "n$n/s" "$@"; }}; {line}"#, PATIENCE.as_secs());
+            format!(r#"o() {{ n=$1; shift; timeout {} "$0" --socket "n$n/s" "$@"; }}; {line}"#, TEST_TIMEOUT.as_secs());
         let mut shell = Command::new("sh");
         shell.arg("-c").arg(script).arg(program).current_dir(&cluster.dir);
         let output = tokio::task::block_in_place(|| shell.output().unwrap());

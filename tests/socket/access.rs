@@ -11,7 +11,7 @@ use outrigger::api::{self, Authorizer};
 use serde_json::{Value, json};
 
 use crate::socket::support::{
-    Answer, Client, Node, PATIENCE, Setup, command, local, manual_clock, pipeline, put_into, until,
+    Answer, Client, Node, Setup, TEST_TIMEOUT, command, local, manual_clock, pipeline, put_into, until,
 };
 
 pub(crate) const ACME: &str = "the-token-of-acme";
@@ -621,7 +621,7 @@ async fn an_org_stores_its_bytes_and_may_always_delete() {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, room).await.expect("deletions make no room");
+    tokio::time::timeout(TEST_TIMEOUT, room).await.expect("deletions make no room");
 }
 
 /// Clients that have to show a token first have half of the places, and a minute.

@@ -9,7 +9,7 @@ use outrigger::store::replicator::{Decision, Proposal, Rejection, Replicator, Su
 use outrigger::store::update::Update;
 use outrigger::types::ShardId;
 
-use crate::socket::support::{Node, PATIENCE, Setup, local, manual_clock};
+use crate::socket::support::{Node, Setup, TEST_TIMEOUT, local, manual_clock};
 
 /// Always behind. Each read shares its round with two writes, and finds what the first one left.
 struct BetweenWrites(Arc<dyn Replicator>);
@@ -64,7 +64,7 @@ impl Replicator for SlowCatchUp {
     }
     async fn catch_up(&self, _: &ShardId) -> Result<(), Rejection> {
         if self.is_first.swap(false, Ordering::SeqCst) {
-            self.clock.advance(10 * PATIENCE);
+            self.clock.advance(10 * TEST_TIMEOUT);
         }
         Ok(())
     }

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use crate::bank::Bank;
 use crate::socket::http::{object, packed};
-use crate::socket::support::{Answer, Node, PATIENCE, VALUE_BYTES_MAX, version};
+use crate::socket::support::{Answer, Node, TEST_TIMEOUT, VALUE_BYTES_MAX, version};
 
 const TXN: &str = "POST /v1/txn/acme/bank";
 
@@ -171,7 +171,7 @@ async fn while_the_node_drains_transactions_read_and_do_not_write() {
     let refused = send(&node, &json!({"then": [put("a", "2")]})).await;
     assert_eq!(refused.problem(), (503, "busy".to_owned(), "no".to_owned()));
     assert_eq!(transact(&node, json!({"then": [get("a")]})).await["results"][0]["value"], "MQ==");
-    tokio::time::timeout(PATIENCE, node.service.drained()).await.unwrap();
+    tokio::time::timeout(TEST_TIMEOUT, node.service.drained()).await.unwrap();
 }
 
 /// Six clients and three that add up, on one node.

@@ -7,14 +7,14 @@ use outrigger::api;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use crate::socket::support::{Answer, Client, Node, PATIENCE, VALUE_BYTES_MAX, command, until};
+use crate::socket::support::{Answer, Client, Node, TEST_TIMEOUT, VALUE_BYTES_MAX, command, until};
 
 #[tokio::test]
 async fn the_file_has_its_mode_and_goes_with_the_server() {
     let node = Node::configured(|config| api::Config { mode: 0o600, ..config }).await;
     let path = node.path();
     assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
-    assert_eq!(node.server.shutdown(PATIENCE).await, 0);
+    assert_eq!(node.server.shutdown(TEST_TIMEOUT).await, 0);
     assert!(!path.exists());
 }
 
@@ -33,7 +33,7 @@ async fn a_living_socket_is_left_alone_and_a_dead_one_replaced() {
     // What took its place meanwhile is not the server's to remove.
     std::fs::remove_file(&stale).unwrap();
     let successor = std::os::unix::net::UnixListener::bind(&stale).unwrap();
-    server.shutdown(PATIENCE).await;
+    server.shutdown(TEST_TIMEOUT).await;
     assert!(stale.exists());
     drop(successor);
 
@@ -67,7 +67,7 @@ async fn a_socket_whose_file_was_removed_is_listened_on_anew() {
     before.send(&command(&["QUIT"])).await;
     assert_eq!(before.rest().await, b"+OK\r\n", "connections that there are go on");
     // The new file goes with the server as the first one does.
-    node.server.shutdown(PATIENCE).await;
+    node.server.shutdown(TEST_TIMEOUT).await;
     assert!(!path.exists());
 }
 
@@ -94,7 +94,7 @@ async fn a_socket_that_another_process_replaced_is_waited_for() {
     assert!(why.contains("is not a socket"), "{why}");
     tokio::time::sleep(Duration::from_secs(10)).await;
     assert_eq!(std::fs::read_to_string(&path).unwrap(), "precious");
-    node.server.shutdown(PATIENCE).await;
+    node.server.shutdown(TEST_TIMEOUT).await;
     assert_eq!(std::fs::read_to_string(&path).unwrap(), "precious");
 }
 
@@ -211,7 +211,7 @@ async fn what_was_sent_before_the_end_is_answered_and_later_nothing_can_be_sent(
         assert_eq!(client.0.try_write(&request).unwrap(), request.len());
         asked.push(tokio::spawn(async move { client.rest().await }));
     }
-    let stopping = tokio::spawn(node.server.shutdown(PATIENCE));
+    let stopping = tokio::spawn(node.server.shutdown(TEST_TIMEOUT));
     for (n, asked) in asked.into_iter().enumerate() {
         let rest = asked.await.unwrap();
         assert!(!rest.is_empty(), "request {n} was never answered");

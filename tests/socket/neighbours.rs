@@ -12,7 +12,7 @@ use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 
-use crate::socket::support::{Answer, Client, Node, PATIENCE, VALUE_BYTES_MAX, until};
+use crate::socket::support::{Answer, Client, Node, TEST_TIMEOUT, VALUE_BYTES_MAX, until};
 
 const LOCK: &str = "/v1/locks/acme/a/job";
 
@@ -103,7 +103,7 @@ async fn every_client_that_waits_to_be_accepted_at_the_end_is_answered() {
             client
         };
         let clients: Vec<_> = (0..200).map(connect).collect();
-        assert_eq!(node.server.shutdown(PATIENCE).await, 0);
+        assert_eq!(node.server.shutdown(TEST_TIMEOUT).await, 0);
         for client in clients {
             let answer = Client(UnixStream::from_std(client).unwrap()).rest_text().await;
             assert!(answer == "+PONG\r\n" || answer.starts_with("-BUSY") && answer.contains(" 8 "), "{answer}");

@@ -6,7 +6,7 @@ use outrigger::store::replicator::{Decision, Rejection};
 use outrigger::store::update::{Outcome, Row, Verdict};
 use outrigger::types::{Ballot, Value};
 
-use crate::socket::support::{Node, PATIENCE, Scripted, command, until};
+use crate::socket::support::{Node, Scripted, TEST_TIMEOUT, command, until};
 
 fn outcome(verdict: Verdict, before: Option<&'static str>, after: Option<&'static str>) -> Decision {
     let row = |value: &'static str| Row { value: Value::from(value), upd: Ballot(17) };
@@ -137,7 +137,7 @@ async fn a_shutdown_lets_what_is_under_way_finish() {
     assert_eq!(node.service.in_flight(), 2);
     node.service.drain();
     let path = node.path();
-    let shutdown = tokio::spawn(node.server.shutdown(PATIENCE));
+    let shutdown = tokio::spawn(node.server.shutdown(TEST_TIMEOUT));
     assert_eq!(idle.rest().await, b"", "an idle connection is closed at once");
     assert!(!path.exists());
     slow.turns.add_permits(2);

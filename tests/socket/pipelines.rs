@@ -9,14 +9,14 @@ use std::time::Duration;
 use outrigger::admin;
 use outrigger::api;
 
-use crate::socket::support::{Answer, Node, PATIENCE, command};
+use crate::socket::support::{Answer, Node, TEST_TIMEOUT, command};
 
 /// Sends all of `pipeline`, and only then reads: everything until the node closes, or `bytes` of it.
 async fn send_then_read(path: PathBuf, pipeline: Vec<u8>, bytes: Option<usize>) -> Vec<u8> {
     let blocking = move || {
         let mut client = UnixStream::connect(path).unwrap();
-        client.set_read_timeout(Some(PATIENCE)).unwrap();
-        client.set_write_timeout(Some(PATIENCE)).unwrap();
+        client.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
+        client.set_write_timeout(Some(TEST_TIMEOUT)).unwrap();
         client.write_all(&pipeline).unwrap();
         let mut got = vec![0; bytes.unwrap_or_default()];
         match bytes {
@@ -133,7 +133,7 @@ async fn who_reads_while_it_sends_is_served_at_its_own_pace() {
     let (path, pipeline) = (node.path(), command(&["GET", &key]).repeat(2_000));
     let reading = move || {
         let client = UnixStream::connect(path).unwrap();
-        client.set_read_timeout(Some(PATIENCE)).unwrap();
+        client.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
         let mut writer = client.try_clone().unwrap();
         let writing = std::thread::spawn(move || writer.write_all(&pipeline).unwrap());
         let mut client = BufReader::with_capacity(64 * 1024, client);

@@ -4,7 +4,7 @@ use outrigger::store::feed::FEED_EVENTS_MAX;
 use outrigger::store::replicator::{Frame, Op, Subscriber};
 use outrigger::types::{Ballot, Key, ShardId};
 
-use crate::socket::support::{Client, Node, PATIENCE, pipeline};
+use crate::socket::support::{Client, Node, TEST_TIMEOUT, pipeline};
 
 /// RESP2: an array of these bulk strings and integers.
 fn message(parts: &[&str]) -> String {
@@ -212,7 +212,7 @@ async fn a_subscriber_that_is_too_slow_is_cut_off_and_told() {
             tokio::task::yield_now().await;
         }
     }
-    let rest = tokio::time::timeout(PATIENCE, client.rest()).await.unwrap();
+    let rest = tokio::time::timeout(TEST_TIMEOUT, client.rest()).await.unwrap();
     let text = String::from_utf8([read, rest].concat()).unwrap();
     let last = text.rsplit("\r\n").find(|line| !line.is_empty()).unwrap();
     assert!(last.starts_with("-ERR this watcher was overrun"), "{last}");
@@ -223,7 +223,7 @@ async fn subscribers_end_when_the_node_does() {
     let node = Node::start().await;
     let mut client = subscribed(&node, "SUBSCRIBE", "__keyspace@0__:k").await;
     node.service.drain();
-    let rest = tokio::time::timeout(PATIENCE, client.rest()).await.unwrap();
+    let rest = tokio::time::timeout(TEST_TIMEOUT, client.rest()).await.unwrap();
     assert!(rest.starts_with(b"-BUSY this node is shutting down"), "{}", String::from_utf8_lossy(&rest));
     let mut late = node.connect().await;
     late.say(&["SUBSCRIBE", "__keyspace@0__:k"], "-BUSY this node is shutting down").await;

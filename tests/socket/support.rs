@@ -23,7 +23,7 @@ use tokio::sync::Semaphore;
 use crate::told::Told;
 
 /// How long anything may take before a test calls it lost, and how long requests have.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
+pub(crate) const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The largest value of these nodes, in bytes.
 pub(crate) const VALUE_BYTES_MAX: usize = 64 * 1024;
@@ -71,7 +71,7 @@ pub(crate) fn local(manager: &Arc<Manager>) -> Arc<dyn Replicator> {
 
 /// Writes past the socket, and waits longer than the store does by default.
 pub(crate) async fn put_into(shard: &Shard, key: &str, value: impl Into<Value>) {
-    shard.update(&Key::parse(key).unwrap(), Update::put(value.into()), Some(PATIENCE)).await.unwrap();
+    shard.update(&Key::parse(key).unwrap(), Update::put(value.into()), Some(TEST_TIMEOUT)).await.unwrap();
 }
 
 /// A clock that shows the present, and stands still.
@@ -93,8 +93,8 @@ impl Default for Setup {
             key_bytes_max: 1024,
             value_bytes_max: VALUE_BYTES_MAX,
             input_bytes_max: api::INPUT_BYTES_MAX,
-            timeout_default: PATIENCE,
-            timeout_max: PATIENCE,
+            timeout_default: TEST_TIMEOUT,
+            timeout_max: TEST_TIMEOUT,
             max_skew: Duration::from_secs(10),
         };
         Self { clock: OsClock::shared(), limits, govern: None, memory: MemoryBounds::UNLIMITED }
@@ -285,7 +285,7 @@ impl Client {
                 }
             }
         };
-        let _ = tokio::time::timeout(PATIENCE, all).await;
+        let _ = tokio::time::timeout(TEST_TIMEOUT, all).await;
         assert_eq!(String::from_utf8_lossy(&got[..read]), expected);
     }
 
@@ -308,7 +308,7 @@ impl Client {
                 read.push(self.0.read_u8().await.unwrap());
             }
         };
-        let in_time = tokio::time::timeout(PATIENCE, reading).await.is_ok();
+        let in_time = tokio::time::timeout(TEST_TIMEOUT, reading).await.is_ok();
         let read = String::from_utf8(read).unwrap();
         assert!(in_time, "{read:?} and never {end:?}");
         read

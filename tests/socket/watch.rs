@@ -12,7 +12,7 @@ use serde_json::{Value as Json, json};
 use tokio::io::AsyncReadExt;
 use tokio::sync::Notify;
 
-use crate::socket::support::{Answer, Client, Node, PATIENCE, VALUE_BYTES_MAX, until, version};
+use crate::socket::support::{Answer, Client, Node, TEST_TIMEOUT, VALUE_BYTES_MAX, until, version};
 
 /// One of the Server-Sent Events.
 #[derive(Debug, Clone, PartialEq)]
@@ -46,7 +46,7 @@ impl Watcher {
                 self.unread = rest.to_owned();
                 return Some(before);
             }
-            let read = tokio::time::timeout(PATIENCE, self.client.0.read(&mut part)).await.expect("nothing came");
+            let read = tokio::time::timeout(TEST_TIMEOUT, self.client.0.read(&mut part)).await.expect("nothing came");
             match read.unwrap() {
                 0 => return None,
                 count => self.unread.push_str(std::str::from_utf8(&part[..count]).unwrap()),
@@ -276,7 +276,7 @@ async fn watches_end_when_the_node_does_and_hold_nothing_up() {
         watchers.push(Watcher::start(&node, "_/default", "").await);
     }
     node.service.drain();
-    tokio::time::timeout(PATIENCE, node.service.drained()).await.expect("held up by watchers");
+    tokio::time::timeout(TEST_TIMEOUT, node.service.drained()).await.expect("held up by watchers");
     for watcher in &mut watchers {
         let last = loop {
             let event = watcher.event().await;
@@ -289,7 +289,7 @@ async fn watches_end_when_the_node_does_and_hold_nothing_up() {
         assert_eq!(watcher.block().await, None);
     }
     assert_eq!(node.http("GET /v1/watch/_/default", b"").await.problem().0, 503);
-    assert_eq!(node.server.shutdown(PATIENCE).await, 0);
+    assert_eq!(node.server.shutdown(TEST_TIMEOUT).await, 0);
 }
 
 /// A watch that begins while its shard is written to: nothing falls between its snapshot and what follows, and no key goes
@@ -331,7 +331,7 @@ async fn nothing_falls_between_snapshot_and_changes() {
                 let mut watch = client.watch("k", None).await.unwrap();
                 let (mut seen, mut changes) = (HashMap::new(), 0_u64);
                 loop {
-                    let change = tokio::time::timeout(PATIENCE, watch.next()).await.expect("nothing came").unwrap();
+                    let change = tokio::time::timeout(TEST_TIMEOUT, watch.next()).await.expect("nothing came").unwrap();
                     changes += 1;
                     fed.fetch_add(usize::from(changes == CHANGES), Ordering::Relaxed);
                     if let Change::Put { key, upd, .. } | Change::Del { key, upd, .. } = &change {
@@ -407,7 +407,7 @@ async fn the_client_tells_why_it_ended_and_goes_on() {
 async fn a_head_alone_watches_nothing() {
     let node = Node::start().await;
     let mut client = node.sent(b"HEAD /v1/watch/_/default HTTP/1.1\r\nhost: o\r\nconnection: close\r\n\r\n").await;
-    let rest = tokio::time::timeout(PATIENCE, client.rest()).await.unwrap();
+    let rest = tokio::time::timeout(TEST_TIMEOUT, client.rest()).await.unwrap();
     assert_eq!(Answer::parse(&rest).status, 200);
 }
 

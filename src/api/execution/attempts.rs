@@ -74,11 +74,11 @@ pub(in crate::api) struct Attempts<'a> {
     wide_permit: Option<FairPermit>,
     /// Whether the work has waited for memory, or for this node to catch up.
     has_waited: bool,
-    pub(in crate::api) overtime: Option<Overtime>,
+    pub(in crate::api) overtime: Option<TimeoutExtension>,
 }
 
 /// Lets a write wait for a majority beyond the usual timeout, so that its outcome is known after an outage.
-pub(in crate::api) struct Overtime {
+pub(in crate::api) struct TimeoutExtension {
     pub(in crate::api) deadline: Deadline,
     /// A write holds a strong reference while it waits beyond the usual timeout.
     pub(in crate::api) users: Weak<()>,

@@ -155,7 +155,7 @@ impl Incoming for GracefulStream {
 
 /// The timeouts for a client that does not read its replies.
 #[derive(Debug, Clone, Copy)]
-pub(in crate::api) struct Patience {
+pub(in crate::api) struct ReadTimeouts {
     /// Applies while nothing else happens on the connection either.
     pub(super) silence: Duration,
     /// Applies regardless of other activity.
@@ -174,7 +174,7 @@ pub(in crate::api) struct Guarded<S> {
     backlog: Arc<Backlog>,
     /// Bytes that are written but not yet sent.
     queue: VecDeque<BytesMut>,
-    patience: Patience,
+    timeouts: ReadTimeouts,
     silence: Option<Pin<Box<Sleep>>>,
     unread: Option<Pin<Box<Sleep>>>,
     /// The bytes read and discarded during shutdown. Reading stops at the limit, or at the end of the input.
@@ -183,10 +183,10 @@ pub(in crate::api) struct Guarded<S> {
 }
 
 impl<S: AsyncRead + AsyncWrite + Incoming + Unpin> Guarded<S> {
-    pub(in crate::api) fn new(inner: S, first: Bytes, backlog: Arc<Backlog>, patience: Patience) -> Self {
+    pub(in crate::api) fn new(inner: S, first: Bytes, backlog: Arc<Backlog>, timeouts: ReadTimeouts) -> Self {
         let queue = VecDeque::new();
         let (silence, unread) = (None, None);
-        Self { inner, first, backlog, queue, patience, silence, unread, discarded: 0, is_broken: false }
+        Self { inner, first, backlog, queue, timeouts, silence, unread, discarded: 0, is_broken: false }
     }
 
     /// Sends as much of the queue as possible. An error ends the connection. The task is woken when more can be sent.
@@ -218,9 +218,9 @@ impl<S: AsyncRead + AsyncWrite + Incoming + Unpin> Guarded<S> {
     fn wait(&mut self, context: &mut Context<'_>) -> io::Result<()> {
         let is_sending = self.inner.poll_is_sending(context);
         self.backlog.set_sending(is_sending);
-        let timers = [(&mut self.silence, self.patience.silence), (&mut self.unread, self.patience.unread)];
-        let is_over = timers.into_iter().any(|(timer, patience)| {
-            let timer = timer.get_or_insert_with(|| Box::pin(tokio::time::sleep(patience)));
+        let timers = [(&mut self.silence, self.timeouts.silence), (&mut self.unread, self.timeouts.unread)];
+        let is_over = timers.into_iter().any(|(timer, timeout)| {
+            let timer = timer.get_or_insert_with(|| Box::pin(tokio::time::sleep(timeout)));
             timer.as_mut().poll(context).is_ready()
         });
         if !is_over {
@@ -362,7 +362,8 @@ mod tests {
     use super::*;
     use crate::api::admission::backlog::WaitingReplies;
 
-    const PATIENCE: Patience = Patience { silence: Duration::from_secs(30), unread: Duration::from_secs(600) };
+    const READ_TIMEOUTS: ReadTimeouts =
+        ReadTimeouts { silence: Duration::from_secs(30), unread: Duration::from_secs(600) };
 
     impl Incoming for DuplexStream {
         fn poll_is_sending(&mut self, _: &mut Context<'_>) -> bool {
@@ -372,7 +373,7 @@ mod tests {
 
     fn guarded(inner: DuplexStream, connection_max: usize) -> (Guarded<DuplexStream>, Arc<Backlog>) {
         let backlog = WaitingReplies::alone(connection_max, 2 * connection_max).backlog();
-        (Guarded::new(inner, Bytes::from_static(b"first"), Arc::clone(&backlog), PATIENCE), backlog)
+        (Guarded::new(inner, Bytes::from_static(b"first"), Arc::clone(&backlog), READ_TIMEOUTS), backlog)
     }
 
     #[tokio::test(start_paused = true)]

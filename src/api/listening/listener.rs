@@ -19,7 +19,7 @@ use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::buffered_stream::{GracefulStream, Guarded, Patience};
+use super::buffered_stream::{GracefulStream, Guarded, ReadTimeouts};
 use super::cancel::Cancellation;
 use super::dialect::{self, Dialect};
 use super::port::{self, PortError};
@@ -43,7 +43,7 @@ pub const SOCKET_MODE: u32 = 0o660;
 /// Clients that no rule matches by uid or gid, and that must present a token first, get at most one in this many connection slots.
 const UNAUTHENTICATED_ONE_IN: usize = 2;
 /// The timeouts after which a client that does not read its pending replies is dropped: one if it is silent too, one regardless.
-const PATIENCE: Patience = Patience { silence: Duration::from_secs(30), unread: Duration::from_secs(600) };
+const READ_TIMEOUTS: ReadTimeouts = ReadTimeouts { silence: Duration::from_secs(30), unread: Duration::from_secs(600) };
 /// The default for how many connections over the limit are being sent an error at once. Further ones are closed silently.
 pub const REFUSALS_MAX: usize = 64;
 /// How often to check that the socket file still exists.
@@ -398,7 +398,7 @@ impl AcceptContext {
         }
         let (input, again) = if is_resp { (first, Bytes::new()) } else { (BytesMut::new(), first.freeze()) };
         let backlog = self.replies.backlog();
-        let mut guarded = Guarded::new(stream, again, Arc::clone(&backlog), PATIENCE);
+        let mut guarded = Guarded::new(stream, again, Arc::clone(&backlog), READ_TIMEOUTS);
         let has_unread = if is_resp {
             match resp::serve(&mut guarded, input, caller, self.shared, backlog).await {
                 resp::Ended::Killed => return,

@@ -25,7 +25,7 @@ const BACK_OFF: Duration = Duration::from_secs(2);
 /// How long a cache's tombstones are kept. A round that takes longer may be refused, and starts again.
 const TOMBSTONE_GRACE: Duration = Duration::from_secs(2);
 /// How long to wait for a garbage collection of tombstones before giving up on it.
-const COLLECTION_PATIENCE: Duration = Duration::from_secs(15);
+const COLLECTION_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Runs until dropped, and maintains the caches that other nodes write.
 pub(crate) async fn watch_caches(service: Arc<Service>) {
@@ -88,7 +88,7 @@ impl CacheTask {
                 }
             }
             let is_collected =
-                self.meets_all_replicas() && collection_due.is_none_or(|due| now < due + COLLECTION_PATIENCE);
+                self.meets_all_replicas() && collection_due.is_none_or(|due| now < due + COLLECTION_TIMEOUT);
             let Relief { credit, evict_to } = pressure.relief(bound, found, is_collected, self.is_home(), now);
             stuck_until.take_if(|_| evict_to.is_none());
             throttle.set(if stuck_until.is_some() { bound } else { credit });

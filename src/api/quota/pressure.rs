@@ -13,7 +13,7 @@ use crate::store::Footprint;
 /// The number of nodes that are assumed to be using up the same free space at once.
 const WRITING_NODES: u64 = 3;
 /// A node that is not the cache's home also evicts if the cache has not shrunk for this long.
-const HOME_PATIENCE: Duration = Duration::from_secs(2);
+const HOME_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Default)]
 pub(super) struct Pressure {
@@ -45,7 +45,7 @@ impl Pressure {
         let is_full = live > bound / 10 * 9;
         let has_shrunk = live < std::mem::replace(&mut self.live_bytes, live);
         self.full_since = is_full.then(|| self.full_since.filter(|_| !has_shrunk).unwrap_or(now));
-        let is_due = self.full_since.is_some_and(|since| is_home || now >= since + HOME_PATIENCE);
+        let is_due = self.full_since.is_some_and(|since| is_home || now >= since + HOME_TIMEOUT);
         let free = bound.saturating_add(bound / 4).saturating_sub(if is_collected { found.used_bytes } else { live });
         Relief { credit: (free / WRITING_NODES).min(bound / 8), evict_to: is_due.then_some(bound / 4 * 3) }
     }

@@ -4,7 +4,7 @@ mod bucket;
 mod clouds;
 mod connector;
 mod directory;
-mod patience;
+mod retries;
 mod xml;
 
 use std::path::{Path, PathBuf};
@@ -15,7 +15,7 @@ use bytes::Bytes;
 
 use self::bucket::CloudBucket;
 use self::clouds::CloudSettings;
-pub use self::patience::StorePatience;
+pub use self::retries::StoreRetries;
 use super::error::{BackupError, elsewhere};
 use super::location::Location;
 
@@ -28,7 +28,7 @@ pub(super) struct ObjectStore {
     /// After the first write, a missing path means that a network share is gone. It is then not recreated on the disk under the mount
     /// point.
     has_written: Arc<AtomicBool>,
-    pub(super) patience: Arc<StorePatience>,
+    pub(super) retries: Arc<StoreRetries>,
 }
 
 enum ObjectBackend {
@@ -71,7 +71,7 @@ impl ObjectStore {
             }
             Location::Directory(root) => ObjectBackend::Directory(root.clone()),
         };
-        Ok(Self { backend: Arc::new(backend), has_written: Arc::default(), patience: Arc::default() })
+        Ok(Self { backend: Arc::new(backend), has_written: Arc::default(), retries: Arc::default() })
     }
 
     pub(super) async fn put(&self, name: &str, object: Bytes) -> Result<(), BackupError> {
@@ -89,7 +89,7 @@ impl ObjectStore {
                 }
             }
         };
-        self.patience.retry(attempt).await
+        self.retries.retry(attempt).await
     }
 
     pub(super) async fn get(&self, name: &str) -> Result<Option<Vec<u8>>, BackupError> {
@@ -99,7 +99,7 @@ impl ObjectStore {
                 ObjectBackend::Directory(root) => on_disk(root, name, directory::get).await,
             }
         };
-        self.patience.retry(attempt).await
+        self.retries.retry(attempt).await
     }
 
     /// Deleting an object that is already gone succeeds.
@@ -110,7 +110,7 @@ impl ObjectStore {
                 ObjectBackend::Directory(root) => on_disk(root, &name, directory::delete).await,
             }
         };
-        self.patience.retry(attempt).await
+        self.retries.retry(attempt).await
     }
 
     /// All objects below `folder`, which is empty or ends with a slash.
@@ -174,6 +174,6 @@ impl ObjectList<'_> {
                 }
             }
         };
-        self.store.patience.retry(attempt).await
+        self.store.retries.retry(attempt).await
     }
 }

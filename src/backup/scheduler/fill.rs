@@ -17,7 +17,7 @@ use crate::api::{ApiError, Destination, Upload, is_lock};
 use crate::backup::choice::{RestorePlan, RestoreTarget};
 use crate::backup::error::{BackupError, elsewhere};
 use crate::backup::format::{BackupId, show_date};
-use crate::backup::objects::StorePatience;
+use crate::backup::objects::StoreRetries;
 use crate::backup::point::RestorePoint;
 use crate::backup::repository::Repository;
 use crate::backup::staging::Staged;
@@ -106,7 +106,7 @@ pub(super) async fn settle(parts: &SchedulerParts, lease: &BackupLease) -> Resul
                 tracing::warn!("this new cluster begins empty: {why}");
             }
             plan => {
-                carry_out(parts, &repository.with_patience(StorePatience::of(STORE_AWAY_MAX)), lease, &plan?).await?;
+                carry_out(parts, &repository.with_retries(StoreRetries::of(STORE_AWAY_MAX)), lease, &plan?).await?;
             }
         }
     }

@@ -21,7 +21,7 @@ use crate::backup::choice::RestoreTarget;
 use crate::backup::error::BackupError;
 use crate::backup::format::{BackupId, BackupName, SegmentNumber};
 use crate::backup::lineage::{Maker, joined};
-use crate::backup::objects::StorePatience;
+use crate::backup::objects::StoreRetries;
 use crate::backup::repository::Repository;
 use crate::backup::run::{BackupRun, RunFigures};
 use crate::replication::Replicator as _;
@@ -60,7 +60,7 @@ impl<'a> Term<'a> {
         history: BackupId,
     ) -> Self {
         let shipper = Shipper::new(parts, repository, lease, change_feed, history);
-        let repository = repository.with_patience(StorePatience::of(FAILING_MAX / 2));
+        let repository = repository.with_retries(StoreRetries::of(FAILING_MAX / 2));
         Self {
             parts,
             repository,

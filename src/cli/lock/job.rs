@@ -22,7 +22,7 @@ pub(super) struct LockedCommand {
     child: Child,
     group: Pid,
     /// How much longer to wait for the command's group. `None` unless the command was asked to end.
-    patience: Option<Duration>,
+    time_limit: Option<Duration>,
 }
 
 impl LockedCommand {
@@ -48,7 +48,7 @@ impl LockedCommand {
         })?;
         let group = child.id().and_then(|id| Pid::from_raw(i32::try_from(id).ok()?));
         let group = group.ok_or_else(|| Failure::other("the command has no process id"))?;
-        Ok(Self { child, group, patience: None })
+        Ok(Self { child, group, time_limit: None })
     }
 
     pub(super) fn group(&self) -> Pid {
@@ -61,7 +61,7 @@ impl LockedCommand {
     }
 
     pub(super) fn ask_to_end(&mut self, signal: Signal) {
-        self.patience.get_or_insert(REST_ENDS_WITHIN);
+        self.time_limit.get_or_insert(REST_ENDS_WITHIN);
         self.send(signal);
         // A command that tried to read the terminal is stopped, and would never handle the signal.
         self.send(Signal::CONT);
@@ -70,12 +70,12 @@ impl LockedCommand {
     /// Waits for the command. If it was asked to end, also waits for its group: a shell exits at once, while its children still clean up.
     pub(super) async fn wait(&mut self) -> Result<ExitStatus, Failure> {
         let ended = self.child.wait().await.map_err(Failure::other)?;
-        while let Some(patience) = self.patience.filter(|_| test_kill_process_group(self.group).is_ok()) {
+        while let Some(time_limit) = self.time_limit.filter(|_| test_kill_process_group(self.group).is_ok()) {
             tokio::time::sleep(LOOK_EVERY).await;
             // As process 1, this process inherits the orphans, and they stay in the group until it reaps them.
             while let Ok(Some(_)) = waitpgid(self.group, WaitOptions::NOHANG) {}
-            self.patience = patience.checked_sub(LOOK_EVERY);
-            if self.patience.is_none() {
+            self.time_limit = time_limit.checked_sub(LOOK_EVERY);
+            if self.time_limit.is_none() {
                 self.send(Signal::KILL);
             }
         }

@@ -25,7 +25,7 @@ pub(super) struct RestoreJob {
 }
 
 /// The back-off and timeout for the retries of one step.
-pub(super) struct Patience {
+pub(super) struct RetryBackoff {
     /// Each clock counts from its own start.
     clock: Arc<dyn Clock>,
     pause: Duration,
@@ -33,7 +33,7 @@ pub(super) struct Patience {
     retry_for: Duration,
 }
 
-impl Patience {
+impl RetryBackoff {
     /// Waits until the step may be retried after this error, or fails if it must not be.
     pub(super) async fn wait(&mut self, shard: &ShardId, error: client::Error) -> Result<(), Failure> {
         let of_shard = |message| format!("shard {shard}: {message}");
@@ -56,9 +56,9 @@ impl RestoreJob {
     }
 
     /// A new retry timeout that starts now.
-    pub(super) fn patience(&self) -> Patience {
+    pub(super) fn backoff(&self) -> RetryBackoff {
         let clock = OsClock::shared();
-        Patience { pause: PAUSE_MIN, since: clock.monotonic(), retry_for: self.retry_for, clock }
+        RetryBackoff { pause: PAUSE_MIN, since: clock.monotonic(), retry_for: self.retry_for, clock }
     }
 
     /// Restores all rows except those that no node can hold. One such row gets its whole batch refused, so the batch is halved until that
@@ -89,7 +89,7 @@ impl RestoreJob {
         shard: &ShardId,
         rows: &mut Vec<Row>,
     ) -> Result<Option<client::Error>, Failure> {
-        let mut patience = self.patience();
+        let mut backoff = self.backoff();
         while !rows.is_empty() {
             let before = rows.len();
             let Err(error) = self.round(client, rows).await else { continue };
@@ -97,9 +97,9 @@ impl RestoreJob {
                 return Ok(Some(error));
             }
             if rows.len() < before {
-                patience = self.patience();
+                backoff = self.backoff();
             }
-            patience.wait(shard, error).await?;
+            backoff.wait(shard, error).await?;
         }
         Ok(None)
     }

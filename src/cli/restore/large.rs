@@ -90,11 +90,11 @@ impl RestoreJob {
     }
 
     async fn has_value(&self, client: &Client, shard: &ShardId, key: &str) -> Result<bool, Unsent> {
-        let mut patience = self.patience();
+        let mut backoff = self.backoff();
         loop {
             match client.describe(key).await {
                 Ok(found) => return Ok(found.is_some()),
-                Err(error) => patience.wait(shard, sort_out(error)?).await?,
+                Err(error) => backoff.wait(shard, sort_out(error)?).await?,
             }
         }
     }
@@ -113,9 +113,9 @@ impl RestoreJob {
                 Err(damage @ BackupError::Damaged { .. }) => return Err(Unsent::LeftOut(damage.to_string())),
                 Err(error) => return Err(Failure::from(error).into()),
             };
-            let mut patience = self.patience();
+            let mut backoff = self.backoff();
             while let Err(error) = upload.add(json.clone()).await {
-                patience.wait(shard, sort_out(error)?).await?;
+                backoff.wait(shard, sort_out(error)?).await?;
             }
             self.counts.elements.fetch_add(elements as u64, Ordering::Relaxed);
             next = behind;
@@ -130,14 +130,14 @@ impl RestoreJob {
         row: &LargeRow,
         is_tried: &mut bool,
     ) -> Result<bool, Unsent> {
-        let mut patience = self.patience();
+        let mut backoff = self.backoff();
         loop {
             let ttl = row.expires.map(|expires| expires.after(OsClock::shared().now().wall));
             match upload.finish(&row.key, self.if_absent.then_some(Expect::Absent), ttl).await {
                 Ok(ended) => return Ok(matches!(ended, Cas::Written(_))),
                 Err(error) => {
                     *is_tried |= may_have_happened(&error);
-                    patience.wait(shard, sort_out(error)?).await?;
+                    backoff.wait(shard, sort_out(error)?).await?;
                 }
             }
         }

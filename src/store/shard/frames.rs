@@ -150,14 +150,14 @@ impl Shard {
         let durable = self.context().files_carry_durability();
         let mut writer = self.file.get()?.writer().ok()?;
         let (filed, budget) = (self.state.overlay.in_file_before(batch), &self.context().budget);
-        let patience = if self.is_stalled() { Duration::ZERO } else { LOCK_WAIT_MAX };
+        let time_limit = if self.is_stalled() { Duration::ZERO } else { LOCK_WAIT_MAX };
         let apply = |writer: &mut Writer| match budget.free_space() {
             FreeSpace::Plenty => writer.apply(batch, filed, durable),
             _ => writer.apply_sparingly(batch, filed, budget, self.id().is_system()),
         };
         // SQLite would keep writing to a file that has been unlinked.
         let is_there = self.context().roster.check(self.id(), self.path());
-        let written = is_there.and_then(|()| writer.within(patience, apply));
+        let written = is_there.and_then(|()| writer.within(time_limit, apply));
         self.context().may_shrink(self.id());
         self.context().summaries.set(self.id(), writer.summary());
         Some(written)

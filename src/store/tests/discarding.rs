@@ -369,7 +369,7 @@ fn discard_beside_frames(wanted: usize) {
     let (dir, manager) = fast_store();
     manager.summaries().unwrap();
     let (committed, is_over, clock) = (AtomicI64::new(0), AtomicU64::new(0), OsClock::shared());
-    let mut deadline = clock.now().monotonic + PATIENCE;
+    let mut deadline = clock.now().monotonic + TEST_TIMEOUT;
     let number = |shard: &Shard, n: i64| {
         let row = shard.read(&key(&format!("k{n}"))).unwrap();
         row.map_or(0, |row| i64::from_le_bytes(row.value.as_bytes().try_into().unwrap()))
@@ -414,7 +414,7 @@ fn discard_beside_frames(wanted: usize) {
         });
         let Some((before, after)) = discarded else { continue };
         rounds += 1;
-        deadline = clock.now().monotonic + PATIENCE;
+        deadline = clock.now().monotonic + TEST_TIMEOUT;
         manager.sync_all().unwrap();
         let (last, shard) = (committed.load(Ordering::SeqCst), manager.open(&a()).unwrap());
         // In the order of their commits: those that went, then those that are there.

@@ -32,7 +32,7 @@ use crate::types::{Ballot, Key, ShardId, Value};
 
 const NOON: i64 = 1_700_000_000_000_000_000;
 /// Time enough on any machine.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 fn store() -> (TempDir, Arc<Store>) {
     let dir = tempfile::tempdir().unwrap();
@@ -108,7 +108,7 @@ async fn eventually(what: &str, is_so: impl Fn() -> bool) {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, wait).await.expect(what);
+    tokio::time::timeout(TEST_TIMEOUT, wait).await.expect(what);
 }
 
 /// The shard of most tests.

@@ -19,7 +19,7 @@ pub(super) const DEEDS: [&str; 6] = [
 
 pub(super) fn visit(file: &Path, deed: &str) {
     let theirs = Connection::open(file).unwrap();
-    theirs.busy_timeout(PATIENCE).unwrap();
+    theirs.busy_timeout(TEST_TIMEOUT).unwrap();
     for statement in deed.split("; ") {
         let mut statement = theirs.prepare(statement).unwrap();
         let mut rows = statement.query([]).unwrap();

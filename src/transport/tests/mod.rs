@@ -23,14 +23,14 @@ use super::{Event, Handshake, Inbox, Refusal, Transport, tls};
 use crate::types::NodeId;
 
 /// Longer than any of it takes on a busy machine; only a failing test waits so long.
-pub(in crate::transport) const PATIENCE: Duration = Duration::from_secs(60);
+pub(in crate::transport) const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(in crate::transport) fn node(name: &str) -> NodeId {
     NodeId::parse(name).unwrap()
 }
 
 pub(in crate::transport) async fn soon<T>(what: &str, work: impl Future<Output = T>) -> T {
-    timeout(PATIENCE, work).await.unwrap_or_else(|_| panic!("waited in vain for {what}"))
+    timeout(TEST_TIMEOUT, work).await.unwrap_or_else(|_| panic!("waited in vain for {what}"))
 }
 
 /// Polls for a condition that no event reports.

@@ -16,7 +16,7 @@ use outrigger::types::{NodeId, ShardId};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use crate::common::{
-    Cluster, Node, PATIENCE, Signal, before_any_timeout, eventually, read_only, rows_of, start_all, text, until,
+    Cluster, Node, Signal, TEST_TIMEOUT, before_any_timeout, eventually, read_only, rows_of, start_all, text, until,
 };
 use crate::operator::{done, fails_with, members, outrigger, raw, status};
 
@@ -142,12 +142,12 @@ async fn hears(stream: &mut tokio::net::UnixStream, what: &str) {
             assert!(stream.read_buf(&mut heard).await.unwrap() > 0, "it ended");
         }
     };
-    let is_heard = tokio::time::timeout(PATIENCE, reads).await.is_ok();
+    let is_heard = tokio::time::timeout(TEST_TIMEOUT, reads).await.is_ok();
     assert!(is_heard, "{what:?} was not told, but {:?}", String::from_utf8_lossy(&heard));
 }
 
 async fn next(watch: &mut Watch) -> Change {
-    tokio::time::timeout(PATIENCE, watch.next()).await.expect("a change is told").unwrap()
+    tokio::time::timeout(TEST_TIMEOUT, watch.next()).await.expect("a change is told").unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread")]

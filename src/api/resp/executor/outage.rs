@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::command::{CommandWork, EntrySource, QueueEntry};
 use super::state::RunningBatch;
 use crate::api::error::ApiError;
-use crate::api::execution::attempts::{Attempts, Overtime};
+use crate::api::execution::attempts::{Attempts, TimeoutExtension};
 use crate::api::listening::presence::client_left;
 use crate::api::resp::workers::{OUTAGE_BACK_OFF, is_outage};
 
@@ -15,9 +15,13 @@ fn wait_of(batch: &RunningBatch) -> Option<Duration> {
     batch.shared.outage_wait(&batch.shard, &batch.service)
 }
 
-pub(super) fn overtime(batch: &RunningBatch) -> Option<Overtime> {
+pub(super) fn overtime(batch: &RunningBatch) -> Option<TimeoutExtension> {
     let users = || Arc::downgrade(&batch.executor().overdue);
-    wait_of(batch).map(|wait| Overtime { deadline: batch.service.deadline(wait), users: users(), is_used: false })
+    wait_of(batch).map(|wait| TimeoutExtension {
+        deadline: batch.service.deadline(wait),
+        users: users(),
+        is_used: false,
+    })
 }
 
 /// Whether a batch that has failed with this error should be [held](hold).

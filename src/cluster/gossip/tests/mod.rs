@@ -21,7 +21,7 @@ use crate::transport::quic::{self, QuicTransport};
 use crate::transport::{CallError, Handshake, Inbox, Link, Refusal, SendError, tls};
 use crate::types::{Ballot, Slot, StorageId};
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 const INBOX_MESSAGES: usize = 256;
 /// What chitchat's messages begin with: its number, and the version of its protocol.
 const HEAD: [u8; 3] = [0x53, 0xb0, 0];
@@ -170,7 +170,7 @@ async fn start(net: &Arc<Net>, config: Config) -> Arc<Gossip> {
 /// Waits until `gossip` shows what `wanted` asks for.
 async fn until(gossip: &Gossip, wanted: impl Fn(&[Peer]) -> bool) -> Arc<Vec<Peer>> {
     let mut peers = gossip.watch();
-    let waited = tokio::time::timeout(PATIENCE, peers.wait_for(|peers| wanted(peers))).await;
+    let waited = tokio::time::timeout(TEST_TIMEOUT, peers.wait_for(|peers| wanted(peers))).await;
     match waited {
         Ok(peers) => peers.unwrap().clone(),
         Err(_) => panic!("still {:#?}", gossip.peers()),
@@ -328,7 +328,7 @@ async fn until_true(condition: impl Fn() -> bool) {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, waiting).await.unwrap();
+    tokio::time::timeout(TEST_TIMEOUT, waiting).await.unwrap();
 }
 
 /// A fake resolver: names and their current addresses.

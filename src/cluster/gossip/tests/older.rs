@@ -70,6 +70,6 @@ async fn nodes_of_both_versions_tell_each_other_of_all() {
             tokio::time::sleep(interval).await;
         }
     };
-    tokio::time::timeout(PATIENCE, waiting).await.unwrap();
+    tokio::time::timeout(TEST_TIMEOUT, waiting).await.unwrap();
     b.shutdown().await.unwrap();
 }

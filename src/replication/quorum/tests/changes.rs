@@ -155,7 +155,7 @@ async fn observers_that_do_not_meet_are_told_of_each_other_s_writes() {
     let mut cluster = Cluster::start().await;
     let (d, e) = cluster.join_apart().await;
     // A comparison of rows takes seconds each time.
-    let told = tokio::time::timeout(PATIENCE, async {
+    let told = tokio::time::timeout(TEST_TIMEOUT, async {
         for n in 0..20 {
             let name = format!("k{n}");
             cluster.nodes[d].accepted(&name, put("w")).await;

@@ -30,7 +30,7 @@ async fn what_a_retired_home_refuses_is_proposed_where_its_client_is() {
     let forwarded = |n: usize| cluster.nodes[n].replicator.status().forwarded;
     let others: Vec<usize> = (0..3).filter(|n| *n != home).collect();
     until("both others go home", async || others.iter().all(|n| forwarded(*n) > 0)).await;
-    let within = tokio::time::timeout(PATIENCE, cluster.nodes[home].replicator.retire()).await;
+    let within = tokio::time::timeout(TEST_TIMEOUT, cluster.nodes[home].replicator.retire()).await;
     assert!(within.is_ok(), "what is under way ends, whatever comes on");
     // It still votes and still answers: one of the others can go without a write being lost.
     let before = others.iter().map(|n| forwarded(*n)).sum::<u64>();

@@ -93,7 +93,7 @@ async fn an_expired_value_is_not_seen_again_by_a_clock_that_is_behind() {
 async fn a_lock_is_not_free_to_a_clock_that_is_an_hour_ahead() {
     for restarts in [false, true] {
         let mut cluster = Cluster::start().await;
-        let take = |node: &Node, name| Update { condition: Condition::Absent, ..put_for(node, name, PATIENCE * 2) };
+        let take = |node: &Node, name| Update { condition: Condition::Absent, ..put_for(node, name, TEST_TIMEOUT * 2) };
         let taken = cluster.nodes[1].accepted("lock", take(&cluster.nodes[1], "theirs")).await;
         assert_eq!(taken.verdict, Verdict::Written);
         if restarts {

@@ -92,13 +92,13 @@ async fn what_a_transaction_reads_counts_for_its_bound() {
     }
     let mut reads = Transaction::read(large_keys(73));
     reads.then.push((key("written"), Change::Put("1".into())));
-    let refused = node.transact(reads, PATIENCE).await;
+    let refused = node.transact(reads, TEST_TIMEOUT).await;
     assert!(matches!(&refused, Decision::Reject(Rejection::Refused(why)) if why.contains("at most 75497472 bytes")));
     assert_eq!(node.accepted("written", Update::read()).await.after, None);
     // What it deletes is not in its bundle.
     let deletes =
         Transaction { then: large_keys(73).map(|key| (key, Change::Del)).collect(), ..Transaction::default() };
-    assert!(matches!(node.transact(deletes, PATIENCE).await, Decision::Accept(_)));
+    assert!(matches!(node.transact(deletes, TEST_TIMEOUT).await, Decision::Accept(_)));
 }
 
 /// A round of one key is over before the Prepare of a thousand has arrived.
@@ -111,7 +111,7 @@ async fn large_transactions_of_all_nodes_get_through_beside_a_busy_key() {
         node.update("large000", Update::always(Change::Add(1))).await;
     };
     tokio::select! {
-        ended = join_all(cluster.nodes.iter().map(|node| node.transact(adds.clone(), PATIENCE))) => {
+        ended = join_all(cluster.nodes.iter().map(|node| node.transact(adds.clone(), TEST_TIMEOUT))) => {
             assert!(ended.iter().all(|decision| matches!(decision, Decision::Accept(_))));
         }
         _ = join_all(cluster.nodes.iter().map(keep_busy)) => {}

@@ -171,7 +171,7 @@ async fn every_node_gets_its_share_of_contended_transactions() {
             tokio::time::sleep(ONE_WAY).await;
         }
     };
-    let ended = timeout(PATIENCE, join_all((0..24).map(|client| write(client % 3, client / 3)))).await;
+    let ended = timeout(TEST_TIMEOUT, join_all((0..24).map(|client| write(client % 3, client / 3)))).await;
     let all: usize = done.iter().map(Cell::get).sum();
     assert!(ended.is_ok() && done.iter().all(|done| done.get() * 6 > all), "{done:?}");
 }

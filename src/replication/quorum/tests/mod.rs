@@ -51,7 +51,7 @@ const NAMES: [&str; 3] = ["a", "b", "c"];
 /// Small bounds, so that a test can fill the outbox.
 const OUTBOX: OutboxBounds = OutboxBounds { entries_max: 100, bytes_max: 1 << 20 };
 /// The timeout after which a test fails.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// On the paused clock: many round trips and syncs, and less than any of a node's timeouts.
 const AT_ONCE: Duration = Duration::from_millis(100);
 /// The default grace period of tombstones in these tests.
@@ -283,7 +283,7 @@ impl Node {
 
     async fn update_in(&self, shard: ShardId, name: &str, update: Update) -> Decision {
         // A disk that many tests share may stall for seconds.
-        let timeout = Some(PATIENCE);
+        let timeout = Some(TEST_TIMEOUT);
         self.replicator.propose(Proposal { shard, key: key(name), update, timeout }).await
     }
 
@@ -314,7 +314,7 @@ impl Node {
 
     async fn status_is(&self, what: &str, is: impl Fn(&QuorumStatus) -> bool) {
         let mut status = self.replicator.watch();
-        let seen = tokio::time::timeout(PATIENCE, status.wait_for(is)).await;
+        let seen = tokio::time::timeout(TEST_TIMEOUT, status.wait_for(is)).await;
         assert!(matches!(seen, Ok(Ok(_))), "never {what}: {:?}", self.replicator.status());
     }
 
@@ -334,7 +334,7 @@ impl Node {
     /// Waits until the node has installed a matching configuration.
     async fn goes_by(&self, is: impl Fn(&Membership) -> bool) -> Membership {
         let mut membership = self.replicator.membership();
-        if let Ok(Ok(seen)) = tokio::time::timeout(PATIENCE, membership.wait_for(is)).await {
+        if let Ok(Ok(seen)) = tokio::time::timeout(TEST_TIMEOUT, membership.wait_for(is)).await {
             return seen.clone();
         }
         let (status, change) = (self.replicator.status(), self.replicator.change_status());
@@ -361,7 +361,7 @@ fn is_in_step(status: &QuorumStatus) -> bool {
 
 /// Polls until the condition holds.
 async fn until(what: &str, mut is: impl AsyncFnMut() -> bool) {
-    let waited = tokio::time::timeout(PATIENCE, async {
+    let waited = tokio::time::timeout(TEST_TIMEOUT, async {
         while !is().await {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }

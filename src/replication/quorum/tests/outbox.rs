@@ -186,7 +186,7 @@ async fn a_watcher_is_told_of_a_local_write_once() {
     cluster.leave_alone().await;
     let (here, there) = (cluster.nodes[0].watch(""), cluster.nodes[2].watch(""));
     let told = async |watch: &feed::Watch| {
-        tokio::time::timeout(PATIENCE, watch.changed()).await.unwrap();
+        tokio::time::timeout(TEST_TIMEOUT, watch.changed()).await.unwrap();
         let events = watch.take(10, 1 << 20).unwrap().events;
         events.iter().map(|event| event.op.value().cloned().unwrap()).collect::<Vec<_>>()
     };
@@ -208,12 +208,12 @@ async fn a_node_that_leaves_hands_its_outbox_on() {
         leaving.own(&format!("k{n}"), Some("v")).await.unwrap();
     }
     // There is no peer to propose to, so retiring does not wait for the outbox.
-    tokio::time::timeout(PATIENCE, leaving.replicator.retire()).await.unwrap();
+    tokio::time::timeout(TEST_TIMEOUT, leaving.replicator.retire()).await.unwrap();
     leaving.status_is("still there", |status| status.outbox.entries == 50).await;
     assert!(matches!(leaving.own("late", Some("v")).await, Err(Error::Rejected(Rejection::Busy(_)))));
     cluster.rejoin(0);
     leaving.status_is("not alone", |status| status.reachable > 1).await;
-    tokio::time::timeout(PATIENCE, leaving.replicator.retire()).await.unwrap();
+    tokio::time::timeout(TEST_TIMEOUT, leaving.replicator.retire()).await.unwrap();
     for n in 0..50 {
         assert!(leaving.stored(&format!("k{n}")).await.is_some());
     }

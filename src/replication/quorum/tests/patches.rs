@@ -37,7 +37,7 @@ async fn write(nodes: &[Node], number: usize, is_bundle: bool) {
     let rows = &rows[..=usize::from(is_bundle)];
     let then: Vec<_> = rows.iter().map(|(name, value)| (key(name), Change::Put(value.clone()))).collect();
     if is_bundle {
-        let ended = nodes[0].transact(Transaction { then, ..Transaction::default() }, PATIENCE).await;
+        let ended = nodes[0].transact(Transaction { then, ..Transaction::default() }, TEST_TIMEOUT).await;
         assert!(matches!(ended, Decision::Accept(_)), "{ended:?}");
     } else {
         nodes[0].accepted("k", Update { change: then[0].1.clone(), ..put("") }).await;

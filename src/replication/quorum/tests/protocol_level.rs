@@ -63,8 +63,8 @@ async fn an_older_observer_holds_the_level_back_while_it_is_connected_and_is_ref
     a.sees("d", true).await;
     a.is_held_back_by("d speaks version 3;").await;
     let reads = |count: usize| Transaction::read((0..count).map(|n| key(&n.to_string())));
-    assert!(matches!(a.transact(reads(128), PATIENCE).await, Decision::Accept(_)));
-    assert!(matches!(a.transact(reads(129), PATIENCE).await, Decision::Reject(Rejection::Refused(_))));
+    assert!(matches!(a.transact(reads(128), TEST_TIMEOUT).await, Decision::Accept(_)));
+    assert!(matches!(a.transact(reads(129), TEST_TIMEOUT).await, Decision::Reject(Rejection::Refused(_))));
     older.ready().await;
     older.stop().await;
     a.sees("d", false).await;
@@ -91,7 +91,8 @@ async fn an_older_node_that_came_in_just_before_the_level_is_hung_up_on() {
     a.sees("d", true).await;
     // Write it as a node would that had checked the members' versions a moment earlier.
     let update = Update::put(Value::from(a.replicator.membership().borrow().raised_to(LEVEL).encode()));
-    let proposal = Proposal { shard: ShardId::system(), key: Key::configuration(), update, timeout: Some(PATIENCE) };
+    let proposal =
+        Proposal { shard: ShardId::system(), key: Key::configuration(), update, timeout: Some(TEST_TIMEOUT) };
     assert!(matches!(a.replicator.propose(proposal).await, Decision::Accept(_)));
     a.sees("d", false).await;
     until("its next hello is refused", async || !older.transport.refusals().is_empty()).await;

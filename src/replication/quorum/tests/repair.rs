@@ -96,7 +96,7 @@ async fn rows_are_served_while_listings_wait_for_their_readers() {
     cluster.nodes[0].manager.sync_all().unwrap();
     let call = async |request: Request| {
         let mut answers = cluster.nodes[1].transport.call(&server, wire::encode(&request).unwrap()).await.unwrap();
-        let first = tokio::time::timeout(PATIENCE, answers.recv()).await.expect("an answer");
+        let first = tokio::time::timeout(TEST_TIMEOUT, answers.recv()).await.expect("an answer");
         (wire::decode::<Answer>(&first.unwrap().unwrap()).unwrap(), answers)
     };
     let mut listings = Vec::new();

@@ -8,7 +8,7 @@ impl Node {
     fn tamper(&self, shard: &ShardId, sql: &str) {
         self.manager.sync_all().unwrap();
         let file = rusqlite::Connection::open(self.manager.shard_path(shard)).unwrap();
-        file.busy_timeout(PATIENCE).unwrap();
+        file.busy_timeout(TEST_TIMEOUT).unwrap();
         assert!(file.execute(sql, []).unwrap() > 0, "{sql} changes nothing");
         // Otherwise the node would answer from its cache.
         self.manager.forget_cached(shard);
@@ -20,7 +20,7 @@ impl Node {
         let done = |status: &ScrubStatus| status.done > 0 && !status.running;
         let before = status.borrow_and_update().bytes;
         self.replicator.scrub(Some(shard.clone())).unwrap();
-        let ended = tokio::time::timeout(PATIENCE, async {
+        let ended = tokio::time::timeout(TEST_TIMEOUT, async {
             status.wait_for(|status| status.running || status.bytes > before).await.unwrap();
             status.wait_for(done).await.unwrap();
         });

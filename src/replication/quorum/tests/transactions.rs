@@ -22,7 +22,7 @@ impl Node {
     async fn reads_both(&self, names: [&str; 2]) -> [Option<Value>; 2] {
         let read = async {
             loop {
-                match self.transact(Transaction::read(names.map(key)), PATIENCE).await {
+                match self.transact(Transaction::read(names.map(key)), TEST_TIMEOUT).await {
                     Decision::Accept(read) => break read.outcomes,
                     // After a cut both sides connect, and one of the two connections is closed: for a moment there may be too few.
                     Decision::Reject(Rejection::NoQuorum(why)) if why.starts_with("in reach") => {
@@ -32,7 +32,7 @@ impl Node {
                 }
             }
         };
-        let outcomes = tokio::time::timeout(PATIENCE, read).await.expect("read in time");
+        let outcomes = tokio::time::timeout(TEST_TIMEOUT, read).await.expect("read in time");
         [0, 1].map(|n| outcomes[n].before.as_ref().map(|row| row.value.clone()))
     }
 }
@@ -40,7 +40,7 @@ impl Node {
 #[tokio::test(start_paused = true)]
 async fn a_transaction_is_everywhere_and_survives_a_restart() {
     let mut cluster = Cluster::start().await;
-    let put = cluster.nodes[0].puts_both(["k", "l"], "v", PATIENCE).await;
+    let put = cluster.nodes[0].puts_both(["k", "l"], "v", TEST_TIMEOUT).await;
     assert!(matches!(put, Decision::Accept(_)), "{put:?}");
     assert!(cluster.nodes[0].local("k").await.is_some() && cluster.nodes[0].local("l").await.is_some());
     for n in 0..NAMES.len() {
@@ -87,10 +87,10 @@ async fn observers_hear_of_each_other_s_transactions() {
     let mut cluster = Cluster::start().await;
     let (d, e) = cluster.join_apart().await;
     // A comparison of rows takes seconds each time.
-    let told = tokio::time::timeout(PATIENCE, async {
+    let told = tokio::time::timeout(TEST_TIMEOUT, async {
         for n in 0..20 {
             let names = [format!("k{n}"), format!("l{n}")];
-            let put = cluster.nodes[d].puts_both(names.each_ref().map(String::as_str), "w", PATIENCE).await;
+            let put = cluster.nodes[d].puts_both(names.each_ref().map(String::as_str), "w", TEST_TIMEOUT).await;
             assert!(matches!(put, Decision::Accept(_)), "{put:?}");
             cluster.nodes[e].has(&names[0], "w").await;
             cluster.nodes[e].has(&names[1], "w").await;
@@ -110,7 +110,7 @@ async fn a_closed_file_is_opened_for_any_key_of_a_transaction() {
         node.has("known", "v").await;
         node.manager.close_shard(&node.open().await).await.unwrap();
     }
-    let put = cluster.nodes[0].puts_both(["known", "new"], "w", PATIENCE).await;
+    let put = cluster.nodes[0].puts_both(["known", "new"], "w", TEST_TIMEOUT).await;
     assert!(matches!(put, Decision::Accept(_)), "{put:?}");
     for node in &cluster.nodes {
         let is_there = async || node.manager.known(&shard(), &key("new")).unwrap().is_some_and(|new| new.row.is_some());

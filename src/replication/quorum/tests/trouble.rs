@@ -180,7 +180,7 @@ async fn a_full_disk_neither_fills_the_memory_nor_holds_up_the_end() {
         small.replicator.status().full.is_some()
     })
     .await;
-    let closed = tokio::time::timeout(PATIENCE / 4, small.replicator.close()).await;
+    let closed = tokio::time::timeout(TEST_TIMEOUT / 4, small.replicator.close()).await;
     assert!(closed.is_ok(), "a full disk holds up the end");
 }
 

@@ -151,12 +151,12 @@ impl Due {
         };
         let rank =
             membership.voters().filter(|voter| voter.replica() < me && connected.contains(&voter.replica())).count();
-        let patience = match task {
+        let time_limit = match task {
             Chore::Finish(_) => Duration::ZERO,
             Chore::Replace(_) | Chore::Bind => LOST_FOR,
         };
         let is_mine = membership.is_voter(me)
-            && now.saturating_sub(since) >= patience + PRECEDENCE * u32::try_from(rank).unwrap_or(u32::MAX);
+            && now.saturating_sub(since) >= time_limit + PRECEDENCE * u32::try_from(rank).unwrap_or(u32::MAX);
         if !is_mine {
             return;
         }

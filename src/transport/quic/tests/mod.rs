@@ -15,7 +15,7 @@ use tokio::runtime::Runtime;
 use super::handshake_limiter::HANDSHAKES_PER_HOST_MAX;
 use super::link::QuicLink;
 use super::{Config, Error, QuicTransport};
-use crate::transport::tests::{Harness, OverQuic, PATIENCE, QuicPeer, node, polite, soon, step_the_clock, until};
+use crate::transport::tests::{Harness, OverQuic, QuicPeer, TEST_TIMEOUT, node, polite, soon, step_the_clock, until};
 use crate::transport::{Event, INBOX_EVENTS_MAX, PEERS_MAX, Transport as _, tls};
 
 fn with_key(harness: &OverQuic, name: &str, key: &str) -> Config {
@@ -121,7 +121,7 @@ fn runtime() -> Runtime {
 
 /// Runs both runtimes alternately, a millisecond at a time, until the condition holds.
 fn run_until(runtimes: [&Runtime; 2], what: &str, is_so: impl Fn() -> bool) {
-    for _ in 0..PATIENCE.as_millis() {
+    for _ in 0..TEST_TIMEOUT.as_millis() {
         if is_so() {
             return;
         }

@@ -51,7 +51,7 @@ impl World {
                 _ => Condition::Below(upd),
             };
             let update = Update { condition, change: Change::Put(value) };
-            node.proposer.propose(address, id, update, now.monotonic + super::world::CLIENT_PATIENCE);
+            node.proposer.propose(address, id, update, now.monotonic + super::world::CLIENT_TIMEOUT);
         }
     }
 

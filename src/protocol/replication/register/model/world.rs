@@ -25,7 +25,7 @@ use crate::types::Ballot;
 const TICK_ON_THE_WALL: i64 = 1_000_000_000;
 /// Longer than every back-off and every step's timeout, and shorter than a client's timeout.
 const TICK: Duration = Duration::from_secs(60);
-pub(super) const CLIENT_PATIENCE: Duration = Duration::from_secs(1_000_000);
+pub(super) const CLIENT_TIMEOUT: Duration = Duration::from_secs(1_000_000);
 /// The id of a node's own settling requests.
 const SETTLING: OpId = OpId(1000);
 
@@ -244,19 +244,19 @@ impl World {
             }
             Step::Expire(n) => {
                 self.left.expiries -= 1;
-                self.let_pass(n, CLIENT_PATIENCE + TICK);
+                self.let_pass(n, CLIENT_TIMEOUT + TICK);
             }
             Step::Settle(n) => {
                 self.left.settles -= 1;
                 let node = self.node(n);
-                let deadline = node.monotonic + CLIENT_PATIENCE;
+                let deadline = node.monotonic + CLIENT_TIMEOUT;
                 node.proposer.settle(address(), SETTLING, deadline);
             }
             Step::SettleFor(home, n) => {
                 self.left.settles -= 1;
                 let vote = self.nodes[n].acceptor.all_pending().next().expect("it has an open vote");
                 let node = self.node(home);
-                node.proposer.settle_for(node.now(), n, vote, SETTLING, node.monotonic + CLIENT_PATIENCE);
+                node.proposer.settle_for(node.now(), n, vote, SETTLING, node.monotonic + CLIENT_TIMEOUT);
             }
             Step::Forget(n) => {
                 self.left.forgets -= 1;
@@ -343,7 +343,7 @@ impl World {
         self.oracle().on_call(number, n, update.clone());
         let update = faults::asked(self.scenario.fault, &update);
         let node = self.node(n);
-        let deadline = node.monotonic + CLIENT_PATIENCE;
+        let deadline = node.monotonic + CLIENT_TIMEOUT;
         node.proposer.propose(address(), OpId(number as u64), update, deadline);
         n
     }

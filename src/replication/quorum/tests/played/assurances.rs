@@ -215,7 +215,7 @@ async fn a_scrub_without_a_majority_is_not_done() {
         let before = *status.borrow_and_update();
         real.node.replicator.scrub(Some(shard())).unwrap();
         let is_over = |now: &ScrubStatus| !now.running && (now.failed, now.bytes) != (before.failed, before.bytes);
-        let after = *tokio::time::timeout(PATIENCE, status.wait_for(is_over)).await.unwrap().unwrap();
+        let after = *tokio::time::timeout(TEST_TIMEOUT, status.wait_for(is_over)).await.unwrap().unwrap();
         after.failed == before.failed
     };
     assert!(!is_done().await, "nobody is there");
@@ -246,5 +246,5 @@ async fn a_cluster_is_founded_once_everybody_has_said_that_he_knows_of_none() {
         .await;
     assert!(!membership.borrow().is_written());
     c.manner.is_mute.store(false, Ordering::SeqCst);
-    tokio::time::timeout(PATIENCE, membership.wait_for(Membership::is_written)).await.unwrap().unwrap();
+    tokio::time::timeout(TEST_TIMEOUT, membership.wait_for(Membership::is_written)).await.unwrap().unwrap();
 }

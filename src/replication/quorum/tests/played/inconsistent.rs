@@ -61,7 +61,7 @@ async fn no_list_backup_or_watch_shows_a_transaction_before_the_one_it_builds_on
     assert_eq!(real.node.manager.shard(&shard()).salvage(false, &|| true).unwrap().1, Some(Flaw::Torn));
     assert_eq!(watch.take(9, 999).unwrap().events, []);
     b.tells_of(&one);
-    tokio::time::timeout(PATIENCE, watch.changed()).await.unwrap();
+    tokio::time::timeout(TEST_TIMEOUT, watch.changed()).await.unwrap();
     assert_eq!(watch.take(9, 999).unwrap().events.len(), 3);
     assert_eq!(real.listed().await.unwrap(), "klm");
     assert_eq!(real.restart().await.listed().await.unwrap(), "klm", "that it is mended is written down");
@@ -76,7 +76,7 @@ async fn a_copy_stays_torn_over_a_restart_until_a_majority_has_told_its_rows() {
     let real = real.restart().await;
     assert_eq!(real.listed().await, None);
     let _c = Played::join_as(&real, 2, Role { rows: one.records, ..Role::default() }).await;
-    real.node.manager.wait_for_repair(&shard(), PATIENCE).await.unwrap();
+    real.node.manager.wait_for_repair(&shard(), TEST_TIMEOUT).await.unwrap();
     assert_eq!(real.listed().await.unwrap(), "kl");
 }
 

@@ -253,7 +253,7 @@ impl Played {
 
     /// Waits for the next matching message from the real node.
     async fn hears<T>(&mut self, what: &str, is: impl Fn(&Message) -> Option<T>) -> T {
-        let heard = tokio::time::timeout(PATIENCE, async {
+        let heard = tokio::time::timeout(TEST_TIMEOUT, async {
             loop {
                 while let Some(message) = self.heard.pop_front() {
                     if let Some(found) = is(&message) {
@@ -312,7 +312,7 @@ impl Played {
         let mut answers = Vec::new();
         loop {
             let part =
-                tokio::time::timeout(PATIENCE, parts.recv()).await.expect("no answer").expect("cut off").unwrap();
+                tokio::time::timeout(TEST_TIMEOUT, parts.recv()).await.expect("no answer").expect("cut off").unwrap();
             match wire::decode(&part).unwrap() {
                 Answer::Done => return Ok(answers),
                 Answer::Failed(why) => return Err(why),

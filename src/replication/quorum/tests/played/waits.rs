@@ -74,7 +74,7 @@ async fn what_waits_for_the_journal_has_a_bound() {
             }
         }
     };
-    assert_eq!(tokio::time::timeout(PATIENCE, lacked).await.unwrap(), [0]);
+    assert_eq!(tokio::time::timeout(TEST_TIMEOUT, lacked).await.unwrap(), [0]);
 
     assert!(writes_until_refused(&mut b, 300).await);
 }

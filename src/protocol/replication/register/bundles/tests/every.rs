@@ -16,7 +16,7 @@ use crate::types::{Ballot, Key};
 
 /// Longer than every back-off and every step's timeout, and shorter than a client's timeout.
 const TICK: Duration = Duration::from_secs(60);
-const PATIENCE: Duration = Duration::from_secs(1_000_000);
+const TEST_TIMEOUT: Duration = Duration::from_secs(1_000_000);
 const HOUR_NANOS: i64 = 3_600_000_000_000;
 const VALUE_BYTES_MAX: usize = 1 << 20;
 
@@ -136,7 +136,7 @@ impl State {
             Step::CrashAhead => {
                 next.left.crashes_ahead -= 1;
                 next.world.crash_ahead(0, HOUR_NANOS);
-                next.world.settle_for(2, 0, PATIENCE);
+                next.world.settle_for(2, 0, TEST_TIMEOUT);
             }
         }
         next.world.settle();
@@ -178,8 +178,8 @@ impl State {
         self.world.next_op = client as u64;
         let (n, wish) = scenario.clients[client].clone();
         match wish {
-            Wish::One(name, update) => drop(self.world.propose(n, &key(name), update, PATIENCE)),
-            Wish::Several(transaction) => drop(self.world.transact(n, transaction, PATIENCE)),
+            Wish::One(name, update) => drop(self.world.propose(n, &key(name), update, TEST_TIMEOUT)),
+            Wish::Several(transaction) => drop(self.world.transact(n, transaction, TEST_TIMEOUT)),
             Wish::Local(name, value) => self.world.write_locally(n, &key(name), |_| Op::Put(value.into())),
         }
     }

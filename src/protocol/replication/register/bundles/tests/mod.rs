@@ -45,7 +45,7 @@ const SIDES: [&str; 2] = ["x", "y"];
 const STEPS: [&str; 2] = ["p", "q"];
 /// The note that the last transfer or local write left.
 const NOTE: &str = "z";
-const PATIENCE: Duration = Duration::from_secs(3);
+const TEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// How far clocks are apart, in nanoseconds.
 const APART: i64 = 40_000_000;
 /// All nodes of the wider world, and those that may vote together there, as bits.
@@ -99,7 +99,7 @@ impl Bank {
 
     fn transact(&mut self, n: usize, asked: Asked, transaction: Transaction) {
         let known = self.known();
-        let id = self.world.transact(n, transaction, PATIENCE);
+        let id = self.world.transact(n, transaction, TEST_TIMEOUT);
         self.asked.insert(id, (asked, known));
     }
 
@@ -126,7 +126,7 @@ impl Bank {
     /// Deletes both sides, or one with a round of its own.
     fn leave(&mut self, n: usize, side: usize) {
         match SIDES.get(side) {
-            Some(side) => drop(self.world.propose(n, &key(side), Update::del(), PATIENCE)),
+            Some(side) => drop(self.world.propose(n, &key(side), Update::del(), TEST_TIMEOUT)),
             None => {
                 let then = SIDES.iter().chain([&NOTE]).map(|name| (key(name), Change::Del)).collect();
                 self.transact(n, Asked::Other, Transaction { then, ..Transaction::default() });
@@ -161,7 +161,7 @@ impl Bank {
     fn add(&mut self, n: usize, account: usize) {
         self.ones.1 += 1;
         let known = self.known();
-        let id = self.world.propose(n, &key(ACCOUNTS[account]), Update::always(Change::Add(1)), PATIENCE);
+        let id = self.world.propose(n, &key(ACCOUNTS[account]), Update::always(Change::Add(1)), TEST_TIMEOUT);
         self.asked.insert(id, (Asked::One, known));
     }
 
@@ -492,7 +492,7 @@ fn who_still_has_what_was_written_over_is_told() {
     let side = key(SIDES[0]);
     bank.take(2, 0);
     bank.world.accept_alone_and_crash(2);
-    let add = |bank: &mut Bank, n| bank.world.propose(n, &side, Update::always(Change::Add(1)), PATIENCE);
+    let add = |bank: &mut Bank, n| bank.world.propose(n, &side, Update::always(Change::Add(1)), TEST_TIMEOUT);
     add(&mut bank, 0);
     bank.world.deliver_among(&[0, 1]);
     assert_eq!(bank.world.answers.len(), 1, "it is written over");

@@ -13,7 +13,7 @@ impl World {
     }
 
     fn leave_bundle(&mut self, n: usize, names: &[&str]) {
-        self.transact(n, adds_to(names), PATIENCE);
+        self.transact(n, adds_to(names), TEST_TIMEOUT);
         self.accept_alone_and_crash(n);
     }
 
@@ -37,7 +37,7 @@ fn a_round_that_cannot_widen_has_the_bundle_settled_first() {
     world.leave_bundle(2, &["a", "b"]);
     world.forbid_widening();
     world.nodes[1].proposer.set_reachable([1, 2].into());
-    world.transact(1, adds_to(&["b", "c"]), PATIENCE);
+    world.transact(1, adds_to(&["b", "c"]), TEST_TIMEOUT);
     for _ in 0..100 {
         world.deliver_among(&[1, 2]);
         world.tick(Duration::from_millis(10));
@@ -55,7 +55,7 @@ fn a_round_steps_aside_once_for_a_bundle_that_a_majority_never_saw() {
     world.tick(Duration::from_secs(1));
     world.forbid_widening();
     let now = world.now(2);
-    world.nodes[2].proposer.settle_bundles(now, &world::shard(), vec![key("a")], true, now.monotonic + PATIENCE);
+    world.nodes[2].proposer.settle_bundles(now, &world::shard(), vec![key("a")], true, now.monotonic + TEST_TIMEOUT);
     world.pump(2);
     world.rest();
     assert!(world.is_tidy());
@@ -68,7 +68,7 @@ fn rounds_do_not_step_aside_for_each_other_without_end() {
     let mut world = World::new(VOTERS, None);
     world.leave_bundle(0, &["b", "c"]);
     world.tick(Duration::from_secs(1));
-    world.transact(2, adds_to(&["a", "b"]), PATIENCE);
+    world.transact(2, adds_to(&["a", "b"]), TEST_TIMEOUT);
     let hears = |packet: &Packet, names: &[(usize, &str)]| match &packet.said {
         Said::Several(BundleMessage { body: BundleBody::Prepare { keys, .. }, .. }) => {
             !names.iter().any(|(to, name)| packet.to == *to && keys.contains(&key(name)))
@@ -88,7 +88,7 @@ fn rounds_do_not_step_aside_for_each_other_without_end() {
     world.crash(2);
     world.tick(Duration::from_secs(1));
     world.forbid_widening();
-    world.transact(1, adds_to(&["b", "d"]), PATIENCE);
+    world.transact(1, adds_to(&["b", "d"]), TEST_TIMEOUT);
     for _ in 0..20 {
         assert!(run_dry(&mut world, &[(0, "d"), (2, "a"), (0, "c")]), "no round backs off");
         assert!(world.nodes[1].proposer.transactions.waiting.len() <= 1);
@@ -103,7 +103,7 @@ fn a_bundle_that_was_passed_is_settled_without_most_of_the_keys_written_since() 
     let mut world = World::new(VOTERS, None);
     world.leave_bundle(2, &["a", "b", "c", "d"]);
     world.tick(Duration::from_secs(1));
-    world.transact(0, adds_to(&["a", "b", "c"]), PATIENCE);
+    world.transact(0, adds_to(&["a", "b", "c"]), TEST_TIMEOUT);
     world.deliver_among(&[0, 1]);
     world.deliver_among(&[0, 1, 2]);
     let stale = world.nodes[2].acceptor.stale_bundles(Duration::MAX, 9);

@@ -13,13 +13,13 @@ const PAUSE_MAX: Duration = Duration::from_secs(10);
 
 /// How long each request is retried. By default it is not retried.
 #[derive(Debug, Default)]
-pub struct StorePatience {
+pub struct StoreRetries {
     limit: Duration,
     is_in_force: AtomicBool,
     waits_for: Mutex<Option<String>>,
 }
 
-impl StorePatience {
+impl StoreRetries {
     /// Retries for up to `limit`, from the first request on.
     #[must_use]
     pub fn of(limit: Duration) -> Self {
@@ -70,12 +70,12 @@ mod tests {
     /// An outage of two seconds must not end a restore.
     #[tokio::test(start_paused = true)]
     async fn a_store_that_has_answered_is_waited_for_up_to_the_limit() {
-        let patience = StorePatience::once_answered(Duration::from_secs(900));
+        let retries = StoreRetries::once_answered(Duration::from_secs(900));
         for (away_seconds, succeeds) in [(1, false), (0, true), (890, true), (910, false)] {
             let clock = OsClock::shared();
             let is_back = || clock.monotonic().as_secs() >= away_seconds;
             let attempt = || async { is_back().then_some(()).ok_or(BackupError::Unreachable("away".to_owned())) };
-            assert_eq!(patience.retry(attempt).await.is_ok(), succeeds, "{away_seconds}");
+            assert_eq!(retries.retry(attempt).await.is_ok(), succeeds, "{away_seconds}");
         }
     }
 }
