@@ -28,7 +28,7 @@ const DECAY: Duration = Duration::from_secs(1);
 const ARENAS: usize = 5;
 /// About as fast as a process can touch new memory.
 const GROWTH_BYTES_PER_SECOND_MAX: f64 = 2e9;
-const LOOK_EVERY_MIN: Duration = Duration::from_millis(5);
+const CHECK_EVERY_MIN: Duration = Duration::from_millis(5);
 
 /// From now on, freed memory goes back to the system at once while the process holds more than half of `limit`. In a burst of large
 /// commands, the memory freed within the last second can equal the memory in use.
@@ -52,7 +52,7 @@ pub(crate) fn keep_within(limit: u64) {
 /// Whether the limit is near, and how long the next check can wait.
 fn pressure(held: u64, limit: u64) -> (bool, Duration) {
     match (limit / 2).checked_sub(held) {
-        Some(left) => (false, Duration::from_secs_f64(left as f64 / GROWTH_BYTES_PER_SECOND_MAX).max(LOOK_EVERY_MIN)),
+        Some(left) => (false, Duration::from_secs_f64(left as f64 / GROWTH_BYTES_PER_SECOND_MAX).max(CHECK_EVERY_MIN)),
         None => (true, DECAY),
     }
 }
@@ -132,7 +132,7 @@ mod tests {
     #[test]
     fn the_nearer_the_limit_the_sooner_it_is_looked_at() {
         let at = |mib: u64| pressure(mib << 20, 1 << 30);
-        assert_eq!([at(512), at(513)], [(false, LOOK_EVERY_MIN), (true, DECAY)]);
+        assert_eq!([at(512), at(513)], [(false, CHECK_EVERY_MIN), (true, DECAY)]);
         assert_eq!((at(12).1.as_millis(), at(412).1.as_millis()), (262, 52));
         assert!(set_decay(DECAY) >= 2, "the default, and an arena");
     }

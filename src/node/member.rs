@@ -44,7 +44,7 @@ const UNREGISTER_WITHIN: Duration = Duration::from_secs(2);
 /// How often the node's gossip state is refreshed, and idle shards are closed.
 const HOUSEKEEPING: Duration = Duration::from_secs(1);
 /// How often a node checks that its data directory still exists.
-const DIRECTORY_LOOK: Duration = Duration::from_millis(250);
+const DIRECTORY_CHECK_EVERY: Duration = Duration::from_millis(250);
 
 /// A node's environment: the real machine by default, or a test's substitutes.
 pub struct Surroundings {
@@ -246,7 +246,7 @@ impl Member {
             // Require two misses in a row: one listing may miss both a new segment and the old one that is being deleted.
             let (first, mut misses) = (view.handshake.figures().position, 0);
             while misses < 2 {
-                view.replicator.idle.sleep(DIRECTORY_LOOK).await;
+                view.replicator.idle.sleep(DIRECTORY_CHECK_EVERY).await;
                 let (disk, path, has_batches) =
                     (disk.clone(), data_dir.clone(), view.handshake.figures().position > first);
                 let is_gone = blocking::spawn(move || journal::is_gone(&*disk, &path, has_batches)).await;

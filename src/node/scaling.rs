@@ -17,7 +17,7 @@ use crate::types::NodeId;
 const HAND_OVER_WITHIN: Duration = Duration::from_secs(3600);
 /// How long to wait for the voters to announce the latest epoch by gossip, and how often to check.
 const EPOCH_SHOWN_WITHIN: Duration = Duration::from_secs(5);
-const EPOCH_LOOK: Duration = Duration::from_millis(100);
+const EPOCH_CHECK_EVERY: Duration = Duration::from_millis(100);
 
 pub(super) struct PodScaling {
     set: StatefulSet,
@@ -73,7 +73,7 @@ impl PodScaling {
         };
         let shown = async {
             while is_behind() {
-                tokio::time::sleep(EPOCH_LOOK).await;
+                tokio::time::sleep(EPOCH_CHECK_EVERY).await;
             }
         };
         let _ = tokio::time::timeout(EPOCH_SHOWN_WITHIN, shown).await;

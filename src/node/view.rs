@@ -61,9 +61,9 @@ impl NodeView {
     /// Waits until the changes from before the restart no longer cause writes to be refused.
     pub(super) async fn replayed(&self) {
         // The appliers have no event for this, so poll.
-        const LOOK_INTERVAL: std::time::Duration = std::time::Duration::from_millis(20);
+        const CHECK_INTERVAL: std::time::Duration = std::time::Duration::from_millis(20);
         while self.replay.check(self.manager.is_overloaded()).is_err() {
-            tokio::time::sleep(LOOK_INTERVAL).await;
+            tokio::time::sleep(CHECK_INTERVAL).await;
         }
     }
 

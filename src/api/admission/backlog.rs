@@ -24,7 +24,7 @@ pub(in crate::api) const ALLOWANCE_BYTES: usize = 256 * 1024;
 /// A client is stuck if, with a limit reached, it keeps sending but reads nothing for this long.
 const STUCK_AFTER: Duration = Duration::from_secs(2);
 /// How often a waiting connection checks whether it is below the limits again.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const CHECK_EVERY: Duration = Duration::from_millis(100);
 
 /// Which limit was reached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -157,9 +157,9 @@ impl Backlog {
             if still >= STUCK_AFTER {
                 return Err(self.end(bound));
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(CHECK_EVERY).await;
             let is_still = self.is_sending() && self.taken() == taken;
-            still = if is_still { still + LOOK_EVERY } else { Duration::ZERO };
+            still = if is_still { still + CHECK_EVERY } else { Duration::ZERO };
             taken = self.taken();
         }
         Ok(())
@@ -240,7 +240,7 @@ mod tests {
         slow.set_sending(true);
         let room = tokio::spawn(Arc::clone(&slow).room());
         for _ in 0..50 {
-            tokio::time::sleep(STUCK_AFTER - 2 * LOOK_EVERY).await;
+            tokio::time::sleep(STUCK_AFTER - 2 * CHECK_EVERY).await;
             slow.take(1);
         }
         slow.set_sending(false);

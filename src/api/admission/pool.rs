@@ -26,7 +26,7 @@ pub(in crate::api) const WORK_ALLOWANCE_BYTES: usize = 256 * 1024;
 const STEP_BYTES: usize = 16 * 1024;
 
 /// How often a reply that waits for memory checks the pool again.
-pub(in crate::api) const LOOK_EVERY: Duration = Duration::from_millis(10);
+pub(in crate::api) const CHECK_EVERY: Duration = Duration::from_millis(10);
 
 /// The purpose and the limits of a pool.
 #[derive(Debug, Clone, Copy)]
@@ -177,7 +177,7 @@ impl Share {
     pub(in crate::api) async fn resize_by(&mut self, bytes: usize, deadline: &Deadline) -> Result<(), ApiError> {
         loop {
             match self.resize(bytes) {
-                Err(_) if !deadline.left().is_zero() => tokio::time::sleep(LOOK_EVERY).await,
+                Err(_) if !deadline.left().is_zero() => tokio::time::sleep(CHECK_EVERY).await,
                 resized => return resized,
             }
         }

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 
 use super::budget::{Deadline, Stop};
 use super::fair::FairSemaphore;
-use super::pool::{LOOK_EVERY, Pool, Share};
+use super::pool::{CHECK_EVERY, Pool, Share};
 use crate::api::error::ApiError;
 use crate::memory::MemoryBounds;
 use crate::types::Org;
@@ -160,11 +160,11 @@ impl WorkMemory {
             let mut idle = Duration::ZERO;
             loop {
                 let reserved = held.lock().reserve(bytes);
-                idle = if work.pool.taken() == 0 { idle + LOOK_EVERY } else { Duration::ZERO };
+                idle = if work.pool.taken() == 0 { idle + CHECK_EVERY } else { Duration::ZERO };
                 if reserved.is_ok() || idle > IDLE_WAIT_MAX {
                     return reserved;
                 }
-                tokio::time::sleep(LOOK_EVERY).await;
+                tokio::time::sleep(CHECK_EVERY).await;
             }
         };
         tokio::time::timeout(deadline.left(), reserved).await.map_err(|_| work.pool.refusal())??;

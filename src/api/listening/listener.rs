@@ -47,7 +47,7 @@ const READ_TIMEOUTS: ReadTimeouts = ReadTimeouts { silence: Duration::from_secs(
 /// The default for how many connections over the limit are being sent an error at once. Further ones are closed silently.
 pub const REFUSALS_MAX: usize = 64;
 /// How often to check that the socket file still exists.
-const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a client may take for the rest of its first line.
 const FIRST_LINE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a refused client may take to reveal its dialect, and to read the error.
@@ -239,7 +239,7 @@ impl AcceptContext {
         mut listener: UnixListener,
         blocked: watch::Sender<Option<String>>,
     ) {
-        let mut looks = tokio::time::interval(LOOK_INTERVAL);
+        let mut looks = tokio::time::interval(CHECK_INTERVAL);
         looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             let accepted = tokio::select! {

@@ -18,7 +18,7 @@ use super::socket::Socket;
 use crate::api::error::ApiError;
 
 /// How often to check on a client whose input has ended. The runtime has no event for its disconnecting.
-const LOOK_INTERVAL: Duration = Duration::from_millis(100);
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a read goes on after a TCP client has ended its input, as `nc` does before it reads the answer.
 const TCP_GRACE: Duration = Duration::from_secs(1);
 
@@ -83,7 +83,7 @@ impl Presence {
             }
         }
         while !is_so(self) {
-            tokio::time::sleep(LOOK_INTERVAL).await;
+            tokio::time::sleep(CHECK_INTERVAL).await;
         }
     }
 

@@ -31,7 +31,7 @@ const OLDER_REQUEST: &[u8] = b"\xaamessages 1";
 /// The pause before a peer that refused is called again. It may have been upgraded by then.
 const REFUSED_PAUSE: Duration = Duration::from_secs(1);
 /// The minimum time between two checks for new peers.
-const LOOK_PAUSE: Duration = Duration::from_millis(5);
+const CHECK_PAUSE: Duration = Duration::from_millis(5);
 
 /// Answers pub/sub calls and passes all others on, until the transport ends. Commits are remembered from the call on.
 pub(crate) fn serve_peers(
@@ -94,7 +94,7 @@ pub(crate) async fn follow_peers<T>(
         for link in transport.links().into_iter().filter(|link| called.insert(link.node.clone())) {
             calls.spawn(follow(Arc::clone(&service), Arc::clone(&transport), link.node));
         }
-        tokio::time::sleep(LOOK_PAUSE).await;
+        tokio::time::sleep(CHECK_PAUSE).await;
         tokio::select! {
             Some(ended) = calls.join_next() => {
                 for peer in std::iter::once(ended).chain(std::iter::from_fn(|| calls.try_join_next())).flatten() {

@@ -35,7 +35,7 @@ use crate::replication::Replicator as _;
 use crate::telemetry;
 use crate::types::Ballot;
 
-const LOOK_EVERY: Duration = Duration::from_millis(250);
+const CHECK_EVERY: Duration = Duration::from_millis(250);
 /// The initial and maximum back-off of a node that has failed as holder, before it competes for the lease again.
 const PAUSE_MIN: Duration = Duration::from_secs(2);
 const PAUSE_MAX: Duration = Duration::from_secs(60);
@@ -153,7 +153,7 @@ impl BackupScheduler {
 async fn keep_showing(state: &SchedulerState, may_be_new: bool) {
     let parts = &state.parts;
     loop {
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(CHECK_EVERY).await;
         let status = parts.replicator.status();
         if status.no_quorum.is_none() {
             *state.had_everything.lock() = Some(status.ready().is_ok() && parts.replicator.holds_every_shard());
@@ -222,7 +222,7 @@ async fn take_lease(parts: &SchedulerParts, stopping: &CancellationToken) -> Bac
     let me = parts.observe.cluster().node.to_string();
     let mut seen: (Option<Ballot>, Duration) = (None, parts.monotonic());
     loop {
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(CHECK_EVERY).await;
         let Ok((ledger, version)) = Ledger::read(&parts.store).await else { continue };
         // Without a quorum, seeing no renewal does not mean that the holder is dead.
         let is_ready = parts.replicator.status().ready().is_ok();

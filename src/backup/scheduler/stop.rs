@@ -17,7 +17,7 @@ use crate::api::command::Consistency;
 use crate::backup::error::BackupError;
 use crate::backup::format::SegmentNumber;
 
-const LOOK_EVERY: Duration = Duration::from_millis(25);
+const CHECK_EVERY: Duration = Duration::from_millis(25);
 /// A stopping holder continues until nothing has been written for this long. The other nodes may be stopping too, and a successor would
 /// have to make a new backup.
 const QUIET_FOR: Duration = Duration::from_millis(200);
@@ -48,7 +48,7 @@ pub(super) async fn await_shipping(parts: &SchedulerParts, change_feed: &BackupF
         if request.is_none() {
             request = lease::request_flush(&*parts.replicator).await;
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(CHECK_EVERY).await;
     }
 }
 

@@ -28,7 +28,7 @@ use crate::replication::Replicator as _;
 use crate::telemetry;
 use crate::types::ShardId;
 
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const CHECK_EVERY: Duration = Duration::from_millis(100);
 const RETRY_AFTER: Duration = Duration::from_secs(3);
 const PROGRESS_EVERY: Duration = Duration::from_secs(10);
 /// How often the voters are asked for new shards, if this node does not replicate every shard.
@@ -102,7 +102,7 @@ impl<'a> Term<'a> {
     /// Answers the flush requests of stopping nodes by shipping at once. Never returns.
     async fn answer_requests(&self) {
         loop {
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(CHECK_EVERY).await;
             if !self.is_flush_requested() || !self.is_restorable() {
                 continue;
             }
@@ -113,7 +113,7 @@ impl<'a> Term<'a> {
                 tokio::time::timeout(if holds_all { LEVELLING_MAX } else { FAILING_MAX }, self.level()).await;
             match levelled.map_or(holds_all, |levelled| levelled.is_ok()) && self.flush().await.unwrap_or(false) {
                 true => self.lease.ledger.lock().answered = request,
-                false => tokio::time::sleep(5 * LOOK_EVERY).await,
+                false => tokio::time::sleep(5 * CHECK_EVERY).await,
             }
             // If this fails, the next renewal saves the ledger.
             let _ = self.lease.save().await;
@@ -183,7 +183,7 @@ impl<'a> Term<'a> {
                     }
                     was_repair = false;
                 }
-                tokio::time::sleep(LOOK_EVERY).await;
+                tokio::time::sleep(CHECK_EVERY).await;
                 if self.shipper.were_clocks_set() {
                     tracing::warn!("the clocks were set; a backup with the new date follows");
                     return Ok(());
@@ -193,7 +193,7 @@ impl<'a> Term<'a> {
                         "the record of changes broke off, as they came too fast or this node missed some; a backup follows"
                     );
                     while parts.monotonic() < rested && !self.is_flush_requested() {
-                        tokio::time::sleep(LOOK_EVERY).await;
+                        tokio::time::sleep(CHECK_EVERY).await;
                     }
                     return Ok(());
                 }
@@ -206,7 +206,7 @@ impl<'a> Term<'a> {
 
     async fn until_backup_is_needed(&self) {
         while self.is_restorable() && !self.shipper.were_clocks_set() {
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(CHECK_EVERY).await;
         }
     }
 
@@ -311,7 +311,7 @@ impl<'a> Term<'a> {
             ledger.failure.as_ref().and(ledger.history.zip(ledger.run))
         };
         loop {
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(CHECK_EVERY).await;
             if let Some((history, run)) = last_if_failing() {
                 // `status` goes on showing why the backup failed.
                 let _ = self.clear_away(history, run.millis()).await;

@@ -16,7 +16,7 @@ use crate::cli::output;
 /// How long to wait for the rest of the group after a command that was asked to end has exited.
 const REST_ENDS_WITHIN: Duration = Duration::from_secs(30);
 /// The polling interval. No event reports that a process group is empty.
-const LOOK_EVERY: Duration = Duration::from_millis(10);
+const CHECK_EVERY: Duration = Duration::from_millis(10);
 
 pub(super) struct LockedCommand {
     child: Child,
@@ -71,10 +71,10 @@ impl LockedCommand {
     pub(super) async fn wait(&mut self) -> Result<ExitStatus, Failure> {
         let ended = self.child.wait().await.map_err(Failure::other)?;
         while let Some(time_limit) = self.time_limit.filter(|_| test_kill_process_group(self.group).is_ok()) {
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(CHECK_EVERY).await;
             // As process 1, this process inherits the orphans, and they stay in the group until it reaps them.
             while let Ok(Some(_)) = waitpgid(self.group, WaitOptions::NOHANG) {}
-            self.time_limit = time_limit.checked_sub(LOOK_EVERY);
+            self.time_limit = time_limit.checked_sub(CHECK_EVERY);
             if self.time_limit.is_none() {
                 self.send(Signal::KILL);
             }

@@ -28,7 +28,7 @@ const FOLLOWERS: usize = 4;
 /// A worker that finds no full batch sleeps this long, so that a key that is written all the time is not copied all the time.
 const REST: Duration = Duration::from_millis(20);
 /// How often the source is asked whether it has done something that sends no notification.
-const LOOK_EVERY: Duration = Duration::from_millis(250);
+const CHECK_EVERY: Duration = Duration::from_millis(250);
 /// How many times the last comparison is tried, if notifications are missed while it runs.
 const LAST_COMPARISONS_MAX: usize = 3;
 
@@ -185,7 +185,7 @@ impl<'a> Follow<'a> {
                 self.sweep(false).await?;
             }
             self.phase.set(Phase::Following);
-            sleep(LOOK_EVERY).await;
+            sleep(CHECK_EVERY).await;
         }
         self.hear_all().await;
         self.ends_at.set(Some(self.now()));

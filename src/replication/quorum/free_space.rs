@@ -7,7 +7,7 @@ use super::idle::IdleTimer;
 use crate::blocking;
 use crate::store::{FreeSpace, Store};
 
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+const CHECK_EVERY: Duration = Duration::from_millis(200);
 const SHRINK_EVERY: Duration = Duration::from_millis(500);
 /// The minimum margin, for the tiny journal segments of a simulation: what a few deletions need in a shard's log.
 const MARGIN_BYTES_MIN: u64 = 64 * 1024;
@@ -21,7 +21,7 @@ pub(super) async fn keep_margin(manager: Arc<Store>, segment_bytes: u64) {
 /// Measures the free space periodically, until the driver ends.
 pub(super) async fn look(manager: Arc<Store>, idle: IdleTimer) {
     loop {
-        idle.sleep(LOOK_EVERY).await;
+        idle.sleep(CHECK_EVERY).await;
         let manager = Arc::clone(&manager);
         if blocking::spawn(move || manager.check_free_space()).await.is_err() {
             return;

@@ -63,7 +63,7 @@ pub(super) enum Input {
         task: tokio::task::Id,
         same: bool,
     },
-    LookAt {
+    CompareRoot {
         peer: NodeId,
         mine: Root,
         theirs: Root,
@@ -71,11 +71,11 @@ pub(super) enum Input {
     Epochs {
         reply: oneshot::Sender<BTreeMap<usize, u64>>,
     },
-    Look {
+    CompareRoots {
         mine: Option<Root>,
         theirs: Vec<(NodeId, Option<Root>)>,
     },
-    Meet {
+    AwaitPeer {
         peer: NodeId,
         met: oneshot::Sender<()>,
     },
@@ -136,7 +136,7 @@ pub(super) enum Floors {
     /// is given, it must be the current one.
     Refuse { shard: ShardId, floor: Ballot, epoch: Option<u64>, done: oneshot::Sender<()> },
     /// Replies if all ballots up to the floor are already refused and settled.
-    Vouch { shard: ShardId, floor: Ballot, epoch: u64, done: oneshot::Sender<()> },
+    Confirm { shard: ShardId, floor: Ballot, epoch: u64, done: oneshot::Sender<()> },
     /// Lists the shards with a refusal that is not yet known to be covered by a GC floor.
     Refusals { reply: oneshot::Sender<Vec<ShardId>> },
     /// The shard's file has that floor.

@@ -384,7 +384,7 @@ impl QuorumReplicator {
     /// If the roots differ for no good reason, rows are compared again.
     pub fn look(&self, mine: Option<Root>, theirs: Vec<(NodeId, Option<Root>)>) {
         // If the inbox is full, the next call will do.
-        let _ = self.inputs.try_send(Input::Look { mine, theirs });
+        let _ = self.inputs.try_send(Input::CompareRoots { mine, theirs });
     }
 
     /// Subscribes to the installed configuration.

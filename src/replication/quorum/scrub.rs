@@ -55,8 +55,8 @@ pub(super) const ORDERS_MAX: usize = 64;
 /// Delay between the node's start and its first scheduled scrub.
 const FIRST_AFTER: Duration = Duration::from_secs(10 * 60);
 /// Bounds on the interval between checks for shards that are due.
-const LOOK_EVERY_MIN: Duration = Duration::from_secs(1);
-const LOOK_EVERY_MAX: Duration = Duration::from_secs(10 * 60);
+const CHECK_EVERY_MIN: Duration = Duration::from_secs(1);
+const CHECK_EVERY_MAX: Duration = Duration::from_secs(10 * 60);
 /// How many times per scrub period due shards are checked for and failed scrubs are retried.
 const TRIES_PER_TIME: u32 = 8;
 /// The longest single sleep of the rate limit.
@@ -66,7 +66,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(60);
 /// scrub.
 const UNCLEAR_KEPT_MAX: usize = 1024;
 /// How often the tracked unclear rows are checked.
-const UNCLEAR_LOOK: Duration = Duration::from_secs(2);
+const UNCLEAR_CHECK_EVERY: Duration = Duration::from_secs(2);
 
 /// The number of files in which the current or last scrub found a problem that its status has no field for.
 #[derive(Debug, Default)]
@@ -100,11 +100,11 @@ pub(super) async fn run(
 ) {
     let every = Some(config.every).filter(|every| !every.is_zero());
     let mut scrubber = Scrubber::new(handles, config, shown, changed);
-    let mut pause = every.map_or(LOOK_EVERY_MAX, |every| every.min(FIRST_AFTER));
+    let mut pause = every.map_or(CHECK_EVERY_MAX, |every| every.min(FIRST_AFTER));
     let mut paused = std::pin::pin!(tokio::time::sleep(pause));
     loop {
         tokio::select! {
-            () = tokio::time::sleep(UNCLEAR_LOOK), if scrubber.wrong.values().any(|wrong| !wrong.rows.is_empty()) => {
+            () = tokio::time::sleep(UNCLEAR_CHECK_EVERY), if scrubber.wrong.values().any(|wrong| !wrong.rows.is_empty()) => {
                 scrubber.forget_rewritten().await;
                 continue;
             }
@@ -115,7 +115,7 @@ pub(super) async fn run(
             () = &mut paused => {
                 if let Some(every) = every {
                     scrubber.find_due(every).await;
-                    pause = (every / TRIES_PER_TIME).clamp(LOOK_EVERY_MIN, LOOK_EVERY_MAX);
+                    pause = (every / TRIES_PER_TIME).clamp(CHECK_EVERY_MIN, CHECK_EVERY_MAX);
                 }
             }
         }

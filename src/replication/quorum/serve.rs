@@ -178,7 +178,7 @@ async fn chunk(call: &Call, handles: &Handles, chunk: MessageChunk) -> Result<()
 /// to the peer, so none is missed by both the comparison and the announcements.
 async fn meet(call: &Call, handles: &Handles) -> Result<(), HelperError> {
     tokio::select! {
-        met = handles.ask(|met| Input::Meet { peer: call.node.clone(), met }) => met?.ok_or(HelperError::Stopping),
+        met = handles.ask(|met| Input::AwaitPeer { peer: call.node.clone(), met }) => met?.ok_or(HelperError::Stopping),
         // The peer may never come back, and a waiting call holds a permit.
         () = call.answers.closed() => Err(HelperError::TurnedAway),
     }

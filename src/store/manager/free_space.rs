@@ -63,7 +63,7 @@ impl Store {
     pub(crate) fn shrink(&self) -> bool {
         let mut has_more = false;
         let shards = std::mem::take(&mut *self.context.shrinkable.lock());
-        for id in shards.into_iter().filter(|id| self.is_worth_a_look(id)) {
+        for id in shards.into_iter().filter(|id| self.is_worth_checking(id)) {
             let shard = self.shard(&id);
             let end = (0..STEPS_MAX).map(|_| self.shrink_once(&shard)).find(|step| *step != Shrunk::Partly);
             has_more |= end.is_none();
@@ -74,7 +74,7 @@ impl Store {
         has_more
     }
 
-    fn is_worth_a_look(&self, id: &ShardId) -> bool {
+    fn is_worth_checking(&self, id: &ShardId) -> bool {
         let bytes = || files::bytes_on_disk(&*self.context.config.disk, &self.shard_path(id));
         self.context.open.has(id) || (self.free_space() != FreeSpace::Plenty && bytes() >= CLOSED_BYTES_MIN)
     }

@@ -558,12 +558,12 @@ impl Overlay {
     /// Blocks until every frame up to `number` is in the file, or `give_up` says why not to wait.
     pub(crate) fn wait_past<E>(&self, number: u64, give_up: impl Fn() -> Result<(), E>) -> Result<(), E> {
         /// How often to ask `give_up` when nobody wakes us.
-        const LOOK_AGAIN: Duration = Duration::from_secs(1);
+        const RECHECK_PAUSE: Duration = Duration::from_secs(1);
         let _waiting = Hurry::new(&self.backlog);
         let mut slots = self.slots.lock();
         while slots.floor() <= number {
             give_up()?;
-            self.moved.wait_for(&mut slots, LOOK_AGAIN);
+            self.moved.wait_for(&mut slots, RECHECK_PAUSE);
         }
         Ok(())
     }

@@ -33,7 +33,7 @@ pub const APPLY_BACKLOG_FRAMES_MAX: u64 = 65_536;
 pub const APPLY_BACKLOG_BYTES_MAX: u64 = 256 * 1024 * 1024;
 
 /// How long after expired values were reported the shard is checked again, to see whether they are gone.
-pub(super) const LOOK_AGAIN_NANOS: i64 = 5_000_000_000;
+pub(super) const RECHECK_NANOS: i64 = 5_000_000_000;
 
 #[derive(Debug)]
 pub(in crate::store) struct StoreContext {
@@ -139,7 +139,7 @@ impl StoreContext {
     /// Whether counts of the shard's rows may include values that have expired.
     pub(in crate::store) fn may_hold_expired(&self, shard: &ShardId) -> bool {
         let next = self.expiries.first.lock().get(shard).copied();
-        next.is_some_and(|next| next.is_past(self.time().saturating_add(LOOK_AGAIN_NANOS)))
+        next.is_some_and(|next| next.is_past(self.time().saturating_add(RECHECK_NANOS)))
     }
 
     /// Updates the metric of waiting frames.

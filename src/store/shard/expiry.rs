@@ -7,7 +7,7 @@
 //! nobody has used since the start are deleted once it is used.
 
 use super::Shard;
-use super::context::LOOK_AGAIN_NANOS;
+use super::context::RECHECK_NANOS;
 use crate::store::Error;
 use crate::store::memory::overlay::Visibility;
 use crate::store::sqlite::queries;
@@ -80,5 +80,5 @@ impl Shard {
 }
 
 fn again(time: i64) -> Expiry {
-    Expiry(time.saturating_add(LOOK_AGAIN_NANOS))
+    Expiry(time.saturating_add(RECHECK_NANOS))
 }

@@ -35,7 +35,7 @@ const TRIED_KEYS_MAX: usize = 4;
 /// How long to wait before the next try, after this node has failed to serve the waiters.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 /// This many consecutive checks whose tries have found nothing count as a failure.
-const FRUITLESS_LOOKS_MAX: u32 = 8;
+const FRUITLESS_CHECKS_MAX: u32 = 8;
 
 impl Context {
     /// Carries out a blocking pop of the connection numbered `client`.
@@ -210,20 +210,20 @@ impl Context {
                 self.shared.executor.blocked.dismiss();
             }
             match self.serve(&at, &waiters).await {
-                Look::Idle => {
+                KeyCheck::Idle => {
                     fruitless = 0;
                     drop(waiters);
                     notifier.notified().await;
                 }
-                Look::Served => fruitless = 0,
-                Look::Fruitless if fruitless < FRUITLESS_LOOKS_MAX => fruitless += 1,
-                Look::Fruitless | Look::Failed => tokio::time::sleep(RETRY_AFTER).await,
+                KeyCheck::Served => fruitless = 0,
+                KeyCheck::Fruitless if fruitless < FRUITLESS_CHECKS_MAX => fruitless += 1,
+                KeyCheck::Fruitless | KeyCheck::Failed => tokio::time::sleep(RETRY_AFTER).await,
             }
         }
     }
 
-    async fn serve(&self, at: &Address, waiters: &[Arc<Waiter>]) -> Look {
-        let Ok(value) = self.local_value(at).await else { return Look::Failed };
+    async fn serve(&self, at: &Address, waiters: &[Arc<Waiter>]) -> KeyCheck {
+        let Ok(value) = self.local_value(at).await else { return KeyCheck::Failed };
         let waits = waiters.iter().map(|waiter| &waiter.pop.wait);
         let mut ready = Readiness::new(self.caller.service(), at, value.as_ref(), waits);
         let (table, mut tries) = (&self.shared.executor.blocked, Vec::new());
@@ -241,10 +241,10 @@ impl Context {
             });
         }
         match join_all(tries).await {
-            ended if ended.is_empty() => Look::Idle,
-            ended if ended.contains(&(true, false)) => Look::Failed,
-            ended if ended.iter().any(|(_, is_answered)| *is_answered) => Look::Served,
-            _ => Look::Fruitless,
+            ended if ended.is_empty() => KeyCheck::Idle,
+            ended if ended.contains(&(true, false)) => KeyCheck::Failed,
+            ended if ended.iter().any(|(_, is_answered)| *is_answered) => KeyCheck::Served,
+            _ => KeyCheck::Fruitless,
         }
     }
 
@@ -271,7 +271,7 @@ fn no_answer() -> Answered {
 }
 
 /// The outcome of one check of a key.
-enum Look {
+enum KeyCheck {
     /// The key has no element that a waiter could take.
     Idle,
     Served,

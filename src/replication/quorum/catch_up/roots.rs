@@ -76,7 +76,7 @@ async fn ask_one(handles: &Handles, shards: &BTreeMap<ShardId, Summary>, peer: &
     match tokio::time::timeout(ASK_TIMEOUT, With::new(peer, handles).root()).await {
         Ok(Ok(theirs)) => {
             // The send fails only during shutdown.
-            let _ = handles.inputs.send(Input::LookAt { peer: peer.clone(), mine, theirs }).await;
+            let _ = handles.inputs.send(Input::CompareRoot { peer: peer.clone(), mine, theirs }).await;
         }
         Ok(Err(error)) => tracing::debug!(%peer, %error, "asking for the root of what both hold"),
         Err(_) => tracing::debug!(%peer, "asking for the root of what both hold took too long"),

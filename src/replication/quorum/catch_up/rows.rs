@@ -34,7 +34,7 @@ use crate::types::{Ballot, Key, NodeId, ShardId, StorageId, Value};
 /// How long after a failed comparison the next is tried.
 const RETRY: Duration = Duration::from_secs(1);
 /// Pause between two passes of one comparison, so that commits in flight can arrive.
-const LOOK_AGAIN: Duration = Duration::from_millis(300);
+const RECHECK_PAUSE: Duration = Duration::from_millis(300);
 /// Timeout for the fetch lock, which keeps comparisons with different peers from fetching the same rows.
 const TIME_SLICE_MAX: Duration = Duration::from_secs(30);
 /// How long a caught-up node lets a newly connected peer compare first, since that peer's rows are probably the older
@@ -118,7 +118,7 @@ impl<'a> With<'a> {
         let mut next = self.look(&mut comparison, differing).await?;
         on_caught_up(self.rows).await;
         while next == Next::Again {
-            tokio::time::sleep(LOOK_AGAIN).await;
+            tokio::time::sleep(RECHECK_PAUSE).await;
             let shards = comparison.shards();
             next = self.look(&mut comparison, shards).await?;
         }

@@ -27,7 +27,7 @@ const FETCH_WITHIN: Duration = Duration::from_secs(30);
 const TIME_SLICE_MAX: Duration = Duration::from_secs(600);
 
 /// Interval between attempts to drop unneeded copies.
-const LOOK_AGAIN: Duration = Duration::from_secs(5);
+const RECHECK_PAUSE: Duration = Duration::from_secs(5);
 /// Timeout for sending a peer the list of shards that are used here.
 const TELL_WITHIN: Duration = Duration::from_secs(10);
 
@@ -148,7 +148,7 @@ pub(in crate::replication::quorum) async fn follow(
     let mut look_over = tokio::time::interval(unused_drop_after / 2);
     look_over.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     look_over.tick().await;
-    let mut look = tokio::time::interval(LOOK_AGAIN);
+    let mut look = tokio::time::interval(RECHECK_PAUSE);
     look.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         tokio::select! {

@@ -41,10 +41,12 @@ impl Core {
             Input::Chunked { from, batch } => self.on_chunked(now, &from, batch),
             Input::CaughtUp { peer, task, rows } => members.on_caught_up(peer, task, rows, files),
             Input::Compared { peer, task, same } => members.on_compared(peer, task, same),
-            Input::Look { mine, theirs } => members.look(now, mine, &theirs, files),
-            Input::LookAt { peer, mine, theirs } => members.look_at(now, &peer, Some(mine), Some(theirs), files),
+            Input::CompareRoots { mine, theirs } => members.compare_roots(now, mine, &theirs, files),
+            Input::CompareRoot { peer, mine, theirs } => {
+                members.compare_root(now, &peer, Some(mine), Some(theirs), files)
+            }
             Input::Epochs { reply } => drop(reply.send(members.epochs())),
-            Input::Meet { peer, met } => members.meet(&peer, met, rounds, files),
+            Input::AwaitPeer { peer, met } => members.meet(&peer, met, rounds, files),
             // The caller needs every record that was chosen with this node's vote, which a lost file cannot supply.
             Input::Settle { shard, .. } if rounds.acceptor().has_lost(&shard) => {}
             Input::Inherited { .. } if files.has_lost_any() => {}
@@ -102,7 +104,7 @@ impl Core {
         let Self { files, rounds, members, requests, .. } = self;
         match asked {
             // With its file lost, this node lacks records that were chosen up to the floor.
-            Floors::Refuse { shard, epoch: Some(_), .. } | Floors::Vouch { shard, .. }
+            Floors::Refuse { shard, epoch: Some(_), .. } | Floors::Confirm { shard, .. }
                 if rounds.acceptor().has_lost(&shard) => {}
             Floors::Replicas { shard, reply } => {
                 drop(reply.send(members.all_replicas(&shard, rounds).filter(|_| !requests.is_leaving())));
@@ -115,7 +117,7 @@ impl Core {
                     rounds.refuse_upto(now, &shard, floor, done);
                 }
             }
-            Floors::Vouch { shard, floor, epoch, done } => {
+            Floors::Confirm { shard, floor, epoch, done } => {
                 let is_same = epoch == members.epoch() && members.fenced().is_none();
                 if is_same && rounds.acceptor().is_settled(&shard, floor) {
                     rounds.confirm(done);

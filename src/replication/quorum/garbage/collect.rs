@@ -30,13 +30,13 @@ use crate::telemetry;
 use crate::types::{Ballot, NodeId, ShardId};
 
 /// The number of checks for collectable tombstones per grace period, and bounds on their interval.
-const LOOKS_PER_GRACE: u32 = 8;
-const LOOK_EVERY_MIN: Duration = Duration::from_millis(100);
-const LOOK_EVERY_MAX: Duration = Duration::from_secs(30);
+const CHECKS_PER_GRACE: u32 = 8;
+const CHECK_EVERY_MIN: Duration = Duration::from_millis(100);
+const CHECK_EVERY_MAX: Duration = Duration::from_secs(30);
 /// For how many checks a shard is skipped after an attempt to collect it.
-const PUT_OFF_LOOKS: u32 = 4;
+const PUT_OFF_CHECKS: u32 = 4;
 /// Pause between two comparisons of old rows, so that commits in flight can arrive.
-const LOOK_AGAIN: Duration = Duration::from_millis(300);
+const RECHECK_PAUSE: Duration = Duration::from_millis(300);
 /// How long one shard may take.
 const COLLECT_WITHIN: Duration = Duration::from_secs(120);
 
@@ -52,7 +52,7 @@ enum Collected {
 
 /// Garbage-collects tombstones that are older than `grace`, until the driver ends.
 pub(in crate::replication::quorum) async fn collect(handles: Handles, grace: Duration) {
-    let every = (grace / LOOKS_PER_GRACE).clamp(LOOK_EVERY_MIN, LOOK_EVERY_MAX);
+    let every = (grace / CHECKS_PER_GRACE).clamp(CHECK_EVERY_MIN, CHECK_EVERY_MAX);
     let mut collector = Collector {
         schedule: Schedule::new(grace),
         held: gauge!(telemetry::TOMBSTONES),
@@ -70,7 +70,7 @@ pub(in crate::replication::quorum) async fn collect(handles: Handles, grace: Dur
         let (due, floor) = collector.schedule.due(now);
         for shard in due {
             see_to(&collector.handles, &shard, floor).await;
-            let until = collector.handles.clock.monotonic() + every * PUT_OFF_LOOKS;
+            let until = collector.handles.clock.monotonic() + every * PUT_OFF_CHECKS;
             collector.schedule.put_off(&shard, until);
         }
     }
@@ -175,7 +175,7 @@ async fn forget(handles: &Handles, collection: &Collection, peers: &[NodeId]) ->
         if looks == LOOKS_MAX {
             return Ok(Collected::Different);
         }
-        tokio::time::sleep(LOOK_AGAIN).await;
+        tokio::time::sleep(RECHECK_PAUSE).await;
     }
     floors::forget(handles, collection, mine.storage_id).await?;
     let each = with().zip(&theirs).map(async |(with, refused)| with.forget(collection, refused.storage_id).await);

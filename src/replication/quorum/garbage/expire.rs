@@ -36,7 +36,7 @@ use crate::telemetry;
 use crate::types::{Key, ShardId};
 
 /// How often this node scans for expired values.
-pub(super) const LOOK_EVERY: Duration = Duration::from_secs(1);
+pub(super) const CHECK_EVERY: Duration = Duration::from_secs(1);
 /// A shard with at least this many expired values has a backlog.
 const BACKLOG_MIN: usize = 300;
 /// How many first turns run at once.
@@ -48,7 +48,7 @@ const FIRST_REST_MAX: Duration = Duration::from_millis(50);
 /// How many backlogs keep their list of keys between turns. The others are scanned again in each turn.
 const KEPT_MAX: usize = 8;
 /// How many values one scan of such a backlog returns.
-pub(super) const LOOKED_AT_MAX: usize = 5_000;
+pub(super) const SCANNED_MAX: usize = 5_000;
 /// Maximum number of keys in one deletion. Each deletion briefly delays other requests, so at the same rate of keys, large groups
 /// disturb fewer of them: with 24 keys per group the p99 of reads rose by 80%, with 100 by 25%.
 const KEYS_MAX: usize = 100;
@@ -82,7 +82,7 @@ pub(in crate::replication::quorum) async fn delete_expired(handles: Handles) {
     let (mut due, mut backlogs) = (RoundRobin::from_both_ends(FIRST_TURNS_MAX), RoundRobin::in_order());
     let (mut first_turns, mut backlog_turns) = (FuturesUnordered::new(), FuturesUnordered::new());
     let (mut in_round_robin, mut kept) = (BTreeSet::new(), BTreeMap::new());
-    let mut looks = tokio::time::interval(LOOK_EVERY);
+    let mut looks = tokio::time::interval(CHECK_EVERY);
     looks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     looks.reset();
     loop {
@@ -91,7 +91,7 @@ pub(in crate::replication::quorum) async fn delete_expired(handles: Handles) {
         }
         while let Some(shard) = backlogs.begin() {
             let found = kept.remove(&shard);
-            let limit = if kept.len() < KEPT_MAX { LOOKED_AT_MAX } else { 2 * BACKLOG_MIN };
+            let limit = if kept.len() < KEPT_MAX { SCANNED_MAX } else { 2 * BACKLOG_MIN };
             backlog_turns.push(async move { (backlog_turn(handles, &shard, found, limit).await, shard) });
         }
         let (left, shard) = tokio::select! {

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use futures_util::stream::{self, FuturesUnordered, StreamExt, TryStreamExt};
 
-use super::expire::{ExpiredKeys, LOOK_EVERY, LOOKED_AT_MAX, delete, look};
+use super::expire::{CHECK_EVERY, ExpiredKeys, SCANNED_MAX, delete, look};
 use super::pacing::follow_deletions;
 use crate::replication::quorum::handles::{Handles, HelperError, blocking};
 use crate::store::ROW_OVERHEAD_BYTES;
@@ -27,7 +27,7 @@ const DELETIONS_MAX: usize = 4;
 /// Ends with the driver.
 pub(in crate::replication::quorum) async fn keep_up(handles: Handles) {
     let (handles, mut due, mut running) = (&handles, BTreeSet::new(), FuturesUnordered::new());
-    let (mut begun, mut looks) = (BTreeSet::new(), tokio::time::interval(LOOK_EVERY));
+    let (mut begun, mut looks) = (BTreeSet::new(), tokio::time::interval(CHECK_EVERY));
     looks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     looks.reset();
     loop {
@@ -70,7 +70,7 @@ async fn work_off(handles: &Handles, shard: &ShardId) -> Result<(), HelperError>
             1 => throttle = None,
             _ => drop(throttle.get_or_insert_with(|| handles.manager.throttles().begin(shard))),
         }
-        let ExpiredKeys { groups, bytes, .. } = look(handles, shard, LOOKED_AT_MAX).await?;
+        let ExpiredKeys { groups, bytes, .. } = look(handles, shard, SCANNED_MAX).await?;
         let keys: usize = groups.iter().map(Vec::len).sum();
         let Some(mean_bytes) = bytes.checked_div(keys) else {
             // Other nodes are the homes of all these keys.

@@ -36,7 +36,7 @@ pub(in crate::replication::quorum) async fn old(
     collection: &Collection,
     above: Ballot,
 ) -> Result<Digest, HelperError> {
-    vouch(handles, collection).await?;
+    confirm(handles, collection).await?;
     let upto = collection.floor;
     match handles.manager.find(&collection.shard).await? {
         Some(open) => blocking(move || open.digest_of_old(above, upto)).await,
@@ -56,7 +56,7 @@ pub(in crate::replication::quorum) async fn forget(
     }
     let open = handles.manager.get(&collection.shard).await?;
     if open.gc_floor() < collection.floor {
-        vouch(handles, collection).await?;
+        confirm(handles, collection).await?;
         raise(handles, open, collection.floor, Vec::new()).await?;
     }
     Ok(())
@@ -78,8 +78,8 @@ pub(in crate::replication::quorum) async fn adopt(
     Ok(())
 }
 
-async fn vouch(handles: &Handles, Collection { shard, floor, epoch }: &Collection) -> Result<(), HelperError> {
-    let asked = |done| Input::Floors(Floors::Vouch { shard: shard.clone(), floor: *floor, epoch: *epoch, done });
+async fn confirm(handles: &Handles, Collection { shard, floor, epoch }: &Collection) -> Result<(), HelperError> {
+    let asked = |done| Input::Floors(Floors::Confirm { shard: shard.clone(), floor: *floor, epoch: *epoch, done });
     handles.ask(asked).await?.ok_or(HelperError::NotRefused)
 }
 

@@ -27,13 +27,13 @@ use crate::store::{FreeSpace, Item, ROW_OVERHEAD_BYTES, Shard, Throttle, owner_i
 use crate::telemetry;
 use crate::types::{Ballot, Key, ShardId, Value};
 
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const CHECK_EVERY: Duration = Duration::from_secs(1);
 /// Before it scans the next shard, the task sleeps this many times as long as the last scan took, unless there is a
 /// backlog or little disk space.
 const NODE_REST: u32 = 20;
 const NODE_REST_MAX: Duration = Duration::from_secs(10);
 /// When to recheck work that was left to another node, or that failed.
-const LOOK_AGAIN_AFTER: Duration = Duration::from_secs(10);
+const RECHECK_AFTER: Duration = Duration::from_secs(10);
 /// How many anchors one scan returns, and how many are swept at once.
 const ANCHORS_MAX: usize = 1_024;
 const AT_ONCE_MAX: usize = 8;
@@ -65,36 +65,36 @@ pub(in crate::replication::quorum) async fn sweep_orphans(handles: Handles) {
     let now = || handles.clock.monotonic();
     let (mut plan, mut planned) = (SweepPlan::new(), now());
     loop {
-        if now() >= planned + LOOK_EVERY {
+        if now() >= planned + CHECK_EVERY {
             planned = now();
             plan.update(planned, handles.manager.take_shards_to_sweep());
         }
         let Some(shard) = plan.begin() else {
-            handles.idle.sleep(LOOK_EVERY).await;
+            handles.idle.sleep(CHECK_EVERY).await;
             continue;
         };
         let turn = turn(&handles, &shard).await.unwrap_or_else(|error| {
             tracing::debug!(%shard, %error, "the pages of deleted collections are deleted later");
-            SweepOutcome { look_took: Duration::ZERO, again_after: Some(LOOK_AGAIN_AFTER) }
+            SweepOutcome { scan_took: Duration::ZERO, again_after: Some(RECHECK_AFTER) }
         });
         plan.end(now(), shard, turn);
         if !turn.has_left_some() && handles.manager.free_space() == FreeSpace::Plenty {
-            tokio::time::sleep((turn.look_took * NODE_REST).min(NODE_REST_MAX)).await;
+            tokio::time::sleep((turn.scan_took * NODE_REST).min(NODE_REST_MAX)).await;
         }
     }
 }
 
 async fn turn(handles: &Handles, shard: &ShardId) -> Result<SweepOutcome, HelperError> {
-    let without_look = |again_after| Ok(SweepOutcome { look_took: Duration::ZERO, again_after });
+    let without_scan = |again_after| Ok(SweepOutcome { scan_took: Duration::ZERO, again_after });
     if !handles.manager.exists(shard) {
-        return without_look(None);
+        return without_scan(None);
     }
     let membership = handles.handshake.membership();
     // Only a replica is a home. This node may become one.
     if !handles.me().is_some_and(|me| membership.is_replica(shard, me)) {
         return slow_writers(handles, shard).await;
     }
-    let Some(open) = handles.manager.find(shard).await? else { return without_look(None) };
+    let Some(open) = handles.manager.find(shard).await? else { return without_scan(None) };
     let (here, me, began) = (connected(handles).await, handles.handshake.node(), handles.clock.monotonic());
     let is_home = {
         let shard = shard.clone();
@@ -104,7 +104,7 @@ async fn turn(handles: &Handles, shard: &ShardId) -> Result<SweepOutcome, Helper
     };
     let copy = Arc::clone(&open);
     let (orphans, has_others) = blocking(move || copy.orphans(ANCHORS_MAX, is_home)).await?;
-    let look_took = handles.clock.monotonic().saturating_sub(began);
+    let scan_took = handles.clock.monotonic().saturating_sub(began);
     let throttle = (orphans.len() >= BACKLOG_MIN).then(|| handles.manager.throttles().begin(shard));
     let (throttle, open) = (throttle.as_ref(), &open);
     let sweep = |Item { key, value, upd }| {
@@ -117,22 +117,22 @@ async fn turn(handles: &Handles, shard: &ShardId) -> Result<SweepOutcome, Helper
     let again_after = match tokio::time::timeout(TIME_SLICE_MAX, failures.collect::<Vec<_>>()).await.as_deref() {
         Ok([error, ..]) => {
             tracing::debug!(%shard, %error, "the pages of deleted collections are deleted later");
-            Some(LOOK_AGAIN_AFTER)
+            Some(RECHECK_AFTER)
         }
-        Ok([]) if throttle.is_none() => has_others.then_some(LOOK_AGAIN_AFTER),
+        Ok([]) if throttle.is_none() => has_others.then_some(RECHECK_AFTER),
         Ok([]) | Err(_) => Some(Duration::ZERO),
     };
-    Ok(SweepOutcome { look_took, again_after })
+    Ok(SweepOutcome { scan_took, again_after })
 }
 
 /// Throttles writers on a node that is not a replica. Its copy shows the backlog of all homes.
 async fn slow_writers(handles: &Handles, shard: &ShardId) -> Result<SweepOutcome, HelperError> {
     let (began, mut throttle) = (handles.clock.monotonic(), None);
-    let mut turn = SweepOutcome { look_took: Duration::ZERO, again_after: Some(LOOK_AGAIN_AFTER) };
+    let mut turn = SweepOutcome { scan_took: Duration::ZERO, again_after: Some(RECHECK_AFTER) };
     while let Some(open) = handles.manager.cached(shard) {
         let (copy, looked) = (Arc::clone(&open), handles.clock.monotonic());
         let (orphans, _) = blocking(move || copy.orphans(ANCHORS_MAX, |_| true)).await?;
-        turn.look_took = handles.clock.monotonic().saturating_sub(looked);
+        turn.scan_took = handles.clock.monotonic().saturating_sub(looked);
         if orphans.len() < BACKLOG_MIN {
             break;
         }

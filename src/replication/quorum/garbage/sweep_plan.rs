@@ -8,16 +8,16 @@ use super::round_robin::RoundRobin;
 use crate::types::ShardId;
 
 /// A scan reads all anchors of a shard. The shard's next scan waits this many times as long as that took.
-const LOOK_REST: u32 = 100;
-const LOOK_REST_MAX: Duration = Duration::from_secs(5 * 60);
+const SCAN_REST_FACTOR: u32 = 100;
+const SCAN_REST_MAX: Duration = Duration::from_secs(5 * 60);
 
 pub(super) struct SweepPlan {
-    shards: BTreeMap<ShardId, NextLook>,
+    shards: BTreeMap<ShardId, NextScan>,
     round_robin: RoundRobin,
 }
 
 #[derive(Default)]
-struct NextLook {
+struct NextScan {
     not_before: Duration,
     /// None until the shard changes again.
     due: Option<Duration>,
@@ -27,7 +27,7 @@ struct NextLook {
 /// The result of one shard's time slice.
 #[derive(Clone, Copy)]
 pub(super) struct SweepOutcome {
-    pub(super) look_took: Duration,
+    pub(super) scan_took: Duration,
     /// How soon it needs another, even if it does not change.
     pub(super) again_after: Option<Duration>,
 }
@@ -64,9 +64,10 @@ impl SweepPlan {
 
     pub(super) fn end(&mut self, now: Duration, shard: ShardId, turn: SweepOutcome) {
         self.round_robin.end(&shard);
-        let rest = if turn.has_left_some() { Duration::ZERO } else { (turn.look_took * LOOK_REST).min(LOOK_REST_MAX) };
+        let rest =
+            if turn.has_left_some() { Duration::ZERO } else { (turn.scan_took * SCAN_REST_FACTOR).min(SCAN_REST_MAX) };
         let due = turn.again_after.map(|after| now + after);
-        self.shards.insert(shard, NextLook { not_before: now + rest, due, is_queued: false });
+        self.shards.insert(shard, NextScan { not_before: now + rest, due, is_queued: false });
     }
 }
 
@@ -78,12 +79,12 @@ mod tests {
 
     /// The seconds at which a shard is scanned if it changes at the seconds in `changes`, and whether the plan still has it in the
     /// end.
-    fn looks(changes: &[u32], look_took: Duration, again_after: Option<Duration>, seconds: u32) -> (Vec<u32>, bool) {
+    fn looks(changes: &[u32], scan_took: Duration, again_after: Option<Duration>, seconds: u32) -> (Vec<u32>, bool) {
         let (mut plan, shard) = (SweepPlan::new(), ShardId::parse("acme", "a").unwrap());
         let is_looked_at = |second: &u32| {
             plan.update(SECOND * *second, changes.contains(second).then(|| shard.clone()));
             plan.begin()
-                .map(|shard| plan.end(SECOND * *second, shard, SweepOutcome { look_took, again_after }))
+                .map(|shard| plan.end(SECOND * *second, shard, SweepOutcome { scan_took, again_after }))
                 .is_some()
         };
         ((0..seconds).filter(is_looked_at).collect(), !plan.shards.is_empty())
@@ -106,7 +107,7 @@ mod tests {
         let (mut plan, shard) = (SweepPlan::new(), ShardId::parse("acme", "a").unwrap());
         (0..3).for_each(|second| plan.update(SECOND * second, [shard.clone()]));
         assert_eq!(plan.begin(), Some(shard.clone()));
-        plan.end(SECOND * 3, shard, SweepOutcome { look_took: Duration::ZERO, again_after: None });
+        plan.end(SECOND * 3, shard, SweepOutcome { scan_took: Duration::ZERO, again_after: None });
         assert_eq!(plan.begin(), None);
     }
 }

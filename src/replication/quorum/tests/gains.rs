@@ -12,7 +12,7 @@ use crate::transport::memory::Words;
 
 /// How long a test checks that a state does not change.
 const LOOKS: usize = 30;
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+const CHECK_EVERY: Duration = Duration::from_millis(20);
 
 /// Keeps the named nodes from comparing rows: their requests for that are not understood.
 #[derive(Debug, Default)]
@@ -132,7 +132,7 @@ async fn a_new_disk_is_level_once_it_has_compared_with_a_majority() {
     for _ in 0..LOOKS {
         assert!(new.replicator.status().ready().is_err());
         assert!(!new.replicator.has_copy(&shard()) && !new.replicator.holds_every_shard());
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(CHECK_EVERY).await;
     }
     assert_eq!(cluster.nodes[0].stored("k").await, None);
 
@@ -157,7 +157,7 @@ async fn a_new_voter_is_ready_when_its_reads_do_not_wait() {
     waiting.goes_by(|membership| membership.epoch() == 3).await;
     for _ in 0..LOOKS {
         assert!(waiting.replicator.status().ready().is_err() && !waiting.replicator.holds_every_shard());
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(CHECK_EVERY).await;
     }
     deaf.are(&[]);
     waiting.ready().await;

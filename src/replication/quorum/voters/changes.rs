@@ -35,7 +35,7 @@ use crate::types::{NodeId, ShardId, StorageId};
 /// Maximum number of queued requests.
 pub(in crate::replication::quorum) const ORDERS_MAX: usize = 4;
 /// How often a node checks whether there is something to do.
-const LOOK: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long the losses of a recovery stay in the status at least, for its caller to read. The log keeps them.
 const RECOVERY_SHOWN: Duration = Duration::from_secs(2);
 /// The extra delay per rank with which a voter leaves the work to the voters before it.
@@ -56,7 +56,7 @@ pub(in crate::replication::quorum) enum VoterOrder {
 
 /// Serves requests, and does the work that is due without one. Ends with the driver.
 pub(in crate::replication::quorum) async fn serve(mut orders: mpsc::Receiver<VoterOrder>, handles: Handles) {
-    let mut look = tokio::time::interval(LOOK);
+    let mut look = tokio::time::interval(POLL_INTERVAL);
     look.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut due = Due::default();
     let mut begun: Option<tokio::task::JoinHandle<()>> = None;

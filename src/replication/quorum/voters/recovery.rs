@@ -28,7 +28,7 @@ use crate::store::{self, Rejection};
 use crate::types::{NodeId, ShardId};
 
 /// Poll interval while a step is waited for.
-const LOOK: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How many polls the driver gets to notice a failed file, and readers get to release it.
 const LOOKS_MAX: usize = 100;
 
@@ -152,7 +152,7 @@ impl Recovery<'_> {
             if self.handles.manager.failures().iter().all(|(shard, _)| self.handles.lost.borrow().contains(shard)) {
                 return Ok(());
             }
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         Err(ChangeError::NotLost(BARRED))
     }
@@ -264,7 +264,7 @@ impl Recovery<'_> {
                 "epoch {epoch}: copying the rows of {}; if files have failed there, recover there too",
                 listed(joint.names_of(&left))
             ));
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -298,7 +298,7 @@ impl Recovery<'_> {
                 match blocking(move || manager.renew_if_damaged(&shard)).await {
                     Ok(_) => break,
                     Err(HelperError::Store(store::Error::Rejected(Rejection::Busy(_)))) if looks_left > 0 => {
-                        tokio::time::sleep(LOOK).await;
+                        tokio::time::sleep(POLL_INTERVAL).await;
                     }
                     Err(error) => return Err(unavailable(error)),
                 }

@@ -21,7 +21,7 @@ use crate::types::{NodeId, StorageId};
 
 /// Capacity of the request queue: one for each member.
 pub(in crate::replication::quorum) const ORDERS_MAX: usize = MEMBERS_MAX;
-const LOOK_EVERY: Duration = Duration::from_secs(10);
+const CHECK_EVERY: Duration = Duration::from_secs(10);
 /// How long a voter may take to answer.
 const ASK_TIMEOUT: Duration = Duration::from_secs(1);
 /// The pause after a write, per member. The cost of a write grows with the length of the list.
@@ -83,7 +83,7 @@ fn check(change: &MemberChange, written: &Membership) -> Result<(), ChangeError>
 pub(in crate::replication::quorum) async fn strike_vanished(handles: Handles) {
     let mut absences = Absences::default();
     loop {
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(CHECK_EVERY).await;
         let (known, now) = (handles.handshake.membership(), handles.clock.monotonic());
         if !handles.me().is_some_and(|me| known.is_voter(me)) {
             absences = Absences::default();

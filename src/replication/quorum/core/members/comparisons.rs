@@ -164,20 +164,33 @@ impl Members {
     }
 
     /// Checks this node's root digest against those of the peers that hold the same shards.
-    pub(crate) fn look(&mut self, now: Now, mine: Option<Root>, theirs: &[(NodeId, Option<Root>)], files: &Files) {
+    pub(crate) fn compare_roots(
+        &mut self,
+        now: Now,
+        mine: Option<Root>,
+        theirs: &[(NodeId, Option<Root>)],
+        files: &Files,
+    ) {
         let even: Vec<NodeId> = {
             let holding = self.handles.holding();
             self.voting_peers().map(|(_, peer)| peer.node.clone()).filter(|node| holding.is_even(node)).collect()
         };
         for node in even {
             let theirs = theirs.iter().find(|(of, _)| *of == node).and_then(|(_, root)| *root);
-            self.look_at(now, &node, mine, theirs, files);
+            self.compare_root(now, &node, mine, theirs, files);
         }
     }
 
     /// Checks the two root digests of the shards that both this node and the peer hold, and starts a comparison if
     /// needed.
-    pub(crate) fn look_at(&mut self, now: Now, node: &NodeId, mine: Option<Root>, theirs: Option<Root>, files: &Files) {
+    pub(crate) fn compare_root(
+        &mut self,
+        now: Now,
+        node: &NodeId,
+        mine: Option<Root>,
+        theirs: Option<Root>,
+        files: &Files,
+    ) {
         let Some(index) = self.slot_of(node) else { return };
         let Some(peer) = self.peers.get_mut(&index) else { return };
         if peer.is_comparing() || peer.caught_up == CaughtUp::No {

@@ -116,7 +116,7 @@ impl Members {
     /// Recomputes the cluster's time and passes it to everything that uses it.
     pub(super) fn keep_time(&mut self, rounds: &mut Rounds) {
         let date = self.time.date.now();
-        let horizon = self.look_at_horizon(date, rounds);
+        let horizon = self.check_horizon(date, rounds);
         let seen = self.seen(date, horizon);
         let now = self.time.keeper.look(date, &seen);
         let reading = self.time.keeper.reading(date);
@@ -185,7 +185,7 @@ impl Members {
 
     /// Updates the *horizon*: how far the voters' ballots have come. If it is ahead of the clock, ballots are judged by
     /// it instead.
-    fn look_at_horizon(&mut self, now: Now, rounds: &mut Rounds) -> Ballot {
+    fn check_horizon(&mut self, now: Now, rounds: &mut Rounds) -> Ballot {
         let limit = nanos(self.config.max_skew);
         let known = |member: &Member| {
             let slot = member.replica();

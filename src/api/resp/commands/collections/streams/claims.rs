@@ -29,7 +29,7 @@ pub(in crate::api::resp::commands) static COMMANDS: &[Spec] = &[
 const AUTOCLAIM_COUNT_DEFAULT: usize = 100;
 const AUTOCLAIM_COUNT_MAX: i64 = i64::MAX / 16;
 /// `XAUTOCLAIM` examines this many pending entries for each one that it may claim.
-const AUTOCLAIM_LOOKS: usize = 10;
+const AUTOCLAIM_SCAN_FACTOR: usize = 10;
 
 fn acknowledge(stream: &Stream, editor: &mut Editor<'_, '_>, reply: &mut Reply<'_>) -> Ran {
     let (group, mut acknowledged) = (editor.args.at(2), 0);
@@ -258,7 +258,7 @@ fn claim_idle(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     taking(args, limits, move |stream, editor, reply| {
         let group = named_group(stream, editor.args)?;
         let mut places = stream.pending_in(&group.name, None, &(start..=StreamId::MAX));
-        let looks = count.saturating_mul(AUTOCLAIM_LOOKS).min(places.len());
+        let looks = count.saturating_mul(AUTOCLAIM_SCAN_FACTOR).min(places.len());
         editor.work.pay_pending(count.min(looks), group.name.len() + editor.args.at(3).len())?;
         let mut claiming = Claiming::new(stream, &group, options, editor)?;
         for place in places.by_ref().take(looks) {
