@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use outrigger::api::command::{Address, Consistency, Get, Write};
 use outrigger::api::error::{ApiError, Written};
-use outrigger::api::watch::{Told as Watched, Watching};
+use outrigger::api::watch::{WatchEvent as Watched, Watching};
 use outrigger::api::{RespInMemory, Service};
-use outrigger::store::update::{Change, Condition, Outcome as Told, Row, Update, Verdict};
+use outrigger::store::update::{Change, Condition, Outcome as WatchEvent, Row, Update, Verdict};
 use outrigger::types::{Ballot, Key, NodeId, ShardId, Value};
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
@@ -348,7 +348,7 @@ fn update(op: &Op) -> Update {
     }
 }
 
-pub(crate) fn outcome(op: &Op, told: Told) -> Outcome {
+pub(crate) fn outcome(op: &Op, told: WatchEvent) -> Outcome {
     let upd = |row: &Option<Row>| row.as_ref().map(|row| row.upd.0);
     match (op, told.verdict) {
         (_, Verdict::ConditionFailed) => {

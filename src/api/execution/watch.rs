@@ -31,8 +31,8 @@ pub const HEARTBEAT: Duration = Duration::from_secs(5);
 
 /// An event that is sent to a watcher.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Told {
-    /// The watcher must discard its state. All current rows follow in key order, up to [`Told::SnapshotEnd`].
+pub enum WatchEvent {
+    /// The watcher must discard its state. All current rows follow in key order, up to [`WatchEvent::SnapshotEnd`].
     Snapshot,
     /// A key has this value.
     Put {
@@ -57,6 +57,10 @@ pub enum Told {
     /// A heartbeat: nothing has happened since the last event.
     Idle(EventId),
 }
+
+// The name that was released.
+#[doc(hidden)]
+pub use self::WatchEvent as Told;
 
 /// A watch under way. Dropping it ends it.
 #[derive(Debug)]
@@ -108,7 +112,7 @@ impl Watching {
     }
 
     /// Waits for the next events, at least one. An error ends the watch, and `None` follows it.
-    pub async fn next(&mut self) -> Option<Result<Vec<Told>, ApiError>> {
+    pub async fn next(&mut self) -> Option<Result<Vec<WatchEvent>, ApiError>> {
         let told = match &mut self.stage {
             WatchStage::Over => return None,
             WatchStage::Live => self.live().await,
@@ -120,28 +124,28 @@ impl Watching {
         Some(told)
     }
 
-    async fn of_snapshot(&mut self) -> Result<Vec<Told>, ApiError> {
+    async fn of_snapshot(&mut self) -> Result<Vec<WatchEvent>, ApiError> {
         let WatchStage::Snapshot { first, rest, began } = &mut self.stage else { return Ok(Vec::new()) };
         self.watch.check_open()?;
         let (mut told, rows) = match (first.take(), rest.as_mut()) {
-            (Some(rows), _) => (vec![Told::Snapshot], Some(rows).filter(|rows| !rows.is_empty())),
+            (Some(rows), _) => (vec![WatchEvent::Snapshot], Some(rows).filter(|rows| !rows.is_empty())),
             (None, Some(rest)) => (Vec::new(), rest.next().await?),
             (None, None) => (Vec::new(), None),
         };
         match rows {
             Some(rows) => told.extend(rows.into_iter().map(|item| {
                 let value = item.value.unwrap_or_default();
-                Told::Put { key: item.key, value, upd: item.upd, id: None }
+                WatchEvent::Put { key: item.key, value, upd: item.upd, id: None }
             })),
             None => {
-                told.push(Told::SnapshotEnd(*began.lock()));
+                told.push(WatchEvent::SnapshotEnd(*began.lock()));
                 self.stage = WatchStage::Live;
             }
         }
         Ok(told)
     }
 
-    async fn live(&self) -> Result<Vec<Told>, ApiError> {
+    async fn live(&self) -> Result<Vec<WatchEvent>, ApiError> {
         loop {
             let is_idle = tokio::time::timeout(HEARTBEAT, self.watch.changed()).await.is_err();
             let taken = self.watch.take(PORTION_EVENTS_MAX, PORTION_BYTES_SOFT_MAX)?;
@@ -149,18 +153,18 @@ impl Watching {
                 return Ok(taken.events.into_iter().map(|event| self.tell(event)).collect());
             }
             if is_idle && !taken.more {
-                return Ok(vec![Told::Idle(self.watch.event_id(taken.upto))]);
+                return Ok(vec![WatchEvent::Idle(self.watch.event_id(taken.upto))]);
             }
             // Many changes were scanned that do not match this watch, so let other tasks run.
             tokio::task::yield_now().await;
         }
     }
 
-    fn tell(&self, event: Event) -> Told {
+    fn tell(&self, event: Event) -> WatchEvent {
         let id = self.watch.event_id(event.number);
         match event.op {
-            Op::Put(value) => Told::Put { key: event.key, value, upd: event.upd, id: Some(id) },
-            Op::Del => Told::Del { key: event.key, upd: event.upd, has_expired: event.has_expired, id },
+            Op::Put(value) => WatchEvent::Put { key: event.key, value, upd: event.upd, id: Some(id) },
+            Op::Del => WatchEvent::Del { key: event.key, upd: event.upd, has_expired: event.has_expired, id },
         }
     }
 }

@@ -45,7 +45,7 @@ use crate::api::access::Want;
 use crate::api::access::caller::Caller;
 use crate::api::error::{ApiError, Written};
 use crate::api::execution::command::Consistency;
-use crate::api::execution::watch::Told;
+use crate::api::execution::watch::WatchEvent;
 use crate::clock::ClockOffset;
 use crate::store::Item;
 use crate::store::feed::EventId;
@@ -101,11 +101,15 @@ pub(super) async fn handle(caller: Caller, request: Request) -> Result<Response,
 }
 
 /// The changes with their collections as JSON, if the client may still see them: its token may have been revoked meanwhile.
-async fn shown(told: Result<Vec<Told>, ApiError>, caller: &Caller, shard: &ShardId) -> Result<Vec<Told>, ApiError> {
+async fn shown(
+    told: Result<Vec<WatchEvent>, ApiError>,
+    caller: &Caller,
+    shard: &ShardId,
+) -> Result<Vec<WatchEvent>, ApiError> {
     let (mut told, mut view) = (told?, JsonView::new(caller, &shard.org));
     caller.check(Want::Read(shard))?;
     for change in &mut told {
-        if let Told::Put { value, .. } = change {
+        if let WatchEvent::Put { value, .. } = change {
             view.show_unless_paged(value).await?;
         }
     }
@@ -146,13 +150,15 @@ impl WatchChunk {
     }
 }
 
-fn written(told: Vec<Told>, clock_offset: ClockOffset) -> Vec<WatchChunk> {
+fn written(told: Vec<WatchEvent>, clock_offset: ClockOffset) -> Vec<WatchChunk> {
     let (mut out, mut pieces) = (BytesMut::new(), Vec::new());
     for told in told {
         match told {
-            Told::Snapshot => out.put_slice(b"event: snapshot\nid:\ndata: {}\n\n"),
-            Told::SnapshotEnd(id) => out.put_slice(format!("event: snapshot-end\nid: {id}\ndata: {{}}\n\n").as_bytes()),
-            Told::Put { key, value, upd, id } => {
+            WatchEvent::Snapshot => out.put_slice(b"event: snapshot\nid:\ndata: {}\n\n"),
+            WatchEvent::SnapshotEnd(id) => {
+                out.put_slice(format!("event: snapshot-end\nid: {id}\ndata: {{}}\n\n").as_bytes())
+            }
+            WatchEvent::Put { key, value, upd, id } => {
                 let mut item = ItemBody::new(Item { key, value: Some(value), upd }, clock_offset);
                 let large =
                     item.value().filter(|value| value.0.len() > PIECE_BYTES).map(|value| std::mem::take(&mut value.0));
@@ -164,12 +170,12 @@ fn written(told: Vec<Told>, clock_offset: ClockOffset) -> Vec<WatchChunk> {
                     pieces.extend(large.chunks(PIECE_BYTES).map(|piece| WatchChunk::Value(large.slice_ref(piece))));
                 }
             }
-            Told::Del { key, upd, id, has_expired } => {
+            WatchEvent::Del { key, upd, id, has_expired } => {
                 let mut deleted = ItemBody::new(Item { key, value: None, upd }, clock_offset);
                 deleted.reason = has_expired.then_some("expired");
                 event(&mut out, "del", Some(id), &deleted);
             }
-            Told::Idle(id) => out.put_slice(format!(":\nid: {id}\n\n").as_bytes()),
+            WatchEvent::Idle(id) => out.put_slice(format!(":\nid: {id}\n\n").as_bytes()),
         }
     }
     pieces.push(WatchChunk::Text(out.freeze()));
@@ -204,9 +210,10 @@ mod tests {
         let (key, upd) = (Key::parse("\"value\":\"").unwrap(), Ballot(7));
         let value = Value::from((0..=u8::MAX).cycle().take(100_000).collect::<Vec<_>>());
         let mut sent = Vec::new();
-        for piece in
-            written(vec![Told::Put { key: key.clone(), value: value.clone(), upd, id: None }; 2], ClockOffset::NONE)
-        {
+        for piece in written(
+            vec![WatchEvent::Put { key: key.clone(), value: value.clone(), upd, id: None }; 2],
+            ClockOffset::NONE,
+        ) {
             sent.push(piece.encoded().await.unwrap());
         }
         assert!(sent.iter().all(|piece| piece.len() < 2 * PIECE_BYTES));

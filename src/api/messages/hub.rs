@@ -200,7 +200,7 @@ impl Hub {
         while let Some(from) = next {
             next = self.visit(from.as_ref(), |routes, (topic, audience)| {
                 if !audience.remote.is_empty() {
-                    routes.tell_observers(
+                    routes.notify_observers(
                         topic,
                         routes.send_queues.iter().filter(|(_, send_queue)| send_queue.is_current()),
                     );

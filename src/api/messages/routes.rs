@@ -44,7 +44,7 @@ impl Routes {
         }
     }
 
-    /// Sets the voters. Returns false if they are unchanged. Otherwise every topic must be [announced again](Self::tell_observers).
+    /// Sets the voters. Returns false if they are unchanged. Otherwise every topic must be [announced again](Self::notify_observers).
     pub(super) fn set_voters(&mut self, me: &NodeId, voters: Vec<NodeId>) -> bool {
         let is_news = self.voters != voters;
         (self.is_voter, self.voters) = (voters.contains(me), voters);
@@ -132,13 +132,13 @@ impl Routes {
     pub(super) fn set_remote(&mut self, peer: &NodeId, of: CountOf, topic: &Topic, count: u32) {
         self.remote.set(&mut self.table, peer, of, topic, count);
         if of == CountOf::Peer && self.forwards_for(peer) {
-            self.tell_observers(topic, self.observers().filter(|(other, _)| *other != peer));
+            self.notify_observers(topic, self.observers().filter(|(other, _)| *other != peer));
             self.tell_overflow();
         }
     }
 
     /// Announces to these peers how many subscribers this node forwards their messages to.
-    pub(super) fn tell_observers<'a>(
+    pub(super) fn notify_observers<'a>(
         &self,
         topic: &Topic,
         told: impl Iterator<Item = (&'a NodeId, &'a Arc<PeerQueue>)>,
@@ -162,7 +162,7 @@ impl Routes {
             send_queue.put(RelayItem::subscribers(topic, audience.local.len()));
         }
         if self.forwards_for(peer) && send_queue.is_current() && self.on_observers(audience) > 0 {
-            self.tell_observers(topic, std::iter::once((peer, send_queue)));
+            self.notify_observers(topic, std::iter::once((peer, send_queue)));
         }
     }
 

@@ -528,7 +528,7 @@ impl GossipSession {
             }
             if latest.len() >= PEERS_MAX && !latest.contains_key(&node) {
                 if heard {
-                    self.shared.line.tell_too_many(node.as_str());
+                    self.shared.line.log_too_many(node.as_str());
                 }
                 continue;
             }

@@ -152,7 +152,7 @@ impl GossipLine {
         }
         greeting.fit(chitchat.node_states(), |node, unfit| match unfit {
             Unfit::Name => self.count_malformed(),
-            Unfit::TooMany => self.tell_too_many(node),
+            Unfit::TooMany => self.log_too_many(node),
         });
         greeting.into_message().map(Some)
     }
@@ -171,7 +171,7 @@ impl GossipLine {
     }
 
     /// Logs a node that gossip leaves out because of the limit.
-    pub(super) fn tell_too_many(&self, node: &str) {
+    pub(super) fn log_too_many(&self, node: &str) {
         if self.is_news(Ignored::TooMany, node) {
             tracing::warn!(
                 node,

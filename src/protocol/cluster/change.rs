@@ -211,7 +211,7 @@ impl Membership {
                 next.voters.insert(self.observer_of(node).ok_or_else(|| self.unknown_node(node))?);
             }
             VoterChange::Remove(node) => {
-                let Some(slot) = self.voter_of(node) else { return self.strike(node).map(Some) };
+                let Some(slot) = self.voter_of(node) else { return self.deregister(node).map(Some) };
                 if next.voters.len() == 1 {
                     return Err(Refused::LastVoter(node.clone()));
                 }
@@ -233,7 +233,7 @@ impl Membership {
     }
 
     /// The configuration after an observer's removal.
-    fn strike(&self, node: &NodeId) -> Result<Self, Refused> {
+    fn deregister(&self, node: &NodeId) -> Result<Self, Refused> {
         let mut left = self.clone();
         left.members.retain(|member| member.node != *node);
         if left == *self { Err(Refused::NoMember(node.clone(), self.member_names())) } else { Ok(left) }
@@ -470,9 +470,9 @@ mod tests {
         let two = joint.finish().unwrap();
         assert_eq!((names_of(&two), two.members().len()), (["b", "c"].map(str::to_owned).to_vec(), 3));
         assert_eq!(two.absent_observer(|_| true), None);
-        let strike = two.absent_observer(|slot| slot != 0).unwrap();
-        let struck = two.begin(&strike).unwrap().unwrap();
-        assert_eq!((struck.epoch(), struck.members().len()), (3, 2));
+        let deregister = two.absent_observer(|slot| slot != 0).unwrap();
+        let deregistered = two.begin(&deregister).unwrap().unwrap();
+        assert_eq!((deregistered.epoch(), deregistered.members().len()), (3, 2));
         assert_eq!(three().absent_observer(|_| false), None, "voters stay");
     }
 

@@ -23,12 +23,16 @@ pub const VERIFY_AGAIN_AFTER: Duration = Duration::from_secs(10 * 60);
 
 /// What one other replica reports about a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Told {
+pub struct ReplicaReport {
     /// Its GC floor.
     pub floor: Ballot,
     /// What it holds.
     pub seen: Option<Seen>,
 }
+
+// The name that was released.
+#[doc(hidden)]
+pub use self::ReplicaReport as Told;
 
 /// What is to become of a row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -44,8 +48,8 @@ pub enum Verdict {
 /// Judges this node's row of a key, `mine`, in a shard with this GC floor, by the reports of those of the other `replicas`
 /// that could be asked. `votes` says whether this node is a replica itself.
 #[must_use]
-pub fn judge(floor: Ballot, mine: Option<Seen>, others: &[Told], replicas: usize, votes: bool) -> Verdict {
-    let is_odd = |told: &&Told| is_at_odds(floor, mine, **told);
+pub fn judge(floor: Ballot, mine: Option<Seen>, others: &[ReplicaReport], replicas: usize, votes: bool) -> Verdict {
+    let is_odd = |told: &&ReplicaReport| is_at_odds(floor, mine, **told);
     if !others.iter().any(|told| is_odd(&told)) {
         return Verdict::Stays;
     }
@@ -67,7 +71,7 @@ pub fn judge(floor: Ballot, mine: Option<Seen>, others: &[Told], replicas: usize
 }
 
 /// Whether two replicas contradict each other, or differ in a way that comparing versions may not repair.
-fn is_at_odds(floor: Ballot, mine: Option<Seen>, Told { floor: theirs, seen }: Told) -> bool {
+fn is_at_odds(floor: Ballot, mine: Option<Seen>, ReplicaReport { floor: theirs, seen }: ReplicaReport) -> bool {
     match (mine, seen) {
         (None, None) => false,
         (Some(mine), Some(seen)) if mine.upd == seen.upd => mine.print != seen.print,
@@ -133,8 +137,8 @@ mod tests {
         Some(Seen { upd: Ballot(upd), print: None })
     }
 
-    fn told(seen: Option<Seen>) -> Told {
-        Told { floor: FLOOR, seen }
+    fn told(seen: Option<Seen>) -> ReplicaReport {
+        ReplicaReport { floor: FLOOR, seen }
     }
 
     fn of_three(mine: Option<Seen>, others: [Option<Seen>; 2]) -> Verdict {
@@ -160,7 +164,7 @@ mod tests {
         assert_eq!(of_three(old, [None, None]), Verdict::Mend(None), "added behind our back");
         assert_eq!(of_three(old, [None, old]), Verdict::Stays);
         assert_eq!(judge(FLOOR, old, &[told(None)], 2, true), Verdict::Unclear);
-        let behind = Told { floor: Ballot(10), seen: None };
+        let behind = ReplicaReport { floor: Ballot(10), seen: None };
         assert_eq!(judge(FLOOR, old, &[behind, behind], 3, true), Verdict::Stays, "floors come first");
     }
 

@@ -255,7 +255,7 @@ impl QuorumReplicator {
         let (registrar, member_orders) = mpsc::channel(registrar::ORDERS_MAX);
         helpers.spawn(serve::serve(calls, handles.clone(), registrar));
         helpers.spawn(registrar::serve(member_orders, handles.clone()));
-        helpers.spawn(registrar::strike_vanished(handles.clone()));
+        helpers.spawn(registrar::deregister_vanished(handles.clone()));
         helpers.spawn(registrar::leave(leave_orders, handles.clone()));
         helpers.spawn(on_demand::serve(wanted, handles.clone()));
         helpers.spawn(scan::follow(handles.clone()));
@@ -584,7 +584,7 @@ async fn restore(core: &mut Core, manager: &Store, outbox: Vec<(Address, LocalWr
         // If the row cannot be read, the write is made visible anyway: nothing else of this shard will be readable.
         let version = stored.map_or_else(
             |error| {
-                tracing::warn!(shard = %address.shard, %error, "a local write is kept without a look at its row");
+                tracing::warn!(shard = %address.shard, %error, "a local write is kept without reading its row");
                 Ballot::ZERO
             },
             |row| row.map_or(Ballot::ZERO, |row| row.upd),

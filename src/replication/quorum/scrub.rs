@@ -40,7 +40,7 @@ use crate::clock::Clock as _;
 use crate::cluster::membership::majority;
 use crate::cluster::status::ScrubStatus;
 use crate::replication::repair::portions;
-use crate::replication::scrub::{Told, Verdict, judge};
+use crate::replication::scrub::{ReplicaReport, Verdict, judge};
 use crate::store::{self, Agreed, RowRepair, Seen, Shard, StoredRow};
 use crate::telemetry;
 use crate::types::{Ballot, Key, NodeId, ShardId};
@@ -571,9 +571,9 @@ fn verdicts(
         };
         let tell = |(_, Heard { floor, rows }): &(NodeId, Heard)| {
             let seen = rows.as_ref().map_or_else(|| mine.get(&key), |rows| rows.get(&key));
-            Told { floor: *floor, seen: seen.copied() }
+            ReplicaReport { floor: *floor, seen: seen.copied() }
         };
-        let others: Vec<Told> = heard.iter().map(tell).collect();
+        let others: Vec<ReplicaReport> = heard.iter().map(tell).collect();
         let verdict = judge(floor, seen, &others, replicas, votes);
         if verdict != Verdict::Stays {
             verdicts.push((key, seen, verdict));

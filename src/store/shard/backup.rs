@@ -185,7 +185,7 @@ fn fill(
     }
     drop(backup);
     lay_over(&mut conn, overlay, gc_floor).map_err(failed())?;
-    tell_dates(&conn, clock_offset).map_err(failed())?;
+    convert_expiry_to_dates(&conn, clock_offset).map_err(failed())?;
     let format = queries::format_of_rows(&conn).map_err(failed())?;
     // The "complete" mark applied to this node's copy. A node that restores the backup has to compare rows again.
     schema::unmark_complete(&conn).map_err(failed())?;
@@ -198,7 +198,7 @@ fn fill(
 }
 
 /// Converts the expiry times in the copy from the cluster's time to dates.
-pub(super) fn tell_dates(copy: &Connection, clock_offset: ClockOffset) -> rusqlite::Result<()> {
+pub(super) fn convert_expiry_to_dates(copy: &Connection, clock_offset: ClockOffset) -> rusqlite::Result<()> {
     if clock_offset != ClockOffset::NONE {
         // A difference that overflows is a real number, which the cast brings back into range.
         copy.execute("UPDATE outrigger_expiry SET expires = CAST(expires - ?1 AS INTEGER)", [clock_offset.nanos()])?;

@@ -51,13 +51,13 @@ impl Shard {
         let previous = self.previous_versions(frames);
         self.before_pages_change(frames);
         let mut feed = context.feed.push();
-        let tell_watchers = move |index, frame: &Frame| {
+        let notify_watchers = move |index, frame: &Frame| {
             let is_same_file = state.discards.load(Ordering::SeqCst) == discards;
             let found = previous.binary_search_by_key(&index, |(of, _)| *of).ok().filter(|_| is_same_file);
             let found = found.and_then(|place| previous.get(place));
             feed(frame, found.map_or(Previous::Unknown, |(_, version)| *version));
         };
-        if state.overlay.insert(frames, tell_watchers) {
+        if state.overlay.insert(frames, notify_watchers) {
             context.queue.push(self, || context.gathered_at());
         }
         // Note expiries only after the insert: a concurrent scan for expired values clears the note, and must then find

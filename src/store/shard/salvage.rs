@@ -14,7 +14,7 @@ use std::sync::atomic::AtomicBool;
 use rusqlite::{Connection, ErrorCode, OpenFlags};
 
 use super::Shard;
-use super::backup::{Named, ShardCopy, copy_even_if_inconsistent, or_full, tell_dates};
+use super::backup::{Named, ShardCopy, convert_expiry_to_dates, copy_even_if_inconsistent, or_full};
 use crate::disk::Disk;
 use crate::store::Error;
 use crate::store::directory::files;
@@ -100,7 +100,7 @@ impl Shard {
             }
             to.execute_batch("COMMIT")?;
             lay_over(&mut to, &overlay, Ballot::ZERO)?;
-            tell_dates(&to, self.context().clock_offset())?;
+            convert_expiry_to_dates(&to, self.context().clock_offset())?;
             let format = queries::format_of_rows(&to)?;
             to.close().map(|()| format).map_err(|(_, error)| error)
         };

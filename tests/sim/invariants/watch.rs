@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use outrigger::api::watch::Told;
+use outrigger::api::watch::WatchEvent;
 use outrigger::store::feed::EventId;
 use outrigger::types::{Ballot, Key, NodeId, ShardId, Value};
 
@@ -55,7 +55,7 @@ impl Watched {
     }
 
     /// Something was told.
-    pub(crate) fn told(&mut self, node: &NodeId, shard: &ShardId, told: Told) {
+    pub(crate) fn told(&mut self, node: &NodeId, shard: &ShardId, told: WatchEvent) {
         let watcher = self.of(node, shard);
         if let Err(why) = watcher.told(told) {
             story::fail(format!("{node}, boot {}: a watcher of {shard} {why}", watcher.boot));
@@ -84,15 +84,15 @@ impl Watched {
 }
 
 impl Watcher {
-    fn told(&mut self, told: Told) -> Result<(), String> {
+    fn told(&mut self, told: WatchEvent) -> Result<(), String> {
         let is_snapshot = self.incoming.is_some();
         match told {
-            Told::Snapshot => self.incoming = Some(BTreeMap::new()),
-            Told::SnapshotEnd(id) => {
+            WatchEvent::Snapshot => self.incoming = Some(BTreeMap::new()),
+            WatchEvent::SnapshotEnd(id) => {
                 self.rows = self.incoming.take().ok_or("is told of a snapshot's end without its beginning")?;
                 self.id = Some((id, self.boot));
             }
-            Told::Put { key, value, upd, id } => {
+            WatchEvent::Put { key, value, upd, id } => {
                 self.check(&key, upd, is_snapshot)?;
                 if is_snapshot != id.is_none() {
                     return Err(format!("is given the id {id:?}, in a snapshot: {is_snapshot}"));
@@ -100,12 +100,12 @@ impl Watcher {
                 self.incoming.as_mut().unwrap_or(&mut self.rows).insert(key, (value, upd));
                 self.id = id.map(|id| (id, self.boot)).or(self.id);
             }
-            Told::Del { key, upd, id, .. } => {
+            WatchEvent::Del { key, upd, id, .. } => {
                 self.check(&key, upd, false)?;
                 self.rows.remove(&key);
                 self.id = Some((id, self.boot));
             }
-            Told::Idle(id) => self.id = Some((id, self.boot)),
+            WatchEvent::Idle(id) => self.id = Some((id, self.boot)),
         }
         Ok(())
     }

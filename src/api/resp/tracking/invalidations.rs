@@ -18,14 +18,14 @@ const BYTES_MAX: usize = 128 * 1024;
 
 #[derive(Debug, Default)]
 pub(in crate::api::resp) struct Invalidations {
-    untold: Mutex<Untold>,
+    untold: Mutex<PendingInvalidations>,
     /// Every connection checks these two fields after every command, so they take no lock.
     has_news: AtomicBool,
     waker: AtomicWaker,
 }
 
 #[derive(Debug, Default)]
-pub(in crate::api::resp) struct Untold {
+pub(in crate::api::resp) struct PendingInvalidations {
     keys: Vec<Key>,
     bytes: usize,
     is_everything: bool,
@@ -49,7 +49,7 @@ impl Invalidations {
         self.change(|untold| untold.broken_redirect = Some(id));
     }
 
-    fn change(&self, change: impl FnOnce(&mut Untold)) {
+    fn change(&self, change: impl FnOnce(&mut PendingInvalidations)) {
         change(&mut self.untold.lock());
         self.has_news.store(true, Ordering::Release);
         self.waker.wake();
@@ -64,13 +64,13 @@ impl Invalidations {
         .await;
     }
 
-    pub(in crate::api::resp) fn take(&self) -> Option<Untold> {
+    pub(in crate::api::resp) fn take(&self) -> Option<PendingInvalidations> {
         let has_news = self.has_news.load(Ordering::Acquire) && self.has_news.swap(false, Ordering::AcqRel);
         has_news.then(|| std::mem::take(&mut *self.untold.lock()))
     }
 }
 
-impl Untold {
+impl PendingInvalidations {
     /// Writes one message for each key, because some clients read only the first key of a message.
     pub(in crate::api::resp) fn write(self, version: Version, reply: &mut Reply<'_>) {
         let head: &[&[u8]] = if version == Version::Resp3 { &[b"invalidate"] } else { &[b"message", CHANNEL] };

@@ -66,13 +66,13 @@ impl Trackers {
         let tracker = Arc::new(Tracker { watch, notifier: Arc::clone(&notifier), state: Mutex::new(state) });
         shards.retain(|_, tracker| tracker.strong_count() > 0);
         shards.insert(shard.clone(), Arc::downgrade(&tracker));
-        tokio::spawn(tell_all_changes(Arc::downgrade(&tracker), notifier));
+        tokio::spawn(send_all_changes(Arc::downgrade(&tracker), notifier));
         Ok(tracker)
     }
 }
 
-async fn tell_all_changes(tracker: Weak<Tracker>, notifier: Arc<Notify>) {
-    while let Some(has_more) = tracker.upgrade().map(|tracker| tracker.tell_changes()) {
+async fn send_all_changes(tracker: Weak<Tracker>, notifier: Arc<Notify>) {
+    while let Some(has_more) = tracker.upgrade().map(|tracker| tracker.send_changes()) {
         if has_more {
             tokio::task::yield_now().await;
         } else {
@@ -139,12 +139,12 @@ impl Tracker {
     /// Sends the invalidations for a chunk of changes, unless the node is stopping.
     pub(super) fn catch_up(&self) {
         if self.watch.check_open().is_ok() {
-            self.tell_changes();
+            self.send_changes();
         }
     }
 
     /// Returns true if there are more changes.
-    fn tell_changes(&self) -> bool {
+    fn send_changes(&self) -> bool {
         let state = &mut *self.state.lock();
         let taken = self.watch.take(PORTION_EVENTS, usize::MAX).inspect_err(|cut| {
             if *cut != Cut::Stopping {

@@ -29,7 +29,7 @@ const TIME_SLICE_MAX: Duration = Duration::from_secs(600);
 /// Interval between attempts to drop unneeded copies.
 const RECHECK_PAUSE: Duration = Duration::from_secs(5);
 /// Timeout for sending a peer the list of shards that are used here.
-const TELL_WITHIN: Duration = Duration::from_secs(10);
+const ANNOUNCE_WITHIN: Duration = Duration::from_secs(10);
 
 type CopyReply = oneshot::Sender<Result<(), Rejection>>;
 
@@ -58,7 +58,7 @@ async fn keep_for_now(handles: &Handles) {
     let listed = match blocking(move || stored(&manager)).await {
         Ok(listed) => listed,
         Err(error) => {
-            return tracing::warn!(%error, "which shards are on this disk could not be told; they are fetched anew");
+            return tracing::warn!(%error, "could not list the shards on this disk; they are fetched anew");
         }
     };
     let kept: Vec<ShardId> = {
@@ -224,9 +224,11 @@ async fn tell_all(handles: &Handles, shards: &[ShardId]) {
     let peers: Vec<NodeId> =
         handles.transport.links().into_iter().map(|link| link.node).filter(|node| members.contains(node)).collect();
     let told = peers.iter().map(async |peer| {
-        match tokio::time::timeout(TELL_WITHIN, With::new(peer, handles).follow(shards, false)).await {
+        match tokio::time::timeout(ANNOUNCE_WITHIN, With::new(peer, handles).follow(shards, false)).await {
             Ok(Ok(())) => {}
-            Ok(Err(error)) => tracing::debug!(%peer, %error, "a peer was not told which shards are used here"),
+            Ok(Err(error)) => {
+                tracing::debug!(%peer, %error, "could not send a peer the list of shards that are used here")
+            }
             Err(_) => tracing::debug!(%peer, "telling a peer which shards are used here took too long"),
         }
     });

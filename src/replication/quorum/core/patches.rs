@@ -132,7 +132,7 @@ impl Core {
             voted.or_else(|| files.row_at_hand(address).filter(|row| row.upd == upd)?.op.value().cloned())
         };
         let lacked = patcher.restore(enclosure, batch, held, |round| rounds.proposer().awaits_votes(round));
-        members.tell_lacked(from, lacked);
+        members.report_lacked(from, lacked);
         members.send_whole(now, from, &enclosure.lacked);
         if enclosure.has_missed {
             members.on_told_of_missed(files);

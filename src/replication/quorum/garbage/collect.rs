@@ -151,7 +151,7 @@ async fn see_to(handles: &Handles, shard: &ShardId, floor: Ballot) {
     };
     metrics::counter!(telemetry::COLLECTIONS, "outcome" => outcome).increment(1);
     match collected {
-        Ok(outcome) => tracing::debug!(%shard, %floor, ?outcome, "old deletions were looked at"),
+        Ok(outcome) => tracing::debug!(%shard, %floor, ?outcome, "old tombstones were checked"),
         Err(error) => tracing::debug!(%shard, %floor, %error, "old deletions are remembered for longer"),
     }
 }

@@ -74,7 +74,7 @@ pub(in crate::replication::quorum) async fn adopt(
     refuse_upto(handles, &shard, floor, None).await?;
     let rows = forgotten.len();
     raise(handles, open, floor, forgotten).await?;
-    tracing::info!(%shard, %floor, rows, "a peer's floor was adopted: older deletions are forgotten");
+    tracing::info!(%shard, %floor, rows, "a peer's floor was adopted: older tombstones are garbage-collected");
     Ok(())
 }
 

@@ -80,7 +80,7 @@ fn check(change: &MemberChange, written: &Membership) -> Result<(), ChangeError>
 }
 
 /// Removes the observers that no voter has seen for a long time. Ends with the driver.
-pub(in crate::replication::quorum) async fn strike_vanished(handles: Handles) {
+pub(in crate::replication::quorum) async fn deregister_vanished(handles: Handles) {
     let mut absences = Absences::default();
     loop {
         tokio::time::sleep(CHECK_EVERY).await;
@@ -95,7 +95,7 @@ pub(in crate::replication::quorum) async fn strike_vanished(handles: Handles) {
         let Some(present) = present_anywhere(&handles, &known).await else { continue };
         let gone = absences.overdue(now, &known, &present);
         match write(&handles, |now| Ok(Some(now.without_observers(|member| gone.contains(member))))).await {
-            Ok(_) => tracing::info!(observers = gone.len(), "observers that have vanished are struck off the list"),
+            Ok(_) => tracing::info!(observers = gone.len(), "observers that have vanished are deregistered"),
             Err(error) => tracing::warn!(%error, "striking observers off the list; it is tried again"),
         }
     }

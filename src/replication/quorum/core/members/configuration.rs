@@ -27,7 +27,7 @@ const EARLY_BYTES_MAX: usize = 32 << 20;
 const UNCONCERNED_BYTES_MAX: usize = 32 << 10;
 
 /// Minimum interval before a node is sent the same configuration again.
-const TELL_AGAIN: Duration = Duration::from_millis(200);
+const RESEND_AFTER: Duration = Duration::from_millis(200);
 
 /// What this node knows of the configuration.
 pub(super) struct Configuration {
@@ -53,7 +53,7 @@ impl Configuration {
     /// Rate-limits sending a node the same thing twice. A node that cannot install a configuration because its disk is full
     /// answers every message with its old epoch.
     fn is_time(&mut self, now: Duration, node: &NodeId, what: Ballot) -> bool {
-        let is_due = self.told.get(node).is_none_or(|(told, when)| *told != what || *when + TELL_AGAIN <= now);
+        let is_due = self.told.get(node).is_none_or(|(told, when)| *told != what || *when + RESEND_AFTER <= now);
         if is_due {
             self.told.insert(node.clone(), (what, now));
         }
@@ -257,7 +257,7 @@ impl Members {
     pub(crate) fn see_epoch(&mut self, now: Now, node: &NodeId, theirs: u64) {
         let ours = self.membership().epoch();
         if theirs < ours {
-            self.tell_configuration(now, node);
+            self.send_configuration(now, node);
         } else if theirs > ours && self.configuration.is_time(now.monotonic, node, Ballot::ZERO) {
             self.say(node, &self.batch_header(now).batch(Vec::new()));
         }
@@ -273,12 +273,12 @@ impl Members {
         let is_concerned =
             |node: &&NodeId| concerns_all || is_changed(node) || (next.has_vote(node) && next.has_vote(me));
         for node in self.connected.keys().filter(is_concerned).cloned().collect::<Vec<_>>() {
-            self.tell_configuration(now, &node);
+            self.send_configuration(now, &node);
         }
     }
 
     /// On a voter, sends the configuration to the remaining nodes, a few per tick.
-    pub(super) fn tell_some_observers(&mut self, now: Now) {
+    pub(super) fn update_some_observers(&mut self, now: Now) {
         let Some(row) = self.configuration.row.as_ref().filter(|_| self.membership().has_vote(&self.config.node))
         else {
             return;
@@ -291,11 +291,11 @@ impl Members {
         let is_due =
             |node: &NodeId| self.connected.contains_key(node) && told.get(node).is_none_or(|(told, _)| *told != ballot);
         for node in std::iter::from_fn(|| untold.pop_front()).filter(is_due).take(most).collect::<Vec<_>>() {
-            self.tell_configuration(now, &node);
+            self.send_configuration(now, &node);
         }
     }
 
-    pub(super) fn tell_configuration(&mut self, now: Now, node: &NodeId) {
+    pub(super) fn send_configuration(&mut self, now: Now, node: &NodeId) {
         let Some(StoredRow { op, upd, ballot }) = self.configuration.row.clone() else { return };
         if !self.configuration.is_time(now.monotonic, node, ballot) {
             return;

@@ -73,7 +73,7 @@ impl Members {
             if self.peers.is_empty() {
                 self.shift_date(moved, rounds);
             }
-            self.tell_time();
+            self.announce_time();
         }
         self.handles.clock.at(read.monotonic)
     }

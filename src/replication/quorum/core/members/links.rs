@@ -40,11 +40,11 @@ impl Members {
         let has_slot = hello.slot.is_some() && hello.slot == self.membership().slot_of(node, hello.storage_id);
         if !has_slot || hello.versions.min < self.membership().protocol_level().0 {
             // Slots and the protocol level can change within an epoch, so equal epochs are not enough.
-            self.tell_configuration(now, node);
+            self.send_configuration(now, node);
         }
         self.connect(now, node, hello.storage_id, Some(hello.wall), rounds, files);
         // The hello that the peer got may have had no clock reading.
-        self.tell_time_to([node]);
+        self.announce_time_to([node]);
         let known: Vec<_> = self.unmet.extract_if(.., |(unmet, _)| unmet == node).collect();
         for (_, met) in known {
             self.meet(node, met, rounds, files);

@@ -58,7 +58,7 @@ impl Members {
     }
 
     /// Reports to the member which of its patches could not be expanded here.
-    pub(crate) fn tell_lacked(&mut self, member: usize, numbers: Vec<u64>) {
+    pub(crate) fn report_lacked(&mut self, member: usize, numbers: Vec<u64>) {
         if let Some(peer) = self.peers.get_mut(&member) {
             peer.patches.lack(numbers);
         }

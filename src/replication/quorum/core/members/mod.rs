@@ -159,7 +159,7 @@ impl Members {
         }
         self.ask_all_promptly();
         self.note_votes();
-        self.tell_some_observers(now);
+        self.update_some_observers(now);
         self.correct_date(now, rounds);
         self.keep_time(rounds);
         self.peers_live.set(self.live().count() as f64);

@@ -26,10 +26,10 @@ const LINEAGE_BYTES: usize = 80;
 const KEPT_MESSAGES_MAX: usize = 256;
 
 /// Commits that wait for a peer whose queue is full.
-const UNTOLD_COMMITS_MAX: usize = wire::BATCH_MESSAGES_MAX / 2;
+const UNSENT_COMMITS_MAX: usize = wire::BATCH_MESSAGES_MAX / 2;
 
 /// Bytes of chosen bundles that wait for such a peer. They leave in one batch, which has to fit into a message.
-const UNTOLD_BUNDLES_BYTES_MAX: usize = 2 * CHUNKED_BYTES_MIN;
+const UNSENT_BUNDLES_BYTES_MAX: usize = 2 * CHUNKED_BYTES_MIN;
 
 /// How long a commit waits for other messages to share its batch. No client waits for it, and a batch costs more than its
 /// contents.
@@ -291,7 +291,7 @@ impl PeerState {
             return chunk_sender.send(Batch { bundles: vec![message], ..batch_header.batch(Vec::new()) });
         }
         let has_capacity =
-            self.bundles.len() < self.untold_max() && self.outbox_bytes < UNTOLD_BUNDLES_BYTES_MAX / self.sharing;
+            self.bundles.len() < self.untold_max() && self.outbox_bytes < UNSENT_BUNDLES_BYTES_MAX / self.sharing;
         if !has_capacity {
             self.flush(batch_header, &**transport);
         }
@@ -314,7 +314,7 @@ impl PeerState {
     }
 
     fn untold_max(&self) -> usize {
-        UNTOLD_COMMITS_MAX / self.sharing
+        UNSENT_COMMITS_MAX / self.sharing
     }
 
     /// Records a dropped commit. A replica has voted for the record and settles it by itself, but an observer has to be
@@ -328,7 +328,7 @@ impl PeerState {
     /// Queues a message for the peer to relay. It is sent after the next batch.
     pub(super) fn queue_for_relay(&mut self, message: AnyMessage) {
         let (messages, bytes) = &mut self.for_relay;
-        if *bytes >= CHUNKED_BYTES_MIN || messages.len() >= UNTOLD_COMMITS_MAX {
+        if *bytes >= CHUNKED_BYTES_MIN || messages.len() >= UNSENT_COMMITS_MAX {
             return self.dropped.increment(1);
         }
         *bytes += message.weight();

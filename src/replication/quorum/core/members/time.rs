@@ -23,9 +23,9 @@ use crate::telemetry;
 use crate::types::{Ballot, NodeId};
 
 /// How often each peer is sent this node's time, however idle the cluster is.
-const TELL_EVERY: Duration = Duration::from_secs(1);
+const ANNOUNCE_EVERY: Duration = Duration::from_secs(1);
 /// The same between a voter and an observer. Less than [`TIME_IS_GOOD_FOR`] even if it is done a tick late.
-const TELL_OBSERVERS_EVERY: Duration = Duration::from_millis(2_500);
+const ANNOUNCE_TO_OBSERVERS_EVERY: Duration = Duration::from_millis(2_500);
 
 /// What the driver knows of time.
 pub(in crate::replication::quorum) struct Time {
@@ -132,14 +132,14 @@ impl Members {
         let is_ahead = rounds.proposer().overshoot(now).is_some();
         self.handles.manager.set_time(0, if is_ahead { Ballot(seen.horizon) } else { rounds.proposer().reached() });
         self.show_clock_offset(reading.clock_offset, seen.horizon.saturating_sub(date.wall));
-        let is_due = self.time.told.is_some_and(|(_, at)| now.monotonic >= at + TELL_EVERY);
+        let is_due = self.time.told.is_some_and(|(_, at)| now.monotonic >= at + ANNOUNCE_EVERY);
         if self.time.told.is_none_or(|(told, _)| is_news(told, reading))
-            || (is_due && now.monotonic >= self.time.told_all + TELL_OBSERVERS_EVERY)
+            || (is_due && now.monotonic >= self.time.told_all + ANNOUNCE_TO_OBSERVERS_EVERY)
         {
-            self.tell_time();
+            self.announce_time();
         } else if is_due && self.membership().has_vote(&self.config.node) {
             self.time.told = Some((reading, now.monotonic));
-            self.tell_time_to(self.connected.keys().filter(|node| self.membership().has_vote(node)));
+            self.announce_time_to(self.connected.keys().filter(|node| self.membership().has_vote(node)));
         }
     }
 
@@ -165,14 +165,14 @@ impl Members {
         seen
     }
 
-    pub(super) fn tell_time(&mut self) {
+    pub(super) fn announce_time(&mut self) {
         let date = self.time.date.now();
         self.time.told = Some((self.time.keeper.reading(date), date.monotonic));
         self.time.told_all = date.monotonic;
-        self.tell_time_to(self.connected.keys());
+        self.announce_time_to(self.connected.keys());
     }
 
-    pub(super) fn tell_time_to<'a>(&self, nodes: impl IntoIterator<Item = &'a NodeId>) {
+    pub(super) fn announce_time_to<'a>(&self, nodes: impl IntoIterator<Item = &'a NodeId>) {
         let date = self.time.date.now();
         let reading = self.time.keeper.reading(date);
         let Ok(batch) = wire::encode(&self.batch_header(date).batch(Vec::new())) else { return };

@@ -72,14 +72,14 @@ impl InconsistentCopy {
         } else if !was_inconsistent {
             self.fetch_after = now.monotonic + COMES_WITHIN;
         }
-        self.tell_store();
+        self.notify_store();
     }
 
     fn is_due(&self, now: Now) -> bool {
         self.gaps.is_inconsistent() && !self.is_fetching && self.fetch_after <= now.monotonic
     }
 
-    fn tell_store(&self) {
+    fn notify_store(&self) {
         self.inconsistency_flag.set(self.gaps.is_inconsistent());
     }
 }
@@ -186,7 +186,7 @@ impl Rounds {
         if let Some(copy) = self.inconsistent.by_shard.get_mut(&group.shard) {
             copy.sealed -= usize::from(group.may_leave_gap);
             copy.gaps.close(&group.whole);
-            copy.tell_store();
+            copy.notify_store();
         }
     }
 
@@ -204,7 +204,7 @@ impl Rounds {
             RepairProgress::Done => copy.gaps.end_fetch(),
             RepairProgress::Failed => copy.retry = (copy.retry * 2).clamp(RETRY_MIN, RETRY_MAX),
         }
-        copy.tell_store();
+        copy.notify_store();
         copy.is_fetching = false;
         copy.fetch_after = match step {
             RepairProgress::Failed => now.monotonic + copy.retry,
