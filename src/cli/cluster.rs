@@ -40,11 +40,11 @@ EXAMPLES
                                          shard's replicas, is lost for good")]
 pub(super) struct Cluster {
     #[command(subcommand)]
-    what: What,
+    what: ClusterAction,
 }
 
 #[derive(Debug, Subcommand)]
-enum What {
+enum ClusterAction {
     /// Have a running node vote that has no vote so far
     ///
     /// Of a node that votes already nothing is asked. Where no majority answers for 5 s, what the asked node knows counts,
@@ -122,17 +122,17 @@ EXAMPLES
 impl Cluster {
     pub(super) async fn run(self, global: &Global) -> Result<(), Failure> {
         let (client, json) = (&global.client()?.build(), global.client.json);
-        let is_factor = matches!(self.what, What::ReplicationFactor { .. });
+        let is_factor = matches!(self.what, ClusterAction::ReplicationFactor { .. });
         let done = match self.what {
-            What::Add { node, wait } => carry_out(client, &VoterChange::Add(node), &wait).await?,
-            What::Remove { node, and_higher: true, wait } => remove_from(client, &node, &wait).await?,
-            What::Remove { node, wait, .. } => carry_out(client, &VoterChange::Remove(node), &wait).await?,
-            What::Replace { node, with, wait } => {
+            ClusterAction::Add { node, wait } => carry_out(client, &VoterChange::Add(node), &wait).await?,
+            ClusterAction::Remove { node, and_higher: true, wait } => remove_from(client, &node, &wait).await?,
+            ClusterAction::Remove { node, wait, .. } => carry_out(client, &VoterChange::Remove(node), &wait).await?,
+            ClusterAction::Replace { node, with, wait } => {
                 carry_out(client, &VoterChange::Replace { node, with }, &wait).await?
             }
-            What::ReplicationFactor { factor, wait } => carry_out(client, &factor, &wait).await?,
-            What::Check(check) => return check.run(global).await,
-            What::Recover { .. } => recover(client, &global.client()?.build()).await?,
+            ClusterAction::ReplicationFactor { factor, wait } => carry_out(client, &factor, &wait).await?,
+            ClusterAction::Check(check) => return check.run(global).await,
+            ClusterAction::Recover { .. } => recover(client, &global.client()?.build()).await?,
         };
         if json {
             return output::print_json(&done);

@@ -1,6 +1,6 @@
 //! How a program starts a [`Node`].
 
-use super::member::{Start, Surroundings};
+use super::member::{NodeEnvironment, Start};
 use super::{Error, Node};
 use crate::config::{Config, Setup};
 
@@ -9,17 +9,17 @@ use crate::config::{Config, Setup};
 pub struct NodeBuilder {
     setup: Setup,
     start: Start,
-    surroundings: Option<Surroundings>,
+    environment: Option<NodeEnvironment>,
 }
 
 impl NodeBuilder {
     pub(super) fn new(setup: Setup) -> Self {
-        Self { setup, start: Start::First, surroundings: None }
+        Self { setup, start: Start::First, environment: None }
     }
 
     /// Uses this clock, disk and network in place of the machine's.
-    pub fn surroundings(mut self, surroundings: Surroundings) -> Self {
-        self.surroundings = Some(surroundings);
+    pub fn environment(mut self, environment: NodeEnvironment) -> Self {
+        self.environment = Some(environment);
         self
     }
 
@@ -33,7 +33,7 @@ impl NodeBuilder {
     /// Opens the data, replays the journal, listens on the socket and joins the other nodes. Returns before a quorum
     /// answers; see [`Member::wait_ready`](super::Member::wait_ready).
     pub async fn start(self) -> Result<Node, Error> {
-        Node::start_as(self.start, self.setup, self.surroundings.unwrap_or_default()).await
+        Node::start_as(self.start, self.setup, self.environment.unwrap_or_default()).await
     }
 }
 
@@ -45,8 +45,8 @@ impl Node {
     }
 
     #[doc(hidden)]
-    pub async fn start_in(config: Config, surroundings: Surroundings) -> Result<Self, Error> {
-        Self::builder(config).surroundings(surroundings).start().await
+    pub async fn start_in(config: Config, environment: NodeEnvironment) -> Result<Self, Error> {
+        Self::builder(config).environment(environment).start().await
     }
 
     #[doc(hidden)]

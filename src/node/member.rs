@@ -47,7 +47,7 @@ const HOUSEKEEPING: Duration = Duration::from_secs(1);
 const DIRECTORY_CHECK_EVERY: Duration = Duration::from_millis(250);
 
 /// A node's environment: the real machine by default, or a test's substitutes.
-pub struct Surroundings {
+pub struct NodeEnvironment {
     /// The source of all its time.
     pub clock: Arc<dyn Clock>,
     /// The file system under its journal and shards.
@@ -68,7 +68,7 @@ pub enum Network {
     Memory(Arc<memory::Network>),
 }
 
-impl Default for Surroundings {
+impl Default for NodeEnvironment {
     fn default() -> Self {
         Self {
             clock: OsClock::shared(),
@@ -98,8 +98,8 @@ pub struct Member {
 impl Member {
     /// Opens the data, replays the journal and joins the others. Returns before a quorum answers; see
     /// [`Member::wait_ready`].
-    pub async fn start(config: &Config, surroundings: Surroundings) -> Result<Self, Error> {
-        Self::start_as(Start::First, config, MemoryBounds::UNLIMITED, None, surroundings).await
+    pub async fn start(config: &Config, environment: NodeEnvironment) -> Result<Self, Error> {
+        Self::start_as(Start::First, config, MemoryBounds::UNLIMITED, None, environment).await
     }
 
     pub(super) async fn start_as(
@@ -107,9 +107,9 @@ impl Member {
         config: &Config,
         memory: MemoryBounds,
         set: Option<StatefulSet>,
-        surroundings: Surroundings,
+        environment: NodeEnvironment,
     ) -> Result<Self, Error> {
-        let Surroundings { clock, disk, network, segment_bytes, open_files_max } = surroundings;
+        let NodeEnvironment { clock, disk, network, segment_bytes, open_files_max } = environment;
         let open_shards_max = Offer::within(open_files_max)?.open_shards.min(memory.open_shards);
         let (data_dir, node) = (&config.node.data_dir, &config.node.name);
         let unmade = |source| Error::DataDirectory { path: data_dir.clone(), source };
@@ -181,7 +181,7 @@ impl Member {
             replicator,
             transport,
             gossip: parking_lot::RwLock::new(None),
-            readings: parking_lot::Mutex::default(),
+            samples: parking_lot::Mutex::default(),
             replay: ReplayProgress::default(),
             draining: AtomicBool::new(false),
             backups: Arc::default(),

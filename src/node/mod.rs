@@ -13,9 +13,9 @@ mod directory;
 mod files;
 mod kubernetes;
 mod member;
-mod readings;
 mod rules;
 mod sampler;
+mod samples;
 mod scaling;
 #[cfg(test)]
 mod tests;
@@ -30,8 +30,12 @@ use tokio::task::JoinSet;
 
 pub use builder::NodeBuilder;
 pub use files::{OPEN_FILES_MIN, OPEN_FILES_WANTED};
-pub use member::{Member, Network, Surroundings};
+pub use member::{Member, Network, NodeEnvironment};
 pub use rules::{Reader, SetupReader};
+
+// The name that was released.
+#[doc(hidden)]
+pub use member::NodeEnvironment as Surroundings;
 
 #[doc(inline)]
 pub use crate::api::PortError;
@@ -177,19 +181,19 @@ impl Node {
         NodeBuilder::new(setup.into())
     }
 
-    async fn start_as(start: Start, setup: Setup, surroundings: Surroundings) -> Result<Self, Error> {
+    async fn start_as(start: Start, setup: Setup, environment: NodeEnvironment) -> Result<Self, Error> {
         let memory = setup.memory_bounds();
         let Setup { config, quorum_reads, shard_limits, org_metrics_max, browser, tls, traces, backup, .. } = setup;
         let metrics = admin::install_metrics()?;
         let authorizer = Authorizer::with_quorum_reads(config.access.clone(), config.limits.clone(), quorum_reads)?;
-        let offer = Offer::within(surroundings.open_files_max)?;
-        offer.tell(surroundings.open_files_max);
+        let offer = Offer::within(environment.open_files_max)?;
+        offer.tell(environment.open_files_max);
         if let Some(bytes) = memory.limit {
             let MemoryBounds { connections, open_shards, .. } = memory;
             tracing::info!(bytes, connections, open_shards, "the bounds on memory derive from [node] memory_max");
         }
-        let disk = Arc::clone(&surroundings.disk);
-        let member = Member::start_as(start, &config, memory, setup.stateful_set, surroundings).await?;
+        let disk = Arc::clone(&environment.disk);
+        let member = Member::start_as(start, &config, memory, setup.stateful_set, environment).await?;
         let may_fill = backup.as_ref().is_some_and(|backup| backup.restore_if_new);
         let backup_scheduler = match backup {
             Some(backup) => Some(member.keep_backups(backup).await),
@@ -237,7 +241,7 @@ impl Node {
         }
         following.spawn(api::quota::watch_caches(member.service()));
         following.spawn(api::quota::report_use(member.service(), Arc::clone(&authorizer)));
-        member.view.readings.lock().orgs_max = org_metrics_max;
+        member.view.samples.lock().orgs_max = org_metrics_max;
         let sampler = Sampler { view: member.view.clone(), disk: disk.clone(), metrics, admin: admin.local_addr() };
         following.spawn(sampler.run());
         following.spawn(sampler::show_pools(member.service()));

@@ -10,7 +10,7 @@ use super::view::NodeView;
 use crate::api::Service;
 use crate::cluster::status::Vitals;
 use crate::disk::Disk;
-use crate::store::Census;
+use crate::store::KeyCounter;
 use crate::{blocking, telemetry};
 
 const SAMPLE_EVERY: Duration = Duration::from_secs(2);
@@ -18,9 +18,9 @@ const SAMPLE_EVERY: Duration = Duration::from_secs(2);
 /// the gossip.
 const VITALS_HEARD_PER_SAMPLE_MAX: usize = 32;
 /// After counting keys, the sampler pauses for this many times the count's duration, within the bounds below.
-const CENSUS_REST_FACTOR: u32 = 100;
-const CENSUS_REST_MIN: Duration = Duration::from_secs(5);
-const CENSUS_REST_MAX: Duration = Duration::from_secs(600);
+const KEY_COUNT_REST_FACTOR: u32 = 100;
+const KEY_COUNT_REST_MIN: Duration = Duration::from_secs(5);
+const KEY_COUNT_REST_MAX: Duration = Duration::from_secs(600);
 /// The unit of times in `/proc`, whatever the kernel's own tick is.
 const PROC_TICK_MS: u64 = 10;
 
@@ -52,9 +52,9 @@ impl Sampler {
             before = Some(totals);
             vitals.uptime_s = totals.at.saturating_sub(started.monotonic).as_secs();
             {
-                let mut readings = view.readings.lock();
-                (vitals.keys, vitals.stored_bytes) = readings.stored.map(|held| (held.keys, held.bytes)).unzip();
-                (readings.vitals, readings.cpu) = (Some(vitals), totals.cpu);
+                let mut samples = view.samples.lock();
+                (vitals.keys, vitals.stored_bytes) = samples.stored.map(|held| (held.keys, held.bytes)).unzip();
+                (samples.vitals, samples.cpu) = (Some(vitals), totals.cpu);
             }
             let turns = view.handshake.membership().members().len().div_ceil(VITALS_HEARD_PER_SAMPLE_MAX).max(1);
             if let Some(gossip) = view.gossip.read().as_ref().filter(|_| turn.is_multiple_of(turns)) {
@@ -109,18 +109,18 @@ pub(super) async fn show_pools(service: Arc<Service>) {
 
 /// Counts the stored keys and bytes periodically.
 pub(super) async fn count_stored(view: Arc<NodeView>) {
-    let (clock, mut census, mut rest) = (view.manager.clock(), Census::default(), CENSUS_REST_MIN);
+    let (clock, mut key_counter, mut rest) = (view.manager.clock(), KeyCounter::default(), KEY_COUNT_REST_MIN);
     loop {
         tokio::time::sleep(rest).await;
         let (store, began) = (view.manager.clone(), clock.monotonic());
-        let Ok((orgs, kept)) = blocking::spawn(move || (census.take(&store), census)).await else { return };
-        census = kept;
+        let Ok((orgs, kept)) = blocking::spawn(move || (key_counter.take(&store), key_counter)).await else { return };
+        key_counter = kept;
         match orgs {
-            Ok(orgs) => view.readings.lock().set_stored(orgs),
+            Ok(orgs) => view.samples.lock().set_stored(orgs),
             Err(error) => tracing::debug!(%error, "keys and bytes stay as they were last counted"),
         }
         let took = clock.monotonic().saturating_sub(began);
-        rest = took.saturating_mul(CENSUS_REST_FACTOR).clamp(CENSUS_REST_MIN, CENSUS_REST_MAX);
+        rest = took.saturating_mul(KEY_COUNT_REST_FACTOR).clamp(KEY_COUNT_REST_MIN, KEY_COUNT_REST_MAX);
     }
 }
 

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::time::sleep;
 
-use super::{Member, Network, Surroundings};
+use super::{Member, Network, NodeEnvironment};
 use crate::api::RespInMemory;
 use crate::config::{Config, Environment, Overrides};
 use crate::replication::quorum::tests::paused;
@@ -81,7 +81,7 @@ impl HotCluster {
             let config = Config::load(None, &Environment::default(), overrides).unwrap();
             let network = Network::Memory(network.clone());
             let around =
-                Surroundings { clock: paused::clock(), disk: paused::disk(), network, ..Surroundings::default() };
+                NodeEnvironment { clock: paused::clock(), disk: paused::disk(), network, ..NodeEnvironment::default() };
             let member = Box::pin(Member::start(&config, around)).await.unwrap();
             let clients = RespInMemory::new(member.service());
             nodes.push((member, clients));

@@ -8,11 +8,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use async_trait::async_trait;
 use tokio::sync::watch;
 
-use super::readings::Readings;
+use super::samples::Samples;
 use super::scaling::PodScaling;
 use crate::backup::BackupHealth;
 use crate::cluster::change::{ChangeError, VoterChange};
-use crate::cluster::gossip::{self, Card, Gossip};
+use crate::cluster::gossip::{self, Gossip, GossipedState};
 use crate::cluster::hello::PROTOCOL_VERSIONS;
 use crate::cluster::membership::Membership;
 use crate::cluster::status::{ClusterStatus, Govern, NodeStatus, Observe, OutboxFigures, Pin, Role, Scaling, Vitals};
@@ -32,7 +32,7 @@ pub(super) struct NodeView {
     pub(super) replicator: Arc<QuorumReplicator>,
     pub(super) transport: Arc<dyn Transport>,
     pub(super) gossip: parking_lot::RwLock<Option<Arc<Gossip>>>,
-    pub(super) readings: parking_lot::Mutex<Readings>,
+    pub(super) samples: parking_lot::Mutex<Samples>,
     pub(super) replay: ReplayProgress,
     pub(super) draining: AtomicBool,
     pub(super) backups: Arc<BackupHealth>,
@@ -67,9 +67,9 @@ impl NodeView {
         }
     }
 
-    pub(super) fn card(&self) -> Card {
+    pub(super) fn card(&self) -> GossipedState {
         let figures = self.handshake.figures();
-        Card {
+        GossipedState {
             address: self.advertise,
             storage_id: figures.storage_id,
             slot: self.handshake.slot(),
@@ -244,7 +244,7 @@ impl Observe for NodeView {
 
     fn vitals(&self) -> BTreeMap<NodeId, Vitals> {
         let mut vitals = self.gossip.read().as_ref().map(|gossip| gossip.vitals()).unwrap_or_default();
-        vitals.extend(self.readings.lock().vitals.map(|own| (self.node.clone(), own)));
+        vitals.extend(self.samples.lock().vitals.map(|own| (self.node.clone(), own)));
         vitals
     }
 
@@ -253,7 +253,7 @@ impl Observe for NodeView {
     }
 
     fn measured_metrics(&self) -> String {
-        self.readings.lock().metrics()
+        self.samples.lock().metrics()
     }
 
     fn has_quorum(&self) -> bool {

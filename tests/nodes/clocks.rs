@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use outrigger::client::Client;
 use outrigger::clock::OsClock;
-use outrigger::node::{Node, Surroundings};
+use outrigger::node::{Node, NodeEnvironment};
 use outrigger::types::Expiry;
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -39,8 +39,8 @@ impl Nodes {
         for (name, clock) in NAMES.iter().zip(&self.clocks) {
             let mut config = config(self.dir.path(), name, &seeds(&self.running));
             config.cluster.voters.truncate(self.clocks.len());
-            let surroundings = Surroundings { clock: clock.clone(), ..Surroundings::default() };
-            self.running.push(Node::builder(config).surroundings(surroundings).start().await.unwrap());
+            let environment = NodeEnvironment { clock: clock.clone(), ..NodeEnvironment::default() };
+            self.running.push(Node::builder(config).environment(environment).start().await.unwrap());
         }
         for node in &self.running {
             ready(node).await;

@@ -8,7 +8,7 @@ use std::time::Duration;
 use outrigger::client::{Client, Consistency, Error, Written};
 use outrigger::clock::{Clock, Now, OsClock};
 use outrigger::config::{Config, Environment, Overrides};
-use outrigger::node::{Node, Surroundings};
+use outrigger::node::{Node, NodeEnvironment};
 
 use crate::common::{TEST_TIMEOUT, admin, secret, short_dir, until};
 use crate::nodes::ALONE;
@@ -167,8 +167,8 @@ async fn rejected_and_busy_over_the_socket() {
         node.drain().await;
     }
     let b = start(dir, "b", &[]).await;
-    let surroundings = Surroundings { clock: SettableClock::off_by(600), ..Surroundings::default() };
-    let a = Node::builder(config(dir, "a", &seeds([&b]))).surroundings(surroundings).start().await.unwrap();
+    let environment = NodeEnvironment { clock: SettableClock::off_by(600), ..NodeEnvironment::default() };
+    let a = Node::builder(config(dir, "a", &seeds([&b]))).environment(environment).start().await.unwrap();
     ready(&a).await;
     ready(&b).await;
     client(dir, "b").put("k", "1").await.unwrap();

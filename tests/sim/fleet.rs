@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use outrigger::api::RespInMemory;
 use outrigger::clock::Clock;
-use outrigger::node::{Member, Network, Surroundings};
+use outrigger::node::{Member, Network, NodeEnvironment};
 use outrigger::transport::Lane;
 use outrigger::transport::memory::{self, Ending, Fate, Weather};
 use outrigger::types::NodeId;
@@ -157,14 +157,14 @@ impl Fleet {
         (*shared, *serves) = Default::default();
         let (name, disk, network) = (host.name.clone(), disk.mount(), Network::Memory(self.network.clone()));
         let application = Application { name, talks, ledger: self.ledger.clone(), serves: serves.clone() };
-        let surroundings = |clock: Arc<dyn Clock>| Surroundings {
+        let environment = |clock: Arc<dyn Clock>| NodeEnvironment {
             clock,
             disk,
             network,
             segment_bytes: SEGMENT_BYTES,
             open_files_max: None,
         };
-        host.boot(|clock| application.run(surroundings(clock), shared.clone()));
+        host.boot(|clock| application.run(environment(clock), shared.clone()));
     }
 
     fn kill(&mut self, place: usize, ending: Ending) {
@@ -259,10 +259,10 @@ struct Application {
 }
 
 impl Application {
-    async fn run(self, surroundings: Surroundings, shared: Shared) {
+    async fn run(self, environment: NodeEnvironment, shared: Shared) {
         let mut config = config(&self.name, &voters(), 0, None, None);
         config.store.unused_drop_after = Duration::from_secs(3_600);
-        let member = Box::pin(Member::start(&config, surroundings)).await.expect("it starts");
+        let member = Box::pin(Member::start(&config, environment)).await.expect("it starts");
         let (node, manager) = (self.name.clone(), member.manager().clone());
         *shared.handle.lock() = Some(Handle { node, view: member.view(), manager, govern: member.govern() });
         member.wait_ready().await;

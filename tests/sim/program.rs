@@ -9,7 +9,7 @@ use outrigger::cluster::change::VoterChange;
 use outrigger::cluster::status::{Govern, Observe, Role};
 use outrigger::config::{Config, Environment, Overrides};
 use outrigger::disk::Disk;
-use outrigger::node::{Member, Network, Surroundings};
+use outrigger::node::{Member, Network, NodeEnvironment};
 use outrigger::replication::journal::{Journal, JournalConfig, JournalError};
 use outrigger::replication::register::{Entry, Lsn};
 use outrigger::store::Manager;
@@ -144,14 +144,14 @@ impl Program {
             let is_done = put_ahead(&disk, Ballot(clock.now().wall + HOUR_NANOS)).is_ok();
             sometimes!(is_done, "a disk was ahead of time beside one that forgot");
         }
-        let surroundings = Surroundings {
+        let environment = NodeEnvironment {
             clock,
             disk,
             network: Network::Memory(network),
             segment_bytes: SEGMENT_BYTES,
             open_files_max: None,
         };
-        let member = match Box::pin(Member::start(&config(&name, &voters, boot, grace, factor), surroundings)).await {
+        let member = match Box::pin(Member::start(&config(&name, &voters, boot, grace, factor), environment)).await {
             Ok(member) => member,
             Err(error) => {
                 tell!("does not start: {error}");

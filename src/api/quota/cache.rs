@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tokio::task::JoinSet;
 
-use super::pressure::{Pressure, Relief};
+use super::pressure::{EvictionPlan, Pressure};
 use super::state::ShardBound;
 use crate::api::error::ApiError;
 use crate::api::execution::service::Service;
@@ -89,7 +89,7 @@ impl CacheTask {
             }
             let is_collected =
                 self.meets_all_replicas() && collection_due.is_none_or(|due| now < due + COLLECTION_TIMEOUT);
-            let Relief { credit, evict_to } = pressure.relief(bound, found, is_collected, self.is_home(), now);
+            let EvictionPlan { credit, evict_to } = pressure.relief(bound, found, is_collected, self.is_home(), now);
             stuck_until.take_if(|_| evict_to.is_none());
             throttle.set(if stuck_until.is_some() { bound } else { credit });
             if let Some(bytes) =

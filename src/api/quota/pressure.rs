@@ -23,7 +23,7 @@ pub(super) struct Pressure {
 }
 
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Relief {
+pub(super) struct EvictionPlan {
     /// The bytes that this node's writers may add before the next measurement.
     pub(super) credit: u64,
     /// If set, this node must evict until the keys take up this many bytes.
@@ -40,14 +40,14 @@ impl Pressure {
         is_collected: bool,
         is_home: bool,
         now: Duration,
-    ) -> Relief {
+    ) -> EvictionPlan {
         let live = found.used_bytes.saturating_sub(found.tombstone_bytes);
         let is_full = live > bound / 10 * 9;
         let has_shrunk = live < std::mem::replace(&mut self.live_bytes, live);
         self.full_since = is_full.then(|| self.full_since.filter(|_| !has_shrunk).unwrap_or(now));
         let is_due = self.full_since.is_some_and(|since| is_home || now >= since + HOME_TIMEOUT);
         let free = bound.saturating_add(bound / 4).saturating_sub(if is_collected { found.used_bytes } else { live });
-        Relief { credit: (free / WRITING_NODES).min(bound / 8), evict_to: is_due.then_some(bound / 4 * 3) }
+        EvictionPlan { credit: (free / WRITING_NODES).min(bound / 8), evict_to: is_due.then_some(bound / 4 * 3) }
     }
 }
 
@@ -69,7 +69,7 @@ mod tests {
             (9_800, 9_000, false, 125, None),
         ] {
             let relief = Pressure::default().relief(1_000, found(used, tombstones), is_collected, true, Duration::ZERO);
-            assert_eq!(relief, Relief { credit, evict_to }, "{used}, {tombstones}");
+            assert_eq!(relief, EvictionPlan { credit, evict_to }, "{used}, {tombstones}");
         }
     }
 

@@ -11,7 +11,7 @@ use tokio::process::{Child, Command};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use super::layout::NodePlace;
+use super::layout::NodePaths;
 use crate::cli::failure::Failure;
 use crate::cli::logging;
 
@@ -64,7 +64,7 @@ impl Children {
     pub(super) fn start(
         &mut self,
         index: usize,
-        place: &NodePlace,
+        place: &NodePaths,
         program: &str,
         log: &logging::Options,
     ) -> Result<(), Failure> {

@@ -32,13 +32,13 @@ pub(super) struct Layout {
     /// This program, by an absolute path.
     pub(super) program: String,
     /// In name order.
-    pub(super) nodes: Vec<NodePlace>,
+    pub(super) nodes: Vec<NodePaths>,
     _lock: File,
 }
 
 /// One node's name, addresses and paths. All paths are absolute.
 #[derive(Debug, Clone)]
-pub(super) struct NodePlace {
+pub(super) struct NodePaths {
     pub(super) name: String,
     pub(super) admin: SocketAddr,
     /// The TCP address for clients. It has the same port number as the peers' UDP port.
@@ -209,10 +209,10 @@ fn free_ports(count: usize) -> io::Result<Vec<Ports>> {
 }
 
 /// Writes a node's configuration, and validates it as the node will.
-fn place(dir: &Path, roster: &Roster, ports: &Ports) -> Result<NodePlace, Failure> {
+fn place(dir: &Path, roster: &Roster, ports: &Ports) -> Result<NodePaths, Failure> {
     let home = dir.join(&ports.name);
     fs::create_dir_all(&home).map_err(|error| cannot("create", &home, error))?;
-    let place = NodePlace {
+    let place = NodePaths {
         name: ports.name.clone(),
         admin: ports.admin,
         tcp: ports.peer,

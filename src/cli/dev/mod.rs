@@ -25,7 +25,7 @@ use super::output::{self, Tone, shell_word};
 use super::progress;
 use super::signals::Signals;
 use child::{ChildExit, Children};
-use layout::{Layout, NODES_MAX, NodePlace};
+use layout::{Layout, NODES_MAX, NodePaths};
 
 /// How long the nodes may take to become ready.
 const READY_WITHIN: Duration = Duration::from_secs(60);
@@ -173,7 +173,7 @@ async fn attend(layout: &Layout, children: &mut Children, stop: &mut Signals) ->
 }
 
 fn introduction(layout: &Layout, children: &Children, colours: bool) -> String {
-    let row = |(index, place): (usize, &NodePlace)| {
+    let row = |(index, place): (usize, &NodePaths)| {
         let pid = children.pid(index).map_or_else(|| "-".to_owned(), |pid| pid.to_string());
         let (admin, redis) = (format!("http://{}/", place.admin), format!("redis://{}", place.tcp));
         (vec![place.name.clone(), pid, place.socket.display().to_string(), admin, redis], Tone::Plain)
@@ -183,7 +183,7 @@ fn introduction(layout: &Layout, children: &Children, colours: bool) -> String {
     let mut suggest = |comment: String, command: String| {
         text += &format!("\n{}\n{command}\n", output::paint(&format!("# {comment}"), Tone::Good, colours));
     };
-    let client = |place: &NodePlace, rest: &str| {
+    let client = |place: &NodePaths, rest: &str| {
         let socket = shell_word(&place.socket.display().to_string());
         format!("{} --socket {socket} {rest}", shell_word(&layout.program))
     };
@@ -207,7 +207,7 @@ fn introduction(layout: &Layout, children: &Children, colours: bool) -> String {
 }
 
 /// If a process answers on a node's socket, a hint on how to stop it.
-async fn who_listens(place: &NodePlace) -> Option<String> {
+async fn who_listens(place: &NodePaths) -> Option<String> {
     let stream = UnixStream::connect(&place.socket).await.ok()?;
     let pid = stream.peer_cred().ok().and_then(|peer| peer.pid());
     Some(pid.map_or_else(String::new, |pid| format!("; to stop it: kill {pid}")))
@@ -231,7 +231,7 @@ impl Layout {
         Some(Failure::Other(message))
     }
 
-    fn start_command(&self, place: &NodePlace) -> String {
+    fn start_command(&self, place: &NodePaths) -> String {
         format!("{} serve --config {}", shell_word(&self.program), shell_word(&place.config.display().to_string()))
     }
 }

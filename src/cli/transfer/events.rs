@@ -7,7 +7,7 @@ use std::io;
 use std::time::Duration;
 
 use super::backlog::Backlog;
-use super::link::{Backoff, Link, Setback, within};
+use super::link::{Backoff, Link, StepFailure, within};
 use super::server::{NODE_DATABASES, OWN_PREFIX, Server};
 use super::wire::{Frame, FrameReader, Pipeline, PipelineWriter, Wire, word};
 use super::worker::Ends;
@@ -28,7 +28,7 @@ const PROBES: [(&str, &[&[u8]]); 6] = [
     ("xadd", &[b"*", b"-", b"-"]),
 ];
 
-enum Heard {
+enum SourceEvent {
     Change {
         database: u64,
         event: String,
@@ -97,7 +97,7 @@ fn not_on(source: &Server) -> Failure {
 
 impl<'a> Subscription<'a> {
     pub(super) async fn open(ends: &'a Ends, setting: &NotifySetting) -> Result<Self, Failure> {
-        let mut this = Self { ends, wire: subscribe(ends).await.map_err(Setback::into_failure)? };
+        let mut this = Self { ends, wire: subscribe(ends).await.map_err(StepFailure::into_failure)? };
         let mut link = ends.source.link();
         setting.turn_on(&ends.source, &mut link).await?;
         if setting.is_hidden.get() {
@@ -130,9 +130,9 @@ impl<'a> Subscription<'a> {
             self.wire.commands.send(&ping(Duration::ZERO)).await?;
             loop {
                 match hear(&mut self.wire.replies).await? {
-                    Heard::Change { event, .. } => _ = missing.remove(event.as_str()),
-                    Heard::Pong(_) => return io::Result::Ok(()),
-                    Heard::Other => {}
+                    SourceEvent::Change { event, .. } => _ = missing.remove(event.as_str()),
+                    SourceEvent::Pong(_) => return io::Result::Ok(()),
+                    SourceEvent::Other => {}
                 }
             }
         };
@@ -151,7 +151,7 @@ impl<'a> Subscription<'a> {
             self.wire = loop {
                 match subscribe(ends).await {
                     Ok(wire) => break wire,
-                    Err(Setback::Passing(why)) => backoff.wait(&why).await?,
+                    Err(StepFailure::Passing(why)) => backoff.wait(&why).await?,
                     Err(other) => return Err(other.into_failure()),
                 }
             };
@@ -162,7 +162,7 @@ impl<'a> Subscription<'a> {
     }
 }
 
-async fn subscribe(ends: &Ends) -> Result<Wire, Setback> {
+async fn subscribe(ends: &Ends) -> Result<Wire, StepFailure> {
     let databases = match ends.database {
         Some(only) => vec![only.to_string()],
         // On a node, a pattern covers only one database.
@@ -170,7 +170,7 @@ async fn subscribe(ends: &Ends) -> Result<Wire, Setback> {
         None => vec!["*".to_owned()],
     };
     let link = ends.source.link();
-    let broken = |why| Setback::Passing(format!("cannot subscribe to {}: {why}", ends.source.name()));
+    let broken = |why| StepFailure::Passing(format!("cannot subscribe to {}: {why}", ends.source.name()));
     let mut wire = link.dial().await?;
     for (place, database) in databases.iter().enumerate() {
         let command = Pipeline::of(&[b"PSUBSCRIBE", format!("__keyevent@{database}__:*").as_bytes()]);
@@ -207,10 +207,10 @@ async fn note_changes(ends: &Ends, replies: &mut FrameReader, backlog: &RefCell<
     loop {
         let (heard, now) = (hear(replies).await?, ends.clock.monotonic());
         match heard {
-            Heard::Change { key, .. } if key.starts_with(OWN_PREFIX.as_bytes()) => {}
-            Heard::Change { database, key, .. } => backlog.borrow_mut().note(database, key, now),
-            Heard::Pong(asked) => backlog.borrow_mut().heard_until = asked,
-            Heard::Other => backlog.borrow_mut().note_gap(now, "a notification could not be read"),
+            SourceEvent::Change { key, .. } if key.starts_with(OWN_PREFIX.as_bytes()) => {}
+            SourceEvent::Change { database, key, .. } => backlog.borrow_mut().note(database, key, now),
+            SourceEvent::Pong(asked) => backlog.borrow_mut().heard_until = asked,
+            SourceEvent::Other => backlog.borrow_mut().note_gap(now, "a notification could not be read"),
         }
     }
 }
@@ -219,18 +219,22 @@ async fn next_frame(replies: &mut FrameReader) -> io::Result<Frame> {
     Ok(within(SILENCE_MAX, replies.read(1, MESSAGE_BYTES_MAX)).await?.pop().unwrap_or_default())
 }
 
-async fn hear(replies: &mut FrameReader) -> io::Result<Heard> {
+async fn hear(replies: &mut FrameReader) -> io::Result<SourceEvent> {
     let frame = next_frame(replies).await?;
     let heard = match frame.items() {
-        [_, asked] => asked.number().map(Duration::from_nanos).map(Heard::Pong),
+        [_, asked] => asked.number().map(Duration::from_nanos).map(SourceEvent::Pong),
         [_, _, Frame::Text(channel), Frame::Text(key)] => {
             let named =
                 str::from_utf8(channel).ok().and_then(|name| name.strip_prefix("__keyevent@")?.split_once("__:"));
             named.and_then(|(database, event)| {
-                Some(Heard::Change { database: database.parse().ok()?, event: event.to_owned(), key: key.clone() })
+                Some(SourceEvent::Change {
+                    database: database.parse().ok()?,
+                    event: event.to_owned(),
+                    key: key.clone(),
+                })
             })
         }
         _ => None,
     };
-    frame.error().map_or(Ok(heard.unwrap_or(Heard::Other)), |line| Err(io::Error::other(line.to_owned())))
+    frame.error().map_or(Ok(heard.unwrap_or(SourceEvent::Other)), |line| Err(io::Error::other(line.to_owned())))
 }

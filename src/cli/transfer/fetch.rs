@@ -1,6 +1,6 @@
 //! Many keys read at once, each by `DUMP`.
 
-use super::link::{BATCH_REPLY_BYTES_MAX, Link, Setback};
+use super::link::{BATCH_REPLY_BYTES_MAX, Link, StepFailure};
 use super::server::Server;
 use super::wire::{Frame, Pipeline};
 use crate::cli::failure::Failure;
@@ -68,7 +68,7 @@ impl<'a> Fetcher<'a> {
             };
             match found {
                 Ok(found) => fetched.push((key, found)),
-                Err(Setback::OfKey(why)) => fetched.push((key, Fetched::Refused(why))),
+                Err(StepFailure::OfKey(why)) => fetched.push((key, Fetched::Refused(why))),
                 Err(other) => return Err(other.into_failure()),
             }
         }
@@ -91,7 +91,7 @@ pub(super) fn expiry(
     server: &Server,
     link: &Link<'_>,
     replies: &mut impl Iterator<Item = Frame>,
-) -> Result<Option<Option<i64>>, Setback> {
+) -> Result<Option<Option<i64>>, StepFailure> {
     let now = (!server.is_version_7).then(|| replies.next().unwrap_or_default());
     let told = replies.next().unwrap_or_default();
     let since = now.map_or(Ok(0), |now| now.millis().ok_or_else(|| link.unexpected("TIME", &now)))?;

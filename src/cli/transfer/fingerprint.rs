@@ -6,7 +6,7 @@ use outrigger::collections::rdb::file::{Omission, ValuePart, read_dump};
 use tokio::sync::mpsc;
 
 use super::fetch::{Fetched, Fetcher};
-use super::link::{Backoff, Link, Setback};
+use super::link::{Backoff, Link, StepFailure};
 use super::pages;
 use super::server::Server;
 use super::tally::hash_of;
@@ -132,9 +132,9 @@ async fn of_large(
             Ok(ending) if ending.has_changed => Ok(Fingerprint::Unreadable),
             Ok(ending) if ending.is_absent => Ok(Fingerprint::Absent),
             Ok(ending) => Ok(Fingerprint::of(&sum, ending.expires_at, ending.omission.as_ref())),
-            Err(Setback::OfKey(_)) => Ok(Fingerprint::Unreadable),
-            Err(Setback::Fatal(failure)) => Err(failure),
-            Err(Setback::Passing(why)) => {
+            Err(StepFailure::OfKey(_)) => Ok(Fingerprint::Unreadable),
+            Err(StepFailure::Fatal(failure)) => Err(failure),
+            Err(StepFailure::Passing(why)) => {
                 backoff.wait(&why).await?;
                 continue;
             }

@@ -23,7 +23,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(2);
 const PAUSES_MAX: Duration = Duration::from_secs(120);
 
 /// Why a step was not done.
-pub(super) enum Setback {
+pub(super) enum StepFailure {
     /// Another try may succeed. It is unknown whether this one had an effect.
     Passing(String),
     /// This key cannot be moved, and others can.
@@ -31,13 +31,13 @@ pub(super) enum Setback {
     Fatal(Failure),
 }
 
-impl From<Failure> for Setback {
+impl From<Failure> for StepFailure {
     fn from(failure: Failure) -> Self {
         Self::Fatal(failure)
     }
 }
 
-impl Setback {
+impl StepFailure {
     pub(super) fn into_failure(self) -> Failure {
         match self {
             Self::Passing(why) => Failure::Unavailable(why),
@@ -95,31 +95,33 @@ impl<'a> Link<'a> {
     }
 
     /// Classifies an error reply.
-    pub(super) fn setback(&self, line: &str) -> Setback {
+    pub(super) fn setback(&self, line: &str) -> StepFailure {
         let Address { name, login_advice, .. } = self.address;
         let said = format!("{name} answers: {line}");
         match first_word(line) {
-            _ if is_passing(line) => Setback::Passing(said),
-            "ERR" | "WRONGTYPE" | "REJECTED" => Setback::OfKey(said),
+            _ if is_passing(line) => StepFailure::Passing(said),
+            "ERR" | "WRONGTYPE" | "REJECTED" => StepFailure::OfKey(said),
             "NOAUTH" => Failure::Other(format!("{name} wants a login: {login_advice}")).into(),
             _ => Failure::Other(said).into(),
         }
     }
 
     /// For a reply that is not what `command` should get.
-    pub(super) fn unexpected(&self, command: &str, reply: &Frame) -> Setback {
+    pub(super) fn unexpected(&self, command: &str, reply: &Frame) -> StepFailure {
         match reply.error() {
             Some(line) => self.setback(line),
-            None => Setback::OfKey(format!("{} answers {command} in a form that Redis does not", self.address.name)),
+            None => {
+                StepFailure::OfKey(format!("{} answers {command} in a form that Redis does not", self.address.name))
+            }
         }
     }
 
-    fn broken(&self, why: &io::Error) -> Setback {
-        Setback::Passing(format!("cannot talk to {}: {why}", self.address.name))
+    fn broken(&self, why: &io::Error) -> StepFailure {
+        StepFailure::Passing(format!("cannot talk to {}: {why}", self.address.name))
     }
 
     /// A connection that has logged in.
-    pub(super) async fn dial(&self) -> Result<Wire, Setback> {
+    pub(super) async fn dial(&self) -> Result<Wire, StepFailure> {
         let (login, mut greeting) = (&self.address.login, Pipeline::default());
         if !login.is_empty() {
             greeting.push(&[&b"AUTH"[..]].into_iter().chain(login.iter().map(Vec::as_slice)).collect::<Vec<_>>());
@@ -136,7 +138,7 @@ impl<'a> Link<'a> {
             Some((0, line)) if !login.is_empty() => {
                 let said = format!("{} refuses the login ({})", self.address.name, first_word(line));
                 Err(match is_passing(line) || line.starts_with("ERR max number of clients") {
-                    true => Setback::Passing(said),
+                    true => StepFailure::Passing(said),
                     false => Failure::Other(format!("{said}: {}", self.address.login_advice)).into(),
                 })
             }
@@ -145,7 +147,7 @@ impl<'a> Link<'a> {
     }
 
     /// One attempt.
-    pub(super) async fn exchange(&mut self, pipeline: &Pipeline, bytes_max: usize) -> Result<Vec<Frame>, Setback> {
+    pub(super) async fn exchange(&mut self, pipeline: &Pipeline, bytes_max: usize) -> Result<Vec<Frame>, StepFailure> {
         let (mut wire, selected) = match self.wire.take() {
             Some(connected) => connected,
             None => {
@@ -174,7 +176,7 @@ impl<'a> Link<'a> {
         while !open.is_empty() {
             let answered = match Box::pin(self.exchange(again.as_ref().unwrap_or(pipeline), bytes_max)).await {
                 Ok(answered) => answered,
-                Err(Setback::Passing(why)) => {
+                Err(StepFailure::Passing(why)) => {
                     backoff.wait(&why).await?;
                     continue;
                 }
@@ -207,7 +209,7 @@ impl<'a> Link<'a> {
     }
 
     /// For a pipeline from `MULTI` to `EXEC`, which is retried only if it is known to have had no effect. Returns the reply to `EXEC`.
-    pub(super) async fn transact(&mut self, pipeline: &Pipeline) -> Result<Frame, Setback> {
+    pub(super) async fn transact(&mut self, pipeline: &Pipeline) -> Result<Frame, StepFailure> {
         let mut backoff = Backoff::default();
         loop {
             let mut replies = Box::pin(self.exchange(pipeline, BATCH_REPLY_BYTES_MAX)).await?;
@@ -218,7 +220,7 @@ impl<'a> Link<'a> {
             let is_undone =
                 matches!(&*replies, [Frame::Text(_), .., Frame::Error(end)] if first_word(end) != "TIMEOUT");
             match self.setback(line) {
-                Setback::Passing(why) if is_undone => backoff.wait(&why).await?,
+                StepFailure::Passing(why) if is_undone => backoff.wait(&why).await?,
                 setback => return Err(setback),
             }
         }

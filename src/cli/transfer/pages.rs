@@ -4,7 +4,7 @@ use outrigger::collections::rdb::file::{Omission, PartId, ValuePart};
 use tokio::sync::mpsc::Sender;
 
 use super::fetch::{ask_expiry, expiry};
-use super::link::{Link, Setback};
+use super::link::{Link, StepFailure};
 use super::server::Server;
 use super::wire::{Frame, Pipeline, word};
 
@@ -29,7 +29,7 @@ pub(super) async fn read(
     link: &mut Link<'_>,
     key: &[u8],
     chunks: Sender<Vec<ValuePart>>,
-) -> Result<Ending, Setback> {
+) -> Result<Ending, StepFailure> {
     link.ask(&[b"UNWATCH"]).await?;
     let mut pager = Pager { server, link, key, chunks, count: 8, omission: None };
     pager.ask(&[b"WATCH", key]).await?;
@@ -52,7 +52,7 @@ pub(super) async fn read(
     let has_changed = executed == Frame::Nil || link.connections != connection;
     match read {
         // The change may have caused the error, for example by giving the key another type.
-        Err(Setback::OfKey(why)) if has_changed => return Err(Setback::Passing(why)),
+        Err(StepFailure::OfKey(why)) if has_changed => return Err(StepFailure::Passing(why)),
         read => read?,
     }
     let found = expiry(server, link, &mut replies.into_iter())?;
@@ -70,7 +70,7 @@ struct Pager<'a, 'b> {
 }
 
 impl Pager<'_, '_> {
-    async fn value(&mut self) -> Result<(), Setback> {
+    async fn value(&mut self) -> Result<(), StepFailure> {
         match self.ask(&[b"TYPE", self.key]).await?.text().unwrap_or_default() {
             b"none" => Ok(()),
             b"string" => self.string().await,
@@ -91,7 +91,7 @@ impl Pager<'_, '_> {
         }
     }
 
-    async fn ask(&mut self, words: &[&[u8]]) -> Result<Frame, Setback> {
+    async fn ask(&mut self, words: &[&[u8]]) -> Result<Frame, StepFailure> {
         match self.link.ask(words).await? {
             Frame::Error(line) => Err(self.link.setback(&line)),
             reply => Ok(reply),
@@ -99,20 +99,22 @@ impl Pager<'_, '_> {
     }
 
     /// Asks for fewer elements until the reply fits in memory.
-    async fn page(&mut self, command: impl Fn(usize) -> Vec<Vec<u8>>) -> Result<Frame, Setback> {
+    async fn page(&mut self, command: impl Fn(usize) -> Vec<Vec<u8>>) -> Result<Frame, StepFailure> {
         loop {
             let words = command(self.count);
             match self.ask(&words.iter().map(Vec::as_slice).collect::<Vec<_>>()).await {
                 Ok(reply) if reply.dropped().is_none() => return Ok(reply),
                 // A node refuses a reply that is too long.
-                Ok(_) | Err(Setback::OfKey(_)) if self.count > 1 => self.count = 1,
-                Ok(_) => return Err(Setback::OfKey("it has an element that is larger than any setting allows".into())),
+                Ok(_) | Err(StepFailure::OfKey(_)) if self.count > 1 => self.count = 1,
+                Ok(_) => {
+                    return Err(StepFailure::OfKey("it has an element that is larger than any setting allows".into()));
+                }
                 Err(setback) => return Err(setback),
             }
         }
     }
 
-    async fn send(&mut self, parts: Vec<ValuePart>) -> Result<(), Setback> {
+    async fn send(&mut self, parts: Vec<ValuePart>) -> Result<(), StepFailure> {
         let weight: usize = parts.iter().map(ValuePart::weight).sum();
         let fitting = CHUNK_BYTES_SOFT_MAX * parts.len() / weight.max(1);
         if parts.is_empty() {
@@ -120,14 +122,14 @@ impl Pager<'_, '_> {
         }
         self.omission = self.omission.take().max(parts.iter().filter_map(ValuePart::exceeded_limit).max());
         self.count = fitting.clamp(1, CHUNK_PARTS_MAX.min(4 * self.count));
-        self.chunks.send(parts).await.map_err(|_| Setback::OfKey("its chunks were not taken".to_owned()))
+        self.chunks.send(parts).await.map_err(|_| StepFailure::OfKey("its chunks were not taken".to_owned()))
     }
 
-    fn understood<T>(&self, command: &str, parsed: Option<T>) -> Result<T, Setback> {
+    fn understood<T>(&self, command: &str, parsed: Option<T>) -> Result<T, StepFailure> {
         parsed.ok_or_else(|| self.link.unexpected(command, &Frame::Nil))
     }
 
-    async fn string(&mut self) -> Result<(), Setback> {
+    async fn string(&mut self) -> Result<(), StepFailure> {
         let length = self.ask(&[b"STRLEN", self.key]).await?.number().unwrap_or(0_u64);
         if length > outrigger::types::VALUE_BYTES_LIMIT as u64 {
             self.omission = Some(Omission::HugeElement(length));
@@ -138,7 +140,7 @@ impl Pager<'_, '_> {
     }
 
     /// Reads only up to the list's initial length, so that writers cannot keep the read from ending.
-    async fn list(&mut self) -> Result<(), Setback> {
+    async fn list(&mut self) -> Result<(), StepFailure> {
         let (key, mut start) = (self.key, 0);
         let length = self.ask(&[b"LLEN", key]).await?.number().unwrap_or(0_usize);
         while start < length {
@@ -155,7 +157,7 @@ impl Pager<'_, '_> {
         &mut self,
         command: &str,
         part: impl Fn([Vec<u8>; N]) -> Option<ValuePart>,
-    ) -> Result<(), Setback> {
+    ) -> Result<(), StepFailure> {
         let (key, mut cursor) = (self.key, b"0".to_vec());
         loop {
             let page =
@@ -176,7 +178,7 @@ impl Pager<'_, '_> {
         }
     }
 
-    async fn has_expiring_field(&mut self, parts: &[ValuePart]) -> Result<bool, Setback> {
+    async fn has_expiring_field(&mut self, parts: &[ValuePart]) -> Result<bool, StepFailure> {
         if !self.server.has_expiring_fields || !matches!(parts, [ValuePart::Field(..), ..]) {
             return Ok(false);
         }
@@ -186,7 +188,7 @@ impl Pager<'_, '_> {
         Ok(self.ask(&words).await?.items().iter().any(|left| matches!(left, Frame::Integer(0..))))
     }
 
-    async fn stream(&mut self) -> Result<(), Setback> {
+    async fn stream(&mut self) -> Result<(), StepFailure> {
         let key = self.key;
         for group in self.ask(&[b"XINFO", b"GROUPS", key]).await?.items() {
             self.group(group).await?;
@@ -209,7 +211,7 @@ impl Pager<'_, '_> {
         self.send(vec![ValuePart::StreamEnd { last_id, counters }]).await
     }
 
-    async fn group(&mut self, info: &Frame) -> Result<(), Setback> {
+    async fn group(&mut self, info: &Frame) -> Result<(), StepFailure> {
         let name_in = |info: &Frame| info.field("name").and_then(Frame::text).map(<[u8]>::to_vec);
         let (name, last_id) = self.understood("XINFO", name_in(info).zip(id_in(info, "last-delivered-id")))?;
         let (key, entries_read) = (self.key, info.field("entries-read").and_then(Frame::number));

@@ -12,7 +12,7 @@ use outrigger::collections::rdb::file::{
 use tokio::sync::mpsc::Sender;
 
 use super::fetch::DUMPS_BYTES_MAX;
-use super::link::Setback;
+use super::link::StepFailure;
 use super::pages::{CHUNK_BYTES_SOFT_MAX, CHUNK_PARTS_MAX};
 
 pub(super) type PartSink<'a> = &'a mut dyn FnMut(ValuePart) -> ControlFlow<()>;
@@ -83,10 +83,10 @@ impl Record {
 
 impl Encoded {
     /// Sends a stream's groups first, then its entries, then its end.
-    pub(super) async fn read(self, chunks: Sender<Vec<ValuePart>>) -> Result<(), Setback> {
+    pub(super) async fn read(self, chunks: Sender<Vec<ValuePart>>) -> Result<(), StepFailure> {
         let read = tokio::task::spawn_blocking(move || self.send(&chunks)).await;
         let read = read.map_err(|why| why.to_string()).and_then(|read| read.map_err(|why| why.to_string()));
-        read.map_err(|why| Setback::OfKey(format!("its value cannot be read: {why}")))
+        read.map_err(|why| StepFailure::OfKey(format!("its value cannot be read: {why}")))
     }
 
     fn send(&self, chunks: &Sender<Vec<ValuePart>>) -> Result<(), DecodeError> {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use outrigger::clock::OsClock;
 
 use super::address::Address;
-use super::link::{Link, Setback};
+use super::link::{Link, StepFailure};
 use super::wire::{Frame, Pipeline};
 use crate::cli::failure::Failure;
 
@@ -65,7 +65,7 @@ impl Server {
         questions.push(&[b"HPTTL", OWN_PREFIX.as_bytes(), b"FIELDS", b"1", b"-"]);
         questions.push(&[b"TIME"]);
         let mut link = Link::new(&address);
-        let replies = Box::pin(link.exchange(&questions, 1024 * 1024)).await.map_err(Setback::into_failure)?;
+        let replies = Box::pin(link.exchange(&questions, 1024 * 1024)).await.map_err(StepFailure::into_failure)?;
         let [server, cluster, replication, databases, bulk, field_times, time] = &*replies else {
             return Err(link.unexpected("INFO", &Frame::Nil).into_failure());
         };

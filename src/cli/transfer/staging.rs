@@ -5,7 +5,7 @@
 
 use outrigger::collections::rdb::file::{PartId, ValuePart};
 
-use super::link::{Link, Setback};
+use super::link::{Link, StepFailure};
 use super::server::{OWN_PREFIX, Server};
 use super::wire::{Frame, Pipeline, word};
 use crate::cli::failure::Failure;
@@ -28,7 +28,7 @@ impl Staging {
         Self { name, is_begun: false, stream }
     }
 
-    pub(super) async fn add(&mut self, link: &mut Link<'_>, parts: &[ValuePart]) -> Result<(), Setback> {
+    pub(super) async fn add(&mut self, link: &mut Link<'_>, parts: &[ValuePart]) -> Result<(), StepFailure> {
         let has_pending = parts.iter().any(|part| matches!(part, ValuePart::Pending { .. }));
         let size = if has_pending { PENDING_PARTS_MAX } else { parts.len().max(1) };
         for parts in parts.chunks(size) {
@@ -37,7 +37,7 @@ impl Staging {
         Ok(())
     }
 
-    async fn add_at_once(&mut self, link: &mut Link<'_>, parts: &[ValuePart]) -> Result<(), Setback> {
+    async fn add_at_once(&mut self, link: &mut Link<'_>, parts: &[ValuePart]) -> Result<(), StepFailure> {
         let mut commands = Pipeline::of(&[b"MULTI"]);
         commands.push(&[b"EXISTS", &self.name]);
         self.commands(parts, &mut commands);
@@ -46,7 +46,7 @@ impl Staging {
         let was_begun = std::mem::replace(&mut self.is_begun, true);
         match link.transact(&commands).await?.items() {
             [Frame::Integer(found), ..] if *found == i64::from(was_begun) => Ok(()),
-            _ => Err(Setback::Passing(format!("{} has lost the chunks of a large value", link.address.name))),
+            _ => Err(StepFailure::Passing(format!("{} has lost the chunks of a large value", link.address.name))),
         }
     }
 
@@ -71,7 +71,12 @@ impl Staging {
         out.push(&words);
     }
 
-    pub(super) async fn commit(&self, link: &mut Link<'_>, key: &[u8], expires_at: Option<i64>) -> Result<(), Setback> {
+    pub(super) async fn commit(
+        &self,
+        link: &mut Link<'_>,
+        key: &[u8],
+        expires_at: Option<i64>,
+    ) -> Result<(), StepFailure> {
         let mut commands = Pipeline::of(&[b"MULTI"]);
         commands.push(&[b"RENAME", &self.name, key]);
         match expires_at {

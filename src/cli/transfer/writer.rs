@@ -3,7 +3,7 @@
 use outrigger::collections::rdb::file::ValuePart;
 use tokio::sync::mpsc::{self, Receiver, Sender};
 
-use super::link::{Backoff, Link, Setback};
+use super::link::{Backoff, Link, StepFailure};
 use super::pages::Ending;
 use super::record::{Encoded, Payload, Record};
 use super::server::Server;
@@ -68,7 +68,7 @@ impl<'a> Writer<'a> {
         for (record, reply) in records.into_iter().zip(replies) {
             let refusal = match reply.error().map(|line| self.link.setback(line)) {
                 None => None,
-                Some(Setback::OfKey(why)) => Some(why),
+                Some(StepFailure::OfKey(why)) => Some(why),
                 Some(other) => return Err(other.into_failure()),
             };
             match (record.payload, refusal) {
@@ -120,7 +120,7 @@ impl<'a> Writer<'a> {
             let reply = self.link.ask(&[b"UNLINK", key]).await?;
             match reply.error().map(|line| self.link.setback(line)) {
                 None => self.to.tally.deleted.add(reply.number().unwrap_or(0)),
-                Some(Setback::OfKey(why)) => self.problem(key, &why),
+                Some(StepFailure::OfKey(why)) => self.problem(key, &why),
                 Some(other) => return Err(other.into_failure()),
             }
         }
@@ -136,7 +136,7 @@ impl<'a> Writer<'a> {
     pub(super) async fn write_chunks(
         &mut self,
         key: &[u8],
-        mut read: impl AsyncFnMut(Sender<Vec<ValuePart>>) -> Result<Ending, Setback>,
+        mut read: impl AsyncFnMut(Sender<Vec<ValuePart>>) -> Result<Ending, StepFailure>,
     ) -> Result<bool, Failure> {
         if let Err(why) = self.admit(0) {
             self.problem(key, &why);
@@ -152,23 +152,27 @@ impl<'a> Writer<'a> {
                 }
                 Err(setback) => Err(setback),
             };
-            if let Err(Setback::Fatal(failure)) = ended {
+            if let Err(StepFailure::Fatal(failure)) = ended {
                 return Err(failure);
             }
             staging.discard(&mut self.link).await?;
             match ended {
-                Err(Setback::Passing(why)) => backoff.wait(&why).await?,
-                Err(Setback::OfKey(why)) => {
+                Err(StepFailure::Passing(why)) => backoff.wait(&why).await?,
+                Err(StepFailure::OfKey(why)) => {
                     self.problem(key, &why);
                     return Ok(false);
                 }
-                ended => return ended.map_err(Setback::into_failure),
+                ended => return ended.map_err(StepFailure::into_failure),
             }
         }
     }
 
     /// Returns the bytes of the elements. After an element that is too long it reads on without writing, so that the error names the longest.
-    async fn stage(&mut self, staging: &mut Staging, mut chunks: Receiver<Vec<ValuePart>>) -> Result<usize, Setback> {
+    async fn stage(
+        &mut self,
+        staging: &mut Staging,
+        mut chunks: Receiver<Vec<ValuePart>>,
+    ) -> Result<usize, StepFailure> {
         let (mut bytes, mut longest) = (0, 0);
         while let Some(parts) = chunks.recv().await {
             bytes += parts.iter().flat_map(ValuePart::strings).map(<[u8]>::len).sum::<usize>();
@@ -178,7 +182,7 @@ impl<'a> Writer<'a> {
                 self.to.tally.chunks.add(1);
             }
         }
-        self.admit(longest).map(|()| bytes).map_err(Setback::OfKey)
+        self.admit(longest).map(|()| bytes).map_err(StepFailure::OfKey)
     }
 
     async fn finish(
@@ -187,8 +191,8 @@ impl<'a> Writer<'a> {
         staging: &mut Staging,
         bytes: usize,
         ending: &Ending,
-    ) -> Result<(), Setback> {
-        self.to.tally.weigh(self.link.database, key, ending.omission.as_ref()).map_err(Setback::OfKey)?;
+    ) -> Result<(), StepFailure> {
+        self.to.tally.weigh(self.link.database, key, ending.omission.as_ref()).map_err(StepFailure::OfKey)?;
         if ending.is_absent || !(staging.is_begun || self.to.is_check) {
             return Ok(self.delete(&[key]).await?);
         }

@@ -43,11 +43,11 @@ impl Resolve for Dns {
 pub(super) struct DialList {
     transport: Arc<dyn Transport>,
     own: SocketAddr,
-    book: Mutex<Book>,
+    book: Mutex<AddressBook>,
 }
 
 #[derive(Default)]
-struct Book {
+struct AddressBook {
     seeds: BTreeMap<String, BTreeSet<SocketAddr>>,
     voters: BTreeSet<SocketAddr>,
     dialled: BTreeSet<SocketAddr>,
@@ -58,7 +58,7 @@ struct Book {
 impl DialList {
     /// An empty list. It never dials `own`, this node's own address.
     pub(super) fn new(transport: Arc<dyn Transport>, own: SocketAddr) -> Self {
-        Self { transport, own: canonical(own), book: Mutex::new(Book::default()) }
+        Self { transport, own: canonical(own), book: Mutex::new(AddressBook::default()) }
     }
 
     /// Looks up every seed once. A seed whose lookup fails keeps its addresses, so a DNS outage disconnects no node.
@@ -118,7 +118,7 @@ impl DialList {
         }
     }
 
-    fn apply(&self, book: &mut Book) {
+    fn apply(&self, book: &mut AddressBook) {
         let mut wanted: BTreeSet<SocketAddr> = book.seeds.values().flatten().chain(&book.voters).copied().collect();
         wanted.retain(|addr| *addr != self.own && addr.port() != 0 && !addr.ip().is_unspecified());
         for gone in book.dialled.difference(&wanted) {

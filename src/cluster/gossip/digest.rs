@@ -48,7 +48,7 @@ pub(super) struct DigestMessage<'a> {
 
 /// Why a node is left out of a digest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Unfit {
+pub(super) enum OmissionCause {
     /// Its name is not a valid node name.
     Name,
     /// More than [`INCARNATIONS_MAX`].
@@ -81,13 +81,17 @@ impl<'a> DigestMessage<'a> {
     }
 
     /// Removes the nodes that do not fit beside those that are `known`, and reports each to the callback.
-    pub(super) fn fit(&mut self, known: &BTreeMap<ChitchatId, NodeState>, mut left_out: impl FnMut(&str, Unfit)) {
+    pub(super) fn fit(
+        &mut self,
+        known: &BTreeMap<ChitchatId, NodeState>,
+        mut left_out: impl FnMut(&str, OmissionCause),
+    ) {
         let mut incarnations = known.len();
         self.entries.retain(|(id, _)| {
             let unfit = match id {
                 id if known.contains_key(id) => return true,
-                id if NodeId::parse(&id.node_id).is_err() => Unfit::Name,
-                _ if incarnations >= INCARNATIONS_MAX => Unfit::TooMany,
+                id if NodeId::parse(&id.node_id).is_err() => OmissionCause::Name,
+                _ if incarnations >= INCARNATIONS_MAX => OmissionCause::TooMany,
                 _ => {
                     incarnations += 1;
                     return true;
@@ -176,7 +180,7 @@ mod tests {
         message
     }
 
-    fn fitted(greeting: &mut DigestMessage<'_>, known: &Known) -> Vec<(String, Unfit)> {
+    fn fitted(greeting: &mut DigestMessage<'_>, known: &Known) -> Vec<(String, OmissionCause)> {
         let mut left_out = Vec::new();
         greeting.fit(known, |node, unfit| left_out.push((node.trim_start_matches('0').to_owned(), unfit)));
         left_out
@@ -219,7 +223,7 @@ mod tests {
 
         let bytes = syn(&Known::from([id(7, 1), id(5000, 0)].map(|id| (id, NodeState::for_test()))), "blue");
         let mut greeting = DigestMessage::read(&bytes).unwrap();
-        assert_eq!(fitted(&mut greeting, &full), [("5000".to_owned(), Unfit::TooMany)]);
+        assert_eq!(fitted(&mut greeting, &full), [("5000".to_owned(), OmissionCause::TooMany)]);
         assert_eq!(greeting.entries.len(), 1, "the other is known");
     }
 
@@ -230,7 +234,7 @@ mod tests {
         let bad = [long.as_str(), "a b", ""].map(|name| (ChitchatId::new(name, 1, address), NodeState::for_test()));
         let bytes = syn(&Known::from(bad), "blue");
         let mut greeting = DigestMessage::read(&bytes).unwrap();
-        assert!(fitted(&mut greeting, &Known::new()).iter().all(|(_, unfit)| *unfit == Unfit::Name));
+        assert!(fitted(&mut greeting, &Known::new()).iter().all(|(_, unfit)| *unfit == OmissionCause::Name));
         assert!(greeting.entries.is_empty());
     }
 

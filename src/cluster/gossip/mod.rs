@@ -6,17 +6,17 @@
 //!                           └────────────────── addresses of voters ◄───────────────────────────┘
 //! ```
 //!
-//! chitchat spreads each node's [`Card`] and tells live nodes from silent ones. It is not used to find nodes. This module
+//! chitchat spreads each node's [`GossipedState`] and tells live nodes from silent ones. It is not used to find nodes. This module
 //! gossips with every connected peer, and connects to every address that a seed or another node's gossip names. So one seed is
 //! enough, and a node that moved is found again. A large fleet gossips as a star (`star.rs`).
 //!
 //! Gossip decides nothing, on purpose. A card is second-hand information, good for dialling and for display.
 
-mod card;
 mod dial;
 mod digest;
 mod socket;
 mod star;
+mod state;
 #[cfg(test)]
 mod tests;
 
@@ -32,16 +32,20 @@ use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-pub use self::card::Card;
 use self::dial::DialList;
 pub use self::dial::{ADDRESSES_PER_SEED_MAX, Dns, LOOKUP_INTERVAL, Resolve};
 pub use self::digest::GOSSIP_BYTES_MAX;
 use self::socket::{GossipLine, SocketOpener};
 pub(crate) use self::star::MESH_OBSERVERS_MAX;
 use self::star::Star;
+pub use self::state::GossipedState;
 use super::status::Vitals;
 use crate::transport::{Link, Transport};
 use crate::types::NodeId;
+
+// The name that was released.
+#[doc(hidden)]
+pub use self::state::GossipedState as Card;
 
 /// The most other nodes that gossip tracks. Further nodes are left out, with a warning in the log.
 pub const PEERS_MAX: usize = 1024;
@@ -105,7 +109,7 @@ pub struct Config {
 pub struct Peer {
     pub node: NodeId,
     /// What it said of itself last.
-    pub card: Card,
+    pub card: GossipedState,
     /// Whether its gossip still comes, and it has not said that it leaves.
     pub live: bool,
     /// Where it says it is.
@@ -125,31 +129,31 @@ struct GossipState {
     transport: Arc<dyn Transport>,
     line: Arc<GossipLine>,
     dialer: DialList,
-    said: Mutex<Said>,
+    said: Mutex<OwnState>,
     /// Wakes the session to spread a change of this node's state.
     changed: Notify,
     peers: watch::Sender<Arc<Vec<Peer>>>,
-    beside_cards: Mutex<BTreeMap<NodeId, BesideCard>>,
+    beside_cards: Mutex<BTreeMap<NodeId, PeerDetails>>,
 }
 
 /// What a peer publishes beside its card, for display only.
-struct BesideCard {
+struct PeerDetails {
     version: Option<String>,
     vitals: Option<String>,
 }
 
-impl BesideCard {
+impl PeerDetails {
     fn read(state: &NodeState) -> Self {
         Self {
-            version: state.get(card::VERSION).filter(|version| card::is_version(version)).map(str::to_owned),
-            vitals: state.get(card::VITALS).filter(|json| json.len() <= card::VITALS_BYTES_MAX).map(str::to_owned),
+            version: state.get(state::VERSION).filter(|version| state::is_version(version)).map(str::to_owned),
+            vitals: state.get(state::VITALS).filter(|json| json.len() <= state::VITALS_BYTES_MAX).map(str::to_owned),
         }
     }
 }
 
 #[derive(Clone)]
-struct Said {
-    card: Card,
+struct OwnState {
+    card: GossipedState,
     vitals: Option<String>,
     left: bool,
     voters: BTreeSet<NodeId>,
@@ -162,7 +166,7 @@ impl Gossip {
         config: Config,
         transport: Arc<dyn Transport>,
         inbox: mpsc::Receiver<(SocketAddr, Bytes)>,
-        card: Card,
+        card: GossipedState,
     ) -> Result<Arc<Self>, Error> {
         Self::start_with_resolver(config, transport, inbox, card, Arc::new(Dns)).await
     }
@@ -172,13 +176,13 @@ impl Gossip {
         config: Config,
         transport: Arc<dyn Transport>,
         inbox: mpsc::Receiver<(SocketAddr, Bytes)>,
-        card: Card,
+        card: GossipedState,
         resolver: Arc<dyn Resolve>,
     ) -> Result<Arc<Self>, Error> {
         check(&config)?;
         let (sender, peers) = watch::channel(Arc::default());
         let said =
-            Said { card, vitals: None, left: false, voters: config.voters.iter().cloned().collect(), observers: 0 };
+            OwnState { card, vitals: None, left: false, voters: config.voters.iter().cloned().collect(), observers: 0 };
         let shared = Arc::new(GossipState {
             line: Arc::new(GossipLine::new(config.cluster_id.clone(), transport.clone(), inbox)),
             dialer: DialList::new(transport.clone(), config.advertise),
@@ -199,7 +203,7 @@ impl Gossip {
     }
 
     /// Publishes this card from now on. Only the changed fields are sent, at once. Meant to be called about once a second.
-    pub fn say(&self, card: Card) {
+    pub fn say(&self, card: GossipedState) {
         let mut said = self.shared.said.lock();
         said.card = card;
         // In a star it travels with the next interval's gossip.
@@ -234,7 +238,7 @@ impl Gossip {
 
     /// The resource usage of each of [`Gossip::peers`] that publishes it.
     pub(crate) fn vitals(&self) -> BTreeMap<NodeId, Vitals> {
-        let read = |told: &BesideCard| serde_json::from_str::<Vitals>(told.vitals.as_deref()?).ok();
+        let read = |told: &PeerDetails| serde_json::from_str::<Vitals>(told.vitals.as_deref()?).ok();
         self.shared.beside_cards.lock().iter().filter_map(|(node, told)| Some((node.clone(), read(told)?))).collect()
     }
 
@@ -379,7 +383,7 @@ impl GossipState {
 enum ExchangeCause {
     Interval,
     /// This node's own state has changed.
-    Said,
+    OwnState,
     /// Another node's state has changed.
     Heard,
 }
@@ -412,7 +416,7 @@ impl GossipSession {
                 ended = &mut terminated => {
                     return Err(ended.err().map_or_else(|| "it stopped".to_owned(), |e| format!("{e:#}")));
                 }
-                () = self.shared.changed.notified() => ExchangeCause::Said,
+                () = self.shared.changed.notified() => ExchangeCause::OwnState,
                 _ = ticks.tick() => ExchangeCause::Interval,
                 // An error would mean that the server is gone, which the branch above reports with the reason.
                 Ok(()) = heard.changed(), if !is_star => ExchangeCause::Heard,
@@ -434,9 +438,9 @@ impl GossipSession {
         for (key, value) in said.card.pairs(said.left) {
             chitchat.self_node_state().set(key, value);
         }
-        chitchat.self_node_state().set(card::VERSION, env!("CARGO_PKG_VERSION"));
+        chitchat.self_node_state().set(state::VERSION, env!("CARGO_PKG_VERSION"));
         if let Some(vitals) = &said.vitals {
-            chitchat.self_node_state().set(card::VITALS, vitals);
+            chitchat.self_node_state().set(state::VITALS, vitals);
         }
         let view = self.view(&chitchat, &said.voters);
         self.shared.line.set_names(view.names);
@@ -450,10 +454,10 @@ impl GossipSession {
         self.shared.line.set_star(star.clone());
         match star {
             Some(star) => {
-                let is_urgent = has_moved || (said.left && cause == ExchangeCause::Said);
+                let is_urgent = has_moved || (said.left && cause == ExchangeCause::OwnState);
                 self.gossip_in_star(&star, &view.peers, cause, is_urgent, &chitchat);
             }
-            None => self.gossip_to_the_unheard(&view.peers, cause == ExchangeCause::Said),
+            None => self.gossip_to_the_unheard(&view.peers, cause == ExchangeCause::OwnState),
         }
         drop(chitchat);
         self.shared.peers.send_if_modified(|peers| {
@@ -536,7 +540,7 @@ impl GossipSession {
             // A live incarnation outranks a silent one, whatever their generations: the clock may have been set back in between.
             let rank = (heard, id.generation_id);
             if latest.get(&node).is_none_or(|(heard, generation, _)| rank >= (*heard, *generation)) {
-                beside_cards.insert(node.clone(), BesideCard::read(state));
+                beside_cards.insert(node.clone(), PeerDetails::read(state));
                 let address = card.address;
                 latest.insert(node.clone(), (heard, rank.1, Peer { node, card, live: heard && !left, address }));
             }
@@ -571,7 +575,7 @@ struct GossipView {
 }
 
 /// `None` while nothing, or not all, is known of the node yet; an error names the part that is malformed.
-fn read(id: &ChitchatId, state: &NodeState) -> Result<Option<(NodeId, Card, bool)>, &'static str> {
+fn read(id: &ChitchatId, state: &NodeState) -> Result<Option<(NodeId, GossipedState, bool)>, &'static str> {
     let node = NodeId::parse(&id.node_id).map_err(|_| "name")?;
-    Ok(Card::read(state.key_values())?.map(|(card, left)| (node, card, left)))
+    Ok(GossipedState::read(state.key_values())?.map(|(card, left)| (node, card, left)))
 }

@@ -14,7 +14,7 @@ use tokio::sync::{SetOnce, mpsc};
 
 use super::super::hello::CLUSTER_ID_BYTES_MAX;
 use super::PEERS_MAX;
-use super::digest::{self, DigestMessage, GOSSIP_BYTES_MAX, Unfit};
+use super::digest::{self, DigestMessage, GOSSIP_BYTES_MAX, OmissionCause};
 use super::star::Star;
 use crate::telemetry;
 use crate::transport::{Link, Transport};
@@ -151,8 +151,8 @@ impl GossipLine {
             greeting.narrow(chitchat.node_states(), |id| is_among(id, scope));
         }
         greeting.fit(chitchat.node_states(), |node, unfit| match unfit {
-            Unfit::Name => self.count_malformed(),
-            Unfit::TooMany => self.log_too_many(node),
+            OmissionCause::Name => self.count_malformed(),
+            OmissionCause::TooMany => self.log_too_many(node),
         });
         greeting.into_message().map(Some)
     }

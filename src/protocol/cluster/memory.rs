@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::protocol::{ProtocolLevel, Spoken};
+use super::protocol::{ProtocolLevel, SeenVersion};
 use crate::types::{Ballot, NodeId, StorageId};
 
 /// What a node says of its own disk; everything in it is already on that disk.
@@ -80,7 +80,7 @@ struct Memory {
     forgot: Option<String>,
     /// Its last hello. The name is short, as all peers share the node header's 64 KiB.
     #[serde(rename = "v", default, skip_serializing_if = "Option::is_none")]
-    spoken: Option<Spoken>,
+    spoken: Option<SeenVersion>,
 }
 
 impl Memory {
@@ -168,9 +168,9 @@ impl PeerMemory {
     }
 
     /// Notes the hello of `node` on this disk. Returns true if its version is new information, which must be made durable.
-    pub fn spoke(&mut self, node: &NodeId, disk: StorageId, spoken: Spoken) -> bool {
+    pub fn spoke(&mut self, node: &NodeId, disk: StorageId, spoken: SeenVersion) -> bool {
         let memory = self.peers.get_mut(node).filter(|memory| memory.storage_id == disk);
-        memory.is_some_and(|memory| memory.spoken.replace(spoken).map(Spoken::version) != Some(spoken.version()))
+        memory.is_some_and(|memory| memory.spoken.replace(spoken).map(SeenVersion::version) != Some(spoken.version()))
     }
 
     /// What is remembered of the nodes that are to be kept.
@@ -180,7 +180,7 @@ impl PeerMemory {
     }
 
     /// The last hello of `node`, and its disk.
-    pub fn spoken(&self, node: &NodeId) -> Option<(StorageId, Spoken)> {
+    pub fn spoken(&self, node: &NodeId) -> Option<(StorageId, SeenVersion)> {
         self.peers.get(node).and_then(|memory| Some((memory.storage_id, memory.spoken?)))
     }
 

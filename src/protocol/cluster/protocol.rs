@@ -47,9 +47,9 @@ impl fmt::Display for ProtocolLevel {
 
 /// What a node's hello showed: the boot counter of its disk, then its newest version. Of two, the greater is the later.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Spoken(pub u64, pub u16);
+pub struct SeenVersion(pub u64, pub u16);
 
-impl Spoken {
+impl SeenVersion {
     pub fn version(self) -> u16 {
         self.1
     }
@@ -61,10 +61,10 @@ impl Spoken {
 
 /// The latest hello of each node that any of the nodes asked has seen.
 #[derive(Debug, Default)]
-pub struct VersionCensus(BTreeMap<NodeId, Spoken>);
+pub struct VersionSurvey(BTreeMap<NodeId, SeenVersion>);
 
-impl VersionCensus {
-    pub fn add(&mut self, node: NodeId, spoken: Spoken) {
+impl VersionSurvey {
+    pub fn add(&mut self, node: NodeId, spoken: SeenVersion) {
         self.0.entry(node).and_modify(|known| *known = spoken.max(*known)).or_insert(spoken);
     }
 
@@ -89,14 +89,14 @@ mod tests {
     #[test]
     fn the_latest_start_of_a_node_counts_in_whatever_order_it_is_told() {
         let c = NodeId::parse("c").unwrap();
-        let obstacle = |told: &[Spoken]| {
-            let mut census = VersionCensus::default();
+        let obstacle = |told: &[SeenVersion]| {
+            let mut survey = VersionSurvey::default();
             for spoken in told {
-                census.add(c.clone(), *spoken);
+                survey.add(c.clone(), *spoken);
             }
-            census.obstacle(&c, ProtocolLevel(4))
+            survey.obstacle(&c, ProtocolLevel(4))
         };
-        let (old, upgraded, rolled_back) = (Spoken(1, 1), Spoken(2, 4), Spoken(3, 3));
+        let (old, upgraded, rolled_back) = (SeenVersion(1, 1), SeenVersion(2, 4), SeenVersion(3, 3));
         assert_eq!([obstacle(&[old, upgraded]), obstacle(&[upgraded, old])], [None, None]);
         assert_eq!(obstacle(&[rolled_back, upgraded]).unwrap(), "c speaks version 3");
         assert_eq!(obstacle(&[]).unwrap(), "c has not been seen since the upgrade");

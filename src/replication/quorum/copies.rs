@@ -92,7 +92,7 @@ impl Copies {
 
     /// Recomputes whether this node replicates every shard. Needed after a change of voters, or if its disk turns out to have no
     /// vote.
-    pub(super) fn set_replicates_all(&self, holding: &Holding<'_>) {
+    pub(super) fn set_replicates_all(&self, holding: &ShardHolders<'_>) {
         let membership = &holding.membership;
         // A node that gets its vote from the change in progress has not compared its rows yet.
         let is_voter = holding.me.is_some_and(|me| membership.will_vote(me) && membership.old_voters().contains(&me));
@@ -195,13 +195,13 @@ impl Copies {
 }
 
 /// Which node holds which shard, as of one configuration.
-pub(super) struct Holding<'a> {
+pub(super) struct ShardHolders<'a> {
     pub(super) membership: Membership,
     pub(super) me: Option<usize>,
     pub(super) copies: &'a Copies,
 }
 
-impl Holding<'_> {
+impl ShardHolders<'_> {
     /// Whether this node should have all rows of the shard.
     pub(super) fn is_mine(&self, shard: &ShardId) -> bool {
         shard.is_system() || self.replicates(self.me, shard) || self.copies.is_used(shard)

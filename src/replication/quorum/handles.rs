@@ -8,7 +8,7 @@ use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 
 use super::chunked::{Reassembly, StrayChunk};
-use super::copies::{Copies, Holding};
+use super::copies::{Copies, ShardHolders};
 use super::handshake::NodeHandshake;
 use super::idle::IdleTimer;
 use super::input::Input;
@@ -120,8 +120,8 @@ impl Handles {
         self.handshake.slot().map(Slot::replica)
     }
 
-    pub(super) fn holding(&self) -> Holding<'_> {
-        Holding { membership: self.membership.borrow().clone(), me: self.me(), copies: &self.copies }
+    pub(super) fn holding(&self) -> ShardHolders<'_> {
+        ShardHolders { membership: self.membership.borrow().clone(), me: self.me(), copies: &self.copies }
     }
 
     /// The shards that this node's application uses but the node does not replicate. Peers must be asked to announce

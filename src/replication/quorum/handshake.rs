@@ -18,7 +18,7 @@ use crate::cluster::founding::{Founding, founding};
 use crate::cluster::hello::{self, Hello, Local, Refusal};
 use crate::cluster::membership::{Member, Membership, OBSERVERS_MAX};
 use crate::cluster::memory::{Figures, PeerMemory, Standing, self_standing};
-use crate::cluster::protocol::{ProtocolLevel, Spoken};
+use crate::cluster::protocol::{ProtocolLevel, SeenVersion};
 use crate::cluster::timekeeping::Reading;
 use crate::replication::journal::Header;
 use crate::replication::wire;
@@ -51,7 +51,7 @@ struct HandshakeState {
     /// The peer memory has a change that must reach the disk before that peer's votes count.
     unsaved: bool,
     /// Which nodes are connected, with which disk and version.
-    connected: BTreeMap<NodeId, (StorageId, Spoken)>,
+    connected: BTreeMap<NodeId, (StorageId, SeenVersion)>,
     /// The connected nodes whose hello said that they are new.
     new: BTreeSet<NodeId>,
     /// See [`NodeHandshake::metric_label`].
@@ -235,11 +235,11 @@ impl NodeHandshake {
     }
 
     /// The last hello that this node has seen of each voter and each connected observer, and its own.
-    pub(super) fn spoken(&self) -> Vec<(NodeId, StorageId, Spoken)> {
+    pub(super) fn spoken(&self) -> Vec<(NodeId, StorageId, SeenVersion)> {
         let state = self.state.lock();
         let of = |node: &NodeId| {
             if *node == state.local.node {
-                return Some((state.mine.storage_id, Spoken(self.boot, state.local.versions.max)));
+                return Some((state.mine.storage_id, SeenVersion(self.boot, state.local.versions.max)));
             }
             state
                 .connected
@@ -352,7 +352,7 @@ impl NodeHandshake {
 
     /// Records that `peer` has connected with this hello.
     pub(super) fn met(&self, peer: &NodeId, hello: &Hello) {
-        let (mut state, spoken) = (self.state.lock(), Spoken(hello.boot, hello.versions.max));
+        let (mut state, spoken) = (self.state.lock(), SeenVersion(hello.boot, hello.versions.max));
         state.connected.insert(peer.clone(), (hello.storage_id, spoken));
         state.unsaved |= state.memory.spoke(peer, hello.storage_id, spoken) && state.local.membership.has_vote(peer);
         if hello.is_new {

@@ -33,7 +33,7 @@ use futures_util::future::join_all;
 use tokio::sync::{mpsc, watch};
 
 use super::Input;
-use super::catch_up::rows::{Heard, With, verify};
+use super::catch_up::rows::{PeerComparison, ReplicaAnswer, verify};
 use super::config::ScrubConfig;
 use super::handles::{Handles, HelperError, blocking};
 use crate::clock::Clock as _;
@@ -144,13 +144,13 @@ struct Scrubber {
     /// Shards that could not be compared, and when to retry them, in Unix seconds.
     put_off: BTreeMap<ShardId, i64>,
     /// The open problems of each shard that has any.
-    wrong: BTreeMap<ShardId, Wrong>,
+    wrong: BTreeMap<ShardId, Discrepancies>,
     rows: Counter,
     bytes: Counter,
 }
 
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Wrong {
+struct Discrepancies {
     is_damaged: bool,
     unclear: u64,
     /// The first unclear rows, each with its version.
@@ -160,7 +160,7 @@ struct Wrong {
 /// The result of scrubbing one shard.
 #[derive(Debug, Default)]
 struct Findings {
-    wrong: Wrong,
+    wrong: Discrepancies,
     mended: u64,
 }
 
@@ -282,7 +282,7 @@ impl Scrubber {
             Ok(Some(Findings { wrong, mended })) => {
                 self.scrubbed.insert(shard.clone(), self.now());
                 tracing::debug!(%shard, mended, wrong.is_damaged, wrong.unclear, "scrubbed");
-                if wrong == Wrong::default() {
+                if wrong == Discrepancies::default() {
                     self.wrong.remove(shard);
                 } else {
                     self.wrong.insert(shard.clone(), wrong);
@@ -334,7 +334,7 @@ impl Scrubber {
         let bytes = open.bytes_on_disk();
         let own = open.clone();
         if let Some(damage) = blocking(move || own.damage()).await? {
-            if self.jury(shard).await.is_ok_and(|jury| jury.can_do_without_this_node()) {
+            if self.other_replicas(shard).await.is_ok_and(|other_replicas| other_replicas.can_do_without_this_node()) {
                 self.handles.manager.give_up(shard, damage);
                 self.changed.0.fetch_add(1, Ordering::Relaxed);
                 return Ok(None);
@@ -347,13 +347,13 @@ impl Scrubber {
         self.changed.0.fetch_add(u64::from(is_wrong), Ordering::Relaxed);
         drop(open);
         self.pause(bytes).await;
-        let jury = self.jury(shard).await?;
+        let other_replicas = self.other_replicas(shard).await?;
         if is_wrong {
-            for peer in &jury.peers {
-                With::new(peer, &self.handles).fetch_all(|each| each == shard).await?;
+            for peer in &other_replicas.peers {
+                PeerComparison::new(peer, &self.handles).fetch_all(|each| each == shard).await?;
             }
         }
-        if !self.compare(shard, &jury, &mut findings).await? {
+        if !self.compare(shard, &other_replicas, &mut findings).await? {
             return Ok(None);
         }
         let Some(open) = self.handles.manager.find(shard).await? else { return Ok(None) };
@@ -362,7 +362,7 @@ impl Scrubber {
         Ok(Some(findings))
     }
 
-    async fn jury(&self, shard: &ShardId) -> Result<Jury, HelperError> {
+    async fn other_replicas(&self, shard: &ShardId) -> Result<OtherReplicas, HelperError> {
         let voters = self.handles.ask(|reply| Input::Voters { reply }).await?.ok_or(HelperError::Stopping)?;
         if voters.membership.is_joint() {
             return Err(HelperError::Change("a change of voters is under way".to_owned()));
@@ -371,12 +371,17 @@ impl Scrubber {
         let votes = self.handles.me().is_some_and(|me| replicas.contains(&me));
         let peers =
             voters.peers.into_iter().filter(|(slot, _)| replicas.contains(slot)).map(|(_, node)| node).collect();
-        Ok(Jury { peers, replicas: replicas.len(), votes })
+        Ok(OtherReplicas { peers, replicas: replicas.len(), votes })
     }
 
     /// Compares all rows with the other replicas and repairs them. Returns false if the shard is no longer on this
     /// node.
-    async fn compare(&self, shard: &ShardId, jury: &Jury, findings: &mut Findings) -> Result<bool, HelperError> {
+    async fn compare(
+        &self,
+        shard: &ShardId,
+        other_replicas: &OtherReplicas,
+        findings: &mut Findings,
+    ) -> Result<bool, HelperError> {
         let mut after: Option<Key> = None;
         loop {
             let Some(open) = self.handles.manager.find(shard).await? else { return Ok(false) };
@@ -393,17 +398,20 @@ impl Scrubber {
                 status.bytes += page.bytes;
             });
             let (range, sum) = ((from.as_ref(), page.next.as_ref()), page.sum());
-            let ask =
-                jury.peers.iter().map(async |peer| With::new(peer, &self.handles).prints(shard, range, sum).await);
-            let answers = jury.peers.iter().cloned().zip(join_all(ask).await);
-            let heard: Vec<(NodeId, Heard)> = answers.filter_map(|(peer, heard)| Some((peer, heard.ok()?))).collect();
-            if heard.len() + usize::from(jury.votes) < majority(jury.replicas) {
+            let ask = other_replicas
+                .peers
+                .iter()
+                .map(async |peer| PeerComparison::new(peer, &self.handles).prints(shard, range, sum).await);
+            let answers = other_replicas.peers.iter().cloned().zip(join_all(ask).await);
+            let heard: Vec<(NodeId, ReplicaAnswer)> =
+                answers.filter_map(|(peer, heard)| Some((peer, heard.ok()?))).collect();
+            if heard.len() + usize::from(other_replicas.votes) < majority(other_replicas.replicas) {
                 return Err(HelperError::TooFewAsked);
             }
             let bytes = page.bytes;
             after.clone_from(&page.next);
             if heard.iter().any(|(_, heard)| heard.rows.is_some()) {
-                self.judge_all(&open, floor, page, heard, jury, findings).await?;
+                self.judge_all(&open, floor, page, heard, other_replicas, findings).await?;
             }
             drop(open);
             if after.is_none() {
@@ -418,11 +426,11 @@ impl Scrubber {
         open: &Arc<Shard>,
         floor: Ballot,
         page: Agreed,
-        heard: Vec<(NodeId, Heard)>,
-        jury: &Jury,
+        heard: Vec<(NodeId, ReplicaAnswer)>,
+        other_replicas: &OtherReplicas,
         findings: &mut Findings,
     ) -> Result<(), HelperError> {
-        let (own, replicas, votes) = (open.clone(), jury.replicas, jury.votes);
+        let (own, replicas, votes) = (open.clone(), other_replicas.replicas, other_replicas.votes);
         let (verdicts, heard) = blocking(move || {
             let verdicts = verdicts(&own, floor, page, &heard, replicas, votes)?;
             Ok((verdicts, heard))
@@ -441,7 +449,7 @@ impl Scrubber {
                 }
                 Verdict::Mend(None) => gone.push(RowRepair { key, floor, seen, to: None }),
                 Verdict::Mend(to @ Some(_)) => {
-                    let holds = |(_, heard): &&(NodeId, Heard)| {
+                    let holds = |(_, heard): &&(NodeId, ReplicaAnswer)| {
                         heard.rows.as_ref().and_then(|rows| rows.get(&key)) == to.as_ref()
                     };
                     let Some((node, _)) = heard.iter().find(holds) else { continue };
@@ -492,7 +500,7 @@ impl Scrubber {
         let mut wanted: BTreeMap<Key, PlannedRepair> = rows.into_iter().map(|row| (row.key.clone(), row)).collect();
         let mut mends = Vec::new();
         for keys in portions(wanted.keys().cloned().collect()) {
-            for (key, record) in With::new(node, &self.handles).rows_of(shard, keys).await? {
+            for (key, record) in PeerComparison::new(node, &self.handles).rows_of(shard, keys).await? {
                 let Some(PlannedRepair { key, seen, to }) = wanted.remove(&key) else { continue };
                 let row = StoredRow { op: record.op, upd: record.upd, ballot: record.ballot };
                 // It may have been written since.
@@ -528,7 +536,7 @@ impl Scrubber {
 }
 
 /// The replicas with which a shard is compared.
-struct Jury {
+struct OtherReplicas {
     /// The other replicas that are reachable.
     peers: Vec<NodeId>,
     replicas: usize,
@@ -536,7 +544,7 @@ struct Jury {
     votes: bool,
 }
 
-impl Jury {
+impl OtherReplicas {
     /// Whether all other replicas are reachable and form a majority, so that this node can discard its file.
     fn can_do_without_this_node(&self) -> bool {
         self.votes && self.peers.len() + 1 == self.replicas && self.peers.len() >= majority(self.replicas)
@@ -555,7 +563,7 @@ fn verdicts(
     open: &Shard,
     floor: Ballot,
     page: Agreed,
-    heard: &[(NodeId, Heard)],
+    heard: &[(NodeId, ReplicaAnswer)],
     replicas: usize,
     votes: bool,
 ) -> Result<Vec<(Key, Option<Seen>, Verdict)>, store::Error> {
@@ -569,7 +577,7 @@ fn verdicts(
             Some(seen) => Some(*seen),
             None => Seen::of(&key, open.stored(&key)?.as_ref(), floor),
         };
-        let tell = |(_, Heard { floor, rows }): &(NodeId, Heard)| {
+        let tell = |(_, ReplicaAnswer { floor, rows }): &(NodeId, ReplicaAnswer)| {
             let seen = rows.as_ref().map_or_else(|| mine.get(&key), |rows| rows.get(&key));
             ReplicaReport { floor: *floor, seen: seen.copied() }
         };

@@ -14,7 +14,7 @@ use super::garbage::floors;
 use super::handles::{CaughtUpWith, Handles, HelperError, PRINTS_MAX, blocking, connected};
 use super::scrub::{PAGE_BYTES_MAX, PAGE_ROWS_MAX};
 use super::voters::changes;
-use super::voters::protocol_level::{CensusRequest, HellosSeen};
+use super::voters::protocol_level::{HellosSeen, SurveyRequest};
 use super::voters::recovery::GivenUp;
 use super::voters::registrar::{self, MemberRequest, Registrar};
 use super::voters::scan::settle_inherited;
@@ -25,7 +25,7 @@ use crate::replication::wire::{
     self, Answer, PAIRS_PER_ANSWER_MAX, ROWS_BYTES_PER_ANSWER, ROWS_PER_ANSWER_MAX, Request, SHARDS_PER_ANSWER_MAX,
 };
 use crate::store::Store;
-use crate::store::compare::{PAIRS_PER_SCAN_MAX, Place};
+use crate::store::compare::{PAIRS_PER_SCAN_MAX, ScanPosition};
 use crate::store::digest::{Buckets, Fingerprint};
 use crate::transport::{Call, CallError};
 use crate::types::{Ballot, Key, ShardId};
@@ -155,7 +155,7 @@ async fn answer_later_kinds(
     if let Ok(part) = wire::decode(&call.request) {
         return chunk(call, handles, part).await;
     }
-    if let Ok(CensusRequest::HellosSeen) = wire::decode(&call.request) {
+    if let Ok(SurveyRequest::HellosSeen) = wire::decode(&call.request) {
         return say(call, &HellosSeen::here(handles)).await;
     }
     wire::decode::<GivenUp>(&call.request).or(Err(malformed))?.note(handles).await
@@ -193,8 +193,8 @@ async fn digest(call: &Call, handles: &Handles, shard: &ShardId) -> Result<(), H
 
 async fn pairs(call: &Call, manager: &Store, shard: &ShardId, buckets: Buckets) -> Result<(), HelperError> {
     let Some(open) = manager.find(shard).await? else { return Ok(()) };
-    let mut place = Place::Start;
-    while place != Place::End {
+    let mut place = ScanPosition::Start;
+    while place != ScanPosition::End {
         let (shard, buckets) = (open.clone(), buckets.clone());
         let list = move || Ok((shard.next_pairs(&buckets, &mut place, PAIRS_PER_SCAN_MAX)?, place));
         let (pairs, next) = blocking(list).await?;

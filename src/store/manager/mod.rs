@@ -6,7 +6,6 @@
 //! | `get`; `find` creates none; `open` blocks; `cached` waits for none | is open on return, so that a task can read it |
 
 mod catalog;
-pub(super) mod census;
 mod copies;
 mod digests;
 mod durability;
@@ -14,6 +13,7 @@ mod eviction;
 mod free_space;
 mod health;
 pub(super) mod inconsistency;
+pub(super) mod key_counts;
 mod lost_files;
 mod replica;
 mod time;

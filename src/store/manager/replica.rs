@@ -33,7 +33,7 @@ impl Store {
 
     /// Whether file reads are slow at the moment, and one of the keys would have to be read from the file.
     pub fn has_to_wait(&self, id: &ShardId, keys: impl FnOnce() -> Vec<Key>) -> bool {
-        self.context.pace.is_slow()
+        self.context.read_latency.is_slow()
             && self.resident(id).is_some_and(|shard| keys().iter().any(|key| shard.recall(key).is_none()))
     }
 
@@ -93,7 +93,7 @@ impl Store {
     /// Makes files count as slow until enough quick reads show otherwise.
     #[cfg(test)]
     pub(crate) fn slow_down(&self) {
-        self.context.pace.slow_down();
+        self.context.read_latency.slow_down();
     }
 }
 

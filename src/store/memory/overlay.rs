@@ -88,9 +88,9 @@ impl ApplyBacklog {
 }
 
 /// A guard that makes the appliers write frames without delay.
-struct Hurry<'a>(&'a ApplyBacklog);
+struct UrgentApply<'a>(&'a ApplyBacklog);
 
-impl<'a> Hurry<'a> {
+impl<'a> UrgentApply<'a> {
     fn new(backlog: &'a ApplyBacklog) -> Self {
         backlog.waited_for.fetch_add(1, Ordering::SeqCst);
         backlog.hurried.notify_waiters();
@@ -98,7 +98,7 @@ impl<'a> Hurry<'a> {
     }
 }
 
-impl Drop for Hurry<'_> {
+impl Drop for UrgentApply<'_> {
     fn drop(&mut self) {
         self.0.waited_for.fetch_sub(1, Ordering::SeqCst);
     }
@@ -559,7 +559,7 @@ impl Overlay {
     pub(crate) fn wait_past<E>(&self, number: u64, give_up: impl Fn() -> Result<(), E>) -> Result<(), E> {
         /// How often to ask `give_up` when nobody wakes us.
         const RECHECK_PAUSE: Duration = Duration::from_secs(1);
-        let _waiting = Hurry::new(&self.backlog);
+        let _waiting = UrgentApply::new(&self.backlog);
         let mut slots = self.slots.lock();
         while slots.floor() <= number {
             give_up()?;
@@ -570,7 +570,7 @@ impl Overlay {
 
     /// [`Overlay::wait_past`] without blocking a thread.
     pub(crate) async fn wait_past_async<E>(&self, number: u64, give_up: impl Fn() -> Result<(), E>) -> Result<(), E> {
-        let _waiting = Hurry::new(&self.backlog);
+        let _waiting = UrgentApply::new(&self.backlog);
         loop {
             let mut moved = std::pin::pin!(self.moved_async.notified());
             moved.as_mut().enable();

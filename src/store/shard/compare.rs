@@ -39,7 +39,7 @@ const BUILDS_MAX: usize = 3;
 
 /// A cursor for listing a shard's pairs.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub enum Place {
+pub enum ScanPosition {
     /// Not begun.
     #[default]
     Start,
@@ -50,6 +50,10 @@ pub enum Place {
     /// Finished.
     End,
 }
+
+// The name that was released.
+#[doc(hidden)]
+pub use self::ScanPosition as Place;
 
 /// The versions of many keys, in 16 bytes each. Only a hash of each key is kept. The hash is seeded anew each time, so a
 /// difference that a collision hides in one comparison is found in the next.
@@ -111,38 +115,43 @@ impl Shard {
     /// Returns about `limit` pairs of these buckets, tombstones included, and advances `place`. Frames in memory come
     /// first. Rows written after the first call may be missing, and a key may appear twice, once with an older version.
     /// Blocking.
-    pub fn next_pairs(&self, buckets: &Buckets, place: &mut Place, limit: usize) -> Result<Vec<(Key, Ballot)>, Error> {
+    pub fn next_pairs(
+        &self,
+        buckets: &Buckets,
+        place: &mut ScanPosition,
+        limit: usize,
+    ) -> Result<Vec<(Key, Ballot)>, Error> {
         match place {
-            Place::Start if buckets.len() >= MANY_BUCKETS && self.has_rowids()? => {
-                *place = Place::Row(Table::Live, i64::MIN);
+            ScanPosition::Start if buckets.len() >= MANY_BUCKETS && self.has_rowids()? => {
+                *place = ScanPosition::Row(Table::Live, i64::MIN);
                 let excerpt = KeyRange::new("", None).of(Visibility::Protocol, &self.state.overlay, usize::MAX, || ());
                 let pairs = excerpt.frames.into_iter().map(|(key, pending)| (key, pending.upd));
                 Ok(pairs.filter(|(key, _)| buckets.hold(key)).collect())
             }
-            Place::Start => {
-                *place = Place::Key(None);
+            ScanPosition::Start => {
+                *place = ScanPosition::Key(None);
                 self.next_pairs(buckets, place, limit)
             }
-            Place::Key(after) => {
+            ScanPosition::Key(after) => {
                 let pairs = self.pairs(buckets, after.as_ref(), limit)?;
                 *place = match pairs.last() {
-                    Some((key, _)) if pairs.len() == limit => Place::Key(Some(key.clone())),
-                    _ => Place::End,
+                    Some((key, _)) if pairs.len() == limit => ScanPosition::Key(Some(key.clone())),
+                    _ => ScanPosition::End,
                 };
                 Ok(pairs)
             }
-            Place::Row(table, from) => {
+            ScanPosition::Row(table, from) => {
                 let _one = self.file()?.comparing.lock();
                 let table = *table;
                 let (pairs, next) = self.query("listing", |conn| queries::lying(conn, table, *from, buckets, limit))?;
                 *place = match (next, table) {
-                    (Some(row), _) => Place::Row(table, row),
-                    (None, Table::Live) => Place::Row(Table::Dead, i64::MIN),
-                    (None, Table::Dead) => Place::End,
+                    (Some(row), _) => ScanPosition::Row(table, row),
+                    (None, Table::Live) => ScanPosition::Row(Table::Dead, i64::MIN),
+                    (None, Table::Dead) => ScanPosition::End,
                 };
                 Ok(pairs)
             }
-            Place::End => Ok(Vec::new()),
+            ScanPosition::End => Ok(Vec::new()),
         }
     }
 
@@ -154,8 +163,8 @@ impl Shard {
             return Ok(versions);
         }
         versions.buckets = buckets.clone();
-        let mut place = Place::Start;
-        while place != Place::End && !versions.buckets.is_empty() {
+        let mut place = ScanPosition::Start;
+        while place != ScanPosition::End && !versions.buckets.is_empty() {
             versions.add(&self.next_pairs(buckets, &mut place, PAIRS_PER_SCAN_MAX)?, rows_max);
         }
         versions.sort();

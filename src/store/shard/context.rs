@@ -23,7 +23,7 @@ use crate::store::feed::Feed;
 use crate::store::memory::cache::RowCache;
 use crate::store::memory::overlay::ApplyBacklog;
 use crate::store::memory::summaries::Summaries;
-use crate::store::sqlite::pace::Pace;
+use crate::store::sqlite::read_latency::ReadLatency;
 use crate::telemetry;
 use crate::types::{Expiry, ShardId, Value};
 
@@ -53,7 +53,7 @@ pub(in crate::store) struct StoreContext {
     /// The shards that may have pages without a key.
     pub(in crate::store) sweeps: Mutex<BTreeSet<ShardId>>,
     /// Measures how slow the reads of single rows are.
-    pub(in crate::store) pace: Pace,
+    pub(in crate::store) read_latency: ReadLatency,
     pub(in crate::store) cache: Arc<RowCache>,
     pub(in crate::store) open: OpenFiles,
     pub(in crate::store) attachment: Attachment,
@@ -75,7 +75,7 @@ impl StoreContext {
             config,
             feed: Feed::new(Arc::clone(&clock), memory.feed),
             memory,
-            pace: Pace::new(Arc::clone(&clock)),
+            read_latency: ReadLatency::new(Arc::clone(&clock)),
             clock,
             backlog,
             backlog_gauge: metrics::gauge!(telemetry::APPLY_BACKLOG),

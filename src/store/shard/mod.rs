@@ -37,8 +37,8 @@ mod scans;
 pub(super) mod scrub;
 mod state;
 mod tombstones;
+mod value_size;
 pub(super) mod victims;
-mod weight;
 
 use std::fmt;
 use std::path::Path;

@@ -27,13 +27,13 @@ pub struct Reads<'a> {
     shard: &'a Shard,
     /// Taken from the pool at the first read of the file.
     reader: Option<LentReader<'a>>,
-    began: Began,
+    began: ReadStart,
     file_reads: usize,
 }
 
 /// The state of the read transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Began {
+enum ReadStart {
     /// Nothing was read yet: a transaction is not worth while for one read.
     Nothing,
     /// One read without a transaction.
@@ -117,13 +117,13 @@ impl Shard {
 
     /// Whether file reads are slow at the moment, and the key would have to be read from the file.
     pub(crate) fn has_to_wait(&self, key: &Key) -> bool {
-        self.context().pace.is_slow() && self.recall(key).is_none()
+        self.context().read_latency.is_slow() && self.recall(key).is_none()
     }
 
     /// The row of `key`, deletions included.
     pub(super) fn row(&self, visibility: Visibility, key: &Key) -> Result<Option<StoredRow>, Error> {
         self.row_by(visibility, key, |_| {
-            self.context().pace.read(|| self.query("reading", |conn| queries::point(conn, key)))
+            self.context().read_latency.read(|| self.query("reading", |conn| queries::point(conn, key)))
         })
     }
 
@@ -154,7 +154,7 @@ impl Shard {
 
 impl<'a> Reads<'a> {
     pub(in crate::store) fn new(shard: &'a Shard) -> Self {
-        Self { shard, reader: None, began: Began::Nothing, file_reads: 0 }
+        Self { shard, reader: None, began: ReadStart::Nothing, file_reads: 0 }
     }
 
     /// Whether [`Reads::get`] would wait for a slow disk. If so, [`Shard::read_elsewhere`] avoids blocking other tasks.
@@ -190,8 +190,8 @@ impl<'a> Reads<'a> {
             let began = began.at(moment, conn)?;
             Ok((began, queries::point(conn, key)?))
         };
-        let (pace, path) = (&self.shard.context().pace, self.shard.path());
-        let read = pace.read(|| reader.run(|conn| read(conn).map_err(Error::sqlite("reading", path))));
+        let (read_latency, path) = (&self.shard.context().read_latency, self.shard.path());
+        let read = read_latency.read(|| reader.run(|conn| read(conn).map_err(Error::sqlite("reading", path))));
         self.reader = Some(reader);
         let (began, row) = self.shard.noticed(read)?;
         self.began = began;
@@ -199,7 +199,7 @@ impl<'a> Reads<'a> {
     }
 }
 
-impl Began {
+impl ReadStart {
     /// Makes sure that what is read next is not older than `moment`.
     fn at(self, moment: Moment, conn: &rusqlite::Connection) -> rusqlite::Result<Self> {
         match self {
@@ -215,7 +215,7 @@ impl Began {
 
 impl Drop for Reads<'_> {
     fn drop(&mut self) {
-        if let (Some(reader), Began::Transaction(_)) = (&self.reader, self.began) {
+        if let (Some(reader), ReadStart::Transaction(_)) = (&self.reader, self.began) {
             // On failure, the connection is not reused, as its transaction is still open.
             let _ = reader.run(|conn| {
                 let end = || conn.prepare_cached("COMMIT")?.execute([]).map(drop);

@@ -1,8 +1,8 @@
 //! A shard file as SQLite sees it: tables, statements, connections.
 
 pub(super) mod deletions;
-pub(super) mod pace;
 pub(super) mod queries;
+pub(super) mod read_latency;
 pub(super) mod readers;
 pub(super) mod schema;
 pub(super) mod upserts;

@@ -258,20 +258,20 @@ pub(crate) fn point(conn: &Connection, key: &Key) -> rusqlite::Result<Option<Sto
 }
 
 /// What [`weigh`] found.
-pub(crate) enum Weighed {
+pub(crate) enum ValueSize {
     Small(Option<StoredRow>),
     /// A value of this many bytes.
     Large(usize),
 }
 
 /// Reads a row as [`point`] does, unless the value has more than `bytes_max`.
-pub(crate) fn weigh(conn: &Connection, key: &Key, bytes_max: u32) -> rusqlite::Result<Weighed> {
+pub(crate) fn weigh(conn: &Connection, key: &Key, bytes_max: u32) -> rusqlite::Result<ValueSize> {
     let weighed = |row: &rusqlite::Row<'_>| match row.get::<_, Option<u32>>(6)? {
-        Some(bytes) if bytes > bytes_max => Ok(Weighed::Large(bytes as usize)),
-        _ => stored_row(row).map(Some).map(Weighed::Small),
+        Some(bytes) if bytes > bytes_max => Ok(ValueSize::Large(bytes as usize)),
+        _ => stored_row(row).map(Some).map(ValueSize::Small),
     };
     let found = conn.prepare_cached(WEIGH)?.query_row((key.as_str(), bytes_max), weighed).optional()?;
-    Ok(found.unwrap_or(Weighed::Small(None)))
+    Ok(found.unwrap_or(ValueSize::Small(None)))
 }
 
 /// The rowid of the live row of `key`. Only the index is read.

@@ -4,7 +4,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::clock::OsClock;
-use crate::store::compare::Place;
+use crate::store::compare::ScanPosition;
 use crate::store::memory::overlay::Visibility;
 use crate::store::sqlite::queries::{KeyRange, ScanFor, Snapshot};
 use crate::store::sqlite::schema;
@@ -108,8 +108,8 @@ fn check(shard: &Shard, model: &Model, prefix: &str, limit: usize) {
     let few: Buckets = expected.iter().take(2).map(|(key, _)| bucket_of(key.as_str())).collect();
     for some in [Buckets::all(), few.not(), few] {
         // In any order, some in an older version, too: the newest is what counts.
-        let (mut place, mut newest) = (Place::Start, BTreeMap::new());
-        while place != Place::End {
+        let (mut place, mut newest) = (ScanPosition::Start, BTreeMap::new());
+        while place != ScanPosition::End {
             for (key, upd) in shard.next_pairs(&some, &mut place, limit).unwrap() {
                 assert!(some.hold(&key));
                 let known = newest.entry(key).or_insert(upd);

@@ -61,7 +61,7 @@ struct Field {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Does {
+enum FieldAction {
     Get,
     Set(i64),
     Add(i64),
@@ -81,7 +81,7 @@ enum Overflow {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct FieldStep {
     field: Field,
-    does: Does,
+    does: FieldAction,
     overflow: Overflow,
 }
 
@@ -148,13 +148,13 @@ impl FieldStep {
         let Self { field, does, overflow } = self;
         let before = field.get(bytes);
         let after = match does {
-            Does::Get => return Some(answer(before)),
-            Does::Set(number) if field.is_signed => field.fit(number.into(), overflow)?,
-            Does::Set(number) => field.fit(number.cast_unsigned().into(), overflow)?,
-            Does::Add(more) => field.fit(before + i128::from(more), overflow)?,
+            FieldAction::Get => return Some(answer(before)),
+            FieldAction::Set(number) if field.is_signed => field.fit(number.into(), overflow)?,
+            FieldAction::Set(number) => field.fit(number.cast_unsigned().into(), overflow)?,
+            FieldAction::Add(more) => field.fit(before + i128::from(more), overflow)?,
         };
         field.put(bytes, after);
-        Some(answer(if matches!(does, Does::Set(_)) { before } else { after }))
+        Some(answer(if matches!(does, FieldAction::Set(_)) { before } else { after }))
     }
 }
 
@@ -164,7 +164,7 @@ fn answer(number: i128) -> i64 {
 
 /// The minimum length of the value after these steps.
 fn length(steps: &[FieldStep]) -> usize {
-    steps.iter().filter(|step| step.does != Does::Get).map(|step| step.field.end()).max().unwrap_or_default()
+    steps.iter().filter(|step| step.does != FieldAction::Get).map(|step| step.field.end()).max().unwrap_or_default()
 }
 
 /// Parses the arguments of `BITFIELD` after the key.
@@ -172,11 +172,11 @@ fn parse(args: Args<'_>) -> Result<Vec<FieldStep>, Refusal> {
     let (mut options, mut steps, mut overflow) = (OptionReader::new(args, 2), Vec::new(), Overflow::Wrap);
     while options.left() > 0 {
         let (field, does) = if options.takes("GET", 2) {
-            (Field::parse(&mut options)?, Does::Get)
+            (Field::parse(&mut options)?, FieldAction::Get)
         } else if options.takes("SET", 3) {
-            (Field::parse(&mut options)?, Does::Set(integer(options.word())?))
+            (Field::parse(&mut options)?, FieldAction::Set(integer(options.word())?))
         } else if options.takes("INCRBY", 3) {
-            (Field::parse(&mut options)?, Does::Add(integer(options.word())?))
+            (Field::parse(&mut options)?, FieldAction::Add(integer(options.word())?))
         } else if options.takes("OVERFLOW", 1) {
             overflow = match &*options.word().to_ascii_lowercase() {
                 b"wrap" => Overflow::Wrap,
@@ -195,7 +195,7 @@ fn parse(args: Args<'_>) -> Result<Vec<FieldStep>, Refusal> {
 
 /// The fields, if all steps only read.
 fn only_read(steps: &[FieldStep]) -> Option<Vec<Field>> {
-    steps.iter().map(|step| (step.does == Does::Get).then_some(step.field)).collect()
+    steps.iter().map(|step| (step.does == FieldAction::Get).then_some(step.field)).collect()
 }
 
 #[cfg(test)]

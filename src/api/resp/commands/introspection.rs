@@ -156,7 +156,7 @@ fn get_keys(args: Args<'_>) -> Result<Request, Refusal> {
     args.from(2).for_each(|word| command.push(word));
     let places = match spec_of(command.args()) {
         Ok(spec) if spec.keys == NO_KEY && spec.movable.is_none() => Err("ERR The command has no key arguments"),
-        Ok(spec) => key_places(spec, command.args()).ok_or("ERR Invalid arguments specified for command"),
+        Ok(spec) => key_positions(spec, command.args()).ok_or("ERR Invalid arguments specified for command"),
         Err(_) if find(args.at(2)).is_some() => Err("ERR Invalid number of arguments specified for command"),
         Err(_) => Err("ERR Invalid command specified"),
     };
@@ -167,7 +167,7 @@ fn get_keys(args: Args<'_>) -> Result<Request, Refusal> {
     }))
 }
 
-fn key_places(spec: &Spec, args: Args<'_>) -> Option<Vec<usize>> {
+fn key_positions(spec: &Spec, args: Args<'_>) -> Option<Vec<usize>> {
     let [first, last, step] = <[i64; 3]>::from(spec.keys).map(|number| number.unsigned_abs() as usize);
     let last = if spec.keys.1 < 0 { args.len().checked_sub(last)? } else { last };
     let mut places: Vec<_> = (first.max(1)..=last).step_by(step.max(1)).collect();

@@ -5,14 +5,14 @@ use crate::api::resp::args::{Args, Limits, Refusal};
 use crate::api::resp::request::Request;
 
 /// The argument indexes of the first and the last key (-1: the last argument), and the step between keys.
-pub(super) type KeyPlaces = (i64, i64, i64);
+pub(super) type KeyPositions = (i64, i64, i64);
 
-pub(super) const NO_KEY: KeyPlaces = (0, 0, 0);
-pub(super) const ONE_KEY: KeyPlaces = (1, 1, 1);
+pub(super) const NO_KEY: KeyPositions = (0, 0, 0);
+pub(super) const ONE_KEY: KeyPositions = (1, 1, 1);
 /// The key after a subcommand.
-pub(super) const SECOND_KEY: KeyPlaces = (2, 2, 1);
-pub(super) const TWO_KEYS: KeyPlaces = (1, 2, 1);
-pub(super) const ALL_KEYS: KeyPlaces = (1, -1, 1);
+pub(super) const SECOND_KEY: KeyPositions = (2, 2, 1);
+pub(super) const TWO_KEYS: KeyPositions = (1, 2, 1);
+pub(super) const ALL_KEYS: KeyPositions = (1, -1, 1);
 
 /// Keys whose positions depend on other arguments.
 #[derive(Clone, Copy)]
@@ -45,7 +45,7 @@ pub(in crate::api::resp) struct Spec {
     pub(super) arity: i64,
     /// `write`, `readonly`, `pubsub`, `admin`, or `fast` for those that touch no key.
     pub(in crate::api::resp) flag: &'static str,
-    pub(super) keys: KeyPlaces,
+    pub(super) keys: KeyPositions,
     pub(super) movable: Option<MovableKeys>,
     pub(super) may_block: bool,
     /// Parses the arguments, whose number has already been checked.
@@ -67,7 +67,13 @@ pub(super) struct About {
 
 impl Spec {
     /// A command that costs a step for each byte, and that scripts may call if it names keys.
-    pub(super) const fn new(name: &'static str, arity: i64, flag: &'static str, keys: KeyPlaces, parse: Parse) -> Self {
+    pub(super) const fn new(
+        name: &'static str,
+        arity: i64,
+        flag: &'static str,
+        keys: KeyPositions,
+        parse: Parse,
+    ) -> Self {
         let about = About { group: "", since: "", complexity: "", summary: "" };
         Self {
             name,

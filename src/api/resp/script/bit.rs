@@ -1,6 +1,6 @@
 //! `bit`: operations on the lowest 32 bits of numbers. Results are signed.
 
-use super::native::{Given, Library};
+use super::native::{CallArguments, Library};
 
 type Binary = fn(i32, i32) -> i32;
 
@@ -32,12 +32,12 @@ pub(super) fn fill(library: &Library<'_>) -> mlua::Result<()> {
 }
 
 /// Adding 1.5 × 2^52 rounds a number and leaves it in the lowest bits. Hashes in scripts rely on what that does to larger numbers, too.
-fn bits(given: Given<'_>, place: usize) -> mlua::Result<i32> {
+fn bits(given: CallArguments<'_>, place: usize) -> mlua::Result<i32> {
     Ok((given.number(place)? + (3_u64 << 51) as f64).to_bits() as i32)
 }
 
 /// The last digits of a number, as many as the second argument says. They are in upper case if that count is negative.
-fn hexadecimal(given: Given<'_>) -> mlua::Result<String> {
+fn hexadecimal(given: CallArguments<'_>) -> mlua::Result<String> {
     let number = bits(given, 1)?;
     let count = if given.values.len() < 2 { 8 } else { bits(given, 2)? };
     let mut digits = if count < 0 { format!("{number:08X}") } else { format!("{number:08x}") };

@@ -20,9 +20,9 @@ const ENTRY_OVERHEAD_BYTES: usize = 256;
 type Name = (Org, ScriptDigest);
 
 #[derive(Debug, Clone)]
-struct Weigh;
+struct ScriptWeigher;
 
-impl Weighter<Name, Arc<Script>> for Weigh {
+impl Weighter<Name, Arc<Script>> for ScriptWeigher {
     fn weight(&self, _: &Name, script: &Arc<Script>) -> u64 {
         (script.text.len() + script.code_bytes_max() + ENTRY_OVERHEAD_BYTES) as u64
     }
@@ -32,7 +32,7 @@ impl Weighter<Name, Arc<Script>> for Weigh {
 #[derive(Debug)]
 pub(in super::super) struct Scripts {
     /// Not sharded. The concurrent variant of this cache has four shards for each core, and rejects a script that is larger than one.
-    known: Mutex<Cache<Name, Arc<Script>, Weigh>>,
+    known: Mutex<Cache<Name, Arc<Script>, ScriptWeigher>>,
     /// The longest script that is kept. The cache takes nothing that would nearly fill it.
     script_bytes_max: usize,
 }
@@ -40,7 +40,7 @@ pub(in super::super) struct Scripts {
 impl Scripts {
     /// Keeps up to `bytes_max` of scripts and their compiled code. The least recently used go first.
     pub(in super::super) fn new(bytes_max: usize) -> Self {
-        let known = Mutex::new(Cache::with_weighter(bytes_max as u64, Weigh));
+        let known = Mutex::new(Cache::with_weighter(bytes_max as u64, ScriptWeigher));
         Self { known, script_bytes_max: bytes_max.saturating_sub(1024 * 1024) }
     }
 

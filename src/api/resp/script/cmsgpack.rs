@@ -2,7 +2,7 @@
 
 use mlua::{LuaString, MultiValue, Table, Value};
 
-use super::native::{DEPTH_MAX, Given, Library, RESULTS_MAX};
+use super::native::{CallArguments, DEPTH_MAX, Library, RESULTS_MAX};
 use crate::api::resp::numbers::{signed, unsigned};
 
 /// A table that is nested more deeply is written as nil, as in Redis.
@@ -18,7 +18,7 @@ pub(super) fn fill(library: &Library<'_>) -> mlua::Result<()> {
     library.table.raw_set("_VERSION", "lua-cmsgpack 0.4.0")
 }
 
-fn pack(given: Given<'_>) -> mlua::Result<LuaString> {
+fn pack(given: CallArguments<'_>) -> mlua::Result<LuaString> {
     if given.values.is_empty() {
         return Err(given.bad(0, "MessagePack pack needs input."));
     }
@@ -28,7 +28,7 @@ fn pack(given: Given<'_>) -> mlua::Result<LuaString> {
 }
 
 struct Packer<'a> {
-    given: Given<'a>,
+    given: CallArguments<'a>,
     out: Vec<u8>,
 }
 
@@ -107,7 +107,7 @@ impl Packer<'_> {
 
 /// Returns the next offset (-1 at the end), followed by `limit` values from `offset` on. If both are 0, returns all values and no
 /// offset.
-fn unpack(given: Given<'_>, limit: i64, offset: i64) -> mlua::Result<MultiValue> {
+fn unpack(given: CallArguments<'_>, limit: i64, offset: i64) -> mlua::Result<MultiValue> {
     let text = given.text(1)?;
     let text = text.as_bytes();
     let (is_all, length) = (limit == 0 && offset == 0, text.len());
@@ -167,7 +167,7 @@ impl UnpackingTable {
 }
 
 struct LuaUnpacker<'a> {
-    given: Given<'a>,
+    given: CallArguments<'a>,
     rest: &'a [u8],
 }
 

@@ -33,12 +33,12 @@ impl<'a> Library<'a> {
     pub(super) fn add<R: IntoLuaMulti>(
         &self,
         name: &str,
-        function: impl Fn(Given<'_>) -> mlua::Result<R> + 'static,
+        function: impl Fn(CallArguments<'_>) -> mlua::Result<R> + 'static,
     ) -> mlua::Result<()> {
         let meter = Rc::clone(self.meter);
         let function = self.lua.create_function(move |lua, values: Variadic<Value>| {
             meter.charge(values.len())?;
-            function(Given { lua, meter: &meter, values: &values })
+            function(CallArguments { lua, meter: &meter, values: &values })
         });
         self.table.raw_set(name, function?)
     }
@@ -53,24 +53,24 @@ impl<T: Copy> PerRun<T> {
     }
 
     /// None unless this run has set it.
-    pub(super) fn get(&self, given: Given<'_>) -> Option<T> {
+    pub(super) fn get(&self, given: CallArguments<'_>) -> Option<T> {
         self.0.get().filter(|(run, _)| *run == given.meter.run()).map(|(_, value)| value)
     }
 
-    pub(super) fn set(&self, given: Given<'_>, value: T) {
+    pub(super) fn set(&self, given: CallArguments<'_>, value: T) {
         self.0.set(Some((given.meter.run(), value)));
     }
 }
 
 /// The arguments of one call. Positions count from 1, as in Lua's errors.
 #[derive(Clone, Copy)]
-pub(super) struct Given<'a> {
+pub(super) struct CallArguments<'a> {
     pub(super) lua: &'a Lua,
     pub(super) meter: &'a Rc<Meter>,
     pub(super) values: &'a [Value],
 }
 
-impl<'a> Given<'a> {
+impl<'a> CallArguments<'a> {
     /// A new table of the functions that `fill` adds.
     pub(super) fn library(self, fill: fn(&Library<'_>) -> mlua::Result<()>) -> mlua::Result<Table> {
         let library = Library::new(self.lua, self.meter)?;

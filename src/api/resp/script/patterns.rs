@@ -29,7 +29,7 @@ pub(super) enum Capture {
         end: usize,
     },
     /// `()`: captures a position, not text.
-    Place(usize),
+    Position(usize),
 }
 
 /// Where a pattern was found.
@@ -108,7 +108,7 @@ impl Matcher<'_, '_> {
             self.pay(1)?;
             match (self.byte(p), self.byte(p + 1)) {
                 (None, _) => return Ok(Some(s)),
-                (Some(b'('), Some(b')')) => return self.open(Capture::Place(s), s, p + 2, deeper),
+                (Some(b'('), Some(b')')) => return self.open(Capture::Position(s), s, p + 2, deeper),
                 (Some(b'('), _) => return self.open(Capture::Open { start: s }, s, p + 1, deeper),
                 (Some(b')'), _) => return self.close(s, p + 1, deeper),
                 (Some(b'$'), None) => return Ok((s == self.subject.len()).then_some(s)),
@@ -240,7 +240,7 @@ impl Matcher<'_, '_> {
     /// `%1`: the same text again.
     fn again(&mut self, s: usize, digit: u8) -> Matched<Option<usize>> {
         let capture = usize::from(digit).checked_sub(usize::from(b'1')).and_then(|place| self.captures.get(place));
-        if let Some(Capture::Place(_)) = capture {
+        if let Some(Capture::Position(_)) = capture {
             return Ok(None);
         }
         let Some(&Capture::Text { start, end }) = capture else {
@@ -333,7 +333,7 @@ mod tests {
             Ok(Some(found)) => {
                 let capture = |capture: &Capture| match capture {
                     Capture::Text { start, end } => format!(" {}", &subject[*start..*end]),
-                    Capture::Place(place) => format!(" @{place}"),
+                    Capture::Position(place) => format!(" @{place}"),
                     Capture::Open { .. } => " open".to_owned(),
                 };
                 let captures: String = found.captures.iter().map(capture).collect();

@@ -5,7 +5,7 @@
 use mlua::{LuaString, MultiValue, Value};
 
 use super::super::args::until_nul;
-use super::native::{Given, Library, RESULTS_MAX};
+use super::native::{CallArguments, Library, RESULTS_MAX};
 use crate::api::resp::numbers::{signed, unsigned};
 
 const INTEGER_BYTES_MAX: usize = 32;
@@ -41,14 +41,14 @@ struct PackField {
 
 /// A format, as far as it has been read.
 struct PackFormat<'a> {
-    given: Given<'a>,
+    given: CallArguments<'a>,
     rest: &'a [u8],
     is_big_endian: bool,
     alignment: usize,
 }
 
 impl<'a> PackFormat<'a> {
-    fn new(given: Given<'a>, text: &'a [u8]) -> mlua::Result<Self> {
+    fn new(given: CallArguments<'a>, text: &'a [u8]) -> mlua::Result<Self> {
         given.meter.charge(text.len())?;
         Ok(Self { given, rest: until_nul(text), is_big_endian: false, alignment: 1 })
     }
@@ -107,12 +107,12 @@ impl<'a> PackFormat<'a> {
     }
 }
 
-fn pack(given: Given<'_>) -> mlua::Result<LuaString> {
+fn pack(given: CallArguments<'_>) -> mlua::Result<LuaString> {
     let text = given.text(1)?;
     let text = text.as_bytes();
     // Redis calls a missing value nil here.
     let values = [given.values, &[Value::Nil]].concat();
-    let given = Given { values: &values, ..given };
+    let given = CallArguments { values: &values, ..given };
     let (mut format, mut out, mut place) = (PackFormat::new(given, &text)?, Vec::new(), 1);
     while let Some(PackField { kind, size, padding }) = format.field(out.len())? {
         given.append(&mut out, &vec![0; padding])?;
@@ -150,7 +150,7 @@ fn big_endian(number: f64, kind: PackKind, size: usize) -> Vec<u8> {
 }
 
 /// Returns the values, and the position after them.
-fn unpack(given: Given<'_>) -> mlua::Result<MultiValue> {
+fn unpack(given: CallArguments<'_>) -> mlua::Result<MultiValue> {
     let (text, data) = (given.text(1)?, given.text(2)?);
     let (text, data) = (text.as_bytes(), data.as_bytes());
     let first = usize::try_from(given.integer_or(3, 1)?).unwrap_or(usize::MAX);
@@ -192,7 +192,7 @@ fn unpack(given: Given<'_>) -> mlua::Result<MultiValue> {
     Ok(values)
 }
 
-fn size(given: Given<'_>) -> mlua::Result<usize> {
+fn size(given: CallArguments<'_>) -> mlua::Result<usize> {
     let text = given.text(1)?;
     let text = text.as_bytes();
     let (mut format, mut total) = (PackFormat::new(given, &text)?, 0_usize);

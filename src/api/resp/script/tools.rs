@@ -6,7 +6,7 @@ use std::rc::Rc;
 use mlua::{Function, LightUserData, Lua, LuaString, MultiValue, Table, Value};
 
 use super::meter::{Meter, NAME, line};
-use super::native::{Given, Library, PerRun};
+use super::native::{CallArguments, Library, PerRun};
 use super::patterns::{Capture, Found, find, find_plain};
 use super::source::digest_of;
 use super::{bit, cjson, cmsgpack, compile, structs, values};
@@ -77,7 +77,7 @@ pub(super) fn all(lua: &Lua, meter: &Rc<Meter>, chosen: &Rc<Cell<Version>>) -> m
 }
 
 /// `redis.sha1hex`
-fn hash(given: Given<'_>) -> mlua::Result<LuaString> {
+fn hash(given: CallArguments<'_>) -> mlua::Result<LuaString> {
     let [value] = given.values else { return Err(refused("ERR wrong number of arguments")) };
     let Some(text) = given.lua.coerce_string(value.clone())? else { return given.lua.create_string(digest_of(b"")) };
     given.meter.charge(text.as_bytes().len())?;
@@ -112,7 +112,7 @@ fn load(
 }
 
 /// `redis.log`: writes to the node's own log.
-fn log(given: Given<'_>) -> mlua::Result<()> {
+fn log(given: CallArguments<'_>) -> mlua::Result<()> {
     if given.values.len() < 2 {
         return Err(refused("ERR redis.log() requires two arguments or more."));
     }
@@ -139,15 +139,15 @@ fn version(lua: &Lua, arguments: &[Value]) -> mlua::Result<Version> {
 }
 
 /// `string.find`
-fn find_in(given: Given<'_>) -> mlua::Result<MultiValue> {
+fn find_in(given: CallArguments<'_>) -> mlua::Result<MultiValue> {
     let is_plain = given.at(4).is_some_and(|plain| *plain != Value::Boolean(false));
-    let (text, found) = search(given, if is_plain { How::Plain } else { How::Either })?;
+    let (text, found) = search(given, if is_plain { SearchMode::Plain } else { SearchMode::Either })?;
     finished(given, places(given.lua, &text.as_bytes(), found)?)
 }
 
 /// `string.match`
-fn match_in(given: Given<'_>) -> mlua::Result<MultiValue> {
-    let (text, Some(mut found)) = search(given, How::Anchored)? else {
+fn match_in(given: CallArguments<'_>) -> mlua::Result<MultiValue> {
+    let (text, Some(mut found)) = search(given, SearchMode::Anchored)? else {
         return Ok(MultiValue::from_vec(vec![Value::Nil]));
     };
     if found.captures.is_empty() {
@@ -156,16 +156,16 @@ fn match_in(given: Given<'_>) -> mlua::Result<MultiValue> {
     finished(given, captured(given.lua, &text.as_bytes(), &found)?)
 }
 
-fn finished(given: Given<'_>, captures: MultiValue) -> mlua::Result<MultiValue> {
+fn finished(given: CallArguments<'_>, captures: MultiValue) -> mlua::Result<MultiValue> {
     if captures.contains(&UNFINISHED) { Err(given.error("unfinished capture")) } else { Ok(captures) }
 }
 
 /// For `gmatch` and `gsub`.
-fn search_in(given: Given<'_>) -> mlua::Result<MultiValue> {
+fn search_in(given: CallArguments<'_>) -> mlua::Result<MultiValue> {
     let how = match &*given.text(4)?.as_bytes() {
-        b"plain" => How::Plain,
-        b"anchored" => How::Anchored,
-        _ => How::Free,
+        b"plain" => SearchMode::Plain,
+        b"anchored" => SearchMode::Anchored,
+        _ => SearchMode::Free,
     };
     let (text, found) = search(given, how)?;
     places(given.lua, &text.as_bytes(), found)
@@ -173,7 +173,7 @@ fn search_in(given: Given<'_>) -> mlua::Result<MultiValue> {
 
 /// What to search for.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum How {
+enum SearchMode {
     /// The literal text.
     Plain,
     /// A pattern, in which a leading `^` is an anchor.
@@ -185,17 +185,19 @@ enum How {
 }
 
 /// Takes a text, a pattern and where to begin. Returns the text, and what was found in it.
-fn search(given: Given<'_>, how: How) -> mlua::Result<(LuaString, Option<Found>)> {
+fn search(given: CallArguments<'_>, how: SearchMode) -> mlua::Result<(LuaString, Option<Found>)> {
     let (subject, pattern, from) = (given.text(1)?, given.text(2)?, given.integer_or(3, 1)?);
     let (text, pattern) = (subject.as_bytes(), pattern.as_bytes());
     let distance = usize::try_from(from.unsigned_abs()).unwrap_or(usize::MAX);
     let from = if from < 0 { text.len().saturating_sub(distance) } else { distance.saturating_sub(1).min(text.len()) };
     given.meter.charge(pattern.len() / 8)?;
     let mut pay = |steps| given.meter.pay(steps);
-    let found = if how == How::Plain || how == How::Either && !pattern.iter().any(|byte| b"^$*+?.([%-".contains(byte)) {
+    let found = if how == SearchMode::Plain
+        || how == SearchMode::Either && !pattern.iter().any(|byte| b"^$*+?.([%-".contains(byte))
+    {
         find_plain(&text, &pattern, from, &mut pay)
     } else {
-        find(&text, &pattern, from, how != How::Free, &mut pay)
+        find(&text, &pattern, from, how != SearchMode::Free, &mut pay)
     };
     Ok((subject.clone(), found.map_err(|fault| given.error(fault))?))
 }
@@ -216,7 +218,7 @@ fn places(lua: &Lua, text: &[u8], found: Option<Found>) -> mlua::Result<MultiVal
 fn captured(lua: &Lua, text: &[u8], found: &Found) -> mlua::Result<MultiValue> {
     let value = |capture: &Capture| match *capture {
         Capture::Text { start, end } => Ok(Value::String(lua.create_string(text.get(start..end).unwrap_or_default())?)),
-        Capture::Place(place) => Ok(number(place + 1)),
+        Capture::Position(place) => Ok(number(place + 1)),
         Capture::Open { .. } => Ok(UNFINISHED),
     };
     Ok(MultiValue::from_vec(found.captures.iter().map(value).collect::<mlua::Result<_>>()?))

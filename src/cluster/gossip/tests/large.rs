@@ -50,7 +50,7 @@ async fn nodes_of_a_large_cluster_find_a_new_one() {
 
     let c = start(&net, unhurried("c", 3, &[&seed])).await;
     all_hear_each_other(&[&a, &b, &c]).await;
-    let said = Card { open_shards: 7, ..card(at(3), 1) };
+    let said = GossipedState { open_shards: 7, ..card(at(3), 1) };
     c.say(said.clone());
     until(&b, |peers| peers.iter().any(|peer| peer.card == said)).await;
     assert_eq!([&a, &b, &c].map(|gossip| gossip.malformed()), [0; 3]);

@@ -129,8 +129,8 @@ fn at(port: u16) -> SocketAddr {
     ([127, 0, 0, 1], port).into()
 }
 
-fn card(address: SocketAddr, boot: u64) -> Card {
-    Card {
+fn card(address: SocketAddr, boot: u64) -> GossipedState {
+    GossipedState {
         address,
         storage_id: StorageId(u64::from(address.port())),
         slot: Slot::new(1),
@@ -214,7 +214,7 @@ async fn three_nodes_find_each_other_from_one_seed() {
     assert_eq!(net.dialled(at(2)), [at(1), at(3)]);
     assert_eq!(net.dialled(at(3)), [at(1), at(2)]);
 
-    let said = Card { ready: true, open_shards: 7, ceiling: Ballot(6), ..card(at(2), 1) };
+    let said = GossipedState { ready: true, open_shards: 7, ceiling: Ballot(6), ..card(at(2), 1) };
     b.say(said.clone());
     until(&a, |peers| peers.iter().any(|peer| peer.card == said)).await;
     until(&c, |peers| peers.iter().any(|peer| peer.card == said)).await;
@@ -241,13 +241,13 @@ async fn a_node_that_leaves_is_known_to_be_gone_and_its_next_incarnation_is_beli
 async fn a_node_on_another_disk_is_another_incarnation() {
     let (net, a, b) = two_nodes().await;
     let seed = at(1).to_string();
-    b.say(Card { position: 900, ..card(at(2), 1) });
+    b.say(GossipedState { position: 900, ..card(at(2), 1) });
     until(&a, |peers| live(peers) == ["b"] && peers[0].card.position == 900).await;
     b.close().await;
     net.leave(at(2));
     // Started later, and its first boot all the same.
     let b = start(&net, Config { since_ms: 2, ..config("b", at(2), 1, &[&seed]) }).await;
-    b.say(Card { storage_id: StorageId(77), position: 3, ..card(at(2), 1) });
+    b.say(GossipedState { storage_id: StorageId(77), position: 3, ..card(at(2), 1) });
     let back = until(&a, |peers| peers.iter().any(|peer| peer.live && peer.card.storage_id == StorageId(77))).await;
     assert_eq!((back.len(), back[0].card.position), (1, 3));
 }
@@ -425,7 +425,7 @@ async fn unreadable_gossip_does_no_harm() {
         send(bytes);
         tokio::task::yield_now().await;
     }
-    let said = Card { open_shards: 77, ..card(at(2), 1) };
+    let said = GossipedState { open_shards: 77, ..card(at(2), 1) };
     b.say(said.clone());
     until(&a, |peers| live(peers) == ["b"] && peers[0].card == said).await;
 }
@@ -436,10 +436,10 @@ async fn a_message_that_breaks_an_assertion_of_chitchat_ends_one_session_alone()
 
     // A highest version below that of a key: chitchat panics on it.
     assert!(net.inject(at(2), at(1), bad_ack("b", "open_shards", 1_000_009, 1_000_007)));
-    let said = Card { open_shards: 78, ..card(at(1), 1) };
+    let said = GossipedState { open_shards: 78, ..card(at(1), 1) };
     a.say(said.clone());
     until(&b, |peers| live(peers) == ["a"] && peers[0].card == said).await;
-    b.say(Card { lag_frames: 3, ..card(at(2), 1) });
+    b.say(GossipedState { lag_frames: 3, ..card(at(2), 1) });
     until(&a, |peers| live(peers) == ["b"] && peers[0].card.lag_frames == 3).await;
 }
 
@@ -566,7 +566,7 @@ async fn nodes_that_were_cut_off_are_away_and_come_back_by_themselves() {
     network.cut(&names[1], &names[2]);
     until(a, |peers| live(peers) == ["b"]).await;
     until(c, |peers| live(peers).is_empty()).await;
-    let said = Card { open_shards: 9, ..card(transports[2].local_addr(), 1) };
+    let said = GossipedState { open_shards: 9, ..card(transports[2].local_addr(), 1) };
     c.say(said.clone());
     network.heal(&names[0], &names[2]);
     network.heal(&names[1], &names[2]);

@@ -57,12 +57,12 @@ async fn nodes_of_both_versions_tell_each_other_of_all() {
 
     until(&a, |peers| live(peers) == ["b", "c"]).await;
     until(&c, |peers| live(peers) == ["a", "b"]).await;
-    let said = Card { open_shards: 7, ..card(at(3), 1) };
+    let said = GossipedState { open_shards: 7, ..card(at(3), 1) };
     c.say(said.clone());
     let hears = async |chitchat: Arc<tokio::sync::Mutex<Chitchat>>| {
         let chitchat = chitchat.lock().await;
         let of_c = chitchat.node_states().iter().find(|(id, _)| &*id.node_id == "c");
-        let card = of_c.map(|(_, state)| Card::read(state.key_values()));
+        let card = of_c.map(|(_, state)| GossipedState::read(state.key_values()));
         card == Some(Ok(Some((said.clone(), false)))) && chitchat.live_nodes().count() == 3
     };
     let waiting = async {

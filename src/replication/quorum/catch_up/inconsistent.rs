@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use super::on_demand;
-use super::rows::{With, fetches_ended};
+use super::rows::{PeerComparison, fetches_ended};
 use crate::replication::quorum::Input;
 use crate::replication::quorum::handles::{Handles, HelperError, blocking};
 use crate::replication::quorum::input::RepairProgress;
@@ -37,7 +37,7 @@ pub(in crate::replication::quorum) async fn repair(shard: ShardId, handles: Hand
     };
     // Comparisons use versions, not ballots. Without this step, each row that a missed transaction only read would open
     // another gap at its next write.
-    if let Err(error) = With::new(peer, &handles).fetch_raised(&shard).await {
+    if let Err(error) = PeerComparison::new(peer, &handles).fetch_raised(&shard).await {
         tracing::debug!(%shard, %peer, %error, "ballots were not compared");
     }
 }

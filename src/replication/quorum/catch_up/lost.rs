@@ -10,7 +10,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::rows::With;
+use super::rows::PeerComparison;
 use crate::replication::quorum::Input;
 use crate::replication::quorum::handles::{Handles, HelperError, blocking};
 use crate::replication::quorum::input::{Lost, Voters};
@@ -76,7 +76,7 @@ async fn regain(shard: &ShardId, handles: &Handles) -> Result<(), HelperError> {
 
 /// Fetches the peer's rows, including records that it had accepted but not yet committed.
 async fn fetch(peer: &crate::types::NodeId, shard: &ShardId, handles: &Handles) -> Result<(), HelperError> {
-    let mut with = With::new(peer, handles);
+    let mut with = PeerComparison::new(peer, handles);
     with.level(shard).await?;
     // A record that was chosen again keeps its version, but its higher ballot outranks the votes in between.
     with.fetch_raised(shard).await

@@ -14,7 +14,7 @@ use futures_util::future::{BoxFuture, join_all};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::{mpsc, oneshot};
 
-use super::rows::With;
+use super::rows::PeerComparison;
 use crate::cluster::membership::Membership;
 use crate::replication::quorum::Input;
 use crate::replication::quorum::handles::{Handles, HelperError};
@@ -115,7 +115,7 @@ pub(super) async fn rows(shard: &ShardId, handles: &Handles) -> Result<Vec<NodeI
     settle(handles, shard.clone()).await.map_err(|error| Rejection::NoQuorum(error.to_string()))?;
     let fetch = |peer: NodeId| {
         let (handles, shard) = (handles.clone(), shard.clone());
-        async move { With::new(&peer, &handles).level(&shard).await.map(|()| peer.clone()) }.boxed()
+        async move { PeerComparison::new(&peer, &handles).level(&shard).await.map(|()| peer.clone()) }.boxed()
     };
     of_majority(handles, Some(shard), fetch).await
 }
@@ -129,7 +129,7 @@ pub(in crate::replication::quorum) async fn all(handles: &Handles, next: &Member
     let fetch = |peer: NodeId| {
         let (handles, next) = (handles.clone(), next.clone());
         let comes_here = move |shard: &ShardId| me.is_some_and(|me| next.gains(me, shard));
-        async move { With::new(&peer, &handles).fetch_all(comes_here).await }.boxed()
+        async move { PeerComparison::new(&peer, &handles).fetch_all(comes_here).await }.boxed()
     };
     of_majority(handles, None, fetch).await.map(drop)
 }
@@ -138,8 +138,11 @@ async fn shards(handles: &Handles) -> Result<Vec<ShardId>, Rejection> {
     let of = |peer: NodeId| {
         let handles = handles.clone();
         let names = async move {
-            let filled =
-                With::new(&peer, &handles).shards().await?.into_iter().filter(|(_, summary)| summary.sum.live != 0);
+            let filled = PeerComparison::new(&peer, &handles)
+                .shards()
+                .await?
+                .into_iter()
+                .filter(|(_, summary)| summary.sum.live != 0);
             Ok(filled.map(|(shard, _)| shard).collect::<Vec<_>>())
         };
         names.boxed()

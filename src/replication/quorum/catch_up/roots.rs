@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 
-use super::rows::With;
+use super::rows::PeerComparison;
 use crate::replication::quorum::Input;
 use crate::replication::quorum::handles::{Handles, HelperError, blocking};
 use crate::store::digest::{Root, Summary};
@@ -73,7 +73,7 @@ fn due(handles: &Handles, round: usize) -> Vec<NodeId> {
 
 async fn ask_one(handles: &Handles, shards: &BTreeMap<ShardId, Summary>, peer: &NodeId) {
     let mine = of_both(shards, handles, peer);
-    match tokio::time::timeout(ASK_TIMEOUT, With::new(peer, handles).root()).await {
+    match tokio::time::timeout(ASK_TIMEOUT, PeerComparison::new(peer, handles).root()).await {
         Ok(Ok(theirs)) => {
             // The send fails only during shutdown.
             let _ = handles.inputs.send(Input::CompareRoot { peer: peer.clone(), mine, theirs }).await;

@@ -23,7 +23,7 @@ use crate::replication::quorum::handles::{CaughtUpWith, Handles, HelperError, PR
 use crate::replication::register::{Address, Record};
 use crate::replication::repair::{Comparison, KEYS_PER_REQUEST_MAX, Next, portions};
 use crate::replication::wire::{self, Answer, Collection, Refused, Request, SHARDS_PER_ANSWER_MAX};
-use crate::store::compare::{PAIRS_PER_SCAN_MAX, Place, Versions};
+use crate::store::compare::{PAIRS_PER_SCAN_MAX, ScanPosition, Versions};
 use crate::store::digest::{Buckets, Digest, Fingerprint, Root, Summary};
 use crate::store::update::Op;
 use crate::store::{self, Seen, Shard, is_forgotten, is_missed};
@@ -64,7 +64,7 @@ pub(in crate::replication::quorum) async fn catch_up(peer: usize, node: NodeId, 
     loop {
         let permit = if is_observer { handles.observer_comparisons.acquire().await.ok() } else { None };
         let began = handles.clock.monotonic();
-        let mut with = With::new(&node, &handles);
+        let mut with = PeerComparison::new(&node, &handles);
         let compared = with.compare(async |rows| {
             let took = handles.clock.monotonic().saturating_sub(began);
             metrics::histogram!(telemetry::COMPARISON_SECONDS).record(took.as_secs_f64());
@@ -88,7 +88,7 @@ pub(in crate::replication::quorum) async fn catch_up(peer: usize, node: NodeId, 
 }
 
 /// A comparison with one peer, and the requests that helpers make of that peer.
-pub(in crate::replication::quorum) struct With<'a> {
+pub(in crate::replication::quorum) struct PeerComparison<'a> {
     node: &'a NodeId,
     handles: &'a Handles,
     /// Rows fetched.
@@ -99,7 +99,7 @@ pub(in crate::replication::quorum) struct With<'a> {
     compared: Counter,
 }
 
-impl<'a> With<'a> {
+impl<'a> PeerComparison<'a> {
     pub(in crate::replication::quorum) fn new(node: &'a NodeId, handles: &'a Handles) -> Self {
         let (bytes, compared) = (telemetry::COMPARED_BYTES, telemetry::COMPARED_ROWS);
         let (bytes, compared) = (metrics::counter!(bytes), metrics::counter!(compared));
@@ -135,13 +135,13 @@ impl<'a> With<'a> {
         shard: &ShardId,
         (after, upto): (Option<&Key>, Option<&Key>),
         sum: Fingerprint,
-    ) -> Result<Heard, HelperError> {
+    ) -> Result<ReplicaAnswer, HelperError> {
         let (after, upto) = (after.cloned(), upto.cloned());
         let mut answers = self.ask(&Request::Prints { shard: shard.clone(), after, upto, sum }).await?;
-        let mut heard = Heard::default();
+        let mut heard = ReplicaAnswer::default();
         while let Some(answer) = answers.next().await? {
             match answer {
-                Answer::SamePrints(floor) => heard = Heard { floor, rows: None },
+                Answer::SamePrints(floor) => heard = ReplicaAnswer { floor, rows: None },
                 Answer::Prints(floor, told) => {
                     let rows = heard.rows.get_or_insert_default();
                     rows.extend(told.into_iter().map(|(key, upd, print)| (key, Seen { upd, print })));
@@ -523,8 +523,8 @@ fn missed(open: &Shard, versions: &Versions, pairs: Vec<(Key, Ballot)>) -> Resul
 
 /// The live local keys, in the buckets that `theirs` covers, that the peer has since deleted and garbage-collected.
 fn deleted_since(open: &Shard, theirs: &Versions, floor: Ballot) -> Result<Vec<Key>, store::Error> {
-    let (mut place, mut deleted) = (Place::Start, Vec::new());
-    while place != Place::End {
+    let (mut place, mut deleted) = (ScanPosition::Start, Vec::new());
+    while place != ScanPosition::End {
         for (key, _) in open.next_pairs(&theirs.buckets, &mut place, PAIRS_PER_SCAN_MAX)? {
             let Some(theirs) = theirs.of(&key) else { continue };
             let live = open.stored(&key)?.filter(|row| row.op != Op::Del);
@@ -584,7 +584,7 @@ impl PeerAnswers {
 
 /// A replica's report on one scrub chunk.
 #[derive(Debug, Default)]
-pub(in crate::replication::quorum) struct Heard {
+pub(in crate::replication::quorum) struct ReplicaAnswer {
     pub(in crate::replication::quorum) floor: Ballot,
     /// `None` if its rows are the same as this node's.
     pub(in crate::replication::quorum) rows: Option<BTreeMap<Key, Seen>>,

@@ -9,7 +9,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::{mpsc, oneshot};
 
 use super::on_demand;
-use super::rows::With;
+use super::rows::PeerComparison;
 use crate::cluster::membership::{Membership, Quorums};
 use crate::replication::quorum::Input;
 use crate::replication::quorum::copies::{USED_MAX, UsedCopy};
@@ -224,7 +224,7 @@ async fn tell_all(handles: &Handles, shards: &[ShardId]) {
     let peers: Vec<NodeId> =
         handles.transport.links().into_iter().map(|link| link.node).filter(|node| members.contains(node)).collect();
     let told = peers.iter().map(async |peer| {
-        match tokio::time::timeout(ANNOUNCE_WITHIN, With::new(peer, handles).follow(shards, false)).await {
+        match tokio::time::timeout(ANNOUNCE_WITHIN, PeerComparison::new(peer, handles).follow(shards, false)).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => {
                 tracing::debug!(%peer, %error, "could not send a peer the list of shards that are used here")

@@ -21,7 +21,7 @@ use tokio::sync::Notify;
 use super::floors;
 use crate::clock::{Clock as _, nanos};
 use crate::replication::collection::{Agreement, LOOKS_MAX, Schedule};
-use crate::replication::quorum::catch_up::rows::With;
+use crate::replication::quorum::catch_up::rows::PeerComparison;
 use crate::replication::quorum::handles::{Handles, HelperError, blocking};
 use crate::replication::quorum::input::Replicas;
 use crate::replication::wire::Collection;
@@ -157,7 +157,7 @@ async fn see_to(handles: &Handles, shard: &ShardId, floor: Ballot) {
 }
 
 async fn forget(handles: &Handles, collection: &Collection, peers: &[NodeId]) -> Result<Collected, HelperError> {
-    let with = || peers.iter().map(|peer| With::new(peer, handles));
+    let with = || peers.iter().map(|peer| PeerComparison::new(peer, handles));
     let mine = floors::refuse(handles, collection).await?;
     let theirs = try_join_all(with().map(async |with| with.refuse(collection).await)).await?;
     let above = theirs.iter().map(|refused| refused.floor).fold(mine.floor, Ballot::max);

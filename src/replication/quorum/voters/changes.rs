@@ -28,7 +28,7 @@ use crate::cluster::membership::{FIRST_EPOCH, Membership, names};
 use crate::cluster::observers::MemberChange;
 use crate::cluster::status::RECOVER;
 use crate::replication::quorum::catch_up;
-use crate::replication::quorum::catch_up::rows::With;
+use crate::replication::quorum::catch_up::rows::PeerComparison;
 use crate::replication::quorum::handles::{Handles, HelperError, connected};
 use crate::types::{NodeId, ShardId, StorageId};
 
@@ -107,11 +107,11 @@ pub(in crate::replication::quorum) async fn serve(mut orders: mpsc::Receiver<Vot
 
 /// The work that is due and since when, and the last logged state of the cluster's founding.
 #[derive(Debug, Default)]
-struct Due(Option<(Chore, Duration)>, Option<Founding>);
+struct Due(Option<(MaintenanceTask, Duration)>, Option<Founding>);
 
 /// What a node does without being asked to.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Chore {
+enum MaintenanceTask {
     /// Ending the joint epoch.
     Finish(u64),
     /// Putting a new disk in a lost one's place.
@@ -152,8 +152,8 @@ impl Due {
         let rank =
             membership.voters().filter(|voter| voter.replica() < me && connected.contains(&voter.replica())).count();
         let time_limit = match task {
-            Chore::Finish(_) => Duration::ZERO,
-            Chore::Replace(_) | Chore::Bind => LOST_FOR,
+            MaintenanceTask::Finish(_) => Duration::ZERO,
+            MaintenanceTask::Replace(_) | MaintenanceTask::Bind => LOST_FOR,
         };
         let is_mine = membership.is_voter(me)
             && now.saturating_sub(since) >= time_limit + PRECEDENCE * u32::try_from(rank).unwrap_or(u32::MAX);
@@ -161,11 +161,13 @@ impl Due {
             return;
         }
         let done = match &task {
-            Chore::Finish(_) => finish(handles, &membership).await,
+            MaintenanceTask::Finish(_) => finish(handles, &membership).await,
             // This change could not finish, and would block every other. `status` says what is missing.
-            Chore::Replace(change) if cannot_end(&membership, change, &connected) => Ok(()),
-            Chore::Replace(change) => write(handles, |now| now.begin(change).map_err(refused(change))).await.map(drop),
-            Chore::Bind => write(handles, |now| Ok(Some(now.clone()))).await.map(drop),
+            MaintenanceTask::Replace(change) if cannot_end(&membership, change, &connected) => Ok(()),
+            MaintenanceTask::Replace(change) => {
+                write(handles, |now| now.begin(change).map_err(refused(change))).await.map(drop)
+            }
+            MaintenanceTask::Bind => write(handles, |now| Ok(Some(now.clone()))).await.map(drop),
         };
         if let Err(error) = done {
             tracing::warn!(?task, %error, "changing the cluster's configuration; it is tried again");
@@ -178,17 +180,17 @@ fn cannot_end(membership: &Membership, change: &VoterChange, connected: &BTreeSe
     next.is_some_and(|next| next.cannot_decide(|slot| connected.contains(&slot)).is_some())
 }
 
-fn task(membership: &Membership, connected: &BTreeSet<usize>) -> Option<Chore> {
+fn task(membership: &Membership, connected: &BTreeSet<usize>) -> Option<MaintenanceTask> {
     if membership.is_joint() {
-        return Some(Chore::Finish(membership.epoch()));
+        return Some(MaintenanceTask::Finish(membership.epoch()));
     }
     if let Some(change) = membership.lost_disk(|slot| connected.contains(&slot)) {
-        return Some(Chore::Replace(change));
+        return Some(MaintenanceTask::Replace(change));
     }
     let is_unbound = membership.voters().any(|voter| voter.storage_id.is_none());
     let all_there = membership.voters().all(|voter| connected.contains(&voter.replica()));
     let several = membership.members().len() > 1;
-    (is_unbound && all_there && several && membership.epoch() >= FIRST_EPOCH).then_some(Chore::Bind)
+    (is_unbound && all_there && several && membership.epoch() >= FIRST_EPOCH).then_some(MaintenanceTask::Bind)
 }
 
 /// Writes the first configuration, if that is this node's job and no other node has heard of one since it connected. No node
@@ -201,7 +203,8 @@ async fn found(handles: &Handles, membership: &Membership) {
         _ => known_voters(handles, membership),
     };
     let asked = voters.into_iter().map(async |peer| {
-        let asked = tokio::time::timeout(ASK_TIMEOUT, With::new(&peer, handles).fetch_all(ShardId::is_system)).await;
+        let asked =
+            tokio::time::timeout(ASK_TIMEOUT, PeerComparison::new(&peer, handles).fetch_all(ShardId::is_system)).await;
         asked
             .unwrap_or(Err(HelperError::Unsettled))
             .inspect_err(|error| tracing::debug!(%peer, %error, "asking for the configuration"))
@@ -228,7 +231,8 @@ fn known_voters(handles: &Handles, membership: &Membership) -> Vec<NodeId> {
 async fn have_registered(handles: &Handles, membership: &Membership) {
     let disk = handles.handshake.figures().storage_id;
     for peer in known_voters(handles, membership) {
-        let why = match tokio::time::timeout(REGISTER_TIMEOUT, With::new(&peer, handles).register(disk)).await {
+        let why = match tokio::time::timeout(REGISTER_TIMEOUT, PeerComparison::new(&peer, handles).register(disk)).await
+        {
             Ok(Ok(())) => {
                 handles.handshake.set_unregistered(None);
                 return tracing::info!(%peer, "registered as a member");
@@ -250,7 +254,7 @@ async fn refuse_twin(handles: &Handles, node: &NodeId, disk: StorageId) -> Resul
     let is_meant = |other| membership.newest_disk(node).is_none_or(|meant| meant == other);
     let is_before = |other| other != disk && (is_meant(other) || other < disk);
     let asked = voters.map(async |voter| {
-        let known = tokio::time::timeout(TWIN_TIMEOUT, With::new(&voter, handles).disk_of(node)).await;
+        let known = tokio::time::timeout(TWIN_TIMEOUT, PeerComparison::new(&voter, handles).disk_of(node)).await;
         (voter, known.ok().and_then(Result::ok).flatten())
     });
     let mut known = futures_util::future::join_all(asked).await.into_iter();
@@ -347,7 +351,7 @@ async fn level(handles: &Handles, next: &Membership, node: &NodeId) -> Result<()
     if handles.handshake.node() == *node {
         return catch_up::on_demand::all(handles, next).await.map_err(|why| why.to_string());
     }
-    With::new(node, handles).wait_caught_up(next).await.map_err(|error| error.to_string())
+    PeerComparison::new(node, handles).wait_caught_up(next).await.map_err(|error| error.to_string())
 }
 
 /// Ends a joint epoch if its new voters know what the old ones chose.

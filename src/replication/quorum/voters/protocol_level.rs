@@ -15,7 +15,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::register::write;
 use crate::cluster::membership::{MEMBERS_MAX, Membership};
-use crate::cluster::protocol::{ProtocolLevel, Spoken, VersionCensus};
+use crate::cluster::protocol::{ProtocolLevel, SeenVersion, VersionSurvey};
 use crate::cluster::recovery::listed;
 use crate::messagepack::at_most;
 use crate::replication::quorum::handles::Handles;
@@ -27,13 +27,13 @@ use crate::types::{NodeId, StorageId};
 /// Requests that wait for a level: as many as may wait for the driver.
 pub(in crate::replication::quorum) const ORDERS_MAX: usize = 16_384;
 /// Timeout for a voter to report the hellos that it has seen. A client waits meanwhile.
-const CENSUS_TIMEOUT: Duration = Duration::from_secs(1);
+const SURVEY_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(in crate::replication::quorum) type RaiseOrder = (ProtocolLevel, oneshot::Sender<Result<(), Rejection>>);
 
 /// The request of a call, answered by one [`HellosSeen`]. Versions before 4 refuse it.
 #[derive(Debug, Serialize, Deserialize)]
-pub(in crate::replication::quorum) enum CensusRequest {
+pub(in crate::replication::quorum) enum SurveyRequest {
     HellosSeen,
 }
 
@@ -41,7 +41,7 @@ pub(in crate::replication::quorum) enum CensusRequest {
 #[derive(Debug, Serialize, Deserialize)]
 pub(in crate::replication::quorum) struct HellosSeen {
     #[serde(deserialize_with = "at_most::<_, _, MEMBERS_MAX>")]
-    hellos: Vec<(NodeId, StorageId, Spoken)>,
+    hellos: Vec<(NodeId, StorageId, SeenVersion)>,
 }
 
 impl HellosSeen {
@@ -50,15 +50,15 @@ impl HellosSeen {
     }
 
     async fn by(voter: &NodeId, handles: &Handles) -> Option<Self> {
-        let mut answers = handles.transport.call(voter, wire::encode(&CensusRequest::HellosSeen).ok()?).await.ok()?;
+        let mut answers = handles.transport.call(voter, wire::encode(&SurveyRequest::HellosSeen).ok()?).await.ok()?;
         wire::decode(&answers.recv().await?.ok()?).ok()
     }
 
     /// Boot counters of different disks do not compare, so only a node's newest disk counts.
-    fn add_to(self, census: &mut VersionCensus, membership: &Membership) {
+    fn add_to(self, survey: &mut VersionSurvey, membership: &Membership) {
         for (node, disk, spoken) in self.hellos {
             if membership.slot_of(&node, disk).is_some() {
-                census.add(node, spoken);
+                survey.add(node, spoken);
             }
         }
     }
@@ -98,12 +98,12 @@ async fn raise(handles: &Handles, level: ProtocolLevel) -> Result<(), Rejection>
         return Ok(());
     }
     if !matches!(handles.ask(|reply| Input::RaiseIfLone(level, reply)).await, Ok(Some(true))) {
-        let census = take_census(handles, level).await?;
+        let survey = survey_versions(handles, level).await?;
         let raised =
-            |now: &Membership| Ok(check(&census, nodes(now, &census), level).is_ok().then(|| now.raised_to(level)));
+            |now: &Membership| Ok(check(&survey, nodes(now, &survey), level).is_ok().then(|| now.raised_to(level)));
         let written = write(handles, raised).await.map_err(|why| Rejection::NoQuorum(why.to_string()))?;
         if written.protocol_level() < level {
-            return check(&census, nodes(&written, &census), level);
+            return check(&survey, nodes(&written, &survey), level);
         }
     }
     tracing::info!(%level, "the protocol level is raised for good: builds that do not know it can no longer run here");
@@ -111,46 +111,46 @@ async fn raise(handles: &Handles, level: ProtocolLevel) -> Result<(), Rejection>
 }
 
 /// Finds out which version each member spoke last. Refuses at once if a connected one is too old.
-async fn take_census(handles: &Handles, level: ProtocolLevel) -> Result<VersionCensus, Rejection> {
-    let (membership, me, mut census) =
-        (handles.handshake.membership(), handles.handshake.node(), VersionCensus::default());
-    HellosSeen::here(handles).add_to(&mut census, &membership);
+async fn survey_versions(handles: &Handles, level: ProtocolLevel) -> Result<VersionSurvey, Rejection> {
+    let (membership, me, mut survey) =
+        (handles.handshake.membership(), handles.handshake.node(), VersionSurvey::default());
+    HellosSeen::here(handles).add_to(&mut survey, &membership);
     let slot_of = |node: &NodeId| membership.slot_of(node, handles.handshake.connected(node)?);
     let others = membership.members().iter().map(|member| &member.node).filter(|node| **node != me);
     let (connected, away): (BTreeSet<_>, BTreeSet<_>) = others.partition(|node| slot_of(node).is_some());
-    check(&census, connected, level)?;
+    check(&survey, connected, level)?;
     if away.is_empty() {
-        return Ok(census);
+        return Ok(survey);
     }
     let mut asked = FuturesUnordered::new();
     for voter in membership.voters().filter(|voter| slot_of(&voter.node) == Some(voter.slot)) {
-        let seen = tokio::time::timeout(CENSUS_TIMEOUT, HellosSeen::by(&voter.node, handles));
+        let seen = tokio::time::timeout(SURVEY_TIMEOUT, HellosSeen::by(&voter.node, handles));
         asked.push(async move { (voter.replica(), seen.await) });
     }
     let mut heard: BTreeSet<usize> = handles.me().into_iter().collect();
     while let Some((slot, seen)) = asked.next().await {
         let Ok(Some(seen)) = seen else { continue };
-        seen.add_to(&mut census, &membership);
+        seen.add_to(&mut survey, &membership);
         heard.insert(slot);
         // A voter that has just died is not waited for.
         if membership.quorums().is_met(|slot| heard.contains(&slot))
-            && check(&census, nodes(&membership, &census), level).is_ok()
+            && check(&survey, nodes(&membership, &survey), level).is_ok()
         {
             break;
         }
     }
-    Ok(census)
+    Ok(survey)
 }
 
 /// The voters, and the observers that some node is connected to. One that has vanished most likely never comes back.
-fn nodes<'a>(membership: &'a Membership, census: &VersionCensus) -> BTreeSet<&'a NodeId> {
+fn nodes<'a>(membership: &'a Membership, survey: &VersionSurvey) -> BTreeSet<&'a NodeId> {
     let nodes = membership.members().iter().map(|member| &member.node);
-    nodes.filter(|node| membership.has_vote(node) || census.has(node)).collect()
+    nodes.filter(|node| membership.has_vote(node) || survey.has(node)).collect()
 }
 
 /// Refuses unless all of `nodes` have shown that they know `level`.
-fn check(census: &VersionCensus, nodes: BTreeSet<&NodeId>, level: ProtocolLevel) -> Result<(), Rejection> {
-    let obstacles: Vec<_> = nodes.into_iter().filter_map(|node| census.obstacle(node, level)).collect();
+fn check(survey: &VersionSurvey, nodes: BTreeSet<&NodeId>, level: ProtocolLevel) -> Result<(), Rejection> {
+    let obstacles: Vec<_> = nodes.into_iter().filter_map(|node| survey.obstacle(node, level)).collect();
     if obstacles.is_empty() {
         return Ok(());
     }

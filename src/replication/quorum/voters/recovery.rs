@@ -21,7 +21,7 @@ use crate::cluster::membership::{Member, Membership};
 use crate::cluster::recovery::listed;
 use crate::cluster::status::RECOVER;
 use crate::replication::quorum::Input;
-use crate::replication::quorum::catch_up::rows::With;
+use crate::replication::quorum::catch_up::rows::PeerComparison;
 use crate::replication::quorum::handles::{Handles, HelperError, blocking, connected};
 use crate::replication::quorum::input::{Lost, Voters};
 use crate::store::{self, Rejection};
@@ -71,7 +71,7 @@ pub(super) async fn recover(handles: &Handles) -> Result<(), ChangeError> {
 }
 
 /// The three kinds of recovery in the diagram at the top of this file.
-enum WayOut {
+enum RecoveryPlan {
     Alone,
     Survivors,
     Files,
@@ -90,14 +90,14 @@ impl Recovery<'_> {
         // Reading all files may have taken minutes.
         let voters = self.voters().await?;
         match self.way_out(&voters).await? {
-            WayOut::Alone => self.decide_alone(&voters).await,
-            WayOut::Survivors => self.do_without(&voters).await,
-            WayOut::Files if self.handles.lost.borrow().is_empty() => Err(ChangeError::NotLost(IN_REACH)),
-            WayOut::Files => self.take_as_is(&voters).await,
+            RecoveryPlan::Alone => self.decide_alone(&voters).await,
+            RecoveryPlan::Survivors => self.do_without(&voters).await,
+            RecoveryPlan::Files if self.handles.lost.borrow().is_empty() => Err(ChangeError::NotLost(IN_REACH)),
+            RecoveryPlan::Files => self.take_as_is(&voters).await,
         }
     }
 
-    async fn way_out(&self, voters: &Voters) -> Result<WayOut, ChangeError> {
+    async fn way_out(&self, voters: &Voters) -> Result<RecoveryPlan, ChangeError> {
         let (handshake, membership, away) = (&self.handles.handshake, &voters.membership, voters.away());
         if voters.me.is_none() && handshake.slot().is_some() {
             return Err(ChangeError::NotLost(BARRED));
@@ -105,10 +105,10 @@ impl Recovery<'_> {
         let is_there = |slot| !away.contains(&slot);
         // New disks do not vote, though they are there.
         if handshake.founding().is_some() || !membership.quorums().is_met(is_there) {
-            return self.refuse_if_seen(voters).await.map(|()| WayOut::Alone);
+            return self.refuse_if_seen(voters).await.map(|()| RecoveryPlan::Alone);
         }
         if !membership.is_enough(is_there) {
-            return self.refuse_if_seen(voters).await.map(|()| WayOut::Survivors);
+            return self.refuse_if_seen(voters).await.map(|()| RecoveryPlan::Survivors);
         }
         let has_other_disk =
             |voter: &Member| handshake.connected(&voter.node).is_some_and(|disk| !voter.is(&voter.node, disk));
@@ -119,7 +119,7 @@ impl Recovery<'_> {
         match (has_lost, may_come) {
             (true, true) => Err(ChangeError::NotLost(MAY_HAVE_MORE)),
             (false, _) if may_come || would_heal => Err(ChangeError::NotLost(IN_REACH)),
-            _ => Ok(WayOut::Files),
+            _ => Ok(RecoveryPlan::Files),
         }
     }
 
@@ -167,7 +167,7 @@ impl Recovery<'_> {
         handles.copies.none_given_up().await;
         for peer in &self.survivors(voters) {
             self.step(format!("fetching what {peer} has"));
-            if let Err(error) = With::new(peer, handles).fetch_all(|shard| !shard.is_system()).await {
+            if let Err(error) = PeerComparison::new(peer, handles).fetch_all(|shard| !shard.is_system()).await {
                 self.give_up(format!("Not all that {peer} has could be fetched ({error}): restore its backup"));
             }
         }
@@ -211,7 +211,9 @@ impl Recovery<'_> {
                 continue;
             }
             for (_, peer) in &voters.peers {
-                let asked = tokio::time::timeout(ASK_TIMEOUT, With::new(peer, self.handles).disk_of(&lost.node)).await;
+                let asked =
+                    tokio::time::timeout(ASK_TIMEOUT, PeerComparison::new(peer, self.handles).disk_of(&lost.node))
+                        .await;
                 let Ok(Ok(disk)) = asked else {
                     return Err(unavailable(format!("{peer} does not answer; no vote was taken away, try again")));
                 };
@@ -228,7 +230,7 @@ impl Recovery<'_> {
         let (manager, lost) = (self.handles.manager.clone(), voters.away());
         let mut shards = BTreeSet::from_iter(blocking(move || manager.all_shards()).await.unwrap_or_default());
         for (_, peer) in &voters.peers {
-            shards.extend(With::new(peer, self.handles).shards().await.unwrap_or_default().into_keys());
+            shards.extend(PeerComparison::new(peer, self.handles).shards().await.unwrap_or_default().into_keys());
         }
         shards.retain(|shard| voters.membership.has_lost_majority(shard, &lost));
         for shard in &shards {
@@ -253,7 +255,9 @@ impl Recovery<'_> {
             self.take_as_is(&now).await?;
             // In each round: a peer may not have installed the epoch yet, or may have restarted.
             given_up.clone().note(handles).await.map_err(unavailable)?;
-            let tell = async |peer| tokio::time::timeout(ASK_TIMEOUT, With::new(peer, handles).tell(&given_up)).await;
+            let tell = async |peer| {
+                tokio::time::timeout(ASK_TIMEOUT, PeerComparison::new(peer, handles).tell(&given_up)).await
+            };
             join_all(now.peers.iter().map(|(_, peer)| tell(peer))).await;
             let caught_up_with = scan::ask_all(handles, joint).await;
             let left = joint.not_compared(lost, |new, old| scan::has_compared(&caught_up_with, epoch, new, old));
@@ -275,7 +279,10 @@ impl Recovery<'_> {
             return Ok(());
         }
         for peer in &self.survivors(voters) {
-            With::new(peer, self.handles).fetch_all(|shard| lost.contains(shard)).await.map_err(unavailable)?;
+            PeerComparison::new(peer, self.handles)
+                .fetch_all(|shard| lost.contains(shard))
+                .await
+                .map_err(unavailable)?;
         }
         let taken = self.handles.ask(|done| Input::Lost(Lost::TakenAsIs { done })).await.map_err(unavailable)?;
         taken.ok_or_else(|| unavailable(HelperError::Stopping))?;

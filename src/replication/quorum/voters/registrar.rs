@@ -14,7 +14,7 @@ use crate::clock::Clock as _;
 use crate::cluster::change::ChangeError;
 use crate::cluster::membership::{MEMBERS_MAX, Member, Membership};
 use crate::cluster::observers::{Absences, MemberChange};
-use crate::replication::quorum::catch_up::rows::With;
+use crate::replication::quorum::catch_up::rows::PeerComparison;
 use crate::replication::quorum::handles::{Handles, connected};
 use crate::replication::wire;
 use crate::types::{NodeId, StorageId};
@@ -128,7 +128,9 @@ pub(in crate::replication::quorum) async fn leave(mut ends: mpsc::Receiver<onesh
     }
     let request = MemberRequest::Leave(handles.handshake.figures().storage_id);
     for voter in membership.voter_names() {
-        if let Ok(Ok(())) = tokio::time::timeout(ASK_TIMEOUT, With::new(&voter, &handles).tell(&request)).await {
+        if let Ok(Ok(())) =
+            tokio::time::timeout(ASK_TIMEOUT, PeerComparison::new(&voter, &handles).tell(&request)).await
+        {
             return tracing::info!("this observer has left the list of members");
         }
     }

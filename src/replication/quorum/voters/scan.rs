@@ -18,7 +18,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 
 use crate::cluster::membership::{Member, Membership};
 use crate::replication::quorum::Input;
-use crate::replication::quorum::catch_up::rows::With;
+use crate::replication::quorum::catch_up::rows::PeerComparison;
 use crate::replication::quorum::handles::{CaughtUpWith, Handles, HelperError};
 use crate::types::{Ballot, ShardId};
 
@@ -88,7 +88,7 @@ async fn compare_with(old: &Member, membership: &Membership, me: usize, handles:
         let is_new = || membership.new_replicas(shard).contains(&me);
         membership.moves(shard) && membership.old_replicas(shard).contains(&old.replica()) && is_new()
     };
-    let ceiling = With::new(&old.node, handles).scan(membership.epoch(), old.replica(), comes_here).await?;
+    let ceiling = PeerComparison::new(&old.node, handles).scan(membership.epoch(), old.replica(), comes_here).await?;
     promise_above(handles, ceiling).await
 }
 
@@ -118,7 +118,7 @@ async fn how_far(handles: &Handles, new: &Member) -> Option<(usize, CaughtUpWith
     if handles.handshake.slot() == Some(new.slot) {
         return Some((slot, handles.caught_up_with.lock().clone()));
     }
-    let asked = tokio::time::timeout(ASK_TIMEOUT, With::new(&new.node, handles).caught_up_with()).await;
+    let asked = tokio::time::timeout(ASK_TIMEOUT, PeerComparison::new(&new.node, handles).caught_up_with()).await;
     let asked = asked.unwrap_or(Err(HelperError::Unsettled));
     let asked = asked.inspect_err(|error| tracing::debug!(peer = %new.node, %error, "asking how far a new voter is"));
     Some((slot, asked.ok()?))

@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use std::ops::Range;
 
 use self::SetOperator::{Difference, Intersection, Union};
-use self::Yields::{Count, Members, Stored};
+use self::SetOutput::{Count, Members, Stored};
 use super::arguments::{at_least, double_or, magnitude, or_unlimited, refuse};
 use super::listing::{begin_scored, members};
 use super::typed::{ELEMENT_STEPS, HELD_ELEMENT_BYTES, Ran, program};
@@ -70,7 +70,7 @@ enum SetOperator {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Yields {
+enum SetOutput {
     Members,
     Stored,
     Count,
@@ -151,7 +151,7 @@ impl Combination {
         Ok(Self { operator, operands, aggregate: aggregate(b"sum")?, with_scores: false, count_max: usize::MAX })
     }
 
-    fn read_options(&mut self, mut options: OptionReader<'_>, yields: Yields) -> Result<(), Refusal> {
+    fn read_options(&mut self, mut options: OptionReader<'_>, yields: SetOutput) -> Result<(), Refusal> {
         let weighs = self.operator != Difference && yields != Count;
         while options.left() > 0 {
             if weighs && options.takes("WEIGHTS", self.operands.len()) {
@@ -294,7 +294,7 @@ fn of_sorted(
     limits: Limits<'_>,
     name: &'static str,
     operator: SetOperator,
-    yields: Yields,
+    yields: SetOutput,
 ) -> Result<Request, Refusal> {
     let first = 2 + usize::from(yields == Stored);
     let past = match integer(args.at(first - 1))? {

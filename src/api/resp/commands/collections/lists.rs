@@ -14,13 +14,13 @@ use crate::collections::{Collection as _, List};
 
 #[rustfmt::skip]
 pub(in crate::api::resp::commands) static COMMANDS: &[Spec] = &[
-    Spec::new("lpush", -3, "write", ONE_KEY, |a, l| push(a, l, Extremity::First, true))
+    Spec::new("lpush", -3, "write", ONE_KEY, |a, l| push(a, l, CollectionEnd::First, true))
         .about("list", "1.0.0", O_LOG, "Adds elements at the head"),
-    Spec::new("rpush", -3, "write", ONE_KEY, |a, l| push(a, l, Extremity::Last, true))
+    Spec::new("rpush", -3, "write", ONE_KEY, |a, l| push(a, l, CollectionEnd::Last, true))
         .about("list", "1.0.0", O_LOG, "Adds elements at the tail"),
-    Spec::new("lpushx", -3, "write", ONE_KEY, |a, l| push(a, l, Extremity::First, false))
+    Spec::new("lpushx", -3, "write", ONE_KEY, |a, l| push(a, l, CollectionEnd::First, false))
         .about("list", "2.2.0", O_LOG, "Adds elements at the head, if there is a list"),
-    Spec::new("rpushx", -3, "write", ONE_KEY, |a, l| push(a, l, Extremity::Last, false))
+    Spec::new("rpushx", -3, "write", ONE_KEY, |a, l| push(a, l, CollectionEnd::Last, false))
         .about("list", "2.2.0", O_LOG, "Adds elements at the tail, if there is a list"),
     Spec::new("llen", 2, "readonly", ONE_KEY, length::<List>)
         .about("list", "1.0.0", O_1, "How many elements there are"),
@@ -45,29 +45,29 @@ const FOUND_MAX: usize = REPLY_BYTES_MAX / 8;
 
 /// An end of a list or of a sorted set.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Extremity {
+pub(super) enum CollectionEnd {
     First,
     Last,
 }
 
 /// The indexes of up to `count` elements at one end.
-pub(super) fn outermost(length: usize, end: Extremity, count: usize) -> Range<usize> {
-    if end == Extremity::First { 0..count.min(length) } else { length.saturating_sub(count)..length }
+pub(super) fn outermost(length: usize, end: CollectionEnd, count: usize) -> Range<usize> {
+    if end == CollectionEnd::First { 0..count.min(length) } else { length.saturating_sub(count)..length }
 }
 
 /// The list once each of `elements` was pushed, and the name of the event.
 pub(super) fn pushed<'a>(
     list: &List,
-    end: Extremity,
+    end: CollectionEnd,
     elements: impl DoubleEndedIterator<Item = &'a [u8]> + Clone,
 ) -> (List, &'static str) {
     match end {
-        Extremity::First => (list.spliced(0..0, elements.rev()), "lpush"),
-        Extremity::Last => (list.spliced(list.len()..list.len(), elements), "rpush"),
+        CollectionEnd::First => (list.spliced(0..0, elements.rev()), "lpush"),
+        CollectionEnd::Last => (list.spliced(list.len()..list.len(), elements), "rpush"),
     }
 }
 
-fn push(args: Args<'_>, limits: Limits<'_>, end: Extremity, creates: bool) -> Result<Request, Refusal> {
+fn push(args: Args<'_>, limits: Limits<'_>, end: CollectionEnd, creates: bool) -> Result<Request, Refusal> {
     edit(args, limits, Adds::Arguments, move |list: &List, editor, reply| {
         if list.is_empty() && !creates {
             reply.count(0);
@@ -177,8 +177,11 @@ fn position(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
         }
     }
     read(args, limits, count.map_or(Effort::Pass, |_| Effort::ALL), move |list: &List, args, reply| {
-        let places =
-            outermost(list.len(), if rank < 0 { Extremity::Last } else { Extremity::First }, or_unlimited(compared));
+        let places = outermost(
+            list.len(),
+            if rank < 0 { CollectionEnd::Last } else { CollectionEnd::First },
+            or_unlimited(compared),
+        );
         let found = places_of(list, args.at(2), (places, rank < 0), magnitude(rank) - 1, count.map_or(1, or_unlimited));
         if count.is_some() {
             reply.array(found.len());

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use super::arguments::{at_least, double_or, pop_count, timeout_of_millis};
 use super::listing::{Listed, list_each, names, scored};
-use super::lists::Extremity::{First, Last};
-use super::lists::{Extremity, outermost, pushed};
+use super::lists::CollectionEnd::{First, Last};
+use super::lists::{CollectionEnd, outermost, pushed};
 use super::typed::{Adds, Ran, check_listed, edit};
 use crate::api::resp::args::{Args, Limits, OptionReader, Refusal, syntax, wrong_arity};
-use crate::api::resp::commands::spec::{KeyPlaces, NO_KEY, O_LOG, ONE_KEY, Spec, TWO_KEYS};
+use crate::api::resp::commands::spec::{KeyPositions, NO_KEY, O_LOG, ONE_KEY, Spec, TWO_KEYS};
 use crate::api::resp::operation::{Awaited, Wait, Workspace};
 use crate::api::resp::reply::Reply;
 use crate::api::resp::request::Request;
@@ -63,7 +63,7 @@ pub(in crate::api::resp::commands) static COMMANDS: &[Spec] = &[
         .counts_keys(2).blocking(),
 ];
 
-const ALL_BUT_LAST: KeyPlaces = (1, -2, 1);
+const ALL_BUT_LAST: KeyPositions = (1, -2, 1);
 
 /// A collection with two ends.
 trait Poppable: Collection {
@@ -72,9 +72,9 @@ trait Poppable: Collection {
     /// How many reply items one element takes.
     const WIDTH: usize;
 
-    fn event(end: Extremity) -> &'static str;
+    fn event(end: CollectionEnd) -> &'static str;
     /// The command that adds at that end.
-    fn adder(end: Extremity) -> &'static str;
+    fn adder(end: CollectionEnd) -> &'static str;
     fn cut(&self, places: Range<usize>) -> Self;
     fn answer(element: Element<'_>, reply: &mut Reply<'_>);
 }
@@ -83,11 +83,11 @@ impl Poppable for List {
     const ENDS: [&str; 2] = ["LEFT", "RIGHT"];
     const WIDTH: usize = 1;
 
-    fn event(end: Extremity) -> &'static str {
+    fn event(end: CollectionEnd) -> &'static str {
         if end == First { "lpop" } else { "rpop" }
     }
 
-    fn adder(end: Extremity) -> &'static str {
+    fn adder(end: CollectionEnd) -> &'static str {
         if end == First { "LPUSH" } else { "RPUSH" }
     }
 
@@ -104,11 +104,11 @@ impl Poppable for SortedSet {
     const ENDS: [&str; 2] = ["MIN", "MAX"];
     const WIDTH: usize = 2;
 
-    fn event(end: Extremity) -> &'static str {
+    fn event(end: CollectionEnd) -> &'static str {
         if end == First { "zpopmin" } else { "zpopmax" }
     }
 
-    fn adder(_: Extremity) -> &'static str {
+    fn adder(_: CollectionEnd) -> &'static str {
         "ZADD NX"
     }
 
@@ -122,16 +122,16 @@ impl Poppable for SortedSet {
     }
 }
 
-fn end_at<C: Poppable>(args: Args<'_>, place: usize) -> Result<Extremity, Refusal> {
+fn end_at<C: Poppable>(args: Args<'_>, place: usize) -> Result<CollectionEnd, Refusal> {
     C::ENDS.iter().zip([First, Last]).find_map(|(name, end)| args.is(place, name).then_some(end)).ok_or_else(syntax)
 }
 
-fn ends(args: Args<'_>) -> Result<(Extremity, Extremity), Refusal> {
+fn ends(args: Args<'_>) -> Result<(CollectionEnd, CollectionEnd), Refusal> {
     Ok((end_at::<List>(args, 3)?, end_at::<List>(args, 4)?))
 }
 
 /// Removes up to `count` elements from `from` and saves the result. Returns their indexes, outermost first.
-fn take<C: Poppable>(from: &C, key: &Key, end: Extremity, count: usize, work: &mut Workspace<'_>) -> Ran<Listed> {
+fn take<C: Poppable>(from: &C, key: &Key, end: CollectionEnd, count: usize, work: &mut Workspace<'_>) -> Ran<Listed> {
     let places = outermost(from.len(), end, count);
     if !places.is_empty() {
         work.pay_each(places.len())?;
@@ -140,7 +140,7 @@ fn take<C: Poppable>(from: &C, key: &Key, end: Extremity, count: usize, work: &m
     Ok((places, end == Last))
 }
 
-fn pop_list(args: Args<'_>, limits: Limits<'_>, end: Extremity) -> Result<Request, Refusal> {
+fn pop_list(args: Args<'_>, limits: Limits<'_>, end: CollectionEnd) -> Result<Request, Refusal> {
     let count = if args.len() > 3 { Err(wrong_arity(List::event(end))) } else { pop_count(args) }?;
     edit(args, limits, Adds::Nothing, move |list: &List, editor, reply| {
         let taken = take(list, editor.key, end, count.unwrap_or(1), editor.work)?;
@@ -154,7 +154,7 @@ fn pop_list(args: Args<'_>, limits: Limits<'_>, end: Extremity) -> Result<Reques
     })
 }
 
-fn pop_sorted(args: Args<'_>, limits: Limits<'_>, end: Extremity) -> Result<Request, Refusal> {
+fn pop_sorted(args: Args<'_>, limits: Limits<'_>, end: CollectionEnd) -> Result<Request, Refusal> {
     let count = pop_count(args)?;
     edit(args, limits, Adds::Nothing, move |set: &SortedSet, editor, reply| {
         let taken = take(set, editor.key, end, count.unwrap_or(1), editor.work)?;
@@ -177,7 +177,7 @@ fn timeout(word: &[u8], limits: Limits<'_>) -> Result<Option<Duration>, Refusal>
 /// A command that pops from one of `keys`, and blocks if it has `seconds`. `pop` returns false if it has found nothing.
 fn taking<C: Poppable>(
     keys: Vec<Key>,
-    end: Extremity,
+    end: CollectionEnd,
     target: Option<Key>,
     seconds: Option<&[u8]>,
     limits: Limits<'_>,
@@ -204,7 +204,7 @@ fn taking<C: Poppable>(
 /// Takes from the first of `keys` that has elements. With a `count`, they are an array of their own in the reply.
 fn take_first<C: Poppable>(
     keys: &[Key],
-    end: Extremity,
+    end: CollectionEnd,
     count: Option<usize>,
     work: &mut Workspace<'_>,
     reply: &mut Reply<'_>,
@@ -232,7 +232,7 @@ fn take_first<C: Poppable>(
     Ok(true)
 }
 
-fn wait_for_one<C: Poppable>(args: Args<'_>, limits: Limits<'_>, end: Extremity) -> Result<Request, Refusal> {
+fn wait_for_one<C: Poppable>(args: Args<'_>, limits: Limits<'_>, end: CollectionEnd) -> Result<Request, Refusal> {
     let (keys, seconds) = (limits.keys(args.from(1).take(args.len() - 2))?, args.from(1).next_back());
     taking::<C>(keys.clone(), end, None, seconds, limits, move |work, reply| {
         take_first::<C>(&keys, end, None, work, reply)
@@ -257,7 +257,7 @@ fn pop_first<C: Poppable>(args: Args<'_>, limits: Limits<'_>, seconds: Option<&[
 fn move_one(
     args: Args<'_>,
     limits: Limits<'_>,
-    (from_end, to_end): (Extremity, Extremity),
+    (from_end, to_end): (CollectionEnd, CollectionEnd),
     seconds: Option<&[u8]>,
 ) -> Result<Request, Refusal> {
     let (from, to) = (limits.key(args.at(1))?, limits.key(args.at(2))?);

@@ -4,7 +4,7 @@
 
 use mlua::{LuaString, Table, Value};
 
-use super::super::native::{DEPTH_MAX, Given};
+use super::super::native::{CallArguments, DEPTH_MAX};
 use super::settings::Settings;
 use crate::api::resp::numbers::{begins, leading};
 
@@ -45,7 +45,7 @@ struct DecodingTable {
 }
 
 struct Decoder<'a> {
-    given: Given<'a>,
+    given: CallArguments<'a>,
     settings: Settings,
     text: &'a [u8],
     /// The next byte to read.
@@ -55,7 +55,7 @@ struct Decoder<'a> {
     open: Vec<DecodingTable>,
 }
 
-pub(super) fn value(given: Given<'_>, settings: Settings, text: &[u8]) -> mlua::Result<Value> {
+pub(super) fn value(given: CallArguments<'_>, settings: Settings, text: &[u8]) -> mlua::Result<Value> {
     given.meter.charge(text.len())?;
     if matches!(text, [0, _, ..] | [_, 0, ..]) {
         return Err(given.error("JSON parser does not support UTF-16 or UTF-32"));

@@ -2,7 +2,7 @@
 
 use mlua::{Function, LuaString, Table, Value};
 
-use super::super::native::{DEPTH_MAX, Given, number_of, type_of};
+use super::super::native::{CallArguments, DEPTH_MAX, number_of, type_of};
 use super::settings::{NotFinite, Settings};
 use crate::api::resp::numbers::rounded;
 
@@ -21,7 +21,7 @@ enum EncodingTable {
 }
 
 struct Encoder<'a> {
-    given: Given<'a>,
+    given: CallArguments<'a>,
     settings: Settings,
     /// Lua's `next`.
     next: Function,
@@ -29,7 +29,7 @@ struct Encoder<'a> {
     out: Vec<u8>,
 }
 
-pub(super) fn text(given: Given<'_>, settings: Settings, value: &Value) -> mlua::Result<LuaString> {
+pub(super) fn text(given: CallArguments<'_>, settings: Settings, value: &Value) -> mlua::Result<LuaString> {
     let next = given.lua.globals().raw_get("next")?;
     let mut encoder = Encoder { given, settings, next, open: Vec::new(), out: Vec::new() };
     encoder.begin(value)?;

@@ -11,7 +11,7 @@ use std::rc::Rc;
 use mlua::Value;
 
 use self::settings::{SETTERS, Settings};
-use super::native::{Given, Library, PerRun};
+use super::native::{CallArguments, Library, PerRun};
 
 /// Each instance of the library has its own settings, which are reset for each run.
 pub(super) fn fill(library: &Library<'_>) -> mlua::Result<()> {
@@ -42,7 +42,7 @@ pub(super) fn fill(library: &Library<'_>) -> mlua::Result<()> {
     library.table.raw_set("_VERSION", "2.1.0")
 }
 
-fn only(given: Given<'_>) -> mlua::Result<&Value> {
+fn only(given: CallArguments<'_>) -> mlua::Result<&Value> {
     match given.values {
         [value] => Ok(value),
         _ => Err(given.bad(1, "expected 1 argument")),

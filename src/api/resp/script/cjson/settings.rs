@@ -3,7 +3,7 @@
 
 use mlua::{IntoLuaMulti as _, MultiValue, Value};
 
-use super::super::native::{DEPTH_MAX, Given};
+use super::super::native::{CallArguments, DEPTH_MAX};
 use crate::api::resp::args::shown;
 
 const COUNT_MAX: usize = i32::MAX as usize;
@@ -49,7 +49,7 @@ impl Settings {
     };
 }
 
-type Setter = fn(Given<'_>, &mut Settings) -> mlua::Result<MultiValue>;
+type Setter = fn(CallArguments<'_>, &mut Settings) -> mlua::Result<MultiValue>;
 
 /// Each setter, with its name and the most arguments that it takes.
 pub(super) const SETTERS: [(&str, usize, Setter); 7] = [
@@ -62,14 +62,14 @@ pub(super) const SETTERS: [(&str, usize, Setter); 7] = [
     ("decode_invalid_numbers", 1, |g, s| switch(g, &mut s.reads_any_number)?.into_lua_multi(g.lua)),
 ];
 
-fn sparse(given: Given<'_>, settings: &mut Settings) -> mlua::Result<MultiValue> {
+fn sparse(given: CallArguments<'_>, settings: &mut Settings) -> mlua::Result<MultiValue> {
     let converts = switch(given, &mut settings.converts_sparse)?;
     let ratio = count(given, 2, (0, COUNT_MAX), &mut settings.sparse_ratio)?;
     let safe = count(given, 3, (0, COUNT_MAX), &mut settings.sparse_safe)?;
     (converts, ratio, safe).into_lua_multi(given.lua)
 }
 
-fn not_finite(given: Given<'_>, settings: &mut Settings) -> mlua::Result<MultiValue> {
+fn not_finite(given: CallArguments<'_>, settings: &mut Settings) -> mlua::Result<MultiValue> {
     settings.not_finite = match given.at(1) {
         None => settings.not_finite,
         Some(Value::String(word)) if *word == "null" => NotFinite::Null,
@@ -82,14 +82,14 @@ fn not_finite(given: Given<'_>, settings: &mut Settings) -> mlua::Result<MultiVa
     }
 }
 
-fn switch(given: Given<'_>, setting: &mut bool) -> mlua::Result<bool> {
+fn switch(given: CallArguments<'_>, setting: &mut bool) -> mlua::Result<bool> {
     if given.at(1).is_some() {
         *setting = is_on(given)?;
     }
     Ok(*setting)
 }
 
-fn is_on(given: Given<'_>) -> mlua::Result<bool> {
+fn is_on(given: CallArguments<'_>) -> mlua::Result<bool> {
     if let Some(Value::Boolean(is_on)) = given.at(1) {
         return Ok(*is_on);
     }
@@ -100,7 +100,12 @@ fn is_on(given: Given<'_>) -> mlua::Result<bool> {
     }
 }
 
-fn count(given: Given<'_>, place: usize, (min, max): (usize, usize), setting: &mut usize) -> mlua::Result<usize> {
+fn count(
+    given: CallArguments<'_>,
+    place: usize,
+    (min, max): (usize, usize),
+    setting: &mut usize,
+) -> mlua::Result<usize> {
     if given.at(place).is_some() {
         let count = usize::try_from(given.integer(place)?).ok().filter(|count| (min..=max).contains(count));
         // Redis blames the first argument, whichever it was.

@@ -77,7 +77,7 @@ impl Configuration {
 
 /// What a node has gained with a new configuration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Came {
+enum GainedShards {
     /// A vote, and with it all that a voter replicates.
     Vote,
     /// More shards, at least possibly.
@@ -85,7 +85,7 @@ enum Came {
 }
 
 /// The state before the configuration that is being installed.
-pub(crate) struct Former {
+pub(crate) struct FormerConfiguration {
     membership: Membership,
     /// This node's disk knew of no cluster.
     was_new: bool,
@@ -113,7 +113,12 @@ impl Members {
     }
 
     /// The first step of installing a configuration: no vote of the old epoch leaves after it.
-    pub(crate) fn begin_install(&mut self, now: Now, membership: Membership, rounds: &mut Rounds) -> Former {
+    pub(crate) fn begin_install(
+        &mut self,
+        now: Now,
+        membership: Membership,
+        rounds: &mut Rounds,
+    ) -> FormerConfiguration {
         let epoch = membership.epoch();
         if epoch != self.epoch() {
             // Send what was queued under the old epoch while it is still stamped with that epoch.
@@ -130,7 +135,7 @@ impl Members {
             tracing::info!(epoch, voters = ?self.membership().voter_names(), joint = self.membership().is_joint(), "configuration installed");
         }
 
-        Former { membership: former, was_new }
+        FormerConfiguration { membership: former, was_new }
     }
 
     /// The second step: creates the peer state of every other member, and links it if the member is connected with the right
@@ -166,7 +171,7 @@ impl Members {
     pub(crate) fn end_install(
         &mut self,
         now: Now,
-        former: &Former,
+        former: &FormerConfiguration,
         rounds: &mut Rounds,
         files: &mut Files,
     ) -> Vec<(NodeId, Batch)> {
@@ -196,7 +201,7 @@ impl Members {
 
     /// What this node gains with the installed configuration. Its local reads wait until it has those rows. A node that
     /// `was_new` did not vote before, whatever its configuration file says.
-    fn see_what_came(&mut self, former: &Membership, was_new: bool) -> Option<Came> {
+    fn see_what_came(&mut self, former: &Membership, was_new: bool) -> Option<GainedShards> {
         let me = self.me.filter(|me| self.membership().is_voter(*me))?;
         let is_new = was_new || !former.is_voter(me);
         // A node that missed the start of a change cannot know what it gained.
@@ -211,13 +216,13 @@ impl Members {
         for peer in self.peers.values_mut().filter(|peer| peer.caught_up == CaughtUp::Yes) {
             peer.caught_up = CaughtUp::BeforeGain;
         }
-        Some(if is_new { Came::Vote } else { Came::Shards })
+        Some(if is_new { GainedShards::Vote } else { GainedShards::Shards })
     }
 
     /// Compares rows with the peers after this node has gained shards. Peers announce only future commits, and this node may
     /// not have been among those whose comparison the change waited for.
-    fn compare_what_came(&mut self, came: Came, files: &Files) {
-        if came == Came::Vote {
+    fn compare_what_came(&mut self, came: GainedShards, files: &Files) {
+        if came == GainedShards::Vote {
             self.compare_anew(files);
         } else {
             for (index, node) in self.peers.iter().map(|(slot, peer)| (*slot, peer.node.clone())).collect::<Vec<_>>() {
@@ -265,7 +270,11 @@ impl Members {
 
     /// Sends the configuration to every connected node that the change affects, because its writer may fail before it has
     /// done so.
-    pub(crate) fn spread_configuration(&mut self, now: Now, Former { membership: former, .. }: &Former) {
+    pub(crate) fn spread_configuration(
+        &mut self,
+        now: Now,
+        FormerConfiguration { membership: former, .. }: &FormerConfiguration,
+    ) {
         let (next, me) = (self.membership(), &self.config.node);
         let is_changed = |node: &NodeId| next.members_named(node) != former.members_named(node);
         let concerns_all =

@@ -9,7 +9,7 @@ mod date;
 mod free_space;
 mod lagging;
 mod links;
-mod mail;
+mod outgoing;
 mod peer;
 mod reach;
 mod time;

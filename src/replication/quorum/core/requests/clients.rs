@@ -33,7 +33,7 @@ pub(super) enum ReplyTo {
 
 /// One update's client.
 #[derive(Debug)]
-pub(super) struct Asker {
+pub(super) struct Requester {
     pub(super) reply: ReplyTo,
     pub(super) started: Duration,
     pub(super) is_read: bool,
@@ -51,28 +51,28 @@ pub(super) struct AtHome {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Askers(KeyMap<OpId, Asker>);
+pub(super) struct Requesters(KeyMap<OpId, Requester>);
 
-impl Askers {
+impl Requesters {
     pub(super) fn insert(&mut self, id: OpId, reply: ReplyTo, started: Duration, deadline: Duration, is_read: bool) {
-        self.0.insert(id, Asker { reply, started, is_read, deadline, at_home: None });
+        self.0.insert(id, Requester { reply, started, is_read, deadline, at_home: None });
     }
 
-    pub(super) fn get(&self, id: OpId) -> Option<&Asker> {
+    pub(super) fn get(&self, id: OpId) -> Option<&Requester> {
         self.0.get(&id)
     }
 
-    pub(super) fn get_mut(&mut self, id: OpId) -> Option<&mut Asker> {
+    pub(super) fn get_mut(&mut self, id: OpId) -> Option<&mut Requester> {
         self.0.get_mut(&id)
     }
 
     /// The updates that are at `home`, as far as is known.
     pub(super) fn at_home(&self, home: usize) -> Vec<OpId> {
-        let is_there = |client: &Asker| client.at_home.as_ref().is_some_and(|at| at.home == home);
+        let is_there = |client: &Requester| client.at_home.as_ref().is_some_and(|at| at.home == home);
         self.0.iter().filter(|(_, client)| is_there(client)).map(|(id, _)| *id).collect()
     }
 
-    pub(super) fn remove(&mut self, id: OpId) -> Option<Asker> {
+    pub(super) fn remove(&mut self, id: OpId) -> Option<Requester> {
         self.0.remove(&id)
     }
 

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 
-use self::clients::{Asker, Askers, ReplyTo};
+use self::clients::{ReplyTo, Requester, Requesters};
 use self::homes::{Contended, Forwarded};
 use self::metrics::RequestMetrics;
 use super::files::Files;
@@ -38,7 +38,7 @@ pub(super) struct Requests {
     propose_timeout: Duration,
     value_bytes_max: usize,
     last_op: u64,
-    clients: Askers,
+    clients: Requesters,
     outbox: Outbox,
     withheld: KeyMap<Address, Vec<Withheld>>,
     contended: Contended,
@@ -60,7 +60,7 @@ impl Requests {
             // The boot count is in the high bits, so an answer to a previous process is never taken for an answer to
             // this one.
             last_op: boot << 40,
-            clients: Askers::default(),
+            clients: Requesters::default(),
             outbox: Outbox::new(config.outbox),
             withheld: KeyMap::default(),
             contended: Contended::default(),
@@ -126,7 +126,7 @@ impl Requests {
 
     /// Tells a transaction's client how it ended.
     pub(crate) fn answer(&mut self, now: Now, id: OpId, decision: Decision<Transacted>) {
-        let Some(Asker { reply: ReplyTo::Several(reply), started, is_read, .. }) = self.clients.remove(id) else {
+        let Some(Requester { reply: ReplyTo::Several(reply), started, is_read, .. }) = self.clients.remove(id) else {
             return;
         };
         self.metrics.took(is_read, now.monotonic.saturating_sub(started));

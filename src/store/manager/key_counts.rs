@@ -10,7 +10,7 @@ use crate::types::{Org, ShardId};
 
 /// What some shard files hold.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct Holdings {
+pub(crate) struct StoredTotals {
     pub(crate) keys: u64,
     /// Of the files and their logs.
     pub(crate) bytes: u64,
@@ -26,12 +26,12 @@ enum RowsMark {
 
 /// The last count of each shard's keys.
 #[derive(Debug, Default)]
-pub(crate) struct Census(HashMap<ShardId, (Option<RowsMark>, u64)>);
+pub(crate) struct KeyCounter(HashMap<ShardId, (Option<RowsMark>, u64)>);
 
-impl Census {
+impl KeyCounter {
     /// What each org holds. A file that cannot be read keeps its last count. Blocking.
-    pub(crate) fn take(&mut self, store: &Store) -> Result<BTreeMap<Org, Holdings>, Error> {
-        let (mut counts, mut orgs) = (HashMap::new(), BTreeMap::<Org, Holdings>::new());
+    pub(crate) fn take(&mut self, store: &Store) -> Result<BTreeMap<Org, StoredTotals>, Error> {
+        let (mut counts, mut orgs) = (HashMap::new(), BTreeMap::<Org, StoredTotals>::new());
         for id in store.all_shards()?.into_iter().filter(|id| !id.is_system()) {
             store.context.check_open()?;
             let bytes = files::bytes_on_disk(&*store.context.config.disk, &store.shard_path(&id));
@@ -46,7 +46,7 @@ impl Census {
                 store.count_filed(&id).map_or((None, last_keys), |(sum, keys)| (sum.or(mark), keys))
             };
             let org = orgs.entry(id.org.clone()).or_default();
-            *org = Holdings { keys: org.keys + keys, bytes: org.bytes + bytes };
+            *org = StoredTotals { keys: org.keys + keys, bytes: org.bytes + bytes };
             counts.insert(id, (mark, keys));
         }
         self.0 = counts;

@@ -19,13 +19,13 @@ const SCORE_SLOW: u32 = 4 * SLOW_WEIGHT;
 const SCORE_MAX: u32 = 2 * SCORE_SLOW;
 
 #[derive(Debug)]
-pub(crate) struct Pace {
+pub(crate) struct ReadLatency {
     clock: Arc<dyn Clock>,
     /// Rises with slow reads and falls with quick ones. Two concurrent reads may count as one.
     score: AtomicU32,
 }
 
-impl Pace {
+impl ReadLatency {
     pub(crate) fn new(clock: Arc<dyn Clock>) -> Self {
         Self { clock, score: AtomicU32::new(0) }
     }
@@ -69,18 +69,18 @@ mod tests {
     #[test]
     fn files_are_slow_where_many_reads_are() {
         let clock = ManualClock::new(0);
-        let pace = Pace::new(clock.clone());
+        let read_latency = ReadLatency::new(clock.clone());
         // One in this many is slow.
         let read = |one_in: u32| {
             for n in 0..1_000 {
-                pace.read(|| clock.advance(if n % one_in == 0 { QUICK_MAX * 50 } else { QUICK_MAX }));
+                read_latency.read(|| clock.advance(if n % one_in == 0 { QUICK_MAX * 50 } else { QUICK_MAX }));
             }
-            pace.is_slow()
+            read_latency.is_slow()
         };
         assert!(!read(20));
         assert!(read(4));
         assert!(!read(20));
-        pace.read(|| clock.advance(SLOW_MAX * 2));
-        assert!(pace.is_slow(), "one read has met a stalled disk");
+        read_latency.read(|| clock.advance(SLOW_MAX * 2));
+        assert!(read_latency.is_slow(), "one read has met a stalled disk");
     }
 }

@@ -6,23 +6,23 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use crate::cluster::status::Vitals;
-use crate::store::Holdings;
+use crate::store::StoredTotals;
 use crate::telemetry::{self, Kind, METRICS};
 use crate::types::Org;
 
 #[derive(Debug, Default)]
-pub(super) struct Readings {
+pub(super) struct Samples {
     pub(super) vitals: Option<Vitals>,
     pub(super) cpu: Option<Duration>,
-    pub(super) stored: Option<Holdings>,
+    pub(super) stored: Option<StoredTotals>,
     pub(super) orgs_max: usize,
-    largest_orgs: Vec<(Org, Holdings)>,
+    largest_orgs: Vec<(Org, StoredTotals)>,
 }
 
-impl Readings {
-    pub(super) fn set_stored(&mut self, orgs: BTreeMap<Org, Holdings>) {
+impl Samples {
+    pub(super) fn set_stored(&mut self, orgs: BTreeMap<Org, StoredTotals>) {
         let keys = orgs.values().map(|org| org.keys).sum();
-        self.stored = Some(Holdings { keys, bytes: orgs.values().map(|org| org.bytes).sum() });
+        self.stored = Some(StoredTotals { keys, bytes: orgs.values().map(|org| org.bytes).sum() });
         let mut orgs: Vec<_> = orgs.into_iter().collect();
         orgs.sort_by_key(|(_, held)| Reverse(held.bytes));
         orgs.truncate(self.orgs_max);
@@ -32,9 +32,9 @@ impl Readings {
 
     /// In Prometheus' text format.
     pub(super) fn metrics(&self) -> String {
-        let total = |figure: fn(&Holdings) -> u64| self.stored.map(|held| format!(" {}", figure(&held)));
+        let total = |figure: fn(&StoredTotals) -> u64| self.stored.map(|held| format!(" {}", figure(&held)));
         // No character of an org's name needs an escape.
-        let by_org = |figure: fn(&Holdings) -> u64| {
+        let by_org = |figure: fn(&StoredTotals) -> u64| {
             self.largest_orgs.iter().map(move |(org, held)| format!("{{org=\"{org}\"}} {}", figure(held)))
         };
         [

@@ -6,7 +6,7 @@
 use super::Shard;
 use crate::store::Error;
 use crate::store::memory::overlay::Visibility;
-use crate::store::sqlite::queries::{self, Weighed};
+use crate::store::sqlite::queries::{self, ValueSize};
 use crate::store::update::Op;
 use crate::types::Key;
 
@@ -18,7 +18,7 @@ impl Shard {
     pub(crate) fn value_bytes_at_once(&self, key: &Key) -> Option<usize> {
         match self.recall(key) {
             Some(known) => Some(known.row.map_or(0, |row| bytes_of(&row.op))),
-            None if self.context().pace.is_slow() => None,
+            None if self.context().read_latency.is_slow() => None,
             None => Some(self.if_open()?.value_bytes(key)),
         }
     }
@@ -28,14 +28,15 @@ impl Shard {
     pub(crate) fn value_bytes(&self, key: &Key) -> usize {
         let (pending, moment) = self.state.overlay.look(Visibility::Protocol, key);
         let weigh = |conn: &_| queries::weigh(conn, key, READ_BYTES_MAX).map_err(Error::sqlite("reading", self.path()));
-        let filed = match self.check().and_then(|context| context.pace.read(|| self.file()?.reader()?.run(weigh))) {
-            Ok(Weighed::Small(row)) => {
-                self.state.overlay.remember(moment, key, &row);
-                row.map_or(0, |row| bytes_of(&row.op))
-            }
-            Ok(Weighed::Large(bytes)) => bytes,
-            Err(_) => 0,
-        };
+        let filed =
+            match self.check().and_then(|context| context.read_latency.read(|| self.file()?.reader()?.run(weigh))) {
+                Ok(ValueSize::Small(row)) => {
+                    self.state.overlay.remember(moment, key, &row);
+                    row.map_or(0, |row| bytes_of(&row.op))
+                }
+                Ok(ValueSize::Large(bytes)) => bytes,
+                Err(_) => 0,
+            };
         filed.max(pending.map_or(0, |pending| bytes_of(&pending.op)))
     }
 }

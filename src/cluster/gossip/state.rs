@@ -9,7 +9,7 @@ use crate::types::{Ballot, Slot, StorageId};
 
 /// The state that a node publishes about itself. Small on purpose: a large state delays the return of a node that was away.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Card {
+pub struct GossipedState {
     /// Where others reach it.
     pub address: SocketAddr,
     /// Its data directory.
@@ -68,7 +68,7 @@ const KEYS: [&str; 13] = [
     "ready",
 ];
 
-impl Card {
+impl GossipedState {
     /// What it says of its node's disk.
     #[must_use]
     pub fn figures(&self) -> Figures {
@@ -155,8 +155,8 @@ mod tests {
 
     use super::*;
 
-    fn card() -> Card {
-        Card {
+    fn card() -> GossipedState {
+        GossipedState {
             address: "[fd00::7]:7117".parse().unwrap(),
             storage_id: StorageId(0xfeed),
             slot: Slot::new(4094),
@@ -174,8 +174,8 @@ mod tests {
         }
     }
 
-    fn read(pairs: &[(&str, String)]) -> Result<Option<(Card, bool)>, &'static str> {
-        Card::read(pairs.iter().map(|(key, value)| (*key, value.as_str())))
+    fn read(pairs: &[(&str, String)]) -> Result<Option<(GossipedState, bool)>, &'static str> {
+        GossipedState::read(pairs.iter().map(|(key, value)| (*key, value.as_str())))
     }
 
     #[test]
@@ -198,7 +198,7 @@ mod tests {
 
     #[test]
     fn a_root_that_is_missing_or_told_otherwise_is_not_known() {
-        let rootless = Card { root: None, ..card() };
+        let rootless = GossipedState { root: None, ..card() };
         assert_eq!(read(&rootless.pairs(false)), Ok(Some((rootless.clone(), false))));
         for other in [None, Some(""), Some("2-00ff"), Some("1-xyz"), Some("00ff")] {
             let mut pairs = card().pairs(false);
