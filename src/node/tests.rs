@@ -14,7 +14,7 @@ use crate::api::RespInMemory;
 use crate::config::{Config, Environment, Overrides};
 use crate::replication::quorum::tests::paused;
 use crate::transport::Lane;
-use crate::transport::memory::{self, Ending, Fate, Weather};
+use crate::transport::memory::{self, Ending, Fate, NetworkModel};
 use crate::types::NodeId;
 
 const NAMES: [&str; 3] = ["a", "b", "c"];
@@ -32,7 +32,7 @@ struct Distance {
     silent: Mutex<Option<NodeId>>,
 }
 
-impl Weather for Distance {
+impl NetworkModel for Distance {
     fn message(&self, from: &NodeId, to: &NodeId, _: Lane, _: usize) -> Fate {
         self.packet(from, to).map_or(Fate::Lost, Fate::Arrives)
     }

@@ -19,13 +19,13 @@ use tokio::time::sleep;
 
 use crate::bank::{self, Bank};
 use crate::bugs::Bug;
-use crate::depot::{self, Depot};
 use crate::events::{self, Events};
 use crate::history::{History, Op, OpId, Outcome, When};
 use crate::invariants::anew::Anew;
 use crate::invariants::outbox::Acknowledged;
 use crate::invariants::visible::{self, Shown};
 use crate::invariants::{forgotten, monotone, watch};
+use crate::job_queue::{self, JobQueue};
 use crate::linearizable::is_shared;
 use crate::monotone::Monotone;
 use crate::program::Handle;
@@ -78,7 +78,7 @@ pub(crate) struct Inner {
     /// Some applications use one shard alone; which do, where there are such.
     pub(crate) choosy: Option<usize>,
     pub(crate) bank: Bank,
-    pub(crate) depot: Depot,
+    pub(crate) depot: JobQueue,
     pub(crate) events: Events,
     /// Whether there are leases.
     pub(crate) leases: bool,
@@ -177,8 +177,8 @@ pub(crate) fn start(
     }
     if log.with(|log| log.depot.is_open) {
         let node = RespInMemory::new(service.clone());
-        for _ in 0..depot::WORKERS {
-            let worker = depot::work(node.clone(), log.clone(), stream());
+        for _ in 0..job_queue::WORKERS {
+            let worker = job_queue::work(node.clone(), log.clone(), stream());
             clients.push(tokio::spawn(after(late, worker)));
         }
         let number = log.with(Inner::next_client);

@@ -12,7 +12,7 @@ use rand::rngs::StdRng;
 use tokio::time::sleep;
 
 use crate::clients::{Inner, Log};
-use crate::depot::{self, PADDING};
+use crate::job_queue::{self, PADDING};
 use crate::program::Handle;
 use crate::redis::{Redis, Said};
 use crate::sometimes::sometimes;
@@ -43,7 +43,7 @@ fn id(text: &str) -> StreamId {
 /// One client, for as long as its node runs.
 pub(crate) async fn run(node: RespInMemory, log: Log, mut random: StdRng) {
     let mut client = EventClient { name: log.with(Inner::next_client).to_string(), redis: Redis::connect(node), log };
-    client.redis.ask(&format!("AUTH {}~quorum any", depot::shard())).await;
+    client.redis.ask(&format!("AUTH {}~quorum any", job_queue::shard())).await;
     let mut has_group = false;
     for made in 1.. {
         sleep(Duration::from_millis(random.random_range(0..=THINK_MS_MAX))).await;
@@ -119,8 +119,10 @@ impl EventClient {
 
 /// At the end every node's own copy follows from what the clients were told.
 pub(crate) fn close(nodes: &BTreeMap<String, Handle>, events: &Events) {
-    for (name, handle) in nodes.iter().filter(|(_, handle)| !events.added.is_empty() && handle.holds(&depot::shard())) {
-        let (stream, mut found) = (depot::stored::<Stream>(handle, STREAM), BTreeSet::new());
+    for (name, handle) in
+        nodes.iter().filter(|(_, handle)| !events.added.is_empty() && handle.holds(&job_queue::shard()))
+    {
+        let (stream, mut found) = (job_queue::stored::<Stream>(handle, STREAM), BTreeSet::new());
         let last_delivered = stream.group(GROUP.as_bytes()).expect("the group").last_delivered_id;
         for entry in stream.entries().map(|place| stream.entry(place)) {
             let (id, event) = (entry.id, String::from_utf8_lossy(entry.words().next().expect("a field")).into_owned());

@@ -11,7 +11,7 @@ use outrigger::api::RespInMemory;
 use outrigger::clock::Clock;
 use outrigger::node::{Member, Network, NodeEnvironment};
 use outrigger::transport::Lane;
-use outrigger::transport::memory::{self, Ending, Fate, Weather};
+use outrigger::transport::memory::{self, Ending, Fate, NetworkModel};
 use outrigger::types::NodeId;
 use parking_lot::Mutex;
 use rand::RngExt;
@@ -21,10 +21,10 @@ use tokio::time::sleep;
 
 use crate::disk::{SimDisk, seed_sqlite};
 use crate::host::Host;
+use crate::network::IDLE_LIMIT;
 use crate::program::{Handle, LEFT, Shared, config};
 use crate::redis::{Redis, Said};
 use crate::time::Wall;
-use crate::weather::IDLE_LIMIT;
 use crate::{random, story};
 
 /// Unless `OBSERVERS` says otherwise. More than gossip as a mesh.
@@ -44,7 +44,7 @@ const IDLE_BYTES_MAX: u64 = 6_000;
 #[derive(Default)]
 struct Wire(AtomicU64);
 
-impl Weather for Wire {
+impl NetworkModel for Wire {
     fn message(&self, _: &NodeId, _: &NodeId, _: Lane, bytes: usize) -> Fate {
         self.0.fetch_add(bytes as u64, Ordering::Relaxed);
         Fate::Arrives(Duration::ZERO)

@@ -24,7 +24,6 @@ mod bank;
 mod bugs;
 mod children;
 mod clients;
-mod depot;
 #[allow(dead_code, reason = "its own tests use all of it")]
 mod disk;
 mod events;
@@ -35,6 +34,7 @@ mod fleet;
 mod history;
 mod host;
 mod invariants;
+mod job_queue;
 mod later;
 mod leases;
 #[allow(dead_code, reason = "shared with other tests")]
@@ -42,6 +42,7 @@ mod leases;
 mod linearizable;
 #[path = "../common/monotone.rs"]
 mod monotone;
+mod network;
 mod prices;
 mod program;
 #[path = "../common/queues.rs"]
@@ -55,7 +56,6 @@ mod sometimes;
 mod story;
 mod time;
 mod voters;
-mod weather;
 mod world;
 
 use std::collections::BTreeMap;

@@ -14,14 +14,15 @@ use crate::ahead;
 use crate::bank;
 use crate::bugs::Bug;
 use crate::clients::{self, ANSWERED_WITHIN, Log, Trap};
-use crate::depot;
 use crate::disk::{SimDisk, Snapshot, seed_sqlite};
 use crate::events;
 use crate::faults;
 use crate::host::Host;
 use crate::invariants::{converged, linearizable, progress, scrubbed, votes};
+use crate::job_queue;
 use crate::leases;
 use crate::linearizable::Finals;
+use crate::network::{IDLE_LIMIT, SeededWeather};
 use crate::program::{Handle, Program, STARTS_OVER, Shared};
 use crate::random;
 use crate::report::Report;
@@ -29,7 +30,6 @@ use crate::sometimes::{self, sometimes};
 use crate::story::{self, tell};
 use crate::time::{TICK, Wall};
 use crate::voters;
-use crate::weather::{IDLE_LIMIT, SeededWeather};
 
 /// One world in so many has five machines, the others three.
 const FIVE_ONE_IN: u32 = 4;
@@ -210,11 +210,11 @@ impl World {
         let bank = random::stream(seed, "bank").random_ratio(1, bank::ONE_IN)
             || matches!(bug, Some(Bug::SplitTransfers | Bug::ReadsBeside));
         log.with(|log| log.bank.is_open = bank);
-        let depot = random::stream(seed, "depot").random_ratio(1, depot::ONE_IN) || bug == Some(Bug::PeekedPops);
+        let depot = random::stream(seed, "depot").random_ratio(1, job_queue::ONE_IN) || bug == Some(Bug::PeekedPops);
         let is_bulky = random::stream(seed, "bulky").random_bool(0.5);
         log.with(|log| (log.depot.is_open, log.depot.is_bulky) = (depot, is_bulky));
         log.with(|log| log.depot.has_rushes = random::stream(seed, "rushes").random_bool(0.5));
-        depot::count_forwards();
+        job_queue::count_forwards();
         log.with(|log| (log.bug, log.hot, log.local) = (bug, hot, local.unwrap_or(0.0)));
         let mut versions = random::stream(seed, "versions");
         let versions = versions.random_ratio(1, MIXED_ONE_IN).then_some(versions);
@@ -569,7 +569,7 @@ impl World {
             Ok(finals) => {
                 self.log.with(|log| log.acknowledged.hold(&self.sound_nodes()));
                 self.log.with(|log| bank::close(&self.sound_nodes(), &log.bank));
-                self.log.with(|log| depot::close(&self.sound_nodes(), &log.depot));
+                self.log.with(|log| job_queue::close(&self.sound_nodes(), &log.depot));
                 self.log.with(|log| events::close(&self.sound_nodes(), &log.events));
                 self.undecided = !self.log.with(|log| linearizable::hold(&log.history, &finals));
                 self.scrub(&finals);

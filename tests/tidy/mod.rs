@@ -1,7 +1,7 @@
 //! The rules of the house that no compiler checks: imports run downward, deciding code stays pure, files stay small,
 //! tables are complete, and nothing in the repository knows the machine it was written on.
 
-mod circles;
+mod cycles;
 mod names;
 mod versions;
 
@@ -231,7 +231,7 @@ fn upward(source: &Source) -> Vec<String> {
         layer(module).unwrap_or_else(|| panic!("{}: no layer; give {module} its place in tests/tidy", source.path));
     // The program names the library's rooms through the library.
     let roots = [vec!["crate"], vec!["super"; source.depth()], vec!["outrigger"], vec!["outrigger_protocol"]];
-    let paths = circles::paths(source);
+    let paths = cycles::paths(source);
     let named =
         paths.iter().filter_map(|path| roots.iter().find_map(|root| path.strip_prefix(&root[..])?.first().copied()));
     let is_wrong = |other: &&str| *other != module && layer(other).is_some_and(|theirs| theirs <= own);

@@ -12,7 +12,7 @@ use super::super::queue::SendQueue;
 use super::super::registry::LiveConnection;
 use super::super::{CALL_ANSWERS_MAX, CALLS_PER_PEER_MAX, Call, CallError, Event, LANE_BYTES_MAX, Lane};
 use super::NetworkState;
-use super::weather::{KEEP_ALIVE, Transit, Weather, Words, pass, passage};
+use super::network_model::{KEEP_ALIVE, NetworkModel, TrafficKind, Transit, pass, passage};
 use crate::types::NodeId;
 
 /// One end of a link. It carries the name of the node at the other end.
@@ -147,7 +147,7 @@ pub(super) async fn run(
 
 /// Takes what the other end sends in one lane, until it has finished and all of it has arrived.
 async fn receive(shared: &NetworkState, link: &MemoryLink, opposite: &MemoryLink, lane: Lane) {
-    let weather = shared.weather();
+    let model = shared.model();
     let (mut transit, mut batch, mut more) = (Transit::default(), Vec::new(), true);
     while more || !transit.is_empty() {
         tokio::select! {
@@ -156,7 +156,7 @@ async fn receive(shared: &NetworkState, link: &MemoryLink, opposite: &MemoryLink
             taken = opposite.queue(lane).take(&mut batch), if more && !transit.is_full() => {
                 more = taken;
                 for message in batch.drain(..) {
-                    let fate = weather.message(&link.node, &shared.node, lane, message.len());
+                    let fate = model.message(&link.node, &shared.node, lane, message.len());
                     if let Some(message) = transit.send(message, fate) {
                         deliver(shared, link, lane, message).await;
                     }
@@ -179,9 +179,9 @@ async fn deliver(shared: &NetworkState, link: &MemoryLink, lane: Lane, message: 
 
 /// Shows the other end that this one is there.
 async fn keep_alive(shared: &NetworkState, link: &MemoryLink, opposite: &MemoryLink) {
-    let weather = shared.weather();
-    while weather.idle_limit().is_some() {
-        if weather.packet(&shared.node, &link.node).is_some() {
+    let model = shared.model();
+    while model.idle_limit().is_some() {
+        if model.packet(&shared.node, &link.node).is_some() {
             opposite.heard.notify_one();
         }
         sleep(KEEP_ALIVE).await;
@@ -190,7 +190,7 @@ async fn keep_alive(shared: &NetworkState, link: &MemoryLink, opposite: &MemoryL
 
 /// Closes the link after too long a silence, whether or not the other end considers it open.
 async fn notice_silence(shared: &NetworkState, link: &MemoryLink) {
-    let Some(limit) = shared.weather().idle_limit() else { return };
+    let Some(limit) = shared.model().idle_limit() else { return };
     while timeout(limit, link.heard.notified()).await.is_ok() {}
     link.wire.cut("it is silent");
 }
@@ -226,8 +226,8 @@ async fn exchange(
         return false;
     };
     let call = Call { node: caller.node.clone(), request, answers };
-    let weather = Arc::clone(&caller.network.weather);
-    let handed = peer.handle.spawn(hand_over(weather, Arc::clone(link), call, peer.inbox.calls.clone()));
+    let model = Arc::clone(&caller.network.model);
+    let handed = peer.handle.spawn(hand_over(model, Arc::clone(link), call, peer.inbox.calls.clone()));
     drop(peer);
     let handed = handed.await.unwrap_or(false);
     if handed {
@@ -242,10 +242,10 @@ async fn exchange(
 }
 
 /// Brings a call to its handler, on the handler's runtime.
-async fn hand_over(weather: Arc<dyn Weather>, link: Arc<MemoryLink>, call: Call, calls: mpsc::Sender<Call>) -> bool {
+async fn hand_over(model: Arc<dyn NetworkModel>, link: Arc<MemoryLink>, call: Call, calls: mpsc::Sender<Call>) -> bool {
     let caller = call.node.clone();
     let work = async {
-        pass(&*weather, &caller, &link.node).await;
+        pass(&*model, &caller, &link.node).await;
         calls.send(call).await.is_ok()
     };
     link.wire.cut.run_until_cancelled(work).await.unwrap_or(false)
@@ -261,8 +261,8 @@ async fn bring_back(
     let (departing, mut arriving) = mpsc::channel::<(Option<Instant>, Bytes)>(CALL_ANSWERS_MAX);
     let depart = async move {
         while let Some(answer) = from_handler.recv().await {
-            let answer = caller.weather().said(&link.node, Words::Answer, answer);
-            let delay = passage(caller.weather(), &link.node, &caller.node).await;
+            let answer = caller.model().said(&link.node, TrafficKind::Answer, answer);
+            let delay = passage(caller.model(), &link.node, &caller.node).await;
             let due = (!delay.is_zero()).then(|| sleep(delay).deadline());
             if departing.send((due, answer)).await.is_err() {
                 return;

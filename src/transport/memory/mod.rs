@@ -1,12 +1,12 @@
 //! An in-process transport for tests and simulation. It has no sockets and no TLS, but the same hellos, limits and
-//! events as the real one. Links can be cut, and [`Weather`] injects network faults.
+//! events as the real one. Links can be cut, and [`NetworkModel`] injects network faults.
 //!
 //! Each end of a link pulls from the other end's queues, so unread messages wait at the sender, as they would with
 //! QUIC. All of a node's work here runs on that node's runtime. So the nodes of one network may have separate runtimes
 //! and clocks, and pause or die with their runtime.
 
 mod link;
-mod weather;
+mod network_model;
 
 use std::collections::{HashMap, HashSet};
 use std::net::SocketAddr;
@@ -30,8 +30,16 @@ use super::{
 };
 use crate::types::NodeId;
 use link::{MemoryLink, Wire, carry, run};
-use weather::{Fair, pass};
-pub use weather::{Fate, KEEP_ALIVE, Weather, Words};
+pub use network_model::{Fate, KEEP_ALIVE, NetworkModel, TrafficKind};
+use network_model::{PerfectNetwork, pass};
+
+// The name that was released.
+#[doc(hidden)]
+pub use network_model::TrafficKind as Words;
+
+// The name that was released.
+#[doc(hidden)]
+pub use network_model::NetworkModel as Weather;
 
 /// Short, because redialling costs nothing here and a test should not wait.
 const BACKOFF_MAX: Duration = Duration::from_millis(200);
@@ -41,7 +49,7 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// What connects the nodes of one test.
 pub struct Network {
-    weather: Arc<dyn Weather>,
+    model: Arc<dyn NetworkModel>,
     world: Mutex<World>,
 }
 
@@ -50,7 +58,7 @@ pub struct Network {
 pub enum Ending {
     /// Its links break at once, as when its host answers for it with stateless resets.
     Reset,
-    /// Its peers find it silent, after [`Weather::idle_limit`]; at once if there is none.
+    /// Its peers find it silent, after [`NetworkModel::idle_limit`]; at once if there is none.
     Silent,
 }
 
@@ -87,13 +95,13 @@ impl Network {
     /// A network without nodes, where everything arrives at once and in order.
     #[must_use]
     pub fn new() -> Arc<Self> {
-        Self::under(Arc::new(Fair))
+        Self::under(Arc::new(PerfectNetwork))
     }
 
     /// A network without nodes, with this fault model.
     #[must_use]
-    pub fn under(weather: Arc<dyn Weather>) -> Arc<Self> {
-        Arc::new(Self { weather, world: Mutex::default() })
+    pub fn under(model: Arc<dyn NetworkModel>) -> Arc<Self> {
+        Arc::new(Self { model, world: Mutex::default() })
     }
 
     /// Adds a node, which lives on the runtime that this is called on. A name keeps its address once its former holder is
@@ -151,7 +159,7 @@ impl Network {
             world.nodes.remove(&killed.addr);
             for link in killed.registry.all() {
                 link.abandon();
-                if ending == Ending::Reset || self.weather.idle_limit().is_none() {
+                if ending == Ending::Reset || self.model.idle_limit().is_none() {
                     link.wire.cut("its process is gone");
                 }
             }
@@ -205,17 +213,17 @@ impl Connector for NetworkState {
 }
 
 impl NetworkState {
-    fn weather(&self) -> &dyn Weather {
-        &*self.network.weather
+    fn model(&self) -> &dyn NetworkModel {
+        &*self.network.model
     }
 
     /// What this node says, as its peers hear it.
-    fn said(&self, words: Words, bytes: Bytes) -> Bytes {
-        self.weather().said(&self.node, words, bytes)
+    fn said(&self, words: TrafficKind, bytes: Bytes) -> Bytes {
+        self.model().said(&self.node, words, bytes)
     }
 
     fn hello(&self, peer: &NodeId) -> Bytes {
-        self.said(Words::Hello, self.handshake.hello(peer))
+        self.said(TrafficKind::Hello, self.handshake.hello(peer))
     }
 
     fn is_dead(&self) -> bool {
@@ -229,8 +237,8 @@ impl NetworkState {
         }
         // One round trip for TLS, one for the hellos.
         for _ in 0..2 {
-            pass(self.weather(), &self.node, &peer.node).await;
-            pass(self.weather(), &peer.node, &self.node).await;
+            pass(self.model(), &self.node, &peer.node).await;
+            pass(self.model(), &peer.node, &self.node).await;
         }
         self.registry.found(addr, &peer.node);
         let to_peer = self.hello(&peer.node);
@@ -332,7 +340,7 @@ impl Transport for MemoryTransport {
 
     fn send(&self, to: &NodeId, message: Bytes) -> Result<(), SendError> {
         let link = self.shared.registry.get(to).ok_or(SendError::NotConnected)?;
-        link.queue(Lane::Protocol).push(self.shared.said(Words::Message, message))
+        link.queue(Lane::Protocol).push(self.shared.said(TrafficKind::Message, message))
     }
 
     fn gossip(&self, to: SocketAddr, message: Bytes) -> Result<(), SendError> {
@@ -345,7 +353,7 @@ impl Transport for MemoryTransport {
             return Err(CallError::TooLarge { bytes: request.len() });
         }
         let link = self.shared.registry.get(to).ok_or_else(not_connected)?;
-        let request = self.shared.said(Words::Request, request);
+        let request = self.shared.said(TrafficKind::Request, request);
         let permit = tokio::select! {
             permit = Arc::clone(&link.calls).acquire_owned() => permit.map_err(|_| link.broken())?,
             () = link.wire.cut.cancelled() => return Err(link.broken()),
@@ -360,7 +368,7 @@ impl Transport for MemoryTransport {
         let describe = |link: &Arc<MemoryLink>| Link {
             node: link.node.clone(),
             addr: link.addr,
-            round_trip: self.shared.weather().round_trip(),
+            round_trip: self.shared.model().round_trip(),
         };
         links.iter().map(describe).collect()
     }

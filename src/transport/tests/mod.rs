@@ -1,7 +1,7 @@
 //! The test nodes and harnesses for the suite that every transport passes. The clock is paused, even over real sockets.
 
 mod conformance;
-mod weather;
+mod network_faults;
 
 use std::collections::HashMap;
 use std::future::Future;

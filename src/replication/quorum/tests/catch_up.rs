@@ -11,7 +11,7 @@ struct Hoarse {
     to_c: AtomicI32,
 }
 
-impl Weather for Hoarse {
+impl NetworkModel for Hoarse {
     fn message(&self, from: &NodeId, to: &NodeId, lane: Lane, _: usize) -> Fate {
         let left = if to.as_str() == "b" { &self.to_b } else { &self.to_c };
         if lane != Lane::Protocol || from.as_str() != "a" || left.load(Ordering::Relaxed) < 0 {

@@ -192,7 +192,7 @@ async fn a_new_voter_s_local_reads_wait_for_its_rows() {
     /// Rows travel in calls, and votes in messages.
     struct SlowCalls;
 
-    impl Weather for SlowCalls {
+    impl NetworkModel for SlowCalls {
         fn packet(&self, _: &NodeId, _: &NodeId) -> Option<Duration> {
             Some(Duration::from_millis(100))
         }

@@ -24,7 +24,7 @@ impl Deaf {
     }
 }
 
-impl Weather for Deaf {
+impl NetworkModel for Deaf {
     fn said(&self, by: &NodeId, words: Words, bytes: Bytes) -> Bytes {
         let compares = |bytes: &Bytes| {
             matches!(wire::decode(bytes), Ok(Request::Shards | Request::Digest(_) | Request::Settle(_)))

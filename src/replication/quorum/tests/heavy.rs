@@ -63,7 +63,7 @@ async fn a_bundle_is_completed_though_no_message_holds_its_promise() {
 async fn a_heavy_bundle_is_completed_on_a_slow_link() {
     struct Slow;
 
-    impl Weather for Slow {
+    impl NetworkModel for Slow {
         fn message(&self, _: &NodeId, _: &NodeId, _: Lane, bytes: usize) -> Fate {
             Fate::Arrives(Duration::from_secs_f64(bytes as f64 / 4e6))
         }
@@ -75,7 +75,7 @@ async fn a_heavy_bundle_is_completed_on_a_slow_link() {
 async fn a_node_that_knows_no_pieces_gets_large_messages_in_its_lane() {
     struct Unknown;
 
-    impl Weather for Unknown {
+    impl NetworkModel for Unknown {
         fn said(&self, _: &NodeId, words: Words, bytes: Bytes) -> Bytes {
             if words == Words::Request && bytes.len() > 1 << 19 { Bytes::from_static(b"\xa7Unknown") } else { bytes }
         }

@@ -36,7 +36,7 @@ impl Partition {
     }
 }
 
-impl Weather for Partition {
+impl NetworkModel for Partition {
     fn message(&self, from: &NodeId, to: &NodeId, _: Lane, _: usize) -> Fate {
         self.packet(from, to).map_or(Fate::Lost, Fate::Arrives)
     }
@@ -60,7 +60,7 @@ struct Loss {
     chance: Mutex<StdRng>,
 }
 
-impl Weather for Loss {
+impl NetworkModel for Loss {
     fn message(&self, from: &NodeId, to: &NodeId, _: Lane, _: usize) -> Fate {
         let is_hit = self.is_everywhere || [from, to].contains(&&node("c"));
         let losses = std::iter::repeat(()).take_while(|()| is_hit && self.chance.lock().random_bool(self.share));
@@ -114,7 +114,7 @@ async fn a_clock_that_is_set_is_noticed_within_five_seconds() {
 
 #[tokio::test(start_paused = true)]
 async fn all_go_on_within_ten_seconds_on_links_that_lose_packets_flap_or_are_slow() {
-    let loss = |share, is_everywhere, millis| -> Arc<dyn Weather> {
+    let loss = |share, is_everywhere, millis| -> Arc<dyn NetworkModel> {
         let (again_after, chance) = (Duration::from_millis(millis), Mutex::new(StdRng::seed_from_u64(1)));
         Arc::new(Loss { share, is_everywhere, again_after, chance })
     };

@@ -15,9 +15,9 @@ mod pages;
 mod patches;
 pub(crate) mod paused;
 mod placement;
-mod played;
 mod protocol_level;
 mod repair;
+mod scripted;
 mod scrub;
 mod time;
 mod tombstones;
@@ -44,7 +44,7 @@ use crate::replication::wire::{self, Batch};
 use crate::store::update::{Change, Condition, Op, Outcome, Row, Update, Verdict};
 use crate::store::{Frame, Shard, StoreConfig, StoredRow, feed};
 use crate::transport::Lane;
-use crate::transport::memory::{Fate, MemoryTransport, Network, Weather};
+use crate::transport::memory::{Fate, MemoryTransport, Network, NetworkModel};
 use crate::types::{Ballot, Key, Value};
 
 const NAMES: [&str; 3] = ["a", "b", "c"];
@@ -123,7 +123,7 @@ impl Clock for SettableClock {
 /// Delays every message and every packet by this long.
 struct Latency(Duration);
 
-impl Weather for Latency {
+impl NetworkModel for Latency {
     fn message(&self, _: &NodeId, _: &NodeId, _: Lane, _: usize) -> Fate {
         Fate::Arrives(self.0)
     }
@@ -138,7 +138,7 @@ struct Bandwidth {
     bytes_per_second: u32,
 }
 
-impl Weather for Bandwidth {
+impl NetworkModel for Bandwidth {
     fn message(&self, _: &NodeId, _: &NodeId, _: Lane, bytes: usize) -> Fate {
         Fate::Arrives(Duration::from_secs(bytes as u64) / self.bytes_per_second)
     }

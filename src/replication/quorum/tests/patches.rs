@@ -16,7 +16,7 @@ const WRITES: usize = 20;
 #[derive(Default)]
 struct ByteMeter(AtomicUsize);
 
-impl Weather for ByteMeter {
+impl NetworkModel for ByteMeter {
     fn said(&self, _: &NodeId, words: Words, bytes: Bytes) -> Bytes {
         self.0.fetch_add(if words == Words::Message { bytes.len() } else { 0 }, Ordering::Relaxed);
         bytes

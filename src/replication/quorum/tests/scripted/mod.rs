@@ -99,7 +99,7 @@ struct Role {
 }
 
 /// A peer that says what the test has it say.
-struct Played {
+struct ScriptedPeer {
     slot: Slot,
     epoch: u64,
     last_ballot: Cell<Ballot>,
@@ -185,7 +185,7 @@ impl Role {
     }
 }
 
-impl Played {
+impl ScriptedPeer {
     /// Connects as this one of the voters.
     async fn join(real: &Real, n: usize) -> Self {
         Self::join_as(real, n, Role::default()).await

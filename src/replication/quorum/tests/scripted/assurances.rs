@@ -12,7 +12,7 @@ async fn an_old_voter_vouches_once_its_votes_are_settled_and_not_before() {
         let mut open = record(Ballot(2 << 20), "open");
         let entries = vec![Entry::Ceiling(open.ballot), Entry::Accepted(at("k"), open.clone())];
         let real = if is_restarted { Real::start(second(), entries) } else { Real::start(first(), Vec::new()) }.await;
-        let mut b = Played::join(&real, 1).await;
+        let mut b = ScriptedPeer::join(&real, 1).await;
         let inherited = |epoch| Request::Inherited { epoch, slot: 0 };
         if !is_restarted {
             open = b.has_accepted("k", "open").await;
@@ -51,10 +51,11 @@ async fn a_new_voter_outbids_what_the_old_ones_may_have_voted_for() {
     let real = Real::start(second(), vec![Entry::Chosen(at("k"), record(old, "v"))]).await;
     let ceiling = Ballot(now() + 5_000_000_000);
     let raised = Record { ballot: again, ..record(old, "v") };
-    let mut b = Played::join_as(&real, 1, Role { ceiling, rows: vec![(key("k"), raised)], ..Role::default() }).await;
+    let mut b =
+        ScriptedPeer::join_as(&real, 1, Role { ceiling, rows: vec![(key("k"), raised)], ..Role::default() }).await;
     // Its clock is years ahead: a node that promised nothing up to there would be of no use for as long.
     let far = Role { ceiling: Ballot(i64::MAX / 2), ..Role::default() };
-    let c = Played::join_as(&real, 2, far).await;
+    let c = ScriptedPeer::join_as(&real, 2, far).await;
     let compared = async || match &b.asks(Request::Scanned).await.unwrap()[..] {
         [Answer::Scanned(2, with)] => with.clone(),
         other => panic!("{other:?}"),
@@ -79,8 +80,8 @@ async fn a_new_voter_outbids_what_the_old_ones_may_have_voted_for() {
 #[tokio::test(start_paused = true)]
 async fn a_change_is_not_ended_before_the_new_voters_have_compared() {
     let real = Real::start(second(), Vec::new()).await;
-    let mut b = Played::join(&real, 1).await;
-    let _c = Played::join(&real, 2).await;
+    let mut b = ScriptedPeer::join(&real, 1).await;
+    let _c = ScriptedPeer::join(&real, 2).await;
     let is_asked = || b.manner.was_asked(|request| matches!(request, Request::Scanned));
     until("b is asked how far it is, and says that it has compared with nobody", async || is_asked() > 3).await;
     b.prepares("k");
@@ -97,7 +98,7 @@ async fn a_change_is_not_ended_before_the_new_voters_have_compared() {
 #[tokio::test(start_paused = true)]
 async fn a_floor_is_refused_up_to_vouched_for_and_raised_in_this_order() {
     let real = Real::start(first(), vec![Entry::Chosen(at("old"), record(Ballot(1 << 20), "v"))]).await;
-    let mut b = Played::join(&real, 1).await;
+    let mut b = ScriptedPeer::join(&real, 1).await;
     let collection = |floor, epoch| Collection { shard: shard(), floor, epoch };
     let to_come = Ballot(now() + 60_000_000_000).overwritten();
     assert!(b.asks(Request::Refuse(collection(Ballot(9).overwritten(), 2))).await.is_err(), "another epoch");
@@ -143,7 +144,7 @@ async fn a_floor_is_adopted_once_the_votes_below_it_are_settled() {
     let floor = Ballot(2 << 20).overwritten();
     let real = Real::start(first(), vec![Entry::Accepted(at("k"), open.clone())]).await;
     let role = Role { floor, rows: vec![(key("newer"), newer)], ..Role::default() };
-    let b = Played::join_as(&real, 1, role).await;
+    let b = ScriptedPeer::join_as(&real, 1, role).await;
     until("what is newer there is here", async || real.node.stored("newer").await.is_some()).await;
     for _ in 0..20 {
         b.sees_time_pass().await;
@@ -164,8 +165,8 @@ async fn deletions_are_forgotten_where_all_replicas_hold_the_same_and_not_elsewh
     let deleted = Entry::Chosen(Address { shard: mine, key: key("k") }, deleted);
     let how = How { grace: Duration::from_millis(200), ..How::default() };
     let real = Real::start_as(first(), vec![deleted], PeerMemory::default(), how).await;
-    let b = Played::join(&real, 1).await;
-    let _c = Played::join(&real, 2).await;
+    let b = ScriptedPeer::join(&real, 1).await;
+    let _c = ScriptedPeer::join(&real, 2).await;
     let looks = |request: &Request| matches!(request, Request::Old(..));
     let forgets = |request: &Request| matches!(request, Request::Forget(..));
     until("b was looked at again and again", async || b.manner.was_asked(looks) > 3 || b.manner.was_asked(forgets) > 0)
@@ -178,7 +179,7 @@ async fn deletions_are_forgotten_where_all_replicas_hold_the_same_and_not_elsewh
 #[tokio::test(start_paused = true)]
 async fn a_copy_is_level_once_what_was_accepted_here_is_settled() {
     let real = Real::start(first(), Vec::new()).await;
-    let mut b = Played::join(&real, 1).await;
+    let mut b = ScriptedPeer::join(&real, 1).await;
     real.node.reaches(2).await;
     let open = b.has_accepted("k", "v").await;
     let levels = async {
@@ -197,11 +198,11 @@ async fn a_copy_is_level_once_what_was_accepted_here_is_settled() {
 #[tokio::test(start_paused = true)]
 async fn all_shards_are_listed_where_a_majority_of_each_is_asked_and_not_where_one_of_the_voters_is() {
     let real = Real::start(first().with_replication_factor(Some(2)).unwrap(), Vec::new()).await;
-    let _b = Played::join(&real, 1).await;
+    let _b = ScriptedPeer::join(&real, 1).await;
     real.node.reaches(2).await;
     let listed = real.node.replicator.shards().await;
     assert!(matches!(listed, Err(Rejection::NoQuorum(_))), "{listed:?}");
-    let _c = Played::join(&real, 2).await;
+    let _c = ScriptedPeer::join(&real, 2).await;
     real.node.reaches(3).await;
     real.node.replicator.shards().await.unwrap();
 }
@@ -219,10 +220,10 @@ async fn a_scrub_without_a_majority_is_not_done() {
         after.failed == before.failed
     };
     assert!(!is_done().await, "nobody is there");
-    let mut b = Played::join(&real, 1).await;
+    let mut b = ScriptedPeer::join(&real, 1).await;
     real.node.reaches(2).await;
     assert!(is_done().await);
-    let _c = Played::join(&real, 2).await;
+    let _c = ScriptedPeer::join(&real, 2).await;
     real.node.reaches(3).await;
     b.tells(&real, &second()).await;
     assert!(!is_done().await, "a change is under way");
@@ -236,9 +237,9 @@ async fn a_cluster_is_founded_once_everybody_has_said_that_he_knows_of_none() {
     let real = Real::start_on(tempfile::tempdir().unwrap(), epoch_one, How::default()).await;
     let lists = |request: &Request| matches!(request, Request::Shards);
     let new = |is_mute, is_slow| Role { is_new: true, is_mute, is_slow, ..Role::default() };
-    let b = Played::join_as(&real, 1, new(false, true)).await;
+    let b = ScriptedPeer::join_as(&real, 1, new(false, true)).await;
     until("b is asked", async || b.manner.was_asked(lists) > 0).await;
-    let c = Played::join_as(&real, 2, new(true, false)).await;
+    let c = ScriptedPeer::join_as(&real, 2, new(true, false)).await;
     real.node.status_is("all there", |status| status.peers.iter().all(|peer| peer.live)).await;
     b.manner.is_slow.store(false, Ordering::SeqCst);
     let mut membership = real.node.replicator.membership();

@@ -48,7 +48,7 @@ pub(crate) const PADDING: char = '~';
 
 /// All that workers asked, and were told.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Depot {
+pub(crate) struct JobQueue {
     pub(crate) is_open: bool,
     pub(crate) is_bulky: bool,
     pub(crate) has_rushes: bool,
@@ -267,7 +267,7 @@ pub(crate) fn count_forwards() {
 }
 
 /// At the end every node's own copy follows from what the workers were told.
-pub(crate) fn close(nodes: &BTreeMap<String, Handle>, depot: &Depot) {
+pub(crate) fn close(nodes: &BTreeMap<String, Handle>, depot: &JobQueue) {
     for (name, handle) in nodes.iter().filter(|(_, handle)| depot.is_open && handle.holds(&shard())) {
         let job = |padded: &[u8]| String::from_utf8_lossy(padded).trim_end_matches(PADDING).to_owned();
         let jobs = |key| stored::<List>(handle, key).names().map(job).collect();

@@ -27,7 +27,7 @@ pub enum Fate {
 
 /// The kinds of MessagePack data that a node sends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Words {
+pub enum TrafficKind {
     /// Its hello.
     Hello,
     /// A message of the protocol lane.
@@ -39,7 +39,7 @@ pub enum Words {
 }
 
 /// The fault model: decides what becomes of everything that is sent. By default, every method describes a network without faults.
-pub trait Weather: Send + Sync + 'static {
+pub trait NetworkModel: Send + Sync + 'static {
     /// What becomes of one message of a lane. Asked once, when the receiver could first take it.
     fn message(&self, from: &NodeId, to: &NodeId, lane: Lane, bytes: usize) -> Fate {
         let _ = (from, to, lane, bytes);
@@ -59,7 +59,7 @@ pub trait Weather: Send + Sync + 'static {
     }
 
     /// Rewrites the bytes that `by` sends, so that it can pass for another version of the program. By default they are unchanged.
-    fn said(&self, by: &NodeId, words: Words, bytes: Bytes) -> Bytes {
+    fn said(&self, by: &NodeId, words: TrafficKind, bytes: Bytes) -> Bytes {
         let _ = (by, words);
         bytes
     }
@@ -72,14 +72,14 @@ pub trait Weather: Send + Sync + 'static {
 
 /// Everything arrives, at once and in order.
 #[derive(Debug)]
-pub(super) struct Fair;
+pub(super) struct PerfectNetwork;
 
-impl Weather for Fair {}
+impl NetworkModel for PerfectNetwork {}
 
 /// Resends a packet until one gets through. Returns the delay of that one.
-pub(super) async fn passage(weather: &dyn Weather, from: &NodeId, to: &NodeId) -> Duration {
+pub(super) async fn passage(model: &dyn NetworkModel, from: &NodeId, to: &NodeId) -> Duration {
     loop {
-        match weather.packet(from, to) {
+        match model.packet(from, to) {
             Some(delay) => return delay,
             None => sleep(RESEND).await,
         }
@@ -87,8 +87,8 @@ pub(super) async fn passage(weather: &dyn Weather, from: &NodeId, to: &NodeId) -
 }
 
 /// Waits until a packet has passed.
-pub(super) async fn pass(weather: &dyn Weather, from: &NodeId, to: &NodeId) {
-    let delay = passage(weather, from, to).await;
+pub(super) async fn pass(model: &dyn NetworkModel, from: &NodeId, to: &NodeId) {
+    let delay = passage(model, from, to).await;
     if !delay.is_zero() {
         sleep(delay).await;
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use outrigger::transport::Lane;
-use outrigger::transport::memory::{Fate, Weather, Words};
+use outrigger::transport::memory::{Fate, NetworkModel, TrafficKind};
 use outrigger::types::NodeId;
 use parking_lot::Mutex;
 use rand::RngExt;
@@ -88,7 +88,7 @@ impl Inner {
     }
 }
 
-impl Weather for SeededWeather {
+impl NetworkModel for SeededWeather {
     fn message(&self, from: &NodeId, to: &NodeId, _lane: Lane, _bytes: usize) -> Fate {
         let mut inner = self.inner.lock();
         if inner.loses(from, to) {
@@ -108,7 +108,7 @@ impl Weather for SeededWeather {
         (!inner.loses(from, to)).then(|| inner.delay())
     }
 
-    fn said(&self, by: &NodeId, words: Words, bytes: Bytes) -> Bytes {
+    fn said(&self, by: &NodeId, words: TrafficKind, bytes: Bytes) -> Bytes {
         let is_later = self.inner.lock().later.contains(by);
         let enclosure = later::enclosure_of(words, &bytes).unwrap_or_default();
         if is_later { [enclosure, &later::said(words, &bytes[enclosure.len()..])].concat().into() } else { bytes }

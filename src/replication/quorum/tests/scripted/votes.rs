@@ -13,7 +13,7 @@ use crate::store;
 async fn who_is_told_that_it_forgot_is_of_no_use_to_anybody_from_then_on() {
     let real = Real::start(second(), Vec::new()).await;
     let more = Remembered { storage_id: StorageId(1), ceiling: Ballot(i64::MAX / 2), position: 0 };
-    let mut b = Played::join_as(&real, 1, Role { remembers: Some(more), ..Role::default() }).await;
+    let mut b = ScriptedPeer::join_as(&real, 1, Role { remembers: Some(more), ..Role::default() }).await;
     real.node.status_is("barred", |status| status.barred.is_some()).await;
     b.says(at("read"), Body::Read { round: b.ballot(), holds: None });
     b.prepares("k");
@@ -37,8 +37,8 @@ async fn votes_of_a_disk_that_forgot_do_not_count() {
     let seen = Figures { storage_id: StorageId(3), run: 1, ceiling: Ballot(9), position: 9 };
     let _ = peers.observe(&node("c"), &seen);
     let real = Real::start_as(first(), Vec::new(), peers, How::default()).await;
-    let _silent = Played::join(&real, 1).await;
-    let mut c = Played::join(&real, 2).await;
+    let _silent = ScriptedPeer::join(&real, 1).await;
+    let mut c = ScriptedPeer::join(&real, 2).await;
     let is_as_meant = |status: &QuorumStatus| status.reachable == 2 && status.peers.iter().any(|peer| peer.forgot);
     real.node.status_is("b votes and c forgot", is_as_meant).await;
     let timeout = Some(Duration::from_millis(500));
@@ -68,7 +68,7 @@ async fn votes_of_a_disk_that_forgot_do_not_count() {
 #[tokio::test(start_paused = true)]
 async fn what_was_seen_of_a_disk_is_remembered_and_told() {
     let real = Real::start(first(), Vec::new()).await;
-    let mut b = Played::join(&real, 1).await;
+    let mut b = ScriptedPeer::join(&real, 1).await;
     real.node.reaches(2).await;
     // The node's end waits for it.
     let timeout = Some(Duration::from_secs(10));
@@ -89,7 +89,7 @@ async fn what_was_seen_of_a_disk_is_remembered_and_told() {
     };
     b.transport.close().await;
     real.node.reaches(1).await;
-    let again = Played::join(&real, 1).await;
+    let again = ScriptedPeer::join(&real, 1).await;
     let told = again.greeted.lock().clone().unwrap().remembered.unwrap();
     assert!(told.storage_id == StorageId(2) && told.ceiling >= voted, "{told:?}, {voted}");
     real.node.stop().await;
@@ -101,7 +101,7 @@ async fn what_was_seen_of_a_disk_is_remembered_and_told() {
 #[tokio::test(start_paused = true)]
 async fn a_vote_is_of_one_epoch_and_outlives_it() {
     let real = Real::start(first(), Vec::new()).await;
-    let mut b = Played::join(&real, 1).await;
+    let mut b = ScriptedPeer::join(&real, 1).await;
     let voted = b.has_accepted("voted", "v").await;
     // It has the new configuration before this node.
     b.epoch = 2;
@@ -122,13 +122,13 @@ async fn a_vote_is_of_one_epoch_and_outlives_it() {
 #[tokio::test(start_paused = true)]
 async fn a_question_that_waited_for_a_file_is_of_the_epoch_in_which_it_was_asked() {
     let (real, disk) = Real::start_with_disk(vec![Entry::Chosen(at("k"), record(Ballot(1 << 20), "v"))]).await;
-    let mut b = Played::join(&real, 1).await;
+    let mut b = ScriptedPeer::join(&real, 1).await;
     assert!(real.node.stored("k").await.is_some(), "its directory is there");
     let other = other_shard();
     let path = real.node.manager.shard_path(&other);
     rusqlite::Connection::open(&path).unwrap().execute_batch("CREATE TABLE t(x)").unwrap();
     let held = disk.hold_opening(path);
-    let asks = |b: &Played, name| {
+    let asks = |b: &ScriptedPeer, name| {
         let address = Address { shard: other.clone(), key: key(name) };
         b.says(address, Body::Prepare { ballot: b.ballot(), holds: None });
     };
@@ -154,7 +154,7 @@ async fn only_replicas_vote_and_their_votes_leave_with_the_shard() {
     let address = Address { shard: elsewhere, key: key("k") };
     let open = Entry::Accepted(address.clone(), record(Ballot(1 << 20), "v"));
     let real = Real::start(everywhere, vec![open]).await;
-    let mut b = Played::join(&real, 1).await;
+    let mut b = ScriptedPeer::join(&real, 1).await;
     real.node.status_is("open", |status| status.unsettled == 1 && status.pending == 1).await;
     b.tells(&real, &alone).await;
     b.says(address, Body::Prepare { ballot: b.ballot(), holds: None });
@@ -166,7 +166,7 @@ async fn only_replicas_vote_and_their_votes_leave_with_the_shard() {
 #[tokio::test(start_paused = true)]
 async fn a_record_is_handed_out_once_it_is_chosen_to_who_asked_before() {
     let real = Real::start(first(), Vec::new()).await;
-    let mut b = Played::join(&real, 1).await;
+    let mut b = ScriptedPeer::join(&real, 1).await;
     let open = b.has_accepted("k", "v").await;
     b.says(at("k"), Body::Pull { ballot: open.ballot });
     b.prepares("later");
@@ -192,7 +192,7 @@ async fn what_the_journal_alone_knows_is_shown_or_waited_for_after_a_start() {
     ];
     let real = Real::start(first(), entries).await;
     assert_eq!(real.node.stored("chosen").await.unwrap().upd, old);
-    let mut b = Played::join(&real, 1).await;
+    let mut b = ScriptedPeer::join(&real, 1).await;
     // Older than what may have been chosen since.
     b.says(at("open"), Body::Chosen { record: record(older, "older") });
     until("it is here", async || real.node.stored("open").await.is_some()).await;
@@ -238,7 +238,7 @@ async fn a_local_write_is_newer_than_what_its_key_shows() {
 #[tokio::test(start_paused = true)]
 async fn a_node_leaves_once_its_clients_are_answered() {
     let real = Real::start(first(), Vec::new()).await;
-    let mut b = Played::join(&real, 1).await;
+    let mut b = ScriptedPeer::join(&real, 1).await;
     real.node.reaches(2).await;
     let timeout = Some(Duration::from_millis(500));
     let mut write = real.node.replicator.propose(Proposal { shard: shard(), key: key("k"), update: put("v"), timeout });

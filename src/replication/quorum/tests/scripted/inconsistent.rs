@@ -20,7 +20,7 @@ fn two_transactions() -> [Bundle; 2] {
     ]
 }
 
-impl Played {
+impl ScriptedPeer {
     async fn join_mute(real: &Real) -> Self {
         Self::join_as(real, 1, Role { is_mute: true, ..Role::default() }).await
     }
@@ -53,7 +53,7 @@ impl Real {
 async fn no_list_backup_or_watch_shows_a_transaction_before_the_one_it_builds_on() {
     let (real, [one, two]) = (Real::start(first(), Vec::new()).await, two_transactions());
     let watch = real.node.watch("");
-    let b = Played::join_mute(&real).await;
+    let b = ScriptedPeer::join_mute(&real).await;
     b.tells_of(&two);
     real.node.has("m", "v").await;
     assert_eq!(real.listed().await, None);
@@ -70,12 +70,12 @@ async fn no_list_backup_or_watch_shows_a_transaction_before_the_one_it_builds_on
 #[tokio::test(start_paused = true)]
 async fn a_copy_stays_torn_over_a_restart_until_a_majority_has_told_its_rows() {
     let (real, [one, _]) = (Real::start(first(), Vec::new()).await, two_transactions());
-    let b = Played::join_mute(&real).await;
+    let b = ScriptedPeer::join_mute(&real).await;
     b.says(at("k"), Body::Chosen { record: record(one.ballot, "v") });
     real.node.has("k", "v").await;
     let real = real.restart().await;
     assert_eq!(real.listed().await, None);
-    let _c = Played::join_as(&real, 2, Role { rows: one.records, ..Role::default() }).await;
+    let _c = ScriptedPeer::join_as(&real, 2, Role { rows: one.records, ..Role::default() }).await;
     real.node.manager.wait_for_repair(&shard(), TEST_TIMEOUT).await.unwrap();
     assert_eq!(real.listed().await.unwrap(), "kl");
 }
@@ -84,7 +84,7 @@ async fn a_copy_stays_torn_over_a_restart_until_a_majority_has_told_its_rows() {
 #[tokio::test(start_paused = true)]
 async fn a_later_vote_hides_no_part_of_a_transaction() {
     let ([one, _], real) = (two_transactions(), Real::start(first(), Vec::new()).await);
-    let mut b = Played::join_mute(&real).await;
+    let mut b = ScriptedPeer::join_mute(&real).await;
     b.has_accepted("l", "later").await;
     b.tells_of(&one);
     real.node.has("k", "v").await;
@@ -103,7 +103,7 @@ async fn a_part_that_a_crash_left_in_the_file_is_in_no_backup() {
 #[tokio::test(start_paused = true)]
 async fn lists_go_on_beside_a_node_of_protocol_version_1() {
     let (real, [one, _]) = (Real::start(first(), Vec::new()).await, two_transactions());
-    let b = Played::join_as(&real, 1, Role { is_mute: true, is_older: true, ..Role::default() }).await;
+    let b = ScriptedPeer::join_as(&real, 1, Role { is_mute: true, is_older: true, ..Role::default() }).await;
     b.says(at("k"), Body::Chosen { record: record(one.ballot, "v") });
     real.node.has("k", "v").await;
     assert_eq!(real.listed().await.unwrap(), "k");

@@ -9,7 +9,7 @@ use crate::replication::register::Refusal;
 async fn a_peer_s_votes_count_once_its_disk_is_remembered() {
     let (real, disk) = Real::start_with_disk(Vec::new()).await;
     let held = disk.hold_syncs();
-    let _b = Played::join(&real, 1).await;
+    let _b = ScriptedPeer::join(&real, 1).await;
     let is_live = |status: &QuorumStatus| status.peers.iter().any(|peer| peer.live);
     real.node.status_is("b is there", is_live).await;
     assert_eq!(real.node.replicator.status().reachable, 1);
@@ -21,7 +21,7 @@ async fn a_peer_s_votes_count_once_its_disk_is_remembered() {
 #[tokio::test(start_paused = true)]
 async fn a_vote_that_waited_for_the_disk_does_not_leave_in_the_next_epoch() {
     let (real, disk) = Real::start_with_disk(Vec::new()).await;
-    let mut b = Played::join(&real, 1).await;
+    let mut b = ScriptedPeer::join(&real, 1).await;
     real.node.reaches(2).await;
     let held = disk.hold_syncs();
     b.says(configuration_address(), Body::Chosen { record: record(b.ballot(), second().encode()) });
@@ -39,10 +39,10 @@ async fn a_vote_that_waited_for_the_disk_does_not_leave_in_the_next_epoch() {
 #[tokio::test(start_paused = true)]
 async fn what_waits_for_the_journal_has_a_bound() {
     let (real, disk) = Real::start_with_disk(Vec::new()).await;
-    let mut b = Played::join(&real, 1).await;
+    let mut b = ScriptedPeer::join(&real, 1).await;
     let base = b.has_accepted("k", &"v".repeat(1_000)).await;
     let (_held, large) = (disk.hold_syncs(), Value::from(vec![0; 1 << 20]));
-    let writes_until_refused = async |b: &mut Played, count: usize| {
+    let writes_until_refused = async |b: &mut ScriptedPeer, count: usize| {
         for _ in 0..count {
             b.says(at("large"), Body::Accept { record: record(b.ballot(), large.clone()), next: None });
             // A refusal waits for no disk, and tells why.

@@ -12,7 +12,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
-use super::super::memory::{Ending, Fate, Network, Weather};
+use super::super::memory::{Ending, Fate, Network, NetworkModel};
 use super::super::{Call, CallError, Event, Inbox, Lane, Transport};
 use super::{node, polite};
 use crate::types::NodeId;
@@ -35,7 +35,7 @@ impl Told {
     }
 }
 
-impl Weather for Told {
+impl NetworkModel for Told {
     fn message(&self, from: &NodeId, to: &NodeId, _lane: Lane, _bytes: usize) -> Fate {
         if !self.passes(from, to) {
             return Fate::Lost;
@@ -95,7 +95,7 @@ fn pass(machines: &mut [&mut Machine], time: Duration) {
 
 fn connected() -> (Arc<Told>, Arc<Network>, Machine, Machine) {
     let told = Arc::new(Told::default());
-    let network = Network::under(Arc::clone(&told) as Arc<dyn Weather>);
+    let network = Network::under(Arc::clone(&told) as Arc<dyn NetworkModel>);
     let (mut a, mut b) = (Machine::new(&network, "a"), Machine::new(&network, "b"));
     dial(&a, &b);
     pass(&mut [&mut a, &mut b], 5 * MS);
