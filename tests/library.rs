@@ -15,8 +15,8 @@ mod bank;
 mod fuzz;
 mod released;
 mod socket;
+#[path = "common/stub_status.rs"]
+mod stub_status;
 mod tidy;
-#[path = "common/told.rs"]
-mod told;
 #[allow(dead_code, unreachable_pub, clippy::disallowed_methods, reason = "it tries a part of what other tests use")]
 mod tools;

@@ -17,7 +17,7 @@ use tokio::net::UnixStream;
 use tokio::runtime::Runtime;
 
 use crate::fuzz::engine::fast_dir;
-use crate::told::Told;
+use crate::stub_status::StubStatus;
 
 /// How long a connection may take to end once its client has said all.
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);
@@ -66,7 +66,7 @@ impl Node {
                 timeout_max: timeout + Duration::from_secs(1),
                 max_skew: Duration::from_secs(10),
             };
-            let service = Service::new(config, Arc::clone(&manager), Arc::new(Told::default()), None);
+            let service = Service::new(config, Arc::clone(&manager), Arc::new(StubStatus::default()), None);
             let server = api::serve(api::Config::at(dir.path().join("o.sock")), service).await.unwrap();
             (manager, server)
         });

@@ -15,7 +15,7 @@ use tokio::net::UnixStream;
 use tokio::sync::watch;
 
 use crate::socket::support::{Answer, Client, command, local, put_into};
-use crate::told::Told;
+use crate::stub_status::StubStatus;
 
 const MIB: usize = 1 << 20;
 /// How many values of a mebibyte an org has under way.
@@ -92,7 +92,7 @@ impl Node {
             timeout_max: 10 * TIMEOUT,
             max_skew: TIMEOUT,
         };
-        let service = Service::new(config, manager, Arc::new(Told::default()), None);
+        let service = Service::new(config, manager, Arc::new(StubStatus::default()), None);
         let server = api::serve(api::Config::at(dir.path().join("outrigger.sock")), service).await.unwrap();
         Self { dam, server, _dir: dir }
     }

@@ -20,7 +20,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 use tokio::sync::Semaphore;
 
-use crate::told::Told;
+use crate::stub_status::StubStatus;
 
 /// How long anything may take before a test calls it lost, and how long requests have.
 pub(crate) const TEST_TIMEOUT: Duration = Duration::from_secs(60);
@@ -106,7 +106,7 @@ pub(crate) struct Node {
     pub(crate) dir: tempfile::TempDir,
     pub(crate) manager: Arc<Manager>,
     pub(crate) service: Arc<Service>,
-    pub(crate) told: Arc<Told>,
+    pub(crate) told: Arc<StubStatus>,
     pub(crate) server: Server,
 }
 
@@ -167,7 +167,7 @@ impl Node {
         let store = StoreConfig { value_bytes_max: VALUE_BYTES_MAX, ..StoreConfig::at(dir.path().join("data")) };
         let manager = Manager::without_evictor(store, clock, memory).unwrap();
         manager.with_replicator(replicator(&manager));
-        let told = Arc::new(Told::default());
+        let told = Arc::new(StubStatus::default());
         let service = Service::new(limits, Arc::clone(&manager), Arc::clone(&told) as Arc<dyn Observe>, govern);
         let socket = change(api::Config::at(dir.path().join("outrigger.sock")));
         let server = api::serve(socket, Arc::clone(&service)).await.unwrap();

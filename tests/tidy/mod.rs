@@ -53,7 +53,7 @@ const PURE: &[&str] = &[
     "src/api/resp/executor/older_nodes.rs",
     "src/api/resp/executor/receipt.rs",
     "src/api/resp/executor/schedule.rs",
-    "src/api/resp/spelling.rs",
+    "src/api/resp/key_encoding.rs",
     "src/api/execution/transaction_buffer.rs",
     "src/backup/precedence.rs",
     "src/backup/objects/xml.rs",

@@ -5,8 +5,8 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
+use super::key_encoding::key_of;
 use super::parse::parse_i64;
-use super::spelling::key_of;
 use crate::api::error::ApiError;
 use crate::clock::ClockOffset;
 use crate::types::{Key, Value};

@@ -11,7 +11,7 @@ use std::borrow::Cow;
 use serde::{Deserialize, Serialize};
 
 use super::args::{DATABASES, Refusal};
-use super::spelling::prefix_of;
+use super::key_encoding::prefix_of;
 use crate::api::error::ApiError;
 use crate::api::execution::command::{Address, named_org};
 use crate::store::{CANONICAL_KINDS, ns_from_key};

@@ -22,9 +22,9 @@ use bytes::Bytes;
 use tokio::sync::Notify;
 
 use super::args::{Refusal, database};
+use super::key_encoding::{bytes_of, key_of};
 use super::keyspace::Keyspace;
 use super::reply::Reply;
-use super::spelling::{bytes_of, key_of};
 use crate::api::access::Want;
 use crate::api::access::caller::Caller;
 use crate::api::admission::budget::{Budget, ITEM_STEPS, SLICE_STEPS, Slice};

@@ -13,9 +13,9 @@ use bytes::BytesMut;
 
 use super::args::Refusal;
 use super::faulty::Faulty;
+use super::key_encoding::key_of;
 use super::keyspace::{Keyspace, several_shards};
 use super::reply::{Reply, check_reply_bytes};
-use super::spelling::key_of;
 use crate::api::access::limits::INTEGER_BYTES_MAX;
 use crate::api::admission::budget::{Budget, ITEM_STEPS, Stop, copy_steps};
 use crate::api::admission::work_memory::MemoryUse;

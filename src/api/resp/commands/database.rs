@@ -11,10 +11,10 @@ use crate::api::execution::local_copy::LocalCopy;
 use crate::api::glob::{Glob, literal_prefix};
 use crate::api::resp::args::{Args, Limits, OptionReader, Refusal, integer, syntax, until_nul};
 use crate::api::resp::context::{Answered, Context};
+use crate::api::resp::key_encoding::bytes_of;
 use crate::api::resp::keyspace::{Keyspace, several_shards};
 use crate::api::resp::reply::{REPLY_BYTES_MAX, Reply, check_reply_bytes};
 use crate::api::resp::request::{Job, KeySearch, Request};
-use crate::api::resp::spelling::bytes_of;
 use crate::types::{Key, ValueType};
 
 #[rustfmt::skip]

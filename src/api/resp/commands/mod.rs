@@ -52,7 +52,7 @@ static FAMILIES: &[&[Spec]] = &[
     collections::sorted_sets::COMMANDS,
     collections::ranges::COMMANDS,
     collections::algebra::COMMANDS,
-    collections::picks::COMMANDS,
+    collections::random_members::COMMANDS,
     collections::scans::COMMANDS,
     collections::sort::COMMANDS,
     collections::geo::COMMANDS,

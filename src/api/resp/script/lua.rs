@@ -18,7 +18,7 @@ use crate::api::access::caller::Caller;
 use crate::api::admission::budget::{Budget, ITEM_STEPS, Stop};
 use crate::api::admission::work_memory::MemoryUse;
 use crate::api::execution::local_copy::LocalCopy;
-use crate::api::resp::spelling::bytes_of;
+use crate::api::resp::key_encoding::bytes_of;
 
 /// The cost in steps of starting and ending a run.
 const RUN_STEPS: usize = 8 * ITEM_STEPS;

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
-use crate::api::resp::spelling::bytes_of;
+use crate::api::resp::key_encoding::bytes_of;
 use crate::types::Key;
 
 /// The approximate memory overhead of a recorded read, besides its key.

@@ -8,8 +8,8 @@ use std::task::Poll;
 use futures_util::task::AtomicWaker;
 use parking_lot::Mutex;
 
+use crate::api::resp::key_encoding::bytes_of;
 use crate::api::resp::reply::{Reply, Version};
-use crate::api::resp::spelling::bytes_of;
 use crate::types::Key;
 
 /// The channel that a RESP2 connection subscribes to in order to get invalidations.

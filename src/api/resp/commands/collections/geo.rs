@@ -1,8 +1,8 @@
 //! Commands on sorted sets whose scores are points on the earth. Searches are in `geo_search.rs`.
 
 use super::arguments::{double, refuse};
+use super::geohash::GeoPoint;
 use super::sorted_sets::{Scoring, number_steps};
-use super::sphere::GeoPoint;
 use super::typed::{Effort, read};
 use crate::api::resp::args::{Args, Limits, OptionReader, Refusal, syntax};
 use crate::api::resp::commands::spec::{O_LOG, ONE_KEY, Spec};

@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 use self::GeoSyntax::{AroundMember, AroundPoint, Keywords};
 use super::arguments::{double_or, magnitude, refuse};
 use super::geo::{coordinates, point_of, read_point, rounded_distance, unit_meters};
-use super::sphere::{GeoArea, GeoPoint};
+use super::geohash::{GeoArea, GeoPoint};
 use super::typed::{HELD_ELEMENT_BYTES, Ran, program};
 use crate::api::resp::args::{Args, Limits, OptionReader, Refusal, integer, syntax};
 use crate::api::resp::commands::spec::{O_LENGTH, ONE_KEY, Spec, TWO_KEYS};

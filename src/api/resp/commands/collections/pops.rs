@@ -10,10 +10,10 @@ use super::lists::{CollectionEnd, outermost, pushed};
 use super::typed::{Adds, Ran, check_listed, edit};
 use crate::api::resp::args::{Args, Limits, OptionReader, Refusal, syntax, wrong_arity};
 use crate::api::resp::commands::spec::{KeyPositions, NO_KEY, O_LOG, ONE_KEY, Spec, TWO_KEYS};
+use crate::api::resp::key_encoding::bytes_of;
 use crate::api::resp::operation::{Awaited, Wait, Workspace};
 use crate::api::resp::reply::Reply;
 use crate::api::resp::request::Request;
-use crate::api::resp::spelling::bytes_of;
 use crate::collections::{Collection, Element, List, SortedSet};
 use crate::types::Key;
 

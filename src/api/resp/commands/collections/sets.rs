@@ -1,4 +1,4 @@
-//! Commands on the members of a set. Unions and the like are in `algebra.rs`, random members in `picks.rs`.
+//! Commands on the members of a set. Unions and the like are in `algebra.rs`, random members in `random_members.rs`.
 
 use super::listing::members;
 use super::typed::{Adds, Effort, edit, length, program, read};

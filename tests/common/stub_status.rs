@@ -7,14 +7,14 @@ use parking_lot::Mutex;
 
 /// A node that says of itself whatever a test wants.
 #[derive(Default)]
-pub(crate) struct Told {
+pub(crate) struct StubStatus {
     pub(crate) unhealthy: Mutex<Option<String>>,
     pub(crate) degraded: Mutex<Option<String>>,
     pub(crate) pins: Mutex<Vec<Pin>>,
     pub(crate) change: Mutex<Option<ChangeStatus>>,
 }
 
-impl Observe for Told {
+impl Observe for StubStatus {
     fn cluster(&self) -> ClusterStatus {
         let node = NodeId::parse("a").unwrap();
         ClusterStatus {
