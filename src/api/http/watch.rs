@@ -156,7 +156,7 @@ fn written(told: Vec<WatchEvent>, clock_offset: ClockOffset) -> Vec<WatchChunk> 
         match told {
             WatchEvent::Snapshot => out.put_slice(b"event: snapshot\nid:\ndata: {}\n\n"),
             WatchEvent::SnapshotEnd(id) => {
-                out.put_slice(format!("event: snapshot-end\nid: {id}\ndata: {{}}\n\n").as_bytes())
+                out.put_slice(format!("event: snapshot-end\nid: {id}\ndata: {{}}\n\n").as_bytes());
             }
             WatchEvent::Put { key, value, upd, id } => {
                 let mut item = ItemBody::new(Item { key, value: Some(value), upd }, clock_offset);

@@ -132,7 +132,7 @@ impl Connection {
                 self.start(Order::Key(at.clone()), Class::Read, weight, context.view_paged(at, head, view));
             }
             Deferred::NoMemory(length) => {
-                self.start(Order::Key(at.clone()), Class::Read, length, context.read(at, view))
+                self.start(Order::Key(at.clone()), Class::Read, length, context.read(at, view));
             }
         }
     }

@@ -227,7 +227,7 @@ async fn tell_all(handles: &Handles, shards: &[ShardId]) {
         match tokio::time::timeout(ANNOUNCE_WITHIN, PeerComparison::new(peer, handles).follow(shards, false)).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => {
-                tracing::debug!(%peer, %error, "could not send a peer the list of shards that are used here")
+                tracing::debug!(%peer, %error, "could not send a peer the list of shards that are used here");
             }
             Err(_) => tracing::debug!(%peer, "telling a peer which shards are used here took too long"),
         }

@@ -43,7 +43,7 @@ impl Core {
             Input::Compared { peer, task, same } => members.on_compared(peer, task, same),
             Input::CompareRoots { mine, theirs } => members.compare_roots(now, mine, &theirs, files),
             Input::CompareRoot { peer, mine, theirs } => {
-                members.compare_root(now, &peer, Some(mine), Some(theirs), files)
+                members.compare_root(now, &peer, Some(mine), Some(theirs), files);
             }
             Input::Epochs { reply } => drop(reply.send(members.epochs())),
             Input::AwaitPeer { peer, met } => members.meet(&peer, met, rounds, files),
@@ -59,7 +59,7 @@ impl Core {
             Input::Lost(asked) => self.on_lost(asked),
             Input::Records { shard, rows, reply } => drop(reply.send(rounds.records(&shard, rows, files))),
             Input::RepairProgress(shard, step) => {
-                rounds.on_repair_progress(now, &shard, step, &members.reachable(), handles)
+                rounds.on_repair_progress(now, &shard, step, &members.reachable(), handles);
             }
             Input::Floors(asked) => self.on_floors(now, asked),
             Input::PromiseAbove { ballot, done } => {
