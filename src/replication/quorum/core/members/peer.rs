@@ -79,7 +79,7 @@ pub(super) struct PeerState {
     pub(super) is_leaving: bool,
     /// Until when its disk counts as full.
     pub(super) full_until: Option<Duration>,
-    /// See [`spares`](super::spares).
+    /// See [`lagging`](super::lagging).
     pub(super) is_lagging: bool,
     outbox: Vec<Message>,
     bundles: Vec<BundleMessage>,
