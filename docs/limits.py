@@ -249,7 +249,7 @@ The node closes a connection that exceeds one of these:
 | subscriptions of a connection | {count pubsub::SUBSCRIPTIONS_MAX}. Of these, {count notifications::SUBSCRIPTIONS_MAX} may match keyspace notifications, as any pattern with a leading wildcard does |
 | patterns of a namespace that are equal up to their first wildcard | {count hub::PATTERNS_ALIKE_MAX} |
 | matching all patterns against one message | {count routes::MATCH_STEPS_MAX} steps, about one per byte |
-| messages that wait for another node before their publishers pause | {size send_queue::CROWDED_BYTES}, or {count send_queue::CROWDED_DELIVERIES} deliveries |
+| messages that wait for another node before their publishers pause | {size send_queue::CONGESTED_BYTES}, or {count send_queue::CONGESTED_DELIVERIES} deliveries |
 | watchers on a node | {count feed::WATCHERS_MAX} |
 | changes kept for resuming a watch | {count feed::FEED_EVENTS_MAX} or {size feed::FEED_BYTES_MAX}, until {time feed::KEPT_FOR} after a shard's last watcher |
 
@@ -284,10 +284,10 @@ Past these a request waits, or gets `BUSY` (503). A retry can succeed.
 | commands in flight on a Redis connection | {count connection_in_flight::COMMANDS_MAX}; far fewer while its org has {count org_in_flight::ORG_COMMANDS_MAX} in flight, or the node {count org_in_flight::NODE_COMMANDS_MAX} |
 | scripts and long transactions; other long computations; changes of thousands of elements | {count service::COMPUTATIONS_MAX} of each kind at once, half for one org |
 | reads of many keys, such as `KEYS` | {count service::BLOCKING_JOBS_MAX} at once, half for one org |
-| keys that blocked clients wait for | {count feed::ALARMS_MAX}, half for one org |
-| whole lists of shards, and snapshots of watches | {count config::OPEN_SHARDS_MAX} at once, half for one org, {count readers::LIST_READERS_MAX} of one shard. Another waits {time list::SNAPSHOT_TURN_TIMEOUT} |
+| keys that blocked clients wait for | {count feed::KEY_WATCHES_MAX}, half for one org |
+| whole lists of shards, and snapshots of watches | {count config::OPEN_SHARDS_MAX} at once, half for one org, {count readers::LIST_READERS_MAX} of one shard. Another waits {time list::SNAPSHOT_PERMIT_TIMEOUT} |
 | whole lists of orgs | {count service::ORG_LISTS_MAX} at once |
-| shards being copied for backups | {count service::COPIES_MAX} at once. Another waits {time backup::COPY_TURN_TIMEOUT} |
+| shards being copied for backups | {count service::COPIES_MAX} at once. Another waits {time backup::COPY_PERMIT_TIMEOUT} |
 
 A low limit of open files lowers the first two.
 
