@@ -1,6 +1,7 @@
 //! Chooses the backups that a restore starts from. An unreadable history fails the restore only if it may hold a newer state.
 //!
-//! `format.rs` defines the terms, such as history, run and segment.
+//! A *history* is all backups of one cluster, and a repository may hold several. Each history offers its best candidate, and
+//! `precedence.rs` decides among those. `format.rs` defines the other terms, such as run and segment.
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
@@ -39,6 +40,7 @@ pub struct RestorePlan {
 }
 
 impl RestorePlan {
+    /// All restore points, in the order of their precedence.
     pub(super) fn points(&self) -> impl Iterator<Item = &RestorePoint> {
         self.partial.iter().chain([&self.base])
     }
@@ -50,6 +52,7 @@ impl RestorePlan {
             .fold(Vec::new(), |all, more| joined(&all, more))
     }
 
+    /// Whether `shard` is wanted, and `from` is the point that it is read from.
     pub(super) fn takes(&self, shard: &ShardId, from: &RestorePoint) -> bool {
         let shard = shard.to_string();
         let source = self.points().find(|point| covers(point.manifest.only.as_deref(), Some(&shard)));
@@ -69,6 +72,7 @@ struct RestoreCandidate {
 }
 
 impl RestoreCandidate {
+    /// The date up to which the history has writes, in Unix milliseconds. A damaged backup counts too.
     fn reach(&self) -> i64 {
         let reach = self.point.as_ref().map_or(0, RestorePoint::reach);
         if self.fault.is_some() { reach.max(self.name.ended) } else { reach }
@@ -135,6 +139,7 @@ impl Repository {
         Ok(BackupId::new(date, rand::random()))
     }
 
+    /// The candidate of the history whose backups are `names`, for a restore to the date `at`. `None` if no backup is that old.
     async fn offer(&self, names: &[BackupName], at: Option<i64>) -> Result<Option<RestoreCandidate>, BackupError> {
         let mut best: Option<RestoreCandidate> = None;
         for start in precedence::starts(names, at) {
@@ -170,6 +175,7 @@ impl Repository {
         Ok(Some(RestorePoint { manifest: self.manifest(point.name).await?, ..point }))
     }
 
+    /// The error that explains why none of the backups `names` matches `target`.
     async fn nothing_for(&self, target: &RestoreTarget, names: &[BackupName]) -> BackupError {
         let why = match (names.iter().map(|name| name.ended).min(), &target.only) {
             (None, _) => "has no finished backup".to_owned(),

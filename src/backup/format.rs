@@ -46,6 +46,7 @@ const MILLIS_MAX: i64 = 9_999_999_999_999;
 pub struct BackupId(i64, u32);
 
 impl BackupId {
+    /// `chance` is the random number.
     pub(super) fn new(millis: i64, chance: u32) -> Self {
         Self(millis.clamp(0, MILLIS_MAX), chance)
     }
@@ -128,6 +129,7 @@ impl ChunkName {
         format!("rows/{history}/")
     }
 
+    /// The full name of the object.
     pub(super) fn within(self, history: BackupId) -> String {
         format!("{}{}/{:08}", Self::folder(history), self.run, self.number)
     }
@@ -171,6 +173,7 @@ pub(super) struct SegmentName {
 }
 
 impl SegmentName {
+    /// The full name of the object.
     pub(super) fn within(self, history: BackupId) -> String {
         format!("{}{:010}-{:013}", self.place.folder(history), self.place.number, self.millis)
     }
@@ -189,7 +192,9 @@ pub(super) struct AncestorHistory {
     pub(super) history: BackupId,
     /// The ancestor's last known run. If a later one appears, its cluster is still alive, and the history is not deleted.
     pub(super) run: BackupId,
+    /// Its `backup.keep`, in milliseconds.
     pub(super) keep: Option<i64>,
+    /// It never had a key.
     pub(super) is_blank: bool,
     /// The ancestor has another `cluster.id`, so this cluster may be only a copy of it. Its history is not deleted.
     #[serde(default)]
@@ -354,7 +359,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_read_back_and_strange_ones_are_none() {
+    fn names_round_trip_and_malformed_ones_are_rejected() {
         let (history, run) = (BackupId::new(1, 0xab), BackupId::new(1_800_000_000_000, u32::MAX));
         let backup = BackupName { history, ended: 7, run, parent: BackupId::default() };
         assert_eq!(BackupName::parse(&backup.to_string()), Some(backup));

@@ -1,5 +1,8 @@
-//! The lineage of a backup: which history it continues, and which histories came before that one. A cluster is recognized by the storage
-//! ids of its members' disks. `format.rs` defines the other terms.
+//! The ancestry of a backup: which *history* (the series of one cluster's backups) it continues, and which histories came before that one.
+//! Restores use this to prefer a cluster's successor, and retention to delete its predecessors.
+//!
+//! A cluster is recognized by the *storage ids* of its members: the random id that each data directory has. `format.rs` defines the other
+//! terms.
 
 use std::collections::HashSet;
 
@@ -44,6 +47,8 @@ impl Maker {
         is_scheduled: bool,
         now: i64,
     ) -> Result<BackupId, BackupError> {
+        // `heads` gets the last backup of each history. `locked` gets those that are unreadable without being damaged, as with a wrong
+        // key.
         let (names, mut heads, mut locked) = (repository.backups().await?, Vec::new(), Vec::new());
         for names in histories(&names).rev() {
             let Some(last) = names.last().copied() else { continue };
@@ -54,6 +59,7 @@ impl Maker {
             locked.extend(fault.filter(|fault| !fault.is_unsound()).map(|fault| (last, fault)));
         }
         let own = &self.manifest;
+        // "Kin" is any history of this very cluster.
         let is_kin = |found: &BackupManifest| shared_disk(found, &own.disks).is_some();
         let is_alike = |found: &BackupManifest| found.is_scheduled() == is_scheduled && found.only == own.only;
         let found = heads.iter().find(|(_, found)| is_kin(found) && is_alike(found)).map(|(name, _)| name.history);
@@ -132,6 +138,7 @@ impl Maker {
     }
 }
 
+/// A storage id that is both in the manifest and in `disks`. If there is one, they belong to the same cluster.
 fn shared_disk(manifest: &BackupManifest, disks: &[u64]) -> Option<u64> {
     manifest.disks.iter().copied().find(|disk| disks.contains(disk))
 }

@@ -109,7 +109,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn places_are_read_as_people_write_them() {
+    fn locations_are_normalized_and_invalid_ones_are_rejected() {
         let shown = |text| Location::parse(text).map(|place| place.to_string());
         assert_eq!(shown("s3://b/a//c d/").as_deref(), Some("s3://b/a/c d"));
         assert_eq!(shown("s3://b").as_deref(), Some("s3://b"));

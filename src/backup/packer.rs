@@ -63,7 +63,9 @@ pub struct ChunkPacker {
     known: HashMap<Bytes, SavedChunk>,
     rows: ChunkRows,
     row_bytes: usize,
+    /// All of the shard's chunks so far, whether reused or new.
     pub(super) chunks: Vec<SavedChunk>,
+    /// The chunks that have to be uploaded.
     pub(super) new: Vec<(ChunkName, Spooled)>,
     memory_bytes: usize,
     /// The buffer file and its length.

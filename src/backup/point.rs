@@ -42,6 +42,7 @@ impl Repository {
         self.follow(name, self.manifest(name).await?, at).await
     }
 
+    /// Lists the consecutive segments after a backup, folder by folder, up to the date `at` or the first missing one.
     pub(super) async fn follow(
         &self,
         name: BackupName,

@@ -1,4 +1,8 @@
-//! Decides which states a restore uses if a repository has several histories. Pure.
+//! Decides which states a restore uses if a repository has several *histories* (each is the series of one cluster's backups). Pure.
+//!
+//! Each history makes one *offer*: the newest state that it can restore, of all shards or of a few. An offer is dropped if a newer one
+//! covers its shards. Only related offers can be compared: those of one cluster, or of a cluster and one that restored itself from it.
+//! Clusters are recognized by the ids of their members' disks.
 
 use super::format::{BackupManifest, BackupName};
 
@@ -57,6 +61,7 @@ pub(super) fn decide(
         let seen = witnesses.map(|other| other.reach - 1).filter(|_| !offer.manifest.is_scheduled() && !has_moment);
         (seen.fold(offer.reach, i64::min), offer.reach, offer.name)
     };
+    // Within one cluster the date decides. A successor wins over its ancestor, except that in a point-in-time restore the later date wins.
     let is_newer = |a: &OfferedState<'_>, b: &OfferedState<'_>| {
         (a.has_disk_among(&b.manifest.disks) && date(a) > date(b))
             || (a.succeeds(b) && (!has_moment || a.reach >= b.reach))

@@ -31,6 +31,7 @@ impl Repository {
         let of = |history| {
             histories(&names).find(|all| all.first().is_some_and(|it| it.history == history)).unwrap_or_default()
         };
+        // Ancestors are visited newest first. A step is one's backups, its `keep`, and whether to delete all of it instead of trimming it.
         let (mut successor, mut steps) = (of(history), Vec::new());
         for ancestor in ancestors.iter().rev().filter(|ancestor| !ancestor.is_foreign) {
             let (names, keep) = (of(ancestor.history), keep.max(ancestor.keep.unwrap_or_default()));
@@ -55,6 +56,7 @@ impl Repository {
         Ok(count)
     }
 
+    /// Whether the changes after the backup `last` reach past `date`, which shows that its cluster went on running.
     async fn has_changes_after(&self, last: BackupName, date: i64) -> Result<bool, BackupError> {
         let Some(manifest) = self.if_readable(last).await? else { return Ok(false) };
         Ok(self.follow(last, manifest, None).await?.reach() > date)
@@ -79,6 +81,7 @@ impl Repository {
         Ok(if has_ended { Some(place) } else { place.checked_sub(1) })
     }
 
+    /// Deletes one history's expired manifests, and then the chunks and segments that only they needed. Returns how many objects.
     async fn trim(&self, names: &[BackupName], now: i64, keep: i64) -> Result<usize, BackupError> {
         let (expired, kept) = names.split_at(self.oldest_needed(names, now - keep).await?.unwrap_or(0));
         let Some(&BackupName { history, run: mut first_run, .. }) = kept.first() else { return Ok(0) };

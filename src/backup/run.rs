@@ -1,4 +1,5 @@
-//! Making one backup: shard by shard, then the manifest.
+//! Making one backup (a *run*): each shard's rows are packed into chunks and uploaded, and then the manifest that lists them is written.
+//! Unchanged chunks are reused from the *parent*, the previous backup of the same cluster.
 
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -101,6 +102,7 @@ impl BackupRun {
         self.save_as_of(shard, packer, None, 0).await
     }
 
+    /// Like `save`, and records the shard's checksum and the position in the change feed at which it was read.
     pub(super) async fn save_as_of(
         &self,
         shard: ShardId,
@@ -122,6 +124,7 @@ impl BackupRun {
         Ok(())
     }
 
+    /// The shard in the parent backup, if it had this checksum there.
     pub(super) fn unchanged(&self, shard: &ShardId, sum: u64) -> Option<&SavedShard> {
         self.before.get(shard).filter(|saved| saved.sum == Some(sum))
     }
@@ -136,6 +139,7 @@ impl BackupRun {
         self.note(SavedShard { position, ..saved.clone() }).map(|()| true)
     }
 
+    /// Adds a finished shard to the manifest and to the progress figures.
     fn note(&self, saved: SavedShard) -> Result<(), BackupError> {
         let (mut manifest, mut figures) = (self.manifest.lock(), self.figures.lock());
         if manifest.shards.len() == SAVED_SHARDS_MAX {
@@ -149,6 +153,7 @@ impl BackupRun {
         Ok(())
     }
 
+    /// Whether neither this backup, so far, nor an earlier one has a key.
     pub(super) fn is_blank(&self) -> bool {
         self.manifest.lock().is_blank
     }
@@ -158,6 +163,7 @@ impl BackupRun {
         self.finish_before(None, now).await
     }
 
+    /// Like `finish`. `changes` is the first segment to replay on top of this backup, or `None` for a manual backup.
     pub(super) async fn finish_before(
         &self,
         changes: Option<SegmentNumber>,

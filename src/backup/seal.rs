@@ -6,7 +6,8 @@
 //!     4       1     1    8      32
 //! ```
 //!
-//! An object's encryption key is the HMAC of its salt. Its name is authenticated too, so no object can be substituted for another.
+//! An object's encryption key is the HMAC (keyed hash) of its salt. Its name is authenticated too, so no object can be substituted for
+//! another.
 
 use std::io::Read as _;
 use std::path::Path;
@@ -159,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn no_changed_byte_no_cut_and_no_other_name_gets_through() {
+    fn a_changed_byte_a_truncation_or_another_name_is_detected() {
         for (secrets, format) in [(&[][..], 1), (&[], 2), (&["one"], 1), (&["one"], 3)] {
             let keys = keyring(secrets);
             let object = keys.seal("a", b"content", format).unwrap().to_vec();
@@ -176,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn any_line_decrypts_and_a_key_that_does_not_fit_is_told_from_damage() {
+    fn any_key_line_decrypts_and_a_wrong_key_is_not_reported_as_damage() {
         let open = |sealed_by: &[&str], opened_by: &[&str]| {
             keyring(opened_by).open("p", "a", keyring(sealed_by).seal("a", b"content", FORMAT).unwrap().to_vec())
         };

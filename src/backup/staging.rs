@@ -1,4 +1,5 @@
-//! Stages a restore: assembles the rows of a restore point in a scratch file, so that all objects are verified before any row is restored.
+//! Stages a restore: assembles the rows of a restore point (a backup, and the changes logged after it) in a temporary SQLite file, so that
+//! all objects are verified before any row is restored.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -20,7 +21,7 @@ use super::tree::SavedTree;
 use crate::collections;
 use crate::types::{Expiry, Key, ShardId, Value, ValueType};
 
-/// The most rows in a page, and the size at which a page ends.
+/// The most rows that `Staged::page` returns, and the size at which it stops. These are not the pages of a large collection.
 const PAGE_ROWS_MAX: usize = 1024;
 const PAGE_BYTES_SOFT_MAX: usize = 1024 * 1024;
 /// If the state is older than the requested time by more than this many milliseconds, that is reported.
@@ -90,6 +91,7 @@ impl StagingFile {
         Ok(())
     }
 
+    /// The number of keys in each shard that has any. Internal keys begin with a NUL, so `key >= char(1)` leaves them out.
     fn count(&self) -> rusqlite::Result<Vec<(ShardId, u64)>> {
         let mut count = self.connection.prepare("SELECT count(*) FROM kv WHERE shard = ? AND key >= char(1)")?;
         let mut shards = Vec::new();
@@ -170,6 +172,7 @@ impl Staged {
         last: Option<&SegmentName>,
         error: BackupError,
     ) -> Result<(), BackupError> {
+        // A restore to the very date of the backup is the way around damaged changes, so it must not fail on them.
         if point.at == Some(point.name.ended) && error.is_unreadable() {
             self.lacks.push(format!("each shard is as the backup read it, without later changes: {error}"));
             return Ok(());
@@ -178,6 +181,7 @@ impl Staged {
         self.skip(plan, error, &format!("{flags} restores what came before it"))
     }
 
+    /// Applies the logged changes that are newer than each shard's snapshot, up to the requested date. Calls `count` for each segment.
     async fn replay(
         &mut self,
         repository: &Repository,
@@ -242,6 +246,7 @@ impl Staged {
         let file = self.file.lock();
         let sql = "SELECT key, value, type, expires FROM kv WHERE shard = ? AND key >= ? ORDER BY key";
         let mut statement = file.connection.prepare_cached(sql).map_err(unusable)?;
+        // The lowest key that is not internal, or else the lowest one after `after`.
         let start = after.map_or_else(|| "\u{1}".to_owned(), |after| format!("{after}\0"));
         let found = statement.query(params![file.numbers.get(shard), start]);
         let (mut found, mut page, mut bytes) = (found.map_err(unusable)?, Vec::new(), 0);

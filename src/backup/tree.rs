@@ -1,6 +1,8 @@
-//! Reads a paged collection from a backup, in chunks of elements. Every function here blocks.
+//! Reads a large collection from a backup, in chunks of elements. Such a collection is a tree of *pages*, each a row of its own, and its
+//! key's row is the *head*. Every function here blocks.
 //!
-//! A restore never writes pages as they are. Their generation may still exist in the cluster with other page versions, or be being swept.
+//! A restore writes the elements anew, never the pages as they are. The cluster may still have other versions of pages under the same keys,
+//! or be deleting them.
 
 use std::cell::RefCell;
 use std::rc::Rc;

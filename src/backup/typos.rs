@@ -53,7 +53,7 @@ mod tests {
 
     /// `s3:/backups/shop` must not become a local folder `s3:`, with the backups there counting as good.
     #[test]
-    fn slips_are_told_from_places() {
+    fn typos_are_distinguished_from_valid_locations() {
         let slips = "s3:/b/x s3:b/x S3:b s3//b/x s3;//b gs:b file:/x ~/b file://~/b $HOME/b /mnt/${POD} s3://b/$(NS) \
             b.s3.amazonaws.com/x s3://s3.amazonaws.com/b s3://b/x?region=eu nas:/share me@nas:share \\\\nas\\b 'x'";
         assert_eq!(slips.split(' ').chain(["s3://b/x "]).find(|text| location_typo(text).is_none()), None);

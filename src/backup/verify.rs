@@ -21,6 +21,7 @@ fn warn_of(error: &BackupError) {
     tracing::warn!(%error, "this backup does not build on an object that cannot be read");
 }
 
+/// Turns the error of a damaged or archived object into a warning and `None`.
 pub(super) fn unless_unsound<T>(read: Result<T, BackupError>) -> Result<Option<T>, BackupError> {
     match read {
         Err(error) if error.is_unsound() => {
@@ -69,6 +70,7 @@ impl Repository {
         Ok(shards)
     }
 
+    /// Reads the chunks, and returns the names of those that cannot be read.
     async fn unsound_among(
         &self,
         history: BackupId,

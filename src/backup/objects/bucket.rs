@@ -59,6 +59,8 @@ impl CloudBucket {
         }
     }
 
+    /// One page of the objects below `folder`. `from` is the previous page's continuation token; without one, it starts after the name
+    /// `after`.
     pub(super) async fn list(
         &self,
         folder: &str,
@@ -71,6 +73,7 @@ impl CloudBucket {
         let prefix = format!("{}{folder}", self.prefix);
         let listed = self.store.list_paginated(Some(prefix.as_str()).filter(|all| !all.is_empty()), options).await;
         let page = listed.map_err(|error| self.explain("list", folder, &error))?.result.extensions.remove();
+        // A repeated token would loop forever, and a name outside the prefix shows that the server ignored the query.
         let fits = |page: &ObjectPage| {
             (page.next.is_none() || page.next != from)
                 && page.objects.iter().all(|found| found.name.starts_with(&prefix))
@@ -87,6 +90,7 @@ impl CloudBucket {
         Path::parse(format!("{}{name}", self.prefix)).map_err(BackupError::failed)
     }
 
+    /// Turns the library's error into ours: decides whether a retry can help, and adds advice. `doing` is the verb for the message.
     fn explain(&self, doing: &str, name: &str, error: &object_store::Error) -> BackupError {
         let object = format!("{}/{name}", self.place);
         if let Some(unreachable) = cause::<HostUnreachable>(error) {
@@ -130,6 +134,7 @@ impl CloudBucket {
     }
 }
 
+/// The first error of type `T` in the chain of sources.
 fn cause<'a, T: Error + 'static>(error: &'a (dyn Error + 'static)) -> Option<&'a T> {
     std::iter::successors(Some(error), |error| (*error).source()).find_map(|error| error.downcast_ref())
 }
@@ -149,7 +154,8 @@ fn is_no_object(error: &object_store::Error) -> bool {
         && !matches!(ErrorResponse::of(body(error)).code.as_str(), "NoSuchBucket" | "ContainerNotFound")
 }
 
-/// Whether the refusal may apply to this object alone. Wrong credentials give other codes, and an STS refusal is another kind of error.
+/// Whether the refusal may apply to this object alone. Wrong credentials give other codes, and a refusal by Amazon's Security Token Service
+/// is another kind of error.
 fn is_withheld(error: &object_store::Error) -> bool {
     let code = ErrorResponse::of(body(error)).code;
     code.starts_with("KMS.")

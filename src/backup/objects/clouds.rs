@@ -66,6 +66,7 @@ impl CloudSettings<'_> {
     pub(super) fn s3(&self, bucket: &str) -> Result<Box<dyn CloudStore>, BackupError> {
         let region = self.region()?;
         let (endpoint, has_bucket) = self.s3_endpoint(bucket, &region)?;
+        // STS is Amazon's Security Token Service, which exchanges a web identity token for temporary credentials.
         let sts = self.endpoint(&["AWS_ENDPOINT_URL_STS", "AWS_ENDPOINT_URL"])?;
         let sts = sts.unwrap_or_else(|| format!("https://sts.{}", amazon(&region)));
         let authorities =
@@ -150,6 +151,7 @@ impl CloudSettings<'_> {
         .collect()
     }
 
+    /// Whether the variable `name` has this value, ignoring case.
     fn is(&self, name: &str, value: &str) -> bool {
         (self.variable)(name).is_some_and(|found| found.eq_ignore_ascii_case(value))
     }
@@ -193,6 +195,7 @@ impl CloudSettings<'_> {
     }
 }
 
+/// A connector that trusts the system's certificate authorities.
 fn usual_connector() -> Result<StoreConnector, BackupError> {
     WebClient::new("SSL_CERT_FILE", None).map(StoreConnector).map_err(unusable)
 }

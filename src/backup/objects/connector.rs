@@ -1,4 +1,7 @@
-//! Carries the requests of `object_store` over our HTTP client.
+//! Carries the requests of the `object_store` crate over our HTTP client, and works around what that crate does badly for us.
+//!
+//! Listings are parsed here (`xml.rs`), because the crate does not report which objects are archived. The crate is given an empty listing
+//! instead, and the real page travels beside it as an extension of the response.
 
 use std::time::Duration;
 

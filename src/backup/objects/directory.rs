@@ -56,6 +56,7 @@ pub(super) fn get(root: &Path, name: &str) -> Result<Option<Vec<u8>>, BackupErro
     match File::open(path).and_then(|file| file.take(OBJECT_BYTES_MAX as u64).read_to_end(&mut object)) {
         Ok(_) => Ok(Some(object)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            // Without `backups/`, the whole share is probably unmounted, which must not be mistaken for one lost object.
             if root.join("backups").is_dir() {
                 Ok(None)
             } else {
@@ -108,6 +109,7 @@ fn names_in(root: &Path, folder: &str) -> io::Result<Vec<String>> {
     Ok(names)
 }
 
+/// Appends the files below `folder` whose names sort after `after`, in order, until the page is full.
 fn walk(root: &Path, folder: &str, after: &str, objects: &mut Vec<ListedObject>) -> Result<(), BackupError> {
     let unlisted = |error| failed("list", &root.join(folder), &error);
     for name in names_in(root, folder).map_err(unlisted)? {

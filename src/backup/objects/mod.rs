@@ -147,7 +147,7 @@ pub(super) struct ObjectList<'a> {
     store: &'a ObjectStore,
     folder: String,
     after: Option<String>,
-    /// None at the end.
+    /// Where the next page starts: `Some(None)` at the beginning, then the previous page's token, and `None` at the end.
     next: Option<Option<String>>,
 }
 

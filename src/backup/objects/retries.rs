@@ -15,7 +15,9 @@ const PAUSE_MAX: Duration = Duration::from_secs(10);
 #[derive(Debug, Default)]
 pub struct StoreRetries {
     limit: Duration,
+    /// Whether failures are retried yet.
     is_in_force: AtomicBool,
+    /// The error of a request that is waiting for its next attempt.
     waits_for: Mutex<Option<String>>,
 }
 
@@ -40,6 +42,7 @@ impl StoreRetries {
         &self,
         attempt: impl Fn() -> F,
     ) -> Result<T, BackupError> {
+        // A new clock's monotonic time starts at zero.
         let (stopwatch, mut pause) = (OsClock::shared(), PAUSE_MIN);
         loop {
             let outcome = Box::pin(attempt()).await;
@@ -71,6 +74,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_store_that_has_answered_is_waited_for_up_to_the_limit() {
         let retries = StoreRetries::once_answered(Duration::from_secs(900));
+        // The first outage is not waited out, as the store has never answered. The last one exceeds the limit.
         for (away_seconds, succeeds) in [(1, false), (0, true), (890, true), (910, false)] {
             let clock = OsClock::shared();
             let is_back = || clock.monotonic().as_secs() >= away_seconds;

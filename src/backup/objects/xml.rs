@@ -116,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lists_tell_what_is_archived_and_nothing_else_is_a_list() {
+    fn listings_report_archived_objects_and_other_documents_are_rejected() {
         let archived = |text: &str| Some(page(text.as_bytes())?.objects.iter().map(|o| o.is_archived).collect());
         let entry =
             |class| format!("<Contents><Key>k</Key><Size>1</Size><StorageClass>{class}</StorageClass></Contents>");
@@ -136,7 +136,7 @@ mod tests {
 
     /// Azure refuses to delete a folder that has files, which would stop every deletion of old backups there.
     #[test]
-    fn folders_are_no_objects_and_a_token_alone_leads_on() {
+    fn folders_are_left_out_and_a_token_alone_continues_the_listing() {
         let blob = |(name, kind)| {
             format!(
                 "<Blob><Name>{name}</Name><Properties><ResourceType>{kind}</ResourceType>\

@@ -1,5 +1,5 @@
-//! The change feed for backups: on the lease holder, it buffers the changes committed on this node until they are shipped. Other nodes only
-//! record that there was a change.
+//! The change feed for backups. On the node that makes the backups (the *lease holder*) the feed is open: it buffers the changes committed
+//! on this node until they are shipped to the repository. Other nodes only record that there was a change.
 //!
 //! The watchers' feed is not suitable: it covers only shards that are named in advance, and does not mark where a transaction ends.
 
@@ -31,11 +31,12 @@ pub(super) struct BackupFeed {
     requests: Mutex<FlushRequests>,
 }
 
-/// The flush requests that were committed here since the node started, by their versions.
+/// The flush requests that were committed here since the node started, by their versions. A stopping node writes such a request, as a key
+/// of the system shard, to make the lease holder ship its changes at once.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct FlushRequests {
     pub(super) latest: Option<Ballot>,
-    /// The first request after the last change.
+    /// The first request after the last change. Once it is answered, all changes are shipped.
     pub(super) covering: Option<Ballot>,
     /// The highest version of a change.
     pub(super) last_change: Option<Ballot>,
@@ -180,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn a_shard_that_is_not_ready_keeps_its_changes_and_the_latest_of_a_key_counts() {
+    fn an_unready_shard_keeps_its_changes_and_only_the_latest_per_key() {
         let change_feed = BackupFeed::default();
         change_feed.open();
         change_feed
@@ -216,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_has_run_over_gives_nothing_more() {
+    fn a_feed_that_overflows_closes() {
         let (change_feed, value) =
             (BackupFeed::default(), Value::from(vec![0; MemoryBounds::UNLIMITED.backup_changes / 4]));
         change_feed.open();

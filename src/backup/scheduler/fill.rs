@@ -1,5 +1,6 @@
 //! `restore_if_new`: a cluster that has never held a key restores itself from its backups. This is called a *fill*. Clients are refused
-//! until it is over.
+//! until it is over. The node that holds the backup lease does the work, and records its progress in the *ledger*, a key that all nodes
+//! read (`lease.rs`).
 //!
 //! The nodes agree on what to restore before the first row is written. A row is written only if its key has no value. So any node can
 //! resume the fill after a crash, and nothing is ever overwritten.
@@ -117,6 +118,7 @@ pub(super) async fn settle(parts: &SchedulerParts, lease: &BackupLease) -> Resul
     lease.save().await.map_err(BackupError::failed)
 }
 
+/// Rebuilds the plan that the ledger records, to resume a fill. Each source is a history and a date.
 async fn agreed_plan(
     repository: &Repository,
     base: (BackupId, i64),
@@ -131,6 +133,7 @@ async fn agreed_plan(
     Ok(plan)
 }
 
+/// Records the plan in the ledger, restores it, and gives the cluster a new history that succeeds the restored one.
 async fn carry_out(
     parts: &SchedulerParts,
     repository: &Repository,
@@ -153,6 +156,7 @@ async fn carry_out(
     Ok(())
 }
 
+/// Downloads and verifies the backup, then writes its rows shard by shard, and reports the progress.
 async fn fill(
     parts: &SchedulerParts,
     repository: &Repository,
@@ -235,6 +239,7 @@ async fn persist<T, F: Future<Output = Result<T, ApiError>>>(
     }
 }
 
+/// Writes a row unless its key has a value. An expiring row may be gone at once, which is no failure.
 async fn write_row(parts: &SchedulerParts, shard: &ShardId, key: Key, value: Value) -> Result<(), BackupError> {
     collections::check(value.value_type(), &value.clone().into_bytes()).map_err(|why| refused(shard, &why))?;
     let expires = value.expires();
@@ -262,7 +267,7 @@ async fn write_tree(
     let (service, failed) = (&parts.service, |why: ApiError| refused(shard, &why));
     let (expires, tree) = (head.expires(), staged.tree(shard, head));
     let first = tree.clone();
-    // If the collection is damaged, the upload below reports that.
+    // A collection that fits into one value is written as one row. If it is damaged, the upload below reports that.
     if let Ok((whole, None)) = elsewhere(move || first.portion(0)).await
         && whole.as_bytes().len() <= service.config().value_bytes_max
     {
@@ -292,7 +297,7 @@ async fn write_tree(
     }
 }
 
-/// Returns the upload's length.
+/// Sends the collection's elements to the upload, chunk by chunk. Returns the upload's length.
 async fn send_portions(parts: &SchedulerParts, upload: &Upload, tree: &SavedTree) -> Result<usize, BackupError> {
     let (mut next, mut length) = (Some(0), 0);
     while let Some(start) = next {

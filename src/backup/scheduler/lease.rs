@@ -55,12 +55,13 @@ pub(super) struct Ledger {
     pub(super) history: Option<BackupId>,
     /// The storage ids of the clusters that this one restored itself from.
     pub(super) follows: Vec<u64>,
+    /// The dates of the last backup, up to which changes are shipped, and of the last verification.
     pub(super) backed_up: i64,
     pub(super) shipped: i64,
     pub(super) verified: i64,
     /// The run id of the history's last backup.
     pub(super) run: Option<BackupId>,
-    /// The cluster's running time in milliseconds, or 0 until a holder has determined it.
+    /// The cluster's *running time* in milliseconds: a clock that starts as the date and is never set. 0 until a holder has determined it.
     pub(super) running_time: i64,
     /// All that was acknowledged before this flush request is in the repository.
     pub(super) answered: Option<Ballot>,
@@ -82,6 +83,7 @@ impl Ledger {
         Ok((Self::of(&row)?, Some(row.upd)))
     }
 
+    /// Whether the holder has shipped all that came before the flush request with this version.
     pub(super) fn has_answered(&self, request: Option<Ballot>) -> bool {
         request.is_some() && self.answered >= request
     }
@@ -107,6 +109,7 @@ pub(super) async fn request_flush(replicator: &dyn Replicator) -> Option<Ballot>
     put(replicator, FLUSH_KEY, Condition::Always, rand::random::<u64>().to_string().into_bytes()).await
 }
 
+/// Writes a key of the system shard. Returns its new version, or `None` if it may not have been written.
 async fn put(replicator: &dyn Replicator, key: &str, condition: Condition, value: Vec<u8>) -> Option<Ballot> {
     let (key, update) = (Key::parse(key).ok()?, Update { condition, change: Change::Put(value.into()) });
     match replicator.propose(Proposal { shard: ShardId::system(), key, update, timeout: Some(LEASE / 2) }).await {

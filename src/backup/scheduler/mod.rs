@@ -1,5 +1,7 @@
 //! The backup scheduler, which makes the cluster's automatic backups. One voter holds a lease and does the work. Every node watches the
-//! lease, and shows the status that its holder reports. A *term* is one uninterrupted log of changes, with the backups made during it.
+//! lease, and shows the status that its holder reports in the lease's value, the *ledger*. A *tenure* is one node's time as the holder. A
+//! *term* is one uninterrupted log of changes within a tenure, with the backups made during it. To *fill* a new cluster is to restore it
+//! from the repository, and to *ship* changes is to upload them.
 //!
 //! ```text
 //!   take the lease ─► fill a new cluster ─► term ─► term ─► …      until it is lost, or all fails for a minute
@@ -106,10 +108,12 @@ impl BackupScheduler {
         shipped.map_err(|error| error.to_string())
     }
 
+    /// Gets this node's writes into the repository: through the holder while there is a majority, and otherwise by a final backup.
     async fn ship_last(&mut self) -> Result<(), BackupError> {
         let SchedulerState { parts, change_feed, stopping, stop, last_ledger, is_flushed, had_everything } =
             &*self.state;
         stopping.cancel();
+        // A cluster that is still being filled has accepted no client's write.
         if parts.news.check_filled().is_err() {
             return Ok(());
         }
@@ -128,6 +132,7 @@ impl BackupScheduler {
         if parts.with_majority(Box::pin(stop::await_shipping(parts, change_feed))).await.is_some() {
             return Ok(());
         }
+        // No majority is left. End this node's tenure, if any, which ships what it has, and then see whether that was everything.
         stop.cancel();
         (&mut self.task).await.map_err(BackupError::failed)?;
         let (stored, me) = (Ledger::read(&parts.store).await?.0, parts.observe.cluster().node.to_string());
@@ -150,6 +155,7 @@ impl BackupScheduler {
     }
 }
 
+/// Keeps publishing the ledger's state, and records whether this node has all rows. Never returns.
 async fn keep_showing(state: &SchedulerState, may_be_new: bool) {
     let parts = &state.parts;
     loop {
@@ -217,9 +223,11 @@ async fn contend(state: &SchedulerState) {
     }
 }
 
+/// Waits until the lease is free and this node is a ready voter, and takes it.
 async fn take_lease(parts: &SchedulerParts, stopping: &CancellationToken) -> BackupLease {
     gauge!(telemetry::BACKUP_HOLDER).set(0.0);
     let me = parts.observe.cluster().node.to_string();
+    // The ledger's last version, and when it was first seen.
     let mut seen: (Option<Ballot>, Duration) = (None, parts.monotonic());
     loop {
         tokio::time::sleep(CHECK_EVERY).await;
@@ -247,6 +255,7 @@ async fn take_lease(parts: &SchedulerParts, stopping: &CancellationToken) -> Bac
     }
 }
 
+/// Renews the lease until it is lost or has expired, and returns why.
 async fn keep_renewing(lease: &BackupLease) -> LeaseError {
     loop {
         tokio::time::sleep(RENEW_EVERY).await;

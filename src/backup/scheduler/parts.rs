@@ -28,6 +28,7 @@ pub(crate) struct BackupHealth {
 }
 
 impl BackupHealth {
+    /// Fails, with the reason, while the cluster is restoring itself from its backups or may have to.
     pub(crate) fn check_filled(&self) -> Result<(), String> {
         self.obstacle.borrow().clone().map_or(Ok(()), Err)
     }
@@ -61,6 +62,7 @@ impl SchedulerParts {
         elsewhere(move || Repository::open(&config.to, config.key_file.as_deref(), config.instance_credentials)).await
     }
 
+    /// Describes this cluster for a new backup. `follows` has the storage ids of the clusters that it restored itself from.
     pub(super) fn maker(&self, history: Option<BackupId>, follows: &[u64]) -> Maker {
         let mut maker = Maker { history, ..Maker::of(self.observe.cluster(), None) };
         (maker.manifest.follows, maker.manifest.keep) = (follows.to_vec(), Some(millis(self.config.keep)));
@@ -79,6 +81,7 @@ impl SchedulerParts {
         }
     }
 
+    /// The directory for temporary files.
     pub(super) fn scratch(&self) -> PathBuf {
         self.store.root_dir().join(OWN_DIRECTORY)
     }

@@ -1,4 +1,5 @@
-//! Log shipping for one term: cuts the changes from the change feed (`change_feed.rs`) into time slices, and uploads them as segments.
+//! Log shipping for one *term* (one node's uninterrupted log of changes). Ten times a second, the changes from the change feed
+//! (`change_feed.rs`) are *cut* into a slice. Every two seconds the slices are *shipped*: uploaded as one object, a segment.
 //!
 //! A shard's changes are held back while this node's copy is inconsistent or incomplete, so that no slice has only part of a transaction.
 
@@ -121,6 +122,7 @@ impl<'a> Shipper<'a> {
         let (mut tried, mut succeeded) = (self.parts.monotonic(), self.parts.monotonic());
         loop {
             tokio::time::sleep(CUT_EVERY).await;
+            // A full queue is shipped early, unless the last attempt failed.
             let is_full = self.queue.lock().bytes >= SLICES_BYTES_SOFT_MAX && succeeded >= tried;
             if !is_full && self.parts.since(tried) < SHIP_EVERY {
                 continue;
@@ -151,6 +153,7 @@ impl<'a> Shipper<'a> {
         self.ship().await.map(|()| is_all)
     }
 
+    /// Moves the changes of all complete shards into a new slice. `is_last` is for a flush: it cuts even if the queue is full or idle.
     fn cut(&self, is_last: bool) {
         let SchedulerParts { store, replicator, .. } = self.parts;
         let mut queue = self.queue.lock();
@@ -169,6 +172,7 @@ impl<'a> Shipper<'a> {
         let Some((shards, bytes, mut left)) = self.change_feed.take(ready, store.clock_offset()) else { return };
         let unchanged_until = queue.held.iter().map(|(_, since)| *since).min().unwrap_or(queue.cut);
         let cut = queue.cut;
+        // Shards that are still held back keep their date. Those that are newly held back get that of the previous cut.
         queue.held.retain(|(shard, _)| left.remove(shard));
         queue.held.extend(left.into_iter().map(|shard| (shard, cut)));
         queue.cut = before;
@@ -183,6 +187,7 @@ impl<'a> Shipper<'a> {
         (queue.sliced, queue.bytes) = (millis, queue.bytes + bytes);
     }
 
+    /// Uploads one segment: the unconfirmed one if there is one, or else all queued slices.
     async fn ship(&self) -> Result<(), BackupError> {
         let mut unconfirmed = self.unconfirmed.lock().await;
         let mut complete_until = None;
@@ -208,6 +213,7 @@ impl<'a> Shipper<'a> {
         Ok(())
     }
 
+    /// Records in the ledger, which all nodes read, up to which date changes can be restored.
     fn report(&self) {
         let queue = self.queue.lock();
         if queue.has_backup {

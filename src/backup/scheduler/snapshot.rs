@@ -1,4 +1,5 @@
-//! Saving this node's copy of shards into a backup.
+//! Saves this node's copy of each shard into a backup. A shard whose checksum is the same as in the previous backup is not read. Any other
+//! is first caught up with a majority, and then read from one snapshot.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;

@@ -53,6 +53,7 @@ pub(super) async fn await_shipping(parts: &SchedulerParts, change_feed: &BackupF
 }
 
 /// Backs up this node's copy without a majority, unless that could hide newer data. `ledger` is the latest that this node knows.
+/// `had_everything` is whether it had all rows when it last had a majority, or `None` if it never had one.
 pub(super) async fn last_backup(
     parts: &SchedulerParts,
     change_feed: &Arc<BackupFeed>,

@@ -1,4 +1,5 @@
-//! One *term* of the lease holder: a backup at once, further backups on schedule, and an uninterrupted log of all changes between them.
+//! One *term* of the node that holds the backup lease: a backup at once, further backups on schedule, and an uninterrupted log of all
+//! changes between them. Several loops run side by side (see `Term::run`), and report through the *ledger*, the lease's value.
 //!
 //! Each shard is read from one snapshot, whose position in the change feed is recorded. A restore replays the changes after that position.
 
@@ -46,7 +47,8 @@ pub(super) struct Term<'a> {
     shipper: Shipper<'a>,
     /// The shards whose changes this node must keep receiving.
     followed: Mutex<HashSet<ShardId>>,
-    /// A restore would find the changes up to this position of the change feed, once they are shipped.
+    /// A restore would find the changes up to this position of the change feed, once they are shipped. `None` before the term's first
+    /// backup, and `u64::MAX` once a backup has keys.
     restorable_until: Mutex<Option<u64>>,
 }
 
@@ -87,10 +89,12 @@ impl<'a> Term<'a> {
         self.persist(|| self.flush()).await
     }
 
+    /// Whether the term's backups and its log together cover every change so far.
     fn is_restorable(&self) -> bool {
         self.change_feed.is_open() && *self.restorable_until.lock() >= Some(self.change_feed.position())
     }
 
+    /// Ships at once. Returns whether the repository then has all that was committed here.
     async fn flush(&self) -> Result<bool, BackupError> {
         Ok(self.is_restorable() && self.shipper.flush().await?)
     }
@@ -120,7 +124,7 @@ impl<'a> Term<'a> {
         }
     }
 
-    /// Fetches all that any node has acknowledged.
+    /// Catches up on every shard, and so fetches all that any node has acknowledged.
     async fn level(&self) -> Result<(), BackupError> {
         let SchedulerParts { service, replicator, .. } = self.parts;
         let shards = service.shards_to_copy(None, Consistency::Quorum).await.map_err(BackupError::failed)?;
@@ -160,7 +164,9 @@ impl<'a> Term<'a> {
         }
     }
 
+    /// Makes and verifies backups when they are due. Returns `Ok` when a new term has to begin.
     async fn keep_schedule(&self) -> Result<(), BackupError> {
+        // A repair is a backup that reads back every chunk that it reuses. It follows a verification that found damage.
         let (parts, mut is_repair) = (self.parts, false);
         loop {
             let began = parts.monotonic();
@@ -320,7 +326,7 @@ impl<'a> Term<'a> {
         }
     }
 
-    /// `now` is a running time.
+    /// Deletes expired backups. `now` is in the cluster's running time, a clock that is never set.
     async fn clear_away(&self, history: BackupId, now: i64) -> Result<(), BackupError> {
         let ancestors = self.maker.lock().manifest.ancestors.clone();
         let cleared = self.repository.clear_away(history, &ancestors, now, millis(self.parts.config.keep)).await;
@@ -334,6 +340,7 @@ impl<'a> Term<'a> {
         cleared.map(drop)
     }
 
+    /// Begins a backup, with the storage ids of the current members. `is_thorough` reads back every chunk that it reuses.
     async fn prepare(&self, is_thorough: bool) -> Result<ShardSaver<'a>, BackupError> {
         let maker = {
             let mut maker = self.maker.lock();

@@ -1,4 +1,6 @@
-//! A seeded random test of a repository's life cycle against a simple model. `tests/backups/test_life.py` runs a shorter one on real nodes.
+//! A seeded random test of a backup repository's life cycle. Each step is a random event, such as a write, a backup, a reinstallation, a
+//! new encryption key or wrong clocks. After each, restores must yield the states that the test has recorded. `tests/backups/test_life.py`
+//! runs a shorter one on real nodes.
 
 use std::os::unix::fs::PermissionsExt as _;
 
@@ -9,20 +11,24 @@ use super::*;
 
 const MINUTE: i64 = 60_000;
 const KEEP: i64 = 12 * MINUTE;
+/// How far wrong clocks are off: 60 days.
 const FAR: i64 = 60 * 24 * 60 * MINUTE;
 const NAMESPACES: [&str; 2] = ["x", "xy"];
 
 /// The value of the single key in each namespace that has one.
 type State = BTreeMap<String, String>;
 
+/// One run of the test: a repository, a simulated cluster that backs up to it, and the expected states.
 struct Life {
     site: Site,
     chance: StdRng,
+    /// The events so far, which are printed on a failure.
     story: Vec<String>,
     /// The true date, and by how much the clocks are off.
     now: i64,
     skew: i64,
     running_time: i64,
+    /// The lines of the key file, newest first.
     keys: Vec<String>,
     maker: Maker,
     next: SegmentNumber,
@@ -36,6 +42,7 @@ fn id(namespace: &str) -> ShardId {
     ShardId::parse("acme", namespace).unwrap()
 }
 
+/// Describes a cluster whose only member has the storage id `disk`. `only` limits its backups to one namespace.
 fn maker(disk: u64, only: Option<&str>) -> Maker {
     let only = only.map(|namespace| id(namespace).to_string());
     Maker {
@@ -74,6 +81,7 @@ impl Life {
         (self.now, self.running_time) = (self.now + millis, self.running_time + millis);
     }
 
+    /// Does what a node does when it takes over the backups: opens the repository, begins a new log of changes, and backs up.
     async fn restart(&mut self) {
         let (file, date) = (self.site.dir.path().join("key"), self.date());
         std::fs::write(&file, self.keys.join("\n")).unwrap();
@@ -94,6 +102,7 @@ impl Life {
         self.restart().await;
     }
 
+    /// Backs up the current state. `changes` is the first segment that follows the backup, or `None` for a manual one.
     async fn save(&mut self, maker: Maker, only: Option<&str>, changes: Option<SegmentNumber>) -> BackupName {
         let date = self.date();
         let run =
@@ -115,6 +124,7 @@ impl Life {
         self.ship("x").await;
     }
 
+    /// Writes a segment with the namespace's current value, and records the moment as restorable if the clocks are right.
     async fn ship(&mut self, namespace: &str) {
         let (millis, value) = (self.date(), self.state.get(namespace).map(|value| value.clone().into_bytes().into()));
         let shards =
@@ -126,6 +136,7 @@ impl Life {
         self.moments.extend((self.skew == 0).then(|| (millis, self.state.clone(), self.key_number)));
     }
 
+    /// Replaces the cluster by one on a new disk that has restored itself from the repository.
     async fn install_anew(&mut self) {
         let plan = self.site.repository.choose(RestoreTarget::default()).await.unwrap();
         let date = self.date();
@@ -155,6 +166,7 @@ impl Life {
         self.back_up().await;
     }
 
+    /// Asserts that a restore to the date `at` (or the latest), of the namespace `only` (or all), yields the state `due`.
     async fn check(&self, at: Option<i64>, only: Option<&str>, due: &State) {
         let (repository, mut due) = (&self.site.repository, due.clone());
         let target = RestoreTarget { at, only: only.map(|only| id(only).to_string()), ..Default::default() };
@@ -251,7 +263,7 @@ async fn every_restore_agrees_with_the_model() {
 
 #[tokio::test]
 #[ignore = "long"]
-async fn every_restore_agrees_with_the_model_in_more_lives() {
+async fn every_restore_agrees_with_the_model_for_more_seeds() {
     play(6..20).await;
 }
 
@@ -268,7 +280,7 @@ async fn seventy_installations_and_keys_within_keep_are_restored_and_cleared() {
 }
 
 #[tokio::test]
-async fn a_copy_leaves_the_history_of_a_cluster_that_lives_on() {
+async fn a_restored_cluster_keeps_the_backups_of_an_original_that_still_runs() {
     let mut life = Box::pin(Life::new(0)).await;
     let (mut original, mut next) = (life.maker.clone(), life.next);
     life.install_anew().await;

@@ -1,4 +1,5 @@
-//! Repositories in a directory, without a node. `tests/backups/` has real clusters and a real S3 server.
+//! Tests of backup, restore and retention on a repository in a directory, without a node. Dates are small numbers of milliseconds, and a
+//! cluster is identified by one number, its disk's storage id. `tests/backups/` has real clusters and a real S3 server.
 
 mod life;
 
@@ -13,6 +14,7 @@ use crate::types::{Key, ShardId, Value};
 
 type Content = BTreeMap<String, String>;
 
+/// A repository in a temporary directory.
 struct Site {
     dir: tempfile::TempDir,
     repository: Arc<Repository>,
@@ -26,6 +28,7 @@ fn content(pairs: &[(&str, &str)]) -> Content {
     pairs.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect()
 }
 
+/// The history of the cluster with this storage id. It begins at second `disk`.
 fn history(disk: u64) -> BackupId {
     BackupId::new(1000 * i64::try_from(disk).unwrap(), 0)
 }
@@ -40,7 +43,8 @@ impl Site {
         Self { repository: Repository::open(&Location::Directory(dir.path().into()), None, false).unwrap(), dir }
     }
 
-    /// Runs a backup, except for its manifest, as the cluster with this storage id. Its shard has the changes up to position 5.
+    /// Runs a backup, except for its manifest, as the cluster with the storage id `disk`, which was restored from those in `follows`. Its
+    /// shard has the changes up to position 5.
     async fn begin(&self, disk: u64, follows: &[u64], rows: &Content, now: i64) -> BackupRun {
         let manifest = BackupManifest { disks: vec![disk], follows: follows.to_vec(), ..Default::default() };
         let maker = Maker { manifest, history: Some(history(disk)), ..Maker::default() };
@@ -53,13 +57,15 @@ impl Site {
         run
     }
 
+    /// Makes a manual backup of `rows` at the date `now`, as the cluster with the storage id `disk`.
     async fn back_up(&self, disk: u64, rows: &Content, now: i64) -> RunFigures {
         let run = self.begin(disk, &[], rows, now).await;
         run.finish(now).await.unwrap();
         run.figures()
     }
 
-    /// A segment with one change, made within the 100 ms before `millis`.
+    /// Writes segment `number` of cluster 1, with one change made within the 100 ms before `millis`. `position` is the change's place in
+    /// the change feed, and a `value` of `None` deletes the key.
     async fn ship(&self, number: u64, millis: i64, position: u64, key: &str, value: Option<&'static str>) {
         let row = SavedRow::new(Key::parse(key).unwrap(), value.map(Value::from), ClockOffset::NONE);
         let shards = vec![(shard(), vec![(position, row)])];
@@ -68,6 +74,7 @@ impl Site {
         self.repository.write(name, slices, super::format::FORMAT).await.unwrap();
     }
 
+    /// The rows as of the date `at`, or the latest, and the notes on what they lack.
     async fn restore(&self, at: Option<i64>) -> Result<(Content, Vec<String>), BackupError> {
         let plan = self.repository.choose(RestoreTarget { at, ..Default::default() }).await?;
         let staged = Staged::read(&self.repository, &plan, self.dir.path(), &AtomicU64::new(0)).await?;
@@ -103,7 +110,7 @@ async fn of_a_large_shard_only_what_changed_is_uploaded() {
 }
 
 #[tokio::test]
-async fn changes_are_replayed_up_to_the_moment_and_gaps_are_told() {
+async fn changes_are_replayed_up_to_the_requested_time_and_gaps_are_reported() {
     let site = Site::new();
     let run = site.begin(1, &[], &content(&[("a", "saved"), ("b", "saved")]), 1_000).await;
     run.finish_before(Some(segment(998)), 1_000).await.unwrap();
@@ -123,7 +130,7 @@ async fn changes_are_replayed_up_to_the_moment_and_gaps_are_told() {
 }
 
 #[tokio::test]
-async fn clearing_leaves_the_last_backup_what_it_needs_and_what_is_under_way() {
+async fn retention_keeps_the_last_backup_its_objects_and_a_backup_in_progress() {
     let site = Site::new();
     let (old, new) = (content(&[("k", "old")]), content(&[("k", "new")]));
     site.back_up(2, &Content::new(), 5).await;
@@ -136,6 +143,7 @@ async fn clearing_leaves_the_last_backup_what_it_needs_and_what_is_under_way() {
     site.ship(1, 35, 2, "k", None).await;
     let under_way = site.begin(1, &[], &content(&[("k", "newest")]), 40).await;
 
+    // The last two arguments are the current time and `keep`.
     assert_eq!(site.repository.clear_away(history(1), &[], 19, 0).await.unwrap(), 1, "what the dead node left");
     assert_eq!(site.restore(Some(19)).await.unwrap().0, old);
     assert_eq!(
@@ -151,7 +159,7 @@ async fn clearing_leaves_the_last_backup_what_it_needs_and_what_is_under_way() {
 }
 
 #[tokio::test]
-async fn damage_is_found_and_not_handed_on() {
+async fn a_damaged_chunk_fails_a_restore_and_is_not_reused() {
     let (site, rows) = (Site::new(), content(&[("k", "v")]));
     site.back_up(1, &rows, 10).await;
     let chunk = site.dir.path().join(site.names("rows/").await.remove(0));
@@ -203,7 +211,7 @@ async fn a_history_that_cannot_be_read_is_passed_over_only_if_it_is_older() {
 }
 
 #[tokio::test]
-async fn a_share_that_is_gone_is_not_made_anew() {
+async fn a_vanished_network_share_is_not_recreated() {
     let dir = tempfile::tempdir().unwrap();
     let repository = Repository::open(&Location::Directory(dir.path().join("share/shop")), None, false).unwrap();
     repository.objects.put("rows/a", "a".into()).await.unwrap();
