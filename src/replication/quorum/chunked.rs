@@ -1,12 +1,12 @@
-//! Chunked messages (*parcels*). A message that is too large for a peer's *lane* (its normal send queue), or would delay the votes
-//! behind it, is sent in chunks over separate calls.
+//! Chunked messages. A message that is too large for a peer's normal send queue, or would delay the votes behind it, is sent in
+//! chunks over separate calls.
 //!
 //! ```text
-//!   Core ─► Courier (one per peer, in order) ─► a call for each Piece ─► Arrivals ─► Input::Parcel ─► the peer's Core
+//!   Core ─► ChunkSender (one per peer, in order) ─► a call for each chunk ─► Reassembly ─► Input::Chunked ─► the peer's Core
 //! ```
 //!
-//! A parcel is a [`Batch`], encoded and decoded outside the driver's task. It may be lost like any other message. A node of protocol
-//! version 1 refuses the first chunk, and gets the parcel in its lane, if it fits.
+//! Such a message is a [`Batch`], encoded and decoded outside the driver's task. It may be lost like any other message. A node of
+//! protocol version 1 refuses the first chunk, and gets the message through the normal send queue, if it fits.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -29,6 +29,7 @@ const CHUNKED_BYTES_MAX: usize = 2 << 30;
 /// Maximum number of chunked messages queued for one peer. The oldest is evicted first: its round is the most likely to
 /// be over.
 const WAITING_MAX: usize = 8;
+/// Leaves space in a call's request for the chunk's other fields.
 const CHUNK_BYTES: usize = REQUEST_BYTES_MAX - 1024;
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -95,6 +96,7 @@ async fn deliver(batch: Batch, to: &NodeId, transport: &dyn Transport) -> Result
         let chunk = MessageChunk { parcel, at, is_last: end == whole.len(), bytes: whole.slice(at..end) };
         match tokio::time::timeout(CHUNK_TIMEOUT, hand_over(&chunk, to, transport)).await?? {
             Answer::Done => {}
+            // The peer may be too old to know chunks.
             _ if at == 0 => return Ok(transport.send(to, whole)?),
             refused => return Err(format!("{refused:?}").into()),
         }
@@ -112,7 +114,7 @@ async fn hand_over(chunk: &MessageChunk, to: &NodeId, transport: &dyn Transport)
 #[error("a piece of a large message came out of turn, or the message has more than {CHUNKED_BYTES_MAX} bytes")]
 pub(super) struct StrayChunk;
 
-/// The partly received message of each peer.
+/// The partly received message of each peer: its checksum, and the bytes so far.
 #[derive(Debug, Default)]
 pub(super) struct Reassembly(Mutex<BTreeMap<NodeId, (u32, Vec<u8>)>>);
 
@@ -143,7 +145,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pieces_of_two_parcels_never_make_one() {
+    fn chunks_of_two_messages_are_never_joined() {
         let (reassembly, from) = (Reassembly::default(), NodeId::parse("b").unwrap());
         let add =
             |parcel, at, is_last| reassembly.add(&from, &MessageChunk { parcel, at, is_last, bytes: "ab".into() }).ok();

@@ -11,7 +11,7 @@ pub struct QuorumConfig {
     pub node: NodeId,
     /// Ballots further ahead of the clock than this are refused.
     pub max_skew: Duration,
-    /// How far ahead of the clock the durable ceiling is set.
+    /// How far ahead of the clock the ceiling is set: the durable bound on the ballots that this node may promise.
     pub ceiling_lead: Duration,
     /// The timeout of a proposal that does not set its own.
     pub propose_timeout: Duration,

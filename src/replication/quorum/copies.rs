@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_used_between_two_looks_is_let_go() {
+    fn a_copy_that_is_unused_between_two_checks_is_released() {
         let copies = Copies::default();
         assert!(!copies.is_complete(&shard("a")) && !copies.is_used(&shard("a")));
         copies.use_from_now_on(&shard("a"));
@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn who_follows_too_much_is_told_of_everything() {
+    fn a_peer_that_follows_too_many_shards_gets_all_commits() {
         let (copies, b) = (Copies::default(), NodeId::parse("b").unwrap());
         copies.follow(&b, vec![shard("z")], false);
         copies.follow(&b, vec![shard("a")], true);

@@ -32,7 +32,9 @@ pub(super) struct Driver {
     core: Core,
     inbox: mpsc::Receiver<Input>,
     events: mpsc::Receiver<Event>,
+    /// Reports of the journal's thread.
     written: mpsc::UnboundedReceiver<WriterEvent>,
+    /// Publishes the status.
     shown: watch::Sender<QuorumStatus>,
     lag: Lag,
     idle: IdleTimer,
@@ -63,6 +65,7 @@ impl Driver {
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut slow_tick = tokio::time::interval(SLOW_TICK);
         slow_tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        // The timer that spaces out announcements to observers.
         let mut pace = std::pin::pin!(tokio::time::sleep(Duration::ZERO));
         let mut is_idle = false;
         while !self.core.is_finished() {
@@ -135,7 +138,7 @@ impl Driver {
         let _ = crate::blocking::spawn(move || core.finish()).await;
     }
 
-    /// True if the node is idle.
+    /// Runs the periodic work. Returns true if the node is idle.
     fn on_slow_tick(&mut self) -> bool {
         let now = self.core.now();
         self.core.on_slow_tick(now, self.inbox.len() + self.events.len());

@@ -133,7 +133,7 @@ impl Handles {
     }
 }
 
-/// With which old voters this node has compared its rows.
+/// With which old voters this node has compared its rows during a change of voters.
 #[derive(Debug, Clone, Default)]
 pub(super) struct CaughtUpWith {
     /// In this joint epoch.
@@ -196,6 +196,7 @@ pub(super) enum HelperError {
     Unsettled,
 }
 
+/// Runs work on the store's files on a blocking thread.
 pub(super) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, store::Error> + Send + 'static,
 ) -> Result<T, HelperError> {

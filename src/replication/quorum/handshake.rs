@@ -1,5 +1,7 @@
-//! The peer handshake (rule 12): builds this node's *hello*, the first message on a connection, and validates the
-//! peer's. It also remembers each peer's disk, to detect one that has lost promises.
+//! The peer handshake (rule 12): builds this node's *hello*, the first message on a connection, and validates the peer's.
+//!
+//! It also keeps the *peer memory*: the last known *figures* of each peer's disk, which are its ID, its journal position and its
+//! ceiling (the highest ballot that it may have promised). A disk that comes back with lower figures has lost promises.
 //!
 //! It is separate from the core because connections are made on other tasks, and a hello must report what is durable at
 //! that moment.
@@ -45,7 +47,9 @@ pub struct NodeHandshake {
 
 #[derive(Debug)]
 struct HandshakeState {
+    /// This node's name, cluster, protocol versions and configuration.
     local: Local,
+    /// The figures of this node's own disk.
     mine: Figures,
     memory: PeerMemory,
     /// The peer memory has a change that must reach the disk before that peer's votes count.
@@ -72,6 +76,7 @@ struct HandshakeState {
 }
 
 impl HandshakeState {
+    /// Switches to this configuration, and makes the peer memory expect the disks that it names.
     fn go_by(&mut self, membership: Membership) {
         let is_connected = |node: &NodeId| self.connected.contains_key(node);
         self.memory = self.memory.only(|node| is_connected(node) || !membership.members_named(node).is_empty());
@@ -135,6 +140,7 @@ impl HandshakeState {
     fn slot(&self) -> Option<Slot> {
         let Local { node, membership, .. } = &self.local;
         let slot = membership.slot_of(node, self.mine.storage_id);
+        // A slot that is not bound to a disk comes from the configuration file. A new or displaced disk may not use it.
         let by_file = self.displaced.is_none() && !self.is_new();
         slot.filter(|_| by_file || membership.newest_disk(node).is_some())
     }
@@ -536,7 +542,7 @@ mod tests {
 
     /// One node that was rolled back made the cluster's time jump: values were deleted, and a lock had two holders.
     #[test]
-    fn a_peer_that_goes_by_the_date_is_refused_while_the_time_is_far_from_it() {
+    fn an_old_peer_without_clock_offsets_is_refused_while_the_offset_is_large() {
         let dirs = NAMES.map(|_| tempfile::tempdir().unwrap());
         let names = NAMES.map(|name| NodeId::parse(name).unwrap());
         let handshake = |n: usize, max| {
@@ -598,7 +604,7 @@ mod tests {
     /// An empty disk that reports itself as new has promised nothing to other new nodes. For a node that knew its predecessor, it
     /// has lost promises.
     #[test]
-    fn a_new_disk_is_judged_by_who_is_not_new() {
+    fn a_new_disk_counts_as_having_lost_promises_only_in_a_founded_cluster() {
         let of_a_alone = |first: Membership| first.with_disks(|node| (node.as_str() == "a").then_some(StorageId(1)));
         assert!(matches!(standing(of_a_alone, true), Standing::Forgot { .. }));
         assert_eq!(standing(|first| first, true), Standing::Good);

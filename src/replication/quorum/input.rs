@@ -21,11 +21,13 @@ use crate::types::{Ballot, Key, NodeId, ShardId};
 /// A request or a notification for the driver from this node.
 #[derive(Debug)]
 pub(super) enum Input {
+    /// A single-key update that needs a quorum.
     Propose {
         proposal: Proposal,
         on_loss: OnLoss,
         reply: oneshot::Sender<Decision>,
     },
+    /// A multi-key transaction.
     Transact {
         shard: ShardId,
         transaction: Transaction,
@@ -33,6 +35,7 @@ pub(super) enum Input {
         on_loss: OnLoss,
         reply: oneshot::Sender<Decision<Transacted>>,
     },
+    /// A local write: journalled and answered here, and proposed later.
     Accept {
         proposal: Proposal,
         reply: oneshot::Sender<Decision>,
@@ -44,6 +47,7 @@ pub(super) enum Input {
         shard: ShardId,
         result: Result<(), store::Error>,
     },
+    /// Commits rows that were fetched from a peer. `done` is dropped if some could not be stored.
     Install {
         rows: Vec<(Address, Record)>,
         done: oneshot::Sender<()>,
@@ -53,47 +57,57 @@ pub(super) enum Input {
         from: NodeId,
         batch: Batch,
     },
+    /// The comparison `task` has fetched all that the peer in this slot had: this many rows.
     CaughtUp {
         peer: usize,
         task: tokio::task::Id,
         rows: u64,
     },
+    /// The comparison `task` has ended. `same` says that both nodes hold the same rows.
     Compared {
         peer: usize,
         task: tokio::task::Id,
         same: bool,
     },
+    /// The two nodes' root digests (one hash each) of the shards that both hold.
     CompareRoot {
         peer: NodeId,
         mine: Root,
         theirs: Root,
     },
+    /// Asks for each peer's last known epoch, by slot.
     Epochs {
         reply: oneshot::Sender<BTreeMap<usize, u64>>,
     },
+    /// The gossiped root digests of this node and its peers; `None` if unknown.
     CompareRoots {
         mine: Option<Root>,
         theirs: Vec<(NodeId, Option<Root>)>,
     },
+    /// Replies once the driver knows of the peer's connection, and all records chosen so far are visible.
     AwaitPeer {
         peer: NodeId,
         met: oneshot::Sender<()>,
     },
+    /// Replies once this node's undecided votes on the shard are committed.
     Settle {
         shard: ShardId,
         done: oneshot::Sender<()>,
     },
+    /// Replies once the votes that this node, in this slot, cast before this joint epoch (a change of voters) are decided.
     Inherited {
         epoch: u64,
         slot: usize,
         done: oneshot::Sender<()>,
     },
+    /// Raises the promise floor: from now on only higher ballots are promised. Replies once that is durable.
     PromiseAbove {
         ballot: Ballot,
         done: oneshot::Sender<()>,
     },
     /// Raises the protocol level if this node has never had a peer, and replies whether it did.
     RaiseIfLone(ProtocolLevel, oneshot::Sender<bool>),
+    /// Asks for the slots of the connected members, this node included.
     Connected {
         reply: oneshot::Sender<BTreeSet<usize>>,
     },
@@ -109,13 +123,18 @@ pub(super) enum Input {
     Voters {
         reply: oneshot::Sender<Voters>,
     },
+    /// The shard files were synced, so that the journal before this batch can be dropped, or the sync failed.
     Synced {
         before: u64,
         result: Result<(), store::Error>,
     },
+    /// Stops forwarding updates to these peers, which are leaving.
     Avoid(Vec<NodeId>),
+    /// Sends the messages that are queued for this peer now.
     FlushTo(NodeId),
+    /// Stops taking updates, and replies once those in flight have ended.
     Retire(oneshot::Sender<()>),
+    /// Ends the driver, and replies once it has ended.
     Close(oneshot::Sender<()>),
 }
 

@@ -123,10 +123,14 @@ pub struct QuorumReplicator {
     membership: watch::Receiver<Membership>,
     progress: watch::Receiver<Option<ChangeStatus>>,
     lost: watch::Receiver<BTreeSet<ShardId>>,
+    /// Requests to catch up with a majority. This and the other senders below lead to helper tasks.
     levels: mpsc::Sender<on_demand::CatchUpOrder>,
+    /// Requests to change the voters.
     orders: mpsc::Sender<changes::VoterOrder>,
     handshake: Arc<NodeHandshake>,
+    /// Requests to raise the protocol level.
     raises: mpsc::Sender<protocol_level::RaiseOrder>,
+    /// Requests to deregister this observer.
     leaves: mpsc::Sender<oneshot::Sender<()>>,
     copies: Arc<Copies>,
     first_copies: mpsc::Sender<used_shards::CopyOrder>,
@@ -560,6 +564,7 @@ impl Replicator for QuorumReplicator {
     }
 }
 
+/// Creates this node's acceptor and proposer from the state that the journal held.
 fn registers(config: &QuorumConfig, handles: &Handles, restored: Restored) -> (Acceptor, Proposer) {
     // A non-member proposes nothing, so its slot number does not matter.
     let slot = handles.handshake.slot().unwrap_or_default();

@@ -14,7 +14,7 @@
 //! **Why a repair breaks no promise.** Only committed, and therefore chosen, rows are compared. A version is assigned once, by the
 //! round that first wrote the value, and stands for that value for ever; a later round may choose it again, never another value. So
 //! if a majority of all replicas has one value of a version, a replica that has another has had its file changed, and had accepted
-//! the majority's value. Up to a GC floor each replica was complete when it took the floor over (rule 10), so the same holds for
+//! the majority's value. Up to a GC floor each replica was complete when it adopted the floor (rule 10), so the same holds for
 //! whether there is a row at all. Copying the majority's row restores what this acceptor had accepted: no ballot, version or floor
 //! decreases, and no vote is withdrawn. The same change to a majority of the files cannot be detected.
 //!
@@ -190,6 +190,7 @@ impl Scrubber {
         self.shown.send_modify(change);
     }
 
+    /// Queues a requested scrub.
     async fn take(&mut self, order: ScrubOrder) {
         match order {
             ScrubOrder::One(shard) => self.wanted.push_back(shard),
@@ -243,6 +244,7 @@ impl Scrubber {
         shards
     }
 
+    /// Updates the progress in the status after shards were queued.
     fn begin(&self) {
         let left = (self.wanted.len() + self.due.len()) as u64;
         self.show(|status| {
@@ -276,6 +278,7 @@ impl Scrubber {
         self.handles.clock.clock_offset().date_at(self.handles.clock.now().wall) / 1_000_000_000
     }
 
+    /// Scrubs one shard and records the result, or postpones the shard if that fails.
     async fn see_to(&mut self, shard: &ShardId) {
         let scrubbed = self.scrub(shard).await;
         match scrubbed {
@@ -421,6 +424,8 @@ impl Scrubber {
         }
     }
 
+    /// Judges each row of a chunk that differs on some replica, and repairs those that a majority contradicts. `page` is the local
+    /// chunk, `floor` the local GC floor, and `heard` the other replicas' reports.
     async fn judge_all(
         &self,
         open: &Arc<Shard>,
@@ -447,6 +452,7 @@ impl Scrubber {
                         findings.wrong.rows.push((key, seen.map_or(floor, |seen| seen.upd)));
                     }
                 }
+                // The majority has no such row.
                 Verdict::Mend(None) => gone.push(RowRepair { key, floor, seen, to: None }),
                 Verdict::Mend(to @ Some(_)) => {
                     let holds = |(_, heard): &&(NodeId, ReplicaAnswer)| {
@@ -512,6 +518,7 @@ impl Scrubber {
         Ok(mends)
     }
 
+    /// Writes the repairs to the shard's file. Returns how many took effect.
     async fn mend(&self, open: &Arc<Shard>, mends: Vec<RowRepair>) -> Result<u64, HelperError> {
         let open = open.clone();
         blocking(move || {
@@ -551,7 +558,7 @@ impl OtherReplicas {
     }
 }
 
-/// A row to be repaired.
+/// A row to be repaired: `seen` is its local version and fingerprint, and `to` the majority's.
 struct PlannedRepair {
     key: Key,
     seen: Option<Seen>,

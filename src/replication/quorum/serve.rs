@@ -1,5 +1,8 @@
-//! Serves peers' calls: row comparison and fetches (the client side is `catch_up/rows.rs`), scrubs, garbage collection,
-//! membership requests and chunked messages.
+//! Serves peers' *calls*: requests that run beside the Paxos messages, each in its own task, and are answered by a stream of parts
+//! that ends with `Done` or `Failed`.
+//!
+//! Most calls compare or fetch rows; `catch_up/rows.rs` is their client side. The others belong to scrubs, garbage collection,
+//! membership changes and chunked messages. Each variant of `wire::Request` documents its answer.
 
 use std::sync::Arc;
 
@@ -36,8 +39,9 @@ const CALLS_MAX: usize = 16;
 /// The permits for serving calls. Voters and observers have a set each, so that a fleet that fetches its copies cannot
 /// keep a voter from catching up.
 struct CallPermits {
-    /// A peer fetches rows while its listing is still running. With one pool for both, the listings would deadlock.
+    /// For listings of keys. A peer fetches rows while its listing is still running, so one pool for both would deadlock.
     listings: Semaphore,
+    /// For all other calls.
     others: Semaphore,
 }
 
@@ -47,7 +51,7 @@ impl CallPermits {
     }
 }
 
-/// Serves peers that catch up, until the transport ends.
+/// Serves peers' calls until the transport ends. `registrar` is the channel to the task that adds and removes observers.
 pub(super) async fn serve(mut calls: mpsc::Receiver<Call>, handles: Handles, registrar: Registrar) {
     let (of_voters, of_observers) = (CallPermits::new(), CallPermits::new());
     while let Some(call) = calls.recv().await {
@@ -64,6 +68,7 @@ pub(super) async fn serve(mut calls: mpsc::Receiver<Call>, handles: Handles, reg
     }
 }
 
+/// Waits for a permit, unless the caller hangs up first.
 async fn permit<'a>(call: &Call, pool: &'a Semaphore) -> Result<SemaphorePermit<'a>, HelperError> {
     tokio::select! {
         biased;
@@ -72,6 +77,7 @@ async fn permit<'a>(call: &Call, pool: &'a Semaphore) -> Result<SemaphorePermit<
     }
 }
 
+/// Sends all parts of a call's answer except the final `Done` or `Failed`.
 async fn answer(
     call: &Call,
     handles: &Handles,
@@ -90,6 +96,7 @@ async fn answer(
         _ => Some(permit(call, &permits.others).await?),
     };
     match request {
+        // A comparison narrows down in four steps: shards, a shard's digest, keys with versions, rows.
         Request::Shards => {
             meet(call, handles).await?;
             let manager = manager.clone();
@@ -102,40 +109,52 @@ async fn answer(
         Request::Digest(shard) => digest(call, handles, &shard).await,
         Request::Pairs(shard, buckets) => pairs(call, manager, &shard, buckets).await,
         Request::Rows(shard, keys) => rows(call, handles, &shard, keys).await,
+        // Wait until this node's undecided votes on the shard are committed.
         Request::Settle(shard) => settle(handles, shard).await,
+        // During a change of voters: wait for the votes cast before the joint epoch, then report the ceiling, the highest ballot
+        // that this node may have promised.
         Request::Inherited { epoch, slot } => {
             settle_inherited(handles, epoch, slot).await?;
             say(call, &Answer::Ceiling(handles.handshake.figures().ceiling)).await
         }
         Request::Raised(shard) => raised(call, manager, &shard).await,
+        // During a change of voters: with which old voters this node has compared its rows.
         Request::Scanned => {
             let CaughtUpWith { epoch, with } = handles.caught_up_with.lock().clone();
             say(call, &Answer::Scanned(epoch, with)).await
         }
+        // Before a change of voters: fetch the shards that the next configuration assigns to this node.
         Request::Level(next) => {
             let next = Membership::decode(next.as_bytes()).map_err(|why| HelperError::Change(why.to_string()))?;
             on_demand::all(handles, &next).await.map_err(|why| HelperError::Change(why.to_string()))
         }
+        // The peer subscribes to the commits of these shards; `anew` ends its other subscriptions.
         Request::Follow { shards, anew } => {
             handles.copies.follow(&call.node, shards, anew);
             meet(call, handles).await
         }
+        // One hash over all shards that both nodes hold.
         Request::Root => say(call, &Answer::Root(roots::shared(handles, &call.node).await?.0)).await,
+        // The peer asks to become a member with this disk.
         Request::Register(disk) => changes::register(handles, registrar, &call.node, disk)
             .await
             .map_err(|why| HelperError::Change(why.to_string())),
         Request::DiskOf(node) => say(call, &Answer::Disk(handles.handshake.connected(&node))).await,
+        // The three steps of collecting tombstones (`garbage/floors.rs`): refuse ballots up to the new GC floor, report the
+        // digest of the old rows, and raise the floor.
         Request::Refuse(collection) => say(call, &Answer::Refused(floors::refuse(handles, &collection).await?)).await,
         Request::Old(collection, above) => {
             let digest = floors::old(handles, &collection, above).await?;
             say(call, &Answer::Digest(digest)).await
         }
         Request::Forget(collection, storage_id) => floors::forget(handles, &collection, storage_id).await,
+        // A scrub compares the values in a key range.
         Request::Prints { shard, after, upto, sum } => prints(call, manager, &shard, (after, upto), sum).await,
     }
 }
 
-/// Answers the requests that were added after protocol version 1.
+/// Answers the requests that were added after protocol version 1. Each has a type of its own, so the types are tried in turn.
+/// `malformed` is the error to return if none fits.
 async fn answer_later_kinds(
     call: &Call,
     handles: &Handles,
@@ -144,6 +163,7 @@ async fn answer_later_kinds(
     malformed: wire::Malformed,
 ) -> Result<(), HelperError> {
     match wire::decode(&call.request) {
+        // The peer asks which members are connected to this node.
         Ok(MemberRequest::Present) => return say(call, &connected(handles).await).await,
         Ok(MemberRequest::Leave(disk)) => {
             let left = registrar::order(registrar, MemberChange::Leave(call.node.clone(), disk)).await;
@@ -155,9 +175,11 @@ async fn answer_later_kinds(
     if let Ok(part) = wire::decode(&call.request) {
         return chunk(call, handles, part).await;
     }
+    // Before the protocol level is raised: which version each member spoke last.
     if let Ok(SurveyRequest::HellosSeen) = wire::decode(&call.request) {
         return say(call, &HellosSeen::here(handles)).await;
     }
+    // During `cluster recover`: the operator has declared some voters lost.
     wire::decode::<GivenUp>(&call.request).or(Err(malformed))?.note(handles).await
 }
 
@@ -191,6 +213,7 @@ async fn digest(call: &Call, handles: &Handles, shard: &ShardId) -> Result<(), H
     say(call, &Answer::Digest(own_digest(handles, shard).await?)).await
 }
 
+/// Sends the key and version (a *pair*) of every row in these buckets of the shard's digest, tombstones included.
 async fn pairs(call: &Call, manager: &Store, shard: &ShardId, buckets: Buckets) -> Result<(), HelperError> {
     let Some(open) = manager.find(shard).await? else { return Ok(()) };
     let mut place = ScanPosition::Start;
@@ -206,6 +229,8 @@ async fn pairs(call: &Call, manager: &Store, shard: &ShardId, buckets: Buckets) 
     Ok(())
 }
 
+/// Sends the keys whose ballot was *raised* above their version, each with that ballot. That happens if a later round chooses the
+/// same value again. Digests cover only versions, so they do not show it.
 async fn raised(call: &Call, manager: &Store, shard: &ShardId) -> Result<(), HelperError> {
     let Some(open) = manager.find(shard).await? else { return Ok(()) };
     let mut after = None;
@@ -218,6 +243,7 @@ async fn raised(call: &Call, manager: &Store, shard: &ShardId) -> Result<(), Hel
     }
 }
 
+/// Sends the rows of these keys, in parts of bounded size.
 async fn rows(call: &Call, handles: &Handles, shard: &ShardId, keys: Vec<Key>) -> Result<(), HelperError> {
     let Some(open) = handles.manager.find(shard).await? else { return Ok(()) };
     let mut keys = keys.into_iter().take(KEYS_PER_REQUEST_MAX).peekable();
@@ -238,14 +264,15 @@ async fn rows(call: &Call, handles: &Handles, shard: &ShardId, keys: Vec<Key>) -
         })
         .await?;
         keys = rest;
+        // The driver adds each row's lineage, the earlier records that it builds on, so that the caller can detect gaps.
         let rows = handles.ask(|reply| Input::Records { shard: shard.clone(), rows, reply }).await?;
         say(call, &Answer::Rows(rows.ok_or(HelperError::Stopping)?)).await?;
     }
     Ok(())
 }
 
-/// Sends the fingerprints of the rows in a key range (start exclusive, end inclusive), unless they add up to the
-/// caller's sum.
+/// Answers a scrub. If the fingerprints (hashes) of the live rows in a key range add up to the caller's `sum`, says only that.
+/// Otherwise lists them, and the tombstones. The range starts after `after` and includes `upto`; `None` leaves that end open.
 async fn prints(
     call: &Call,
     manager: &Store,
@@ -289,6 +316,7 @@ async fn prints(
     Ok(())
 }
 
+/// Sends the caller one part of the answer.
 async fn say(call: &Call, answer: &impl serde::Serialize) -> Result<(), HelperError> {
     let broken = |_| CallError::Broken(call.node.clone(), "it stopped listening".to_owned());
     Ok(call.answers.send(wire::encode(answer)?).await.map_err(broken)?)

@@ -78,7 +78,7 @@ pub struct QuorumStatus {
     /// Updates forwarded to another replica: to the home of a contended key, or to any replica if this node's ballots are
     /// too far ahead.
     pub forwarded: u64,
-    /// The durable ceiling.
+    /// The durable ceiling: the highest ballot that this node may have promised.
     pub ceiling: Ballot,
 }
 

@@ -57,6 +57,7 @@ pub(in crate::replication::quorum) async fn inconsistent_at_start(
     inconsistent
 }
 
+/// Whether the shard has reached the bundle's ballot on some of its keys, but not on all.
 async fn holds_a_part(bundle: &Bundle, manager: &Store) -> Result<bool, HelperError> {
     let Some(open) = manager.find(&bundle.shard).await? else { return Ok(false) };
     let (keys, name): (Vec<_>, _) = (bundle.keys().cloned().collect(), bundle.id);

@@ -1,7 +1,7 @@
 //! Catching up: fetching rows that this node lacks, such as those missed while a peer was unreachable, or a first copy of a shard.
 //!
 //! - `rows` compares with one peer and fetches the newer rows.
-//! - `level` does that with a majority.
+//! - `on_demand` does that with a majority.
 //! - `used_shards` fetches the shards that the application uses.
 //! - `lost` refetches shards whose file failed.
 //! - `inconsistent` repairs copies that hold only part of a transaction.

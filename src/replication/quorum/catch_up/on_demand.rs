@@ -163,6 +163,7 @@ async fn of_majority<T>(
     let stopping = || Rejection::Busy("this node is shutting down".to_owned());
     let voters = handles.ask(|reply| Input::Voters { reply }).await.ok().flatten();
     let Voters { me, peers, membership } = voters.ok_or_else(stopping)?;
+    // How many voters may be missing while every shard still has a majority, before and after a change in progress.
     let missing_max = membership.placement().spare().min(membership.next_placement().spare());
     let quorums = on.map_or_else(|| membership.quorums(), |shard| membership.quorums_on(shard));
     let replicas = quorums.replicas();

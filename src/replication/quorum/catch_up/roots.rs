@@ -32,6 +32,7 @@ async fn summaries(handles: &Handles) -> Result<BTreeMap<ShardId, Summary>, Help
     blocking(move || manager.summaries()).await
 }
 
+/// The root of those `shards` that the peer holds too.
 fn of_both(shards: &BTreeMap<ShardId, Summary>, handles: &Handles, peer: &NodeId) -> Root {
     let holding = handles.holding();
     shards.iter().filter(|(shard, _)| holding.is_mine(shard) && holding.is_of(peer, shard)).collect()

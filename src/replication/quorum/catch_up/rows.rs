@@ -44,7 +44,7 @@ const NEWCOMER_FIRST: Duration = Duration::from_millis(300);
 const APPLY_BACKLOG_POLL: Duration = Duration::from_millis(5);
 /// What the version of one row takes in memory during a comparison.
 const VERSION_BYTES: usize = 16;
-/// Rows that a node may find deleted by others while it was behind.
+/// Maximum number of local rows that the peer may have deleted and garbage-collected while this node was behind.
 const FORGOTTEN_MAX: usize = 1 << 20;
 /// Maximum number of fetched chunks that are not durable yet.
 const INSTALLS_MAX: usize = 4;
@@ -197,6 +197,7 @@ impl<'a> PeerComparison<'a> {
         self.inherited(epoch, slot).await
     }
 
+    /// Waits until the peer's votes from before the joint epoch are decided. Returns the highest ballot that it may have promised.
     async fn inherited(&self, epoch: u64, slot: usize) -> Result<Ballot, HelperError> {
         match self.ask_once(&Request::Inherited { epoch, slot }).await? {
             Answer::Ceiling(ceiling) => Ok(ceiling),
@@ -204,6 +205,7 @@ impl<'a> PeerComparison<'a> {
         }
     }
 
+    /// Fetches the rows that were chosen again at a higher ballot but kept their version. Digests do not show that difference.
     pub(super) async fn fetch_raised(&mut self, shard: &ShardId) -> Result<(), HelperError> {
         let mut answers = self.ask(&Request::Raised(shard.clone())).await?;
         while let Some(answer) = answers.next().await? {
@@ -296,7 +298,7 @@ impl<'a> PeerComparison<'a> {
         Ok(theirs)
     }
 
-    /// Has the peer refuse what is below a floor.
+    /// Has the peer refuse all ballots up to the collection's GC floor.
     pub(in crate::replication::quorum) async fn refuse(&self, collection: &Collection) -> Result<Refused, HelperError> {
         match self.ask_once(&Request::Refuse(collection.clone())).await? {
             Answer::Refused(refused) => Ok(refused),
@@ -304,7 +306,7 @@ impl<'a> PeerComparison<'a> {
         }
     }
 
-    /// The digest of the peer's rows below the floor.
+    /// The digest of the peer's rows up to the collection's GC floor, without the tombstones up to `above`.
     pub(in crate::replication::quorum) async fn old(
         &self,
         collection: &Collection,
@@ -331,6 +333,7 @@ impl<'a> PeerComparison<'a> {
         Ok(Comparison::begin(&mine, &theirs))
     }
 
+    /// Runs one pass of the comparison over these shards. Returns whether the nodes are the same, differ, or need another pass.
     async fn look(&mut self, comparison: &mut Comparison, shards: Vec<ShardId>) -> Result<Next, HelperError> {
         let mut looked = Ok(());
         for shard in shards {
@@ -347,12 +350,14 @@ impl<'a> PeerComparison<'a> {
         looked.map(|()| comparison.end_look())
     }
 
+    /// Compares one shard's digests. The first pass fetches the peer's newer rows; later ones only check what still differs.
     async fn fetch_newer(&mut self, comparison: &mut Comparison, shard: &ShardId) -> Result<(), HelperError> {
         let before = if comparison.is_first_look() { None } else { Some(own_digest(self.handles, shard).await?) };
         let theirs = self.ask_digest(&Request::Digest(shard.clone())).await?;
         let mine = own_digest(self.handles, shard).await?;
         let buckets = comparison.buckets(shard, &mine, &theirs);
         if let Some(before) = before {
+            // Buckets that changed here meanwhile are being written, so their difference proves nothing.
             comparison.pass_over(shard, &before.differing(&mine));
             return Ok(());
         }
@@ -405,6 +410,7 @@ impl<'a> PeerComparison<'a> {
         tokio::time::timeout(TIME_SLICE_MAX, self.handles.fetching.clone().lock_owned()).await.ok()
     }
 
+    /// Lists the peer's keys and versions in these buckets, and fetches the rows that are newer there.
     async fn fetch_missed(&mut self, open: &Arc<Shard>, shard: &ShardId, buckets: Buckets) -> Result<(), HelperError> {
         let mut answers = self.ask(&Request::Pairs(shard.clone(), buckets.clone())).await?;
         let (own, versions_max) = (open.clone(), self.versions_max());

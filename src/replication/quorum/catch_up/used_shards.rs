@@ -305,7 +305,7 @@ mod tests {
     /// A copy was dropped while the shard's new replicas still used the old configuration, in which this node voted, or just
     /// before the shard was assigned to this node again.
     #[test]
-    fn a_copy_is_spare_once_a_majority_of_the_replicas_knows_that_it_is_theirs() {
+    fn a_copy_is_redundant_once_a_majority_of_the_replicas_has_the_configuration() {
         let five = cluster(5, Some(3));
         let replicas: Vec<usize> = five.old_replicas(&shard("x")).into_iter().collect();
         let me = (0..5).find(|slot| !replicas.contains(slot)).unwrap();

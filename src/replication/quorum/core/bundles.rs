@@ -26,7 +26,7 @@ pub(super) fn step<T>(cost: usize, work: impl FnOnce() -> T) -> T {
 }
 
 impl Core {
-    /// Asks every replica of the shard, this node's own included.
+    /// Sends a round's request to every replica of the shard, this node included.
     pub(super) fn ask_all(&mut self, now: Now, ballot: Ballot, message: &BundleMessage) {
         self.trace_question(now, &message.shard, || RoundMessage::of_bundle(message));
         // A read promises nothing, so it need not wait for the disk.
@@ -73,6 +73,7 @@ impl Core {
 
     /// A majority knows that the bundle is chosen: announces it to the peers that hold the shard, and makes it visible
     /// here.
+    /// `noted` are the replicas that know so already, and need only its ID. `ended` is the local transaction that it completes.
     pub(super) fn settled_bundle(
         &mut self,
         now: Now,
@@ -106,7 +107,7 @@ impl Core {
         }
     }
 
-    /// Handles a chunked message. Its timestamp is ignored, because it was in transit for too long.
+    /// Handles a chunked message. Its clock reading is ignored, because it was in transit for too long.
     pub(super) fn on_chunked(&mut self, now: Now, from: &NodeId, batch: Batch) {
         let Some(from) = self.members.slot_of(from) else { return };
         let is_same_epoch = batch.epoch == self.members.epoch();
@@ -144,6 +145,7 @@ impl Core {
         self.run(now, Task::Bundle { from, epoch: self.members.epoch(), address, message });
     }
 
+    /// Passes a replica's answer to the proposer. A *claim* reserves keys on this acceptor for one round, so that others back off.
     fn on_bundle_answer(&mut self, now: Now, from: usize, message: BundleMessage) {
         self.trace_answer(from, || RoundMessage::of_bundle(&message));
         // If this node's own acceptor outbids the Prepare, the refusal names a ballot, and the claim is kept.
@@ -259,6 +261,7 @@ fn ops(bundle: &Bundle) -> impl Iterator<Item = &Op> {
     bundle.records.iter().map(|(_, record)| &record.op)
 }
 
+/// The task that commits a settled bundle here. `None` if the bundle has no keys.
 fn settling(bundle: Bundle, ended: Option<(OpId, Transacted)>) -> Option<Task> {
     let address = Address { shard: bundle.shard.clone(), key: bundle.keys().next()?.clone() };
     Some(Task::Settle { address, bundle, ended })

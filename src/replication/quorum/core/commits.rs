@@ -43,7 +43,7 @@ impl Core {
         self.take(now, sealed);
     }
 
-    /// Carries an effect out now, or once the journal has come far enough.
+    /// Carries out a *sealed* effect, one that depends on journal entries: now if they are durable, otherwise once they are.
     pub(super) fn take(&mut self, now: Now, sealed: Sealed<Effect>) {
         if let Some(effect) = self.rounds.hold(sealed) {
             self.effect(now, effect);
@@ -86,6 +86,7 @@ impl Core {
         self.files.publish(commit);
     }
 
+    /// Makes a group of records visible at once. A *gap* is a part of a transaction that this copy lacks (`rounds/gaps.rs`).
     fn commit_together(&mut self, now: Now, group: &Group) {
         self.rounds.open_gaps(now, group, self.members.me(), &self.files);
         group.commits.iter().for_each(|commit| self.requests.on_chosen(commit));

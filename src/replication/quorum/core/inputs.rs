@@ -51,6 +51,7 @@ impl Core {
             Input::Settle { shard, .. } if rounds.acceptor().has_lost(&shard) => {}
             Input::Inherited { .. } if files.has_lost_any() => {}
             Input::Settle { shard, done } => rounds.settle_upto(&shard, Ballot(i64::MAX), done),
+            // Reply once the votes from before the joint epoch are decided, but only as the voter that the caller means.
             Input::Inherited { epoch, slot, done } => {
                 if members.active_slot() == Some(slot) && members.epoch() == epoch && members.membership().is_joint() {
                     rounds.settle_inherited(done);
@@ -99,7 +100,7 @@ impl Core {
     }
 
     /// This replica's part in garbage-collecting tombstones (rule 10): it refuses old ballots, settles its votes, and
-    /// confirms both.
+    /// confirms both. Every floor here is a GC floor: the ballot up to which tombstones are dropped.
     fn on_floors(&mut self, now: Now, asked: Floors) {
         let Self { files, rounds, members, requests, .. } = self;
         match asked {

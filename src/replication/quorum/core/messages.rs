@@ -25,6 +25,7 @@ impl Core {
                 self.members.update_reachable(&mut self.rounds);
                 self.members.repair_after_loss_of(now, slot);
             }
+            // The enclosure, if there is one, holds the batch's delta-compressed messages.
             Event::Message { node, message } => match patch::open(&message) {
                 Ok((enclosure, mut batch)) => {
                     let is_empty = batch.messages.is_empty() && batch.bundles.is_empty();
@@ -37,6 +38,7 @@ impl Core {
                         }
                         None => self.on_non_member(now, &node, batch),
                     }
+                    // An empty batch may be followed by a second value: messages to relay, or a clock reading.
                     if is_empty && enclosure.is_none() {
                         match messagepack::decode_second(&message).zip(self.members.slot_of(&node)) {
                             Some((relayed, from)) => self.members.relay(now, from, relayed),
@@ -101,6 +103,7 @@ impl Core {
         if !is_read {
             self.members.keep_majority_prompt(&electors);
         }
+        // A ballot may be sent only if the durable ceiling covers it, so that a restart never issues it again.
         let may_leave = is_read || ballot <= self.rounds.acceptor().ceiling();
         if may_leave && let Err(broken) = self.rounds.acceptor().check_leaving(question) {
             return self.broken(&broken);
@@ -122,6 +125,7 @@ impl Core {
         }
     }
 
+    /// Handles a member's message. An answer goes straight to the proposer; any other message first needs its key's row.
     pub(super) fn receive(&mut self, now: Now, from: usize, message: Message) {
         if let Body::Prepare { ballot, .. }
         | Body::Accept { record: Record { ballot, .. }, .. }
@@ -222,6 +226,7 @@ impl Core {
         }
     }
 
+    /// Handles the notice that the record of this ballot is chosen. If this node lacks the record, it pulls it from the sender.
     fn on_commit(&mut self, now: Now, from: usize, address: Address, ballot: Ballot, stored: &Stored) {
         if !self.wants(&address) {
             return;

@@ -1,5 +1,5 @@
 //! The driver's state machine, which never waits. Each input changes the registers, and the resulting effects are queued
-//! until [`Core::pump`] hands it to the journal and the peers.
+//! until [`Core::pump`] hands them to the journal and the peers.
 //!
 //! ```text
 //!   Input / Event / WriterEvent ─► Core ─► acceptor, proposer ─► Sealed effects ─► (fsync) ─► send, commit, decide
@@ -121,6 +121,7 @@ impl Core {
         self.rounds.recover_inconsistent(now, shard, &self.files);
     }
 
+    /// Restores a local write from the journal. `stored` is the version of the key's row.
     pub(super) fn restore(&mut self, address: &Address, write: LocalWrite, stored: Ballot) {
         self.requests.restore(address, write, stored, &self.rounds, &mut self.files);
     }
@@ -140,6 +141,7 @@ impl Core {
         self.requests.is_finished()
     }
 
+    /// The number of updates in flight.
     pub(super) fn under_way(&self) -> usize {
         self.requests.under_way()
     }
@@ -200,6 +202,7 @@ impl Core {
         }
     }
 
+    /// Handles a report of the journal's thread.
     pub(super) fn on_writer(&mut self, now: Now, event: WriterEvent) {
         match event {
             WriterEvent::Durable { durable, position, rotated_at, closed_segments } => {
@@ -230,6 +233,7 @@ impl Core {
     }
 
     /// Periodic work that runs a few times a second, busy or not.
+    /// `waiting` is the number of queued inputs and events, for the metrics.
     pub(super) fn on_slow_tick(&mut self, now: Now, waiting: usize) {
         let Self { files, rounds, members, requests, handles, .. } = self;
         let reachable = members.reachable();
@@ -340,6 +344,7 @@ impl Core {
         }
     }
 
+    /// Answers an update's client. `on` is the ballot of the record that the answer depends on, or zero.
     fn decide(&mut self, now: Now, id: OpId, decision: Decision, on: Ballot) {
         self.requests.decide(now, id, decision, on, &mut self.members, &mut self.files);
     }

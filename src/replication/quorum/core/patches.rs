@@ -116,6 +116,7 @@ impl Core {
         is_patched.then(|| question.keys())
     }
 
+    /// Whether any other replica of the shard accepts patches.
     fn is_patched_in(&self, shard: &ShardId) -> bool {
         self.rounds.proposer().electors(shard).replicas.iter().any(|replica| self.members.takes_patches(*replica))
     }

@@ -77,18 +77,21 @@ impl Core {
         }
     }
 
+    /// Queues the task until another thread has read its rows. Drops it if the queue is full.
     pub(super) fn park(&mut self, now: Now, task: Task) {
         if let Some((task, why)) = self.files.park(task) {
             self.let_go(now, task, &why);
         }
     }
 
+    /// Handles a transient file error: a task with a chosen record is retried later, and any other is dropped.
     fn put_off(&mut self, now: Now, task: Task, error: &store::Error) {
         if let Some((task, why)) = self.files.put_off(task, error) {
             self.let_go(now, task, &why);
         }
     }
 
+    /// Resumes the parked tasks of a shard after the read of its file has ended.
     pub(super) fn was_read(&mut self, now: Now, shard: &ShardId, result: Result<(), store::Error>) {
         let Some(tasks) = self.files.unpark(shard, result.is_ok()) else { return };
         match result {

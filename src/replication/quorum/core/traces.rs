@@ -1,4 +1,4 @@
-//! Hooks that report the core's activity to [`TracedRounds`](crate::replication::quorum::traced::TracedRounds) . They
+//! Hooks that report the core's activity to [`TracedRounds`](crate::replication::quorum::traced::TracedRounds). They
 //! change no other state.
 
 use super::Core;
@@ -8,7 +8,7 @@ use crate::replication::register::OpId;
 use crate::types::ShardId;
 
 impl Core {
-    /// After an input that brought a traced update. `before` was the latest update until then.
+    /// Starts tracing the update that the last input brought, if it was admitted. `before` is the newest ID before that input.
     pub(super) fn trace_admitted(&mut self, before: OpId, update: TracedUpdate) {
         let id = self.requests.latest_op();
         if id != before {

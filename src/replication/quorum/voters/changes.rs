@@ -121,6 +121,8 @@ enum MaintenanceTask {
 }
 
 impl Due {
+    /// Founds or joins the cluster if this node is no member. Otherwise runs the maintenance task that is due, after a delay that
+    /// grows with the number of connected voters in lower slots, so that usually only one voter does it.
     async fn look(&mut self, handles: &Handles) {
         let membership = handles.membership.borrow().clone();
         let Some(me) = handles.me() else {
@@ -175,11 +177,13 @@ impl Due {
     }
 }
 
+/// Whether too few voters are connected to finish the joint epoch that this change would begin.
 fn cannot_end(membership: &Membership, change: &VoterChange, connected: &BTreeSet<usize>) -> bool {
     let next = membership.begin(change).ok().flatten();
     next.is_some_and(|next| next.cannot_decide(|slot| connected.contains(&slot)).is_some())
 }
 
+/// The maintenance task that this configuration calls for, if any.
 fn task(membership: &Membership, connected: &BTreeSet<usize>) -> Option<MaintenanceTask> {
     if membership.is_joint() {
         return Some(MaintenanceTask::Finish(membership.epoch()));

@@ -26,6 +26,7 @@ const REMOVED_PAUSE: Duration = Duration::from_secs(20);
 /// After this many failed reads in a row, a stopping voter uses the number of replicas that it read last.
 const FAILED_READS_MAX: usize = 4;
 
+/// How far this node's shutdown has come: whether it has asked to stop, and whether it may.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Departure {
     NotAsked,

@@ -85,6 +85,7 @@ struct Recovery<'a> {
 
 impl Recovery<'_> {
     async fn run(&mut self) -> Result<(), ChangeError> {
+        // Refuse early if no recovery is needed, before the slow check of all files.
         self.way_out(&self.voters().await?).await?;
         self.find_damage().await?;
         // Reading all files may have taken minutes.
@@ -97,6 +98,7 @@ impl Recovery<'_> {
         }
     }
 
+    /// Chooses the kind of recovery, or refuses if the cluster can do without one.
     async fn way_out(&self, voters: &Voters) -> Result<RecoveryPlan, ChangeError> {
         let (handshake, membership, away) = (&self.handles.handshake, &voters.membership, voters.away());
         if voters.me.is_none() && handshake.slot().is_some() {

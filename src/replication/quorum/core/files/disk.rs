@@ -32,10 +32,11 @@ enum Compaction {
     Failed(u64),
 }
 
+/// The driver's end of the journal's thread.
 #[derive(Debug)]
 pub(in crate::replication::quorum) struct Appender {
     journal: JournalWriter,
-    /// The journal has the [`mark`] of values that expire.
+    /// The journal has the [`mark`] that says that this data directory has held values that expire.
     is_marked: bool,
     /// The store has met such a value.
     pub(super) needs_mark: bool,
@@ -45,6 +46,7 @@ pub(in crate::replication::quorum) struct Appender {
     pub(super) carried: BTreeSet<ShardId>,
     /// No compaction before then: the last one failed.
     compact_after: Duration,
+    /// How many saves of the peer memory (the record of the peers' disks) were submitted, and how many of them are durable.
     memories_submitted: u64,
     memories_durable: u64,
     /// When the last compaction ended, successfully or not.
@@ -53,6 +55,7 @@ pub(in crate::replication::quorum) struct Appender {
     has_grown: bool,
     /// Why a batch waits for disk space, and since when.
     full: Option<(String, Duration)>,
+    /// The disk has been full for so long that even deletions are refused.
     is_blocked: bool,
     /// The journal's thread has ended: nothing will become durable any more.
     dead: bool,
@@ -125,6 +128,7 @@ impl Appender {
             acceptor.extend_ceiling(now);
         }
         let (mut entries, lsn) = acceptor.take_entries();
+        // The mark is written when it is first needed, and repeated by every compaction.
         let is_mark_due = if self.is_marked { rotate } else { self.needs_mark };
         if is_mark_due {
             entries.extend(mark::entries());

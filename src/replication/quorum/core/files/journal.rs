@@ -57,6 +57,7 @@ impl Files {
     }
 
     pub(crate) fn on_synced(&mut self, now: Now, before: u64, result: Result<(), store::Error>) {
+        // Another file has stalled or failed since the segment began, so a new segment has to carry its frames too.
         if result.is_err() && !self.to_carry().is_subset(&self.disk.carried) {
             return self.disk.rotate_again();
         }
@@ -82,7 +83,7 @@ impl Files {
         self.disk.is_dead()
     }
 
-    /// See [`Disk::remember`](super::Disk::remember).
+    /// Saves the record of the peers' disks, if one is given. Returns `Some(n)` if votes must wait until `n` saves are durable.
     pub(crate) fn remember(&mut self, memory: Option<PeerMemory>) -> Option<u64> {
         self.disk.remember(memory)
     }
@@ -92,6 +93,7 @@ impl Files {
         self.disk.on_remembered()
     }
 
+    /// Records in the node header that the peers know this node's name with another disk.
     pub(crate) fn note_displaced(&mut self, why: String) {
         self.disk.note(Submission::Displace(why));
     }

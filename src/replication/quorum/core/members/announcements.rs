@@ -63,6 +63,7 @@ impl Members {
         }
     }
 
+    /// Queues an announcement for a node that holds a copy. A peer of an older version gets only the ballot, and pulls the record.
     fn announce_to(&mut self, now: Now, to: usize, message: Message) {
         let Some(peer) = self.peers.get_mut(&to) else { return };
         peer.announcements += 1;
@@ -95,6 +96,7 @@ impl Members {
         if shard.is_system() || !self.is_observer() {
             return;
         }
+        // Prefer a replica that answered lately, then one that is not leaving, then the one that has been connected longest.
         let rank = |slot: usize| {
             let peer = self.peers.get(&slot).filter(|peer| peer.votes() && peer.version >= VERSION_WITH_RELAYS)?;
             let is_heard = peer.answered.is_some_and(|at| at + RELAY_SILENCE_MAX >= now.monotonic);
@@ -141,6 +143,7 @@ impl Members {
         }
     }
 
+    /// The observers to which this node, as the shard's home, has to relay a commit of `from`. Empty if that is not its job.
     fn told_by_home(&self, from: usize, shard: &ShardId, is_too_large: impl FnOnce() -> bool) -> Vec<usize> {
         let has_no_relay =
             |peer: &PeerState| peer.is_observer && (peer.version < VERSION_WITH_RELAYS || is_too_large());
@@ -148,6 +151,7 @@ impl Members {
         if is_due { self.other_followers(from, shard) } else { Vec::new() }
     }
 
+    /// The connected observers, except `from`, that have subscribed to the shard's commits.
     fn other_followers(&self, from: usize, shard: &ShardId) -> Vec<usize> {
         let follows = |peer: &PeerState| {
             peer.is_observer && peer.is_live() && self.handles.copies.is_followed_by(&peer.node, shard)

@@ -29,7 +29,7 @@ impl Members {
         peer.comparing = Some(tokio::spawn(catch_up(index, node, self.handles.clone(), is_caught_up)).abort_handle());
     }
 
-    /// What `QuorumStatus::level` would say now.
+    /// Whether this node has a quorum and free space, and has caught up: the check of `QuorumStatus::level`, on the current state.
     fn is_serving_and_caught_up(&self, files: &Files) -> bool {
         let has_quorum = self.fenced.is_none() && self.not_joined().is_none() && self.missing_voters().is_none();
         has_quorum && !files.is_full() && files.unsettled() == 0 && self.not_compared().is_none()
@@ -164,6 +164,7 @@ impl Members {
     }
 
     /// Checks this node's root digest against those of the peers that hold the same shards.
+    /// A root digest is one hash over all rows, spread by gossip; `None` if it is unknown.
     pub(crate) fn compare_roots(
         &mut self,
         now: Now,

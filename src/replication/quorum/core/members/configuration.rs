@@ -50,8 +50,8 @@ impl Configuration {
         Self { address: configuration_address(), membership, row, early: Vec::new(), told: BTreeMap::new(), untold }
     }
 
-    /// Rate-limits sending a node the same thing twice. A node that cannot install a configuration because its disk is full
-    /// answers every message with its old epoch.
+    /// Whether to send `node` the configuration of ballot `what` now; if so, records that. The rate is limited because a node that
+    /// cannot install a configuration, as its disk is full, answers every message with its old epoch.
     fn is_time(&mut self, now: Duration, node: &NodeId, what: Ballot) -> bool {
         let is_due = self.told.get(node).is_none_or(|(told, when)| *told != what || *when + RESEND_AFTER <= now);
         if is_due {
@@ -332,7 +332,7 @@ mod tests {
     /// A node with a full disk could not install a new configuration. It and its peer then exchanged their epochs as fast
     /// as the network allowed.
     #[test]
-    fn the_same_is_not_told_again_at_once() {
+    fn the_same_configuration_is_not_resent_at_once() {
         let mut configuration = Configuration::new(Membership::unknown(), None);
         let (b, at) = (NodeId::parse("b").unwrap(), Duration::from_millis);
         assert!(configuration.is_time(at(0), &b, Ballot(5)));
@@ -343,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn what_comes_early_is_kept_within_bounds() {
+    fn batches_of_later_epochs_are_buffered_within_bounds() {
         let (mut configuration, b) = (Configuration::new(Membership::unknown(), None), NodeId::parse("b").unwrap());
         let address = configuration_address();
         let value = Value::from(vec![0; EARLY_BYTES_MAX / 3]);

@@ -104,6 +104,7 @@ impl Members {
         }
     }
 
+    /// Drops the correction of the system clock, if there is one, and logs `why`.
     fn believe_own_clock(&mut self, why: &'static str, rounds: &mut Rounds) {
         let corrected = self.time.date.correction();
         if corrected != 0 {

@@ -1,15 +1,15 @@
-//! Batching for lagging replicas. A peer whose votes arrive too late to count is *spare*: it gets its requests slightly later, in
+//! Batching for lagging replicas. A peer whose votes arrive too late to count is *lagging*: it gets its requests slightly later, in
 //! fewer and larger batches. The other peers are *prompt*.
 //!
-//! A batch costs packets, wake-ups and a sync, which is more than its votes cost. A spare peer still gets every request, so to the
-//! protocol it is just a peer on a slower link. If a prompt peer stalls, the spare one decides those rounds and takes its place.
+//! A batch costs packets, wake-ups and a sync, which is more than its votes cost. A lagging peer still gets every request, so to the
+//! protocol it is just a peer on a slower link. If a prompt peer stalls, the lagging one decides those rounds and takes its place.
 
 use super::{Members, Rounds};
 use crate::cluster::placement::Electors;
 use crate::replication::register::{Body, Message};
 
 impl Members {
-    /// Judges a peer by the oldest vote in its batch: it is spare if that round has ended without it, and the next one
+    /// Judges a peer by the oldest vote in its batch: it is lagging if that round has ended without it, and the next one
     /// can too.
     pub(crate) fn judge_promptness(&mut self, from: usize, messages: &[Message], rounds: &Rounds) {
         let oldest = messages.iter().find_map(|message| match message.body {
@@ -25,7 +25,7 @@ impl Members {
         }
     }
 
-    /// Makes sure that a round among these replicas does not have to wait for a spare peer.
+    /// Makes sure that a round among these replicas does not have to wait for a lagging peer.
     pub(crate) fn keep_majority_prompt(&mut self, electors: &Electors) {
         if !electors.quorums.is_met(|slot| self.is_prompt(slot)) {
             let replicas = self.peers.iter_mut().filter(|(slot, _)| electors.replicas.contains(slot));

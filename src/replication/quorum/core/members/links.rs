@@ -1,4 +1,8 @@
 //! Handles peers connecting and disconnecting, and decides whether the votes on each connection count.
+//!
+//! They count only once the peer's disk is durably recorded in the *peer memory*. That holds each disk's *figures*: its ID, its
+//! journal position and its ceiling (the highest ballot that it may have promised). A disk that comes back with lower figures has
+//! lost promises.
 
 use std::time::Duration;
 
@@ -16,7 +20,9 @@ use crate::types::{Ballot, NodeId, StorageId};
 const SAVE_FIGURES_EVERY: Duration = Duration::from_secs(5);
 
 impl Members {
+    /// Handles a new connection. `said` is the peer's encoded hello, which a clock reading may follow.
     pub(crate) fn on_up(&mut self, node: &NodeId, said: &[u8], rounds: &mut Rounds, files: &mut Files) {
+        // A peer's hello may have shown that this node's own disk has lost state.
         if let Some(accused) = self.handles.handshake.accused() {
             self.fence(accused, rounds, files);
         }
@@ -45,6 +51,7 @@ impl Members {
         self.connect(now, node, hello.storage_id, Some(hello.wall), rounds, files);
         // The hello that the peer got may have had no clock reading.
         self.announce_time_to([node]);
+        // Resume the peer's calls that arrived before the driver knew of the connection.
         let known: Vec<_> = self.unmet.extract_if(.., |(unmet, _)| unmet == node).collect();
         for (_, met) in known {
             self.meet(node, met, rounds, files);
@@ -61,6 +68,7 @@ impl Members {
     }
 
     /// Links a connected node to its peer state, if the node is a member with this disk.
+    /// `wall` is the time in its hello. It is `None` if the node was connected already, and a new configuration admits it.
     pub(super) fn connect(
         &mut self,
         now: Now,
@@ -156,6 +164,7 @@ impl Members {
 
     /// Saves the ceilings and journal positions of the peers' disks, if that is due at `now` or the node is stopping. After a restart,
     /// this node can then still detect that one of them was rolled back (rule 12).
+    /// `now` is `None` when the node stops.
     pub(crate) fn save_figures(&mut self, now: Option<Now>, files: &mut Files) {
         if self.peers.is_empty() || now.is_some_and(|now| now.monotonic < self.figures_due) {
             return;

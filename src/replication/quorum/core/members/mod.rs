@@ -35,6 +35,7 @@ use crate::replication::register::{BundleMessage, Message};
 use crate::telemetry;
 use crate::types::{NodeId, Slot, StorageId};
 
+/// A member is addressed by its *slot*: the number that the configuration gives its disk.
 pub(super) struct Members {
     config: QuorumConfig,
     handles: Handles,
@@ -61,6 +62,7 @@ pub(super) struct Members {
     figures_due: Duration,
     time: Time,
     peers_live: Gauge,
+    /// The node's readiness may have changed, so the status has to be published again.
     has_news: bool,
     /// This observer has to compare rows with the voters.
     has_missed: bool,

@@ -151,7 +151,7 @@ mod tests {
 
     /// Every push was sent to all peers at once, so no peer got its questions in larger batches.
     #[test]
-    fn only_what_a_blocked_client_may_wait_for_is_hurried() {
+    fn only_writes_that_may_wake_a_blocked_client_are_urgent() {
         let [list, hash] = [ValueType::List, ValueType::Hash].map(|kind| Op::Put(Value::from("v").of_kind(kind)));
         let expired = Op::Put(Value::from("v").of_kind(ValueType::List).expiring(Some(Expiry(1))));
         let own = Ballot(1 << 40);

@@ -1,5 +1,13 @@
 //! The state that this node keeps for each other member: its connection, how far rows are compared, its clock skew, and
-//! the queue of messages for it, which are sent in batches.
+//! the queue of messages for it, which are passed to the transport in batches.
+//!
+//! Queued messages normally leave as soon as the driver has handled its inputs. The exceptions are:
+//!
+//! - *Held*: no client waits for any of them, so they wait a few milliseconds to share a batch. That applies to commits (notices
+//!   that a record is chosen), and to vote requests for a lagging replica. An *urgent* peer's next batch is not held.
+//! - *Paced*: the peer is an observer and all of them are announcements, which leave on the timer of `announcements.rs`.
+//! - *Blocked*: the transport refused the last batch. Nothing is sent until the next slow tick (the driver's 100 ms timer).
+//!   Commits and settled bundles are kept, within bounds, because they are sent only once. The rest is dropped: rounds retry.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,6 +45,7 @@ const COMMITS_HELD_MAX: Duration = Duration::from_millis(2);
 /// If this many messages gather for a lagging replica in that time, more are likely to follow, and the batch waits
 /// longer.
 const STREAM_MESSAGES_MIN: usize = 4;
+/// How long the batch waits in that case.
 const STREAM_HELD_MAX: Duration = Duration::from_millis(6);
 
 /// How long a reading of a peer's clock stays valid. The clock may have been set since.
@@ -47,23 +56,25 @@ pub(super) struct PeerState {
     pub(super) node: NodeId,
     pub(super) link: LinkState,
     pub(super) is_observer: bool,
-    /// The number of peers, including this one, that share one queue's capacity.
+    /// The number of peers that share one queue's capacity: 1 for a voter, and the number of observers for an observer.
     sharing: usize,
     /// The newest protocol version that the peer speaks.
     pub(super) version: u16,
-    /// By the monotonic clock.
+    /// When the peer connected, by the monotonic clock.
     pub(super) connected_at: Duration,
     /// When this node last relayed a write for the peer.
     pub(super) relayed_at: Option<Duration>,
     pub(super) caught_up: CaughtUp,
-    /// The last comparison found the same rows on both.
+    /// In sync: the last comparison found the same rows on both nodes.
     pub(super) in_step: bool,
     /// The peer's last known epoch.
     pub(super) epoch: u64,
-    /// What the peer's and this node's root digests have shown since that comparison.
+    /// Decides when to compare rows again, from how the two nodes' root digests (hashes of all rows) have differed since.
     pub(super) doubt: Doubt,
+    /// The ID of the peer's disk. `None` until it has connected.
     pub(super) storage_id: Option<StorageId>,
-    /// The highest ballot at which the peer voted, if the peer memory does not have it yet.
+    /// The peer's highest vote that is not yet in the *peer memory*: this node's record of each peer's disk, which detects a
+    /// disk that has lost promises.
     pub(super) voted: Option<Ballot>,
     /// When it last answered a round of this node, by the monotonic clock.
     pub(super) answered: Option<Duration>,
@@ -79,14 +90,17 @@ pub(super) struct PeerState {
     pub(super) is_leaving: bool,
     /// Until when its disk counts as full.
     pub(super) full_until: Option<Duration>,
-    /// See [`lagging`](super::lagging).
+    /// Its votes arrive too late to count, so requests to it are held. See [`lagging`](super::lagging).
     pub(super) is_lagging: bool,
+    /// The queued single-key messages. It is unrelated to the outbox of local writes.
     outbox: Vec<Message>,
+    /// The queued messages about multi-key transactions.
     bundles: Vec<BundleMessage>,
     /// How many of the messages in those two queues are only announcements to a copy.
     pub(super) announcements: usize,
     /// The messages that the peer is to relay to other observers, and their bytes.
     for_relay: (Vec<AnyMessage>, usize),
+    /// The state of delta compression on this connection.
     pub(super) patches: PatchLink,
     /// The chunk sender. It lives from the first large message until the connection ends.
     chunk_sender: Option<ChunkSender>,
@@ -98,11 +112,13 @@ pub(super) struct PeerState {
     is_blocked: bool,
     /// Its next batch is not held back.
     pub(super) is_urgent: bool,
+    /// The estimated size of the queued messages, bundles included.
     outbox_bytes: usize,
     batch_messages: Histogram,
     skew_seconds: Gauge,
     dropped: Counter,
     patches_sent: Counter,
+    /// Counts the patches that the peer could not expand, and that were sent again in full.
     pub(super) patches_lacked: Counter,
 }
 
@@ -110,7 +126,7 @@ pub(super) struct PeerState {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum CaughtUp {
     No,
-    /// Caught up, but this node may have gained shards since.
+    /// Caught up, but a change of voters may have made this node a replica of more shards since.
     BeforeGain,
     Yes,
 }
@@ -120,8 +136,8 @@ pub(super) enum CaughtUp {
 pub(super) enum LinkState {
     /// No connection.
     Down,
-    /// Connected. The peer's votes count once our record of its disk is durable, which is after this many saves of the
-    /// peer memory.
+    /// Connected, but its votes count only once this node's record of its disk is durable. The number says which save of the
+    /// peer memory that is, counted from this process's start.
     Meeting(u64),
     /// Connected, and its votes count.
     Up,
@@ -172,7 +188,7 @@ impl PeerState {
         }
     }
 
-    /// All `observers` together may have as much waiting as one voter.
+    /// Records whether the peer is an observer. The queues of all `observers` together get the capacity of one voter's.
     pub(super) fn set_role(&mut self, is_observer: bool, observers: usize, handshake: &NodeHandshake) {
         (self.is_observer, self.sharing) = (is_observer, if is_observer { observers } else { 1 });
         if !is_observer {
@@ -194,6 +210,7 @@ impl PeerState {
         self.link != LinkState::Down
     }
 
+    /// Whether the peer is connected and its votes count.
     pub(super) fn votes(&self) -> bool {
         self.link == LinkState::Up
     }
@@ -206,7 +223,7 @@ impl PeerState {
         self.skew_seconds.set(Duration::from_nanos(nanos.unsigned_abs()).as_secs_f64() * nanos.signum() as f64);
     }
 
-    /// Learns what its clock shows at this moment; as for [`PeerState::set_skew`].
+    /// Records that the peer's clock shows `wall` at this moment. `correction` is as for [`PeerState::set_skew`].
     pub(super) fn hear_date(&mut self, now: Now, wall: i64, correction: i64) {
         self.heard_date_at = now.monotonic;
         self.set_skew(wall.saturating_sub(now.wall), correction);
@@ -217,6 +234,7 @@ impl PeerState {
         self.system_skew.filter(|_| now.saturating_sub(self.heard_date_at) <= TIME_IS_GOOD_FOR)
     }
 
+    /// Handles the end of the connection: drops the queued messages, and what was known of the peer's rows and clock.
     pub(super) fn down(&mut self) {
         self.link = LinkState::Down;
         self.stop_comparing();
@@ -248,7 +266,7 @@ impl PeerState {
         (self.caught_up, self.in_step, self.doubt) = (CaughtUp::No, false, Doubt::default());
     }
 
-    /// Puts a message into the next batch; a full batch leaves at once.
+    /// Puts a message into the next batch; a full batch leaves at once. `patched` is its delta-compressed form, if it has one.
     pub(super) fn queue(
         &mut self,
         message: Message,
@@ -260,6 +278,7 @@ impl PeerState {
             return note_unsent(&[message], &mut self.unsent);
         }
         let message = if self.is_blocked { without_record(message) } else { message };
+        // A blocked peer's queue takes only commits, and only up to a limit.
         if self.is_blocked && (!is_told_once(&message) || self.outbox.len() >= self.untold_max()) {
             self.note_missed(is_told_once(&message));
             note_unsent(&[message], &mut self.unsent);
@@ -295,6 +314,7 @@ impl PeerState {
         if !has_capacity {
             self.flush(batch_header, &**transport);
         }
+        // Votes and vote requests, which are valid only in their epoch, can be dropped: their round retries.
         if self.is_blocked && (message.is_of_epoch() || !has_capacity) {
             self.note_missed(!message.is_of_epoch());
             return self.dropped.increment(1);
@@ -313,12 +333,13 @@ impl PeerState {
         BATCH_BYTES / self.sharing.min(32)
     }
 
+    /// How many unsent commits, and how many unsent bundles, are kept for this peer.
     fn untold_max(&self) -> usize {
         UNSENT_COMMITS_MAX / self.sharing
     }
 
-    /// Records a dropped commit. A replica has voted for the record and settles it by itself, but an observer has to be
-    /// asked to compare rows.
+    /// Records a dropped message; `is_chosen` says that it announced a chosen record. A replica has voted for the record and
+    /// learns the outcome by itself, but an observer has to be asked to compare rows.
     pub(super) fn note_missed(&mut self, is_chosen: bool) {
         if is_chosen && self.is_observer {
             self.patches.note_missed();
@@ -350,14 +371,14 @@ impl PeerState {
         }
     }
 
-    /// Whether all that waits for it leaves at the pace of [announcements](super::announcements).
+    /// Whether the peer is an observer whose queue holds only [announcements](super::announcements), at least one.
     pub(super) fn is_paced(&self) -> bool {
         self.is_observer
             && !self.is_blocked
             && (1..=self.announcements).contains(&(self.outbox.len() + self.bundles.len()))
     }
 
-    /// Drops the queued votes and vote requests that could not be sent in their epoch.
+    /// Drops the queued votes and vote requests when the epoch changes, since they are valid only in the old one.
     pub(super) fn forget_votes(&mut self) {
         self.patches.forget_votes();
         self.bundles.retain(|message| !message.is_of_epoch());
@@ -383,6 +404,7 @@ impl PeerState {
             Body::Prepare { .. } | Body::Accept { .. } => self.is_lagging,
             _ => is_told_once(message),
         };
+        // Bundles are never held, nor is a report of patches that failed or of commits that were dropped.
         let is_urgent = std::mem::take(&mut self.is_urgent) || !self.bundles.is_empty() || self.patches.has_to_tell();
         if !self.outbox.is_empty() && !is_urgent && self.outbox.iter().rev().all(may_wait) {
             let since = *self.held_since.get_or_insert(now);
@@ -417,6 +439,7 @@ impl PeerState {
                 self.patches.on_sent();
                 self.patches_sent.increment(patches as u64);
                 self.batch_messages.record(batch.messages.len() as f64);
+                // Reuse the allocation.
                 self.outbox = batch.messages;
                 self.outbox.clear();
                 self.outbox.shrink_to(KEPT_MESSAGES_MAX);
@@ -466,11 +489,13 @@ fn is_told_once(message: &Message) -> bool {
     matches!(message.body, Body::Commit { .. })
 }
 
-/// What every batch is stamped with.
+/// The fields that every batch carries besides its messages.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct BatchHeader {
     pub(super) epoch: u64,
+    /// The sender's wall clock, in nanoseconds, with the correction included.
     pub(super) wall: i64,
+    /// What the sender adds to its system clock because a majority contradicts it, in nanoseconds.
     pub(super) correction: i64,
 }
 
@@ -489,6 +514,7 @@ mod tests {
     use crate::transport::memory::Network;
     use crate::types::{Ballot, Key, ShardId};
 
+    /// A handshake that sends nothing and accepts every peer.
     struct Silent;
 
     impl Handshake for Silent {
@@ -502,7 +528,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_was_told_long_ago_does_not_count() {
+    fn a_peers_clock_reading_expires() {
         let mut peer = PeerState::new(NodeId::parse("b").unwrap());
         let at = |seconds| Now { wall: 0, monotonic: Duration::from_secs(seconds) };
         peer.hear_date(at(100), 3_600, 0);
@@ -517,7 +543,7 @@ mod tests {
         Message { address, body }
     }
 
-    /// A peer that is connected, as far as we know, and takes nothing.
+    /// A peer whose link is up, and a transport on which every send to it fails.
     fn connected() -> (PeerState, Arc<dyn Transport>) {
         let (transport, _inbox) = Network::new().join(NodeId::parse("a").unwrap(), Arc::new(Silent));
         let mut peer = PeerState::new(NodeId::parse("b").unwrap());
@@ -563,7 +589,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_a_spare_peer_is_asked_later() {
+    async fn only_requests_to_a_lagging_peer_are_delayed() {
         for (is_lagging, questions, millis) in [(false, 100, 0), (true, 1, 2), (true, 100, 6)] {
             let (mut peer, transport) = connected();
             peer.is_lagging = is_lagging;
@@ -578,13 +604,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_chosen_waits_for_company_but_not_for_long() {
+    async fn a_commit_is_held_until_another_message_or_a_short_timeout() {
         let (mut peer, transport) = connected();
+        // Queues `body`, if any, and flushes at `millis`. Returns whether a batch was sent, and whether one is held.
         let mut leaves = |body: Option<&Body>, millis| {
             body.into_iter().for_each(|body| peer.queue(message(body.clone()), None, BATCH_HEADER, &*transport));
             peer.flush_due(Duration::from_millis(millis), BATCH_HEADER, &*transport);
             let held = peer.holds_back();
-            // Nobody takes it, which blocks the queue.
+            // Every send fails, so a blocked queue shows that one was attempted.
             let left = std::mem::take(&mut peer.is_blocked);
             if left {
                 peer.outbox.clear();

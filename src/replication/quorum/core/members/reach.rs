@@ -41,7 +41,8 @@ impl Members {
         self.peers.get(&slot).is_some_and(PeerState::votes)
     }
 
-    /// Whether the peer answers a Prepare even if its disk is ahead of time. If it does not, its votes can only be overwritten.
+    /// Whether the peer's version answers a Prepare below its promise floor, which is high if its clock was once ahead. If it does
+    /// not, its undecided votes can only be overwritten.
     pub(crate) fn promises_below_floor(&self, slot: usize) -> bool {
         let older = self.handles.handshake.older_than(VERSION_WITH_PROMISES_BELOW_FLOOR);
         self.peers.get(&slot).is_some_and(|peer| !older.contains(&peer.node))
@@ -68,7 +69,7 @@ impl Members {
     pub(crate) fn all_replicas(&self, shard: &ShardId, rounds: &Rounds) -> Option<Replicas> {
         let membership = self.membership();
         let is_home = self.is_home(shard, |_| true);
-        // Observers take the floor over when they compare rows.
+        // Observers adopt the GC floor when they compare rows.
         let electors = rounds.proposer().electors(shard);
         let others = electors.replicas.iter().filter(|slot| Some(**slot) != self.me);
         let peers: Option<Vec<&PeerState>> =
@@ -85,6 +86,7 @@ impl Members {
         home.is_some() && home == self.me
     }
 
+    /// The slot of the shard's home among the replicas that pass `is_fit`.
     pub(super) fn home_of(&self, shard: &ShardId, is_fit: impl Fn(&Member) -> bool) -> Option<usize> {
         self.membership().home(shard, &Key::parse(ALL_KEYS).ok()?, is_fit).map(Member::replica)
     }
@@ -108,7 +110,7 @@ impl Members {
         }
     }
 
-    /// Whether too few others are in reach to decide on a shard without this node's vote.
+    /// A rejection if this node's file of the shard is lost, and too few other replicas are reachable to decide without it.
     pub(crate) fn no_quorum_without_file(&self, shard: &ShardId, rounds: &Rounds) -> Option<Rejection> {
         if !rounds.acceptor().has_lost(shard) {
             return None;

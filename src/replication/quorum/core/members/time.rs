@@ -1,6 +1,6 @@
-//! Maintains the cluster's time (rule 11). The peers' clock readings go to `cluster/timekeeping/mod.rs`, and its result goes to the
-//! ballot clock, the store and the peers. The cluster's time is the date plus an offset, the *lead*, that absorbs steps of the
-//! clocks.
+//! Maintains the cluster's time (rule 11): the *date*, which a majority's clocks show, plus a *clock offset* that keeps the time
+//! steady when clocks are set. Each node sends its peers *readings* of its time. They go to the `Timekeeper`
+//! (`protocol/cluster/timekeeping/`), and its result goes to the ballot clock, the store and the peers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -31,6 +31,7 @@ const ANNOUNCE_TO_OBSERVERS_EVERY: Duration = Duration::from_millis(2_500);
 pub(in crate::replication::quorum) struct Time {
     pub(super) date: Date,
     keeper: Timekeeper,
+    /// Tracks how far the voters' ballots have come.
     horizon: Horizon,
     /// The last reading of each node that is connected, and when it came.
     heard: BTreeMap<NodeId, (Reading, Duration)>,
@@ -132,6 +133,7 @@ impl Members {
         let is_ahead = rounds.proposer().overshoot(now).is_some();
         self.handles.manager.set_time(0, if is_ahead { Ballot(seen.horizon) } else { rounds.proposer().reached() });
         self.show_clock_offset(reading.clock_offset, seen.horizon.saturating_sub(date.wall));
+        // A changed reading goes to all peers at once. An unchanged one is repeated, more often between voters.
         let is_due = self.time.told.is_some_and(|(_, at)| now.monotonic >= at + ANNOUNCE_EVERY);
         if self.time.told.is_none_or(|(told, _)| is_news(told, reading))
             || (is_due && now.monotonic >= self.time.told_all + ANNOUNCE_TO_OBSERVERS_EVERY)
@@ -143,6 +145,7 @@ impl Members {
         }
     }
 
+    /// Collects the timekeeper's input: the peers' recent readings, advanced to `now`, and the horizon.
     fn seen(&self, now: Now, horizon: Ballot) -> TimeEvidence {
         let is_voter = |slot: Option<usize>| slot.is_some_and(|slot| self.membership().is_voter(slot));
         let mut seen = TimeEvidence {

@@ -17,6 +17,8 @@ use crate::store::update::Writes;
 use crate::types::{Key, ShardId};
 
 impl Requests {
+    /// Admits a client's update, and proposes it or forwards it to the key's home. `on_loss` says whether an update whose round
+    /// loses to another node's is retried, or returned to the caller.
     pub(crate) fn propose(
         &mut self,
         now: Now,

@@ -175,6 +175,7 @@ impl Requests {
             return answer_peer(now, from, number, address, Decision::Reject(rejection), Ballot::ZERO, members);
         }
         let within = Duration::from_millis(u64::from(within_ms));
+        // The sender asks this node to complete one of its undecided votes, because its own ballots are too far ahead.
         if update.least() > Ballot::ZERO && members.promises_below_floor(from) {
             // No reply is needed: the sender gets the commit like any replica, and asks again while its vote is
             // undecided.
@@ -244,7 +245,7 @@ mod tests {
 
     /// A forwarded increment that came twice counted twice.
     #[test]
-    fn what_comes_twice_is_new_once() {
+    fn a_duplicate_of_a_forwarded_update_is_detected() {
         let mut forwarded = Forwarded::default();
         assert!(forwarded.is_new(1, 7) && forwarded.is_new(2, 7) && forwarded.is_new(1, 6));
         assert!(!forwarded.is_new(1, 7) && !forwarded.is_new(1, 6));

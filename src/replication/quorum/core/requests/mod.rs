@@ -175,11 +175,13 @@ impl Requests {
         }
     }
 
+    /// Stops taking updates. `done` is signalled once those in flight have ended; the node goes on voting.
     pub(crate) fn retire(&mut self, done: oneshot::Sender<()>) {
         self.is_leaving = true;
         self.retired.push(done);
     }
 
+    /// Stops taking updates, and lets the driver end once those in flight have.
     pub(crate) fn close(&mut self, done: oneshot::Sender<()>) {
         self.is_leaving = true;
         self.closing = Some(done);

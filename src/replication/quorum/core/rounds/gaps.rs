@@ -1,4 +1,4 @@
-//! Tracks inconsistent (*torn*) copies (rule 17). A record that is committed before a bundle that it builds on leaves a *gap*: the
+//! Tracks inconsistent copies (rule 17). A record that is committed before a bundle that it builds on leaves a *gap*: the
 //! copy holds only part of a transaction. The store is told so until the gap closes, either by itself or by a fetch from a majority.
 //!
 //! A record is checked twice. When it goes to the journal, a possible gap is recorded with it, for a restart. When it becomes
@@ -47,12 +47,13 @@ pub(super) struct InconsistentCopies {
 struct InconsistentCopy {
     /// The journal position of the mark.
     noted: Lsn,
-    /// Groups that may leave a gap, and wait for the journal.
+    /// The number of groups of commits that may leave a gap and still wait for the journal.
     sealed: usize,
     gaps: Gaps,
     inconsistency_flag: InconsistencyFlag,
     is_fetching: bool,
     fetch_after: Duration,
+    /// The current back-off after a failed fetch.
     retry: Duration,
 }
 

@@ -28,6 +28,7 @@ pub(super) struct Rounds {
     acceptor: Acceptor,
     proposer: Proposer,
     sealed: SealedQueue<Effect>,
+    /// The keys that multi-key rounds have reserved on this acceptor, so that competing rounds back off.
     claims: Claims,
     /// The peers that wait for a record that is chosen but not on this disk yet, each with the lowest ballot that it
     /// needs.

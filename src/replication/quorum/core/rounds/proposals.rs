@@ -100,6 +100,7 @@ impl Rounds {
         self.proposer.not_begun(address, why);
     }
 
+    /// Issues a new ballot higher than `above`. Fails if that is too far ahead of the clock.
     pub(crate) fn issue(&mut self, now: Now, above: Ballot) -> Result<Ballot, TooFarAhead> {
         self.proposer.issue(now, above)
     }
@@ -117,6 +118,7 @@ impl Rounds {
         self.proposer.on_bundle_message(now, from, message);
     }
 
+    /// Another node has settled the bundle. Returns the local transaction that this completes, if any.
     pub(crate) fn on_settled_elsewhere(&mut self, now: Now, bundle: &Bundle) -> Option<(OpId, Transacted)> {
         self.proposer.on_settled_elsewhere(now, bundle)
     }

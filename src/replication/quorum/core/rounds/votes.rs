@@ -1,5 +1,5 @@
-//! The acceptor's votes, and the reasons to refuse one: another round's claim on the keys (rule 14), GC floors (rule 10) and lost
-//! files (rule 13).
+//! The acceptor's votes, and the reasons to refuse one: another round's *claim*, which reserves keys for a transaction (rule 14); the
+//! GC floor, the ballot up to which a shard's tombstones are dropped (rule 10); and lost files (rule 13).
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -132,7 +132,7 @@ impl Rounds {
         }
     }
 
-    /// The shard's file has this floor now.
+    /// The shard's file has this GC floor now.
     pub(crate) fn on_floor(&mut self, shard: &ShardId, floor: Ballot) {
         self.acceptor.on_floor(shard, floor);
     }
@@ -154,6 +154,7 @@ impl Rounds {
         files.show_lost();
     }
 
+    /// Resumes voting on a shard whose lost file has been restored.
     pub(crate) fn vote_again(&mut self, shard: &ShardId, files: &mut Files) {
         if let Some(upto) = files.lost_upto(shard) {
             self.acceptor.regain(shard, upto);
