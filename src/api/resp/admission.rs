@@ -26,6 +26,7 @@ pub(super) struct Admission {
     /// The queued commands, between `MULTI` and `EXEC`.
     queue: Option<Queue>,
     has_logged_in: bool,
+    /// A login has failed, and none has succeeded.
     is_locked_out: bool,
 }
 
@@ -163,7 +164,8 @@ mod tests {
     use crate::api::resp::reply::Version;
     use crate::api::resp::request::AtOnce;
 
-    /// Sends these commands in order, and returns the outcome of each: `ok`, `queued`, or the first word of the error.
+    /// Sends these commands in order, and returns the outcome of each: `ok`, `queued`, or the first word of the error. For `EXEC` it is the
+    /// number of queued commands, and whether the transaction has failed.
     fn told(admission: &mut Admission, commands: &[&str]) -> Vec<String> {
         let limits = Limits { key_bytes_max: 100, value_bytes_max: 100, clock: &Default::default };
         let tell = |command: &&str| match admission.admit(LineWords::of(command.as_bytes()).unwrap().args(), limits) {
@@ -178,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn what_comes_between_multi_and_exec_waits() {
+    fn commands_between_multi_and_exec_are_queued() {
         let mut admission = Admission::default();
         let commands = ["multi", "decr stock", "MULTI", "watch a", "incrby a x", "ping", "EXEC", "decr stock"];
         assert_eq!(
@@ -190,9 +192,9 @@ mod tests {
         assert_eq!(told(&mut Admission::default(), &["multi now", "get a"]), ["ERR", "ok"], "that is no MULTI");
     }
 
-    /// Regression test: a MULTI was refused, and the commands after it ran all the same.
+    /// The commands after the refused one must not run either.
     #[test]
-    fn a_command_that_cannot_wait_takes_all_others_along() {
+    fn a_command_that_cannot_be_queued_fails_the_whole_transaction() {
         for wrong in
             ["subscribe a", "scan 0", "nothing", "get", "discard now", "auth a/b x", "hello 3", "client writes local"]
         {
@@ -206,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn after_a_failed_login_only_another_one_helps() {
+    fn after_a_failed_first_login_commands_are_refused_until_one_succeeds() {
         let mut admission = Admission::default();
         admission.on_login(false);
         assert_eq!(told(&mut admission, &["set a b", "ping", "multi", "subscribe a"]), ["NOAUTH"; 4]);

@@ -196,6 +196,7 @@ pub(super) fn copy(bytes: &[u8]) -> Bytes {
     Bytes::copy_from_slice(bytes)
 }
 
+/// The arguments from index `from` on, in lower case.
 pub(super) fn lowered(args: Args<'_>, from: usize) -> Vec<Bytes> {
     args.from(from).map(|word| Bytes::from(word.to_ascii_lowercase())).collect()
 }

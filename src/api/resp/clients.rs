@@ -34,6 +34,7 @@ pub(super) struct ClientFilter {
     pub(super) address: Option<Bytes>,
     pub(super) local_address: Option<Bytes>,
     pub(super) user: Option<Bytes>,
+    /// Leaves out the connection that asks (`SKIPME`).
     pub(super) but_me: bool,
 }
 
@@ -73,6 +74,7 @@ pub(super) struct Activity {
     pub(super) patterns: usize,
     pub(super) shard_channels: usize,
     pub(super) is_in_multi: bool,
+    /// This and the following fields are the buffer sizes that `CLIENT LIST` shows.
     pub(super) input_bytes: usize,
     pub(super) input_bytes_free: usize,
     pub(super) in_flight_bytes: usize,
@@ -208,10 +210,12 @@ impl Client {
         self.shown.lock().0.clone()
     }
 
+    /// Makes the connection's changed settings visible to other connections.
     pub(super) fn choose(&self, session: &Session) {
         self.shown.lock().0 = session.clone();
     }
 
+    /// Makes the connection's last command and its activity visible to other connections.
     pub(super) fn act(&self, command: &'static str, activity: Activity) {
         let mut shown = self.shown.lock();
         shown.0.command = command;

@@ -17,15 +17,17 @@ use crate::api::resp::context::Answered;
 use crate::replication::register::crowded_out;
 use crate::types::Key;
 
+/// After this many refused attempts, the entries on the conflicting keys run alone, and a transaction is left to the proposer.
 const SPLIT_AFTER_REFUSALS: usize = 2;
 
 pub(super) enum BatchEnd {
-    /// The remaining entries are left to a later batch.
+    /// The run has ended. Entries that are still in the batch are left to a later one.
     Over,
     /// Nothing was written. Other nodes also use these keys, and the batch can be forwarded to the home.
     Contended(Vec<Key>),
 }
 
+/// Executes the batch and proposes its write, again and again, until that is agreed on, fails, or is better forwarded.
 pub(super) async fn run(batch: &mut RunningBatch) -> BatchEnd {
     let Some(first) = batch.entries().next().and_then(|entry| entry.commands().first()).cloned() else {
         return BatchEnd::Over;
@@ -76,6 +78,7 @@ pub(super) async fn run(batch: &mut RunningBatch) -> BatchEnd {
         if attempts.refusals() >= SPLIT_AFTER_REFUSALS && matches!(first.work, CommandWork::Transaction { .. }) {
             return fail_first(batch, crowded_out().into());
         }
+        // The keys are hot, but the batch cannot be forwarded. Ask the home to keep its own batches off them for a while.
         if !hot.is_empty() && lease.as_ref().is_none_or(HomeLease::is_over) {
             let taken = Box::pin(HomeLease::take(batch, hot, service.monotonic() - began));
             lease = tokio::time::timeout(attempts.deadline.left(), taken).await.ok().flatten();
@@ -95,6 +98,7 @@ async fn agree(
             note_losses(batch, &overtaken, 1);
             version
         }
+        // A row that the batch has read has changed. `overtaken` lists such keys with their current versions.
         Ok(Settled::Refused { overtaken }) => {
             if attempts.refusals() >= SPLIT_AFTER_REFUSALS && !overtaken.is_empty() {
                 split_off(batch, &overtaken);
@@ -102,6 +106,7 @@ async fn agree(
             note_losses(batch, &overtaken, attempts.refusals());
             return Some(overtaken.into_iter().map(|(key, _)| key).collect());
         }
+        // The round lost to the higher ballots of other nodes.
         Ok(Settled::Outbid) => {
             let keys: Vec<_> = execution.buffer.keys().filter(|key| !key.is_internal()).cloned().collect();
             Box::pin(note_fight(batch, &keys)).await;
@@ -151,6 +156,7 @@ fn split_off(batch: &mut RunningBatch, overtaken: &[(Key, RowVersion)]) {
     }
 }
 
+/// Fails only the first entry. The others are left to a later batch.
 fn fail_first(batch: &mut RunningBatch, why: ApiError) -> BatchEnd {
     match batch.take_first().map(|entry| entry.source) {
         Some(EntrySource::Client(_, answer)) => drop(answer.send(Err(why))),
@@ -175,7 +181,7 @@ fn is_of_a_command(why: &ApiError) -> bool {
 /// Handles an attempt whose write has failed.
 fn fail(batch: &mut RunningBatch, BatchExecution { ends, served, .. }: BatchExecution, why: &ApiError) {
     if is_of_a_command(why) && ends.len() + served.len() > 1 {
-        // The waiters are retried separately, by the tasks that watch their keys.
+        // One command may be to blame, so each entry runs again by itself. The waiters are retried by the tasks that watch their keys.
         let entries = batch.latched.entries.iter_mut().take(ends.len());
         return entries.for_each(|ticketed| ticketed.entry.is_alone = true);
     }

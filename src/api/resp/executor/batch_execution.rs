@@ -42,11 +42,13 @@ pub(super) struct BatchExecution {
     pub(super) buffer: TransactionBuffer,
     /// The results of the entries that have run, which are a prefix of the batch.
     pub(super) ends: Vec<EntryEnd>,
+    /// The blocked clients that this attempt has popped an element for, with their replies.
     pub(super) served: Vec<(ReservedWaiter, CommandResult)>,
     /// The messages to publish, in this order, once the write has taken effect.
     pub(super) messages: Vec<Publication>,
 }
 
+/// The result of an entry: a local client's command, or a forwarded batch, whose replies are in its receipt.
 pub(super) enum EntryEnd {
     Client(CommandResult),
     Origin(Result<(), ForwardError>),
@@ -54,6 +56,7 @@ pub(super) enum EntryEnd {
 
 /// The outcome of running one command. In every case but the first, the command is undone.
 enum CommandRun {
+    /// The reply (`None` if a pop has found nothing), and what the command has read and written.
     Done(Option<Answered>, CommandEffect),
     Failed(ApiError),
     /// The command is left to a later batch.
@@ -69,10 +72,14 @@ pub(super) struct BatchEvaluator<'a, 'b> {
     execution: BatchExecution,
     /// The index of the entry that is being executed.
     place: usize,
+    /// Whether the command of any entry has succeeded in this attempt.
     has_done_any: bool,
+    /// No further command joins this attempt.
     is_closed: bool,
     reply_bytes: usize,
+    /// When `WORK_MAX` is used up, by the monotonic clock.
     until: Duration,
+    /// Yields to other tasks after each time slice.
     slice: Slice,
 }
 
@@ -113,6 +120,7 @@ impl<'a, 'b> BatchEvaluator<'a, 'b> {
         Ok(self.execution)
     }
 
+    /// Runs the command of a local client. `None` if it is left to a later batch.
     async fn of_client(&mut self, command: &Arc<QueuedCommand>) -> Result<Option<EntryEnd>, Stop> {
         // Serve blocked clients first, because they came first: the key may hold an element that another node has pushed. The exception
         // is a blocked client's own try. It is ahead of all clients that still wait for its key, and so are the tries queued after it.
@@ -138,7 +146,8 @@ impl<'a, 'b> BatchEvaluator<'a, 'b> {
         Ok(Some(EntryEnd::Client(result)))
     }
 
-    /// Runs a prefix of the commands of a forwarded batch, and writes their receipt (rule 18).
+    /// Runs a prefix of the commands of a forwarded batch, and writes their receipt (rule 18 of `docs/protocol.md`). `None` if the whole
+    /// entry is left to a later batch.
     async fn of_origin(&mut self) -> Result<Option<EntryEnd>, Stop> {
         let Some(EntrySource::Origin(forwarded_batch, _)) =
             self.batch.entries().nth(self.place).map(|entry| &entry.source)
@@ -170,6 +179,7 @@ impl<'a, 'b> BatchEvaluator<'a, 'b> {
                 }
             };
             let reply = recorded(command, answered, effect, self.execution.buffer.take_messages());
+            // `None` if the org has no quota, `Some(None)` if this command exceeds it.
             let left = bytes_left.map(|left| left.checked_sub(reply.growth.unwrap_or(0)));
             let is_forbidden = !command.may_write && (effect.writes || !reply.messages.is_empty());
             if is_forbidden || left == Some(None) || weight_of(&reply) > RECORDED_BYTES_MAX {
@@ -223,6 +233,7 @@ impl<'a, 'b> BatchEvaluator<'a, 'b> {
                 // The task that watches the key will serve the waiter.
                 CommandRun::Deferred | CommandRun::Needs(_) => return,
             };
+            // A move has pushed its element to a second key, for which other clients may wait.
             keys.extend(pop.keys.get(1).filter(|target| !keys.contains(target)).cloned());
             self.execution.served.push((waiter, result));
         }
@@ -246,8 +257,10 @@ impl<'a, 'b> BatchEvaluator<'a, 'b> {
         ran
     }
 
-    /// `is_extra` is true if the command is not an entry of the batch, and so has none of its latches yet.
+    /// Runs a command, and undoes it unless it is `Done`. `is_extra` is true if the command is not an entry of the batch, and so has none
+    /// of its latches yet.
     async fn try_command(&mut self, command: &Arc<QueuedCommand>, is_extra: bool) -> CommandRun {
+        // True for the first command of the attempt. No other reply waits for it, so it may take long and write much.
         let clock_offsets = self.place == 0 && !self.has_done_any;
         let rows_before = if clock_offsets { 0 } else { self.execution.buffer.rows() };
         self.execution.buffer.begin_command();
@@ -257,6 +270,7 @@ impl<'a, 'b> BatchEvaluator<'a, 'b> {
             Err(Stop::Failed(why)) => CommandRun::Failed(why),
             Err(stop) if clock_offsets => CommandRun::Needs(stop),
             Err(_) => CommandRun::Deferred,
+            // The command writes a row whose version an earlier transaction of this batch reports.
             Ok(_) if self.execution.buffer.breaks_seal() => CommandRun::Deferred,
             Ok(_) if !clock_offsets && self.has_outgrown(rows_before) => CommandRun::Deferred,
             Ok(_) if !self.latch_used_keys(if is_extra { None } else { Some(&command.keys) }) => CommandRun::Deferred,
@@ -272,12 +286,14 @@ impl<'a, 'b> BatchEvaluator<'a, 'b> {
         ran
     }
 
+    /// Whether the last command has added rows, and the buffer is now too large for a small transaction.
     fn has_outgrown(&self, rows_before: usize) -> bool {
         let rows = self.execution.buffer.rows();
         rows > rows_before && (rows > SMALL_KEYS_MAX || self.execution.buffer.bytes() > ROWS_BYTES_MAX)
     }
 
-    /// Runs the command on this task. If that takes too long, starts it again on another thread.
+    /// Runs the command on this task. If that takes too long, starts it again on another thread. `clock_offsets` is true for the first
+    /// command of the attempt.
     async fn compute(&mut self, command: &Arc<QueuedCommand>, clock_offsets: bool) -> Result<Option<Answered>, Stop> {
         command.admit().await?;
         let (attempts, buffer) = (self.attempts, &mut self.execution.buffer);
@@ -292,6 +308,8 @@ impl<'a, 'b> BatchEvaluator<'a, 'b> {
         Box::pin(self.compute_beside(command, clock_offsets)).await
     }
 
+    /// Runs the command on another thread, on a copy of the buffer. The first command of the attempt (`clock_offsets`) has until the
+    /// batch's deadline, any other only `FOLLOWER_TIME`.
     async fn compute_beside(
         &mut self,
         command: &Arc<QueuedCommand>,
@@ -301,7 +319,8 @@ impl<'a, 'b> BatchEvaluator<'a, 'b> {
         let deadline = if clock_offsets { self.attempts.deadline.clone() } else { service.deadline(FOLLOWER_TIME) };
         let since = self.batch.entries().nth(self.place).map_or(Duration::ZERO, QueueEntry::waits_since);
         let since = since.max(*self.batch.executor().last_outage.lock());
-        // Otherwise each of a queue of endless scripts would hold the key for its full timeout.
+        // Refuse a script that has already waited a whole timeout in the queue. Otherwise each of a queue of endless scripts would hold
+        // the key for its full timeout.
         if clock_offsets
             && command.has_script()
             && self.attempts.is_light()
@@ -328,6 +347,7 @@ impl<'a, 'b> BatchEvaluator<'a, 'b> {
     /// one of them. From then on, the entry also waits for those keys.
     fn latch_used_keys(&mut self, named: Option<&[Key]>) -> bool {
         let RunningBatch { shared, shard, latched, .. } = &mut *self.batch;
+        // The keys are sorted, except for the two of a move, whose source comes first.
         let is_named = |key: &&Key| {
             named.is_some_and(|named| named.len() <= 2 && named.contains(key) || named.binary_search(key).is_ok())
         };
@@ -349,6 +369,7 @@ impl<'a, 'b> BatchEvaluator<'a, 'b> {
     }
 }
 
+/// A forwarded command's result, in the form that its receipt stores.
 fn recorded(
     command: &QueuedCommand,
     mut answered: Option<Answered>,
@@ -362,6 +383,7 @@ fn recorded(
     RecordedReply { out, error: error.flatten(), messages, operations, growth, transaction }
 }
 
+/// The approximate size of a reply in a receipt, in bytes.
 fn weight_of(reply: &RecordedReply) -> usize {
     reply.out.as_ref().map_or(0, bytes::Bytes::len)
         + reply.transaction.as_ref().map_or(0, |evaluated| evaluated.weight())

@@ -67,6 +67,7 @@ impl EvaluatedTransaction {
         }
     }
 
+    /// The approximate size in bytes: the values, plus a fixed overhead for each outcome.
     pub(super) fn weight(&self) -> usize {
         let bytes = |outcome: &Outcome| outcome.after.as_ref().map_or(0, |row| row.value.as_bytes().len());
         self.transacted.outcomes.iter().map(|outcome| 64 + bytes(outcome)).sum()
@@ -144,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn a_put_depends_on_nothing_and_one_that_has_expired_is_left_to_its_proposer() {
+    fn a_put_adds_no_condition_and_an_expired_put_is_left_to_the_proposer() {
         let key = Key::parse("k").unwrap();
         for (expires, is_evaluated) in [(11, true), (10, false)] {
             let put = Change::Put(Value::from("v").expiring(Some(Expiry(expires))));
@@ -162,6 +163,7 @@ mod tests {
         fn a_batch_answers_as_one_transaction_after_the_other_and_tells_only_versions_that_were_stored(
             transactions in prop::collection::vec(transaction(), 1..24),
         ) {
+            // `rows` is written by batches. `plain` is the reference, written by one transaction at a time.
             let (mut rows, mut plain, mut waiting) = (BTreeMap::new(), BTreeMap::new(), &transactions[..]);
             for version in (1..).map(Ballot) {
                 let (before, told) = (rows.clone(), batch(&mut rows, waiting, version));

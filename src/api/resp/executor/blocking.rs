@@ -53,6 +53,7 @@ impl Context {
         Ok(Answered { has_blocked: true, is_last: true, ..self.answer(|reply| reply.failure(&client_hung_up())) })
     }
 
+    /// Tries the keys once. If all are empty, waits until the client is served, times out, hangs up or is unblocked, or the node stops.
     async fn take_or_wait(&self, pop: Arc<BlockingPop>, client: i64) -> Result<Answered, ApiError> {
         let table = &self.shared.executor.blocked;
         let (began, begun) = (self.caller.monotonic(), table.begin_pop(client, self.keyspace.shard.clone()));
@@ -141,6 +142,7 @@ impl Context {
         Either::Right(submit(&QueuedCommand::pop(self.clone(), source, Arc::clone(pop), has_blocked), None))
     }
 
+    /// Tries a blocking read of streams, which writes nothing and so needs no latch. `None` if there is no new entry.
     async fn try_to_read(self, pop: Arc<BlockingPop>) -> CommandResult {
         let (keys, has_found) = (pop.wait.keys.clone(), Arc::new(AtomicBool::new(false)));
         let noted = Arc::clone(&has_found);
@@ -158,6 +160,7 @@ impl Context {
         let sources = if pop.wait.awaited.is_of_streams() { sources.get(..1).unwrap_or_default() } else { sources };
         let mut rest = sources;
         while let Some(first) = rest.first().filter(|_| !executor.blocked.is_withheld()) {
+            // `quiet` counts the next keys that are empty in the local copy and not in use. One quorum read can rule them all out.
             let many = rest.iter().take(if sources.len() > TRIED_KEYS_MAX { SMALL_KEYS_MAX } else { 0 });
             let quiet = many.take_while(|at| at.shard == first.shard && is_quiet(at)).count();
             let (run, behind) = rest.split_at(quiet.max(1));
@@ -222,6 +225,7 @@ impl Context {
         }
     }
 
+    /// Queues a try for each waiter that the key's local value seems able to serve, and waits for the results.
     async fn serve(&self, at: &Address, waiters: &[Arc<Waiter>]) -> KeyCheck {
         let Ok(value) = self.local_value(at).await else { return KeyCheck::Failed };
         let waits = waiters.iter().map(|waiter| &waiter.pop.wait);
@@ -240,6 +244,7 @@ impl Context {
                 (result.is_err(), reserved.end_try(result))
             });
         }
+        // Each try yields whether it has failed, and whether its waiter got a reply.
         match join_all(tries).await {
             ended if ended.is_empty() => KeyCheck::Idle,
             ended if ended.contains(&(true, false)) => KeyCheck::Failed,
@@ -274,8 +279,10 @@ fn no_answer() -> Answered {
 enum KeyCheck {
     /// The key has no element that a waiter could take.
     Idle,
+    /// At least one waiter got its reply.
     Served,
     /// This node's copy showed an element, but the replicas had none.
     Fruitless,
+    /// The key could not be read, or a try met a transient error.
     Failed,
 }

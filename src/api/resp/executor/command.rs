@@ -33,6 +33,7 @@ const ATOMIC_STEPS_MAX: usize = 2 * SLICE_STEPS;
 /// The result of a command. `None` if a pop has found nothing.
 pub(super) type CommandResult = Result<Option<Answered>, ApiError>;
 
+/// A command with all that is needed to run it, as often as its batch is attempted.
 pub(super) struct QueuedCommand {
     pub(super) context: Context,
     pub(super) shard: ShardId,
@@ -90,6 +91,7 @@ impl QueuedCommand {
         work: CommandWork,
         may_write: bool,
     ) -> Arc<Self> {
+        // A blocked pop was charged for its first try, and a transaction before it was queued.
         let charged = AtomicUsize::new(
             matches!(work, CommandWork::Pop { has_blocked: true, .. } | CommandWork::Transaction { .. }).into(),
         );
@@ -105,6 +107,7 @@ impl QueuedCommand {
         items.iter().filter_map(|item| if let BatchItem::Script(call) = item { Some(call) } else { None })
     }
 
+    /// One try of a blocking pop on the key `from`. A move also names its target, and a read of streams names all its streams.
     pub(super) fn pop(context: Context, from: Address, pop: Arc<BlockingPop>, has_blocked: bool) -> Arc<Self> {
         let keys = if pop.wait.awaited.is_of_streams() {
             pop.wait.keys.iter().cloned().collect::<BTreeSet<_>>().into_iter().collect()
@@ -203,6 +206,7 @@ impl QueuedCommand {
         }
     }
 
+    /// Checks the right, and charges the org for those of the `operations` that an earlier run has not paid for.
     async fn charge(&self, want: Want<'_>, operations: usize, growth: Option<u64>) -> Result<(), ApiError> {
         let unpaid = operations.saturating_sub(self.charged.load(Ordering::Relaxed));
         if unpaid == 0 {
@@ -291,6 +295,7 @@ pub(super) struct QueueEntry {
     pub(super) requeues: u8,
 }
 
+/// Who waits for an entry, with the channel for its result: a client of this node, or another node that has forwarded commands.
 pub(super) enum EntrySource {
     Client(Arc<QueuedCommand>, oneshot::Sender<CommandResult>),
     Origin(Box<ArrivedBatch>, oneshot::Sender<Result<(), ForwardError>>),
@@ -298,8 +303,11 @@ pub(super) enum EntrySource {
 
 /// The commands that another node has forwarded for its clients.
 pub(super) struct ArrivedBatch {
+    /// The key of the receipt, the row in which the home records the replies.
     pub(super) receipt: Key,
+    /// The batch's number among those that use this receipt.
     pub(super) number: u64,
+    /// The hot keys that are the reason for forwarding.
     pub(super) hot: Vec<Key>,
     /// The bytes that remain of the org's quota on the origin.
     pub(super) bytes_left: Option<u64>,

@@ -1,5 +1,12 @@
-//! The messages between an origin and a home. A command is forwarded as the arguments that its client sent, and the home parses them
-//! again.
+//! The messages with which a node has its commands run on another node.
+//!
+//! If several nodes write the same (*hot*) key, their rounds keep defeating each other. So each of them, an *origin*, forwards its clients'
+//! commands to one node, the shard's *home*. The origin opens a *call*: one `PeerRequest`, to which the home sends a series of
+//! `HomeAnswer`s. The replies to the commands come another way, in a *receipt*: a replicated row that the home writes together with their
+//! effects.
+//!
+//! A parsed command holds closures, which cannot be sent. So a command is forwarded as the arguments that its client sent (its *words*),
+//! and the home parses them again.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,23 +39,28 @@ pub(in crate::api::resp) const FORWARDED_BYTES_MAX: usize = 768 * 1024;
 /// The request of a call.
 #[derive(Serialize, Deserialize)]
 pub(super) enum PeerRequest {
+    /// The caller asks the home to run these commands.
     Run(ForwardedBatch),
     /// The caller's writes of these keys are losing to the callee's. This request has no answer.
     Hot(ShardId, Vec<Key>),
-    /// The caller asks for the home's latches of these keys until it ends the call, for at most this duration.
+    /// The caller runs a batch itself, and asks the home to hold its latches (per-key locks) of these keys meanwhile: until the caller ends
+    /// the call, for at most this duration.
     Lease(ShardId, Vec<Key>, Duration),
     /// A home asks whether the holder of a lease is alive.
     Ping,
 }
 
+/// Commands of one shard, which the home runs in this order.
 #[derive(Serialize, Deserialize)]
 pub(super) struct ForwardedBatch {
     pub(super) shard: ShardId,
+    /// The key of the row in which the home records the replies.
     pub(super) receipt: Key,
+    /// Counts the batches that use this receipt. The home runs the batch only while the row has a lower number.
     pub(super) number: u64,
     /// The hot keys that are the reason for forwarding.
     pub(super) hot: Vec<Key>,
-    /// The bytes that remain of the org's quota on the origin.
+    /// The bytes that remain of the org's quota on the origin. `None` if it has no quota.
     pub(super) bytes_left: Option<u64>,
     /// The texts of its scripts, if the home has asked for them.
     pub(super) scripts: Vec<Bytes>,
@@ -70,32 +82,43 @@ pub(super) enum HomeAnswer {
     Failed(RecordedReply),
     /// The origin has to run the first command itself.
     Returned,
-    /// The receipt's row does not allow the batch to run.
+    /// The receipt's row does not allow the batch to run: it has expired, or already has this number or a later one.
     Closed,
-    /// The node cannot serve as a home at the moment.
+    /// The node cannot serve as a home at the moment, for example because it is stopping or is no replica of the shard.
     Unfit,
 }
 
+/// One command, with the settings of its connection that the home needs to run it and to encode its reply.
 #[derive(Serialize, Deserialize)]
 pub(super) struct ForwardedCommand {
     keyspace: Keyspace,
     is_resp3: bool,
+    /// False for a script or `MULTI` whose client lacks the right to write or publish. If it does either, the home undoes and returns it.
     may_write: bool,
+    /// The keys that the command names.
     keys: Vec<Key>,
     work: ForwardedWork,
 }
 
+/// What a command does: `CommandWork` in a form that can be sent.
 #[derive(Serialize, Deserialize)]
 enum ForwardedWork {
+    /// A read-modify-write command on one key, such as `HSET`.
     Edit(Arc<LineWords>),
+    /// One try of a blocking pop. It does not block at the home.
     Pop(Arc<LineWords>),
+    /// A `MULTI`, a script or a command on several keys. `watched` has the versions that `WATCH` saw.
     Atomic { items: Vec<ForwardedItem>, is_multi: bool, watched: Vec<(Key, RowVersion)> },
+    /// A transaction with explicit conditions and changes, as in `/v1/txn`.
     Transaction(Transaction),
 }
 
+/// One command of `ForwardedWork::Atomic`.
 #[derive(Serialize, Deserialize)]
 enum ForwardedItem {
+    /// An ordinary command, as its arguments.
     Words(Arc<LineWords>),
+    /// A script, named by its digest. Its text is sent only if the home asks for it.
     Script {
         digest: Bytes,
         keys: Vec<Key>,
@@ -108,6 +131,7 @@ enum ForwardedItem {
 
 /// Why a home cannot run a command.
 pub(super) enum UnpackError {
+    /// The script's text is not in the home's cache.
     UnknownScript,
     /// The home refuses the command. Its limits may differ from the origin's.
     Refused,
@@ -129,9 +153,12 @@ impl QueuedCommand {
     /// The approximate size that the command adds to a forwarded batch, including script texts. `None` if it cannot be forwarded, for
     /// example because its arguments were not kept.
     pub(super) fn forwarded_bytes(&self) -> Option<usize> {
+        // A generous estimate: a key may be sent several times (as named, watched and hot), each time with some framing. The 64 and 512
+        // below allow for the framing of a transaction's item and of the command.
         let keys = self.keys.iter().map(|key| 4 * (key.as_str().len() + 16)).sum::<usize>();
         let scripts = self.scripts().map(|call| call.script.len()).sum::<usize>();
         let words = match &self.work {
+            // A `SELECT` inside `MULTI` changes the connection's state, which a receipt cannot report.
             CommandWork::Atomic { batch, .. } if batch.selects.is_some() => return None,
             CommandWork::Atomic { batch, .. } if batch.is_multi => {
                 let answers =
@@ -148,6 +175,7 @@ impl QueuedCommand {
 }
 
 impl ForwardedCommand {
+    /// Packs a command at its origin. `None` for a lease, or if the command's arguments were not kept.
     pub(super) fn of(command: &QueuedCommand) -> Option<Self> {
         let Context { keyspace, version, words, .. } = &command.context;
         let work = match &command.work {
@@ -173,6 +201,7 @@ impl ForwardedCommand {
         })
     }
 
+    /// Whether the command's reply is encoded in RESP. A transaction's result is not.
     pub(super) fn is_of_redis(&self) -> bool {
         !matches!(self.work, ForwardedWork::Transaction(_))
     }
@@ -234,6 +263,7 @@ impl ForwardedItem {
     }
 }
 
+/// Parses a command's arguments with this node's limits and clock.
 pub(super) fn parsed(words: &LineWords, Context { caller, .. }: &Context) -> Result<Request, UnpackError> {
     let (key_bytes_max, value_bytes_max) = (caller.config().key_bytes_max, caller.config().value_bytes_max);
     let limits = Limits { key_bytes_max, value_bytes_max, clock: &|| (caller.time(), caller.clock_offset()) };

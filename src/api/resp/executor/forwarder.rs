@@ -1,7 +1,8 @@
-//! The forwarder: a task that sends an origin's batches to the home, one request at a time, and finds out the outcome of each (rule
-//! 18).
+//! The forwarder: a task that sends this node's batches on hot keys to the shard's *home*, the node that runs them for all nodes. It sends
+//! one request at a time, and finds out the outcome of each (rule 18 of `docs/protocol.md`).
 //!
-//! The replies arrive in the receipt, through this node's own copy of the shard. So a client that has its reply can read its own write.
+//! The replies arrive in the *receipt*, a row that the home writes together with the commands' effects. It is read from this node's own
+//! copy of the shard, so a client that has its reply can read its own write.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,6 +40,7 @@ pub(super) struct Forwarder {
     pub(super) shard: ShardId,
 }
 
+/// Reports the forwarder as lost if its task is dropped before it has finished.
 struct ForwarderTask {
     forwarder: Forwarder,
     is_over: bool,
@@ -117,7 +119,8 @@ impl Forwarder {
         })
     }
 
-    /// An error applies to all the commands.
+    /// Sends the commands to the home as one batch, with the receipt `own`, which is created if there is none. An error applies to all the
+    /// commands. An empty `SentBatch` means that none has run, and that they may be forwarded again.
     async fn try_to_forward(
         &self,
         commands: &[&Arc<QueuedCommand>],
@@ -168,6 +171,7 @@ impl Forwarder {
         }
         let (ended, version) = match end {
             CallEnd::Received(receipt, version) => (receipt, version),
+            // The outcome is not known here. Cancelling the batch either succeeds, or finds the home's receipt.
             CallEnd::Lost | CallEnd::Answered(HomeAnswer::SeeReceipt | HomeAnswer::Working | HomeAnswer::Granted) => {
                 counter!(telemetry::SHIPMENTS_TAKEN_BACK).increment(1);
                 self.outlast(|| self.take_back(key, number)).await.map_err(|_| ApiError::Timeout(Written::Unknown))?
@@ -186,6 +190,7 @@ impl Forwarder {
         Ok(self.receive(commands, ended, version).await)
     }
 
+    /// How long commands may wait for a majority to return. `None` unless job queue workers use the shard.
     fn outage_wait(&self) -> Option<Duration> {
         self.shared.outage_wait(&self.shard, &self.service)
     }
@@ -215,6 +220,7 @@ impl Forwarder {
         }
     }
 
+    /// Sends the request, and waits for batch `number` to show in the receipt `key`, for a final answer, or until the home falls silent.
     async fn call(
         &self,
         home: &Home,
@@ -259,6 +265,7 @@ impl Forwarder {
     /// Cancels a forwarded batch, unless the home has already ended it. The resulting receipt lists exactly what took effect.
     async fn take_back(&self, key: &Key, number: u64) -> Result<(Receipt, Ballot), ApiError> {
         let mut row = self.local_row(key).await;
+        // Whether `row` comes from a majority, and not just from the local copy.
         let mut is_proved = false;
         loop {
             let change = match (Receipt::fate(row.as_ref().map(|row| &row.value), number), &row) {
@@ -290,6 +297,7 @@ impl Forwarder {
         let read =
             |key| self.service.get(Get { at: self.address(key), consistency: Consistency::Quorum, timeout: None });
         let reads = || try_join_all(keys.iter().filter(is_behind).map(read).collect::<Vec<_>>());
+        // If the local copy cannot be brought up to date, a client could miss its own write. So the outcome is reported as unknown.
         let is_shown = self.outlast(reads).await.is_ok();
         self.shared.executor.heat(&self.service, &self.shard, &shared);
         counter!(telemetry::SHIPPED_COMMANDS).increment(replies.len() as u64);
@@ -327,6 +335,7 @@ impl Forwarder {
     }
 }
 
+/// The texts of the commands' scripts, without duplicates.
 fn texts_of(commands: &[&Arc<QueuedCommand>]) -> Vec<Bytes> {
     let mut texts: Vec<_> = commands.iter().flat_map(|command| command.scripts()).map(|call| &call.script).collect();
     texts.sort_unstable();

@@ -36,6 +36,7 @@ fn reversal(command: &str, mut reply: &[u8]) -> Option<LineWords> {
     while let Some(end) = reply.windows(2).position(|two| two == b"\r\n") {
         let (kind, line) = reply.get(..end)?.split_first()?;
         reply = reply.get(end + 2..)?;
+        // RESP's type bytes: `*` begins an array, `,` is a double (a score), and `$` gives the length of the string that follows.
         match kind {
             b'*' => {}
             b',' => texts.push(line),

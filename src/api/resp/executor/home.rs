@@ -1,5 +1,6 @@
-//! The home's side of forwarding: accepts forwarded batches and lease requests from other nodes (the origins). Each becomes one entry
-//! of the schedule, alongside the commands of this node's own clients.
+//! The *home* is the node that runs a shard's commands on hot keys for all nodes. This is its side of forwarding: it accepts forwarded
+//! batches from other nodes (the *origins*), and their requests to hold its latches for a while (*leases*). Each becomes one entry of the
+//! schedule, alongside the commands of this node's own clients.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -41,6 +42,7 @@ pub(in crate::api::resp) fn serve_origins(shared: &Arc<Shared>, service: &Arc<Se
     });
 }
 
+/// Serves one call of an origin. The `Option` only serves to end early.
 async fn answer(context: Context, Call { node, request, answers }: Call) -> Option<()> {
     let forwarded_batch = match messagepack::decode(&request).ok()? {
         PeerRequest::Run(forwarded_batch) => forwarded_batch,
@@ -60,6 +62,7 @@ async fn answer(context: Context, Call { node, request, answers }: Call) -> Opti
         Ok(ended) => with_heartbeat(&context.shared.executor, &answers, ended).await?.ok()?,
         Err(answer) => return tell(&answers, answer).await,
     };
+    // Send the commit at once, because the origin waits to see the receipt in its copy.
     context.caller.service().replicator.flush_to(&node);
     let answer = match ended {
         Ok(()) => HomeAnswer::SeeReceipt,
@@ -144,11 +147,14 @@ async fn with_heartbeat<T>(
     }
 }
 
+/// Whether this node can serve as the shard's home now.
 fn is_fit(service: &Service, shard: &ShardId) -> bool {
     let is_replica = service.peers.get().is_some_and(|peers| peers.is_replica(shard));
     is_replica && !service.is_draining() && !service.is_filling() && service.replicator.has_copy(shard)
 }
 
+/// Parses a forwarded batch, up to the first command that is refused, and queues it. Returns the channel for its result, or the answer with
+/// which to turn it down.
 fn take_in(
     context: &Context,
     origin: &NodeId,

@@ -19,12 +19,15 @@ pub(super) struct HotKeys {
     clear_from: Duration,
 }
 
+/// What was recently seen of a key. A key can have a mark without being hot.
 #[derive(Debug, Default)]
 struct HotMark {
     hot_until: Duration,
+    /// When the mark expires.
     kept_until: Duration,
+    /// A write of this node has lost a conflict on the key.
     has_lost: bool,
-    /// The node whose command on the key ran here last. `Some(None)` is this node.
+    /// The node whose command on the key ran here last. `Some(None)` is this node, and `None` means that none has run.
     origin: Option<Option<NodeId>>,
 }
 
@@ -57,6 +60,7 @@ impl HotKeys {
         self.heat_if(at, now, |mark| mark.origin.replace(origin.cloned()).is_some_and(|last| last.as_ref() != origin))
     }
 
+    /// Renews the key's mark, and makes the key hot if `is_shared` says that another node uses it. Returns whether the key is hot.
     fn heat_if(&mut self, at: Address, now: Duration, is_shared: impl FnOnce(&mut HotMark) -> bool) -> bool {
         if self.marks.len() >= KEYS_MAX && self.clear_from <= now {
             self.marks.retain(|_, mark| now < mark.kept_until);
@@ -102,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn at_the_home_it_is_hot_while_nodes_take_turns() {
+    fn at_the_home_a_key_is_hot_while_its_commands_come_from_different_nodes() {
         let (mut keys, ms) = (HotKeys::default(), Duration::from_millis);
         let [b, c] = ["b", "c"].map(|name| NodeId::parse(name).unwrap());
         assert!(!keys.on_run(at(0), None, ms(0)) && keys.is_empty());
@@ -112,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn old_marks_make_room() {
+    fn a_full_table_evicts_expired_marks() {
         let mut keys = HotKeys::default();
         (0..2 * KEYS_MAX).for_each(|n| keys.heat(at(n), Duration::ZERO));
         assert_eq!(keys.marks.len(), KEYS_MAX);

@@ -1,5 +1,6 @@
-//! A lease on the home's latches, for a batch on hot keys that cannot be forwarded. Without the lease, such a batch would always lose
-//! to the home's back-to-back batches.
+//! A batch on hot keys normally runs at the shard's home node. One that cannot be forwarded runs here, and would always lose to the home's
+//! back-to-back batches. So it takes a *lease*: the home holds its own latches (per-key locks) of those keys for a while, and runs nothing
+//! on them.
 //!
 //! Safety does not depend on the lease: the conditions of the batch's write decide, even if the lease has expired.
 
@@ -15,6 +16,7 @@ use crate::messagepack;
 use crate::transport::CallError;
 use crate::types::Key;
 
+/// The most keys that one lease covers.
 const KEYS_MAX: usize = 128;
 /// How many attempts a lease allows time for. The first attempt may run on a lagging copy.
 const ATTEMPTS: u32 = 3;

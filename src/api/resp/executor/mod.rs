@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!   command ─► schedule ─► runner ─┬─► batch: attempt ─► one conditional write ─► replies
-//!                 ▲                └─► origin ─► shipper ─┐ forwarded: keys are hot    ▲
+//!                 ▲                └─► origin ► forwarder ┐ forwarded: keys are hot    ▲
 //!                 └───── home ◄────── another node ◄──────┘               the receipt ─┘
 //! ```
 //!

@@ -1,4 +1,5 @@
-//! The origin's side of forwarding: decides whether a batch goes to its shard's home, and hands it to the forwarder tasks.
+//! The sending side of forwarding. Decides whether a batch on hot keys goes to its shard's *home*, the node that runs such batches for all
+//! nodes, and hands it to the forwarder tasks. The node whose clients sent the commands is their *origin*.
 //!
 //! The rights and limits of this node apply. The home receives only whether a client may write, and how much of its quota remains. No
 //! access token is sent.
@@ -24,6 +25,7 @@ fn forwardable(entry: &QueueEntry) -> Option<(&Arc<QueuedCommand>, usize)> {
     (!entry.stays && !entry.is_abandoned()).then_some(command).zip(command.forwarded_bytes())
 }
 
+/// Whether the batch's first entry can be forwarded, and another node is there to take it.
 pub(super) fn may_forward(batch: &RunningBatch) -> bool {
     batch.entries().next().and_then(forwardable).is_some() && forwarder(batch).home().is_some()
 }

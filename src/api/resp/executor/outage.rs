@@ -1,5 +1,11 @@
-//! Handles a batch that finds no majority, or an overloaded node, in a shard with [workers](crate::api::resp::workers). Instead of
-//! failing, its commands keep their positions in the schedule and run again.
+//! Lets a batch wait out an *outage*, a time in which its node reaches no majority, instead of failing.
+//!
+//! This applies only in a shard with [workers](crate::api::resp::workers): clients of job queues, many of which exit on an error. There a
+//! batch gets two kinds of help:
+//!
+//! - A write that is already proposed may take longer than the usual timeout (`overtime`).
+//! - A batch that has failed without writing, in an outage or on an overloaded node, is *held* (`hold`): its commands keep their positions
+//!   in the schedule, and run again after a pause.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,11 +17,14 @@ use crate::api::execution::attempts::{Attempts, TimeoutExtension};
 use crate::api::listening::presence::client_left;
 use crate::api::resp::workers::{OUTAGE_BACK_OFF, is_outage};
 
+/// The longest that the batch's commands may wait for an outage to end. `None` if they have to fail at once, as without workers.
 fn wait_of(batch: &RunningBatch) -> Option<Duration> {
     batch.shared.outage_wait(&batch.shard, &batch.service)
 }
 
+/// The extra time that the batch's write gets to find a majority. `None` if the batch does not wait out outages.
 pub(super) fn overtime(batch: &RunningBatch) -> Option<TimeoutExtension> {
+    // A batch that uses the extra time holds a reference to `overdue`, which is how the executor counts such batches.
     let users = || Arc::downgrade(&batch.executor().overdue);
     wait_of(batch).map(|wait| TimeoutExtension {
         deadline: batch.service.deadline(wait),
@@ -24,19 +33,19 @@ pub(super) fn overtime(batch: &RunningBatch) -> Option<TimeoutExtension> {
     })
 }
 
-/// Whether a batch that has failed with this error should be [held](hold).
+/// Whether a batch that could not be executed, because of this error, should be [held](hold).
 pub(super) fn holds(batch: &RunningBatch, why: &ApiError) -> bool {
     is_outage(why) && wait_of(batch).is_some()
 }
 
-/// Whether a batch whose write was not agreed on should be [held](hold). A heavy batch that has timed out is not: it would time out
-/// again, and meanwhile keep the workers from its keys.
+/// Whether a batch that was executed, but whose write was not agreed on, should be [held](hold). After `BUSY` only a light batch is: a
+/// heavy one would run out of time again, and meanwhile keep the workers from its keys.
 pub(super) fn holds_execution(batch: &RunningBatch, attempts: &Attempts<'_>, why: &ApiError) -> bool {
     let is_overload = matches!(why, ApiError::Busy(_)) && attempts.is_light();
     (is_outage(why) || is_overload) && wait_of(batch).is_some()
 }
 
-/// Fails the entries that may wait no longer, and backs off. The other entries stay in the batch.
+/// Fails with `why` the entries that may wait no longer, and pauses. The other entries stay in the batch, and run again afterwards.
 pub(super) async fn hold(batch: &mut RunningBatch, why: &ApiError) {
     let (now, wait) = (batch.service.monotonic(), wait_of(batch).unwrap_or_default());
     note_wait(batch);
@@ -50,7 +59,7 @@ pub(super) async fn hold(batch: &mut RunningBatch, why: &ApiError) {
     }
 }
 
-/// Records that the batch has been waiting for a majority until now.
+/// Records that the batch has been waiting for a majority until now. Scripts queued behind it are then not refused for that wait.
 pub(super) fn note_wait(batch: &RunningBatch) {
     *batch.executor().last_outage.lock() = batch.service.monotonic();
 }
@@ -60,6 +69,7 @@ fn may_wait(entry: &QueueEntry) -> bool {
     matches!(&entry.source, EntrySource::Client(command, _) if matches!(command.work, CommandWork::Edit { .. } | CommandWork::Atomic { .. }))
 }
 
+/// Removes the entries for which `is_ended` holds from the batch, and fails them with `why`.
 fn end_if(batch: &mut RunningBatch, why: &ApiError, is_ended: impl Fn(&QueueEntry) -> bool) {
     for ticketed in std::mem::take(&mut batch.latched.entries) {
         if is_ended(&ticketed.entry) {

@@ -1,4 +1,5 @@
-//! An origin's forwarding state: the batches that wait to be forwarded, its receipts, and the homes that it avoids after a failure.
+//! The state of a node that forwards commands on hot keys: the batches that wait to be sent, its *receipts* (the rows in which their
+//! outcomes are recorded), and the *homes* (the nodes that run them) that it avoids after a failure.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -33,6 +34,7 @@ struct ShardOutbound {
     waiting: VecDeque<OutboundBatch>,
     /// The number of forwarder tasks. Each has its own receipt.
     forwarders: usize,
+    /// Receipts that no forwarder is using. Reusing one saves the write that creates its row.
     idle: Vec<OwnReceipt>,
 }
 
@@ -53,6 +55,7 @@ pub(super) struct SentBatch {
     pub(super) is_returned: bool,
 }
 
+/// A receipt whose row this node has created.
 pub(super) struct OwnReceipt {
     pub(super) key: Key,
     /// The number of the last batch that was forwarded with this receipt.
@@ -101,6 +104,7 @@ impl Outbound {
         } else {
             *receipt = outbound.idle.pop();
         }
+        // A new receipt is about to be created, which is rare: a good moment to drop the state of shards that no longer forward.
         if receipt.is_none() && !batches.is_empty() {
             by_shard.retain(|_, other| other.forwarders > 0 || other.idle.iter().any(|receipt| receipt.is_fresh(now)));
         }
@@ -120,6 +124,7 @@ impl Outbound {
         self.passed_over.lock().get(home).is_some_and(|(until, _)| now < *until)
     }
 
+    /// Avoids this home for a while, because it has failed.
     pub(super) fn pass_over(&self, home: &NodeId, now: Duration) {
         let mut passed_over = self.passed_over.lock();
         passed_over.retain(|_, (until, _)| now < *until + PASSED_OVER_MAX);
@@ -132,6 +137,7 @@ impl Outbound {
         passed_over.insert(home.clone(), (now + period, period));
     }
 
+    /// Resets the back-off of a home that has served a batch, unless it is still being avoided.
     pub(super) fn on_served(&self, home: &NodeId, now: Duration) {
         self.passed_over.lock().retain(|node, (until, _)| node != home || now < *until);
     }

@@ -1,5 +1,5 @@
-//! Estimates from this node's copy which blocked clients a key can serve. The copy may lag, so only a client's try gives the real
-//! answer.
+//! Estimates from this node's copy which blocked clients (*waiters*) a key can serve. The copy may lag, so only a *try*, a non-blocking run
+//! of the client's command, gives the real answer.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;

@@ -1,4 +1,5 @@
-//! A *receipt* is the internal row that records the outcome of the commands that a node has forwarded (rule 18). Pure.
+//! A *receipt* is the internal row that records the outcome of the commands that one node, the *origin*, has forwarded to another, the
+//! *home* (rule 18 of `docs/protocol.md`). Pure.
 //!
 //! An origin numbers its forwarded batches, and has at most one in flight for each receipt. Each number is written to the row once:
 //! either by the home, in the same bundle as the effects of the commands, or by the origin, which thereby cancels the commands. Both
@@ -63,6 +64,7 @@ impl Receipt {
         Self { number, ..Self::default() }
     }
 
+    /// What the receipt's `row` says about the forwarded batch with this `number`.
     pub(super) fn fate(row: Option<&Value>, number: u64) -> ForwardOutcome {
         match row.and_then(|row| messagepack::decode::<Self>(row.as_bytes()).ok()) {
             Some(receipt) if receipt.number < number => ForwardOutcome::Open,
@@ -97,6 +99,7 @@ mod tests {
         TakingBack,
         /// The home writes without checking the row's version.
         HomeCondition,
+        /// The origin writes without checking the row's version.
         OriginCondition,
         /// The home treats an absent row as an open one.
         HomeNeverCreates,
@@ -118,7 +121,7 @@ mod tests {
     enum OriginStep {
         Waiting,
         Read(StoredReceipt),
-        /// The client got a reply: either that the command ran, or that its outcome is unknown.
+        /// The client got a reply: that the command ran (true), or that its outcome is unknown (false).
         Answered(bool),
         /// The origin knows that no forwarded batch has run so far.
         Free,
@@ -127,10 +130,12 @@ mod tests {
     #[derive(Clone, PartialEq, Eq, Hash)]
     struct ReceiptWorld {
         row: StoredReceipt,
+        /// How often the row was written, which serves as its version.
         writes: u8,
         /// The home's state for each forwarded batch.
         homes: Vec<HomeStep>,
         origin: OriginStep,
+        /// How often the command has taken effect.
         runs: u8,
     }
 
@@ -217,6 +222,7 @@ mod tests {
                 }
                 open.push(next);
             }
+            // The row may expire at any moment.
             open.push(ReceiptWorld { row: None, ..world });
         }
         Some(seen.len())

@@ -45,6 +45,7 @@ pub(super) fn submit_weighed(
     async { result.await.unwrap_or_else(|_| Err(ended_early())) }
 }
 
+/// Queues an entry that another node has sent, and starts it if its latches are free.
 pub(super) fn enqueue(executor: &Executor, latches: Vec<LatchName>, entry: QueueEntry) {
     let ready = executor.schedule.lock().push(latches, entry);
     ready.into_iter().for_each(start);
@@ -105,6 +106,7 @@ impl Drop for BatchTask {
     }
 }
 
+/// Runs the batch on this node, or forwards it if it has hot keys or meets contention.
 async fn carry_out(batch: &mut RunningBatch) {
     if serve_lease(batch).await {
         return;
@@ -136,6 +138,7 @@ async fn serve_lease(batch: &mut RunningBatch) -> bool {
     batch.take_first().is_some()
 }
 
+/// Fails the entries at the front of the batch that have waited longer than the longest timeout.
 fn refuse_overdue(batch: &mut RunningBatch) {
     let (now, patience) = (batch.service.monotonic(), batch.service.config().timeout_max);
     while let Some(first) = batch.latched.entries.pop_front_if(|first| now >= first.entry.waits_since() + patience) {

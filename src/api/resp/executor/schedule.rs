@@ -10,13 +10,16 @@ use std::hash::Hash;
 
 use crate::types::KeyMap;
 
+/// The most entries in one batch.
 const ENTRIES_MAX: usize = 1_024;
 /// Once a batch holds this many latches, no entry that needs another latch joins it.
 const LATCHES_MAX: usize = 256;
 
+/// `L` is the name of a latch, and `E` an entry: something that waits to run.
 pub(super) struct LatchTable<L, E> {
     /// The queue of each latch that is held or waited for.
     lines: KeyMap<L, LatchQueue>,
+    /// The entries that wait, by ticket.
     waiting: KeyMap<u64, Ticketed<L, E>>,
     /// The last number given to an entry or a batch.
     counter: u64,
@@ -137,10 +140,12 @@ impl<L: Clone + Eq + Hash, E> LatchTable<L, E> {
         LatchedBatch { number: self.counter, ..LatchedBatch::default() }
     }
 
+    /// The ticket of the first entry that waits for this latch.
     fn first_at(&self, latch: &L) -> Option<u64> {
         self.lines.get(latch)?.tickets.front().copied()
     }
 
+    /// Puts an entry into the queue of each of its latches, at the position of its ticket.
     fn line_up(&mut self, entry: Ticketed<L, E>) {
         for latch in &entry.latches {
             let tickets = &mut self.lines.entry(latch.clone()).or_default().tickets;
@@ -159,6 +164,8 @@ impl<L: Clone + Eq + Hash, E> LatchTable<L, E> {
             && let Some(Reverse(ticket)) = candidates.pop()
         {
             let Some(entry) = self.waiting.get(&ticket) else { continue };
+            // `is_held`: another batch holds one of the entry's latches. `needs_more`: this batch would have to take a further latch.
+            // `ahead`: the ticket of an entry that is before it in one of the queues.
             let (mut is_held, mut needs_more, mut ahead) = (false, false, None);
             for line in entry.latches.iter().filter_map(|latch| self.lines.get(latch)) {
                 is_held |= line.holder.is_some_and(|holder| holder != batch.number);
@@ -200,6 +207,7 @@ mod tests {
         batch.entries.iter().map(|entry| entry.entry).collect()
     }
 
+    /// Finishes a batch whose entries have all run. Returns the entries of each batch that may run next.
     fn done<L: Clone + Eq + Hash, E: Copy>(
         schedule: &mut LatchTable<L, E>,
         mut batch: LatchedBatch<L, E>,
@@ -221,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_that_keeps_its_first_entry_alone_frees_the_keys_of_the_others() {
+    fn keep_first_requeues_the_other_entries_in_their_order() {
         let mut schedule = LatchTable::default();
         let mut batch = schedule.push(vec!['a'], "a").unwrap();
         for keys in ["ab", "bc", "c"] {
@@ -254,6 +262,7 @@ mod tests {
         ) {
             let (mut schedule, mut running) = (LatchTable::default(), Vec::new());
             let (mut last, mut pushed, mut ran) = (BTreeMap::new(), 0, 0);
+            // A `pick` of 4 or more adds an entry. A lower one ends a batch after `count` entries. The appended steps drain the table.
             for (latches, pick, count) in steps.into_iter().chain(std::iter::repeat_n((Default::default(), 0, 1), 120)) {
                 if pick >= 4 {
                     pushed += 1;

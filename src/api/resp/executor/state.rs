@@ -61,6 +61,7 @@ impl Executor {
         keys.into_iter().for_each(|key| hot.heat(Address { shard: shard.clone(), key: key.clone() }, now));
     }
 
+    /// Those of the keys that are hot, sorted and without duplicates.
     pub(super) fn hot_among<'a>(
         &self,
         service: &Service,

@@ -35,8 +35,10 @@ impl Shared {
             return service.transact(shard, transaction, timeout).await;
         }
         let keys: Vec<_> = transaction.keys().into_iter().cloned().collect();
+        // The deadline, if the caller has named a timeout. All the steps below share it.
         let named = timeout.map(|_| service.deadline(service.timeout(timeout)));
         let left = || named.as_ref().map(Deadline::left);
+        // The transaction has lost to other writers without writing anything, and there is time to try another way.
         let is_lost =
             |ended: &Result<_, _>| *ended == Err(crowded_out().into()) && left().is_none_or(|left| !left.is_zero());
         let at = |key: &Key| Address { shard: shard.clone(), key: key.clone() };
@@ -56,6 +58,7 @@ impl Shared {
         service.transact(shard, transaction, left()).await
     }
 
+    /// Runs an admitted transaction as an entry of the schedule. `keys` are all its keys, sorted.
     pub(super) async fn queue(
         self: &Arc<Self>,
         caller: &Caller,

@@ -1,5 +1,6 @@
-//! Quorum reads and plain writes of one key, over HTTP or RESP. While the key is hot, their own rounds would always lose to the home's
-//! back-to-back batches, so they go through the schedule as transactions.
+//! Quorum reads and plain writes of one key, over HTTP or RESP. While the key is hot (several nodes write it), their own rounds would
+//! always lose to the back-to-back batches of the shard's home node. So they go through the schedule as transactions, and join those
+//! batches.
 
 use std::sync::Arc;
 
@@ -38,6 +39,7 @@ impl Shared {
     /// In the outcome only the verdict and the versions are meaningful, and `before` only if the condition has failed.
     pub(in crate::api) async fn write(self: &Arc<Self>, caller: &Caller, write: Write) -> Result<Outcome, ApiError> {
         let Update { condition, change } = &write.update;
+        // Whether a batch can evaluate the update as a transaction.
         let is_evaluated =
             matches!(condition, Condition::Always | Condition::Absent | Condition::Present | Condition::UpdIs(_))
                 && matches!(change, Change::Put(_) | Change::PutKeepingExpiry(_) | Change::Del)
@@ -48,6 +50,7 @@ impl Shared {
         caller.write(write).await
     }
 
+    /// Whether a request for this key should go through the schedule: the key is hot, and nothing stands against forwarding it.
     pub(in crate::api::resp) fn is_hot(&self, caller: &Caller, at: &Address, consistency: Consistency) -> bool {
         let (executor, service) = (&self.executor, caller.service());
         consistency == Consistency::Quorum
@@ -87,6 +90,7 @@ impl Shared {
         service.get(Get { timeout: left(), ..get }).await
     }
 
+    /// Writes a hot key as a transaction of one change. If the condition fails, the transaction reads the row instead.
     async fn write_hot(self: &Arc<Self>, caller: &Caller, write: Write) -> Result<Outcome, ApiError> {
         let (Address { shard, key }, Update { condition, change }) = (&write.at, write.update.clone());
         caller.admit_write(shard, key, &change).await?;

@@ -1,4 +1,7 @@
 //! The table of blocked clients (*waiters*), indexed by the keys that they wait for. A connection has at most one waiter.
+//!
+//! A waiter is served by a *try*, a non-blocking run of its pop. The batch or task that runs a try first *reserves* the waiter, so that no
+//! two tries take an element for the same client.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -28,9 +31,11 @@ pub(in crate::api::resp) struct BlockedClients {
     unblockers: Mutex<HashMap<i64, Arc<Unblocker>>>,
     /// How many clients are waiting.
     count: AtomicUsize,
+    /// The next ticket. Tickets number the pops in order of arrival.
     tickets: AtomicU64,
     /// Pops take nothing any more: the node is about to stop, and a worker could not finish another job.
     is_withheld: AtomicBool,
+    /// Cancelled to end all waits, when the node stops.
     dismissed: CancellationToken,
 }
 
@@ -50,6 +55,7 @@ pub(super) struct Waiter {
     pub(super) sources: Vec<Address>,
     /// Locked while a try may be taking an element for the client. `None` once the client has its reply.
     answer: Arc<tokio::sync::Mutex<Option<AnswerSender>>>,
+    /// Wake the tasks that watch its keys.
     notifiers: Vec<Arc<Notify>>,
     /// The waiter is reserved for a try that is queued in the schedule. No batch serves a later waiter before that try has run.
     has_queued_try: AtomicBool,
@@ -200,6 +206,7 @@ impl BlockedClients {
         (lines.clone().count(), lines.filter(|line| line.waiters.values().any(is_consumer)).count())
     }
 
+    /// Keeps pops from taking elements from now on. Their clients stay blocked.
     pub(in crate::api::resp) fn withhold(&self) {
         self.is_withheld.store(true, Ordering::Relaxed);
     }
@@ -208,6 +215,7 @@ impl BlockedClients {
         self.is_withheld.load(Ordering::Relaxed)
     }
 
+    /// Ends all waits, because the node is stopping. Their connections close without a reply.
     pub(in crate::api::resp) fn dismiss(&self) {
         self.withhold();
         self.dismissed.cancel();
