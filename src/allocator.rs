@@ -130,7 +130,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_nearer_the_limit_the_sooner_it_is_looked_at() {
+    fn memory_is_checked_more_often_as_the_limit_nears() {
         let at = |mib: u64| pressure(mib << 20, 1 << 30);
         assert_eq!([at(512), at(513)], [(false, CHECK_EVERY_MIN), (true, DECAY)]);
         assert_eq!((at(12).1.as_millis(), at(412).1.as_millis()), (262, 52));

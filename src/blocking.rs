@@ -13,6 +13,7 @@ use tokio::task::JoinHandle;
 
 thread_local! {
     static IS_INLINE: Cell<bool> = const { Cell::new(false) };
+    // The delay that simulated disks have asked for during the current work.
     static OWED: Cell<Duration> = const { Cell::new(Duration::ZERO) };
 }
 

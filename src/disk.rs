@@ -83,7 +83,7 @@ pub trait Disk: Debug + Send + Sync + 'static {
         Ok(u64::MAX)
     }
 
-    /// The name of the SQLite VFS for this disk. `None` selects SQLite's default.
+    /// The name of the SQLite VFS (virtual file system) for this disk. `None` selects SQLite's default.
     fn sqlite_vfs(&self) -> Option<&str>;
 }
 

@@ -53,6 +53,7 @@ impl Shard {
         writes::update(&*self.decider(), self, proposal, AckBy::ThisNode).await
     }
 
+    /// The replicator, or without one a stand-in that evaluates updates on this shard alone.
     fn decider(&self) -> Arc<dyn Replicator> {
         self.replicator().unwrap_or_else(|| Arc::new(Unreplicated(self.share())))
     }

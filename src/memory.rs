@@ -172,7 +172,7 @@ impl MemoryBounds {
     }
 }
 
-/// This many parts, capped at the bound of a node without a limit.
+/// `count` times the size of a part, capped at `unlimited_mib`: the bound, in MiB, of a node without a limit.
 const fn parts(part: usize, count: usize, unlimited_mib: usize) -> usize {
     least(part.saturating_mul(count), unlimited_mib * MIB)
 }
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn the_sum_fits_with_one_peer_that_lags() {
+    fn all_bounds_together_fit_into_the_limit_with_one_lagging_peer() {
         for mib in (64..4_096).chain([1 << 16, 1 << 20]) {
             let all = of_mib(mib);
             let store = all.cache + all.cache_extra + all.feed + all.overlay + all.outbox + all.backup_changes;
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn one_client_lacks_nothing_under_a_gibibyte() {
+    fn a_limit_of_one_gibibyte_lowers_no_bound_of_a_single_client() {
         let (all, unlimited) = (of_mib(1_024), MemoryBounds::UNLIMITED);
         let of_one = |all: MemoryBounds| [all.connections, all.connection_replies, all.outbox, all.org_load];
         assert_eq!(of_one(all), of_one(unlimited));
@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn settings_get_their_room() {
+    fn larger_settings_raise_the_bounds() {
         let all = of_mib(256);
         assert_eq!(all.with_settings(MIB, all.replies), all);
         let raised = all.with_settings(64 * MIB, all.replies + 100 * MIB);

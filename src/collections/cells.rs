@@ -1,4 +1,5 @@
-//! The stored form of a flat collection, and of the parts of a page: a sequence of byte strings (*cells*) with random access.
+//! The stored form of a flat collection (one that fits into a single value), and of the parts of a large collection's page: a sequence of
+//! byte strings (*cells*) with random access.
 //!
 //! ```text
 //!   format: 1 │ n, 4 bytes │ n ends, 4 bytes each │ the bytes of the n cells
@@ -68,6 +69,7 @@ impl Cells {
         Self::open(bytes.clone()).unwrap_or_default()
     }
 
+    /// The validation that `open` leaves out, because it reads every end.
     pub(super) fn checked(self) -> Result<Self, Malformed> {
         require(self.count > 0, "it is empty")?;
         require(self.ends().is_sorted(), "its elements overlap")?;
@@ -86,6 +88,7 @@ impl Cells {
         self.run(&(place..place.saturating_add(1)))
     }
 
+    /// Like `get`, as a reference-counted slice.
     pub(super) fn shared(&self, place: usize) -> Bytes {
         self.bytes.slice_ref(self.get(place))
     }
@@ -104,6 +107,7 @@ impl Cells {
         self.bytes.get(HEADER_BYTES + CELL_OVERHEAD_BYTES * self.count..).unwrap_or_default()
     }
 
+    /// The offset at which a cell begins. For the first cell the index wraps around, finds no end, and so gives 0.
     fn start(&self, place: usize) -> usize {
         self.ends().get(place.wrapping_sub(1)).copied().map_or(0, read)
     }
@@ -127,6 +131,7 @@ impl Cells {
         let mut bytes = Vec::with_capacity(HEADER_BYTES + CELL_OVERHEAD_BYTES * count + length);
         bytes.push(FORMAT);
         bytes.extend(narrow(count).to_be_bytes());
+        // Write all ends first, shifted by what was inserted or removed before them, and then the cells' bytes.
         let mut end = 0;
         for (kept, splice) in steps.clone() {
             let shift = narrow(end).wrapping_sub(narrow(self.start(kept.start)));
@@ -193,6 +198,7 @@ impl CellsBuilder {
     }
 }
 
+/// Appends `ends`, each increased by `shift`. The addition wraps, so a shift can be negative.
 fn append_shifted(ends: &[[u8; CELL_OVERHEAD_BYTES]], shift: u32, bytes: &mut Vec<u8>) {
     let from = bytes.len();
     bytes.extend_from_slice(ends.as_flattened());

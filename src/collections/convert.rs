@@ -1,4 +1,7 @@
-//! Converts between the flat and the paged form: decides when a collection changes form, and splits a large one into flat chunks.
+//! Converts between the *flat* form of a collection (one value) and the *paged* form (a tree of rows): decides when a collection changes
+//! form, and splits a large one into flat chunks.
+//!
+//! A paged collection gathers its changes in its key's own row, the *head*. When that is full, a *flush* writes them into the pages.
 
 use std::ops::{ControlFlow, Range};
 

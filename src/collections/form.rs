@@ -1,4 +1,5 @@
-//! The two forms of a collection, flat and paged, and reading elements from either.
+//! The two forms of a collection, and reading elements from either. A *flat* collection is one value. A *paged* one is a tree of rows
+//! (pages), to which the key's own row, the *head*, points. A `place` is an element's index.
 
 use std::ops::{ControlFlow, Range};
 use std::rc::Rc;
@@ -50,6 +51,7 @@ impl Form {
         }
     }
 
+    /// The number of elements. For a stream this counts all of its records; `count` gives its entries.
     pub fn len(&self, kind: ValueType) -> usize {
         match self {
             Self::Flat(cells) if kind == ValueType::Hash => cells.len() / 2,
@@ -74,6 +76,7 @@ impl Form {
         }
     }
 
+    /// Calls `visit` for the elements at the indexes `places`, until it breaks.
     pub(super) fn walk(
         &self,
         kind: ValueType,

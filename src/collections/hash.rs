@@ -1,4 +1,5 @@
-//! A hash. In the flat form, each field has one cell for its name, followed by one for its value.
+//! A Redis hash. In the flat form (a small hash, stored as one sequence of byte strings, or *cells*), each field has one cell for its name,
+//! followed by one for its value. `paged/` has the form of large ones.
 
 use super::Collection;
 use super::cells::{Cells, Malformed, Splice, are_distinct, require, search};
@@ -63,6 +64,7 @@ impl Hash {
 fn with_pairs<'a>(cells: &Cells, pairs: impl Iterator<Item = (&'a [u8], &'a [u8])>) -> Cells {
     let mut pairs: Vec<_> = pairs.enumerate().collect();
     pairs.sort_by_key(|(_, (field, _))| *field);
+    // A field that is given twice keeps its first position and its last value.
     pairs.dedup_by(|(_, later), (_, first)| (later.0 == first.0).then(|| *first = *later).is_some());
     if !is_sorted(cells) {
         pairs.sort_unstable_by_key(|(arrival, _)| *arrival);
@@ -76,6 +78,7 @@ fn with_pairs<'a>(cells: &Cells, pairs: impl Iterator<Item = (&'a [u8], &'a [u8]
     }
     splices.sort_by_key(|splice| splice.places.start);
     let after = cells.spliced(splices.iter().cloned());
+    // Sort once, when the hash grows past `UNSORTED_MAX`.
     if is_sorted(&after) == is_sorted(cells) { after } else { sorted(&after) }
 }
 

@@ -7,6 +7,7 @@ use base64::engine::general_purpose::STANDARD;
 use serde::de::{self, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
+/// Borrowed bytes, for writing.
 pub(super) struct JsonBytes<'a>(pub(super) &'a [u8]);
 
 impl Serialize for JsonBytes<'_> {
@@ -18,6 +19,7 @@ impl Serialize for JsonBytes<'_> {
     }
 }
 
+/// Owned bytes, for reading and writing.
 #[derive(Default)]
 pub(super) struct JsonText(pub(super) Vec<u8>);
 

@@ -1,4 +1,5 @@
-//! A list: one cell for each element, starting at the left end.
+//! A Redis list. In the flat form (a small list, stored as one sequence of byte strings, or *cells*) it has one cell for each element,
+//! starting at the left end. `paged/` has the form of large ones.
 
 use std::ops::Range;
 

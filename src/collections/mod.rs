@@ -120,6 +120,7 @@ pub fn stored_bytes(value: &Value) -> usize {
 /// The encoding that Redis 7.2 would use for such a collection by default, for `OBJECT ENCODING`.
 pub fn redis_encoding(value: &Value) -> &'static str {
     let cells = Cells::or_empty(&value.clone().into_bytes());
+    // Redis' default limits for its compact encodings: this many cells (two for a field of a hash), each of at most `length` bytes.
     let fits =
         |count, length| !value.is_paged() && cells.len() <= count && cells.iter().all(|cell| cell.len() <= length);
     match value.value_type() {

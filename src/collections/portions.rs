@@ -1,4 +1,5 @@
-//! Splits a large collection into flat chunks, each small enough for one transaction to add it to another collection.
+//! Splits a large collection into chunks, each small enough for one transaction to add it to another collection. A chunk is itself a *flat*
+//! collection: one value, without pages.
 
 use super::form::Form;
 use super::stream::Stream;

@@ -1,4 +1,5 @@
-//! A set. In the flat form it has one cell for each member, sorted by their bytes.
+//! A Redis set. In the flat form (a small set, stored as one sequence of byte strings, or *cells*) it has one cell for each member, sorted
+//! by their bytes. `paged/` has the form of large ones.
 
 use super::Collection;
 use super::cells::{Cells, Malformed, Splice, require, search};

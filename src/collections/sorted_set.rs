@@ -1,4 +1,5 @@
-//! A sorted set. In the flat form it has one cell for each member, sorted by score and then by name.
+//! A Redis sorted set. In the flat form (a small one, stored as one sequence of byte strings, or *cells*) it has one cell for each member,
+//! sorted by score and then by name. `paged/` has the form of large ones.
 //!
 //! In that form, ranks and scores are found by binary search. Names are found by one linear scan, however many are looked for.
 

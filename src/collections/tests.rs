@@ -10,8 +10,10 @@ use super::*;
 
 const KINDS: [ValueType; 4] = [ValueType::Hash, ValueType::List, ValueType::Set, ValueType::SortedSet];
 
-/// Makes random changes with a few names each. `step` is given whether to add: mostly true at first, and mostly false later, so that a
-/// hash crosses the size at which it is sorted in both directions.
+/// Makes random changes with a few names each, and checks that the result survives JSON and a dump. `step` gets the collection, its model,
+/// whether to add, the names and a random generator. It changes both, compares them, and returns the new collection.
+///
+/// Early steps mostly add and later ones mostly remove, so that a hash crosses the size at which it is sorted in both directions.
 fn walk<C: Collection, M: Default>(step: impl Fn(&C, &mut M, bool, &[&[u8]], &mut StdRng) -> C) {
     let name = |number: u8| vec![number; usize::from(number % 17)];
     for (seed, highest) in [(1, 3), (2, 20), (3, 255)] {
@@ -68,7 +70,7 @@ fn a_list_is_a_vector() {
 }
 
 #[test]
-fn a_set_is_a_set() {
+fn a_set_behaves_like_a_btree_set() {
     walk(|set: &Set, model: &mut BTreeSet<Vec<u8>>, adds, names, _| {
         let after = if adds { set.with(names.iter().copied()) } else { set.without(names.iter().copied()) };
         for name in names {
@@ -119,7 +121,8 @@ fn the_stored_form_and_its_json() {
     assert_eq!(sorted.bytes(), &b"\x01\0\0\0\x01\0\0\0\x09\x3f\xf8\0\0\0\0\0\0m"[..]);
 }
 
-/// The listpacks and the intset are dumps of Redis 7.2; the others are in the forms of earlier versions.
+/// Objects in Redis' dump format, each with its JSON. The listpacks and the intset are dumps of Redis 7.2; the others are in the forms of
+/// earlier versions.
 const OBJECTS: &[(&[u8], &str)] = &[
     (b"\x10\x13\x13\0\0\0\x04\0\x81f\x02\x81v\x02\x81n\x02\xde\xd4\x02\xff", r#"{"f":"v","n":"-300"}"#),
     (

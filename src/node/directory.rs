@@ -1,4 +1,5 @@
-//! Two small files in a node's data directory: the name of the node that owns it, and the secret for QUIC's stateless resets.
+//! Two small files in a node's data directory: the name of the node that owns it, and the secret for QUIC's stateless resets, by which a
+//! restarted node tells its peers that their old connections are gone.
 
 use std::io::{Read as _, Write as _};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
@@ -71,7 +72,7 @@ mod tests {
     /// A power loss can leave zeros in place of the name. They must not be taken for another node's name, or the node would refuse to start
     /// on its own data.
     #[test]
-    fn what_is_left_of_a_name_is_nobodys() {
+    fn a_partly_written_name_counts_as_no_owner() {
         let (dir, a) = (tempfile::tempdir().unwrap(), NodeId::parse("a").unwrap());
         std::fs::create_dir(dir.path().join(journal::DIRECTORY)).unwrap();
         assert!(!is_marked(&OsDisk, dir.path(), &a).unwrap());

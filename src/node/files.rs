@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn whatever_is_offered_leaves_the_node_its_own_files() {
+    fn the_derived_limits_never_exceed_the_limit_on_open_files() {
         let all = Offer::within(None).unwrap();
         assert_eq!((all.connections, all.open_shards), (api::CONNECTIONS_MAX, OPEN_SHARDS_MAX));
         assert_eq!(needed(all), OPEN_FILES_WANTED);

@@ -83,11 +83,13 @@ impl Default for NodeEnvironment {
 /// Whether this process has run the node before.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Start {
+    /// The first start in this process.
     First,
+    /// A restart, after the node's disk has lost its vote.
     Over,
 }
 
-/// A voter that runs. Dropping it without [`Member::close`] is as abrupt as a crash, for all but its files.
+/// A running member of a cluster. Dropping it without [`Member::close`] is as abrupt as a crash, for all but its files.
 pub struct Member {
     pub(super) view: Arc<NodeView>,
     service: Arc<Service>,
@@ -102,6 +104,8 @@ impl Member {
         Self::start_as(Start::First, config, MemoryBounds::UNLIMITED, None, environment).await
     }
 
+    /// Starts the journal, the store, the transport, the driver, gossip and the service, in that order. `set` is the Kubernetes
+    /// `StatefulSet` whose pods are the voters, if there is one.
     pub(super) async fn start_as(
         start: Start,
         config: &Config,
@@ -115,6 +119,7 @@ impl Member {
         let unmade = |source| Error::DataDirectory { path: data_dir.clone(), source };
         disk::create_directory(&*disk, data_dir).map_err(unmade)?;
 
+        // The configured voters count only until the node has a stored membership.
         let first = match &*config.cluster.voters {
             [] => Membership::unknown(),
             voters => {
@@ -133,6 +138,7 @@ impl Member {
             node: node.clone(),
             membership: installed.membership.clone(),
         };
+        // The ceiling is an upper bound on the ballots that this node has voted on. `run` identifies this start to the peers.
         let ceiling = recovered.restored.ceiling;
         let run = rand::random();
         let handshake = Arc::new(NodeHandshake::new(local, journal.header(), ceiling, run, clock.clone()));
@@ -148,7 +154,7 @@ impl Member {
             let (to_driver, others) = mpsc::channel(INBOX_CALLS_MAX);
             (std::mem::replace(&mut calls, others), to_driver)
         });
-        // The same goes for the calls that carry commands forwarded by other nodes.
+        // Commands that other nodes forward to this one are taken out of the calls in the same way.
         let shipped = (!config.is_alone()).then(|| {
             let (to_driver, others) = mpsc::channel(INBOX_CALLS_MAX);
             (std::mem::replace(&mut calls, others), to_driver)

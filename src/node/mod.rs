@@ -2,7 +2,7 @@
 //! all the others.
 //!
 //! ```text
-//!   start:  journal ─► shards ─► hello ─► peers' connections ─► driver ─► gossip ─► socket, admin port
+//!   start:  journal ─► shards ─► handshake ─► peers' connections ─► driver ─► gossip ─► socket, admin port
 //!   drain:  not ready ─► socket, Redis clients ─► writes refused ─► requests end, gossip leaves ─► updates end ─► HTTP clients ─► driver ─► shards
 //! ```
 //!
@@ -159,7 +159,7 @@ pub struct Node {
     exporter: Option<Exporter>,
     backup_scheduler: Option<BackupScheduler>,
     is_stopping: bool,
-    /// Ends with the node.
+    /// The background tasks, which end with the node.
     following: JoinSet<()>,
 }
 

@@ -19,8 +19,8 @@ type RulesReader = Arc<dyn Fn() -> Result<(Config, Option<Vec<ShardLimit>>), Con
 /// How often the configuration is checked for changed rules and limits.
 const REREAD_EVERY: Duration = Duration::from_secs(2);
 
-/// Keeps `authorizer` up to date with the rules and limits that `read` returns. If reading fails, the previous ones stay in force: it would be
-/// worse to open the socket to everybody, or to nobody, because of a typo.
+/// Keeps `authorizer` up to date with the rules and limits that `read` returns. If reading fails, the previous ones stay in force: it would
+/// be worse to open the socket to everybody, or to nobody, because of a typo.
 pub(super) async fn follow(authorizer: Arc<Authorizer>, service: Arc<Service>, read: RulesReader) {
     let outdated = metrics::gauge!(telemetry::ACCESS_OUTDATED);
     let mut complaint = None;

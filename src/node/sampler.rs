@@ -56,6 +56,7 @@ impl Sampler {
                 (vitals.keys, vitals.stored_bytes) = samples.stored.map(|held| (held.keys, held.bytes)).unzip();
                 (samples.vitals, samples.cpu) = (Some(vitals), totals.cpu);
             }
+            // Gossip gets only every `turns`-th sample.
             let turns = view.handshake.membership().members().len().div_ceil(VITALS_HEARD_PER_SAMPLE_MAX).max(1);
             if let Some(gossip) = view.gossip.read().as_ref().filter(|_| turn.is_multiple_of(turns)) {
                 gossip.set_vitals(&vitals);
@@ -100,6 +101,7 @@ impl Sampler {
     }
 }
 
+/// Periodically publishes, as metrics, how full the memory pools and other bounds on clients are.
 pub(super) async fn show_pools(service: Arc<Service>) {
     loop {
         service.show_pools();

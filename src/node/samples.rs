@@ -12,9 +12,12 @@ use crate::types::Org;
 
 #[derive(Debug, Default)]
 pub(super) struct Samples {
+    /// Load and resource usage.
     pub(super) vitals: Option<Vitals>,
+    /// The processor time since the start.
     pub(super) cpu: Option<Duration>,
     pub(super) stored: Option<StoredTotals>,
+    /// How many of the largest orgs get metrics of their own.
     pub(super) orgs_max: usize,
     largest_orgs: Vec<(Org, StoredTotals)>,
 }

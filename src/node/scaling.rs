@@ -1,5 +1,5 @@
-//! The behaviour of a node whose cluster's voters are the pods of a `StatefulSet`: which nodes may become voters, when a pod is ready, and
-//! when it may stop.
+//! The behaviour of a node whose cluster's voters are the pods of a Kubernetes `StatefulSet`: which nodes may become voters, when a pod is
+//! ready, and when it may stop. The `Reconciler` changes the voters to match the set's replicas.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -66,7 +66,8 @@ impl PodScaling {
         if tokio::time::timeout(HAND_OVER_WITHIN, reconciler.depart()).await.is_err() {
             return tracing::warn!("the scale-down did not end in time; this node stops all the same");
         }
-        // A voter that has missed the end of the joint epoch would need this node to learn of it.
+        // A change of voters passes through a *joint* epoch, in which both the old and the new ones vote. A voter that has missed its end
+        // would need this node to learn of it.
         let is_behind = || {
             let now = view.cluster();
             now.nodes.iter().any(|node| node.live && node.role == Role::Voter && node.epoch < Some(now.epoch))

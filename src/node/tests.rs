@@ -1,4 +1,5 @@
-//! Tests how long clients of hot keys wait, on three complete nodes with a paused clock.
+//! Tests how long clients wait for *hot* keys, which several nodes write at once. Runs three complete nodes on a simulated network, with a
+//! paused clock.
 
 use std::cell::{Cell, RefCell};
 use std::sync::Arc;
@@ -90,7 +91,8 @@ impl HotCluster {
         Self { weather, network, nodes, _directory: directory }
     }
 
-    /// Has clients of these nodes increment the counter for `time`. Each result must be unique, and no number may be skipped.
+    /// Has clients of the nodes with the indexes `at` increment the counter for `time`. Each result must be unique, and no number may be
+    /// skipped.
     async fn count(&self, at: &[usize], time: Duration) -> Vec<ClientWaits> {
         let clock = paused::clock();
         let (until, numbers) = (clock.monotonic() + time, RefCell::new(Vec::new()));

@@ -67,6 +67,7 @@ impl NodeView {
         }
     }
 
+    /// This node's state, as gossip announces it to the other nodes.
     pub(super) fn card(&self) -> GossipedState {
         let figures = self.handshake.figures();
         GossipedState {
@@ -87,6 +88,7 @@ impl NodeView {
         }
     }
 
+    /// This node's own entry in the cluster's status.
     pub(super) fn me(&self, status: &QuorumStatus) -> NodeStatus {
         let membership = self.handshake.membership();
         NodeStatus {
@@ -111,6 +113,7 @@ impl NodeView {
         }
     }
 
+    /// A note if some shards may lack a majority although the voters have one. A peer that `forgot` has lost data, and does not count.
     fn short_of_replicas(&self, status: &QuorumStatus) -> Option<String> {
         let me = self.handshake.slot().map(Slot::replica);
         let votes = |slot| status.peers.iter().any(|peer| peer.slot == slot && peer.live && !peer.forgot);
@@ -126,6 +129,7 @@ impl NodeView {
         }
     }
 
+    /// A peer's entry in the cluster's status, from what the driver, the transport and gossip each know of it.
     fn peer(&self, peer: &PeerStatus, links: &[transport::Link], gossiped: &[gossip::Peer]) -> NodeStatus {
         let link = links.iter().find(|link| link.node == peer.node);
         let card = gossiped.iter().find(|gossiped| gossiped.node == peer.node).map(|gossiped| &gossiped.card);
@@ -315,7 +319,7 @@ mod tests {
 
     /// A node that restarts with a long journal must not report itself healthy while it refuses writes.
     #[test]
-    fn only_the_overload_of_the_start_is_unhealthy() {
+    fn only_the_overload_at_startup_is_unhealthy() {
         let replay = ReplayProgress::default();
         let is_healthy = [true, true, false, true].map(|is_overloaded| replay.check(is_overloaded).is_ok());
         assert_eq!(is_healthy, [false, false, true, true]);

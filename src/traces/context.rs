@@ -1,4 +1,5 @@
-//! The headers `traceparent` and `tracestate` (<https://www.w3.org/TR/trace-context/>). Pure.
+//! Parses the HTTP headers `traceparent` and `tracestate`, by which a caller makes a request part of its own trace
+//! (<https://www.w3.org/TR/trace-context/>). Pure.
 
 /// The minimum that the standard requires to be propagated.
 const STATE_BYTES_MAX: usize = 512;

@@ -1,4 +1,5 @@
-//! Posts spans to the collector, a batch at a time. No request waits for this task: if it is slow, the queue overflows and drops spans.
+//! Posts spans to an OpenTelemetry collector by its protocol, OTLP, a batch at a time. No request waits for this task: if it is slow, the
+//! queue overflows and drops spans.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! Encodes spans as the protobuf message `ExportTraceServiceRequest`, and decodes the collector's response. Pure.
+//! Encodes spans for OTLP, the OpenTelemetry protocol, as the protobuf message `ExportTraceServiceRequest`, and decodes the collector's
+//! response. Pure.
 //!
 //! Written by hand, because these few fields are stable, and OpenTelemetry's crates would lengthen every clean build. The field numbers are
 //! those of `trace.proto` and `common.proto` in opentelemetry-proto. `tests/traces/` checks a node's output against those files.
@@ -8,6 +9,7 @@ use std::sync::Arc;
 
 use bytes::BufMut;
 
+/// Protobuf's wire types, the low three bits of a field's tag.
 const VARINT: u8 = 0;
 const FIXED_64: u8 = 1;
 const DELIMITED: u8 = 2;
@@ -180,7 +182,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_answer_is_read_past_unknown_fields_and_one_that_is_cut_rejects_nothing() {
+    fn unknown_fields_are_skipped_and_a_truncated_response_rejects_nothing() {
         let mut answer = Protobuf::default();
         answer.time(7, 1);
         answer.message(1, |partial| {

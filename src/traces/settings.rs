@@ -8,7 +8,7 @@ use hyper::{HeaderMap, Uri};
 use percent_encoding::percent_decode_str;
 
 pub(crate) const MILLION: u32 = 1_000_000;
-/// The standard path for traces in OTLP/HTTP.
+/// The standard path for traces in OTLP, the OpenTelemetry protocol, over HTTP.
 const TRACES_PATH: &str = "/v1/traces";
 /// The limit on resource attributes, which every batch repeats.
 const RESOURCE_BYTES_MAX: usize = 16 * 1024;

@@ -106,6 +106,7 @@ pub(crate) struct TraceSpan(Box<OpenSpan>);
 
 #[derive(Debug)]
 struct OpenSpan {
+    /// This span's ids in each trace that it is part of. `parents` has its parent's, in the same order.
     own: SpanParent,
     parents: Arc<[SpanIds]>,
     name: Cow<'static, str>,

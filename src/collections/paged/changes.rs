@@ -1,5 +1,6 @@
-//! Positional changes to a sequence of cells. A tree node buffers such changes until it passes them down to its children. The cells
-//! that the changes insert are their *own* cells, and the sequence that they apply to is the one *below*.
+//! Positional changes to a sequence of *cells* (byte strings). A large collection is a tree, each node of which buffers such changes until
+//! it passes them down to its children. The cells that the changes insert are their *own* cells, and the sequence that they apply to is the
+//! one *below*.
 //!
 //! ```text
 //!   below     a b c d e f g          a mark: (cells kept, cells removed, own cells inserted)
@@ -57,6 +58,7 @@ impl Changes {
         })
     }
 
+    /// How many of the cells below are removed.
     pub(super) fn removed(&self) -> usize {
         self.marks().map(|mark| mark.removed.len()).sum()
     }
@@ -136,6 +138,7 @@ impl<M: Iterator<Item = ChangeMark>> ResultReader<M> {
         None
     }
 
+    /// The next stretch. Each mark gives two: the cells kept before it, then its own. After the last mark, all the rest is kept.
     fn following(&mut self) -> Stretch {
         if let Some(places) = self.own.take() {
             return Stretch { is_own: true, places };
@@ -158,11 +161,13 @@ pub(super) struct ChangesBuilder {
 }
 
 impl ChangesBuilder {
+    /// Keeps the cells below, up to the index `place`.
     pub(super) fn keep_to(&mut self, place: usize) {
         self.kept += place.saturating_sub(self.below);
         self.below = self.below.max(place);
     }
 
+    /// Removes the cells below, up to the index `place`.
     pub(super) fn drop_to(&mut self, place: usize) {
         if place > self.below {
             self.note(place - self.below, 0);
@@ -192,6 +197,7 @@ impl ChangesBuilder {
         }
     }
 
+    /// Records `gone` removed and `come` inserted cells. They extend the last mark if no cell was kept since.
     fn note(&mut self, gone: usize, come: usize) {
         match self.marks.last_mut() {
             Some([_, removed, own]) if self.kept == 0 => (*removed, *own) = (*removed + gone, *own + come),

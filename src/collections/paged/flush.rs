@@ -1,7 +1,11 @@
-//! Flushes changes down a tree, and keeps its nodes within their size limits.
+//! Writes the buffered changes of a large collection into its tree of pages (a *flush*), and keeps the nodes within their size limits. The
+//! tree is a B-tree with buffers. Its leaves hold *cells* (byte strings), and each node is stored in one row, a *page*.
 //!
 //! A node buffers the changes for its children until there are too many. Then the changes for the children with the most move one level
 //! down. So one written page carries many changes, however scattered they are.
+//!
+//! A node's *floor* is its separator key: in a sorted tree, no cell of the node is less. The *top* is the node above the root, which is
+//! stored in the row of the collection's own key.
 
 use std::collections::BTreeMap;
 
@@ -39,11 +43,15 @@ struct ChildSlot {
 
 /// The pages that one change of a collection writes.
 pub(super) struct Flush<'a> {
+    /// The generation: the number that the keys of all of the collection's pages contain.
     pub(super) life: Generation,
     pub(super) source: &'a dyn PageSource,
     pub(super) bounds: NodeBounds,
+    /// False for a list, whose cells are found by index alone.
     pub(super) is_sorted: bool,
+    /// The page version of all pages that this flush writes.
     pub(super) stamp: u64,
+    /// The lowest page number that was never used.
     pub(super) next_page: u64,
     pub(super) written: BTreeMap<u64, Bytes>,
     /// Pages that have become empty. New nodes reuse them first.
@@ -58,6 +66,7 @@ impl Flush<'_> {
     pub(super) fn tree(&mut self, root: u64, top: Option<&TreeNode>, changes: &Changes) -> Vec<u8> {
         let old = top.map(|top| self.read(top.pointer(0), top.height.saturating_sub(1))).unwrap_or_default();
         let mut level = self.settle(DraftNode { changes: old.changes.then(changes), ..old });
+        // Until one node is left as the root: a node with a single child gives way to that child, and several nodes get a new parent.
         let root_node = loop {
             level = match <[DraftNode; 1]>::try_from(level) {
                 Ok([DraftNode { height: height @ 1.., children, changes, .. }]) if children.len() == 1 => {
@@ -92,6 +101,7 @@ impl Flush<'_> {
 
     /// Loads a child from its page, and adds the changes that are buffered for it.
     fn take(&mut self, ChildSlot { floor, pointer, changes }: ChildSlot, height: u8) -> DraftNode {
+        // A child whose cells are all removed need not be read. If it has pages below it, they are deleted later, in the background.
         let is_gone = changes.removed() >= pointer.len;
         let node = if is_gone {
             DraftNode { floor, height, children: Vec::new(), changes: Changes::of(changes.cells.iter()) }
@@ -108,6 +118,7 @@ impl Flush<'_> {
         node
     }
 
+    /// Encodes a node into `page`, or else into a free or new page. Returns its entry for the parent.
     fn write(&mut self, DraftNode { floor, height, children, changes }: DraftNode, page: Option<u64>) -> TreeChild {
         let page = page.or_else(|| self.free.pop()).unwrap_or_else(|| {
             self.next_page += 1;
@@ -150,6 +161,7 @@ impl Flush<'_> {
                 }
             }
         }
+        // Merge neighbours that have become small.
         for slot in flushed {
             match slots.pop_if(|left| self.fit_together(left, &slot)) {
                 Some(left) => {
@@ -165,6 +177,7 @@ impl Flush<'_> {
         self.grouped(slots, below + 1)
     }
 
+    /// Divides a node's buffered changes among its children, with indexes relative to each child.
     fn slots_of(&self, DraftNode { children, changes, .. }: DraftNode) -> Vec<ChildSlot> {
         let mut end = 0;
         let part = |(_, child): &TreeChild| {
@@ -200,7 +213,8 @@ impl Flush<'_> {
         children.into_iter().zip(parts).map(slot).collect()
     }
 
-    /// Decides for each child whether its changes move down now.
+    /// Decides for each child whether its changes move down now. They do if they free much space. Of the rest, the smallest stay as long as
+    /// they fit into the buffer.
     fn due(&self, slots: Vec<ChildSlot>) -> Vec<(ChildSlot, bool)> {
         let with_due = |slot: ChildSlot| {
             let is_due = frees_much(&slot.changes, slot.pointer);
@@ -228,6 +242,7 @@ impl Flush<'_> {
         left.min(right) <= max / 4 && left.saturating_add(right) <= 3 * max / 4
     }
 
+    /// Makes one parent for the children, or, if there are too many, several that are at most three quarters full.
     fn grouped(&self, slots: Vec<ChildSlot>, height: u8) -> Vec<DraftNode> {
         let (count, max) = (slots.len(), self.bounds.children_max);
         let groups = if count <= max { count.min(1) } else { count.div_ceil(3 * max / 4) };
@@ -245,6 +260,7 @@ impl Flush<'_> {
         (0..groups).map(group).collect()
     }
 
+    /// Splits a leaf that is too large into even parts, each about three quarters full at most. An empty leaf is dropped.
     fn split_leaf(&self, leaf: DraftNode) -> Vec<DraftNode> {
         let (cells, max) = (&leaf.changes.cells, self.bounds.leaf_bytes_max);
         if cells.bytes().len() <= max {
@@ -284,6 +300,7 @@ fn len_of(children: &[TreeChild]) -> usize {
     children.iter().map(|(_, child)| child.len).sum()
 }
 
+/// Merges two neighbouring nodes of the same height.
 fn joined(mut left: DraftNode, mut right: DraftNode) -> DraftNode {
     let mut changes = ChangesBuilder::default();
     changes.append(0, &left.changes);

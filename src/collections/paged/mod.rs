@@ -12,12 +12,13 @@
 //! ```
 //!
 //! A change rewrites only the head, which buffers the most recent changes. When the head is full it is *flushed*: one transaction
-//! writes the head and the pages that change. Every node counts the cells below it, so a rank is found in one descent. A list has one
-//! tree in list order, and a hash or a set has one by name. A sorted set has one by score and one by name. A stream has one that is
-//! sorted by the bytes of its cells.
+//! writes the head and the pages that change. Every node counts the *cells* (byte strings, one per element) below it, so a rank is found in
+//! one descent. A list has one tree in list order, and a hash or a set has one by name. A sorted set has one by score and one by name. A
+//! stream has one that is sorted by the bytes of its cells.
 //!
 //! Pages are overwritten in place. A pointer includes the *page version*, so a reader detects any other version of the page. All pages
-//! of a collection belong to one *generation*, whose number is part of their keys (`names.rs`).
+//! of a collection belong to one *generation*, whose number is part of their keys (`names.rs`). In the code, a page version is a `stamp`,
+//! and a generation is a `life`.
 
 mod changes;
 mod flush;
@@ -209,6 +210,7 @@ impl Paged {
                 || top.changes.removed() > patience * HEAD_REMOVED_MAX
                 || frees_much(&top.changes, top.pointer(0))
         };
+        // `carried` adds up the buffer's size over all writes, so it grows with the square of that size.
         self.carried > patience * patience * CARRIED_BYTES_MAX * self.trees().count() || self.trees().any(is_full)
     }
 
@@ -279,6 +281,7 @@ fn element_of(kind: ValueType, cell: &[u8]) -> Element<'_> {
     }
 }
 
+/// Begins a flush whose pages get the version `stamp`.
 fn begin(
     kind: ValueType,
     life: Generation,
@@ -291,6 +294,7 @@ fn begin(
     Flush { life, source, bounds, is_sorted: kind != ValueType::List, stamp, next_page, written, free, cut_off }
 }
 
+/// Applies each tree's changes below its top node (`None` for a new tree). Returns the new head, and the rows to write and delete.
 fn finish<'a>(
     mut flush: Flush<'_>,
     trees: impl Iterator<Item = (Option<&'a TreeNode>, &'a Changes)>,
@@ -300,6 +304,7 @@ fn finish<'a>(
     let Flush { life, next_page, written, free, cut_off, .. } = flush;
     let written = written.into_iter().map(|(page, bytes)| (life.page_key(page), Some(bytes)));
     let freed = free.into_iter().map(|page| (life.page_key(page), None));
+    // A note on each detached subtree lets the garbage collector delete its pages later.
     let notes =
         cut_off.into_iter().map(|top| (life.cut_off_key(top.page), Some(top.stamp.to_be_bytes().to_vec().into())));
     let rows = written.chain(freed).chain(notes).collect();

@@ -1,4 +1,5 @@
-//! Trees in which cells are found by name: the fields of a hash, and the members of a set or of a sorted set.
+//! Lookup by name in the tree of a large collection: the fields of a hash, and the members of a set or of a sorted set. Each is one *cell*,
+//! a byte string that begins with a checksum:
 //!
 //! ```text
 //!   CRC-32C of the name, 4 bytes │ its length, 4 bytes │ name │ value

@@ -1,4 +1,5 @@
-//! The internal keys of paged collections. Numbers are in hexadecimal.
+//! The internal keys of paged collections: large ones, which are stored as trees of rows called *pages*. Numbers are in hexadecimal.
+//! Anchors let the garbage collector find the pages that no collection uses any more.
 //!
 //! | key, after a NUL | value |
 //! | --- | --- |
@@ -32,6 +33,7 @@ impl Generation {
         Key::internal(format_args!("a{:016x}", self.0))
     }
 
+    /// The key of the note that this page, with all pages below it, was detached from its tree.
     pub fn cut_off_key(self, page: u64) -> Key {
         Key::internal(format_args!("a{:016x}.{page:x}", self.0))
     }

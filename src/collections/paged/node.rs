@@ -1,4 +1,6 @@
-//! The stored form of a tree node, and the source from which nodes are loaded.
+//! The stored form of a node in the tree of a large collection, and the source from which nodes are loaded. Each node is one row, a *page*.
+//! A node buffers changes for its children: *marks* say where they apply, and its *own cells* are the byte strings that they insert
+//! (`changes.rs`).
 //!
 //! ```text
 //!   page     page version, 8 bytes │ node

@@ -1,5 +1,5 @@
-//! A paged sorted set. It has two trees: one whose cells are a score and a member, and one of the members by name, with their scores as
-//! values.
+//! A large sorted set, stored in pages. It has two trees of *cells* (byte strings): one whose cells are a score and a member, and one of
+//! the members by name, with their scores as values.
 //!
 //! A score is stored as an IEEE 754 double, with its sign bit set if it is positive, and all bits inverted if not. So cells sort by
 //! their bytes.

@@ -1,4 +1,5 @@
-//! A paged stream: one tree of cells that sort by their bytes. The first cell, the header, is stored in the head and not in the tree.
+//! A large stream, stored in pages: one tree of *cells* (byte strings) that sort by their bytes. The first cell, the header, is stored in
+//! the key's own row and not in the tree. So an index in the stream is one more than in the tree.
 
 use bytes::Bytes;
 

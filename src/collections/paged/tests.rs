@@ -1,4 +1,5 @@
-//! Compares paged collections with flat ones that get the same changes, using trees with tiny nodes.
+//! Compares *paged* collections (trees of rows, the form of large ones) with *flat* ones (a single value) that get the same changes, using
+//! trees with tiny nodes. Further tests count the pages that a change reads and writes.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -13,6 +14,7 @@ use crate::collections::{Collection, Form, Hash, List, Set, SortedSet, Storing};
 const TINY: NodeBounds = NodeBounds { leaf_bytes_max: 96, changes_bytes_max: 120, children_max: 4 };
 const LIFE: Generation = Generation(7);
 
+/// An in-memory store of pages, which counts reads, misses and written bytes.
 #[derive(Default)]
 struct PageShelf {
     rows: RefCell<BTreeMap<Key, Bytes>>,
@@ -31,6 +33,7 @@ impl PageSource for PageShelf {
 }
 
 impl PageShelf {
+    /// Applies the page writes, and opens the collection from its new `head`, the value of its own key.
     fn store<C: Collection>(self: &Rc<Self>, head: Bytes, writes: Option<PageWrites>) -> C {
         self.written_bytes.set(self.written_bytes.get() + head.len());
         for (key, page) in writes.into_iter().flat_map(|writes| writes.rows) {
@@ -41,6 +44,7 @@ impl PageShelf {
         C::of(Form::open(&Value::from(head).of_kind(C::KIND), || Rc::clone(self) as _).unwrap())
     }
 
+    /// Stores a changed collection as a node would, and opens it again.
     fn save<C: Collection>(self: &Rc<Self>, changed: &C, random: &mut StdRng) -> C {
         let how = Storing { value_bytes_max: 1 << 20, is_first_change: true, is_contended: false };
         let (head, writes) = changed.form().stored(C::KIND, how, || random.random());
@@ -76,11 +80,15 @@ fn elements_of(collection: &impl Collection, is_reverse: bool) -> Vec<(Vec<u8>, 
 }
 
 /// Has `change` make the same random changes to a flat collection and to a paged one, which grow and then shrink.
+///
+/// `change` gets the collection, whether to add or remove, some names and a random generator. `compare` gets the flat collection, the paged
+/// one and a name to look up.
 fn beside_flat<C: Collection>(change: impl Fn(&C, bool, &[&[u8]], &mut StdRng) -> C, compare: impl Fn(&C, &C, &[u8])) {
     for seed in 0..2 {
         let (shelf, mut random) = (Rc::new(PageShelf::default()), StdRng::seed_from_u64(seed));
         let (mut flat, mut paged, mut height) = (C::default(), C::default(), 0);
         for round in 0..400 {
+            // A few names are longer than a whole leaf may be.
             let name = |number: u32| {
                 format!("{number:0width$}", width = if number.is_multiple_of(61) { 150 } else { 1 }).into_bytes()
             };
@@ -122,7 +130,7 @@ fn beside_flat<C: Collection>(change: impl Fn(&C, bool, &[&[u8]], &mut StdRng) -
 }
 
 #[test]
-fn a_paged_hash_is_as_a_flat_one() {
+fn a_paged_hash_behaves_like_a_flat_one() {
     beside_flat(
         |hash: &Hash, adds, names, _| match adds {
             true => hash.with(names.iter().copied().zip(names.iter().copied().rev())),
@@ -133,7 +141,7 @@ fn a_paged_hash_is_as_a_flat_one() {
 }
 
 #[test]
-fn a_paged_set_is_as_a_flat_one() {
+fn a_paged_set_behaves_like_a_flat_one() {
     beside_flat(
         |set: &Set, adds, names, _| {
             if adds { set.with(names.iter().copied()) } else { set.without(names.iter().copied()) }
@@ -143,7 +151,7 @@ fn a_paged_set_is_as_a_flat_one() {
 }
 
 #[test]
-fn a_paged_list_is_as_a_flat_one() {
+fn a_paged_list_behaves_like_a_flat_one() {
     beside_flat(
         |list: &List, adds, names, random| {
             let (len, anywhere) = (list.len(), random.random_range(0..=list.len()));
@@ -162,7 +170,7 @@ fn a_paged_list_is_as_a_flat_one() {
 }
 
 #[test]
-fn a_paged_stream_is_as_a_flat_one() {
+fn a_paged_stream_behaves_like_a_flat_one() {
     let change = |stream: &Stream, adds, names: &[&[u8]], random: &mut StdRng| {
         let mut edit = stream.edit();
         let (group, last) = ([b'g', random.random_range(0..3)], stream.header().last_id.millis);
@@ -204,7 +212,7 @@ fn a_paged_stream_is_as_a_flat_one() {
 }
 
 #[test]
-fn a_paged_sorted_set_is_as_a_flat_one() {
+fn a_paged_sorted_set_behaves_like_a_flat_one() {
     const SCORES: [f64; 8] = [f64::NEG_INFINITY, -2.5, -0.0, 0.0, 1e-300, 1.0, 7.0, f64::INFINITY];
     beside_flat(
         |set: &SortedSet, adds, names, random| {
@@ -285,7 +293,7 @@ fn a_scan_gives_each_field_that_stays_once_while_others_come_and_go() {
 }
 
 #[test]
-fn a_page_of_another_version_is_missed_and_garbage_makes_nothing_panic() {
+fn a_page_of_another_version_counts_as_missing_and_corrupt_pages_cause_no_panic() {
     let (shelf, mut random) = (Rc::new(PageShelf::default()), StdRng::seed_from_u64(1));
     let hash = hash_of(2_000, &shelf, &mut random);
     let (head, rows) = (hash.bytes().clone(), shelf.rows.borrow().clone());

@@ -1,4 +1,8 @@
-//! Reads a sequence of cells that is stored in pages: by index, by binary search if it is sorted, or by walking a range.
+//! Reads the tree of a large collection, a sequence of *cells* (byte strings) stored in pages: by index, by binary search if it is sorted,
+//! or by walking a range.
+//!
+//! Each node buffers changes to what its children hold (`changes.rs`). So at each level an index leads either to one of the node's *own*
+//! cells, which those changes insert, or to an index among the children.
 
 use std::fmt;
 use std::ops::{ControlFlow, Range};
@@ -26,7 +30,8 @@ impl fmt::Debug for Tree {
 
 type CellVisitor<'a> = &'a mut dyn FnMut(&[u8]) -> ControlFlow<()>;
 
-/// The child that a walk visited last, at each level down the tree. A walk keeps nothing else in memory.
+/// The child that a walk visited last, at each level down the tree: its index, its node unless the page is missing, and the path below it.
+/// A walk keeps nothing else in memory.
 #[derive(Default)]
 struct WalkedPath(Option<Box<(usize, Option<TreeNode>, Self)>>);
 

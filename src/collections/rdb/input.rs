@@ -1,4 +1,4 @@
-//! Reads the lengths, integers and strings of the RDB format.
+//! Reads the lengths, integers and strings of RDB, Redis' serialization format, from a slice.
 
 use std::borrow::Cow;
 
@@ -48,6 +48,7 @@ impl<'a> RdbInput<'a> {
         self.array().map(|[low]| u16::from_be_bytes([high, low]))
     }
 
+    /// The first byte says whether the length has 6, 14, 32 or 64 bits.
     pub(super) fn length(&mut self) -> Result<usize, Unreadable> {
         match self.array()? {
             [short @ ..0x40] => Ok(short.into()),
@@ -65,6 +66,7 @@ impl<'a> RdbInput<'a> {
 
     /// A string that is plain, encoded as an integer, or compressed. A compressed one may expand to at most `bytes_max`.
     pub(super) fn string(&mut self, bytes_max: usize) -> Result<Cow<'a, [u8]>, Unreadable> {
+        // 0xc0 to 0xc2 mark an integer of 1, 2 or 4 bytes, and 0xc3 a compressed string.
         let [form @ 0xc0..=0xc3, rest @ ..] = self.0 else { return self.plain().map(Cow::Borrowed) };
         self.0 = rest;
         if *form < 0xc3 {
@@ -80,6 +82,7 @@ impl<'a> RdbInput<'a> {
 
     /// A score as text, as Redis wrote it before version 4.
     pub(super) fn score_text(&mut self) -> Result<&'a [u8], Unreadable> {
+        // Three lengths are special: they stand for NaN and the infinities.
         match self.array()? {
             [253] => Err(Unreadable::Malformed),
             [254] => Ok(b"inf"),
@@ -99,6 +102,7 @@ pub(super) fn decompress(mut packed: &[u8], length: usize) -> Option<Vec<u8>> {
             bytes.extend_from_slice(plain);
             packed = rest;
         } else {
+            // The top 3 bits are the length less 2; if they are 7, a further byte adds to it. 13 bits give the distance less 1.
             let (more, rest) = if control >> 5 == 7 { rest.split_first()? } else { (&0, rest) };
             let (low, rest) = rest.split_first()?;
             let back = ((control & 0x1f) << 8 | usize::from(*low)) + 1;

@@ -1,4 +1,5 @@
-//! Values in Redis' RDB format, for `DUMP` and `RESTORE`: one byte for the type, followed by the object.
+//! Values in RDB, Redis' serialization format, for `DUMP` and `RESTORE`: one byte for the type (`form` in the code), followed by the
+//! object.
 //!
 //! This module writes the plain encodings, which Redis 4 and later read, and writes streams as Redis 7.2 does. It reads those, and also
 //! the packed encodings of Redis 2.6 to 8 and Valkey 9.
@@ -109,6 +110,7 @@ pub(crate) fn read_within(object: &[u8], bytes_max: usize, names_max: usize) -> 
     if bytes.len() > bytes_max { Err(Unreadable::TooLarge { bytes: bytes.len() }) } else { Ok((kind, bytes)) }
 }
 
+/// Reads all strings of a collection into `items`, whichever way they are packed.
 fn unpack(form: u8, input: &mut RdbInput<'_>, mut items: Unpacked) -> Result<Unpacked, Unreadable> {
     let count = match form {
         HASH => input.length()?.saturating_mul(2),

@@ -1,4 +1,5 @@
-//! Writes the numbers, strings and listpacks of the RDB format.
+//! Writes the numbers, strings and listpacks of RDB, Redis' serialization format. A *listpack* packs many small items into one string. Each
+//! item begins with a tag that says its type and size.
 
 use crate::collections::cells::narrow;
 
@@ -7,6 +8,7 @@ pub(super) fn write_string(bytes: &[u8], out: &mut Vec<u8>) {
     out.extend_from_slice(bytes);
 }
 
+/// Writes a length in the shortest of its forms: 6, 14, 32 or 64 bits.
 pub(super) fn write_number(number: u64, out: &mut Vec<u8>) {
     match number.to_be_bytes() {
         [0, 0, 0, 0, 0, 0, 0, low @ ..0x40] => out.push(low),
@@ -55,6 +57,7 @@ impl ListpackWriter {
     }
 
     pub(super) fn finish(self) -> Vec<u8> {
+        // The 7 bytes around the items: 4 for the total size, 2 for the count, and the end marker.
         let (bytes, count) = (narrow(self.items.len() + 7), u16::try_from(self.len).unwrap_or(u16::MAX));
         [&bytes.to_le_bytes()[..], &count.to_le_bytes(), &self.items, &[0xff]].concat()
     }

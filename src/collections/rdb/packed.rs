@@ -1,4 +1,5 @@
-//! The forms in which Redis packs small collections into one string: listpack, ziplist and intset.
+//! Unpacks the forms in which Redis' dumps hold a small collection as one string: the listpack, its predecessor the ziplist, and the
+//! intset, an array of integers. In the first two, each item begins with a tag that says its type and size.
 
 use std::io::Write as _;
 
@@ -22,6 +23,7 @@ pub(super) struct Unpacked {
 }
 
 impl Unpacked {
+    /// An empty list that refuses to grow beyond `bytes_max` as a stored collection, or beyond `names_max` fields or members.
     pub(super) fn within(kind: ValueType, bytes_max: usize, names_max: usize) -> Self {
         let items_max = match kind {
             ValueType::Set => names_max,
@@ -53,6 +55,7 @@ impl Unpacked {
         self.end_item()
     }
 
+    /// Ends the string that was just appended, and checks the limits.
     fn end_item(&mut self) -> Result<(), Unreadable> {
         let (items, start) = (self.bounds.len(), self.bounds.last().map_or(0, |start| *start as usize));
         let is_score = self.kind == ValueType::SortedSet && items.is_multiple_of(2);

@@ -1,4 +1,5 @@
-//! A stream in the RDB format: its entries in listpacks, then its header and its groups.
+//! Writes and reads a stream in RDB, Redis' serialization format: its entries in *listpacks* (strings that each pack many small items),
+//! then its header and its consumer groups.
 //!
 //! ```text
 //!   listpack   entries │ deleted entries │ n │ n fields │ 0 │ the entries

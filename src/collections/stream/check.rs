@@ -1,4 +1,5 @@
-//! Validates a stream that comes from outside.
+//! Validates a stream that comes from outside, as from a dump or a backup: its records (`records.rs`) must be in order, and must agree with
+//! each other and with the header's counts.
 
 use super::id::StreamId;
 use super::read::Stream;

@@ -1,4 +1,5 @@
-//! Changes a stream. An edit collects what a command does, and applies it to the cells as one change.
+//! Changes a stream, which is stored as a sorted sequence of *cells*, each a key and a value (`records.rs`). An edit collects what a
+//! command does, and applies it to the cells as one change.
 
 use std::collections::BTreeMap;
 use std::ops::Range;

@@ -1,4 +1,4 @@
-//! The id of an entry.
+//! The id of a stream's entry.
 
 use std::fmt;
 

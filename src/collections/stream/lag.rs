@@ -35,6 +35,7 @@ impl Stream {
         (id <= first && id < header.last_id && header.max_deleted_id < first).then(|| gone + i64::from(id == first))
     }
 
+    /// Whether an entry with this id or a higher one was deleted.
     fn has_deletion_from(&self, id: StreamId) -> bool {
         let deleted = self.header().max_deleted_id;
         deleted > StreamId::ZERO && deleted >= id

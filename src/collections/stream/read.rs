@@ -1,6 +1,7 @@
-//! Finds the entries, groups, consumers and pending entries of a stream. Each is addressed by its index among all cells.
+//! Finds the entries, groups, consumers and pending entries of a stream. Each is one *cell*, a key and a value in one sorted sequence
+//! (`records.rs`), and is addressed by its index among all cells, its `place`.
 //!
-//! If a page is missing, an index yields the default value of its type.
+//! A large stream's cells are stored in pages. If a page is missing, an index yields the default value of its type.
 
 use std::ops::{ControlFlow, Range, RangeInclusive};
 

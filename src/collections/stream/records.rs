@@ -1,4 +1,5 @@
-//! What the cells of a stream hold, and their stored form. A cell is a key and a value, and cells sort by their bytes.
+//! The stored form of a Redis stream: one sequence of byte strings, called *cells*. Each is a key followed by a value, and cells sort by
+//! their bytes.
 //!
 //! ```text
 //!   key                         value
@@ -29,6 +30,7 @@ pub(super) enum Section {
     Groups,
     Consumers,
     Pending,
+    /// The index of pending entries by consumer.
     Owned,
 }
 

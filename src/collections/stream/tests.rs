@@ -41,7 +41,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn it_survives_json_and_a_dump(stream in stream()) {
+    fn a_stream_round_trips_through_json_and_a_dump(stream in stream()) {
         let json = collections::to_json(ValueType::Stream, stream.bytes());
         prop_assert_eq!(&collections::from_json(ValueType::Stream, &json).unwrap(), stream.bytes());
         let dump = rdb::write(ValueType::Stream, stream.bytes());
@@ -49,7 +49,7 @@ proptest! {
     }
 
     #[test]
-    fn its_portions_are_sound_and_make_the_whole(stream in stream(), bytes in 0..300_usize) {
+    fn chunks_are_valid_streams_and_merge_into_the_original(stream in stream(), bytes in 0..300_usize) {
         let (mut whole, mut start) = (Form::default(), 0);
         while start < stream.len() {
             let (portion, behind) = stream.form().portion(ValueType::Stream, start, bytes);

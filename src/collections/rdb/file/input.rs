@@ -1,4 +1,4 @@
-//! Reads RDB lengths and strings from a reader, with a limit on how much is held in memory.
+//! Reads the lengths and strings of RDB, Redis' snapshot format, from a reader, with a limit on how much is held in memory.
 
 use std::io::{self, Read};
 
@@ -91,6 +91,7 @@ impl<R: Read> FileInput<R> {
         self.number_from(first)
     }
 
+    /// An RDB length. Its first byte says whether it has 6, 14, 32 or 64 bits.
     fn number_from(&mut self, first: u8) -> Result<u64, DecodeError> {
         match first {
             ..0x40 => Ok(first.into()),
@@ -108,6 +109,7 @@ impl<R: Read> FileInput<R> {
     /// Reads a string. The result is empty if the string is skipped for being too long.
     pub(super) fn string(&mut self) -> Result<Vec<u8>, DecodeError> {
         let digits = |number: i32| number.to_string().into_bytes();
+        // 0xc0 to 0xc2 mark an integer of 1, 2 or 4 bytes, and 0xc3 a compressed string. Anything else begins a plain string's length.
         let (stored, unpacked) = match self.array()? {
             [0xc0] => return self.array().map(|bytes| digits(i8::from_le_bytes(bytes).into())),
             [0xc1] => return self.array().map(|bytes| digits(i16::from_le_bytes(bytes).into())),
@@ -133,6 +135,7 @@ impl<R: Read> FileInput<R> {
     /// Skips what a module has saved: values that each begin with their type.
     pub(super) fn skip_module_values(&mut self) -> Result<(), DecodeError> {
         loop {
+            // The types: end, signed and unsigned integer, float, double, string.
             match self.number()? {
                 0 => return Ok(()),
                 1 | 2 => self.skip_numbers(1)?,

@@ -1,4 +1,5 @@
-//! Decodes one RDB object into its parts.
+//! Decodes one object (a key's value) of RDB, Redis' snapshot format, into its parts: elements, fields or members. `form` is the object's
+//! type byte. Ziplists, listpacks and intsets are Redis' ways to pack many small items into one string.
 
 use std::io::Read;
 use std::ops::ControlFlow;
@@ -35,6 +36,7 @@ impl<R: Read> ObjectReader<'_, R> {
         (self.sink)(part).continue_value().ok_or(DecodeError::Abandoned)
     }
 
+    /// Records something that a node cannot store. Only the most serious is kept.
     pub(super) fn omit(&mut self, omission: Omission) {
         self.omission = self.omission.take().max(Some(omission));
     }
@@ -67,6 +69,7 @@ impl<R: Read> ObjectReader<'_, R> {
         }
     }
 
+    /// Reads a count, and calls `read` that many times.
     fn counted(&mut self, mut read: impl FnMut(&mut Self) -> Result<(), DecodeError>) -> Result<(), DecodeError> {
         (0..self.input.number()?).try_for_each(|_| read(self))
     }
@@ -81,6 +84,7 @@ impl<R: Read> ObjectReader<'_, R> {
         self.emit(part)
     }
 
+    /// Reads a member of a sorted set. The older form has its score as text, with two special lengths for the infinities.
     fn scored(&mut self, form: u8) -> Result<(), DecodeError> {
         let member = self.input.string()?;
         let score = match form {
@@ -147,7 +151,7 @@ impl<R: Read> ObjectReader<'_, R> {
         Ok(())
     }
 
-    /// The id begins with the type's name, in nine letters of six bits.
+    /// Skips a value of a Redis module, and records its type's name. The id begins with that name, in nine letters of six bits.
     fn module(&mut self) -> Result<(), DecodeError> {
         const LETTERS: &[u8] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
         let id = self.input.number()?;

@@ -1,4 +1,5 @@
-//! Decodes an RDB stream into its parts: nodes of entries, counters, and consumer groups.
+//! Decodes a stream in RDB, Redis' snapshot format, into its parts: entries, counters, and consumer groups. The entries come in *nodes*,
+//! each packed into one string (a listpack). `form` is the object's type byte, which is higher for newer versions of Redis.
 
 use std::io::Read;
 
@@ -28,6 +29,7 @@ pub(super) fn kept_form(form: u8) -> u8 {
     if is_stream(form) { form.min(STREAM_ACTIVE) } else { form }
 }
 
+/// A pending entry: one that was delivered `count` times, last at `at`, and is not acknowledged.
 struct Delivered {
     id: PartId,
     at: i64,
