@@ -26,7 +26,9 @@ struct OpenConnections {
 
 #[derive(Debug)]
 struct ConnectionUse {
+    /// Whether the connection has sent a request.
     has_asked: bool,
+    /// The logical time of its last request, or of its arrival.
     last: u64,
     leave: CancellationToken,
 }
@@ -88,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_silent_go_before_those_who_asked_and_the_oldest_first() {
+    fn connections_without_a_request_are_evicted_first_then_the_longest_idle() {
         let limit = ConnectionLimit::new(3);
         let (a, b, c) = (limit.take(), limit.take(), limit.take());
         a.asks();

@@ -327,6 +327,7 @@ mod tests {
 
     const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
+    /// A node with a fixed status, whose readiness the test sets.
     struct Observed(Mutex<Result<(), String>>);
 
     impl Observe for Observed {
@@ -388,6 +389,7 @@ mod tests {
         answer
     }
 
+    /// The status, the head in lower case, and the body of a `GET`.
     async fn get(admin: &Admin, path: &str) -> (u16, String, String) {
         let request = format!("GET {path} HTTP/1.1\r\nhost: o\r\nconnection: close\r\n\r\n");
         let answer = exchange(admin.local_addr(), &request).await;
@@ -457,7 +459,7 @@ mod tests {
 
     /// Clients of this port are unauthenticated, so it must serve no route of the client API, and no method that changes anything.
     #[tokio::test]
-    async fn nothing_of_the_socket_is_here() {
+    async fn the_client_api_is_not_served_on_the_admin_port() {
         let (admin, _) = start().await;
         let socket = include_str!("../api/http/mod.rs");
         let paths: Vec<_> = socket.split(".route(\"").skip(1).map(|rest| rest.split('"').next().unwrap()).collect();

@@ -176,6 +176,7 @@ pub struct Holder {
     pub expires: Option<Expiry>,
 }
 
+/// The message of a lock error: `what`, the lock's name and then, if it has a holder, `held`, the holder and the expiry.
 fn told(what: &str, Holder { lock, name, expires }: &Holder, held: &str) -> String {
     let Some(name) = name else { return format!("{what} {lock:?}, which nobody holds") };
     let until = expires.and_then(date).map_or_else(String::new, |time| format!(" until {time}"));
@@ -410,7 +411,7 @@ mod tests {
     /// The table of outcomes in docs/guide/promises.md, row by row: error, HTTP status, problem, RESP line, written, `Retry-After`, exit.
     #[test]
     #[rustfmt::skip]
-    fn every_outcome_is_told_as_the_interface_says() {
+    fn every_error_is_reported_as_documented() {
         let rows = [
             (ApiError::ConditionFailed { current: None }, 412, "condition-failed", "ERR", "no", false, 1),
             (ApiError::from(ChangeError::NotLost("because")), 409, "change-refused", "ERR", "no", false, 1),

@@ -48,6 +48,7 @@ impl Glob {
     /// Whether the pattern matches all of `text`. It backtracks only to the last `*`, so the worst case is quadratic in the text's length.
     pub(super) fn matches(&self, text: &[u8], budget: &Budget) -> Result<bool, Stop> {
         budget.pay(ITEM_STEPS + text.len())?;
+        // The positions in the pattern and in the text.
         let (mut p, mut t) = (0, 0);
         // Where to resume after a mismatch: after the last star, one byte further in the text.
         let mut back = None;
@@ -66,6 +67,7 @@ impl Glob {
         }
     }
 
+    /// Whether one element of the pattern matches `byte`.
     fn is(&self, element: GlobElement, byte: u8) -> bool {
         match element {
             GlobElement::Star | GlobElement::Any => true,
@@ -91,6 +93,7 @@ impl ByteSet {
                 [byte, rest @ ..] => (byte, byte, rest),
             };
             let (from, beyond) = (Self::upward(u32::from(*low)), Self::upward(u32::from(*high) + 1));
+            // Add the range from `low` to `high`.
             class = Self(class.0 | from.0 & !beyond.0, class.1 | from.1 & !beyond.1);
         }
     }
@@ -130,7 +133,7 @@ mod tests {
 
     /// Guards against parsing a class again for each byte of each key.
     #[test]
-    fn a_long_class_costs_no_more_than_a_short_one_and_going_back_is_paid_for() {
+    fn long_classes_cost_no_more_than_short_ones_and_backtracking_is_charged() {
         assert_eq!(Glob::new(format!("***[{}]", "z".repeat(4_000)).as_bytes()), Glob::new(b"*[z]"));
         let costly = Glob::new(format!("*{}b", "a".repeat(500)).as_bytes());
         assert_eq!(costly.matches(&[b'a'; 1_000], &Budget::of_steps(100_000)), Err(Stop::Spent));

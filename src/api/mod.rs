@@ -48,6 +48,6 @@ pub use listening::socket_file::Error;
 #[doc(hidden)]
 pub use resp::cut;
 
-// The name that was released.
+// An alias that keeps the released name working.
 #[doc(hidden)]
 pub use access::authorizer::Authorizer as Gate;

@@ -26,9 +26,11 @@ const LOG_EVERY: Duration = Duration::from_secs(10);
 /// Enforces the access rules and org limits of one socket. Shared by all of its connections.
 pub struct Authorizer {
     policy: RwLock<Policy>,
+    /// The token buckets of the orgs' rate limits. Unrelated to access tokens.
     buckets: Mutex<Buckets>,
     usage: Mutex<Usage>,
     log: Mutex<Log>,
+    /// The shards whose keys are always read through a quorum.
     quorum_reads: Vec<ShardPattern>,
     /// The TCP ports that are open.
     ports: Mutex<Vec<SocketAddr>>,
@@ -45,6 +47,7 @@ struct Policy {
 #[derive(Default)]
 struct Log {
     last: Option<Duration>,
+    /// The refusals that were not logged since `last`.
     untold: u64,
 }
 
@@ -75,8 +78,8 @@ impl Authorizer {
         if self.quorum_reads.iter().any(|pattern| pattern.matches(shard)) { Consistency::Quorum } else { asked }
     }
 
-    /// Replaces the rules and limits. Returns false if they are unchanged. Reads the token files as [`Authorizer::new`] does, and changes nothing
-    /// if one cannot be read. Blocking.
+    /// Replaces the rules and limits. Returns false if they are unchanged. Reads the token files as [`Authorizer::new`] does, and changes
+    /// nothing if one cannot be read. Blocking.
     pub fn renew(&self, rules: Vec<Rule>, limits: Vec<OrgLimit>) -> Result<bool, token::Error> {
         let is_same = |policy: &Policy| policy.rules == rules && policy.limits == limits;
         if is_same(&self.policy.read()) {
@@ -131,6 +134,7 @@ impl Authorizer {
         self.policy.read().rules.iter().any(|rule| rule.token_file.is_some())
     }
 
+    /// Whether any token file contains this token.
     pub(in crate::api) fn knows(&self, token: &TokenDigest) -> bool {
         self.policy.read().tokens.know(token)
     }
@@ -235,6 +239,7 @@ impl Authorizer {
         )))
     }
 
+    /// Calls `say` with the number of refusals that were not logged, unless one was logged too recently.
     fn log(&self, now: Duration, say: impl FnOnce(u64)) {
         let mut log = self.log.lock();
         if log.last.is_some_and(|last| now.saturating_sub(last) < LOG_EVERY) {

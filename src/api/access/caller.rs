@@ -1,6 +1,6 @@
 //! The service as seen by one caller. This is the only place where commands are checked against access rules and limits.
 //!
-//! A dialect makes every request through a [`Caller`], which first has the [`Authorizer`] check the caller's rights, the org's rate limit and its
+//! A dialect makes every request through a [`Caller`]. It has the [`Authorizer`] check the caller's rights, and the org's rate limit and
 //! storage quota. Only requests that reveal nothing about any tenant are passed on unchecked.
 
 use std::sync::Arc;
@@ -36,7 +36,7 @@ use crate::token::TokenDigest;
 use crate::traces::Tracer;
 use crate::types::{Key, Org, ShardId, ValueType};
 
-/// The minimum by which moves may exceed a quota. Writes in flight can overshoot a small quota by far more than a quarter.
+/// The least by which a move to a new key may exceed a quota. Writes in flight can overshoot a small quota by far more than a quarter.
 const MOVES_MARGIN_BYTES_MIN: u64 = 16 * 1024 * 1024;
 
 /// How long a connection that no rule admits may take to present a token.
@@ -348,7 +348,7 @@ impl Caller {
         self.admit_one_write(shard, key, change, &mut false).await
     }
 
-    /// A request waits for the shard's throttle only once, however many writes it has.
+    /// Checks rights, rate and quota for one write. `has_waited` makes a request wait for the shard's throttle only once.
     async fn admit_one_write(
         &self,
         shard: &ShardId,

@@ -97,6 +97,8 @@ impl Buckets {
         self.debit(org, count.min(per_second.saturating_mul(DEBT_SECONDS_MAX)), per_second, now, true);
     }
 
+    /// Takes `count` tokens, and returns whether it did. If `is_used`, the operations have already run, and are charged regardless of the
+    /// level.
     fn debit(&mut self, org: &Org, count: u32, per_second: u32, now: Duration, is_used: bool) -> bool {
         if !self.0.contains_key(org) && self.0.len() >= ORGS_MAX {
             // A full bucket is equivalent to no bucket.
@@ -132,6 +134,7 @@ impl<K> Default for UsageBy<K> {
 #[derive(Debug)]
 struct StoredBytes {
     bytes: u64,
+    /// The bytes of the writes admitted since the measurement.
     let_in: u64,
     at: Duration,
 }
@@ -185,6 +188,7 @@ mod tests {
         Org::parse(name).unwrap()
     }
 
+    /// How many of 100 requests at `now` are admitted, at a limit of 10 per second.
     fn let_in(buckets: &mut Buckets, org: &Org, now: Duration) -> usize {
         (0..100).filter(|_| buckets.take(org, 10, now)).count()
     }
@@ -203,7 +207,7 @@ mod tests {
 
     /// A transaction of more keys than a second's worth must not be told to retry forever, emptying the bucket each time.
     #[test]
-    fn many_at_once_are_taken_whole_and_count_against_the_next_seconds() {
+    fn a_request_larger_than_the_bucket_is_admitted_and_leaves_a_debt() {
         let (mut buckets, a, at) = (Buckets::default(), org("a"), Duration::from_millis);
         assert!(buckets.take_many(&a, 30, 10, at(0)));
         assert_eq!(let_in(&mut buckets, &a, at(2_000)), 0);
@@ -212,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn no_more_buckets_than_orgs_that_are_busy() {
+    fn full_buckets_are_dropped_when_too_many_orgs_are_tracked() {
         let mut buckets = Buckets::default();
         for n in 0..ORGS_MAX {
             assert!(buckets.take(&org(&format!("o{n}")), 1, Duration::ZERO));
@@ -223,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_let_in_counts_until_the_next_measurement() {
+    fn admitted_writes_count_until_the_next_measurement() {
         let (mut usage, a) = (Usage::default(), org("a"));
         let at = Duration::from_millis;
         assert_eq!(usage.of(&a, at(0)), None);

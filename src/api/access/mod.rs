@@ -14,6 +14,6 @@ pub use self::rules::{
     ClientIdentity, Denial, Grant, Pattern, Peer, RULE_ITEMS_MAX, RULES_MAX, Rule, ShardPattern, Tokens, Want, check,
 };
 
-// The name that was released.
+// An alias that keeps the released name working.
 #[doc(hidden)]
 pub use self::rules::ClientIdentity as Who;

@@ -1,10 +1,10 @@
 //! Access control for clients: the rules of `[access]`, and the function that checks a request against them. Pure.
 //!
 //! ```text
-//!   uid, gid reported by the kernel ───┐
-//!   the token that was presented ──────┴─► Who ─┐
-//!   rules, in any order ────────────────────────┼─► check ─► allowed, or why not
-//!   the right that is needed ───────────► Want ─┘
+//!   uid, gid from the kernel ─┐
+//!   the presented token ──────┴─► ClientIdentity ─┐
+//!   rules, in any order ──────────────────────────┼─► check ─► allowed, or why not
+//!   the right that is needed ─────────────► Want ─┘
 //! ```
 //!
 //! With no rules, everything is allowed. With any rule, whatever no rule allows is denied. Rules only grant rights and never revoke them,
@@ -134,6 +134,7 @@ impl Rule {
         self.uids.is_empty() && self.gids.is_empty() && self.token_file.is_none()
     }
 
+    /// Whether the caller meets all of the rule's conditions.
     fn is_for(&self, identity: &ClientIdentity, tokens: &Tokens) -> bool {
         let is_peer = |ids: &[u32], id: fn(&Peer) -> u32| {
             ids.is_empty() || identity.peer.as_ref().is_some_and(|peer| ids.contains(&id(peer)))
@@ -144,6 +145,7 @@ impl Rule {
             && self.token_file.as_deref().is_none_or(shows)
     }
 
+    /// Whether the rule covers the shard.
     fn names(&self, shard: &ShardId) -> bool {
         self.orgs.iter().any(|org| org.matches(shard.org.as_str()))
             && self.namespaces.iter().any(|namespace| namespace.matches(shard.namespace.as_str()))
@@ -169,6 +171,7 @@ pub struct Peer {
     pub gid: u32,
 }
 
+/// What is known about a caller.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct ClientIdentity {
     /// `None` over TCP, or if the OS did not report the peer's credentials.
@@ -230,6 +233,7 @@ impl fmt::Display for Want<'_> {
     }
 }
 
+/// Why a request is denied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Denial {
     /// The caller is unauthenticated, and a token might grant access.
@@ -247,6 +251,7 @@ pub(crate) fn may_listen(rules: &[Rule], address: SocketAddr) -> bool {
         || (rules.iter().any(is_by_token) && !rules.iter().any(Rule::is_for_anyone))
 }
 
+/// Decides whether any rule gives `identity` the right `want`.
 pub fn check(rules: &[Rule], tokens: &Tokens, identity: &ClientIdentity, want: Want<'_>) -> Result<(), Denial> {
     let holds = |rule: &&Rule| rule.is_for(identity, tokens);
     if rules.is_empty() || rules.iter().filter(|rule| rule.allows(want)).any(|rule| holds(&rule)) {
@@ -361,21 +366,21 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_is_gone_lets_nobody_in() {
+    fn tokens_of_a_missing_file_are_unknown() {
         let acme = shard("acme/x");
         let shown = identity(5, 5, Some(NEW));
         assert_eq!(check(&rules(), &Tokens::default(), &shown, Want::Read(&acme)), Err(Denial::TokenUnknown));
     }
 
     #[test]
-    fn where_no_rule_takes_a_token_none_is_asked_for() {
+    fn no_token_is_asked_for_if_no_rule_takes_one() {
         let rules = [Rule { uids: vec![1], ..rule(&["*"], &["*"], Grant::Write) }];
         let denied = check(&rules, &Tokens::default(), &identity(2, 2, None), Want::Read(&shard("a/b")));
         assert_eq!(denied, Err(Denial::Forbidden));
     }
 
     #[test]
-    fn patterns_are_names_beginnings_or_all() {
+    fn patterns_match_a_name_a_prefix_or_everything() {
         for (text, matching, others) in [
             ("*", &["a", "_"] as &[&str], &[] as &[&str]),
             ("team-*", &["team-", "team-a"], &["team", "ateam-a"]),

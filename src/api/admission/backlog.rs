@@ -40,6 +40,7 @@ pub(in crate::api) struct WaitingReplies {
     pool: Arc<Pool>,
     connection_max: usize,
     gauge: Gauge,
+    /// Counts the connections that were closed at the limit per connection, and at the limit for all.
     met: [Counter; 2],
 }
 
@@ -152,6 +153,7 @@ impl Backlog {
 
     /// Waits until no limit is reached. An error means that the client is stuck, and must be the connection's last reply.
     pub(in crate::api) async fn room(self: Arc<Self>) -> Result<(), ApiError> {
+        // `still` is how long the client has been sending without reading anything.
         let (mut taken, mut still) = (self.taken(), Duration::ZERO);
         while let Some(bound) = self.met() {
             if still >= STUCK_AFTER {
@@ -213,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn bounds_are_met_by_one_and_by_all_and_everything_is_given_back() {
+    fn connection_and_total_limits_apply_and_all_bytes_are_released() {
         let replies = WaitingReplies::alone(4 * ALLOWANCE_BYTES, 6 * ALLOWANCE_BYTES);
         let (a, b) = (replies.backlog(), replies.backlog());
         a.queue(3 * ALLOWANCE_BYTES);
@@ -233,7 +235,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_takes_something_or_sends_nothing_is_not_stuck() {
+    async fn a_client_is_stuck_only_if_it_sends_and_reads_nothing() {
         let replies = WaitingReplies::alone(100, 1000);
         let slow = replies.backlog();
         slow.queue(200);

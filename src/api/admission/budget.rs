@@ -63,10 +63,12 @@ impl Slice {
 pub(in crate::api) struct Wanted(Weak<()>);
 
 impl Wanted {
+    /// The result is wanted until `waiting` is dropped.
     pub(in crate::api) fn as_long_as(waiting: &Arc<()>) -> Self {
         Self(Arc::downgrade(waiting))
     }
 
+    /// Whether the result is still wanted.
     pub(in crate::api) fn still(&self) -> bool {
         self.0.strong_count() > 0
     }
@@ -161,6 +163,7 @@ impl Stop {
 pub(in crate::api) struct Budget {
     /// The steps left until the budget is spent, or until `time` is checked.
     steps: Cell<usize>,
+    /// `None` for a budget of steps alone.
     time: Option<(Deadline, Wanted)>,
 }
 

@@ -70,6 +70,7 @@ impl ConnectionInFlight {
         self.bytes -= weight.bytes;
     }
 
+    /// Whether the connection must start no further command. `is_congested` says whether commands of its org wait for admission.
     pub(in crate::api) fn is_full(&self, is_congested: impl FnOnce() -> bool) -> bool {
         self.commands.len() >= COMMANDS_MAX
             || self.commands.is_full()

@@ -65,6 +65,7 @@ impl FairSemaphore {
         self.take_many(org, 1).await
     }
 
+    /// Whether any job of `org` is waiting for a permit.
     pub(in crate::api) fn is_waited_for(&self, org: &Org) -> bool {
         self.0.lock().lines.get(&Some(org.clone())).is_some_and(|line| !line.waiting.is_empty())
     }
@@ -81,6 +82,7 @@ impl FairSemaphore {
 }
 
 impl Occupancy {
+    /// Queues a request for `count` permits, and returns its ticket. `grant` fires when they are granted.
     fn join(&mut self, org: Option<Org>, count: usize, grant: oneshot::Sender<()>) -> u64 {
         self.ticks += 1;
         let ticket = self.ticks;
@@ -90,6 +92,7 @@ impl Occupancy {
         ticket
     }
 
+    /// Grants free permits to waiting jobs, by the rules at the top of this file.
     fn hand_out(&mut self) {
         while let free @ 1.. = self.pool.max().saturating_sub(self.pool.taken()) {
             let due =
@@ -149,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn orgs_take_turns_and_a_place_that_nobody_fetches_goes_on() {
+    fn orgs_take_turns_and_a_cancelled_waiter_passes_its_permit_on() {
         let (permits, a, b) = (FairSemaphore::of(1), Org::parse("a").unwrap(), Org::parse("b").unwrap());
         let held = permits.take(None).now_or_never().unwrap();
         let mut waiting = [&a, &a, &b].map(|org| permits.take(Some(org)).boxed());

@@ -56,6 +56,7 @@ pub(in crate::api) struct Load {
     quorum: FairSemaphore,
     /// Local writes have their own limit: they must not wait behind commands that wait for a quorum.
     local: FairSemaphore,
+    /// Permits for the threads that look up row sizes in files.
     weighers: FairSemaphore,
 }
 
@@ -110,6 +111,7 @@ impl Drop for LoadPermit {
         let Some((permit, quick)) = self.permit.take().zip(self.quick.take()) else { return };
         let is_slow = quick.left().is_zero();
         permit.leave(|bound| {
+            // Additive increase, multiplicative decrease of the org's limit.
             if is_slow { bound / 2 } else { bound + self.bytes / 8 }.clamp(ORG_BYTES_MIN, self.org_bytes_max)
         });
     }
@@ -169,6 +171,7 @@ impl Load {
         self.store.memory().org_load
     }
 
+    /// The deadline after which a command's replication counts as slow.
     fn quick(&self) -> Deadline {
         Deadline::after(&self.clock, self.timeout_default / SLOW_PART)
     }
@@ -187,6 +190,7 @@ impl Load {
         Some(self.weight(demand, found?))
     }
 
+    /// The size estimate of a command whose keys hold `found` bytes on this node. Without a copy of the shard, their size is guessed.
     fn weight(&self, demand: Demand<'_>, found: usize) -> usize {
         let found = if demand.keys.len() > 1 && is_heavy(found) { found.saturating_mul(BUNDLED_TIMES) } else { found };
         let of_keys = if demand.keys.len() > SMALL_KEYS_MAX { demand.keys.len() * KEY_COST_BYTES } else { 0 };
@@ -198,6 +202,7 @@ impl Load {
             })
     }
 
+    /// The command's size estimate, reading the shard's file on another thread if necessary.
     async fn weigh(&self, demand: Demand<'_>) -> Result<usize, ApiError> {
         let open =
             async || self.store.get(demand.shard).await.map_err(|error| ApiError::from_store(error, Written::No));
@@ -218,6 +223,7 @@ impl Load {
         Ok(self.weight(demand, found.await.unwrap_or(0)))
     }
 
+    /// The slow path of admission: estimates the size if `weight` is `None`, and waits for permits if the command is heavy.
     async fn wait(&self, demand: Demand<'_>, weight: Option<usize>, timeout: Duration) -> Result<LoadPermit, ApiError> {
         let _span = crate::traces::span("wait for room");
         let named = demand.timeout.map(|_| Deadline::after(&self.clock, timeout));
@@ -241,6 +247,7 @@ impl Load {
         })
     }
 
+    /// Waits for one permit per byte. Fails as busy at the deadline `patience`.
     async fn permit(&self, demand: Demand<'_>, bytes: usize, patience: &Deadline) -> Result<FairPermit, ApiError> {
         let permits = match demand.consistency {
             Consistency::Quorum => &self.quorum,
@@ -251,7 +258,7 @@ impl Load {
         let permit = tokio::time::timeout(patience.left(), taken)
             .await
             .map_err(|_| crowded(patience.within, self.org_bytes_max()))?;
-        // An overloaded store refuses the writes of all orgs.
+        // Slow down while the store falls behind: once it is overloaded, it refuses the writes of all orgs.
         let brake = Deadline::after(&self.clock, BRAKE_MAX.min(patience.left()));
         while demand.writes == Writes::Values && self.store.is_falling_behind() && !brake.left().is_zero() {
             tokio::time::sleep(BRAKE_STEP).await;
@@ -260,10 +267,12 @@ impl Load {
     }
 }
 
+/// The error if the row sizes could not be looked up in time.
 fn unread(shard: &ShardId, within: Duration) -> ApiError {
     ApiError::Busy(format!("the file of {shard} was not read within {within:?}; nothing was written, try again"))
 }
 
+/// The error if no permits became free in time.
 fn crowded(waited: Duration, max: usize) -> ApiError {
     ApiError::Busy(format!(
         "waited {waited:?} behind other commands on large values, of which an org has up to {max} bytes under way; nothing was \

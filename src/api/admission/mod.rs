@@ -7,7 +7,7 @@
 //! | refused | `pool.rs` | input, answers, subscriptions |
 //! | waits in a queue that is fair among orgs | `fair.rs` | threads (`work.rs`), bytes in replication (`load.rs`) |
 //! | releases its memory, waits and runs again | `work_memory.rs` | the memory of large commands |
-//! | its connection starts no more requests | `backlog.rs`, `org_in_flight.rs`, `connection_in_flight.rs` | replies, commands of pipelines |
+//! | its connection starts no more requests | `backlog.rs`, `org_in_flight.rs`, `connection_in_flight.rs` | replies, pipelines |
 //!
 //! `budget.rs` counts CPU time. To avoid deadlock, a command acquires resources in this order, and releases a later one before it waits for
 //! an earlier one: the latches of its keys, a permit for commands that change many rows, memory, bytes in replication, a thread.

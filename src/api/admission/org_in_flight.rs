@@ -33,10 +33,12 @@ impl Default for PipelineLimit {
 }
 
 impl PipelineLimit {
+    /// The counters of one org. Whatever they count also counts for the node.
     fn part_of(&self, org: &Org) -> Self {
         Self { commands: self.commands.part_of(org.clone()), pipelines: self.pipelines.part_of(org.clone()) }
     }
 
+    /// Whether a connection with `counted` commands beyond its free ones may start another.
     fn has_capacity(&self, counted: usize) -> bool {
         let max = self.commands.max();
         self.commands.taken() < max || counted < max / SURE_PART / self.pipelines.taken().max(1)
@@ -46,7 +48,9 @@ impl PipelineLimit {
 /// One connection's commands in flight, as counted against the limits of its org and the node.
 pub(in crate::api) struct PipelineShare {
     pipeline_limit: Arc<PipelineLimit>,
+    /// The org that the commands count against, and its counters. `None` until the free commands are first used up.
     org: Option<(Org, PipelineLimit)>,
+    /// The commands in flight, including the free ones.
     len: usize,
 }
 
@@ -73,7 +77,9 @@ impl PipelineShare {
         self.resize(self.len - 1);
     }
 
+    /// Sets the number of commands in flight, and updates the shared counters by the difference.
     fn resize(&mut self, len: usize) {
+        // The counted commands. `None` while the connection has free ones left, and so is no pipeline.
         let [before, now] = [std::mem::replace(&mut self.len, len), len].map(|len| len.checked_sub(FREE_COMMANDS));
         let Some((_, of_org)) = self.org.as_ref().filter(|_| now != before) else { return };
         let change = |pool: &Pool, before: usize, now: usize| match now.cmp(&before) {
@@ -114,10 +120,11 @@ mod tests {
     }
 
     #[test]
-    fn an_org_leaves_room_for_others_and_a_late_pipeline_gets_its_part() {
+    fn an_org_leaves_capacity_for_others_and_a_late_pipeline_gets_a_minimum_share() {
         let pipeline_limit = Arc::default();
         let mut shares = ["a", "a", "b", "c", "d", "e"].map(|org| filled(&pipeline_limit, org));
         let counted = shares.each_ref().map(|share| share.len() - FREE_COMMANDS);
+        // Org a's second pipeline, and org e's at the node's limit, get only the guaranteed share: limit / `SURE_PART` / pipelines.
         assert_eq!(counted, [2_048, 2_048 / 4 / 2, 2_048, 2_048, 2_048 - 256, 8_192 / 4 / 6]);
         shares[0].remove();
         assert!(shares[0].is_full(), "it has more than its part");

@@ -96,6 +96,7 @@ impl Pool {
         Share { pool: Arc::clone(self), taken: 0, org: Some(org.clone()) }
     }
 
+    /// The child pool of `org`, which is created if none is in use.
     pub(in crate::api) fn part_of(self: &Arc<Self>, org: Org) -> Arc<Self> {
         let mut parts = self.parts.lock();
         parts.get(&org).and_then(Weak::upgrade).unwrap_or_else(|| {
@@ -215,7 +216,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_an_org_takes_counts_in_its_part_in_the_pool_and_above() {
+    fn a_reservation_counts_against_the_org_the_pool_and_its_parent() {
         let all = Pool::new(PoolSpec::new("all", 4 * STEP_BYTES), None);
         let below = |what| {
             Pool::new(PoolSpec { org_max: 2 * STEP_BYTES, ..PoolSpec::new(what, 3 * STEP_BYTES) }, Some(all.clone()))
@@ -237,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn shares_never_exceed_the_room_and_are_given_back() {
+    fn shares_never_exceed_the_pool_and_are_released_on_drop() {
         let room = Pool::new(PoolSpec { allowance: ALLOWANCE_BYTES, ..PoolSpec::new("tests", 4 * STEP_BYTES) }, None);
         let (mut a, mut b) = (room.share(), room.share());
         assert!(a.resize(ALLOWANCE_BYTES).is_ok() && b.resize(1).is_ok());

@@ -1,4 +1,6 @@
 //! All pools of a node, sized by its [`MemoryBounds`], and their gauges.
+//!
+//! A pool is a limit, in bytes or slots, that all connections share. The table in `Pools::new` says what each memory pool holds.
 
 use std::sync::Arc;
 
@@ -50,6 +52,7 @@ impl Pools {
         let clients = memory.limit.map(|_| named.add("clients_bytes", Pool::new(all, None)));
         let MemoryBounds { input, answers, org_answers, subscriptions, org_subscriptions, .. } = *memory;
         let MemoryBounds { peer_subscriptions, mailboxes, tracking, work, .. } = *memory;
+        // Gauge label, name in errors, limit, limit per org, and the allowance that each share may hold without reserving.
         #[rustfmt::skip]
         let table = [
             ("input_bytes", "the requests on their way in", input, input, ALLOWANCE_BYTES),

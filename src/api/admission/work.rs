@@ -43,12 +43,14 @@ impl Service {
         let (left, until) = (deadline.left(), deadline.clone());
         let running = run(permit, move |wanted| job(&Budget::until(until, wanted)));
         match tokio::time::timeout(left, running).await.unwrap_or(Ok(Err(Stop::Spent)))? {
+            // The job spent most of its time waiting, so it is reported as busy, not as too large.
             Err(Stop::Spent) if left < deadline.within / 2 => Err(Stop::Waited),
             ended => ended,
         }
     }
 }
 
+/// Runs `job` on a blocking thread. If this future is dropped, the job's `Wanted` turns false.
 async fn run<T: Send + 'static>(
     permit: FairPermit,
     job: impl FnOnce(&Wanted) -> T + Send + 'static,
@@ -71,7 +73,7 @@ mod tests {
     use crate::api::admission::fair::FairSemaphore;
 
     #[tokio::test]
-    async fn a_job_whose_future_was_dropped_ends_and_gives_its_place_back() {
+    async fn a_job_whose_future_was_dropped_ends_and_releases_its_permit() {
         let permits = FairSemaphore::of(1);
         let endless = |wanted: &Wanted| {
             while wanted.still() {

@@ -35,6 +35,7 @@ pub(in crate::api) enum MemoryUse {
     Copies,
     Script,
     Reply,
+    /// The copies that replication makes of a transaction.
     Agreement,
 }
 
@@ -47,6 +48,7 @@ pub(in crate::api) struct WorkPool {
     bounds: MemoryBounds,
     /// A single permit, held by the command at the head of the queue.
     queue: FairSemaphore,
+    /// How many large commands are in the queue.
     queued: AtomicUsize,
 }
 
@@ -81,11 +83,13 @@ pub(in crate::api) struct WorkMemory(Option<Arc<(Arc<WorkPool>, Mutex<HeldWork>)
 #[derive(Debug)]
 struct HeldWork {
     share: Share,
+    /// The peak bytes of each `MemoryUse`.
     uses: [usize; USES],
     reserved: usize,
     /// The size of the reservation that was refused. All further ones fail until the command has waited, so that it cannot ignore a
     /// refusal.
     lacks: Option<usize>,
+    /// The script has run out of the small amount of memory that scripts get first.
     has_large_script: bool,
 }
 
@@ -111,6 +115,7 @@ impl WorkMemory {
         }
         let total = held.uses.into_iter().fold(0, usize::saturating_add).min(work.bounds.request_work);
         if held.lacks.is_none() && total > held.reserved {
+            // A command that is becoming large must not overtake those in the queue.
             let would_pass =
                 work.is_large(total) && !work.is_large(held.reserved) && work.queued.load(Ordering::Relaxed) > 0;
             held.lacks = (would_pass || held.reserve(total).is_err()).then_some(total);
@@ -206,7 +211,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_lacks_memory_gives_back_its_own_and_is_passed_by_small_commands_alone() {
+    async fn a_waiting_command_releases_its_memory_and_only_small_ones_overtake_it() {
         let (pools, org, deadline) = start();
         let [first, second, later, small] = [(); 4].map(|()| pools.work.memory());
         first.hold(MemoryUse::Rows, 100 * MIB).unwrap();
@@ -225,7 +230,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_queue_does_not_stand_still_for_memory_that_no_work_will_give_back() {
+    async fn waiting_fails_early_if_the_memory_is_not_held_by_other_commands() {
         let (pools, org, deadline) = start();
         pools.mailboxes.add(400 * MIB);
         let waited =

@@ -1,7 +1,7 @@
 //! Optimistic concurrency control: runs commands on keys of one shard so that they take effect atomically, or not at all.
 //!
 //! ```text
-//!   rows ──► Scratch ──► commands ──► Transaction: still the same rows? ──► done
+//!   rows ──► buffer ───► commands ──► Transaction: still the same rows? ──► done
 //!    ▲                                      │ no
 //!    └────────── current rows ◄─────────────┘
 //! ```
@@ -36,7 +36,8 @@ use crate::types::{Ballot, Key, ShardId};
 
 /// The most attempts of one change while concurrent writes conflict with it.
 const ATTEMPTS_MAX: usize = 1_000;
-/// How often a write that keeps losing rounds is returned to the caller, which may forward it to a home. Later it backs off and retries.
+/// How often a write that keeps losing rounds is returned to the caller, which may forward it to the shard's home (the one node that runs
+/// contended commands). After that, the write backs off and retries here.
 const RETURNS_MAX: usize = 4;
 
 /// The keys whose versions differed from those in the transaction buffer, with their actual versions.
@@ -64,16 +65,21 @@ pub(in crate::api) struct Attempts<'a> {
     pages: Arc<PageSupply>,
     /// The rows that a quorum has returned. All other rows come from this node's copy.
     rows: RowsByKey,
-    /// The keys whose rows form one consistent snapshot, sorted.
+    /// The keys whose `rows` a quorum returned as one consistent snapshot, sorted. Commands that only read these need no further round.
     proved: Vec<Key>,
+    /// How many transactions were proposed so far.
     made: usize,
+    /// How many attempts ended as `Settled::Outbid`.
     returns: usize,
     pub(in crate::api) deadline: Deadline,
+    /// Counts the work's bytes against the limit on bytes in replication.
     load_permit: LoadPermit,
-    /// The permit of a command that has asked for more time. Such a command's writes stay in memory until they are chosen.
+    /// The permit for a *wide* command: one that touches so many rows that it has asked for more time. Few run at once, because their
+    /// writes stay in memory until they are chosen.
     wide_permit: Option<FairPermit>,
     /// Whether the work has waited for memory, or for this node to catch up.
     has_waited: bool,
+    /// `None` if writes have only the usual timeout.
     pub(in crate::api) overtime: Option<TimeoutExtension>,
 }
 
@@ -82,6 +88,7 @@ pub(in crate::api) struct TimeoutExtension {
     pub(in crate::api) deadline: Deadline,
     /// A write holds a strong reference while it waits beyond the usual timeout.
     pub(in crate::api) users: Weak<()>,
+    /// A write has waited beyond the usual timeout.
     pub(in crate::api) is_used: bool,
 }
 
@@ -201,6 +208,7 @@ impl Attempts<'_> {
         Ok(())
     }
 
+    /// Acquires `wide_permit`. If that takes a wait, the work is admitted anew and its rows are discarded.
     async fn take_wide_permit(&mut self) -> Result<(), ApiError> {
         if self.wide_permit.is_some() {
             return Ok(());
@@ -222,7 +230,7 @@ impl Attempts<'_> {
         Ok(())
     }
 
-    /// This wait does not count against the command's timeout.
+    /// Waits for the memory that the last attempt lacked. This wait does not count against the command's timeout.
     async fn wait_for_memory(&mut self) -> Result<(), ApiError> {
         // Release this first: a command that holds memory may be waiting for admission.
         self.load_permit.leave();
@@ -234,7 +242,7 @@ impl Attempts<'_> {
         Ok(())
     }
 
-    /// The next attempt is made with this node's copy again.
+    /// Discards the rows that a quorum has returned, so that the next attempt uses this node's copy again.
     fn forget_rows(&mut self) {
         (self.rows, self.proved, self.copy.listable) = (RowsByKey::new(), Vec::new(), Listable::NotYet);
         Arc::make_mut(&mut self.pages).expect_older_heads();
@@ -245,6 +253,7 @@ impl Attempts<'_> {
         self.proved.clear();
     }
 
+    /// Extends the timeout, if necessary, to that of a transaction of this size.
     fn allow_time(&mut self, keys: usize, bytes: usize) {
         self.deadline.within = self.deadline.within.max(self.service.time_to_transact(keys, bytes));
     }
@@ -282,6 +291,7 @@ impl Attempts<'_> {
     pub(in crate::api) async fn settle(&mut self, buffer: &TransactionBuffer) -> Result<Settled, ApiError> {
         let mut transaction = buffer.transaction();
         let is_proved = |(key, _): &(Key, Condition)| self.proved.binary_search(key).is_ok();
+        // Nothing is written, and all that was read is a quorum's snapshot, so there is nothing to check.
         if transaction.then.is_empty() && transaction.when.iter().all(is_proved) {
             return Ok(Settled::Done { version: Ballot::ZERO, overtaken: Vec::new() });
         }
@@ -318,7 +328,8 @@ impl Attempts<'_> {
         Ok(Settled::Refused { overtaken })
     }
 
-    /// [`Self::propose`] with the usual time and any overtime. After overtime, the usual time begins anew.
+    /// [`Self::propose`] within the usual timeout, or within its extension if there is one. If the extension is used, the usual timeout
+    /// starts again afterwards.
     async fn propose_in_time(
         &mut self,
         transaction: Transaction,
@@ -361,14 +372,17 @@ impl Attempts<'_> {
                 let outcome = service.write_with(&mut self.load_permit, at, update, left, on_loss).await?;
                 ((!is_refused(&outcome)).then(|| version_of([&outcome])), outcome.before)
             };
+            // The caller needs the row if it was refused, or wrote without reading.
             let is_news = version.is_none() || condition == Condition::Always;
             return Ok((version, is_news.then_some((key, row)).into_iter().collect()));
         }
         let reads = keys.iter().map(|key| (key.clone(), Change::Read)).collect();
+        // A blind write is one to a key that the transaction has no condition on.
         let is_blind =
             |key: &Key| !key.is_internal() && transaction.when.binary_search_by_key(&key, |(read, _)| read).is_err();
         let blind: Vec<_> = transaction.then.iter().map(|(key, _)| is_blind(key).then(|| key.clone())).collect();
         let is_only_read = transaction.when.is_empty() && transaction.then.is_empty();
+        // Read all keys in the `otherwise` branch, so that a refusal returns the current rows. An empty transaction does only that.
         *(if is_only_read { &mut transaction.then } else { &mut transaction.otherwise }) = reads;
         transact::check(&transaction)?;
         let transacted = service.transact_with(&mut self.load_permit, shard, transaction, left, on_loss);

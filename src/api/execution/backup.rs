@@ -21,6 +21,7 @@ const REPAIR_TIMEOUT: Duration = Duration::from_secs(20);
 /// A copy of a shard, and the permit that limits how many copies exist at once.
 pub struct Copied {
     pub copy: ShardCopy,
+    /// What is wrong with a salvaged copy. `None` if nothing is.
     pub(in crate::api) flaw: Option<Flaw>,
     _permit: OwnedSemaphorePermit,
 }
@@ -73,6 +74,7 @@ impl Service {
         Ok(Some(Copied { copy, flaw: flaw.or((!is_whole).then_some(Flaw::Behind)), _permit: permit }))
     }
 
+    /// Whether a majority of the shard's replicas is alive, according to gossip.
     fn has_majority(&self, shard: &ShardId) -> bool {
         let (membership, nodes) = (self.observe().membership(), self.observe().cluster().nodes);
         let slot_of = |node: &NodeStatus| Some(membership.slot_of(&node.node, node.storage_id?)?.replica());

@@ -61,6 +61,8 @@ impl Service {
             reads: Mutex::new(BatchReads { bytes: 0, share, refusal: None }),
             assembling: tokio::sync::Mutex::new(()),
         };
+        // Each key has one operation running at a time. Its future returns the operation's position, its result, and the key's remaining
+        // operations.
         let next_of = |mut ops: std::vec::IntoIter<(usize, BatchOp)>| {
             ops.next().map(|(place, op)| async move { (place, run.carry_out(op).await, ops) })
         };
@@ -92,6 +94,7 @@ struct BatchRun<'a> {
 }
 
 impl BatchRun<'_> {
+    /// Executes one operation of the batch.
     async fn carry_out(&self, op: BatchOp) -> Result<Outcome, ApiError> {
         let Batch { ref shard, reads, writes, timeout, .. } = self.batch;
         let at = |key| Address { shard: shard.clone(), key };

@@ -1,5 +1,8 @@
 //! Local reads of a node that [is behind](crate::replication::Replicator::is_behind). They ask a majority, or wait until the node has
-//! caught up, whichever is sooner. Without a majority they answer from the copy, as ever. Reads during a first copy are alike.
+//! caught up, whichever is sooner. Without a majority they answer from the copy, as usual.
+//!
+//! A node is behind after its start or an outage, until it has compared its rows with a majority. A *first copy* is the initial fetch of a
+//! shard that this node does not hold yet. Reads that arrive during one also take whichever answers sooner, the copy or a majority.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,13 +14,13 @@ use crate::store::Shard;
 use crate::store::update::Row;
 use crate::types::ShardId;
 
-/// Before a majority is asked again. A node that starts has none for a moment.
+/// The pause before a majority is asked again. A node that has just started reaches none for a moment.
 const BACK_OFF: Duration = Duration::from_millis(10);
 /// How long the read that begins a first copy waits for it.
 const FIRST_COPY_WAIT: Duration = Duration::from_millis(100);
 
 impl Service {
-    /// The row by a quorum. None if this node's copy is to answer.
+    /// Reads the key from a quorum. `Some(None)` means that it has no value, and `None` that this node's copy should answer instead.
     pub(super) async fn read_while_behind(&self, get: &Get) -> Result<Option<Option<Row>>, ApiError> {
         // A quorum knows nothing of a local write.
         if self.has_own(get) {
@@ -26,7 +29,7 @@ impl Service {
         self.while_behind(self.timeout(get.timeout), |left| self.read_row(&get.at, Some(left))).await
     }
 
-    /// What a `local` read finds once the shard's first copy is there, or what a majority tells before that.
+    /// Races the `local` read, which waits for the shard's first copy, against a quorum read.
     pub(super) async fn read_beside_first_copy<E>(
         &self,
         get: &Get,
@@ -37,7 +40,7 @@ impl Service {
         if self.has_own(get) {
             return local.await;
         }
-        // A small shard is whole after its first read, which then lasts through an outage.
+        // The read that starts the fetch waits briefly. A small shard is then complete after one read, and stays readable in an outage.
         if !self.replicator.holds(&get.at.shard)
             && let Ok(read) = tokio::time::timeout(FIRST_COPY_WAIT, &mut local).await
         {
@@ -50,8 +53,10 @@ impl Service {
         }
     }
 
-    /// A quorum read in place of a local one, which shows stored rows only. A quorum read that shares its round with writes may find
-    /// what a later one of them overwrites. It is answered once this node has stored the round's record, so that is read instead.
+    /// A quorum read in place of a local one. Like a local read, it returns only rows that were stored.
+    ///
+    /// A quorum read that shares its round with writes may see an intermediate value, which a later write of that round overwrites. In that
+    /// case the row is read from this node's store, which has the round's result by then.
     pub(super) async fn read_row(&self, at: &Address, timeout: Option<Duration>) -> Result<Option<Row>, ApiError> {
         let deadline = self.deadline(self.timeout(timeout));
         loop {
@@ -59,7 +64,7 @@ impl Service {
             if !row.as_ref().is_some_and(|row| row.upd.is_overwritten()) {
                 return Ok(row);
             }
-            // That fails while the shard's file is lost. The next round tells then.
+            // This fails while the shard's file is lost. The loop then tries another quorum read.
             if let Ok(Some(shard)) = self.store().find(&at.shard).await
                 && let Ok(stored) = shard.read_elsewhere(&at.key).await
             {
@@ -71,11 +76,12 @@ impl Service {
         }
     }
 
+    /// Whether the key has a local write: one that this node has acknowledged, and that the replicas have not agreed on yet.
     fn has_own(&self, get: &Get) -> bool {
         self.store().resident(&get.at.shard).is_some_and(|shard| shard.has_own(&get.at.key))
     }
 
-    /// [`Service::find`] for a local look at many keys.
+    /// [`Service::find`] for reading many keys. If the node is behind, it first tries to catch up on the shard.
     pub(in crate::api) async fn find_current(&self, shard: &ShardId) -> Result<Option<Arc<Shard>>, ApiError> {
         // A first copy is fetched from a majority anyway.
         if self.replicator.is_behind() && self.replicator.has_copy(shard) {
@@ -91,7 +97,8 @@ impl Service {
         tokio::time::timeout(within, self.catch_up(shard, Consistency::Quorum)).await.map_err(late)?
     }
 
-    /// What `ask` gets from a majority, in the time that it is given. None once the node has caught up, or if no majority answers.
+    /// Calls `ask`, a request to a majority, with the time left, and retries it until `within` has passed. Returns `None` once the node has
+    /// caught up, or if no majority answers.
     pub(super) async fn while_behind<T, F: Future<Output = Result<T, ApiError>>>(
         &self,
         within: Duration,

@@ -66,6 +66,7 @@ impl Caller {
         }
     }
 
+    /// Deletes `keys`, and adds those that had a value to `deleted`. Retries the deletions that were refused for a transient reason.
     async fn delete_all(
         &self,
         shard: &ShardId,
@@ -89,6 +90,7 @@ impl Caller {
                 }
             }
             keys = left;
+            // Progress restarts the stall timeout.
             if *deleted > before {
                 patience = Retries::of(self);
             }
@@ -100,6 +102,7 @@ impl Caller {
     }
 }
 
+/// Whether the error is transient, so that a retry may succeed.
 fn is_passing(why: &ApiError) -> bool {
     matches!(why, ApiError::Busy(_) | ApiError::RateLimited(_))
 }

@@ -55,7 +55,7 @@ pub struct Get {
 pub struct Write {
     pub at: Address,
     pub update: Update,
-    /// Which nodes have to have it when it is answered. A local write must be [blind](Update::blind).
+    /// Which nodes have to have it when it is answered. A local write must be [blind](Update::blind): independent of the current value.
     pub consistency: Consistency,
     /// How long the client waits; the service's default where none is named.
     pub timeout: Option<Duration>,

@@ -17,6 +17,7 @@ type KeyMutex = Arc<Mutex<()>>;
 pub(in crate::api) struct KeyLockWaiter<'a> {
     queues: &'a KeyLocks,
     at: Address,
+    /// Locking this waits for the request's turn: tokio's mutex is FIFO.
     pub(in crate::api) queue: KeyMutex,
 }
 

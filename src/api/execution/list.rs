@@ -80,6 +80,7 @@ pub(in crate::api) enum FullListing {
     /// The shard is not stored here.
     Nothing,
     Shard(HeldRows),
+    /// An org's list, which is held in memory.
     Org {
         /// All in memory.
         items: std::vec::IntoIter<Item>,
@@ -116,6 +117,7 @@ impl FullListing {
 impl Service {
     /// Starts [`Shard::rows_as_of`], if anything is stored in the shard. Orgs share the permits for snapshots. Otherwise one org's slow
     /// readers could keep all open shards from being closed, and no other shard could be opened.
+    /// `mark` is called at the moment of the snapshot, so that a watch can note its position in the change feed.
     pub(in crate::api) async fn hold(
         &self,
         shard: &ShardId,
@@ -279,6 +281,7 @@ impl Service {
     }
 }
 
+/// Refuses to list a whole org, unless `prefix` selects a kind of key that spans namespaces.
 fn check_spans_namespaces(prefix: &str) -> Result<(), ApiError> {
     if crate::store::is_cross_namespace_prefix(prefix) {
         return Ok(());
@@ -316,6 +319,7 @@ struct Merge {
     bytes: usize,
     rows: BTreeMap<(Key, Namespace), Item>,
     /// No key above this one may be shown on this page: some shard has more keys from here on.
+    /// `None` while no row has been left out.
     horizon: Option<Key>,
 }
 
@@ -385,6 +389,7 @@ impl Merge {
     }
 }
 
+/// The bytes of a row's key and value.
 fn weight(item: &Item) -> usize {
     item.key.as_str().len() + item.value.as_ref().map_or(0, |value| value.as_bytes().len())
 }

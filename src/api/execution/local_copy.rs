@@ -20,9 +20,11 @@ use crate::types::{Key, ShardId, ValueType};
 pub(in crate::api) struct LocalCopy {
     pub(in crate::api) shard: ShardId,
     pub(super) listable: Listable,
+    /// The request has the longer timeout of a large transaction, so it may load many keys.
     pub(in crate::api) has_time_for_many: bool,
 }
 
+/// Whether the copy is recent enough for its keys to be listed.
 #[derive(Clone)]
 pub(in crate::api) enum Listable {
     NotYet,
@@ -78,6 +80,7 @@ impl LocalCopy {
     }
 
     /// Some keys from a cursor on. Keys added in the transaction buffer come on the last page.
+    /// A cursor of 0 marks the last page. `only` restricts the keys to one type.
     pub(in crate::api) fn page(
         &self,
         only: Option<ValueType>,
@@ -88,6 +91,7 @@ impl LocalCopy {
         let walked = self.caught_up()?.map(|shard| shard.scan_keys(only, cursor, limit)).transpose();
         let mut walked = walked.map_err(|error| ApiError::from_store(error, Written::No))?.unwrap_or_default();
         let is_wanted = |kind| only.is_none_or(|only| only == kind);
+        // A key that the buffer has written is listed only if it still has a value of the wanted type.
         let is_left = |key: &Key| !buffer.is_written(key) || buffer.peek_kind(key).is_some_and(is_wanted);
         walked.keys.retain(is_left);
         if walked.cursor == 0 {
@@ -103,6 +107,7 @@ impl LocalCopy {
         Ok(walked)
     }
 
+    /// The shard to list, or `Stop::NeedsList` if the copy has to catch up first.
     fn caught_up(&self) -> Result<Option<&Arc<Shard>>, Stop> {
         match &self.listable {
             Listable::NotYet => Err(Stop::NeedsList),

@@ -46,7 +46,7 @@ pub(in crate::api) struct TakenLock {
 /// The period for which a lock is requested.
 #[derive(Debug, Clone, Copy)]
 struct Lease {
-    /// By the monotonic clock.
+    /// When the period began, by the monotonic clock.
     since: Duration,
     ttl: Duration,
     expires: Expiry,
@@ -169,6 +169,7 @@ impl Caller {
         }
     }
 
+    /// Starts a period of `ttl`. Fails while the cluster's time is in doubt, because the expiry could be wrong.
     fn lease(&self, at: &Address, ttl: Duration) -> Result<Lease, ApiError> {
         if self.is_time_in_doubt() {
             self.check(Want::Write(&at.shard))?;
@@ -184,6 +185,7 @@ impl Caller {
         let margin = self.config().max_skew.min(ttl / 2);
         // A machine that was paused finds out only during the round how much time has passed.
         let left = expires.after(self.time().max(token.nanos()));
+        // The whole seconds by which the cluster's time has advanced further than the monotonic clock.
         let skipped = Duration::from_secs((since + ttl).saturating_sub(self.monotonic() + left).as_secs());
         TakenLock {
             token,
@@ -192,6 +194,7 @@ impl Caller {
         }
     }
 
+    /// Describes the lock's holder for an error. `held` is the lock's row, or `None` if it is free.
     fn holder(&self, at: &Address, held: Option<&Row>) -> Box<Holder> {
         Box::new(Holder {
             lock: at.key.as_str().strip_prefix(PREFIX).unwrap_or_default().to_owned(),

@@ -50,10 +50,12 @@ impl Peers {
         }
     }
 
+    /// Sets the handler for the commands that other nodes forward to this one.
     pub(in crate::api) fn answer_with(&self, handler: impl Fn(Call) + Send + Sync + 'static) {
         *self.handler.write() = Some(Box::new(handler));
     }
 
+    /// Sends `request` to `node`, and returns the stream of its answers.
     pub(in crate::api) async fn call(
         &self,
         node: &NodeId,
@@ -102,6 +104,7 @@ impl Peers {
         self.transport.links().iter().map(|link| link.round_trip).max()
     }
 
+    /// Whether this node's round wrote this version.
     pub(in crate::api) fn is_own(&self, version: Ballot) -> bool {
         self.handshake.slot() == Some(version.slot())
     }

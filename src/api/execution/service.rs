@@ -74,12 +74,17 @@ pub struct Service {
     pub(in crate::api) this: Weak<Self>,
     config: ServiceConfig,
     pub(in crate::api) pools: Pools,
+    /// Admission by size: limits the bytes that are being replicated.
     pub(in crate::api) load: Load,
+    /// Permits to parse a large request body.
     pub(in crate::api) parsers: FairSemaphore,
+    /// Permits to hold a snapshot of a shard open, for a full list or a watch.
     pub(super) snapshots: FairSemaphore,
     pub(in crate::api) replicator: Arc<dyn Replicator>,
     store: Arc<Store>,
+    /// Reports the cluster's status.
     observe: Arc<dyn Observe>,
+    /// Changes the cluster's configuration. `None` without a cluster.
     govern: Option<Arc<dyn Govern>>,
     pub(in crate::api) clock: Arc<dyn Clock>,
     pub(in crate::api) store_jobs: FairSemaphore,
@@ -97,9 +102,11 @@ pub struct Service {
     pub(in crate::api) peers: OnceLock<Arc<Peers>>,
     /// Why collections may not be paged, and when the cluster said so.
     pages_refused: parking_lot::Mutex<Option<(ApiError, Duration)>>,
+    /// Whether the key browser's web page is served. Unrelated to the pages of collections.
     has_page: AtomicBool,
     pub(in crate::api) tracer: OnceLock<Arc<Tracer>>,
     draining: AtomicBool,
+    /// Whether a new cluster is still restoring itself from its backups.
     is_filling: AtomicBool,
     /// Cancelled once Redis clients may be served. If it is unset, they are served from the start.
     warm_up: OnceLock<CancellationToken>,
@@ -200,6 +207,7 @@ impl Service {
         self.warm_up.get_or_init(CancellationToken::new).clone().drop_guard()
     }
 
+    /// Waits until Redis clients may be served.
     pub(in crate::api) async fn warmed_up(&self) {
         if let Some(warm_up) = self.warm_up.get() {
             warm_up.cancelled().await;
@@ -331,6 +339,7 @@ impl Service {
         Ok(())
     }
 
+    /// The error with which the cluster refused paged collections, if it did so a moment ago.
     pub(in crate::api) fn recent_refusal_of_pages(&self) -> Option<ApiError> {
         let (why, at) = self.pages_refused.lock().clone()?;
         (self.monotonic() < at + PAGES_REFUSED_FOR).then_some(why)
@@ -468,6 +477,8 @@ impl Service {
         self.update(at, update, AckBy::Quorum, self.timeout(None), Written::Unknown).await
     }
 
+    /// Proposes an update that is already admitted. `by` says who must have it before the answer. `on_failure` is what an error reports
+    /// about whether it was written.
     async fn update(
         &self,
         at: Address,
@@ -514,6 +525,7 @@ impl Service {
         }
     }
 
+    /// Waits until this node has a copy of the shard, fetching one if necessary.
     pub(super) async fn fetch_copy(&self, shard: &ShardId) -> Result<(), StoreError> {
         if self.replicator.has_copy(shard) { Ok(()) } else { Ok(self.replicator.fetch_copy(shard).await?) }
     }
@@ -569,6 +581,7 @@ impl Service {
     }
 }
 
+/// Describes a single-key update to admission control.
 fn demand<'a>(at: &'a Address, update: &Update, consistency: Consistency, timeout: Option<Duration>) -> Demand<'a> {
     let (bytes, writes) = (update.change.weight(), update.change.may_write());
     Demand { shard: &at.shard, keys: std::slice::from_ref(&at.key), bytes, writes, consistency, timeout }

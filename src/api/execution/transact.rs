@@ -1,4 +1,6 @@
 //! Transactions over keys of one shard, for both dialects.
+//!
+//! A transaction is validated, admitted by its size, given its memory, and then proposed. A large one gets a longer timeout.
 
 use std::time::Duration;
 
@@ -49,6 +51,7 @@ impl Service {
         self.transact_on_loss(shard, transaction, timeout, OnLoss::Retry).await
     }
 
+    /// Like `transact`. `on_loss` says whether to retry or to return an error if the round keeps losing to other nodes.
     pub(in crate::api) async fn transact_on_loss(
         &self,
         shard: &ShardId,
@@ -62,6 +65,7 @@ impl Service {
             (self.pools.work.memory(), self.deadline(timeout.unwrap_or(self.config().timeout_max)));
         let mut load_permit = self.load.enter(demand(shard, &keys, &transaction, timeout)).await?;
         let held = memory.hold(MemoryUse::Agreement, AGREEMENT_COPIES.saturating_mul(load_permit.bytes()));
+        // The permit's estimate counts stored rows several times, so divide to get the size of the rows themselves.
         match memory.hold(MemoryUse::Rows, load_permit.bytes() / BUNDLED_TIMES).and(held) {
             Ok(()) => {}
             Err(Stop::NeedsMemory) => {
@@ -192,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn what_no_node_takes_is_told_apart() {
+    fn invalid_transactions_get_400_and_oversized_ones_413() {
         let large = Change::Put(Value::from(vec![0; TRANSACTION_BYTES_MAX]));
         let reads = vec![(key("a"), Change::Read); TRANSACTION_PARTS_MAX + 1];
         for (then, status) in [(Vec::new(), 400), (reads, 400), (vec![(key("a"), large)], 413)] {

@@ -1,6 +1,6 @@
 //! The transaction buffer: a snapshot of some keys of a shard, plus the changes that commands have made to them. Pure.
 //!
-//! Commands run on a [`TransactionBuffer`] one after the other, and each sees the writes of those before it. The buffer records which rows were read,
+//! Commands run on a [`TransactionBuffer`] in order, and each sees the writes of those before it. The buffer records which rows were read,
 //! so that its [`Transaction`] takes effect only if those are unchanged. The last command can be undone.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,6 +16,7 @@ use crate::store::transaction::{FOUND_BYTES_MAX, Transaction};
 use crate::store::update::{Change, Condition, Outcome, Row, Update, Verdict};
 use crate::types::{Ballot, Causes, Key, Value, ValueType};
 
+/// The most bytes of pub/sub messages that one command may publish.
 const MESSAGES_BYTES_MAX: usize = 8 * 1024 * 1024;
 
 /// Which version a key had, if it had a value.
@@ -43,9 +44,11 @@ fn bytes_of(row: Option<&Row>) -> usize {
 /// The state of one key in the buffer.
 #[derive(Debug, Clone, Default)]
 struct Cell {
+    /// The key's version when it was loaded.
     before: RowVersion,
-    /// The generation of the key's original collection, if that was paged.
+    /// The generation (the id that its pages share) of the key's original collection, if that was paged.
     life: Option<Generation>,
+    /// The row after the commands so far. `None` if the key has no value.
     now: Option<Row>,
     /// The transaction depends on the key's original row.
     is_read: bool,
@@ -54,6 +57,7 @@ struct Cell {
     keeps_expiry: bool,
     /// The current row has been reported to a client, which will also be given its version. So it must be stored as it is.
     is_sealed: bool,
+    /// The keyspace events to report for this write, such as `expire`.
     causes: Causes,
     /// The numbers of the last commands that used it and that wrote it.
     used_by: u32,
@@ -113,10 +117,10 @@ struct UndoLog {
     overhead: usize,
 }
 
-/// A transaction buffer. See the [module](self).
+/// The rows of one attempt, with the buffered writes of its commands. See the [module](self).
 #[derive(Debug, Clone)]
 pub(in crate::api) struct TransactionBuffer {
-    /// In Unix nanoseconds. None of the rows has expired by then.
+    /// The time at which the commands run, in Unix nanoseconds. None of the rows has expired by then.
     time: i64,
     clock_offset: ClockOffset,
     value_bytes_max: usize,
@@ -177,6 +181,7 @@ impl TransactionBuffer {
         self.value_bytes_max
     }
 
+    /// Whether the key is loaded, with or without a value.
     pub(in crate::api) fn covers(&self, key: &Key) -> bool {
         self.cells.contains_key(key)
     }
@@ -210,7 +215,7 @@ impl TransactionBuffer {
         self.cells.iter().filter(|(_, cell)| cell.is_used()).map(|(key, _)| key)
     }
 
-    /// How many rows its transaction has at most: keys, pages and anchors.
+    /// How many rows its transaction has at most: keys, pages, and an anchor row for each paged collection (see `page_changes`).
     pub(in crate::api) fn rows(&self) -> usize {
         let is_head = |cell: &Cell| cell.is_written && cell.now.as_ref().is_some_and(|row| row.value.is_paged());
         let keys = self.cells.values().map(|cell| usize::from(cell.is_used()) + usize::from(is_head(cell)));
@@ -280,12 +285,13 @@ impl TransactionBuffer {
         self.undo.breaks_seal |= is_sealed;
     }
 
-    /// Applies an update. If it is [blind](Update::blind) and the caller does not need its outcome, the key does not count as read.
+    /// Applies an update. If it is [blind](Update::blind) (independent of the current value) and its outcome is not needed (`is_asked` is
+    /// false), the key does not count as read.
     pub(in crate::api) fn update(&mut self, key: &Key, update: &Update, is_asked: bool) -> Outcome {
         let (time, max) = (self.time, self.value_bytes_max);
         let is_blind = !is_asked && update.blind().is_some();
         let before = self.cell(key, !is_blind).now.clone();
-        // Only writes in the outbox depend on the version of a deletion.
+        // The version of the key's deletion is given as zero, because only pending local writes depend on it.
         let outcome = update.evaluate(before, Ballot::ZERO, Ballot(time), max);
         if is_blind || outcome.verdict == Verdict::Written {
             self.put(key, outcome.after.as_ref().map(|row| row.value.clone()));
@@ -400,6 +406,7 @@ impl TransactionBuffer {
         self.undo.cells.iter().map(|(key, _)| key)
     }
 
+    /// What the last command has done, for charging it to its org.
     pub(in crate::api) fn effect(&self) -> CommandEffect {
         let only_moves = !self.undo.has_added;
         let growth = (self.undo.overhead > 0).then_some(self.undo.overhead as u64);
@@ -468,7 +475,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_made_a_difference_must_be_unchanged() {
+    fn only_keys_whose_original_row_was_read_get_a_condition() {
         let mut buffer = buffer(&[("a", "1".into()), ("b", "2".into()), ("c", "3".into())]);
         buffer.update(&key("a"), &Update::put("4".into()), false);
         assert_eq!(buffer.get(&key("a")), Some("4".into()), "which is known whatever was there");
@@ -516,14 +523,14 @@ mod tests {
     }
 
     #[test]
-    fn a_deletion_of_what_may_be_there_is_written() {
+    fn a_blind_delete_is_written_even_if_the_key_looks_absent() {
         let mut buffer = buffer(&[]);
         buffer.update(&key("a"), &Update::del(), false);
         assert_eq!(buffer.transaction().then, [(key("a"), Change::Del)], "another node may know of a value");
     }
 
     #[test]
-    fn what_expires_at_once_is_gone_at_once() {
+    fn an_expiry_in_the_past_deletes_the_key() {
         let ends = |after: i64| Some(Expiry(NOW + after));
         let mut buffer = buffer(&[("a", Value::from("1").expiring(ends(1_000_000)))]);
         buffer.update(&key("a"), &Update::always(Change::Expire(ends(-1_000_000))), true);
@@ -533,7 +540,7 @@ mod tests {
 
     /// The replicas report the value as live, by the time of their ballot, while this node's clock is ahead of its expiry.
     #[test]
-    fn what_is_said_to_be_there_is_there() {
+    fn a_loaded_row_is_live_even_if_this_clock_is_past_its_expiry() {
         let late = Value::from("1").expiring(Some(Expiry(NOW - 5_000_000_000)));
         let mut buffer = buffer(&[("a", late.clone())]);
         assert_eq!(buffer.get(&key("a")), Some(late.clone()));
@@ -543,7 +550,7 @@ mod tests {
     /// A copy that has missed a `RENAME` may show one generation under both keys. Without its anchor, the renamed collection would be
     /// swept.
     #[test]
-    fn a_head_that_comes_to_a_key_written_blindly_gets_its_anchor() {
+    fn moving_a_paged_collection_to_an_unread_key_writes_its_anchor() {
         let head = Value::from([&[Value::PAGED_FORMAT][..], &9_u64.to_be_bytes()].concat()).of_kind(ValueType::List);
         let mut buffer = buffer(&[("from", head.clone()), ("to", head)]);
         let moved = buffer.get(&key("from"));

@@ -1,7 +1,7 @@
 //! Watches: the current rows under a prefix, then every change to them, delivered at the watcher's own pace.
 //!
 //! ```text
-//!   since an id that can go on:                             changes ─► …
+//!   from a resumable event id:                              changes ─► …
 //!   otherwise:   Snapshot ─► rows … ─► SnapshotEnd(id) ─► changes after it ─► …
 //! ```
 //!
@@ -58,7 +58,7 @@ pub enum WatchEvent {
     Idle(EventId),
 }
 
-// The name that was released.
+// An alias that keeps the released name working.
 #[doc(hidden)]
 pub use self::WatchEvent as Told;
 
@@ -71,7 +71,8 @@ pub struct Watching {
 
 #[derive(Debug)]
 enum WatchStage {
-    /// The snapshot is being sent: the first rows are loaded, and any others are still to be read.
+    /// The snapshot is being sent. `first` has the rows loaded at the start, `rest` reads the others, and `began` is the snapshot's
+    /// position in the change feed.
     Snapshot {
         first: Option<Vec<Item>>,
         rest: Option<HeldRows>,
@@ -124,6 +125,7 @@ impl Watching {
         Some(told)
     }
 
+    /// The next chunk of the snapshot. After its end, the watch goes on to live changes.
     async fn of_snapshot(&mut self) -> Result<Vec<WatchEvent>, ApiError> {
         let WatchStage::Snapshot { first, rest, began } = &mut self.stage else { return Ok(Vec::new()) };
         self.watch.check_open()?;
@@ -145,6 +147,7 @@ impl Watching {
         Ok(told)
     }
 
+    /// Waits for the next changes, or returns a heartbeat.
     async fn live(&self) -> Result<Vec<WatchEvent>, ApiError> {
         loop {
             let is_idle = tokio::time::timeout(HEARTBEAT, self.watch.changed()).await.is_err();
@@ -160,6 +163,7 @@ impl Watching {
         }
     }
 
+    /// Converts a change of the feed into the watcher's event.
     fn tell(&self, event: Event) -> WatchEvent {
         let id = self.watch.event_id(event.number);
         match event.op {

@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn weights_count_then_closeness_then_order() {
+    fn offers_are_ranked_by_weight_then_specificity_then_order() {
         let offers = [("application/json", "json"), ("application/x-ndjson", "lines")];
         for (accept, expected) in [
             ("*/*", Some("json")),

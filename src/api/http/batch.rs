@@ -13,7 +13,7 @@
 //! ```
 //!
 //! A `put` has a `text`, which is stored as UTF-8, or a `value`: base64 in JSON and binary in MessagePack.
-//! A version is a string in JSON, where a number is read too, and an integer
+//! A version (`upd`) is a string in JSON, where a number is read too, and an integer
 //! in MessagePack. At most [`OPS_MAX`] operations and [`BODY_BYTES_MAX`] bytes.
 //! Operations on the same key take effect in their order, and others run concurrently. `?consistency=` applies to all operations. By
 //! default, gets are local and writes need a quorum. `?timeout=` applies to each operation.
@@ -154,6 +154,7 @@ pub(super) async fn handle(caller: Caller, request: Request) -> Result<Response,
     }
     let mut share = caller.answer_share(&shard.org);
     let run = caller.batch(Batch { shard: shard.clone(), ops, reads, writes, timeout }, &mut share);
+    // Only a batch without writes is cancelled if its client disconnects.
     let mut results = if is_get.contains(&false) { run.await } else { caller.presence().unless_left(run).await? };
     JsonView::new(&caller, &shard.org).show_reads(&mut results, &is_get).await;
     for error in results.iter().filter_map(|result| result.as_ref().err()) {
@@ -174,6 +175,7 @@ fn parse(format: Format, body: &[u8], caller: &Caller) -> Result<Vec<BatchOp>, A
     batch.ops.into_iter().enumerate().map(placed).collect()
 }
 
+/// Validates one operation of the body, and converts it for the service.
 fn checked(op: BatchOpBody, caller: &Caller) -> Result<BatchOp, ApiError> {
     let config = caller.config();
     let parse_key = |key: String| Key::parse_bytes(key.as_bytes(), config.key_bytes_max);
@@ -201,6 +203,7 @@ fn checked(op: BatchOpBody, caller: &Caller) -> Result<BatchOp, ApiError> {
     })
 }
 
+/// The results as they are sent. `is_get` says for each whether its operation was a read.
 pub(super) fn result_bodies(
     results: Vec<Result<Outcome, ApiError>>,
     is_get: &[bool],

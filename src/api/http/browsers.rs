@@ -38,6 +38,7 @@ fn is_same_origin(headers: &HeaderMap, is_tls: bool) -> bool {
     headers.get_all(ORIGIN).iter().all(is_host) && headers.get_all(SITE).iter().all(|site| site == "same-origin")
 }
 
+/// Whether the host is an IP address or `localhost`, which no DNS record can redirect.
 fn is_beyond_dns(host: &[u8]) -> bool {
     Authority::try_from(host).is_ok_and(|authority| {
         let name = authority.host();
@@ -50,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_page_lets_in_its_own_origin_and_no_other() {
+    fn only_requests_from_the_key_browsers_own_origin_are_allowed() {
         for (host, origin, site, is_own) in [
             ("localhost:8080", "http://localhost:8080", "same-origin", true),
             ("[::1]:1", "", "same-origin", true),

@@ -58,6 +58,8 @@ impl Conditions {
     /// Combines the conditions of a write into the single condition that its round evaluates.
     pub(super) fn of_write(self) -> Condition {
         use TaggedVersions::{Any, Listed};
+        // Holds if the key's version is in `upds`, or with `except` if it is not. `or_absent` says whether it holds for a key without a
+        // value.
         let among = |upds, except, or_absent| Condition::UpdAmong { upds, except, or_absent };
         match (self.if_match, self.if_none_match) {
             (None, None) => Condition::Always,
@@ -210,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_list_of_tags_is_refused() {
+    fn malformed_lists_of_entity_tags_are_refused() {
         let many = vec!["\"1\""; VERSIONS_MAX + 1].join(",");
         for bad in [
             "1",

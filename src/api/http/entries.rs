@@ -33,7 +33,8 @@ pub(super) trait ListEntry: Serialize + Send + 'static {
 #[derive(Debug, Default, Serialize)]
 pub(super) struct Placeholder([(); 0]);
 
-/// Answers `frame` with `entries` in its [`Placeholder`]. `share` is given back once the last is encoded.
+/// Responds with the envelope `frame`, with `entries` in its [`Placeholder`]. The memory reservation `share` is released once the last
+/// entry is encoded.
 pub(super) fn answer(format: Format, frame: &impl Serialize, entries: Vec<impl ListEntry>, share: Share) -> Response {
     let begun = BodyChunks::new(format, frame, entries, share).and_then(BodyChunks::into_response);
     accept::varying(begun.unwrap_or_else(|why| {
@@ -45,8 +46,10 @@ pub(super) fn answer(format: Format, frame: &impl Serialize, entries: Vec<impl L
 /// The chunks of a response that are still to be sent.
 struct BodyChunks<T> {
     format: Format,
+    /// The encoded envelope before the entries.
     head: Vec<u8>,
     entries: std::vec::IntoIter<T>,
+    /// The encoded envelope after the entries.
     tail: Vec<u8>,
     _share: Share,
 }
@@ -97,6 +100,7 @@ impl<T: ListEntry> BodyChunks<T> {
         let commas = if is_json { self.entries.len().saturating_sub(1) } else { 0 };
         let mut count = Count(self.tail.len() + commas);
         for entry in self.entries.as_mut_slice() {
+            // Take a JSON value out while the entry is measured, so that it is not encoded just to be counted.
             let aside = entry.value().filter(|_| is_json).map(|value| std::mem::take(&mut value.0));
             self.format.write(&mut count, entry)?;
             if let Some((value, bytes)) = entry.value().zip(aside) {
@@ -156,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn pieces_are_small_and_add_up_to_the_whole_answer_and_its_length() {
+    fn chunks_are_small_and_add_up_to_the_response_and_its_content_length() {
         for format in [Format::Json, Format::MsgPack] {
             for (count, bytes) in [(0, 0), (1, 1), (15, 70_000), (16, 70_000), (1_000, 254), (65_536, 0)] {
                 let entry = |n: usize| (n % 7 != 6).then(|| Blob(vec![b'['; bytes + n % 4].into()));

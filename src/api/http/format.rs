@@ -139,7 +139,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn errors_tell_their_place_in_either_format() {
+    fn errors_name_their_location_in_either_format() {
         #[derive(Debug, Deserialize, Serialize)]
         struct Body {
             ops: Vec<Op>,

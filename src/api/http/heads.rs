@@ -1,5 +1,5 @@
-//! Handles request heads that are malformed or too large. hyper answers these itself, with a bare status. This module replaces that
-//! response with an RFC 9457 problem, so that all errors on the socket have the same form.
+//! Handles request heads (the request line and headers) that are malformed or too large. hyper answers these itself, with a bare status.
+//! This module replaces that response with an RFC 9457 problem, so that all errors on the socket have the same form.
 //!
 //! hyper has no hook for this. But whatever it writes while no request is in flight must be its own response. So [`Traffic`] counts the
 //! requests in flight, and [`Tap`] inspects what is written.
@@ -82,8 +82,10 @@ pub(super) fn counted<F: Future<Output = Result<Response<Body>, Infallible>>>(
 pub(super) struct Tap<'a, S> {
     inner: &'a mut S,
     traffic: Arc<Traffic>,
-    /// The request count at the last moment when every response had been written.
+    /// The request count at the last flush, if every response had been written by then. While it equals the current count, no request is in
+    /// flight.
     quiet_at: Option<u64>,
+    /// The error that replaces hyper's response. Once it is set, whatever hyper writes is discarded.
     refusal: Option<ApiError>,
     /// True once the request line of the current request has been read to its end.
     has_line: bool,

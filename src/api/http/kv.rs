@@ -232,13 +232,14 @@ struct ListOptions {
     limit: Option<usize>,
     #[serde(default)]
     keys_only: bool,
-    /// Also leaves the values out, but includes their type and expiry.
+    /// Leaves the values out as `keys_only` does, but includes their type and expiry.
     #[serde(default)]
     describe: bool,
     consistency: Option<String>,
     timeout: Option<String>,
 }
 
+/// Lists the keys of a shard or an org: one page as JSON, or all of them as newline-delimited JSON if `Accept` prefers that.
 async fn list(caller: &Caller, scope: Scope, head: &Parts) -> Result<Response, ApiError> {
     if !matches!(head.method, Method::GET | Method::HEAD) {
         return Ok(other_method(&head.method, &format!("a list (a key is at {KEY_PATH})"), "GET,HEAD"));
@@ -297,6 +298,7 @@ pub(super) struct ItemBody {
     /// The number of elements of a paged collection, given instead of its value.
     #[serde(skip_serializing_if = "Option::is_none")]
     length: Option<usize>,
+    /// The row's version.
     upd: Ballot,
     /// In Unix nanoseconds.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -383,6 +385,7 @@ impl ShownRows {
     }
 }
 
+/// An error as the last line of a stream.
 fn last_line(error: &ApiError) -> Bytes {
     let mut line = serde_json::to_vec(&error.problem()).unwrap_or_default();
     line.push(b'\n');

@@ -189,6 +189,7 @@ pub(super) async fn body(caller: &Caller, mut body: Body, max: usize, what: &str
     Ok(Received { bytes, share })
 }
 
+/// Reads the body chunk by chunk, reserving its memory in `share`.
 async fn pieces(share: &mut Share, body: &mut Body, max: usize, what: &str) -> Result<Bytes, ApiError> {
     let too_large = || ApiError::TooLarge(format!("{what} has more than the {max} bytes allowed"));
     let announced = usize::try_from(HttpBody::size_hint(body).lower()).unwrap_or(usize::MAX);
@@ -196,6 +197,7 @@ async fn pieces(share: &mut Share, body: &mut Body, max: usize, what: &str) -> R
         return Err(too_large());
     }
     share.resize(announced)?;
+    // A body of one chunk stays in `first`. From the second chunk on, all are collected in `all`.
     let (mut first, mut all) = (Bytes::new(), BytesMut::new());
     let stalled = |_| ApiError::SlowClient(format!("{what} did not arrive in time: nothing came for {BODY_TIMEOUT:?}"));
     while let Some(frame) = tokio::time::timeout(BODY_TIMEOUT, body.frame()).await.map_err(stalled)? {

@@ -40,6 +40,7 @@ fn check(request: &Request) -> Result<(), ApiError> {
     Ok(())
 }
 
+/// Whether every item of a comma-separated header is `word`.
 fn is_each(list: &HeaderValue, word: &str) -> bool {
     list.as_bytes().split(|byte| *byte == b',').all(|one| one.trim_ascii().eq_ignore_ascii_case(word.as_bytes()))
 }

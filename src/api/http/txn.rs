@@ -71,6 +71,7 @@ struct IfBody {
     text: Option<String>,
 }
 
+/// What a condition requires of a key's version.
 #[derive(Debug)]
 enum UpdIs {
     Absent,
@@ -171,6 +172,7 @@ pub(super) async fn handle(
     let parse =
         move |body: &[u8], caller: &Caller| TxnParser { caller, keys: BTreeSet::new() }.transaction(format, body);
     let (transaction, _input) = body.parse(&caller, &shard.org, parse).await?;
+    // For each operation of each branch: its key if it is a get, and `None` if it writes.
     let [then, otherwise] = [&transaction.then, &transaction.otherwise].map(|branch| {
         branch.iter().map(|(key, change)| (*change == Change::Read).then(|| key.clone())).collect::<Vec<_>>()
     });
@@ -191,7 +193,8 @@ pub(super) async fn handle(
     Ok(entries::answer(answer_format, &frame, results, share))
 }
 
-/// Replaces the heads that `gets` found by their full collections. Each get fails separately, as the transaction has committed.
+/// Replaces each large collection that a get has found, so far only its head row, by the full value. `gets` has the key of each operation
+/// that is a get. Each get fails separately, as the transaction has committed.
 async fn assemble(
     caller: &Caller,
     mut assembler: VersionAssembler<'_>,
@@ -202,6 +205,7 @@ async fn assemble(
     let found =
         results.iter().zip(gets).filter_map(|(result, key)| key.as_ref().and(result.as_ref().ok()?.after.as_ref()));
     found.for_each(|row| assembler.keep(&row.value));
+    // `room` becomes an error once the response is too large, and all later collections fail with it.
     let (deadline, mut bytes, mut room) = (caller.deadline(caller.config().timeout_max), 0, Ok(()));
     for (result, key) in results.iter_mut().zip(gets) {
         let (Ok(Outcome { after: Some(row), .. }), Some(key)) = (&mut *result, key) else { continue };
@@ -223,6 +227,7 @@ async fn assemble(
     }
 }
 
+/// Splits a finished transaction into the response's envelope and its results. Gets beyond the size limit of a response become errors.
 fn told(
     Transacted { succeeded, outcomes }: Transacted,
     is_get: &[bool],
@@ -319,7 +324,7 @@ mod tests {
 
     /// The writes have committed, so the response cannot be refused as a whole.
     #[test]
-    fn no_more_is_read_than_an_answer_holds() {
+    fn gets_beyond_the_response_limit_fail_one_by_one() {
         let row = |bytes| Some(Row { value: Value::from(vec![0; bytes]), upd: Ballot(7) });
         let large = row(BATCH_REPLY_BYTES_MAX / 2);
         let read = |row: &Option<Row>| Outcome { verdict: Verdict::Unchanged, before: row.clone(), after: row.clone() };

@@ -50,6 +50,7 @@ pub(super) fn parse(kind: ValueType, sent: Bytes, bytes_max: usize) -> Result<Va
 
 /// Parses JSON as a collection. `bytes_max` limits each element, not their sum.
 pub(super) fn parse_large(kind: ValueType, json: &[u8], bytes_max: usize) -> Result<Value, ApiError> {
+    // Counts the unescaped quotes, two per string, to bound the memory of parsing before it starts.
     let quotes = || memchr::memchr_iter(b'"', json).count() - memchr::memmem::find_iter(json, b"\\\"").count();
     if json.len() > JSON_TIMES_MAX * bytes_max && quotes() / 2 > STRINGS_MAX {
         return Err(ApiError::TooLarge(format!("the {kind} has more than {STRINGS_MAX} strings; {IN_PORTIONS}")));
@@ -65,6 +66,7 @@ pub(super) fn parse_large(kind: ValueType, json: &[u8], bytes_max: usize) -> Res
     Ok(value)
 }
 
+/// Converts JSON to the stored form of a collection that is a single value, without pages.
 fn flat(kind: ValueType, json: &[u8]) -> Result<Bytes, ApiError> {
     collections::from_json(kind, json).map_err(|why| {
         ApiError::Invalid(format!("want the JSON of a {kind} that is not empty: {}", shortened(&why, ECHO_BYTES_MAX)))

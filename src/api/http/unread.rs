@@ -35,6 +35,7 @@ pub(super) async fn discard(request: Request, next: Next) -> Response {
     let is_waiting = request.headers().contains_key(EXPECT);
     let lend = |body| Body::new(Lent { body: Some(body), home: Some(home), is_waiting });
     let mut response = next.run(request.map(lend)).await;
+    // The channel closes without a message if the handler has read the whole body.
     let has_ended = match returned.await {
         Ok(Some(body)) => tokio::time::timeout(DISCARD_WITHIN, read_on(body)).await.unwrap_or(false),
         Ok(None) => false,
@@ -61,7 +62,7 @@ async fn read_on(mut body: Body) -> bool {
 /// A body that is sent back to the middleware when it is dropped, unless it was read to the end.
 struct Lent {
     body: Option<Body>,
-    /// Receives `None` if the rest of the body cannot be read.
+    /// The way back to the middleware. It carries `None` if the rest of the body cannot be read.
     home: Option<oneshot::Sender<Option<Body>>>,
     /// The client is waiting for `100 Continue`, which the first poll of the body triggers. Until then it sends no body.
     is_waiting: bool,

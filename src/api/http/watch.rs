@@ -150,6 +150,7 @@ impl WatchChunk {
     }
 }
 
+/// Encodes events as Server-Sent Events. A large value becomes separate chunks, which are encoded only as the client reads them.
 fn written(told: Vec<WatchEvent>, clock_offset: ClockOffset) -> Vec<WatchChunk> {
     let (mut out, mut pieces) = (BytesMut::new(), Vec::new());
     for told in told {
@@ -182,6 +183,7 @@ fn written(told: Vec<WatchEvent>, clock_offset: ClockOffset) -> Vec<WatchChunk> 
     pieces
 }
 
+/// The `error` event that ends a stream.
 fn last_words(error: &ApiError) -> Bytes {
     let mut out = BytesMut::new();
     event(&mut out, "error", None, &error.problem());
@@ -206,7 +208,7 @@ mod tests {
 
     /// Guards against 500 watchers each encoding a megabyte at once, read or not, while no other client is served.
     #[tokio::test]
-    async fn a_large_value_is_the_same_event_in_small_pieces() {
+    async fn a_large_value_is_the_same_event_in_small_chunks() {
         let (key, upd) = (Key::parse("\"value\":\"").unwrap(), Ballot(7));
         let value = Value::from((0..=u8::MAX).cycle().take(100_000).collect::<Vec<_>>());
         let mut sent = Vec::new();

@@ -65,6 +65,7 @@ impl GracefulStream {
         let _ = SockRef::from(&self.socket).shutdown(Shutdown::Read);
     }
 
+    /// Shuts down the input once the node is stopping.
     fn poll_stop(&mut self, context: &mut Context<'_>) {
         if !self.socket.is_deaf() && Pin::new(&mut self.stop).poll(context).is_ready() {
             self.socket.end_input();
@@ -175,6 +176,7 @@ pub(in crate::api) struct Guarded<S> {
     /// Bytes that are written but not yet sent.
     queue: VecDeque<BytesMut>,
     timeouts: ReadTimeouts,
+    /// The timers of the two `timeouts`. Each is `None` while it is not running.
     silence: Option<Pin<Box<Sleep>>>,
     unread: Option<Pin<Box<Sleep>>>,
     /// The bytes read and discarded during shutdown. Reading stops at the limit, or at the end of the input.
@@ -232,6 +234,7 @@ impl<S: AsyncRead + AsyncWrite + Incoming + Unpin> Guarded<S> {
         Err(self.broken(io::ErrorKind::TimedOut.into()))
     }
 
+    /// Marks the connection as failed, discards its queue, and returns `why`.
     fn broken(&mut self, why: io::Error) -> io::Error {
         self.is_broken = true;
         self.queue = VecDeque::new();
@@ -264,6 +267,7 @@ impl<S: AsyncRead + AsyncWrite + Incoming + Unpin> Guarded<S> {
         put
     }
 
+    /// Writes directly, by calling `write`, if nothing is queued. If the socket is full, queues `bufs` or waits for the client.
     fn write(
         &mut self,
         context: &mut Context<'_>,

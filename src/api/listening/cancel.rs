@@ -20,6 +20,7 @@ pub(in crate::api) struct Cancellation {
 
 /// Passes a wake-up on to the task, and remembers it.
 struct Relay {
+    /// The token has to be polled: it never was, or it has woken the task since.
     is_due: AtomicBool,
     task: AtomicWaker,
 }

@@ -45,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_line_tells_the_dialect() {
+    fn the_first_line_determines_the_dialect() {
         for (first, told) in [
             ("*", Some(Dialect::Resp)),
             ("PING\r\n", Some(Dialect::Resp)),

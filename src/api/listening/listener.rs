@@ -208,17 +208,23 @@ impl Server {
 struct AcceptContext {
     service: Arc<Service>,
     authorizer: Arc<Authorizer>,
+    /// The state that all connections share, such as the executor of Redis commands.
     shared: Arc<Shared>,
     replies: Arc<WaitingReplies>,
     permits_max: usize,
+    /// One permit for each connection that is served.
     permits: Arc<Semaphore>,
+    /// The smaller number of permits, of which a client that still needs a token takes one in addition.
     unauthenticated_permits: Arc<Semaphore>,
+    /// One permit for each connection that is being told that there are too many.
     refusals: Arc<Semaphore>,
     /// Stops the listeners, and ends the input of all connections except those of HTTP.
     stop: CancellationToken,
+    /// Ends the input of HTTP connections, which are served for longer during a shutdown.
     stop_http: CancellationToken,
     /// The connections that `stop` ends.
     not_http: TaskTracker,
+    /// Closes all remaining connections at the shutdown's deadline.
     abort: CancellationToken,
     connections: TaskTracker,
     tls: Option<Arc<PortTls>>,
@@ -233,6 +239,7 @@ impl std::fmt::Debug for AcceptContext {
 }
 
 impl AcceptContext {
+    /// The accept loop of the Unix socket. It also checks the socket file regularly, and reports on `blocked` why clients cannot connect.
     async fn accept(
         self,
         mut socket_file: SocketFile,
@@ -316,6 +323,8 @@ impl AcceptContext {
         }
     }
 
+    /// Starts a task that serves the connection, or one that sends it an error if there is no slot. If too many are being refused already,
+    /// the connection is just closed.
     fn admit(&self, stream: SocketStream) {
         let peer = match &stream {
             SocketStream::Left(unix) => unix.peer_cred().ok().map(|peer| Peer { uid: peer.uid(), gid: peer.gid() }),
@@ -373,11 +382,13 @@ impl AcceptContext {
         Ok((stream, dialect))
     }
 
+    /// Whether this client must use TLS on this port.
     fn needs_tls(&self, caller: &Caller) -> bool {
         let Some(bound) = self.bound.filter(|_| self.tls.is_some()) else { return false };
         !caller.presence().addresses().is_some_and(|[client, _]| may_be_plain(client, bound))
     }
 
+    /// Serves one connection, from detecting its dialect to closing it.
     async fn serve(self, stream: GracefulStream, caller: Caller, _permits: Vec<OwnedSemaphorePermit>) {
         let (_counted, not_http) = (Counted::new(&self), self.not_http.token());
         let mut first = BytesMut::with_capacity(4 * 1024);
@@ -396,6 +407,7 @@ impl AcceptContext {
             stream.socket().stop_with(self.stop_http.clone());
             drop(not_http);
         }
+        // RESP takes the bytes read so far as its input buffer. HTTP reads them again from the stream.
         let (input, again) = if is_resp { (first, Bytes::new()) } else { (BytesMut::new(), first.freeze()) };
         let backlog = self.replies.backlog();
         let mut guarded = Guarded::new(stream, again, Arc::clone(&backlog), READ_TIMEOUTS);

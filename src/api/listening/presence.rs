@@ -74,6 +74,7 @@ impl Presence {
         self.until(Self::has_hung_up, Duration::ZERO).await;
     }
 
+    /// Waits for the end of the input, over TCP for `tcp_grace` more, and then until `is_so` holds.
     async fn until(&self, is_so: fn(&Self) -> bool, tcp_grace: Duration) {
         let Self::Socket(socket) = self else { return std::future::pending().await };
         if let Some(socket) = socket.upgrade() {

@@ -36,6 +36,7 @@ impl PortTls {
         Ok((Arc::clone(&this), this.follow(files, pem)))
     }
 
+    /// Rereads the certificate files regularly. If they become invalid, the previous certificate stays in use.
     async fn follow(self: Arc<Self>, files: PortIdentity, mut used: PortPem) {
         let (outdated, mut complaint) = (metrics::gauge!(telemetry::PORT_CERTIFICATE_OUTDATED), None);
         loop {
@@ -201,7 +202,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_this_machine_does_without_tls_and_only_on_a_port_for_others() {
+    fn only_loopback_clients_of_a_non_loopback_port_may_skip_tls() {
         let may = |client: &str, bound: &str| may_be_plain(client.parse().unwrap(), bound.parse().unwrap());
         assert!(may("127.0.0.1:1", "0.0.0.0:6379") && may("[::ffff:127.0.0.1]:1", "[::]:6379"));
         assert!(!may("192.0.2.1:1", "0.0.0.0:6379") && !may("127.0.0.1:1", "127.0.0.1:6379"));

@@ -24,6 +24,7 @@ const AGE_MAX: Duration = Duration::from_secs(70);
 /// The longest that a message waits, from its arrival on.
 pub(super) const WAIT_MAX: Duration = Duration::from_secs(1);
 
+/// One commit: the shard, the key, and the version that was written.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct KeyVersion(pub(super) ShardId, pub(super) Key, pub(super) Ballot);
 
@@ -65,6 +66,7 @@ struct CommitRing {
 
 impl CommitRing {
     fn push(&mut self, version: KeyVersion) {
+        // Keep the dropped commit aside, unless the next one is of the same org and so stands in for it.
         if self.versions.len() == REMEMBERED_MAX
             && let Some(oldest) = self.versions.pop_front()
             && self.versions.front().is_none_or(|next| next.org() != oldest.org())
@@ -91,7 +93,8 @@ impl Subscriber for RecentCommits {
 }
 
 impl RecentCommits {
-    /// The org's commits after the first `listed` of all, newest first. `time` is the cluster's, in nanoseconds.
+    /// The org's recent commits that a peer has not been sent yet, newest first. `listed` is the count of all commits at the previous call,
+    /// and is updated. `time` is the cluster's, in nanoseconds.
     pub(super) fn list(&self, org: &Org, listed: &mut u64, time: i64) -> Vec<KeyVersion> {
         let CommitRing { versions, count, pushed_out } = &*self.ring.lock();
         let older = pushed_out.get(org).filter(|(place, _)| *place >= *listed).map(|(_, version)| version);

@@ -1,6 +1,9 @@
 //! Deduplicates messages that arrive by several paths, so that each is delivered once and in order. Pure.
 //!
 //! Each path keeps the order of an org's messages. So a message is new if its number is the highest so far.
+//!
+//! A *path* is the peer that a copy arrives from: the publishing node itself, or a voter that forwards between observers. Every voter
+//! forwards, so an observer gets several copies.
 
 use std::time::Duration;
 
@@ -35,8 +38,10 @@ struct MessagePath {
     at: Duration,
 }
 
+/// The state for one publishing process and org.
 #[derive(Debug, Default)]
 struct MessageSource {
+    /// The number of the last message that was delivered.
     delivered: u64,
     at: Duration,
     paths: Vec<MessagePath>,
@@ -45,6 +50,7 @@ struct MessageSource {
 #[derive(Debug, Default)]
 pub(super) struct DuplicateFilter {
     sources: KeyMap<(u64, Org), MessageSource>,
+    /// When silent sources were last dropped.
     swept: Duration,
 }
 
@@ -54,6 +60,7 @@ impl DuplicateFilter {
         self.sweep(now);
         let MessageSource { delivered, at, paths } = self.sources.entry((id.origin, org.clone())).or_default();
         let before = paths.iter().position(|path| path.peer == *peer).map(|place| paths.swap_remove(place));
+        // A path is in sync if it has brought nothing beyond what was delivered, so that its next message leaves no gap.
         let is_in_step = |path: &MessagePath| path.last <= *delivered;
         // A new path lacks the earlier messages, which may still be in transit on another path. The direct path never waits for them: it
         // starts when either end becomes a voter, and the voters then stop forwarding.
@@ -71,6 +78,7 @@ impl DuplicateFilter {
         self.sources.values_mut().for_each(|source| source.paths.retain(|path| path.peer != *peer));
     }
 
+    /// Drops the sources that have long been silent, or the older half if there are too many.
     fn sweep(&mut self, now: Duration) {
         let silent_since = if self.sources.len() >= SOURCES_MAX {
             let mut times: Vec<_> = self.sources.values().map(|source| source.at).collect();
@@ -92,6 +100,7 @@ mod tests {
     /// What is delivered, for every order in which the two paths can bring their messages after the first of path 0.
     fn deliveries(paths: [&[u64]; 2]) -> impl Iterator<Item = Vec<u64>> {
         let steps = paths[0].len() + paths[1].len();
+        // Bit n of `order` names the path of the nth arrival.
         let is_possible = move |order: &u32| order & 1 == 0 && order.count_ones() as usize == paths[1].len();
         (0..1 << steps).filter(is_possible).map(move |order| {
             let (mut filter, mut left) = (DuplicateFilter::default(), paths.map(<[u64]>::iter));

@@ -15,12 +15,14 @@ pub(super) struct CommitWait {
     pub(super) versions: Vec<KeyVersion>,
     /// By the monotonic clock.
     pub(super) arrived: Duration,
+    /// Tells this wait from later ones of the same org.
     id: u64,
 }
 
 /// What is to be done next.
 #[derive(Debug)]
 pub(super) enum RelayStep {
+    /// The caller must process this item now.
     TakeIn(RelayItem),
     /// The caller must call [`HeldMessages::release`] when this wait is over.
     Wait(CommitWait),
@@ -28,9 +30,10 @@ pub(super) enum RelayStep {
     Early,
 }
 
+/// One org's items, each with its time of arrival.
 #[derive(Debug, Default)]
 struct HeldQueue {
-    /// The wait that this item is queued behind.
+    /// The id of the wait that these items are queued behind.
     wait: u64,
     items: VecDeque<(RelayItem, Duration)>,
     bytes: usize,
@@ -41,6 +44,7 @@ pub(super) struct HeldMessages {
     by_org: BTreeMap<Org, HeldQueue>,
     bytes: usize,
     bytes_max: usize,
+    /// How many waits have begun, which is the id of the latest.
     waits: u64,
 }
 
@@ -49,6 +53,8 @@ impl HeldMessages {
         Self { by_org: BTreeMap::new(), bytes: 0, bytes_max, waits: 0 }
     }
 
+    /// Takes an item from the peer, and appends what to do to `steps`. The item is held if its org is waiting for commits. Beyond
+    /// `bytes_max`, the messages of the largest queue are released early.
     pub(super) fn push(&mut self, item: RelayItem, arrived: Duration, steps: &mut Vec<RelayStep>) {
         let org = match &item {
             RelayItem::Commits(versions) => versions.first().map(KeyVersion::org),
@@ -73,11 +79,13 @@ impl HeldMessages {
             let Some((item, arrived)) = queue.items.pop_front() else { return };
             (queue.bytes, self.bytes) = (queue.bytes - item.weight(), self.bytes - item.weight());
             self.pass(item, arrived, steps);
+            // If that item began a new wait, the loop ends and the rest stay queued behind it.
             queue.wait = self.by_org.get(&wait.org).map_or(wait.id, |next| next.wait);
         }
         self.by_org.insert(wait.org.clone(), queue);
     }
 
+    /// Handles an item that nothing holds back. Commits begin a new wait, and anything else is to be processed.
     fn pass(&mut self, item: RelayItem, arrived: Duration, steps: &mut Vec<RelayStep>) {
         let RelayItem::Commits(versions) = item else { return steps.push(RelayStep::TakeIn(item)) };
         let Some(org) = versions.first().map(|version| version.org().clone()) else { return };
@@ -108,7 +116,8 @@ mod tests {
         RelayItem::Commits(vec![KeyVersion(ShardId::parse(org, "n").unwrap(), Key::parse("k").unwrap(), Ballot(1))])
     }
 
-    /// What the steps do, by first letters, and their waits.
+    /// Drains the steps into a string and a list of waits. The string has each message's first byte, `.` for another item, and `!` for a
+    /// wait that was cut short.
     fn told(steps: &mut Vec<RelayStep>) -> (String, Vec<CommitWait>) {
         let (mut letters, mut waits) = (String::new(), Vec::new());
         for step in steps.drain(..) {

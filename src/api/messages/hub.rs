@@ -1,4 +1,7 @@
 //! The pub/sub hub of one node. It routes messages between local publishers, local subscribers and peers.
+//!
+//! A *topic* is a channel or a pattern. Each local subscriber has a *mailbox*, and each peer a *send queue*, which the relay (`relay.rs`)
+//! streams to it. Methods that take a `Slice` add their CPU cost to it, so that the calling task knows when to yield.
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -64,6 +67,7 @@ impl Hub {
         })
     }
 
+    /// Queues the message for the local subscribers, and for the peers that want it.
     pub(in crate::api) fn publish(&self, message: Publication, slice: &mut Slice) -> Result<Published, ApiError> {
         let routes = self.routes.read();
         let found = routes.matching(&message.channel, slice)?;
@@ -98,6 +102,7 @@ impl Hub {
         Ok(routes.matching(channel, slice)?.iter().map(|(_, audience)| routes.count(audience)).sum())
     }
 
+    /// Puts the message into the mailbox of each local subscriber in `found`.
     fn post(&self, message: Publication, found: &Subscribed<'_>, slice: &mut Slice) {
         let deliveries: usize = found.iter().map(|(_, audience)| audience.local.len()).sum();
         slice.spend((1 + deliveries) * (ITEM_STEPS + copy_steps(message.payload.len())));
@@ -184,6 +189,7 @@ impl Hub {
         self.visit(from, |routes, entry| routes.introduce(peer, send_queue, entry))
     }
 
+    /// Calls `visit` for one page of topics, starting at `from`. Returns where the next page starts, or `None` at the end.
     fn visit(
         &self,
         from: Bound<&Topic>,
@@ -195,6 +201,7 @@ impl Hub {
         entries.next().map(|(topic, _)| Bound::Included(topic.clone()))
     }
 
+    /// Updates the list of voters. If it has changed, announces the forwarded subscriber counts again.
     pub(crate) async fn set_voters(&self, me: &NodeId, voters: Vec<NodeId>) {
         let mut next = self.routes.write().set_voters(me, voters).then_some(Bound::Unbounded);
         while let Some(from) = next {
@@ -236,6 +243,7 @@ impl Hub {
         }
     }
 
+    /// Delivers a peer's message unless it is a duplicate. A voter also forwards an observer's message to the other observers.
     fn receive(&self, now: Duration, peer: &NodeId, call: u32, message: Publication, id: MessageId, slice: &mut Slice) {
         let routes = self.routes.read();
         let Ok(found) = routes.matching(&message.channel, slice) else { return };
@@ -274,6 +282,7 @@ impl Hub {
             .for_each(|send_queue| send_queue.put(RelayItem::Confirmed(mark)));
     }
 
+    /// Records a subscriber count that a peer has announced.
     fn set_remote(&self, peer: &NodeId, of: CountOf, topic: &Topic, count: u32, slice: &mut Slice) {
         let mut routes = self.routes.write();
         slice.spend(CHANGE_STEPS + topic.weight() + routes.send_queues.len() * ITEM_STEPS);
@@ -322,6 +331,7 @@ mod tests {
         for name in ["1", "2", "3", "3"] {
             subscribe(name, 1);
         }
+        // Each topic costs 1,025 bytes, so the third does not fit. It is not counted, but its messages are still sent.
         assert_eq!((pools.peer_subscriptions.taken(), hub.subscribers(&topic("3"))), (2 * 1_025, 0));
         assert!(is_sent("3"));
         subscribe("3", 0);

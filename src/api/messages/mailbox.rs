@@ -53,6 +53,7 @@ impl Posted {
 }
 
 /// The limit for one subscriber. It halves repeatedly as the total exceeds its limit, so that the slowest subscribers are cut off first.
+/// `excess` is the bytes by which the total exceeds its limit. Each `usual` bytes of it halve the result.
 fn bytes_max(usual: usize, excess: usize) -> usize {
     (usual >> excess.div_ceil(usual).min(16)).max(ALLOWANCE_BYTES)
 }
@@ -67,6 +68,7 @@ impl Drop for Posted {
 #[derive(Debug)]
 pub(in crate::api) struct Delivery {
     pub(super) posted: Arc<Posted>,
+    /// The pattern that matched, or `None` for a subscription to the channel itself.
     pub(in crate::api) pattern: Option<Bytes>,
 }
 
@@ -135,7 +137,7 @@ mod tests {
 
     /// On a busy node the batching delay is long, and large messages would exceed the subscriber's limit during it.
     #[test]
-    fn the_bell_ends_the_gathering_once_many_bytes_wait() {
+    fn the_subscriber_is_notified_of_the_first_message_and_once_many_bytes_wait() {
         let (mailbox, total) = (Mailbox::default(), Pool::new(PoolSpec::new("messages", 256 << 20), None));
         let channel = Topic::new(ShardId::parse("acme", "a").unwrap(), By::Channel, Bytes::new());
         let rings = [1, 1, GATHERED_BYTES_MAX, 1].map(|bytes| {

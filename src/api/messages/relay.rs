@@ -64,6 +64,8 @@ async fn answer_calls(service: Arc<Service>, mut calls: mpsc::Receiver<Call>, ot
     }
 }
 
+/// Sends the peer its send queue in batches, until either end closes. This node's existing subscriptions are announced page by page in
+/// between.
 async fn stream(hub: &Hub, peer: &NodeId, send_queue: &Arc<PeerQueue>, answers: &mpsc::Sender<Bytes>) -> Option<()> {
     let mut unintroduced = Some(Bound::Unbounded);
     loop {
@@ -106,6 +108,7 @@ pub(crate) async fn follow_peers<T>(
     }
 }
 
+/// Receives one peer's traffic, falling back to the older request if the peer refuses the current one. Returns `peer` when that ends.
 async fn follow(service: Arc<Service>, transport: Arc<dyn Transport>, peer: NodeId) -> NodeId {
     for request in [REQUEST, OLDER_REQUEST] {
         let Ok(answers) = transport.call(&peer, Bytes::from_static(request)).await else { return peer };
@@ -123,11 +126,14 @@ async fn follow(service: Arc<Service>, transport: Arc<dyn Transport>, peer: Node
 
 #[derive(Default)]
 struct StreamEnd {
+    /// At least one batch arrived, so the peer may have subscriptions to remove.
     has_heard: bool,
     /// The peer has answered with something else.
     is_refused: bool,
 }
 
+/// Processes the batches of one call until it has ended and no message is held any more. A *mark* is a numbered item that the peer wants
+/// confirmed once everything before it is processed.
 async fn listen(service: &Service, peer: &NodeId, mut answers: mpsc::Receiver<Result<Bytes, CallError>>) -> StreamEnd {
     let (mut held, mut waits) = (HeldMessages::new(service.memory().peer_messages / 4), FuturesUnordered::new());
     let (mut slice, mut steps, mut end, mut is_open) = (Slice::default(), Vec::new(), StreamEnd::default(), true);
@@ -165,6 +171,7 @@ async fn listen(service: &Service, peer: &NodeId, mut answers: mpsc::Receiver<Re
     }
 }
 
+/// Waits, for a bounded time, until local reads show the commits that precede a message.
 async fn wait_for_commits(service: &Service, peer: &NodeId, wait: CommitWait) -> CommitWait {
     let shown = service.messages.commits.shown(&wait.versions, service.store(), &*service.replicator);
     if tokio::time::timeout((wait.arrived + WAIT_MAX).saturating_sub(service.monotonic()), shown).await.is_err() {

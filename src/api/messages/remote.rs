@@ -14,7 +14,9 @@ use crate::types::NodeId;
 /// Whose subscribers a peer has counted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) enum CountOf {
+    /// The peer's own subscribers.
     Peer,
+    /// The subscribers on other observers, to which the peer, a voter, forwards messages.
     OtherObservers,
 }
 
@@ -31,6 +33,7 @@ impl RemoteTopics {
         Self { pool, unlisted: BTreeMap::new(), hasher: RandomState::new() }
     }
 
+    /// Whether the peer must be sent every message, because some of its topics did not fit.
     pub(super) fn wants_all(&self, peer: &NodeId) -> bool {
         self.unlisted.contains_key(peer)
     }

@@ -1,4 +1,7 @@
 //! Pub/sub routing: which peers get a message, and to which peers a subscription is announced.
+//!
+//! Observers (members without a vote) are not connected to each other, so voters forward messages between them. A voter *overflows* if it
+//! lacks the memory to track all topics of its observers. The observers then send it every message.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,6 +17,7 @@ use crate::types::NodeId;
 /// The most steps that pattern matching may take for one message.
 const MATCH_STEPS_MAX: usize = 8 * SLICE_STEPS;
 
+/// The topics that match one message, each with its subscribers.
 pub(super) type Subscribed<'a> = [TopicEntry<'a, Arc<Mailbox>>];
 
 /// The routing state. It is under one lock, so that a peer receives the changes of a topic in order.
@@ -71,6 +75,7 @@ impl Routes {
         self.send_queues.iter().filter(|(peer, send_queue)| send_queue.is_current() && !self.voters.contains(peer))
     }
 
+    /// The subscribed topics that match `channel`. Fails if the patterns take too long to match.
     pub(super) fn matching(
         &self,
         channel: &Topic,
@@ -87,6 +92,7 @@ impl Routes {
         })
     }
 
+    /// Changes a topic's local subscribers, and announces their new number to all peers.
     pub(super) fn change_local(&mut self, topic: &Topic, change: impl FnOnce(&mut Vec<Arc<Mailbox>>)) {
         let count = self.table.change(topic, |audience| change(&mut audience.local));
         for send_queue in self.send_queues.values() {
@@ -129,6 +135,7 @@ impl Routes {
         if is_forwarded { Some(there.unwrap_or(0) + forwarded) } else { there }
     }
 
+    /// Records a count that a peer has announced. A voter passes an observer's change on to the other observers.
     pub(super) fn set_remote(&mut self, peer: &NodeId, of: CountOf, topic: &Topic, count: u32) {
         self.remote.set(&mut self.table, peer, of, topic, count);
         if of == CountOf::Peer && self.forwards_for(peer) {
@@ -177,6 +184,7 @@ impl Routes {
         self.share_bounds();
     }
 
+    /// Announces to the peers that this node has begun or ceased to overflow, if it has.
     fn tell_overflow(&mut self) {
         let is_so = self.remote.wanting_all().any(|peer| self.forwards_for(peer));
         if std::mem::replace(&mut self.is_overflowing, is_so) != is_so {

@@ -41,9 +41,11 @@ pub(super) enum RelayItem {
     Subscribers(Topic, u32),
     /// The receiver confirms this once it has processed everything before it.
     Mark(u64),
+    /// The answer to the mark of this number.
     Confirmed(u64),
     /// Commits of one org. The receiver's copy must have them before it delivers the org's following messages.
     Commits(Vec<KeyVersion>),
+    /// A message, with the id by which its copies are deduplicated.
     Numbered(Publication, MessageId),
     /// The number of subscribers to which the sender, a voter, now forwards the receiver's messages.
     OtherObservers(Topic, u32),
@@ -79,7 +81,9 @@ pub(super) struct PeerQueue {
     bytes_max: usize,
     waiting: Mutex<Items>,
     pub(super) notifier: Notify,
+    /// The latest mark that the peer has confirmed.
     confirmed: watch::Sender<u64>,
+    /// The peer did not confirm a mark in time, so flushes do not wait for it.
     is_lagging: AtomicBool,
     /// The source of the commits that precede messages, and of the time. `None` if the peer does not support them.
     commits: Option<(Arc<RecentCommits>, Arc<Store>)>,
@@ -90,6 +94,7 @@ struct Items {
     queue: WeighedQueue<RelayItem>,
     /// The deliveries that the peer must make for the messages since the last confirmation.
     deliveries: usize,
+    /// The number of the latest mark.
     marks: u64,
     /// The number of other send queues that share this one's limit.
     sharing: usize,
@@ -105,7 +110,7 @@ impl PeerQueue {
         Self { bytes_max, commits, ..Self::default() }
     }
 
-    /// False for a peer that knows only plain messages, its sender's own subscribers, and marks.
+    /// Whether the peer speaks the current relay protocol. An older one knows only plain messages, its sender's own subscribers, and marks.
     pub(super) fn is_current(&self) -> bool {
         self.commits.is_some()
     }
@@ -140,6 +145,7 @@ impl PeerQueue {
         waiting.queue.bytes() > CONGESTED_BYTES || waiting.deliveries >= CONGESTED_DELIVERIES
     }
 
+    /// Queues the org's commits that the peer has not been sent yet, so that the next message does not overtake those writes.
     fn put_commits(&self, waiting: &mut Items, org: &Org) {
         let Some((recent, store)) = self.commits.as_ref().filter(|_| waiting.queue.bytes() <= self.share(waiting))
         else {
@@ -154,6 +160,7 @@ impl PeerQueue {
         }
     }
 
+    /// Queues an item. Beyond the limit messages are dropped, and far beyond it the queue is closed.
     fn put_into(&self, waiting: &mut Items, item: RelayItem) {
         waiting.is_closed |= waiting.queue.bytes() > CLOSED_TIMES * self.share(waiting);
         if item.message().is_some() && waiting.queue.bytes() > self.share(waiting) {
@@ -194,6 +201,7 @@ impl PeerQueue {
         }
     }
 
+    /// Records the peer's confirmation of `mark`, which ends the flushes that wait for it.
     pub(super) fn confirm(&self, mark: u64) {
         self.waiting.lock().deliveries = 0;
         self.is_lagging.store(false, Ordering::Relaxed);

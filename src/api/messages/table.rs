@@ -41,6 +41,7 @@ impl Topic {
         1024 + self.name.len() * if self.by == By::Pattern { 24 } else { 1 }
     }
 
+    /// Whether both topics are of the same kind and namespace.
     pub(super) fn is_beside(&self, other: &Self) -> bool {
         self.by == other.by && self.scope == other.scope
     }
@@ -53,6 +54,7 @@ pub(super) struct Audience<C> {
     pub(super) remote: BTreeMap<NodeId, u32>,
     /// For each voter, the number of subscribers on other observers that it forwards to.
     pub(super) forwarded: BTreeMap<NodeId, u32>,
+    /// The compiled pattern. `None` for a channel.
     glob: Option<Box<Glob>>,
 }
 
@@ -61,6 +63,7 @@ impl<C> Audience<C> {
         !self.remote.is_empty() || !self.forwarded.is_empty()
     }
 
+    /// The number of subscribers on `peer`.
     pub(super) fn at(&self, peer: &NodeId) -> usize {
         self.remote.get(peer).map_or(0, |count| *count as usize)
     }
@@ -182,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn patterns_that_begin_otherwise_cost_nothing() {
+    fn patterns_with_another_prefix_are_not_tried() {
         let patterns: Vec<_> = (0..10_000).map(|n| topic("x", By::Pattern, format!("user:{n}:*"))).collect();
         let (channel, budget) = (topic("x", By::Channel, "user:5000:mail"), Budget::of_steps(10 * ITEM_STEPS));
         assert_eq!(table(&patterns).matching(&channel, &budget).unwrap().len(), 1);

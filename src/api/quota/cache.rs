@@ -2,6 +2,9 @@
 //!
 //! Each node that holds the shard measures its own file, and grants its own writers credit in bytes. The shard's home node evicts keys by
 //! ordinary deletions. Their tombstones are garbage-collected within seconds, or they would outgrow the live keys.
+//!
+//! A *cache* is a shard that evicts keys at its limit instead of refusing writes. Its *home* is the reachable replica that ranks first for
+//! it. Writers spend the credit, and wait when none is left. `pressure.rs` decides on the amounts.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -68,15 +71,20 @@ impl CacheTask {
         }
     }
 
+    /// Measures the cache, grants credit and starts evictions, until the cache is idle, is a cache no longer, or the node stops.
     async fn keep(&self) -> Result<(), ApiError> {
         let Self { service, shard, throttle } = self;
+        // `collection_due`: since when a garbage collection of tombstones has been awaited.
         let (mut pressure, mut eviction, mut collection_due) = (Pressure::default(), JoinSet::new(), None);
+        // `last`: the previous measurement. `changed`: when the cache was last active. `stuck_until`: set after an eviction that freed
+        // nothing, to the time of the next try.
         let (mut last, mut changed, mut stuck_until) = (Footprint::default(), service.monotonic(), None);
         while let Some(ShardBound::Evicts(bound)) = service.quotas.bound_of(shard)
             && !service.is_draining()
             && service.monotonic() < changed + IDLE_AFTER
         {
             let (found, now) = (self.measure().await?, service.monotonic());
+            // If the oldest tombstone has changed, a garbage collection has run.
             collection_due.take_if(|_| found.oldest_tombstone != last.oldest_tombstone);
             let is_old = |oldest: Ballot| oldest.nanos() < service.store().time() - nanos(TOMBSTONE_GRACE);
             // Not worth it for a few tombstones, as each garbage collection reads all rows.
@@ -87,6 +95,7 @@ impl CacheTask {
                     service.replicator.collect_early(shard, TOMBSTONE_GRACE);
                 }
             }
+            // Whether tombstones can be expected to go soon. Only then do they count against the writers' credit.
             let is_collected =
                 self.meets_all_replicas() && collection_due.is_none_or(|due| now < due + COLLECTION_TIMEOUT);
             let EvictionPlan { credit, evict_to } = pressure.relief(bound, found, is_collected, self.is_home(), now);

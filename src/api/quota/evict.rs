@@ -1,4 +1,6 @@
 //! One eviction pass over a cache: deletes the chosen keys (the *victims*), except those that were written meanwhile.
+//!
+//! A cache is a shard that evicts keys at its size limit instead of refusing writes. Locks are never evicted.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -41,6 +43,7 @@ impl Service {
         Ok(has_victims)
     }
 
+    /// Deletes the victims that still have the version at which they were chosen, in one transaction.
     async fn delete_unchanged(&self, shard: &ShardId, mut group: Vec<Victim>) -> Result<(), ApiError> {
         // A refusal shows which keys have changed. The others are deleted in the next try, or in the next eviction.
         for _ in 0..2 {
@@ -69,6 +72,7 @@ impl Service {
     }
 }
 
+/// Splits the victims into groups that each fit into a small transaction.
 fn groups(victims: Vec<Victim>) -> Vec<Vec<Victim>> {
     let (mut groups, mut bytes) = (Vec::<Vec<Victim>>::new(), 0);
     for victim in victims {

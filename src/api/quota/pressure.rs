@@ -5,6 +5,8 @@
 //!                            evict down to here  │                  writers wait: tombstones count here
 //!                                     evict from here
 //! ```
+//!
+//! A cache is a shard that evicts keys at its size limit. Normally only its *home*, the reachable replica that ranks first for it, evicts.
 
 use std::time::Duration;
 
@@ -17,6 +19,7 @@ const HOME_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Default)]
 pub(super) struct Pressure {
+    /// The bytes without tombstones at the previous measurement.
     live_bytes: u64,
     /// Since when it has been too full without shrinking, by the monotonic clock.
     full_since: Option<Duration>,
@@ -33,6 +36,7 @@ pub(super) struct EvictionPlan {
 impl Pressure {
     /// Decides on credit and eviction from a measurement. Tombstones that are not being collected throttle no writer, as that would never
     /// end.
+    /// `bound` is the cache's limit in bytes, and `is_collected` says whether its tombstones are being garbage-collected.
     pub(super) fn relief(
         &mut self,
         bound: u64,
@@ -76,6 +80,7 @@ mod tests {
     #[test]
     fn another_node_evicts_if_the_home_does_not() {
         let mut pressure = Pressure::default();
+        // Each pair is a second and the bytes used then. The cache last shrinks at second 2, so the timeout ends at second 4.
         let evicts = [(0, 950), (1, 990), (2, 960), (3, 990), (4, 990), (5, 700), (9, 950)].map(|(second, used)| {
             pressure.relief(1_000, found(used, 0), true, false, Duration::from_secs(second)).evict_to.is_some()
         });

@@ -41,6 +41,7 @@ pub(crate) async fn report_use(service: Arc<Service>, authorizer: Arc<Authorizer
     }
 }
 
+/// The use of each limit by the fullest org or shard that it matches. `sizes` has the bytes of every shard.
 fn uses_of(orgs: &[OrgLimit], shards: &[ShardLimit], sizes: impl Iterator<Item = (u64, ShardId)>) -> Vec<LimitUse> {
     let (mut all, mut by_org) = (Vec::new(), BTreeMap::<Org, (u64, (ShardId, u64))>::new());
     for (bytes, shard) in sizes {
@@ -59,6 +60,7 @@ fn uses_of(orgs: &[OrgLimit], shards: &[ShardLimit], sizes: impl Iterator<Item =
             all.push(LimitUse { kind: "org", pattern: pattern.to_string(), bytes, bytes_max: *bytes_max, largest });
         }
     }
+    // Keep only the fullest of each limit.
     all.sort_by(|a, b| (a.kind, &a.pattern, b.bytes).cmp(&(b.kind, &b.pattern, a.bytes)));
     all.dedup_by(|a, b| (a.kind, &a.pattern) == (b.kind, &b.pattern));
     all
@@ -70,7 +72,7 @@ mod tests {
     use crate::api::access::{Pattern, ShardPattern};
 
     #[test]
-    fn each_limit_tells_of_its_fullest() {
+    fn each_limit_reports_its_fullest_org_or_shard() {
         let orgs = [OrgLimit { org: Pattern::Any, bytes_max: Some(100 << 20), requests_per_second_max: None }];
         let shards = [ShardLimit { shard: ShardPattern::parse("*/cache*").unwrap(), bytes_max: 10 << 20, evict: true }];
         let sizes = [("a", "cache", 8), ("a", "jobs", 1), ("b", "cache.1", 2), ("b", "jobs", 90)];

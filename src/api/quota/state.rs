@@ -18,9 +18,11 @@ pub(crate) struct ShardQuotas {
     pub(super) usage: Mutex<UsageBy<ShardId>>,
     /// The caches that currently have a task to keep them within their limit.
     pub(super) caches: Mutex<BTreeSet<ShardId>>,
+    /// The latest report of `report.rs`.
     pub(super) uses: Mutex<Vec<LimitUse>>,
 }
 
+/// A shard's limit in bytes, and what happens at it: writes are refused, or keys are evicted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::api) enum ShardBound {
     Refuses(u64),
@@ -56,6 +58,7 @@ impl ShardQuotas {
     }
 }
 
+/// How much of one limit is used, by the fullest org or shard that it matches.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct LimitUse {
     /// `org`, `shard` or `cache`.
@@ -73,6 +76,7 @@ impl LimitUse {
         self.bytes as f64 / self.bytes_max.max(1) as f64
     }
 
+    /// Sets the limit's gauge.
     pub(super) fn show(&self, ratio: f64) {
         metrics::gauge!(telemetry::LIMIT_USE, "kind" => self.kind, "limit" => self.pattern.clone()).set(ratio);
     }
@@ -88,7 +92,7 @@ impl LimitUse {
 }
 
 impl ShardQuotas {
-    /// One for each limit whose shard the caller may see.
+    /// The lines for `status`: one for each limit whose shard `shows` accepts.
     pub(in crate::api) fn lines(&self, shows: impl Fn(&ShardId) -> bool) -> Vec<String> {
         self.uses.lock().iter().filter(|used| shows(&used.largest.0)).map(LimitUse::line).collect()
     }

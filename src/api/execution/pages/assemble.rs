@@ -1,4 +1,7 @@
 //! Assembles a whole paged collection into one flat value. HTTP needs this, because it has no reads of single elements.
+//!
+//! A paged collection is stored as a tree of pages, and its key's row is the *head* of the tree. Writers may replace pages while they are
+//! being read. So a reader asks the store to retain the replaced pages of that collection until it is done.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -51,12 +54,14 @@ impl Service {
         Ok(found)
     }
 
+    /// A page supply that may read any number of pages.
     pub(in crate::api) fn pages_for_all(self: &Arc<Self>, shard: &ShardId) -> Arc<PageSupply> {
         let mut pages = PageSupply::new(Arc::clone(self), shard.clone());
         pages.has_time_for_many = true;
         Arc::new(pages)
     }
 
+    /// One attempt to read all pages under `head` into a flat value. Stops if a page or memory is missing.
     async fn flatten(
         &self,
         at: &Address,
@@ -78,6 +83,7 @@ impl Service {
     }
 }
 
+/// Retains the pages of this collection that are replaced from now on. Does nothing if the value is not paged.
 fn keep_pages_of(head: &Value, pages: &mut Arc<PageSupply>) {
     if let Some(life) = life_of(head) {
         Arc::make_mut(pages).keep_replaced(life);
@@ -143,7 +149,7 @@ impl Caller {
     }
 }
 
-/// The keys that a branch gets, and writes afterwards.
+/// The keys that a branch *takes*: it gets them, and writes them afterwards.
 fn taken_by(branch: &[(Key, Change)]) -> Vec<&Key> {
     let (mut got, mut taken) = (BTreeSet::new(), Vec::new());
     for (key, change) in branch {
@@ -210,7 +216,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_get_before_a_write_takes_a_collection() {
+    fn taken_by_lists_only_keys_that_are_read_and_then_written() {
         let (get, del) = (Change::Read, Change::Del);
         let branch = [("a", &get), ("b", &del), ("b", &get), ("c", &get), ("a", &del), ("d", &del)];
         let branch = branch.map(|(key, change)| (Key::parse(key).unwrap(), change.clone()));

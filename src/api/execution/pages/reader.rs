@@ -1,4 +1,7 @@
 //! The pages that one command reads and writes. It never waits for another node.
+//!
+//! Pages are the rows that hold the parts of a large collection. A page that is not available here is recorded as missing. `check` then
+//! fails, and the command runs again once the page has been fetched.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -31,10 +34,14 @@ pub(in crate::api) struct PageReader {
     writes: RefCell<Vec<PageWrites>>,
     /// A copy of the command's budget.
     budget: Budget,
+    /// How many pages were looked up.
     read: Cell<usize>,
+    /// The bytes of the pages that the command keeps in memory.
     kept_bytes: Cell<usize>,
+    /// The bytes of all pages that were read, kept or not.
     read_bytes: Cell<usize>,
     missing: RefCell<Vec<WantedPage>>,
+    /// Why the command must stop, other than for missing pages.
     stop: RefCell<Option<Stop>>,
 }
 
@@ -76,6 +83,7 @@ impl PageReader {
         Ok(self.writes.take())
     }
 
+    /// The page and its size in bytes. `None` if the wanted version is not available on this node.
     fn find(&self, wanted: WantedPage) -> Result<Option<(TreeNode, usize)>, Stop> {
         self.budget.pay(PAGE_STEPS)?;
         if self.read.replace(self.read.get() + 1) >= PAGES_IN_USUAL_TIME && !self.supply.has_time_for_many {
@@ -97,6 +105,7 @@ impl PageReader {
         Ok(self.supply.other_versions(&key).find_map(|page| open(&page)))
     }
 
+    /// Reserves memory for a page that was read.
     fn count(&self, bytes: usize, is_kept: bool) -> Result<(), Stop> {
         self.read_bytes.set(self.read_bytes.get() + bytes);
         self.kept_bytes.set(self.kept_bytes.get() + if is_kept { bytes } else { 0 });

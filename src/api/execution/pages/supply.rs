@@ -1,4 +1,8 @@
 //! The source of pages for one request, across all its attempts. It also fetches missing pages between attempts.
+//!
+//! A large collection is a tree of pages under a *head*, its key's row. A head names exact versions of its pages, so a page is missing if a
+//! writer has replaced it since the head was read, or if this node's copy is stale. The first retry only reads the head again. Later ones
+//! fetch the missing pages from a quorum.
 
 use std::collections::{BTreeMap, HashSet};
 use std::fmt;
@@ -36,9 +40,11 @@ pub(in crate::api) struct PageSupply {
     held: Option<Arc<Shard>>,
     /// The pages that writers have replaced since the last miss, so that a long read can continue on the collection as it was.
     replaced: Option<Arc<ReplacedRows>>,
+    /// The pages that were read from a quorum.
     fetched: BTreeMap<Key, Bytes>,
     /// Pages for which a quorum had other versions. No head that is read afterwards may point to them.
     gone: HashSet<WantedPage>,
+    /// How many attempts have lacked pages.
     refills: usize,
     /// The request may take as long as a large transaction.
     pub(in crate::api) has_time_for_many: bool,
@@ -79,6 +85,7 @@ impl PageSupply {
     }
 
     /// The value that a key gets for a collection, and the pages to write with it.
+    /// `form` is the collection after the command's change. No pages are returned if it needs none written.
     pub(in crate::api) fn stored(
         &self,
         form: &Form,
@@ -127,6 +134,7 @@ impl PageSupply {
         self.gone.clear();
     }
 
+    /// Whether replaced pages are being retained for this request.
     pub(super) fn is_keeping(&self) -> bool {
         self.replaced.is_some()
     }
@@ -136,8 +144,8 @@ impl PageSupply {
         self.refills > 1
     }
 
-    /// Prepares the next attempt of a read, named `what`, that lacked pages or memory. Returns how to read its heads. Any other stop is an
-    /// error.
+    /// Prepares the next attempt of a read, named `what`, that lacked pages or memory. Sets `heads` to the consistency with which to read
+    /// them next. Any other stop is an error.
     pub(in crate::api) async fn before_retry(
         self: &mut Arc<Self>,
         stop: Stop,
@@ -165,6 +173,7 @@ impl PageSupply {
         Ok(())
     }
 
+    /// Like `refill`, but keeps the retained pages, for a caller that does not read the heads again.
     pub(super) async fn refill_for_same_heads(
         &mut self,
         missing: MissingPages,
@@ -190,6 +199,7 @@ impl PageSupply {
         if self.has_fetched() { self.fetch(missing, deadline).await } else { Ok(()) }
     }
 
+    /// Reads the missing pages from a quorum, and records each as `fetched` or `gone`.
     async fn fetch(
         &mut self,
         MissingPages { pages, heads }: MissingPages,

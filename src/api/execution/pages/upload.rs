@@ -34,6 +34,7 @@ use crate::types::{Expiry, Key, ShardId, Value, ValueType};
 
 /// How long an upload lasts after its latest chunk.
 const UPLOAD_IDLE_MAX: Duration = Duration::from_secs(10 * 60);
+/// How errors about the protocol level name this feature.
 const WHAT: &str = "a collection of more than value_size_max";
 
 /// An upload in progress.
@@ -131,6 +132,7 @@ impl Service {
         };
         let transacted = Box::pin(self.transact(&upload.shard, transaction, upload.timeout)).await?;
         let mut outcomes = transacted.outcomes.into_iter();
+        // The outcomes are those of the destination and of the upload. If the upload is unchanged, the destination's condition failed.
         match (outcomes.next(), outcomes.next().and_then(|staged| staged.before)) {
             (Some(outcome), _) if transacted.succeeded => Ok(outcome),
             (Some(outcome), Some(staged)) if staged.upd == upd => {
@@ -151,11 +153,13 @@ impl Service {
         Box::pin(self.write(Write { at, update, consistency: Consistency::Quorum, timeout })).await.map(drop)
     }
 
+    /// The upload's row so far, by a quorum read. `None` if there is no such upload.
     async fn staged(&self, upload: &Upload) -> Result<Option<Row>, ApiError> {
         self.require_protocol(ProtocolLevel::PAGED_VALUES, WHAT).await?;
         Box::pin(self.get(Get { at: upload.at(), consistency: Consistency::Quorum, timeout: upload.timeout })).await
     }
 
+    /// A transaction buffer that holds only this row.
     fn buffer_of(&self, row: Option<(Key, Row)>) -> TransactionBuffer {
         let rows: BTreeMap<_, _> = row.into_iter().collect();
         TransactionBuffer::new(&rows, self.store().time(), self.store().clock_offset(), self.config().value_bytes_max)
@@ -246,6 +250,7 @@ fn extend(
 
 /// Each step counts as one write.
 impl Caller {
+    /// Checks rights, rate and quota for one step, which adds the value `more`, if any.
     async fn admit_upload(&self, shard: &ShardId, more: Option<&Value>) -> Result<&Arc<Service>, ApiError> {
         self.let_through(Want::Write(shard), shard, 1, more.map(|more| more.as_bytes().len() as u64)).await?;
         Ok(self.service())

@@ -1,4 +1,7 @@
 //! The pages that commands have written in a transaction buffer. Pure.
+//!
+//! Pages are the rows that hold the parts of a large collection. They are grouped by *generation*, the id that all pages of one collection
+//! share, so that only the pages of collections that still exist at the end are committed.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,6 +20,7 @@ type PageRows = BTreeMap<Key, Option<Bytes>>;
 /// Cheap to copy.
 #[derive(Debug, Clone, Default)]
 pub(in crate::api) struct WrittenPages {
+    /// The pages of each generation. `None` until the first is written.
     by_life: Option<Arc<BTreeMap<Generation, PageRows>>>,
     rows: usize,
     bytes: usize,
@@ -54,6 +58,7 @@ impl WrittenPages {
         Ok(())
     }
 
+    /// The writes and deletions of one generation's pages.
     pub(in crate::api) fn changes_of(&self, life: Generation) -> impl Iterator<Item = (Key, Change)> {
         let change = |page: &Option<Bytes>| page.clone().map_or(Change::Del, |page| Change::Put(page.into()));
         let rows = self.by_life.as_ref().and_then(|by_life| by_life.get(&life));
