@@ -1,4 +1,8 @@
-//! Time: what a clock is, and the hybrid logical clock that numbers rounds.
+//! Time: the `Clock` trait, two clocks that adjust the system's, and the hybrid logical clock that issues ballots.
+//!
+//! `CorrectedClock` moves a wrong system clock to where the other nodes' clocks are. `SteadyClock` shows the cluster's time, which runs on
+//! steadily when clocks are set. `HybridClock` turns a reading into a ballot: a *tick* (a coarse time) and the proposer's *slot* (its
+//! number).
 //!
 //! Protocol code never asks for the time; it is handed [`Now`]. Correctness never depends on any of this, only
 //! progress does.
@@ -80,6 +84,7 @@ impl ClockOffset {
     pub const NONE: Self = Self(0);
     const SECOND: i64 = 1_000_000_000;
 
+    /// The offset in whole seconds that is nearest to this many nanoseconds.
     pub(crate) fn nearest(nanos: i64) -> Self {
         Self(nanos.saturating_add(Self::SECOND / 2).div_euclid(Self::SECOND))
     }
@@ -137,6 +142,7 @@ impl SteadyClock {
         Arc::new(clock)
     }
 
+    /// Makes the clock show `time.wall` at the moment `time.monotonic`, and run on from there.
     pub fn set(&self, time: Now, clock_offset: ClockOffset, is_in_doubt: bool) {
         self.origin.store(time.wall.saturating_sub(nanos(time.monotonic)), Ordering::Relaxed);
         self.clock_offset.store(clock_offset.0, Ordering::Relaxed);
@@ -342,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_is_corrected_by_a_majority_only() {
+    fn a_clock_is_corrected_only_by_a_majority() {
         let correction = |ahead: &[i64]| correction(ahead, 2, Duration::from_secs(10));
         assert_eq!(correction(&[-60 * SECOND, -61 * SECOND]), Some(-60 * SECOND));
         assert_eq!(correction(&[60 * SECOND, 61 * SECOND]), Some(61 * SECOND));
@@ -387,7 +393,7 @@ mod tests {
     }
 
     #[test]
-    fn the_system_s_clock_is_right_where_a_majority_shows_the_same() {
+    fn the_system_clock_is_right_if_a_majority_shows_the_same() {
         let right = |ahead: &[i64], correction, voter| {
             is_system_clock_right(ahead, correction, voter, 2, Duration::from_secs(10))
         };

@@ -6,6 +6,8 @@
 //!   epoch e ── begin ─────► epoch e+1, joint ── finish ──► epoch e+2
 //! ```
 //!
+//! A *slot* is a member's number. In a *joint* configuration a decision needs a majority of both the old and the new voters.
+//!
 //! Each arrow is one conditional write of the register that holds the configuration, so two nodes that change it at
 //! once cannot both succeed. This module does not decide when `finish` may be written. The new voters must first have
 //! everything that the old ones chose, which `replication/quorum/voters/scan.rs` ensures.
@@ -239,6 +241,7 @@ impl Membership {
         if left == *self { Err(Refused::NoMember(node.clone(), self.member_names())) } else { Ok(left) }
     }
 
+    /// Pins `shard` to the voters `to` in the placement `next`, or unpins it if `to` is empty.
     fn pin(&self, next: &mut Placement, shard: &ShardId, to: &[NodeId]) -> Result<(), Refused> {
         if shard.is_system() {
             return Err(Refused::OwnShard(shard.clone()));
@@ -300,6 +303,7 @@ impl Membership {
         Some(VoterChange::Replace { node: lost.node.clone(), with: None })
     }
 
+    /// The slot in which `node` votes, if it does.
     fn voter_of(&self, node: &NodeId) -> Option<usize> {
         self.voters().find(|voter| voter.node == *node).map(Member::replica)
     }
@@ -308,6 +312,7 @@ impl Membership {
         self.voter_of(node).ok_or_else(|| Refused::NotAVoter(node.clone(), names(&self.voter_names())))
     }
 
+    /// The slot of a disk of `node` that has no vote, if there is one.
     pub(super) fn observer_of(&self, node: &NodeId) -> Option<usize> {
         let of_node = self.members.named(node).iter().rev().map(Member::replica);
         of_node.into_iter().find(|slot| !self.is_voter(*slot))
@@ -322,6 +327,7 @@ impl Membership {
     }
 }
 
+/// The message for a node that cannot be given a vote: it has one already, or is not among `members`, a comma-separated list.
 fn no_observer(node: &NodeId, members: &str) -> String {
     if members.split(", ").any(|member| member == node.as_str()) {
         return format!("{node} has a vote already; name a node that has none");
@@ -346,7 +352,7 @@ mod tests {
 
     /// Without this test, mutations of these functions are caught only by tests of whole nodes, or not at all.
     #[test]
-    fn who_votes_before_and_after_a_change_and_what_follows_on_what() {
+    fn each_step_of_a_change_has_the_right_voters_and_follows_the_last() {
         let old = three().register(&node("d"), StorageId(4)).unwrap().unwrap();
         let joint = old.begin(&VoterChange::Replace { node: node("a"), with: Some(node("d")) }).unwrap().unwrap();
         let done = joint.finish().unwrap();
@@ -373,7 +379,7 @@ mod tests {
 
     /// No other unit test checks which member a registration removes from a full list.
     #[test]
-    fn a_full_list_makes_room_by_an_observer_and_never_by_a_voter() {
+    fn a_full_list_drops_an_observer_and_never_a_voter() {
         let observer = |n: usize| (node(&format!("o{n}")), StorageId(1_000 + n as u64));
         let mut full = three();
         for n in 3..MEMBERS_MAX {
@@ -392,7 +398,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_needs_who_is_to_get_something_by_it() {
+    fn a_change_needs_only_the_nodes_that_gain_shards() {
         let (a, b) = (node("a"), node("b"));
         let shard = crate::types::ShardId::parse("acme", "x").unwrap();
         for (change, needed) in [
@@ -477,7 +483,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_is_left_may_decide_alone() {
+    fn a_surviving_node_can_be_forced_to_be_the_only_voter() {
         let back = three().register(&node("c"), StorageId(990)).unwrap().unwrap();
         let alone = back.forced(&node("a"), StorageId(u64::from(b'a'))).unwrap();
         assert_eq!((alone.epoch(), names_of(&alone)), (1001, vec!["a".to_owned()]));

@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn one_alone_writes_down_the_disks_of_all() {
+    fn only_the_first_voter_founds_the_cluster_and_records_all_disks() {
         let Founding::Found(founded) = decided("a", &["b", "c"]) else { panic!("all are there") };
         let disks: Vec<_> = founded.members().iter().map(|member| member.storage_id).collect();
         assert_eq!(disks, [Some(StorageId(9)), Some(StorageId(0)), Some(StorageId(1))]);

@@ -79,18 +79,18 @@ pub struct Hello {
     pub replication_factor: Option<usize>,
     /// Its wall clock when it said this, in Unix nanoseconds.
     pub wall: i64,
-    /// Its data directory.
+    /// The id of its data directory.
     pub storage_id: StorageId,
     /// A random number of its process; see [`Figures::run`].
     pub run: u64,
-    /// Its clock ceiling, as durable on its disk.
+    /// Its clock ceiling, as durable on its disk: it has promised or accepted no ballot above this.
     pub ceiling: Ballot,
     /// Its journal position, as durable on its disk.
     pub position: u64,
     /// It is a first voter on a new disk, and knows of no cluster yet: see [`super::founding`].
     #[serde(default)]
     pub is_new: bool,
-    /// What it remembers of the node it speaks to.
+    /// What it remembers of the receiver's disk, so that the receiver can tell whether it has lost data. `None` if they never met.
     #[serde(default)]
     pub remembered: Option<Remembered>,
 }
@@ -332,6 +332,7 @@ mod tests {
         }
     }
 
+    /// The text of the refusal that node a gives b's hello after this `change` to it.
     fn refused(change: impl FnOnce(&mut Hello)) -> String {
         let mut theirs = hello();
         change(&mut theirs);
@@ -365,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn what_an_earlier_version_says_without_a_word_on_replicas_means_all_voters() {
+    fn a_hello_without_a_replication_factor_means_all_voters() {
         let membership = local().membership.with_replication_factor(Some(2)).unwrap();
         let ours = Local { membership, ..local() };
         let refusal = judge(&ours, &hello(), &node("b")).unwrap_err().to_string();
@@ -377,7 +378,7 @@ mod tests {
     }
 
     #[test]
-    fn our_own_name_is_refused_and_who_is_no_member_or_in_another_epoch_is_not() {
+    fn our_own_name_is_refused_but_a_non_member_or_another_epoch_is_not() {
         let twin = Hello { node: node("a"), ..hello() };
         assert_eq!(judge(&local(), &twin, &node("a")), Err(Refusal::OurName(node("a"))));
         let observer = Hello { node: node("x"), slot: None, ..hello() };

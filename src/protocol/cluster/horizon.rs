@@ -1,8 +1,10 @@
 //! The *horizon*: how far the ballots of a cluster have advanced, which may be ahead of the clocks (rule 11). Pure: no clocks, no I/O.
 //!
-//! Ballots only rise. If clocks were once ahead, the ceilings on the voters' disks are in the future, and every ballot up to there is
-//! refused. As long as that affects only a minority of disks, a node goes by its own clock: one broken clock must not drag the others
-//! along. But if every majority includes such a disk, the cluster continues from that ceiling, however far ahead it is:
+//! A voter's *ceiling* is a bound on its disk: it has promised or accepted no ballot above it, and after a restart it refuses all up to it.
+//!
+//! Ballots only rise. If clocks were once ahead, the ceilings are in the future. As long as that affects only a minority of disks, a node
+//! goes by its own clock: one broken clock must not drag the others along. But if every majority includes such a disk, the cluster
+//! continues from that ceiling, however far ahead it is:
 //!
 //! ```text
 //!   ceilings of the voters, lowest first   10:00  10:00  11:00  ─► 10:00   the third is of no use until eleven, and need not be
@@ -49,6 +51,7 @@ impl Horizon {
         is_enough: impl Fn(&dyn Fn(usize) -> bool) -> bool,
     ) -> Ballot {
         let counted = |voter: &Known| (if voter.is_off { Ballot::ZERO } else { voter.ceiling }, voter.slot);
+        // `reached` counts all voters, and `needed` only the reachable ones. If `needed` stays higher for `PATIENCE`, it wins.
         let reached = lowest(voters.iter().map(counted), &is_enough).unwrap_or(Ballot::ZERO);
         let there = voters.iter().filter(|voter| voter.in_reach && !voter.is_off);
         let Some(needed) = lowest(there.map(counted), &is_enough).filter(|needed| *needed > reached) else {
@@ -80,6 +83,7 @@ mod tests {
 
     const HOUR: i64 = 3_600_000_000_000;
 
+    /// Reachable voters with sound clocks, whose ceilings are at these hours.
     fn voters(ceilings: &[i64]) -> Vec<Known> {
         let known =
             |(slot, hours): (usize, &i64)| Known { slot, ceiling: Ballot(hours * HOUR), in_reach: true, is_off: false };
@@ -90,12 +94,13 @@ mod tests {
         move |has| (0..of).filter(|slot| has(*slot)).count() > of / 2
     }
 
+    /// The horizon of these voters, in hours.
     fn hours(voters: &[Known]) -> i64 {
         Horizon::default().look(Duration::ZERO, voters, majority(voters.len())).0 / HOUR
     }
 
     #[test]
-    fn it_is_what_a_majority_cannot_do_without() {
+    fn the_horizon_is_the_lowest_ceiling_that_covers_a_majority() {
         assert_eq!(hours(&voters(&[10, 10, 11])), 10, "one disk ahead is done without");
         assert_eq!(hours(&voters(&[10, 11, 11])), 11);
         assert_eq!(hours(&voters(&[10, 11, 9_000])), 11, "and the one beyond is done without");
@@ -117,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_away_counts_as_last_heard_of_and_is_waited_for() {
+    fn an_unreachable_voter_counts_with_its_last_ceiling_for_a_limited_time() {
         let mut known = voters(&[10, 10, 11]);
         known[0].in_reach = false;
         let mut horizon = Horizon::default();

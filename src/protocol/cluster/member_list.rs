@@ -67,6 +67,7 @@ impl MemberList {
         from.split_at(from.iter().take_while(|member| member.node == *node).count()).0
     }
 
+    /// Changes the members, and rebuilds both indexes.
     pub(super) fn edit(&mut self, edit: impl FnOnce(&mut Vec<Member>)) {
         let mut members = self.by_name.to_vec();
         edit(&mut members);

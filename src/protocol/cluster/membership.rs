@@ -10,6 +10,7 @@
 //!                        epoch 2 (joint), 3, ...
 //! ```
 //!
+//! A *slot* is a member's number, which also makes its ballots unique. An *epoch* is the number of a configuration.
 //! A member is a *disk*: a node that comes back with another disk is another member, with another slot. Only epoch 1 does
 //! not name disks. There, a voter's disk is the one that it first connects with, and its peers remember which that was.
 
@@ -154,6 +155,7 @@ impl Membership {
         Self { epoch: FIRST_EPOCH, members: members.into(), now, next_slot, ..Self::unknown() }.checked()
     }
 
+    /// This configuration if it is valid, or else the first fault found.
     pub(super) fn checked(self) -> Result<Self, InvalidMembership> {
         if self.epoch < FIRST_EPOCH {
             return Err(InvalidMembership::NoEpoch);
@@ -365,6 +367,7 @@ impl Membership {
     fn newest(&self, node: &NodeId) -> Option<&Member> {
         let votes_already = |member: &&Member| self.now.voters.contains(&member.replica());
         let has_vote = |member: &&Member| self.is_voter(member.replica());
+        // `false` sorts first: a disk without a vote is newer than one that is gaining its vote, and that is newer than an old voter.
         self.members.named(node).iter().min_by_key(|member| (has_vote(member), votes_already(member)))
     }
 
@@ -496,7 +499,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_decides_for_nobody() {
+    fn an_empty_set_has_no_quorum_and_a_joint_one_needs_both_majorities() {
         assert!(!Quorums::majority_of([]).is_met(|_| true));
         let joint = Quorums::majority_of(0..3).and(Quorums::majority_of([0, 1, 3, 4, 5]));
         assert!(joint.is_met(|replica| [0, 1, 3].contains(&replica)) && !joint.is_met(|replica| replica < 3));
@@ -545,7 +548,7 @@ mod tests {
         }
 
         #[test]
-        fn what_decides_jointly_meets_both_what_decided_before_and_what_will(
+        fn a_joint_quorum_intersects_every_old_and_every_new_quorum(
             old in prop::collection::btree_set(0_usize..6, 1..6),
             new in prop::collection::btree_set(0_usize..6, 1..6),
             first in 0_u8..64, second in 0_u8..64

@@ -2,7 +2,8 @@
 //!
 //! A disk that forgot is another disk (rule 12): a voter that has lost promises and then votes again can undo what a
 //! majority chose. A new directory or a restored snapshot cannot know that it has lost anything, so its peers check its
-//! *figures* (disk id, ceiling and journal position) against those they saw before:
+//! *figures* against those they saw before. These are its disk id, its ceiling (a bound on the ballots that it has voted on) and its
+//! journal position. They come in the *hello*, the first message of a connection:
 //!
 //! ```text
 //!   hello(figures) ──► PeerMemory::observe ──► Standing      how we take its votes
@@ -67,6 +68,7 @@ pub struct Observed {
     pub changed_durably: bool,
 }
 
+/// What is remembered of one peer: its disk, and the highest figures seen of it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Memory {
     storage_id: StorageId,
@@ -75,10 +77,10 @@ struct Memory {
     /// Which run the figures came from; unknown after our own restart.
     #[serde(skip)]
     run: Option<u64>,
-    /// Once set, it stays until the node is replaced.
+    /// Why the disk is known to have lost data, if it is. Once set, it stays until the node is replaced.
     #[serde(default)]
     forgot: Option<String>,
-    /// Its last hello. The name is short, as all peers share the node header's 64 KiB.
+    /// The boot counter and protocol version in its last hello. The stored name is short, as all peers share the node header's 64 KiB.
     #[serde(rename = "v", default, skip_serializing_if = "Option::is_none")]
     spoken: Option<SeenVersion>,
 }
@@ -123,6 +125,7 @@ impl PeerMemory {
         if let Some(reason) = memory.forgot.clone() {
             return Observed { standing: Standing::Forgot { reason }, changed_durably: false };
         }
+        // Lower figures from the same process and disk were merely delayed, and prove no loss.
         let late = memory.run == Some(seen.run) && memory.storage_id == seen.storage_id;
         let lost = (!late).then(|| lost(&memory.remembered(), seen)).flatten();
         let Some(lost) = lost else {
@@ -179,7 +182,7 @@ impl PeerMemory {
         Self { peers: kept.map(|(node, memory)| (node.clone(), memory.clone())).collect(), required: self.required }
     }
 
-    /// The last hello of `node`, and its disk.
+    /// The disk of `node`, and the protocol version that its last hello showed.
     pub fn spoken(&self, node: &NodeId) -> Option<(StorageId, SeenVersion)> {
         self.peers.get(node).and_then(|memory| Some((memory.storage_id, memory.spoken?)))
     }
@@ -211,7 +214,7 @@ pub fn self_standing(mine: &Figures, remembered: &Remembered) -> Standing {
     }
 }
 
-/// Describes what `now` lacks compared with the earlier figures.
+/// Describes what `now` lacks compared with the earlier figures. `None` if it lacks nothing.
 fn lost(once: &Remembered, now: &Figures) -> Option<String> {
     if once.storage_id != now.storage_id {
         return Some(format!("storage id {} where it had {}", now.storage_id, once.storage_id));
@@ -298,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_is_meant_on_another_disk_starts_anew() {
+    fn a_node_is_judged_afresh_on_the_disk_that_the_configuration_names() {
         let mut memory = PeerMemory::default();
         let _ = memory.observe(&b(), &figures(1, 1, 10, 10));
         let lost = memory.observe(&b(), &figures(2, 2, 1, 1));
@@ -309,7 +312,7 @@ mod tests {
 
     /// Regression: if the expected disk had never been seen, whichever disk connected first was accepted.
     #[test]
-    fn who_is_meant_on_a_disk_before_he_was_ever_seen_must_come_with_it() {
+    fn a_node_never_seen_must_come_with_the_disk_that_is_expected() {
         let mut memory = PeerMemory::default();
         assert!(memory.expect(&b(), StorageId(2)), "news, to be written down");
         assert!(is_good(&memory.clone().observe(&b(), &figures(2, 1, 1, 1)).standing));
@@ -317,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn once_forgot_stays_so_across_our_restart_and_with_better_figures() {
+    fn a_loss_of_data_is_remembered_despite_restarts_and_higher_figures() {
         let mut memory = PeerMemory::default();
         let _ = memory.observe(&b(), &figures(1, 1, 10, 10));
         let _ = memory.observe(&b(), &figures(1, 2, 5, 5));
@@ -331,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn words_that_come_late_accuse_nobody() {
+    fn delayed_figures_are_not_taken_for_a_loss_of_data() {
         let mut memory = PeerMemory::default();
         let _ = memory.observe(&b(), &figures(1, 2, 10, 10));
         // Gossip of the run before, or of the directory before, overtaken by the hello.

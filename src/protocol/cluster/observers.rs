@@ -18,6 +18,7 @@ pub enum MemberChange {
 }
 
 impl MemberChange {
+    /// Whether `membership` already reflects this change.
     pub fn is_done_in(&self, membership: &Membership) -> bool {
         match self {
             Self::Join(node, disk) => {
@@ -56,6 +57,7 @@ impl Membership {
         next
     }
 
+    /// Whether `node` can register without evicting another: the list has space, or the node replaces its own earlier entry.
     fn has_capacity_for(&self, node: &NodeId) -> bool {
         self.members.len() < MEMBERS_MAX || self.observer_of(node).is_some()
     }
@@ -84,6 +86,7 @@ mod tests {
         MemberChange::Join(node(&format!("o{n:04}")), StorageId(n as u64))
     }
 
+    /// Three voters, and as many observers as make this many members.
     fn fleet(members: usize) -> Membership {
         cluster(3, None).with_changes(&(3..members).map(join).collect::<Vec<_>>(), &[])
     }
@@ -115,6 +118,7 @@ mod tests {
         let mut overdue = |seconds, present: &[usize]| {
             absences.overdue(Duration::from_secs(seconds), &fleet, &present.iter().copied().collect()).len()
         };
+        // There are 97 observers. The one in slot 3 is seen at 599 s, so it becomes overdue later than the rest.
         assert_eq!([overdue(0, &[]), overdue(599, &[3]), overdue(600, &[]), overdue(1_200, &[])], [0, 0, 96, 97]);
     }
 }

@@ -8,7 +8,8 @@
 //! not replicate, a voter acts like an observer: it proposes, and holds a copy only if its application uses one. The shard
 //! of the cluster's own registers is replicated by every voter.
 //!
-//! A change of voters asks these questions of its joint configuration, in this order:
+//! While the voters change, the configuration is *joint*: it holds the old and the new placement. A change asks it these questions, in
+//! order:
 //!
 //! | question | function | asked by |
 //! | --- | --- | --- |
@@ -294,7 +295,7 @@ mod tests {
 
     /// Without this test, mutations of these functions are caught only by tests of whole nodes, or not at all.
     #[test]
-    fn what_a_change_brings_to_whom() {
+    fn a_change_says_which_voters_gain_which_shards() {
         // All that is gained is a vote on everything.
         let three = cluster(3, None).register(&node("d"), StorageId(4)).unwrap().unwrap();
         let joint = three.begin(&VoterChange::Add(node("d"))).unwrap().unwrap();
@@ -332,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_is_not_begun_that_those_who_are_there_could_not_end() {
+    fn cannot_decide_says_which_quorum_a_change_would_lack() {
         let five = cluster(5, Some(3));
         let had: Vec<usize> = five.old_replicas(&shard("x")).into_iter().collect();
         let to: Vec<usize> = (0..5).filter(|slot| !had.contains(slot)).collect();
@@ -355,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_scanned_is_told_by_those_that_may_be_missing() {
+    fn a_scan_is_complete_only_if_few_enough_voters_are_missing() {
         let joint = cluster(5, Some(3)).begin(&VoterChange::Factor(Some(5))).unwrap().unwrap();
         let all_but = |olds: &'static [usize]| move |_, old| !olds.contains(&old);
         assert!(joint.is_scanned(all_but(&[3])) && !joint.is_scanned(all_but(&[3, 4])));
@@ -396,7 +397,7 @@ mod tests {
 
         /// What `is_scanned` takes for enough is enough on every shard.
         #[test]
-        fn enough_for_all_is_enough_for_each(
+        fn a_complete_scan_covers_a_majority_of_every_shard(
             factor in prop::option::of(1_usize..5), later in prop::option::of(1_usize..5), pairs in any::<u64>()
         ) {
             let Some(joint) = cluster(5, factor).begin(&VoterChange::Factor(later)).unwrap() else { return Ok(()) };

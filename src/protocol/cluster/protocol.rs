@@ -45,7 +45,8 @@ impl fmt::Display for ProtocolLevel {
     }
 }
 
-/// What a node's hello showed: the boot counter of its disk, then its newest version. Of two, the greater is the later.
+/// What a node's hello (its first message) showed: the boot counter of its disk, then its newest protocol version. Of two, the greater is
+/// the later.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct SeenVersion(pub u64, pub u16);
 
@@ -59,7 +60,7 @@ impl SeenVersion {
     }
 }
 
-/// The latest hello of each node that any of the nodes asked has seen.
+/// The latest protocol version seen of each node, gathered from several nodes before the level is raised.
 #[derive(Debug, Default)]
 pub struct VersionSurvey(BTreeMap<NodeId, SeenVersion>);
 
@@ -87,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_latest_start_of_a_node_counts_in_whatever_order_it_is_told() {
+    fn the_latest_start_of_a_node_counts_in_whatever_order_it_is_reported() {
         let c = NodeId::parse("c").unwrap();
         let obstacle = |told: &[SeenVersion]| {
             let mut survey = VersionSurvey::default();

@@ -26,7 +26,7 @@ impl Membership {
         is_news.then(|| Self { epoch: self.epoch + 1, next: Some(next), ..self.clone() })
     }
 
-    /// The old voters that are left, and that some new voter has yet to compare its rows with.
+    /// The surviving old voters that some new voter has yet to compare its rows with. `has_compared` takes a new and an old voter's slot.
     pub fn not_compared(&self, lost: &BTreeSet<usize>, has_compared: impl Fn(usize, usize) -> bool) -> BTreeSet<usize> {
         let left = self.old_voters().difference(lost).copied();
         left.filter(|old| !self.new_voters().iter().all(|new| has_compared(*new, *old))).collect()

@@ -24,7 +24,9 @@ pub fn ordinal(set: &str, pod: &str) -> Option<usize> {
 
 /// The wanted voters, together with one node's view of the cluster.
 pub struct WantedVoters<'a> {
+    /// The name of the `StatefulSet`.
     pub set: &'a str,
+    /// How many pods it should have. This is Kubernetes' word, not the replicas of a shard.
     pub replicas: usize,
     pub membership: &'a Membership,
     /// The slots of the connected members, this node included.
@@ -70,6 +72,7 @@ impl WantedVoters<'_> {
         Some(parts.join("; "))
     }
 
+    /// The removal that is due: an absent voter first, then the highest ordinal. `None` if there is none, or it could not finish.
     fn next_removal(&self) -> Option<VoterChange> {
         let number = |voter: &Member| ordinal(self.set, voter.node.as_str());
         // A node from outside the set is not about to stop, so it keeps its copy until all pods have theirs.
@@ -78,15 +81,18 @@ impl WantedVoters<'_> {
         Some(VoterChange::Remove(first.node.clone())).filter(|removal| self.can_end(removal))
     }
 
+    /// Whether the change is possible, and enough voters are connected to finish it.
     fn can_end(&self, change: &VoterChange) -> bool {
         let joint = self.membership.begin(change).ok().flatten();
         joint.is_some_and(|joint| joint.cannot_decide(|slot| self.connected.contains(&slot)).is_none())
     }
 
+    /// The voters that are not wanted.
     fn surplus(&self) -> impl Iterator<Item = &Member> {
         self.membership.voters().filter(|voter| self.replicas > 0 && !self.wants(&voter.node))
     }
 
+    /// The names of the wanted pods that have no vote.
     fn missing(&self) -> Vec<String> {
         let voters: BTreeSet<_> = self.membership.voters().map(|voter| voter.node.as_str()).collect();
         let pods = (0..self.replicas.min(VOTERS_MAX)).map(|number| format!("{}-{number}", self.set));
@@ -109,6 +115,7 @@ mod tests {
     /// By slot. The last is a Deployment's pod.
     const NODES: [&str; 6] = ["app-0", "app-1", "app-2", "app-3", "app-4", "app-5d9c-x2"];
 
+    /// Every non-empty set of slots.
     fn subsets() -> impl Iterator<Item = BTreeSet<usize>> {
         (1..1 << NODES.len()).map(|bits: usize| (0..NODES.len()).filter(|slot| bits >> slot & 1 == 1).collect())
     }

@@ -1,5 +1,8 @@
 //! Garbage collection of tombstones (rule 10): which shards are due, and whether all replicas hold the rows that make it safe.
 //!
+//! A *tombstone* is the row that a deletion leaves. It is kept for a *grace* period. G below becomes the shard's *GC floor*, the ballot up
+//! to which tombstones are removed:
+//!
 //! ```text
 //!   a deletion older than twice the grace ─► G := now − grace ─► every replica refuses ≤ G ─► old rows compared ─► floor := G
 //! ```
@@ -12,7 +15,8 @@
 //! comparison. It was complete then, and stays so: nothing new is chosen up to G, and rows are only replaced by ones chosen above G.
 //!
 //! **If ballots are ahead of the clock**, because the cluster's clocks once were, a ballot does not show its age. This process then samples
-//! its ceiling over time. The ceiling of an hour ago stands for the time of an hour ago: ballots below it are about that old.
+//! its ceiling, a bound on the ballots that it has voted on. The ceiling of an hour ago stands for the time of an hour ago: ballots below
+//! it are about that old.
 //!
 //! Pure. The I/O is in `quorum/garbage/collect.rs`.
 
@@ -66,6 +70,7 @@ impl Schedule {
         if ahead <= nanos(AHEAD_OF_TIME) {
             return self.noted.clear();
         }
+        // Spaced so that half of the samples span the age at which a tombstone is due.
         let apart = self.grace * GRACES_NOTED / u32::try_from(NOTES_MAX / 2).unwrap_or(u32::MAX);
         if self.noted.back().is_none_or(|(at, _)| now.monotonic.saturating_sub(*at) >= apart) {
             self.noted.push_back((now.monotonic, ceiling));
@@ -83,7 +88,7 @@ impl Schedule {
         Ballot(now.wall.saturating_sub(nanos(time))).max(noted.map_or(Ballot::ZERO, |(_, ceiling)| *ceiling))
     }
 
-    /// Updates the set of shards that have tombstones. Returns some whose tombstones need counting.
+    /// Takes the summaries of the shards that have tombstones, and drops all other shards. Returns some whose tombstones need counting.
     pub fn keep(&mut self, remembering: &BTreeMap<ShardId, Summary>) -> Vec<ShardId> {
         self.shards.retain(|shard, _| remembering.contains_key(shard));
         let is_known = |shard: &ShardId, sum: u64| self.shards.get(shard).is_some_and(|known| known.sum == sum);
@@ -105,7 +110,8 @@ impl Schedule {
             known.not_before <= now.monotonic && known.tombstones.oldest.is_some_and(|oldest| oldest < old)
         };
         let due = self.shards.iter().filter(|(_, known)| is_due(known)).map(|(shard, _)| shard.clone());
-        // Use a ballot that no round has. A proposer that found its own ballot in a lineage would take it for that of a record.
+        // `overwritten` marks the floor as a ballot that no round has. Otherwise a proposer that found its own ballot in a lineage (a
+        // row's recent versions) would take it for that of a record.
         (due.collect(), self.ago(now, 1).overwritten())
     }
 
@@ -131,7 +137,8 @@ impl Schedule {
     }
 }
 
-/// A comparison of the old rows of all replicas. It is done once each bucket has been equal on all of them at least once.
+/// A comparison of the old rows of all replicas. It holds the buckets that have been equal on all of them at least once, and is done when
+/// that is every bucket.
 #[derive(Debug, Default)]
 #[cfg_attr(test, derive(Clone))]
 pub struct Agreement(Buckets);
@@ -162,11 +169,13 @@ mod tests {
         Now { wall: i64::try_from(seconds).unwrap() * 1_000_000_000, monotonic: Duration::from_secs(seconds) }
     }
 
+    /// Summaries of shards, each given by its name and the checksum of its tombstones.
     fn remembering(shards: &[(&str, u64)]) -> BTreeMap<ShardId, Summary> {
         let summary = |dead| Summary { sum: Sum { live: 0, dead }, floor: Ballot::ZERO };
         shards.iter().map(|(name, dead)| (shard(name), summary(*dead))).collect()
     }
 
+    /// The digest of live rows, each given by its key and version.
     fn digest(rows: &[(&str, i64)]) -> Digest {
         let mut digest = Digest::new(Ballot::ZERO);
         for (key, upd) in rows {
@@ -176,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn a_deletion_is_remembered_for_one_to_two_times_the_grace() {
+    fn a_tombstone_is_kept_for_one_to_two_grace_periods() {
         let mut schedule = Schedule::new(Duration::from_secs(100));
         assert_eq!(schedule.keep(&remembering(&[("a", 1)])), [shard("a")]);
         schedule.count(shard("a"), 1, Tombstones { count: 2, oldest: Some(Ballot(at(1_000).wall)) });
@@ -192,7 +201,7 @@ mod tests {
 
     /// Regression: if the clocks had been a year ahead, no tombstone would have been collected for that year.
     #[test]
-    fn deletions_grow_old_where_numbers_are_ahead_of_time() {
+    fn tombstones_age_even_if_ballots_are_ahead_of_the_clock() {
         let mut schedule = Schedule::new(Duration::from_secs(100));
         let year = 31_536_000_000_000_000;
         let count = |n: i64| Ballot(at(1_000).wall + year + n * 4_096);
@@ -228,7 +237,7 @@ mod tests {
 
     /// Rows that are replaced on one replica after another are never all equal at once.
     #[test]
-    fn what_was_alike_once_counts() {
+    fn a_bucket_that_was_equal_in_any_pass_counts_as_agreed() {
         assert_ne!(bucket_of("k"), bucket_of("l"));
         let whole = || digest(&[("k", 1), ("l", 2)]);
         let without =

@@ -87,15 +87,18 @@ pub struct Outbox {
     bounds: OutboxBounds,
     waiting: HashMap<Address, QueuedWrite>,
     bytes: usize,
+    /// The versions (`upd`) of all waiting writes, to find the oldest.
     versions: BTreeSet<Ballot>,
     /// Durable and not being proposed, by when they are due and how old they are.
     due: BTreeMap<(Duration, Ballot), Address>,
+    /// The proposals in flight: each one's key, version and size in bytes.
     proposed: HashMap<OpId, (Address, Ballot, usize)>,
-    /// The total size of the values being proposed. Each entry above has its own size beside its version.
+    /// The sum of those sizes.
     proposed_bytes: usize,
     counts: OutboxCounts,
 }
 
+/// The bytes that a write counts against the outbox's limit.
 fn weight(address: &Address, write: &LocalWrite) -> usize {
     let Address { shard, key } = address;
     let names = shard.org.as_str().len() + shard.namespace.as_str().len() + key.as_str().len();
@@ -272,6 +275,7 @@ impl Outbox {
         self.waiting.iter().map(|(address, waiting)| Entry::Local(address.clone(), waiting.write.clone())).collect()
     }
 
+    /// Queues the key's write to be proposed at `until`, unless it is not durable yet, in flight or queued already.
     fn put_off(&mut self, address: &Address, upd: Ballot, until: Duration) {
         let Some(waiting) = self.waiting.get_mut(address) else { return };
         if waiting.is_durable && waiting.proposed.is_none() && waiting.due.is_none() {
@@ -280,6 +284,7 @@ impl Outbox {
         }
     }
 
+    /// Removes the key's write, and counts it as chosen if `is_drained`, otherwise as superseded.
     fn end(&mut self, address: &Address, is_drained: bool) {
         if self.remove(address).is_some() {
             *(if is_drained { &mut self.counts.drained } else { &mut self.counts.superseded }) += 1;
@@ -330,6 +335,7 @@ mod tests {
 
     const NOW: Duration = Duration::from_secs(9);
 
+    /// The versions of the writes that may be proposed at `now`.
     fn due(outbox: &Outbox, now: Duration) -> Vec<i64> {
         outbox.next(now).iter().map(|(_, write)| write.upd.0).collect()
     }
@@ -367,7 +373,7 @@ mod tests {
     }
 
     #[test]
-    fn a_proposal_of_unknown_fate_is_tried_again_after_a_while() {
+    fn a_proposal_with_an_unknown_outcome_is_retried_after_a_while() {
         let mut outbox = Outbox::default();
         outbox.restore(&address("a"), write(1));
         for (id, decision) in
@@ -418,7 +424,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_bounded_and_a_key_s_second_write_takes_no_second_place() {
+    fn the_outbox_is_bounded_and_counts_each_key_once() {
         let mut outbox = Outbox::new(OutboxBounds { entries_max: 2, bytes_max: 2 * ENTRY_OVERHEAD_BYTES + 10 });
         for key in ["a", "b"] {
             outbox.check_room(&address(key), 1).unwrap();

@@ -1,5 +1,8 @@
 //! Anti-entropy repair: when to compare rows with a peer, and which rows to fetch from it.
 //!
+//! Keys are hashed into *buckets*. A shard's *digest* has a checksum for each bucket, its *summary* one for the whole shard, and a node's
+//! *root* is a hash of all its shards. A comparison narrows down from the root:
+//!
 //! ```text
 //!   root (gossip) ─► summaries of shards ─► digests of those that differ ─► keys of buckets that differ ─► rows newer there
 //! ```
@@ -41,6 +44,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(60);
 /// One comparison of all rows with one peer's.
 #[derive(Debug, Default)]
 pub struct Comparison {
+    /// How many passes have ended.
     looks: u32,
     /// The buckets that have differed in every pass so far.
     differing: BTreeMap<ShardId, Buckets>,
@@ -135,7 +139,8 @@ pub fn portions(keys: Vec<Key>) -> Vec<Vec<Key>> {
     portions
 }
 
-/// Decides when to compare rows with one peer, from the root hashes that gossip brings, which are a second or two old.
+/// Decides when to compare rows with one peer, by how long there has been doubt that both hold the same. It goes by the root hashes that
+/// gossip brings, which are a second or two old.
 #[derive(Debug, Default)]
 pub struct Doubt {
     /// Both roots at the last check, if both were known and differed, and since when they have had these values.
@@ -178,6 +183,7 @@ impl Doubt {
         self.last = roots.map(|roots| (roots, since));
         let is_still = roots.is_some() && now.saturating_sub(since) >= STILL_MIN;
         let is_long = now.saturating_sub(*self.since.get_or_insert(now)) >= MOVING_MAX;
+        // The roots have settled on values that no comparison has dealt with yet.
         let is_new = is_still && self.compared.is_none_or(|(_, then)| then != roots);
         if is_new {
             self.pause = PAUSE_MIN;
@@ -304,7 +310,7 @@ mod tests {
 
     /// Finding one differing key in a million transfers far less than a million keys.
     #[test]
-    fn what_it_costs_follows_what_differs() {
+    fn the_cost_of_a_comparison_grows_with_what_differs() {
         find_one_key_among(20_000);
     }
 
@@ -331,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_that_has_missed_something_is_not_in_step() {
+    fn a_peer_that_has_missed_something_is_not_in_sync() {
         let (mut one, mut other) = (Node::default(), Node::default());
         one.rows(&shard("orders")).insert(Key::parse("k").unwrap(), row(7, true));
         assert_eq!(one.compare(&other).0, Next::Different);
@@ -341,7 +347,7 @@ mod tests {
 
     /// Writes between two passes mostly fall into different buckets.
     #[test]
-    fn what_is_on_its_way_does_not_count() {
+    fn writes_in_flight_do_not_count_as_a_difference() {
         let orders = shard("orders");
         let (mut one, mut comparison) = (Node::default(), Comparison::default());
         let keys: Vec<Key> = (0..3).map(|n| Key::parse(&format!("k{n}")).unwrap()).collect();
@@ -360,7 +366,7 @@ mod tests {
     /// Regression: under load every bucket differed in every pass. So peers seemed to lack rows, and all rows were compared again
     /// and again.
     #[test]
-    fn what_changes_all_the_time_does_not_count() {
+    fn buckets_that_keep_changing_do_not_count_as_a_difference() {
         let orders = shard("orders");
         let (other, key) = (Node::default(), Key::parse("k").unwrap());
         let compare = |upd: fn(i64) -> i64| {
@@ -386,7 +392,7 @@ mod tests {
     /// Tombstones that one node has already collected are not fetched, and do not keep two nodes from being in sync. The
     /// other node collects them too, along with the rows whose deletion it missed.
     #[test]
-    fn what_was_forgotten_below_the_floor_stays_forgotten() {
+    fn rows_collected_below_the_gc_floor_do_not_come_back() {
         let orders = shard("orders");
         let (mut remembers, mut forgot) = (Node::default(), Node::default());
         remembers.rows(&orders).insert(Key::parse("stale").unwrap(), row(4, true));

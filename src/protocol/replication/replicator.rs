@@ -45,7 +45,7 @@ pub trait Replicator: Send + Sync + 'static {
     /// Proposes one update and waits for its end. Dropping the future does not take the proposal back.
     async fn propose(&self, proposal: Proposal) -> Decision;
 
-    /// [`Replicator::propose`] for the caller of [`Replicator::transact_or_return`].
+    /// Like [`Replicator::propose`], but rejected as busy once it keeps losing to other nodes; see [`Replicator::transact_or_return`].
     #[doc(hidden)]
     async fn propose_or_return(&self, proposal: Proposal) -> Decision {
         self.propose(proposal).await
@@ -123,7 +123,7 @@ pub trait Replicator: Send + Sync + 'static {
         false
     }
 
-    /// Waits until it [is behind](Replicator::is_behind) no more.
+    /// Waits until this node is no longer [behind](Replicator::is_behind).
     #[doc(hidden)]
     async fn caught_up(&self) {}
 

@@ -1,4 +1,5 @@
-//! The decisions of a scrub: which replica is right if rows differ that should be equal, and which digests to verify.
+//! The decisions of a scrub, the check that reads a shard's rows and compares them with the other replicas': which replica is right if rows
+//! differ that should be equal, and which digests to verify. A replica's *GC floor* is the ballot up to which it has removed tombstones.
 //!
 //! A row that the disk or another program has corrupted is no newer than the other replicas' rows, so comparing versions finds
 //! nothing, or nothing that may be fetched. Replicas therefore exchange fingerprints of their rows, values included, and a
@@ -26,7 +27,7 @@ pub const VERIFY_AGAIN_AFTER: Duration = Duration::from_secs(10 * 60);
 pub struct ReplicaReport {
     /// Its GC floor.
     pub floor: Ballot,
-    /// What it holds.
+    /// What it holds. `None` if it has no row.
     pub seen: Option<Seen>,
 }
 
@@ -39,7 +40,7 @@ pub use self::ReplicaReport as Told;
 pub enum Verdict {
     /// The row stays: it is correct, or ordinary repair will fix it, or it is another node's row that needs repair.
     Stays,
-    /// It is not what a majority of the replicas holds.
+    /// The row is not what a majority of the replicas holds, and is to be repaired to this. `None` removes it.
     Mend(Option<Seen>),
     /// No majority of all replicas agrees on the row.
     Unclear,
@@ -53,6 +54,7 @@ pub fn judge(floor: Ballot, mine: Option<Seen>, others: &[ReplicaReport], replic
     if !others.iter().any(|told| is_odd(&told)) {
         return Verdict::Stays;
     }
+    // How many of the others hold exactly this, under the same GC floor.
     let holds = |seen: Option<Seen>| others.iter().filter(|told| told.seen == seen && told.floor == floor).count();
     let enough = majority(replicas);
     if holds(mine) + usize::from(votes) >= enough {
@@ -61,6 +63,7 @@ pub fn judge(floor: Ballot, mine: Option<Seen>, others: &[ReplicaReport], replic
     let winner = others.iter().filter(is_odd).find(|told| holds(told.seen) >= enough);
     match winner {
         Some(told) => Verdict::Mend(told.seen),
+        // Some replica has not answered, and may yet make a majority.
         None if others.len() + usize::from(votes) < replicas => Verdict::Stays,
         // A replica has another GC floor. The lower floor will be raised to match.
         None if others.iter().any(|told| told.floor != floor) => Verdict::Stays,
@@ -77,6 +80,7 @@ fn is_at_odds(floor: Ballot, mine: Option<Seen>, ReplicaReport { floor: theirs, 
         (Some(mine), Some(seen)) if mine.upd == seen.upd => mine.print != seen.print,
         // Comparing versions fetches the newer row, unless a higher ballot here blocks it. The store checks that.
         (Some(mine), Some(seen)) => mine.upd < seen.upd,
+        // Up to a GC floor that both share, each has every chosen row, so one cannot merely be behind.
         (Some(one), None) | (None, Some(one)) => theirs == floor && one.upd <= floor,
     }
 }
@@ -91,7 +95,9 @@ pub struct Suspects(BTreeMap<ShardId, Suspect>);
 
 #[derive(Debug, Clone, Copy)]
 struct Suspect {
+    /// When a comparison first left the shard different.
     since: Duration,
+    /// When its digest was verified, if it was.
     verified: Option<Duration>,
 }
 
@@ -141,6 +147,7 @@ mod tests {
         ReplicaReport { floor: FLOOR, seen }
     }
 
+    /// The verdict of one of three replicas, all with the same GC floor, on its own row.
     fn of_three(mine: Option<Seen>, others: [Option<Seen>; 2]) -> Verdict {
         judge(FLOOR, mine, &others.map(told), 3, true)
     }
@@ -169,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_on_its_way_is_left_alone() {
+    fn differences_from_writes_in_flight_are_left_alone() {
         let (old, new) = (live(200, "old"), live(300, "new"));
         assert_eq!(of_three(new, [old, old]), Verdict::Stays);
         assert_eq!(of_three(new, [None, None]), Verdict::Stays);
@@ -196,7 +203,7 @@ mod tests {
     proptest! {
         /// Whatever the replicas hold, a row is only repaired to what a majority of all of them holds, and never to an older version.
         #[test]
-        fn only_a_majority_mends(rows in prop::collection::vec(seen(), 1..6)) {
+        fn a_row_is_repaired_only_to_what_a_majority_holds(rows in prop::collection::vec(seen(), 1..6)) {
             let others: Vec<_> = rows[1..].iter().copied().map(told).collect();
             if let Verdict::Mend(to) = judge(FLOOR, rows[0], &others, rows.len(), true) {
                 let alike = rows.iter().filter(|row| **row == to).count();
@@ -212,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn a_digest_is_suspected_at_the_second_time_and_then_not_for_long() {
+    fn a_digest_is_verified_at_the_second_difference_and_then_not_for_a_while() {
         let shard = |name: &str| ShardId::parse("acme", name).unwrap();
         let at = Duration::from_secs;
         let mut suspects = Suspects::default();

@@ -1,5 +1,8 @@
 //! What travels between replicators: batches of register messages, and the requests by which a node finds and fetches
 //! the rows that it has missed.
+//!
+//! All of it is MessagePack. In this file a *floor* is a GC floor, the ballot up to which tombstones are removed. A *slot* is a member's
+//! number, and an epoch is *joint* while a change of voters is under way.
 
 use std::collections::BTreeSet;
 
@@ -30,7 +33,7 @@ pub struct Batch {
     /// The messages, [`BATCH_MESSAGES_MAX`] at most.
     #[serde(rename = "m", deserialize_with = "at_most::<_, _, BATCH_MESSAGES_MAX>")]
     pub messages: Vec<Message>,
-    /// Those about several keys.
+    /// The messages about bundles: the records of one transaction, which are voted on together.
     #[serde(rename = "b", default, skip_serializing_if = "Vec::is_empty")]
     #[serde(deserialize_with = "at_most::<_, _, BATCH_MESSAGES_MAX>")]
     pub bundles: Vec<BundleMessage>,
@@ -42,12 +45,14 @@ impl Batch {
         self.encode_behind(Vec::with_capacity(bytes))
     }
 
-    /// Encodes the batch for its receiver to relay to other observers. It follows an empty batch, where a clock reading would otherwise be.
+    /// Encodes the batch for its receiver to relay to other observers. It is appended to an empty batch, in the position that
+    /// `with_reading` uses for a clock reading.
     pub fn encode_for_relay(&self) -> Result<Bytes, Malformed> {
         let empty = Self { messages: Vec::new(), bundles: Vec::new(), ..*self };
         self.encode_behind(empty.encode(0)?.into())
     }
 
+    /// Appends the encoded batch to the bytes in `encoded`.
     pub fn encode_behind(&self, mut encoded: Vec<u8>) -> Result<Bytes, Malformed> {
         self.pack(&mut PackedWriter(&mut encoded)).map_err(Malformed::because)?;
         Ok(encoded.into())
@@ -55,6 +60,7 @@ impl Batch {
 
     fn pack(&self, writer: &mut PackedWriter<'_>) -> Result<(), rmp_serde::encode::Error> {
         let Self { epoch, wall, correction, messages, bundles } = self;
+        // Four fields, and a fifth if there are bundles.
         writer.fields(4 + u8::from(!bundles.is_empty()));
         writer.text("e")?.any(epoch)?;
         writer.text("w")?.any(wall)?;
@@ -68,6 +74,7 @@ impl Batch {
         Self::unpack(&mut PackedReader::new(bytes)).map_or_else(|| decode(bytes), Ok)
     }
 
+    /// The fast path of decoding. `None` if the bytes are not laid out exactly as `pack` writes them.
     fn unpack(reader: &mut PackedReader<'_>) -> Option<Self> {
         let fields = reader.fields()?;
         let epoch = reader.field("e")?.any()?;
@@ -158,7 +165,7 @@ pub struct Collection {
     /// Tombstones up to this ballot are collected. No round has this ballot.
     #[serde(rename = "f")]
     pub floor: Ballot,
-    /// The asker's epoch: the set of replicas depends on it.
+    /// The requester's epoch: the set of replicas depends on it.
     #[serde(rename = "e")]
     pub epoch: u64,
 }
@@ -259,6 +266,7 @@ mod tests {
     /// Everything that a peer may say, with each of its lists, maps, texts and blobs in turn claiming four billion entries.
     #[test]
     fn claimed_lengths_take_no_memory() {
+        // MessagePack headers of an array, a map, a string and a binary, each of the largest length.
         const CLAIMS: [&[u8]; 4] =
             [b"\xdd\xff\xff\xff\xff", b"\xdf\xff\xff\xff\xff", b"\xdb\xff\xff\xff\xff", b"\xc6\xff\xff\xff\xff"];
         const GIB_IN_KIB: u64 = 1 << 20;
@@ -320,7 +328,7 @@ mod tests {
         let (shard, ballot) = (ShardId::parse("", "s").unwrap(), Ballot(1 << 60));
         let address = Address { shard: shard.clone(), key: Key::parse("k").unwrap() };
         let settled = BundleMessage { shard, body: BundleBody::Settled(ballot) };
-        // Only nodes of 0.1.0 grant.
+        // Only nodes of 0.1.0 set `granted`. The fast path does not read it, and falls back to serde.
         for (count, granted, bundles) in [(0, false, vec![]), (65_536, false, vec![settled]), (1, true, vec![])] {
             let message = Message { address: address.clone(), body: Body::Accepted { ballot, granted } };
             let batch = Batch { epoch: 3, wall: ballot.0, correction: -5, messages: vec![message; count], bundles };

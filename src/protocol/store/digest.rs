@@ -1,5 +1,5 @@
 //! Digests of a shard's rows, for anti-entropy: hash sums with which two nodes find the rows in which they differ, without
-//! exchanging all rows.
+//! exchanging all rows. A row's `upd` is its version, and a shard's GC floor is the ballot up to which its tombstones are removed.
 //!
 //! ```text
 //!   row (key, upd, live or deleted) ──SHA-256──► a number, added to its key's bucket: one of 1024, by CRC-32C
@@ -87,6 +87,7 @@ fn hash(parts: &[&[u8]]) -> u64 {
     number_at(&sha256(parts), 0)
 }
 
+/// The eight bytes at offset `from`, as a big-endian number.
 fn number_at(bytes: &ring::digest::Digest, from: usize) -> u64 {
     bytes.as_ref().iter().skip(from).take(8).fold(0, |number, byte| (number << 8) | u64::from(*byte))
 }
@@ -350,6 +351,7 @@ impl Buckets {
     }
 }
 
+/// The index of a bucket's word in the set, and the mask of its bit.
 fn place(bucket: u16) -> (usize, u64) {
     (usize::from(bucket) / WORD_BITS, 1 << (usize::from(bucket) % WORD_BITS))
 }
@@ -433,7 +435,7 @@ mod tests {
     }
 
     #[test]
-    fn the_root_tells_shards_apart_and_passes_over_empty_ones() {
+    fn the_root_distinguishes_shards_and_ignores_empty_ones() {
         let [one, other] = ["one", "other"].map(|name| ShardId::parse("acme", name).unwrap());
         let summary = digest(&BTreeMap::from([("a".to_owned(), (1, true))])).summary();
         let root = |shards: &[(&ShardId, &Summary)]| shards.iter().copied().collect::<Root>();
@@ -451,8 +453,9 @@ mod tests {
     }
 
     #[test]
-    fn a_fingerprint_tells_keys_versions_values_and_their_ends_apart() {
+    fn a_fingerprint_covers_key_version_value_and_expiry() {
         let of = |key, upd, value: Value| Fingerprint::of(key, Ballot(upd), &value);
+        // A value that expires at this time.
         let ends = |at| Value::from("v").expiring(Some(Expiry(at)));
         let rows = [("k", 7, "v".into()), ("l", 7, "v".into()), ("k", 8, "v".into()), ("k", 7, "w".into())];
         let rows = rows.into_iter().chain([("k", 7, ends(1)), ("k", 7, ends(2))]);
@@ -467,9 +470,9 @@ mod tests {
         assert_eq!((one.and(&other), one.or(&other)), (of(&[700]), of(&[1, 3, 700])));
     }
 
-    /// What was written while a digest was verified was taken out of it again.
+    /// Regression: the correction of a digest dropped what was written while the digest was being verified.
     #[test]
-    fn a_correction_keeps_what_came_since() {
+    fn a_correction_keeps_changes_made_since_the_snapshot() {
         let of = |key: &str, upd| digest(&BTreeMap::from([(key.to_owned(), (upd, true))]));
         let (taken, mut found) = (of("a", 1), of("a", 2));
         let mut kept = taken.clone();
@@ -488,7 +491,7 @@ mod tests {
     proptest! {
         /// Rows written, replaced and taken out in any order leave the sums that the rows left have.
         #[test]
-        fn kept_up_is_the_same_as_built_anew(
+        fn a_digest_updated_row_by_row_equals_one_built_from_scratch(
             steps in prop::collection::vec(("[a-c]{1,2}", 1..1000_i64, any::<bool>()), 0..200)
         ) {
             let (mut kept, mut rows) = (Digest::new(Ballot::ZERO), Rows::new());

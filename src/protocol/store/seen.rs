@@ -1,4 +1,4 @@
-//! One row, as a scrub compares it.
+//! One row, as a scrub compares it. A scrub is the check that finds corrupted rows by comparing them, values included, among replicas.
 
 use super::digest::Fingerprint;
 use super::rows::StoredRow;

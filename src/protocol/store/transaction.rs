@@ -103,10 +103,11 @@ impl Transaction {
         self.mentions().count() * KEY_COST_BYTES
     }
 
-    /// Whether it needs protocol level 4.
+    /// Whether it exceeds the limits of a small transaction, and so needs protocol level 4 (`ProtocolLevel::LARGE_TRANSACTIONS`).
     #[doc(hidden)]
     pub fn is_large(&self) -> bool {
         let exceeds = |(keys, bytes)| keys > SMALL_KEYS_MAX || bytes > SMALL_BYTES_MAX;
+        // The cheap estimate comes first. It counts a key at every mention, so it is never too low.
         exceeds((self.mentions().count(), self.weight())) && exceeds(self.size())
     }
 
@@ -117,6 +118,7 @@ impl Transaction {
         (keys.len(), keys.iter().map(|key| key.as_str().len()).sum::<usize>() + self.value_bytes())
     }
 
+    /// The keys of all conditions and changes, with repetitions.
     fn mentions(&self) -> impl Iterator<Item = &Key> {
         let changed = self.then.iter().chain(&self.otherwise).map(|(key, _)| key);
         self.when.iter().map(|(key, _)| key).chain(changed)
@@ -209,6 +211,7 @@ mod tests {
         Key::parse(name).unwrap()
     }
 
+    /// Rows, each given by its key, value and version.
     fn before(rows: &[(&str, &'static str, i64)]) -> BTreeMap<Key, Before> {
         let row = |(name, value, upd): &(&str, &'static str, i64)| {
             (key(name), (Some(Row { value: Value::from(*value), upd: Ballot(*upd) }), Ballot(*upd)))
@@ -248,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn what_earlier_releases_took_is_not_large() {
+    fn a_transaction_within_the_earlier_limits_is_not_large() {
         let reads = |keys: usize| Transaction::read((0..1_024).map(|n| key(&(n % keys).to_string())));
         assert!(!reads(128).is_large() && reads(129).is_large());
         let puts = |bytes: usize| Transaction {

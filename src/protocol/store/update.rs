@@ -75,6 +75,7 @@ pub enum ExpiryIs {
 }
 
 impl ExpiryIs {
+    /// Whether a value with this expiry (`None` for never) matches.
     fn is_of(self, expires: Option<Expiry>) -> bool {
         match self {
             Self::Never => expires.is_none(),
@@ -418,6 +419,7 @@ mod tests {
     #[test]
     fn conditions_see_absence_presence_version_and_value() {
         let put = |condition| Update { condition, change: Change::Put(Value::from("new")) };
+        // Each case below is a condition, the row before, and whether the write is made.
         let among = |upds: &[i64], except, or_absent| Condition::UpdAmong {
             upds: upds.iter().copied().map(Ballot).collect(),
             except,
@@ -477,9 +479,9 @@ mod tests {
         assert_eq!((outcome.verdict, outcome.after), (Verdict::Written, None));
     }
 
-    /// A late write whose key was deleted after it brought the key back.
+    /// Regression: a late write brought back a key that had been deleted after it.
     #[test]
-    fn what_keeps_its_version_yields_to_everything_newer_deletions_included() {
+    fn a_write_with_its_own_version_loses_to_anything_newer_even_a_deletion() {
         let late = |change| Update { condition: Condition::Below(Ballot(5)), change };
         let put = late(Change::Put(Value::from("late")));
         for (before, version, written) in [
@@ -518,7 +520,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_replaces_a_value_or_its_end_changes_when_it_ends() {
+    fn only_a_put_or_an_expire_changes_the_expiry() {
         let (end, later) = (Some(Expiry(50)), Some(Expiry(60)));
         let before = || Some(Row { value: Value::from("4").expiring(end), upd: Ballot(1) });
         let after = |change| run(&Update::always(change), before()).after.unwrap().value;

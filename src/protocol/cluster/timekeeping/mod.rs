@@ -1,7 +1,7 @@
 //! The cluster's time, by which ballots are numbered and values expire (rule 11). Pure: no clocks, no I/O.
 //!
 //! The *date* is what the node's clock shows. The cluster's time starts out as the date, and runs on steadily when clocks
-//! are set. The *clock offset* (the "lead" below) is how far the time is ahead of the date from then on:
+//! are set. The *clock offset* ("lead" in the diagram) is how far the time is ahead of the date from then on:
 //!
 //! ```text
 //!   date   11:00:00  11:00:01  │ set right │  10:00:02  10:00:03
@@ -11,6 +11,9 @@
 //!
 //! A delayed clock reading looks like a clock that is behind. So a running node never computes an offset from readings. It
 //! only chooses among the offsets that voters already have, which are all zero if no clock was ever set.
+//!
+//! `Timekeeper::look` is the entry point. A starting node first adopts an offset, and is *agreed* from then on. An agreed node keeps near
+//! the *middle*, the median of the voters' times, and follows the fastest clock that is within `max_skew` (the tolerated difference) of it.
 
 use std::time::Duration;
 
@@ -61,7 +64,7 @@ pub struct TimeEvidence {
     pub majority: usize,
     /// The voters' disks have come this far, in nanoseconds: see `horizon.rs`.
     pub horizon: i64,
-    /// A node is connected that numbers its ballots by the date.
+    /// A node of an older version is connected, which numbers its ballots by the date. The cluster's time is then the date.
     pub has_older: bool,
 }
 
@@ -77,6 +80,7 @@ impl TimeEvidence {
 pub struct Timekeeper {
     max_skew: i64,
     clock_offset: ClockOffset,
+    /// Whether this node has found the cluster's time since it started.
     is_agreed: bool,
     /// The cluster's time at the last update.
     last: Now,
@@ -93,6 +97,7 @@ impl Timekeeper {
         }
     }
 
+    /// What this node reports to its peers at this date.
     pub fn reading(&self, date: Now) -> Reading {
         let time = self.clock_offset.time_at(date.wall);
         let passed = self.passed(date);
@@ -113,7 +118,7 @@ impl Timekeeper {
         }
     }
 
-    /// Returns the cluster's time.
+    /// Updates this node's view from what it has `seen` of the others, and returns the cluster's time.
     pub fn look(&mut self, date: Now, seen: &TimeEvidence) -> Now {
         let passed = self.passed(date);
         let mut time = self.last.wall.saturating_add(passed);
@@ -130,6 +135,7 @@ impl Timekeeper {
         if let Some(middle) = self.middle(date, seen) {
             self.choose_offset(date.wall, middle, time, seen);
             let fastest = self.fastest(date.wall, middle, seen);
+            // Jump forward to the fastest clock, but fall back to it only by running slower, unless it is far away.
             let faded = (time - passed / SLOWER_BY_ONE_IN).min(middle.saturating_add(self.max_skew));
             time = if self.is_near(time, fastest) { fastest.max(faded) } else { fastest };
         }
@@ -166,6 +172,7 @@ impl Timekeeper {
         nth_lowest(agreeing().map(|one| one.clock_offset), count.div_ceil(2)).filter(|_| count >= seen.majority)
     }
 
+    /// The readings of all reachable voters, this node's included if it votes.
     fn voters<'a>(&self, date: Now, seen: &'a TimeEvidence) -> impl Iterator<Item = Reading> + use<'a> {
         seen.voters.iter().copied().chain(seen.is_voter.then(|| self.reading(date)))
     }
@@ -210,12 +217,13 @@ impl Timekeeper {
             .fold(own, i64::max)
     }
 
+    /// Whether two times are within `max_skew` of each other.
     fn is_near(&self, one: i64, other: i64) -> bool {
         one.abs_diff(other) <= self.max_skew.unsigned_abs()
     }
 }
 
-/// Counted from 1.
+/// The `n`th lowest item, counted from 1. `None` if there are fewer.
 fn nth_lowest<T: Ord>(all: impl Iterator<Item = T>, n: usize) -> Option<T> {
     let mut all: Vec<T> = all.collect();
     all.sort_unstable();

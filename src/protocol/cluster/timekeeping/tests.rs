@@ -1,3 +1,6 @@
+//! Tests of `Timekeeper` on simulated voters whose clocks are wrong, are set, or change across a restart.
+//! The *date* is what a node's clock shows, and the *time* is the cluster's time, which must run on steadily.
+
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
@@ -10,13 +13,17 @@ const MAX_SKEW: Duration = Duration::from_secs(10);
 /// Voters whose dates are wrong by given numbers of seconds.
 struct Voters {
     passed: Duration,
+    /// By how many seconds each node's date is ahead of the true time.
     wrong_by: Vec<i64>,
     keepers: Vec<Timekeeper>,
+    /// How far the voters' ballots have advanced, in nanoseconds.
     horizon: i64,
+    /// The node that is cut off from the others, if any.
     away: Option<usize>,
 }
 
 impl Voters {
+    /// Starts one voter for each entry, with its date wrong by that many seconds, and lets them agree.
     fn start(wrong_by: &[i64]) -> Self {
         let mut all =
             Self { passed: Duration::ZERO, wrong_by: wrong_by.to_vec(), keepers: Vec::new(), horizon: 0, away: None };
@@ -33,11 +40,13 @@ impl Voters {
         Now { wall: self.truth() + self.wrong_by[n] * SECOND, monotonic: self.passed }
     }
 
+    /// Sets the clock of the running node `n`, so that it is wrong by this many seconds.
     fn set(&mut self, n: usize, wrong_by: i64) {
         self.keepers[n].on_date_set((wrong_by - self.wrong_by[n]) * SECOND);
         self.wrong_by[n] = wrong_by;
     }
 
+    /// Restarts node `n` with a date that is `wrong_by` seconds off, and this stored clock offset in seconds.
     fn restart(&mut self, n: usize, wrong_by: i64, clock_offset: i64) {
         self.wrong_by[n] = wrong_by;
         self.keepers[n] = Timekeeper::new(self.date(n), ClockOffset::nearest(clock_offset * SECOND), MAX_SKEW);
@@ -88,6 +97,7 @@ fn time_runs_on_through_longer_stories() {
 
 /// Tries every sequence of this many clock changes and restarts on three nodes, with all reachable and with one away.
 fn set_clocks(length: u32) {
+    // A step is the node, the new error of its clock in seconds, and whether it restarts.
     let mut steps = Vec::new();
     for n in 0..3 {
         steps.extend([0, 5, -40, HOUR].map(|to| (n, to, false)));
@@ -120,7 +130,7 @@ fn a_restart_after_a_small_step_moves_nothing() {
 }
 
 #[test]
-fn a_node_that_starts_is_as_far_as_those_that_are_still_ahead() {
+fn a_starting_node_joins_the_others_while_they_are_still_ahead() {
     let mut all = Voters::start(&[0, 0, 9]);
     all.restart(2, 0, 0);
     assert_eq!(all.run(16), [8, 8, 8]);
@@ -168,7 +178,7 @@ fn late_readings_move_nothing() {
 }
 
 #[test]
-fn all_go_by_the_fastest_clock_that_is_taken_and_come_back_slowly() {
+fn all_follow_the_fastest_tolerated_clock_and_fall_back_slowly() {
     let mut all = Voters::start(&[-9, 0, 9]);
     assert_eq!((all.run(1), all.clock_offsets()), (vec![9, 9, 9], vec![0, 0, 0]));
     all.set(0, 0);
@@ -207,7 +217,7 @@ fn time_runs_on_from_where_the_disks_are() {
 }
 
 #[test]
-fn of_two_leads_that_nodes_start_with_the_lower_counts() {
+fn of_two_offsets_that_nodes_start_with_the_lower_counts() {
     let mut all = Voters { away: Some(2), ..Voters::start(&[0, 0, 0]) };
     all.restart(0, 0, 0);
     all.restart(1, 0, -HOUR);

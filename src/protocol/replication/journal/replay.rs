@@ -22,15 +22,20 @@ pub struct Recovered {
 #[derive(Default)]
 #[cfg_attr(test, derive(Debug, Clone))]
 pub struct Replay {
+    /// The highest ceiling in the journal: no ballot above it was promised or accepted.
     pub ceiling: Ballot,
+    /// Records that were accepted, and are not known to be chosen.
     pub pending: HashMap<Address, Record>,
     pub chosen: HashMap<Address, Record>,
     pub outbox: HashMap<Address, LocalWrite>,
+    /// For each shard, the ballot up to which all proposals are refused. `EVERY` while the shard's file is lost.
     pub refused: HashMap<ShardId, Ballot>,
+    /// Accepted transactions by shard and id, each with whether it is known to be chosen.
     pub bundles: HashMap<(ShardId, Ballot), (Bundle, bool)>,
 }
 
 impl Replay {
+    /// Applies the next entries of the journal.
     pub fn take(&mut self, entries: &[Entry]) {
         for entry in entries {
             match entry {
@@ -86,6 +91,7 @@ impl Replay {
         }
     }
 
+    /// Notes a chosen record, and drops the local write and the pending vote that it supersedes.
     fn choose(&mut self, address: &Address, record: Record) {
         if self.outbox.get(address).is_some_and(|write| write.upd <= record.upd) {
             self.outbox.remove(address);
@@ -98,6 +104,7 @@ impl Replay {
         }
     }
 
+    /// The state to start with. `header_ceiling` is the ceiling in the node header, which counts if it is higher.
     pub fn finish(self, header_ceiling: Ballot) -> Recovered {
         let ceiling = self.ceiling.max(header_ceiling);
         let (pending, bundles) = (self.pending.into_iter().collect(), self.bundles.into_values().collect());
