@@ -130,6 +130,7 @@ fn update(shard: &Shard, proposal: &Proposal, wall: i64, also: impl FnOnce(&Fram
         let upd = counters.version_above(below, wall)?;
         let has_expired = before.as_ref().is_some_and(|row| row.value.has_expired(upd.nanos()));
         let outcome = proposal.update.evaluate(before, below, upd, shard.config().value_bytes_max);
+        // Even if the update writes nothing, an expired value is deleted: `after` is then `None`.
         if outcome.verdict == Verdict::Written || has_expired {
             let op = outcome.after.as_ref().map_or(Op::Del, |row| Op::Put(row.value.clone()));
             let frame = counters.frame(shard, &proposal.key, op, upd);
@@ -183,6 +184,7 @@ fn row(shard: &Shard, key: &Key) -> Result<(Option<Row>, Ballot), String> {
 }
 
 impl Counters {
+    /// Issues a version above `below` and above all that were issued before.
     fn version_above(&mut self, below: Ballot, wall: i64) -> Result<Ballot, String> {
         if below > BALLOT_LOCAL_MAX {
             return Err(format!("the row's version {below} leaves no room for another; delete it by hand"));
@@ -220,6 +222,7 @@ mod tests {
         }
     }
 
+    /// A store with a `LocalReplicator` installed, and a subscriber that records its frames.
     fn installed(root: &Path, clock: &Arc<ManualClock>) -> (Arc<Store>, Arc<LocalReplicator>, Arc<Recorder>) {
         let store = Store::with_config(StoreConfig::at(root), clock.clone()).unwrap();
         let local = LocalReplicator::new(&store, clock.clone());
@@ -295,7 +298,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn once_closed_it_rejects_and_keeps_no_manager_alive() {
+    async fn once_closed_it_rejects_writes_and_does_not_keep_the_store_alive() {
         let dir = tempfile::tempdir().unwrap();
         let clock = ManualClock::new(WALL);
         let (store, local, _) = installed(dir.path(), &clock);

@@ -15,10 +15,11 @@ use crate::store::{Error, Rejection, Shard};
 /// Which nodes have a write when it is answered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum AckBy {
+    /// A majority of the shard's replicas.
     Quorum,
-    /// The same, unless it [keeps losing](OnLoss::Return).
+    /// A majority, but a write that keeps losing to other nodes' writes is rejected as busy, so that the caller can forward it.
     QuorumOrReturn,
-    /// See [`Replicator::accept`].
+    /// This node alone; the others get it later. See [`Replicator::accept`].
     ThisNode,
 }
 

@@ -1,7 +1,9 @@
 //! Certificates: making one from a shared secret, and reading the node name and the expiry date from one.
 //!
-//! Every node that knows the secret derives the same CA key and signs a certificate for itself, with its name in it.
-//! A node's name may hold what DNS names may not (`_`, `@`, upper case), so the certificate carries it in base32:
+//! Every node that knows the secret derives the same certificate authority (CA) key, and signs a certificate for itself with its name in
+//! it.
+//! A node's name may hold what DNS names may not (`_`, `@`, upper case), so the subject alternative name (SAN) carries it in base32. The
+//! common name (CN) has it as it is:
 //!
 //! ```text
 //!   Pod_1@x  ──►  SAN  kbxwixzrib4a.node.outrigger      CN  Pod_1@x (for people)
@@ -177,6 +179,7 @@ pub(super) fn name_of(certificate: &CertificateDer<'_>) -> Result<NodeId, NoName
     }
 }
 
+// Tags of DER, the binary encoding of certificates, and the object identifier (OID) of the common name.
 const DER_SEQUENCE: u8 = 0x30;
 const DER_SET: u8 = 0x31;
 const DER_OID: u8 = 0x06;
@@ -224,6 +227,7 @@ pub(super) fn expiry_of(certificate: &CertificateDer<'_>) -> Option<i64> {
 fn time(bytes: &[u8]) -> Option<(i64, &[u8])> {
     let (text, rest) = der(bytes, DER_UTC_TIME).or_else(|| der(bytes, DER_GENERALIZED_TIME))?;
     let text = std::str::from_utf8(text).ok()?.strip_suffix('Z')?;
+    // The last ten digits are month, day, hour, minute and second. The year before them has two digits or four.
     let (year, text) = text.split_at_checked(text.len().checked_sub(10)?)?;
     let number = |text: &str| text.bytes().all(|b| b.is_ascii_digit()).then(|| text.parse::<i64>().ok()).flatten();
     let year = match (year.len(), number(year)?) {
@@ -238,8 +242,8 @@ fn time(bytes: &[u8]) -> Option<(i64, &[u8])> {
     Some((days_since_1970(year, month, day) * 86_400 + seconds, rest))
 }
 
-/// Of the Gregorian calendar, in years that begin with March, so that a leap day is a year's last; 146,097 days make 400
-/// years (H. Hinnant, "chrono-Compatible Low-Level Date Algorithms", `days_from_civil`).
+/// The days from 1970-01-01 to a Gregorian date. Counts in years that begin with March, so that a leap day is a year's last; 146,097 days
+/// make 400 years (H. Hinnant, "chrono-Compatible Low-Level Date Algorithms", `days_from_civil`).
 fn days_since_1970(year: i64, month: i64, day: i64) -> i64 {
     let year = if month <= 2 { year - 1 } else { year };
     let era = year.div_euclid(400);
@@ -248,7 +252,7 @@ fn days_since_1970(year: i64, month: i64, day: i64) -> i64 {
     era * 146_097 + year_of_era * 365 + year_of_era / 4 - year_of_era / 100 + day_of_year - 719_468
 }
 
-/// Splits the DER element with `tag` off `bytes`: its content, and what follows. A name has no element of 64 KiB.
+/// Splits the DER element with `tag` off `bytes`: its content, and what follows. Elements of 64 KiB or more are not supported.
 fn der(bytes: &[u8], tag: u8) -> Option<(&[u8], &[u8])> {
     let (found, bytes) = bytes.split_first()?;
     let (length, bytes) = bytes.split_first()?;
@@ -288,6 +292,7 @@ mod tests {
         assert_ne!(ca(b"first secret 1234"), ca(b"other secret 1234"));
     }
 
+    /// The node name read from a certificate with these names, as another tool would make it.
     fn foreign(common_name: Option<&str>, dns_names: &[&str]) -> Result<NodeId, NoName> {
         let names: Vec<String> = dns_names.iter().map(|name| (*name).to_owned()).collect();
         let mut params = CertificateParams::new(names).unwrap();
@@ -313,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn the_end_of_a_certificate_is_read_in_either_form() {
+    fn the_expiry_of_a_certificate_is_read_in_either_time_format() {
         let expiry = |year, month, day| {
             let mut params = CertificateParams::default();
             params.not_after = date_time_ymd(year, month, day);

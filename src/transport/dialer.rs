@@ -32,6 +32,7 @@ pub(super) enum DialOutcome {
     Failed,
 }
 
+/// What the dialer needs of a transport.
 pub(super) trait Connector: Send + Sync + 'static {
     type Link: LiveConnection;
     /// Tries once, until the outcome is known.
@@ -121,6 +122,7 @@ async fn registers<L: LiveConnection>(registry: &Registry<L>, addr: SocketAddr, 
     tokio::time::timeout(time_limit, stands).await.is_ok()
 }
 
+/// Returns once no connection serves `addr`, or it is time to check an address whose node is connected from elsewhere.
 async fn wait_while_connected<L: LiveConnection>(registry: &Registry<L>, addr: SocketAddr) {
     let mut changes = registry.changes();
     let verify = tokio::time::sleep(jittered(VERIFY_EVERY));

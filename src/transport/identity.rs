@@ -4,7 +4,7 @@
 //!
 //! ```text
 //!   first line     signs this node's own certificate
-//!   every line     makes a CA whose certificates are taken from peers
+//!   every line     makes a certificate authority (CA) whose certificates are accepted from peers
 //! ```
 
 use std::fmt;
@@ -153,10 +153,12 @@ impl fmt::Display for Line {
     }
 }
 
+/// For the error message: which users this file mode gives too much access.
 fn whom(mode: u32) -> &'static str {
     if mode & 0o007 == 0 { "its group" } else { "everybody" }
 }
 
+/// For the error message: what those users may do.
 fn does(mode: u32) -> &'static str {
     if mode & 0o022 == 0 { "read it" } else { "change it" }
 }
@@ -268,6 +270,7 @@ impl Sources {
     }
 }
 
+/// Describes what looks unintended in a key, if anything does.
 fn oddity(secret: &[u8]) -> Option<String> {
     if matches!(secret, [_, 0, _, 0, _, 0, ..] | [0, _, 0, _, 0, _, ..]) {
         return Some("the encoding UTF-16".to_owned());
@@ -317,6 +320,7 @@ pub(super) enum Kept {
     Secret,
 }
 
+/// Reads a file of at most `max` bytes. `what` names it in errors.
 fn read(what: &'static str, path: &Path, max: usize, kept: Kept) -> Result<Vec<u8>, Error> {
     let failed = |source| Error::Read { what, path: path.to_owned(), source };
     let file = File::open(path).map_err(failed)?;
@@ -350,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_is_a_key_and_what_is_no_text_is_one() {
+    fn each_line_is_a_key_and_a_binary_file_is_one_key() {
         let (first, second) = (b"the first of them".to_vec(), b"the second of them".to_vec());
         assert_eq!(keys(b"the first of them").unwrap(), std::slice::from_ref(&first));
         assert_eq!(keys(b"\n the first of them \r\n\n\tthe second of them\n").unwrap(), [first, second]);

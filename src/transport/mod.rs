@@ -1,14 +1,15 @@
 //! Moves opaque bytes between nodes, over connections on which both ends have proved their names.
 //!
 //! This module does not interpret messages. It identifies peers by the name in their certificate, holds at most one
-//! connection to each, and asks a [`Handshake`] for the hello to send and whether to accept the peer's. Two
+//! connection to each, and asks a [`Handshake`] for the *hello* (the first message) to send and whether to accept the peer's. Two
 //! implementations pass one conformance suite: [`quic`] for production, and [`memory`] for tests in one process.
 //!
 //! ```text
 //!   dial(addr) ──► handshake (TLS) ──► hello/hello ──► Event::Up ──► send / call ... ──► Event::Down ──► redial
 //! ```
 //!
-//! Delivery is at most once, in order within one lane of one connection; a lost connection loses what was queued.
+//! A *lane* is an ordered stream of messages, and a *call* is a request with a stream of answers. Delivery is at most once, in order within
+//! one lane of one connection; a lost connection loses what was queued.
 //! Nothing here blocks a sender: a full queue drops the message and says so.
 
 pub(crate) mod alone;

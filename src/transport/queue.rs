@@ -1,4 +1,5 @@
-//! The send queue of one lane to one peer. It is bounded in messages and in bytes, never blocks a sender, and is emptied in batches.
+//! The send queue of one lane (a stream of messages) to one peer. It is bounded in messages and in bytes, never blocks a sender, and is
+//! emptied in batches.
 
 use std::collections::VecDeque;
 
@@ -85,6 +86,7 @@ impl SendQueue {
         }
     }
 
+    /// `Some(true)` if it took messages, `Some(false)` if the queue is closed and empty, and `None` if the reader has to wait.
     fn try_take(&self, batch: &mut Vec<Bytes>) -> Option<bool> {
         let mut waiting = self.waiting.lock();
         let mut bytes = 0;

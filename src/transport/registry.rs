@@ -2,11 +2,12 @@
 //!
 //! Two nodes may dial each other at the same moment. One may also have restarted, or have closed a connection that the other still
 //! considers open. So that both keep the same connection, the node with the smaller name decides, using what the other reports. Each
-//! connection that it admits gets a random token, and the other node remembers the last token it learnt.
+//! connection that it admits gets a random token, and the other node remembers the last token it learnt. Below, "larger" and "smaller"
+//! compare the nodes' names, and a connection *stands* while it is open.
 //!
 //! ```text
 //!   larger                                            smaller
-//!     │ Standing { last token learnt, does it stand }    │
+//!     │ Knowledge { last token learnt, does it stand }   │
 //!     ├────────────────────────────────────────────────► │ nothing stands, or the other's process is a new one,
 //!     │                                                  │ or it learnt the token of what stands and lost it: keep
 //!     │ ◄────────────────────────────────────────────────┤ else: a duplicate, closed
@@ -72,6 +73,7 @@ struct PeerEntry<L> {
     link: Option<Arc<L>>,
     /// The previous connection, until its end has been reported.
     ending: Option<Arc<L>>,
+    /// The token of the latest connection that was kept; 0 if none.
     learnt: u64,
 }
 
@@ -155,6 +157,7 @@ impl<L: LiveConnection> Registry<L> {
         self.put(link, |_| true)
     }
 
+    /// Makes `link` the connection to its peer, unless there already is one for which `gives_way` is false.
     fn put(&self, link: &Arc<L>, gives_way: impl FnOnce(&L) -> bool) -> Registration<L> {
         let mut inner = self.inner.write();
         if !inner.has_capacity(link.node()) {
@@ -238,6 +241,7 @@ mod tests {
         }
     }
 
+    /// A connection to node b, with the id of b's process and the connection's token.
     fn link(run: u64, token: u64) -> Arc<Fake> {
         Arc::new(Fake { node: NodeId::parse("b").unwrap(), run, token, closed: AtomicBool::new(false) })
     }
@@ -270,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn a_successor_waits_for_one_whose_end_has_yet_to_be_told() {
+    fn a_new_connection_waits_until_the_end_of_the_old_one_is_reported() {
         let registry = Registry::new();
         let (first, second, third) = (link(1, 10), link(2, 11), link(3, 12));
         registry.obey(&first);
@@ -284,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_too_many_finds_no_room_until_one_is_away() {
+    fn a_peer_over_the_limit_is_refused_until_another_disconnects() {
         let registry = Registry::new();
         let peer = |n: usize| {
             let node = NodeId::parse(&format!("n{n}")).unwrap();

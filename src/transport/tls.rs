@@ -1,4 +1,4 @@
-//! A peer's identity: mutual TLS 1.3 under the cluster's own CA. Knows rustls, not QUIC.
+//! A peer's identity: mutual TLS 1.3 under the cluster's own certificate authority (CA). Knows rustls, not QUIC.
 //!
 //! A certificate of this CA admits a node, and the node's name is whatever the certificate says, so neither side checks
 //! a host name. Sessions are never resumed: each connection presents its certificate again, so a certificate that a new
@@ -22,7 +22,7 @@ pub use super::identity::{Error, Identity, KEYS_MAX, Line, PEM_BYTES_MAX};
 use super::identity::{PRIVATE_KEY_FILE, Sources};
 use crate::types::NodeId;
 
-/// The protocol that both ends must speak.
+/// The name of the protocol that both ends must offer in TLS (application-layer protocol negotiation).
 pub const ALPN: &[u8] = b"outrigger/1";
 
 /// Both ends' TLS configuration for one identity.
@@ -80,6 +80,7 @@ impl Sources {
     }
 }
 
+/// Verifies this node's own certificate as its peers will, both as a server's and as a client's.
 fn check_own(verifier: &NodeVerifier, chain: &[CertificateDer<'static>], node: &NodeId) -> Result<(), Error> {
     let Some((leaf, between)) = chain.split_first() else { return Err(Error::NoName(NoName::Nameless)) };
     let found = certificate::name_of(leaf)?;

@@ -22,7 +22,8 @@ pub(super) fn head(message: &[u8]) -> [u8; HEAD_BYTES] {
     u32::try_from(message.len()).unwrap_or(u32::MAX).to_be_bytes()
 }
 
-/// Appends `messages` to `chunks`, ready to be written: few chunks, and no copy of what is large.
+/// Moves `messages`, each with its length, into `chunks`, ready to be written. Small ones are copied together in the buffer `small`, and
+/// large ones are not copied.
 pub(super) fn pack(messages: &mut Vec<Bytes>, small: &mut BytesMut, chunks: &mut Vec<Bytes>) {
     let copied = |message: &Bytes| HEAD_BYTES + if message.len() <= COPY_BYTES_MAX { message.len() } else { 0 };
     small.reserve(messages.iter().map(copied).sum());
@@ -44,7 +45,9 @@ pub(super) fn pack(messages: &mut Vec<Bytes>, small: &mut BytesMut, chunks: &mut
 #[derive(Debug)]
 pub(super) struct Unpacker {
     max: usize,
+    /// What is left of the latest chunk.
     chunk: Bytes,
+    /// The start of a message that spans chunks, with its length.
     begun: BytesMut,
 }
 
@@ -85,6 +88,7 @@ impl Unpacker {
         self.chunk.is_empty() && self.begun.is_empty()
     }
 
+    /// The length that these bytes begin with. `None` if there are too few of them to tell.
     fn length(&self, bytes: &[u8]) -> Result<Option<usize>, TooLarge> {
         let Some(head) = bytes.first_chunk::<HEAD_BYTES>() else { return Ok(None) };
         let bytes = usize::try_from(u32::from_be_bytes(*head)).unwrap_or(usize::MAX);
@@ -94,6 +98,7 @@ impl Unpacker {
         Ok(Some(bytes))
     }
 
+    /// Moves bytes from the chunk to `begun`, until that has `until` bytes or the chunk is used up.
     fn take(&mut self, until: usize) {
         let missing = until.saturating_sub(self.begun.len()).min(self.chunk.len());
         self.begun.put((&mut self.chunk).take(missing));

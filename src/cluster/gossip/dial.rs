@@ -1,4 +1,5 @@
-//! The addresses that a node dials: those that the seeds resolve to, and those that voters advertise through gossip.
+//! The addresses that a node dials: those that the seeds (the `host:port` names in its configuration) resolve to, and those that voters
+//! advertise through gossip.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -39,7 +40,7 @@ impl Resolve for Dns {
     }
 }
 
-/// Keeps the transport dialling exactly the addresses that a seed or a voter's card currently names.
+/// Keeps the transport dialling exactly the addresses that a seed or a voter's gossip currently names.
 pub(super) struct DialList {
     transport: Arc<dyn Transport>,
     own: SocketAddr,
@@ -118,6 +119,7 @@ impl DialList {
         }
     }
 
+    /// Makes the transport dial the addresses in `book` and no others, leaving out this node's own and those that cannot be dialled.
     fn apply(&self, book: &mut AddressBook) {
         let mut wanted: BTreeSet<SocketAddr> = book.seeds.values().flatten().chain(&book.voters).copied().collect();
         wanted.retain(|addr| *addr != self.own && addr.port() != 0 && !addr.ip().is_unspecified());

@@ -22,7 +22,8 @@ use chitchat::{ChitchatId, ChitchatMessage, Deserializable, Heartbeat, NodeState
 use super::PEERS_MAX;
 use crate::types::{NAME_BYTES_MAX, NodeId};
 
-/// The most entries in one digest, this node included. A node that restarts counts twice for two minutes, and all may restart at once.
+/// The most entries in one digest, this node included. Each *incarnation* (one start of a node) has its own, so a node that restarts counts
+/// twice for two minutes, and all may restart at once.
 pub(super) const INCARNATIONS_MAX: usize = 2 * (PEERS_MAX + 1);
 /// The largest entry: name, generation, IPv6 address and port, heartbeat and two versions.
 const ENTRY_BYTES_MAX: usize = 2 + NAME_BYTES_MAX + 8 + 19 + 3 * 8;
@@ -31,7 +32,7 @@ const REST_BYTES_MAX: usize = 64 * 1024;
 /// The largest gossip message, in bytes: a digest of all nodes that a cluster may have, and what goes with it.
 pub const GOSSIP_BYTES_MAX: usize = HEAD.len() + 1 + 2 + INCARNATIONS_MAX * ENTRY_BYTES_MAX + REST_BYTES_MAX;
 
-/// What every message begins with: chitchat's number, and the version of its protocol.
+/// What every message begins with: chitchat's magic number, and the version of its protocol.
 const HEAD: [u8; 3] = [0x53, 0xb0, 0];
 const SYN: u8 = 0;
 const SYN_ACK: u8 = 1;
@@ -42,7 +43,9 @@ const NO_NEWS: u8 = 0;
 pub(super) struct DigestMessage<'a> {
     /// The cluster that the message is for. Only a SYN has this.
     pub(super) cluster: Option<String>,
+    /// Each node's id, and its whole entry as it is encoded.
     entries: Vec<(ChitchatId, Cow<'a, [u8]>)>,
+    /// The encoded updates that follow the digest.
     news: &'a [u8],
 }
 
@@ -71,6 +74,7 @@ impl<'a> DigestMessage<'a> {
             let start = rest;
             let id = ChitchatId::deserialize(&mut rest)?;
             Heartbeat::deserialize(&mut rest)?;
+            // The entry's two version numbers, which are not needed here.
             <[u8; 16]>::deserialize(&mut rest)?;
             entries.push((id, start.get(..start.len() - rest.len()).unwrap_or_default().into()));
         }
@@ -80,7 +84,7 @@ impl<'a> DigestMessage<'a> {
         Ok(Self { cluster: None, entries, news: rest })
     }
 
-    /// Removes the nodes that do not fit beside those that are `known`, and reports each to the callback.
+    /// Removes the unknown nodes that have an invalid name or do not fit beside those that are `known`, and reports each to `left_out`.
     pub(super) fn fit(
         &mut self,
         known: &BTreeMap<ChitchatId, NodeState>,
@@ -128,6 +132,7 @@ pub(super) fn syn<'a>(known: impl Iterator<Item = (&'a ChitchatId, &'a NodeState
     with_digest(SYN, entries.iter().map(Vec::as_slice), &cluster.serialize_to_vec())
 }
 
+/// One node's entry in a digest, encoded as chitchat does it.
 fn entry(id: &ChitchatId, state: &NodeState) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(ENTRY_BYTES_MAX);
     id.serialize(&mut bytes);
@@ -141,6 +146,7 @@ fn syn_ack<'a>(entries: impl Iterator<Item = &'a [u8]>, news: &[u8]) -> Vec<u8> 
     with_digest(SYN_ACK, entries, news)
 }
 
+/// A message of this `kind`: the head, the number of entries, the entries, and `rest`.
 fn with_digest<'a>(kind: u8, entries: impl Iterator<Item = &'a [u8]>, rest: &[u8]) -> Vec<u8> {
     let (mut body, mut count) = (Vec::new(), 0_u16);
     for entry in entries.take(INCARNATIONS_MAX) {
@@ -228,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_name_is_left_out() {
+    fn an_invalid_node_name_is_left_out() {
         let address = SocketAddr::from((Ipv6Addr::LOCALHOST, 7117));
         let long = "x".repeat(NAME_BYTES_MAX + 1);
         let bad = [long.as_str(), "a b", ""].map(|name| (ChitchatId::new(name, 1, address), NodeState::for_test()));

@@ -1,7 +1,7 @@
 //! Discovery and failure detection: which nodes are up, and at which addresses. Runs the chitchat library over this program's transport.
 //!
 //! ```text
-//!   seeds ──► look up ──► Dialer ──► transport.dial ──► a connection ──► gossip over it ──► cards of everyone
+//!   seeds ─► look up ─► DialList ──► transport.dial ──► a connection ──► gossip over it ──► cards of everyone
 //!                           ▲                                                                   │
 //!                           └────────────────── addresses of voters ◄───────────────────────────┘
 //! ```
@@ -9,6 +9,9 @@
 //! chitchat spreads each node's [`GossipedState`] and tells live nodes from silent ones. It is not used to find nodes. This module
 //! gossips with every connected peer, and connects to every address that a seed or another node's gossip names. So one seed is
 //! enough, and a node that moved is found again. A large fleet gossips as a star (`star.rs`).
+//!
+//! A node's *card* is the state that it publishes about itself (`GossipedState`), and a *seed* is a configured address to dial first. An
+//! *incarnation* is one start of a node, which chitchat numbers with a *generation*.
 //!
 //! Gossip decides nothing, on purpose. A card is second-hand information, good for dialling and for display.
 
@@ -124,11 +127,14 @@ pub struct Gossip {
     tasks: Mutex<Vec<JoinHandle<()>>>,
 }
 
+/// What the `Gossip` handle and its background tasks share.
 struct GossipState {
     config: Config,
     transport: Arc<dyn Transport>,
+    /// Carries chitchat's messages over the transport.
     line: Arc<GossipLine>,
     dialer: DialList,
+    /// What this node currently publishes.
     said: Mutex<OwnState>,
     /// Wakes the session to spread a change of this node's state.
     changed: Notify,
@@ -151,10 +157,13 @@ impl PeerDetails {
     }
 }
 
+/// What this node publishes, and what it knows of the membership. Set through `Gossip`, and read at every exchange.
 #[derive(Clone)]
 struct OwnState {
     card: GossipedState,
+    /// Its resource usage, as JSON.
     vitals: Option<String>,
+    /// Whether it has announced that it is shutting down.
     left: bool,
     voters: BTreeSet<NodeId>,
     observers: usize,
@@ -298,6 +307,7 @@ fn check(config: &Config) -> Result<(), Error> {
     Ok(())
 }
 
+/// Resolves the seeds at every lookup interval until stopped. At first, a failed lookup is retried sooner.
 async fn look_up_seeds(shared: Arc<GossipState>, resolver: Arc<dyn Resolve>, stop: CancellationToken) {
     let mut ticks = tokio::time::interval(shared.config.lookup_interval);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -347,6 +357,7 @@ async fn supervise(shared: Arc<GossipState>, first: ChitchatHandle, stop: Cancel
 }
 
 impl GossipState {
+    /// Starts a chitchat server with this node's card. `restart` is how many servers of this process came before it.
     async fn open(&self, restart: u64) -> Result<ChitchatHandle, Error> {
         let config = &self.config;
         let id = ChitchatId::new(config.node.as_str(), (config.since_ms << RESTART_BITS) | restart, config.advertise);
@@ -379,6 +390,7 @@ impl GossipState {
     }
 }
 
+/// What woke the session for an exchange.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ExchangeCause {
     Interval,
@@ -508,6 +520,7 @@ impl GossipSession {
         let mut malformed = HashSet::new();
         let mut latest: BTreeMap<NodeId, (bool, u64, Peer)> = BTreeMap::new();
         let mut names = HashMap::new();
+        // `latest` above holds each node's best incarnation so far: whether it is live, its generation, and its state.
         let mut beside_cards = self.shared.beside_cards.lock();
         // Live nodes first, so that dead ones do not push them over the limit.
         let mut states: Vec<_> =
@@ -546,6 +559,7 @@ impl GossipSession {
             }
         }
         self.malformed = malformed;
+        // A voter that chitchat has dropped stays in the list with its last card.
         for known in self.shared.peers.borrow().iter().filter(|peer| voters.contains(&peer.node)) {
             let silent = || (false, 0, Peer { live: false, ..known.clone() });
             latest.entry(known.node.clone()).or_insert_with(silent);
@@ -555,12 +569,13 @@ impl GossipSession {
     }
 }
 
+/// Whether gossip shows the node at the other end of `link` as live. `peers` is sorted by name.
 fn is_heard(link: &Link, peers: &[Peer]) -> bool {
     let found = peers.binary_search_by(|peer| peer.node.cmp(&link.node));
     found.is_ok_and(|at| peers.get(at).is_some_and(|peer| peer.live))
 }
 
-/// The next `most` of `all`, at least one, from the one whose `turn` it is.
+/// Round robin: up to `most` items of `all` (at least one), beginning at index `turn`, which is advanced past them.
 fn in_turn<T: Clone>(all: Vec<T>, most: usize, turn: &mut usize) -> Vec<T> {
     let told = all.len().min(most.max(1));
     let first = *turn % all.len().max(1);
@@ -574,7 +589,7 @@ struct GossipView {
     names: HashMap<SocketAddr, NodeId>,
 }
 
-/// `None` while nothing, or not all, is known of the node yet; an error names the part that is malformed.
+/// A node's name, its card, and whether it is leaving. `None` until all of the card has arrived. An error names the malformed part.
 fn read(id: &ChitchatId, state: &NodeState) -> Result<Option<(NodeId, GossipedState, bool)>, &'static str> {
     let node = NodeId::parse(&id.node_id).map_err(|_| "name")?;
     Ok(GossipedState::read(state.key_values())?.map(|(card, left)| (node, card, left)))

@@ -1,4 +1,7 @@
-//! Implements chitchat's socket interface on top of this program's own transport.
+//! Implements the socket interface of chitchat, the gossip library, on top of this program's own transport.
+//!
+//! Incoming digests (lists of the nodes that a peer knows) are checked and rewritten here before chitchat sees them; `digest.rs` says why.
+//! A *star* is how a large fleet gossips: observers talk only to voters, and only about a few nodes, the exchange's *scope* (`star.rs`).
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::net::SocketAddr;
@@ -129,13 +132,15 @@ impl GossipLine {
         })
     }
 
-    /// Answers a peer that opens an exchange with what is known here; `chitchat` adds what the other lacks.
+    /// Handles a peer's digest. A SYN is answered with this node's digest. Returns the message for `chitchat`, which then sends what the
+    /// peer lacks, or `None` if the peer belongs to another cluster.
     fn greeted(
         &self,
         from: SocketAddr,
         mut greeting: DigestMessage<'_>,
         chitchat: &Chitchat,
     ) -> anyhow::Result<Option<ChitchatMessage>> {
+        // `None` means all nodes. In a star, a sender that is no longer connected gets an empty scope.
         let scope = self.star.lock().as_ref().and_then(|star| {
             let link = self.transport.links().into_iter().find(|link| link.addr == from);
             link.map_or(Some(Vec::new()), |link| star.scope(&link.node))
@@ -186,7 +191,7 @@ fn is_among(id: &ChitchatId, nodes: &[NodeId]) -> bool {
     nodes.iter().any(|node| node.as_str() == &*id.node_id)
 }
 
-/// What a digest names.
+/// The nodes to list in a digest: those in `scope` (all for `None`) that chitchat is not about to delete.
 fn known<'a>(
     chitchat: &'a Chitchat,
     scope: Option<&[NodeId]>,

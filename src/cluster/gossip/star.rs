@@ -1,4 +1,4 @@
-//! Gossip in a large fleet. Pure.
+//! Gossip in a large fleet, as a star with the voters at its centre. Pure: no I/O.
 //!
 //! If every node heard of every other, the voters' work would grow with the square of the fleet. So in a large fleet an observer
 //! gossips seldom, and only about itself and the voters. The voters gossip about all nodes among themselves.
@@ -12,6 +12,7 @@ pub(crate) const MESH_OBSERVERS_MAX: usize = 8;
 /// An observer gossips once in this many intervals. chitchat's failure detector adapts to any pause below twenty.
 const OBSERVER_INTERVALS: usize = 8;
 
+/// Decides with whom this node gossips, and about which nodes, once there are too many observers for a full mesh.
 #[derive(Debug, Clone)]
 pub(super) struct Star {
     pub(super) me: NodeId,
@@ -19,6 +20,7 @@ pub(super) struct Star {
 }
 
 impl Star {
+    /// Whether both this node and `peer` are voters.
     pub(super) fn is_among_voters(&self, peer: &NodeId) -> bool {
         self.voters.contains(&self.me) && self.voters.contains(peer)
     }

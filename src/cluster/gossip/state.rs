@@ -12,7 +12,7 @@ use crate::types::{Ballot, Slot, StorageId};
 pub struct GossipedState {
     /// Where others reach it.
     pub address: SocketAddr,
-    /// Its data directory.
+    /// The id of its data directory.
     pub storage_id: StorageId,
     /// Its slot, which makes its ballots unique. `None` until it is a member.
     pub slot: Option<Slot>,
@@ -20,7 +20,7 @@ pub struct GossipedState {
     pub epoch: u64,
     /// A random number of its process; see [`Figures::run`].
     pub run: u64,
-    /// Its clock ceiling, as durable on its disk.
+    /// Its clock ceiling, as durable on its disk: it has promised or accepted no ballot above this.
     pub ceiling: Ballot,
     /// Its journal position, as durable on its disk.
     pub position: u64,
@@ -69,13 +69,13 @@ const KEYS: [&str; 13] = [
 ];
 
 impl GossipedState {
-    /// What it says of its node's disk.
+    /// The part that describes the node's disk, by which peers detect that the disk has lost data.
     #[must_use]
     pub fn figures(&self) -> Figures {
         Figures { storage_id: self.storage_id, run: self.run, ceiling: self.ceiling, position: self.position }
     }
 
-    /// The card as keys and values, all keys always, so that setting them all over again is harmless.
+    /// The card as keys and values, all keys always, so that setting them all over again is harmless. `left` announces a shutdown.
     pub(super) fn pairs(&self, left: bool) -> Vec<(&'static str, String)> {
         let values = [
             self.address.to_string(),
@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn a_root_that_is_missing_or_told_otherwise_is_not_known() {
+    fn a_root_that_is_missing_or_in_another_format_is_unknown() {
         let rootless = GossipedState { root: None, ..card() };
         assert_eq!(read(&rootless.pairs(false)), Ok(Some((rootless.clone(), false))));
         for other in [None, Some(""), Some("2-00ff"), Some("1-xyz"), Some("00ff")] {
@@ -210,6 +210,7 @@ mod tests {
 
     #[test]
     fn a_value_out_of_bounds_is_named() {
+        // One invalid value for each of `KEYS`, in their order.
         let bad = ["nowhere", "xyz", "4096", "-1", "x", "high", "", "65536", "", "1.5", "-2", "many", "perhaps"];
         for (at, bad) in bad.iter().enumerate() {
             let mut pairs = card().pairs(false);

@@ -24,6 +24,7 @@ impl LastBlock {
         self.buffer.clear();
         // Reserve first, so that the buffer does not move after it is aligned.
         self.buffer.reserve_exact(BLOCK_BYTES + length);
+        // The distance from the buffer's start to the next aligned address.
         let start = self.buffer.as_ptr().addr().wrapping_neg() % BLOCK_BYTES;
         self.buffer.resize(start, 0);
         self.buffer.extend_from_slice(&self.begun);
@@ -34,6 +35,7 @@ impl LastBlock {
 
     /// Advances past a batch that was written, whether through the page cache or not.
     pub(super) fn pass(&mut self, batch: &[u8]) {
+        // The bytes in the new last block. The earlier ones stay only if the batch did not fill their block.
         let left = (self.begun.len() + batch.len()) % BLOCK_BYTES;
         if left <= batch.len() {
             self.begun.clear();

@@ -4,6 +4,9 @@
 //! ```text
 //!   slot (64 KiB, twice):  magic · checksum · length · generation · body (MessagePack map)
 //! ```
+//!
+//! Words of this file: a *barred* disk is fenced, and must not vote. A *displaced* disk has replaced its node's original one.
+//! A disk is *level* once it has caught up with the other replicas; that has nothing to do with the protocol level.
 
 use std::path::{Path, PathBuf};
 
@@ -24,13 +27,17 @@ const FIRST_FORMAT: u16 = 1;
 /// The format of a header that has a protocol level. Builds without protocol levels refuse it.
 const FORMAT: u16 = 2;
 
+/// What a slot stores. The field names are part of the file format.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 struct HeaderBody {
     format: u16,
     storage_id: StorageId,
+    /// How often the directory was opened.
     boot: u64,
+    /// A bound on the ballots that this disk has promised or accepted, as of the last start.
     ceiling: Ballot,
     epoch: u64,
+    /// The number of the last journal batch, as of the last start.
     position: u64,
     /// The first batch that is still needed. 0 in a header that predates this field.
     #[serde(default)]
@@ -38,6 +45,7 @@ struct HeaderBody {
     /// The first batch of the newest segment. 0 if there is no segment.
     #[serde(default)]
     newest_segment: u64,
+    /// Why this disk is fenced and must not vote, if it is.
     #[serde(default)]
     barred: Option<String>,
     /// Why this disk is not the one that its node had in epoch 1.
@@ -51,6 +59,7 @@ struct HeaderBody {
     /// header that predates this field.
     #[serde(default)]
     level: Option<u64>,
+    /// What this node remembers of its peers' disks, to detect one that comes back with less than it had.
     #[serde(default)]
     peers: PeerMemory,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -62,6 +71,7 @@ struct HeaderBody {
 pub struct Header {
     path: PathBuf,
     file: Box<dyn File>,
+    /// Counts the slot writes. The slot with the higher generation is the newer.
     generation: u64,
     body: HeaderBody,
 }
@@ -139,6 +149,7 @@ impl Header {
         Ok(header)
     }
 
+    /// Records a start of the node, with the ceiling, position and `damage` that its journal showed. Damage fences the disk.
     pub(super) fn begin_boot(
         &mut self,
         ceiling: Ballot,
@@ -164,7 +175,7 @@ impl Header {
         self.body.boot
     }
 
-    /// The highest ceiling noted here; the journal may hold a higher one.
+    /// The highest ceiling (the bound on the ballots that this disk has voted on) noted here; the journal may hold a higher one.
     #[must_use]
     pub fn ceiling(&self) -> Ballot {
         self.body.ceiling
@@ -291,6 +302,7 @@ impl Header {
     }
 }
 
+/// The generation and body of slot 0 or 1. `None` if the slot is unreadable or damaged.
 fn read_slot(file: &dyn File, slot: u64) -> Option<(u64, HeaderBody)> {
     let mut prefix = [0; PREFIX_BYTES];
     let at = slot * SLOT_BYTES as u64;
@@ -321,6 +333,7 @@ mod tests {
         Header::open(&OsDisk, dir.path(), 8, false)
     }
 
+    /// Overwrites a few bytes in the body of a slot.
     fn harm(header: &Header, slot: u64) {
         header.file.write_at(b"harm", slot * SLOT_BYTES as u64 + 30).unwrap();
     }
@@ -366,7 +379,7 @@ mod tests {
 
     /// Regression: a node that restarted at the wrong moment assumed that it was caught up, though that was not recorded.
     #[test]
-    fn a_disk_was_level_as_of_the_epoch_that_is_noted_and_as_of_no_other() {
+    fn a_disk_counts_as_caught_up_only_for_the_epoch_that_is_recorded() {
         let dir = tempfile::tempdir().unwrap();
         let mut header = open(&dir).unwrap();
         header.begin_boot(Ballot(10), 1, None).unwrap();

@@ -13,7 +13,7 @@ use crate::types::{Ballot, Expiry, Key, ShardId, Value};
 /// In the cluster's own shard, which no client can name.
 const KEY: &str = "journal-format-2";
 
-/// The mark's entries, for one batch.
+/// The marker's entries, for one batch.
 pub(in crate::replication) fn entries() -> impl Iterator<Item = Entry> {
     Key::parse(KEY).into_iter().flat_map(|key| {
         let address = Address { shard: ShardId::system(), key };
@@ -23,6 +23,7 @@ pub(in crate::replication) fn entries() -> impl Iterator<Item = Entry> {
     })
 }
 
+/// Whether the batch contains the marker.
 pub(super) fn is_in(batch: &[Entry]) -> bool {
     batch.iter().any(|entry| matches!(entry, Entry::Dropped(at, _) if at.shard.is_system() && at.key.as_str() == KEY))
 }

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!  <data>/.outrigger/lock            held while a process has the directory open
-//!                    node            the disk's name: two checksummed slots, one after the other  header.rs
+//!                    node            the disk's identity, in two checksummed slots                 header.rs
 //!                    journal-…N.log  segments of batches, preallocated                             segment.rs
 //!
 //!  segment:  [batch n][batch n+1]...[zeros]       batch: magic · length · checksum · number · entries (MessagePack)
@@ -12,7 +12,7 @@
 //! Batches are numbered without a gap, and batch *n+1* is written only after the sync of batch *n* has returned. So a
 //! bad batch that is followed by a good one was once acknowledged. That is damage, which is reported and never skipped.
 //! A bad last batch is a torn write that was never acknowledged, and is cut off. If it was acknowledged after all, the
-//! peers remember a higher position of this disk and say so in their hello.
+//! peers remember a higher position (last batch number) of this disk, and say so when they connect.
 //!
 //! The header records the first batch still needed and the newest segment, so a segment that is missing from either end is detected like
 //! one from the middle. Opening syncs each file before relying on it: a process may have died between its write and the sync.
@@ -49,7 +49,7 @@ pub const DIRECTORY: &str = ".outrigger";
 /// Bytes of a segment on a disk too full for one of the configured size.
 pub const SEGMENT_BYTES_MIN: u64 = 1024 * 1024;
 
-/// A new segment takes at most one such part of the free space: several segments exist at once, and the shard files need space too.
+/// A new segment takes at most the free space divided by this: several segments exist at once, and the shard files need space too.
 const SEGMENTS_PER_FREE_SPACE: u64 = 12;
 /// A segment may always take this much, which holds a few hundred deletions.
 const SHARE_BYTES_MIN: u64 = 128 * 1024;
@@ -139,11 +139,13 @@ pub enum JournalError {
     Encoding(String),
 }
 
+/// Makes a function that wraps an I/O error with what was being done, and to which file.
 fn io(doing: &'static str, path: &Path) -> impl FnOnce(std::io::Error) -> JournalError {
     let path = path.to_owned();
     move |source| JournalError::Io { doing, path, source: Arc::new(source) }
 }
 
+/// Like `io`, but a full disk becomes `JournalError::Full`, which may be retried.
 fn full_or_io(doing: &'static str, path: &Path) -> impl FnOnce(std::io::Error) -> JournalError {
     move |source| match disk::is_full(&source) {
         true => JournalError::Full { path: path.to_owned(), source: Arc::new(source) },
@@ -157,18 +159,21 @@ pub struct Journal {
     config: JournalConfig,
     directory: PathBuf,
     header: Header,
+    /// The closed segments, oldest first.
     segments: Vec<segment::Closed>,
     /// `None` until the first batch, so that a node on a full disk still starts, and reports the problem when it has to write.
     current: Option<segment::Segment>,
     next_number: u64,
+    /// The failure after which nothing more may be written.
     poisoned: Option<JournalError>,
-    /// It had the [`mark`] when it was opened.
+    /// It had the marker of format 2 (`mark.rs`) when it was opened.
     was_marked: bool,
     _lock: Lock,
 }
 
 impl Journal {
-    /// Opens the journal of a data directory, or makes it; reads everything back.
+    /// Opens the journal of a data directory, or makes it; reads everything back. `fresh_storage_id` becomes the disk's id if it is new, or
+    /// has to start over.
     pub fn open(config: JournalConfig, fresh_storage_id: u64) -> Result<(Self, Recovered), JournalError> {
         let directory = config.data_dir.join(DIRECTORY);
         if config.disk.is_link(&directory).map_err(io("look at", &directory))? {
@@ -276,7 +281,7 @@ impl Journal {
         self.segments.len()
     }
 
-    /// Writes one batch and makes it durable. Entries up to `lsn` are in it and in those before.
+    /// Writes one batch and makes it durable. `lsn`, a log sequence number, counts the entries up to the end of this batch.
     pub fn append(&mut self, entries: &[Entry], lsn: Lsn) -> Result<Durable, JournalError> {
         if let Some(error) = &self.poisoned {
             return Err(error.clone());
@@ -302,6 +307,7 @@ impl Journal {
         self.begin_segment(room).map(drop)
     }
 
+    /// Makes an empty segment with at least `room` bytes the current one, and closes the previous one.
     fn begin_segment(&mut self, room: usize) -> Result<&mut segment::Segment, JournalError> {
         let fresh = self.current.take_if(|current| current.is_empty() && current.has_capacity(room));
         // An empty segment has the same name as the new one, which replaces it. Any other segment is closed now, even if there

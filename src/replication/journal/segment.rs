@@ -48,9 +48,11 @@ pub(super) struct Segment {
     path: PathBuf,
     file: Box<dyn File>,
     first: u64,
+    /// The offset at which the next batch is written.
     end: u64,
+    /// The offset up to which zeros were written ahead; see `READIED_BYTES`.
     readied: u64,
-    /// None once the file has refused whole blocks.
+    /// `None` once the file has refused writes that bypass the page cache.
     last_block: Option<LastBlock>,
     capacity: u64,
 }
@@ -92,11 +94,13 @@ impl Segment {
         self.end
     }
 
+    /// This segment with its file wrapped, so that a test can inject faults.
     #[cfg(test)]
     pub(super) fn through(self, wrap: impl FnOnce(Box<dyn File>) -> Box<dyn File>) -> Self {
         Self { file: wrap(self.file), ..self }
     }
 
+    /// Appends an encoded batch, and syncs it if `durability` asks for that.
     pub(super) fn write(&mut self, batch: &[u8], durability: Durability) -> Result<(), JournalError> {
         let is_synced = durability == Durability::Fsync;
         if !(is_synced && self.write_uncached(batch).map_err(full_or_io("write", &self.path))?) {
@@ -169,7 +173,7 @@ pub(super) struct Scanned {
     /// The entries of each good batch, from `first` on.
     pub(super) batches: Vec<Vec<Entry>>,
     pub(super) damage: Option<String>,
-    /// The highest number of a good batch behind damage.
+    /// The highest number of a good batch that follows the damage. 0 if there is none.
     highest_behind: u64,
     bytes: u64,
 }
@@ -220,6 +224,7 @@ pub(super) fn settle(file: &dyn File) -> std::io::Result<()> {
     Ok(())
 }
 
+/// Decodes a segment's batches up to the first bad one. That is damage if a good batch follows, and otherwise just the end.
 fn scan(path: PathBuf, first: u64, bytes: &[u8]) -> Result<Scanned, JournalError> {
     let (mut at, mut batches, mut damage) = (0, Vec::new(), None);
     let mut expected = first;
@@ -250,9 +255,11 @@ fn scan(path: PathBuf, first: u64, bytes: &[u8]) -> Result<Scanned, JournalError
 struct SoundBatch<'a> {
     number: u64,
     body: &'a [u8],
+    /// Its size in the file, with prefix and padding.
     length: usize,
 }
 
+/// The batch at offset `at`, if a complete one with the right checksum is there.
 fn find_at(bytes: &[u8], at: usize) -> Option<SoundBatch<'_>> {
     let (magic, rest) = bytes.get(at..)?.split_first_chunk::<4>()?;
     let (length, rest) = rest.split_first_chunk::<4>()?;

@@ -19,16 +19,16 @@ pub enum Submission {
     /// Write entries and make them durable.
     Append {
         entries: Vec<Entry>,
-        /// The journal position after them.
+        /// The log sequence number of the last of them.
         lsn: Lsn,
         /// Begin a new segment first, so that those before can be dropped later.
         rotate: bool,
     },
     /// Delete every segment that begins before this batch.
     DropBefore(u64),
-    /// Make what is remembered of the peers' disks durable.
+    /// Record durably what this node remembers of its peers' disks, by which it detects a peer that has lost data.
     Remember(PeerMemory),
-    /// Make it durable that this disk must not vote.
+    /// Fence this disk: record durably that it must not vote, and why.
     Bar(String),
     /// Record durably that this disk is not the one that its node had in epoch 1.
     Displace(String),
@@ -54,9 +54,9 @@ pub enum WriterEvent {
     Full(JournalError),
     /// The disk has free space again.
     RoomAgain,
-    /// What is remembered of the peers is durable.
+    /// A `Submission::Remember` is durable.
     Remembered,
-    /// The journal is poisoned; the thread has ended.
+    /// The journal failed and can take no more writes; the thread has ended.
     Failed(JournalError),
 }
 
@@ -69,7 +69,7 @@ pub struct JournalWriter {
     // Dropped first, which tells the thread to end.
     submissions: mpsc::UnboundedSender<Submission>,
     _thread: Worker,
-    /// The journal had the [mark](super::mark) when it was opened.
+    /// The journal had the marker of format 2 (`mark.rs`) when it was opened.
     pub(in crate::replication) was_marked: bool,
 }
 

@@ -1,5 +1,10 @@
 //! The patch state of the link to one peer: the patches for the next batch, and recently patched messages, which are
 //! kept in case the peer cannot restore them and asks for them in full.
+//!
+//! A *patch* is a message encoded as its difference to values that the peer should have, its *bases* (`mod.rs`). Patches are numbered, and
+//! the peer reports the numbers of those whose bases it *lacked*. They are sent again in full if they are still kept. If not, they are
+//! lost, which Paxos tolerates for votes. But a *settled* bundle (a finished transaction) is announced only once, so the peer is then told
+//! to compare rows.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -11,7 +16,7 @@ use crate::replication::wire::{BATCH_MESSAGES_MAX, Batch, Malformed};
 
 /// The limit on the messages kept for a peer. If it asks for an older one, that message is lost, as if a queue had been full.
 const KEPT_BYTES_MAX: usize = 8 << 20;
-/// For how many of the driver's slow ticks a message is kept.
+/// For how many of the driver's slow ticks (its periodic maintenance timer) a message is kept.
 const KEPT_TICKS: u64 = 20;
 /// For how many ticks a peer that lacked a base gets full messages. Each patch may build on the last, so it would lack the next base too.
 const WHOLE_TICKS: u64 = 2;
@@ -20,13 +25,16 @@ const WHOLE_TICKS: u64 = 2;
 pub(in crate::replication) struct PatchLink {
     /// The peer's version of the protocol has patches.
     is_agreed: bool,
+    /// The number of slow ticks so far.
     tick: u64,
+    /// Until this tick, messages are sent in full.
     whole_until: u64,
     /// The patches for the next batch, each with its index among the messages of its kind.
     due: Vec<(usize, Arc<PatchedMessage>)>,
     /// The last ones that were sent, each with its tick.
     kept: VecDeque<(u64, Arc<PatchedMessage>)>,
     kept_bytes: usize,
+    /// The number of the next patch to be sent.
     next_number: u64,
     /// The numbers of the peer's patches that this node could not restore and has yet to report.
     lacked: Vec<u64>,
@@ -37,6 +45,7 @@ pub(in crate::replication) struct PatchLink {
 }
 
 impl PatchLink {
+    /// Sets whether the peer's version of the protocol has patches.
     pub(in crate::replication) fn agree(&mut self, is_agreed: bool) {
         self.is_agreed = is_agreed;
     }
@@ -45,7 +54,7 @@ impl PatchLink {
         self.is_agreed && self.tick >= self.whole_until
     }
 
-    /// The message at `place` of the next batch may go as its patch.
+    /// Has the message at index `place` of the next batch sent as its patch, if it has one and the peer takes patches.
     pub(in crate::replication) fn offer(&mut self, place: usize, patched: Option<&Arc<PatchedMessage>>) {
         let patched = patched.filter(|_| self.takes_patches());
         self.due.extend(patched.map(|patched| (place, Arc::clone(patched))));
@@ -62,6 +71,7 @@ impl PatchLink {
         self.has_missed |= self.is_agreed;
     }
 
+    /// Whether there is something to report to the peer, even without messages to send.
     pub(in crate::replication) fn has_to_tell(&self) -> bool {
         !self.lacked.is_empty() || self.has_missed
     }
@@ -86,6 +96,7 @@ impl PatchLink {
         let (mut of_keys, mut of_bundles) = (Vec::new(), Vec::new());
         for (place, patched) in std::mem::take(&mut self.due) {
             let places = if matches!(patched.whole, AnyMessage::OfKey(_)) { &mut of_keys } else { &mut of_bundles };
+            // The receiver needs the number of full messages before this one: its index, less the patches before it.
             enclosure.patches.push((place - places.len(), patched.patch.clone()));
             places.push(place);
             self.keep(patched);
@@ -114,12 +125,14 @@ impl PatchLink {
             && let Some((_, patched)) = self.kept.pop_front()
         {
             self.kept_bytes -= patched.whole.weight();
+            // A message that does not belong to an epoch's voting announces a settled bundle.
             if matches!(&patched.whole, AnyMessage::OfBundle(message) if !message.is_of_epoch()) {
                 self.settled_gone_below = self.first_kept();
             }
         }
     }
 
+    /// The number of the oldest patch that is still kept.
     fn first_kept(&self) -> u64 {
         self.next_number - self.kept.len() as u64
     }
@@ -137,7 +150,7 @@ impl PatchLink {
     }
 }
 
-/// `places` are in order.
+/// `all` without the elements at the indexes `places`, which are sorted.
 fn without<T: Clone>(all: &[T], places: &[usize]) -> Vec<T> {
     let others = all.iter().enumerate().filter(|(place, _)| places.binary_search(place).is_err());
     others.map(|(_, one)| one.clone()).collect()

@@ -6,7 +6,7 @@
 //! ```
 //!
 //! The zstd frame holds the encoded message, with the bases as its dictionary. A receiver that lacks a base reports that, and gets
-//! the message in full (`link.rs`). So to the register, a patch is just a message that may arrive late.
+//! the message in full (`link.rs`). So to Paxos, a patch is just a message that may arrive late.
 
 mod link;
 #[cfg(test)]
@@ -44,7 +44,7 @@ const QUICK_LEVEL: i32 = -1;
 const THOROUGH_LEVEL: i32 = 3;
 const THOROUGH_BYTES_MIN: usize = 24 * 1024;
 
-/// A message of either kind.
+/// A message about one key, or about a bundle: the records of one transaction.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum AnyMessage {
     OfKey(Message),
@@ -66,6 +66,7 @@ impl AnyMessage {
         }
     }
 
+    /// The ballot of the bundle's round that this message answers with values. `None` for any other message.
     fn answered_round(&self) -> Option<Ballot> {
         let Self::OfBundle(message) = self else { return None };
         matches!(message.body, BundleBody::Promised { .. } | BundleBody::Held { .. }).then(|| message.ballot())
@@ -87,7 +88,7 @@ impl AnyMessage {
     }
 }
 
-/// A version of a key's value.
+/// A base: one version (`upd`) of a key's value, which the receiver is expected to have.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct PatchBase<'a> {
     pub(super) key: &'a Key,
@@ -129,6 +130,7 @@ struct Patch {
 /// The prefix of a batch that contains patches, or that reports patches which could not be restored.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Enclosure {
+    /// The number of the first of `patches`. The others follow consecutively.
     first_number: u64,
     /// The patches in the order in which they were queued, each with the number of full messages of its kind before it.
     #[serde(deserialize_with = "at_most::<_, _, BATCH_MESSAGES_MAX>")]
@@ -136,11 +138,11 @@ pub(super) struct Enclosure {
     /// The numbers of the receiver's patches that the sender could not restore.
     #[serde(deserialize_with = "at_most::<_, _, BATCH_MESSAGES_MAX>")]
     pub(super) lacked: Vec<u64>,
-    /// The receiver may have lacked a settled bundle that will not come again.
+    /// The receiver may have lacked a settled bundle (a finished transaction) that will not come again, and should compare rows.
     pub(super) has_missed: bool,
 }
 
-/// Reads what a peer has sent in its lane.
+/// Decodes a batch from a peer, and the enclosure before it if there is one.
 pub(super) fn open(bytes: &[u8]) -> Result<(Option<Enclosure>, Batch), Malformed> {
     let [MARKER, rest @ ..] = bytes else { return Ok((None, Batch::decode(bytes)?)) };
     let mut rest = rest;
@@ -219,6 +221,8 @@ impl Patcher {
         lacked
     }
 
+    /// Restores one message, and takes its size and its bases' from the byte budget `room`. `None` if a base is missing, the budget is used
+    /// up, or the result is not the original.
     fn restore_one(
         &mut self,
         patch: &Patch,
@@ -243,8 +247,9 @@ impl Patcher {
     }
 }
 
+/// The zstd dictionary for a patch: each base's key, version and value.
 fn dictionary(bases: &[PatchBase<'_>]) -> Vec<u8> {
-    // zstd reads tables from a dictionary that begins with its magic number, as a key may.
+    // The leading zero keeps a key from looking like zstd's magic number, which would make zstd read tables from the dictionary.
     let mut bytes = vec![0];
     bytes.reserve(bases.iter().map(|base| base.key.as_str().len() + size_of::<Ballot>() + base.bytes()).sum());
     for PatchBase { key, upd, value } in bases {

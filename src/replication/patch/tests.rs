@@ -1,3 +1,5 @@
+//! Tests of patches, which send a message as its difference to a value that the receiver has (its base): sender and receiver together.
+
 use std::sync::Arc;
 
 use proptest::prelude::*;
@@ -18,7 +20,7 @@ fn noise(seed: u64, length: usize) -> Vec<u8> {
     bytes
 }
 
-/// Each version has one byte more than the one before.
+/// Version `number` of a value: `length` random bytes, with `number` more in the middle.
 fn version(number: usize, length: usize) -> Record {
     let mut bytes = noise(0, length);
     bytes.splice(length / 2..length / 2, noise(1, number));
@@ -26,6 +28,7 @@ fn version(number: usize, length: usize) -> Record {
     Record { ballot, upd: ballot, op: Op::Put(bytes.into()), lineage: Lineage::default() }
 }
 
+/// An `Accept` of the record for the key "k", on its own or in a bundle.
 fn accept(record: Record, is_bundle: bool) -> AnyMessage {
     let (address, ballot) = (address("k"), record.ballot);
     if !is_bundle {
@@ -46,7 +49,7 @@ fn link() -> PatchLink {
     link
 }
 
-/// The whole batch, and its bytes.
+/// Sends these messages, each with its patch if it has one, as one batch. Returns the batch in full, and the bytes on the wire.
 fn send(link: &mut PatchLink, all: &[(AnyMessage, Option<Arc<PatchedMessage>>)]) -> (Batch, Bytes) {
     let mut batch = Batch { epoch: 1, wall: 2, correction: 3, messages: Vec::new(), bundles: Vec::new() };
     for (message, patched) in all {
@@ -75,7 +78,7 @@ fn receive(bytes: &[u8], held: &Record) -> Option<(Batch, Vec<u64>)> {
     Some((batch, lacked.unwrap_or_default()))
 }
 
-/// The second version, on the first.
+/// A message with version 1 of a value of this length, and its patch against version 0.
 fn one_patch(length: usize) -> [(AnyMessage, Option<Arc<PatchedMessage>>); 1] {
     let message = accept(version(1, length), false);
     [(message.clone(), patch_on(&version(0, length), &message))]
@@ -118,7 +121,7 @@ fn a_patch_takes_little_at_any_size() {
 }
 
 #[test]
-fn what_is_small_or_large_or_all_new_goes_whole() {
+fn a_message_that_is_small_or_large_or_all_new_is_sent_in_full() {
     assert!(one_patch(PATCHED_BYTES_MIN - 1)[0].1.is_none() && one_patch(PATCHED_BYTES_MAX + 1)[0].1.is_none());
     let new = Record { op: Op::Put(noise(7, 600).into()), ..version(1, 600) };
     assert!(patch_on(&version(0, 600), &accept(new, false)).is_none());
@@ -145,6 +148,7 @@ fn a_base_that_is_missing_or_was_changed_brings_the_whole_message() {
 #[test]
 fn a_peer_is_told_to_compare_rows_only_where_a_settled_bundle_is_kept_no_more() {
     let large = one_patch(400 << 10);
+    // Three ways in which kept messages are dropped: by age, by size, and by a new epoch.
     let ends: [&dyn Fn(&mut PatchLink); 3] = [
         &|link| (0..100).for_each(|_| link.on_slow_tick()),
         &|link| (0..25).for_each(|_| drop(send(link, &large))),
@@ -171,6 +175,7 @@ fn a_small_batch_restores_no_more_than_its_bound() {
     let length = PATCHED_BYTES_MAX - 200;
     let (_, bytes) = send(&mut link(), &vec![one_patch(length)[0].clone(); 100]);
     let (got, lacked) = receive(&bytes, &version(0, length)).unwrap();
+    // Each patch takes about twice `PATCHED_BYTES_MAX` of the budget, for its base and its message.
     assert_eq!((got.messages.len(), lacked.len()), (8, 92));
 }
 

@@ -1,4 +1,6 @@
-//! One link of the in-memory network. Each of its two ends is run by a task on its own node's runtime.
+//! One link (connection) of the in-memory network. Each of its two ends is run by a task on its own node's runtime.
+//!
+//! A link carries two *lanes*, ordered streams of protocol messages and of gossip, and *calls*: a request with a stream of answers.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock, Weak};
@@ -19,15 +21,19 @@ use crate::types::NodeId;
 pub(super) struct MemoryLink {
     pub(super) node: NodeId,
     pub(super) addr: SocketAddr,
+    /// The random id of the peer's process.
     run: u64,
+    /// The connection's random number; see `registry.rs`.
     token: u64,
     protocol: SendQueue,
     gossip: SendQueue,
+    /// Limits the calls that are open at once.
     pub(super) calls: Arc<Semaphore>,
     /// Notified of every keep-alive that arrives at this end.
     heard: Notify,
     /// Set once the peer has taken all that was queued before the queues were closed.
     pub(super) flushed: CancellationToken,
+    /// Set once `Down` has been reported.
     over: CancellationToken,
     pub(super) wire: Arc<Wire>,
     pub(super) peer: Weak<NetworkState>,
@@ -116,7 +122,8 @@ impl MemoryLink {
     }
 }
 
-/// Runs one end, `link`, which takes what the `opposite` end has queued.
+/// Runs one end, `link`, which takes what the `opposite` end has queued. Reports `Up` with the peer's `hello` once the link that it
+/// replaces, `before`, is over, and `Down` when the wire is cut.
 pub(super) async fn run(
     shared: Arc<NetworkState>,
     link: Arc<MemoryLink>,
@@ -213,7 +220,7 @@ pub(super) async fn carry(
     }
 }
 
-/// False if the call broke.
+/// Delivers the request, and passes its answers back. Returns false if the call broke.
 async fn exchange(
     caller: &NetworkState,
     link: &Arc<MemoryLink>,

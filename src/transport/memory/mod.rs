@@ -62,11 +62,13 @@ pub enum Ending {
     Silent,
 }
 
+/// Which nodes are on the network, and which pairs are cut off from each other.
 #[derive(Default)]
 struct World {
     nodes: HashMap<SocketAddr, Weak<NetworkState>>,
     addrs: HashMap<NodeId, SocketAddr>,
     cuts: HashSet<(NodeId, NodeId)>,
+    /// How many addresses were handed out.
     joined: u16,
 }
 
@@ -75,6 +77,7 @@ pub struct MemoryTransport {
     shared: Arc<NetworkState>,
 }
 
+/// One node's state on the network.
 struct NetworkState {
     network: Arc<Network>,
     /// Runs all that this node does here.
@@ -82,6 +85,7 @@ struct NetworkState {
     /// Killed: nothing that still happens to it concerns its peers.
     dead: AtomicBool,
     node: NodeId,
+    /// A random id of this node's process.
     run: u64,
     addr: SocketAddr,
     handshake: Arc<dyn Handshake>,
@@ -166,6 +170,7 @@ impl Network {
         }
     }
 
+    /// The node at `addr`, unless there is none or it is cut off from `from`.
     fn reach(&self, from: &NodeId, addr: SocketAddr) -> Option<Arc<NetworkState>> {
         let world = self.world.lock();
         let peer = world.nodes.get(&addr)?.upgrade()?;
@@ -217,7 +222,7 @@ impl NetworkState {
         &*self.network.model
     }
 
-    /// What this node says, as its peers hear it.
+    /// What this node sends, after the network model has had the chance to rewrite it.
     fn said(&self, words: TrafficKind, bytes: Bytes) -> Bytes {
         self.model().said(&self.node, words, bytes)
     }
@@ -257,6 +262,7 @@ impl NetworkState {
         (self.judge(&dialer, &hello), self.hello(&dialer.node))
     }
 
+    /// Whether this node accepts the peer's hello. A refusal is noted at both ends.
     fn judge(&self, peer: &Self, hello: &[u8]) -> bool {
         let verdict = if peer.node == self.node {
             Err(format!("two nodes are called {}", self.node))
@@ -275,7 +281,8 @@ impl NetworkState {
     }
 }
 
-/// Both ends agree; each is given what the other said.
+/// Connects two nodes that have accepted each other's hellos, and hands each the other's hello. The node with the `smaller` name decides
+/// whether the link is kept (`registry.rs`).
 fn meet(smaller: &Arc<NetworkState>, to_smaller: Bytes, larger: &Arc<NetworkState>, to_larger: Bytes) -> DialOutcome {
     let wire = Arc::new(Wire::default());
     let token = rand::random_range(1..=u64::MAX);

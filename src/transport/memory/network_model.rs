@@ -97,6 +97,7 @@ pub(super) async fn pass(model: &dyn NetworkModel, from: &NodeId, to: &NodeId) {
 /// The messages of one lane that are on their way, in the order in which they will arrive.
 #[derive(Default)]
 pub(super) struct Transit {
+    /// By time of arrival, then by the order of sending.
     arriving: BTreeMap<(Instant, u64), Bytes>,
     sent: u64,
 }

@@ -38,6 +38,7 @@ pub(super) async fn ask(link: &Arc<QuicLink>, request: Bytes) -> Result<Answers,
     Ok(answers)
 }
 
+/// Passes a call's answers to the caller until the stream ends or the caller drops its receiver. A break is passed on as an error.
 async fn read_answers(
     link: Arc<QuicLink>,
     recv: RecvStream,
@@ -63,6 +64,7 @@ async fn read_answers(
     }
 }
 
+/// Why a stream of answers broke, in words. `None` means that it ended in the middle of a message.
 fn why(error: Option<ReadError>) -> String {
     match error {
         None => "an answer was cut short".to_owned(),
@@ -99,6 +101,7 @@ impl Drop for Answering {
     }
 }
 
+/// Serves one incoming call: hands its request to the inbox, and writes the handler's answers to the stream.
 async fn answer(link: Arc<QuicLink>, mut stream: Answering, recv: RecvStream, calls: mpsc::Sender<Call>) {
     let Some(request) = read_request(recv).await else { return };
     let (answers, mut from_handler) = mpsc::channel(CALL_ANSWERS_MAX);

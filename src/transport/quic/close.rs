@@ -4,7 +4,7 @@ use quinn::{ConnectionError, VarInt};
 
 use crate::transport::refusal::too_many_peers;
 
-/// The hellos are incompatible.
+/// The hellos, the first messages of the two nodes, are incompatible.
 pub(super) const REFUSED: u32 = 1;
 /// The two nodes already have another connection.
 pub(super) const DUPLICATE: u32 = 2;

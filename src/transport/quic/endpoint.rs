@@ -100,8 +100,8 @@ pub(super) fn open(config: &Config, server: quinn::ServerConfig) -> Result<quinn
         .map_err(failed)
 }
 
-/// Connection ids must be recognised after a restart, else packets for the former process are taken for noise and
-/// never answered with a reset.
+/// Derives the key of the connection ids from `reset_key`, so that they are recognised after a restart. Otherwise packets for the former
+/// process would be taken for noise, and never answered with a reset.
 fn endpoint_config(reset_key: &[u8; 32]) -> EndpointConfig {
     let ids = digest::digest(&digest::SHA256, &[b"outrigger connection ids".as_slice(), reset_key].concat());
     let ids = ids.as_ref().first_chunk().map_or(0, |head| u64::from_be_bytes(*head));
@@ -155,6 +155,7 @@ pub(super) async fn reload(shared: Weak<QuicState>, identity: Identity, mut used
     }
 }
 
+/// Uses these keys and certificates for new connections.
 fn refresh(shared: &QuicState, sources: &Sources) -> Result<(), Error> {
     let configs = configure(sources, &shared.node)?;
     shared.endpoint.set_server_config(Some(configs.server));
@@ -167,6 +168,7 @@ fn refresh(shared: &QuicState, sources: &Sources) -> Result<(), Error> {
     Ok(())
 }
 
+/// Publishes why the changed files cannot be used (`None` if all is well), and logs when that changes.
 fn tell(shared: &QuicState, trouble: Option<String>) {
     shared.metrics.outdated.set(if trouble.is_some() { 1.0 } else { 0.0 });
     let former = std::mem::replace(&mut *shared.trouble.lock(), trouble.clone());

@@ -1,5 +1,6 @@
 //! The handshake that turns a QUIC connection into a *link*: each end reads the peer's name from its certificate and
-//! checks the peer's hello, and then both agree on whether to keep the connection.
+//! checks the peer's *hello* (its first message), and then both agree on whether to keep the connection. A *run* is the random id of a
+//! process, and a *token* the random number of a connection.
 //!
 //! ```text
 //!   dialling                        accepting
@@ -37,10 +38,11 @@ use crate::types::NodeId;
 /// How long the TLS handshake may take, and then the hellos.
 pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 const HELLO_TIMEOUT: Duration = Duration::from_secs(3);
-/// TLS sends the name only if it is asked to, which it is not; certificates are not checked against it.
+/// A placeholder that quinn requires. It is never sent, and certificates are not checked against it.
 const SERVER_NAME: &str = "node.outrigger";
 /// The size of the run id before each hello: a random number that identifies the process.
 const RUN_BYTES: usize = 8;
+/// The larger node's report on its former connection: the last token it learnt (8 bytes), and whether that is still open (1).
 const VERDICT_BYTES: usize = 9;
 const TOKEN_BYTES: usize = 8;
 
@@ -117,6 +119,7 @@ enum HandshakeStop {
 }
 
 impl QuicState {
+    /// Accepts an incoming connection, and runs its handshake.
     async fn answer(self: Arc<Self>, incoming: Incoming) {
         let addr = canonical(incoming.remote_address());
         let Ok(connecting) = incoming.accept() else { return };
@@ -127,6 +130,7 @@ impl QuicState {
         }
     }
 
+    /// Turns a connection that has passed TLS into a link, or closes it with the reason. `dialled` is `None` if it is incoming.
     async fn open(self: Arc<Self>, connection: Connection, dialled: Option<SocketAddr>) -> DialOutcome {
         let addr = canonical(connection.remote_address());
         let Some(node) = peer_name(&connection) else {
@@ -191,6 +195,7 @@ impl QuicState {
         }
     }
 
+    /// Exchanges and checks the hellos, and then settles with the peer whether to keep the connection.
     async fn talk(
         self: &Arc<Self>,
         connection: &Connection,
@@ -268,6 +273,7 @@ impl QuicState {
     }
 }
 
+/// For a link that the registry keeps, the link that it replaces, if any. Otherwise why the handshake stops.
 fn admitted(admission: Registration<QuicLink>) -> Result<Option<Arc<QuicLink>>, HandshakeStop> {
     match admission {
         Registration::Kept(before) => Ok(before),
@@ -281,6 +287,7 @@ impl HandshakeStream<'_> {
         say(&mut self.send, message).await.map_err(|_| HandshakeStop::Theirs)
     }
 
+    /// Reads one length-prefixed message of at most `max` bytes.
     async fn hear(&mut self, max: usize) -> Result<Bytes, HandshakeStop> {
         let mut head = [0; wire::HEAD_BYTES];
         self.recv.read_exact(&mut head).await.map_err(|_| HandshakeStop::Theirs)?;

@@ -45,6 +45,7 @@ pub(super) struct HandshakePermit {
 }
 
 impl HandshakeLimiter {
+    /// Decides on a connection from this address. `is_proven` says that the sender has shown that it receives packets there.
     pub(super) fn enter(self: &Arc<Self>, from: IpAddr, is_proven: bool) -> HandshakeVerdict {
         let host = host(from);
         let mut counts = self.0.lock();
@@ -94,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn one_host_leaves_room_for_others_and_forged_addresses_for_the_one_they_name() {
+    fn neither_one_host_nor_forged_addresses_use_up_the_limits() {
         let limiter = Arc::new(HandshakeLimiter::default());
         let crowd = |from: &str, is_proven| -> Vec<_> {
             std::iter::from_fn(|| come(&limiter, from, is_proven)).take(HANDSHAKES_MAX + 1).collect()

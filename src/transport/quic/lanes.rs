@@ -20,8 +20,8 @@ use crate::types::NodeId;
 const PROTOCOL: u8 = 1;
 const GOSSIP: u8 = 2;
 
-/// Runs a link that the registry has accepted, until its connection ends. Announces the link once `before` is over.
-/// With `keep`, the other end has yet to be told to keep the connection.
+/// Runs a link that the registry has accepted, until its connection ends. Announces it once `before`, the link that it replaces, is over.
+/// `keep` is set on the node that decided to keep the connection: the stream on which to tell the peer, and the connection's token.
 pub(super) fn start(
     shared: Arc<QuicState>,
     link: Arc<QuicLink>,
@@ -48,6 +48,7 @@ pub(super) fn start(
     });
 }
 
+/// Reports `Up`, runs the link's readers and writers until the connection closes, and then reports `Down`.
 pub(super) async fn run(shared: &Arc<QuicState>, link: &Arc<QuicLink>, hello: Bytes) {
     shared.refusals.clear(&link.node, link.addr);
     shared.metrics.live.increment(1);

@@ -1,4 +1,4 @@
-//! One link: a connection whose two ends have agreed to talk, with its lanes.
+//! One link: a connection whose two ends have agreed to talk, with the send queues of its two lanes (protocol messages and gossip).
 
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
@@ -23,13 +23,17 @@ pub(super) struct QuicLink {
     pub(super) connection: Connection,
     pub(super) node: NodeId,
     pub(super) addr: SocketAddr,
+    /// The random id of the peer's process.
     run: u64,
+    /// The connection's random number; see `registry.rs`.
     token: u64,
     pub(super) protocol: SendQueue,
     pub(super) gossip: SendQueue,
+    /// Limits the calls that are open at once.
     pub(super) calls: Arc<Semaphore>,
     /// Why this node itself closed it.
     pub(super) closed_because: OnceLock<String>,
+    /// Set once both lanes have been written to their end.
     pub(super) flushed: CancellationToken,
     /// Set once `Down` has been reported.
     pub(super) over: CancellationToken,
@@ -162,6 +166,7 @@ impl Messages {
     }
 }
 
+/// Writes one message with its length before it.
 pub(super) async fn say(send: &mut SendStream, message: &[u8]) -> Result<(), quinn::WriteError> {
     send.write_all(&[&wire::head(message), message].concat()).await
 }

@@ -3,7 +3,7 @@
 //! ```text
 //!   endpoint.rs  socket and limits      handshake.rs  hello, verdict: a connection becomes a link
 //!   lanes.rs     what a link carries    calls.rs    a stream per call
-//!   doorway.rs   the limit on handshakes in progress
+//!   handshake_limiter.rs                the limit on handshakes in progress
 //!   link.rs, shared.rs                  what all of these use
 //! ```
 //!

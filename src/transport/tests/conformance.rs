@@ -12,6 +12,7 @@ use super::super::{
 };
 use super::{Harness, OverMemory, OverQuic, Peer, Words, node, soon, until};
 
+// Runs each named function below as two tests, one over each transport.
 macro_rules! conformance {
     ($($test:ident)*) => {
         mod over_memory {

@@ -29,6 +29,7 @@ pub(in crate::transport) fn node(name: &str) -> NodeId {
     NodeId::parse(name).unwrap()
 }
 
+/// Awaits `work`, and fails the test if it takes too long. `what` names it in the message.
 pub(in crate::transport) async fn soon<T>(what: &str, work: impl Future<Output = T>) -> T {
     timeout(TEST_TIMEOUT, work).await.unwrap_or_else(|_| panic!("waited in vain for {what}"))
 }
@@ -63,10 +64,12 @@ impl Handshake for Words {
     }
 }
 
+/// The usual handshake of these tests: sends "hello", and refuses "go away".
 pub(in crate::transport) fn polite() -> Arc<dyn Handshake> {
     Arc::new(Words { says: "hello", refuses: "go away" })
 }
 
+/// A node under test: its transport and its inbox.
 pub(in crate::transport) struct Peer<T> {
     pub(in crate::transport) node: NodeId,
     pub(in crate::transport) addr: SocketAddr,
@@ -83,6 +86,7 @@ impl<T: Transport> Peer<T> {
         soon("an event", self.inbox.events.recv()).await.expect("the inbox is open")
     }
 
+    /// Expects the next event to be that `peer` is connected. Returns its hello.
     pub(in crate::transport) async fn up(&mut self, peer: &str) -> Bytes {
         match self.event().await {
             Event::Up { node, hello } if node.as_str() == peer => hello,
@@ -90,6 +94,7 @@ impl<T: Transport> Peer<T> {
         }
     }
 
+    /// Expects the next event to be that `peer` is disconnected. Returns the reason.
     pub(in crate::transport) async fn down(&mut self, peer: &str) -> String {
         match self.event().await {
             Event::Down { node, reason } if node.as_str() == peer => reason,
@@ -125,6 +130,7 @@ impl<T: Transport> Peer<T> {
         assert_eq!(other.message(self.node.as_str()).await, message);
     }
 
+    /// Waits for a refusal whose reason contains these words.
     pub(in crate::transport) async fn refusal(&self, words: &str) -> Refusal {
         let find = || self.transport.refusals().into_iter().find(|refusal| refusal.reason.contains(words));
         until(words, find).await
@@ -133,8 +139,10 @@ impl<T: Transport> Peer<T> {
 
 /// Makes nodes of one cluster; a node started under a former name listens where that one did.
 pub(in crate::transport) trait Harness: Default {
+    /// The transport under test.
     type Door: Transport;
 
+    /// Starts a node with this handshake.
     async fn start_greeting(&self, name: &str, handshake: Arc<dyn Handshake>) -> Peer<Self::Door>;
 
     async fn start(&self, name: &str) -> Peer<Self::Door> {
@@ -199,6 +207,7 @@ impl Default for OverQuic {
 }
 
 impl OverQuic {
+    /// Writes a file that only its owner may read into the test's directory.
     pub(in crate::transport) fn file(&self, name: &str, held: impl AsRef<[u8]>) -> PathBuf {
         let path = self.dir.path().join(name);
         let mut options = std::fs::File::options();
@@ -218,7 +227,7 @@ impl OverQuic {
         self.listen(config, polite()).await
     }
 
-    /// A former holder's socket closes a moment after its last connection.
+    /// Starts a node, and retries while its port is taken: a former holder's socket closes a moment after its last connection.
     async fn listen(&self, config: Config, handshake: Arc<dyn Handshake>) -> QuicPeer {
         let start = || match QuicTransport::start(config.clone(), Arc::clone(&handshake)) {
             Err(Error::Listen { .. }) => None,

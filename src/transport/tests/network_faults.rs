@@ -20,12 +20,14 @@ use crate::types::NodeId;
 const IDLE: Duration = Duration::from_secs(3);
 const MS: Duration = Duration::from_millis(1);
 
-/// A scripted fault model: a list of fates for messages, the latest setting for packets, and an idle limit on links.
+/// A scripted fault model, which the test changes as it goes. Links time out after `IDLE`.
 #[derive(Default)]
 struct Told {
+    /// What becomes of the next messages, in order.
     fates: Mutex<VecDeque<Fate>>,
     /// Directions that nothing passes.
     cut: Mutex<Vec<(&'static str, &'static str)>>,
+    /// The delay of packets, and of messages once `fates` is used up.
     delay: Mutex<Duration>,
 }
 
@@ -78,6 +80,7 @@ impl Machine {
             .collect()
     }
 
+    /// The result of a task that must have finished.
     fn done<T>(&self, task: JoinHandle<T>) -> T {
         assert!(task.is_finished(), "not yet");
         self.runtime.block_on(task).unwrap()
@@ -93,6 +96,7 @@ fn pass(machines: &mut [&mut Machine], time: Duration) {
     }
 }
 
+/// The fault model, the network, and the connected nodes a and b.
 fn connected() -> (Arc<Told>, Arc<Network>, Machine, Machine) {
     let told = Arc::new(Told::default());
     let network = Network::under(Arc::clone(&told) as Arc<dyn NetworkModel>);
@@ -129,12 +133,12 @@ fn messages_are_delayed_reordered_doubled_and_lost() {
         pass(&mut [&mut a, &mut b], ms(5));
         heard.push(b.events().join(" "));
     }
-    // What is due at the end of a turn is taken in the next one.
+    // One entry for every 5 ms. A message that is due exactly at the end of one shows in the next.
     assert_eq!(heard, ["5", "3", "1 4", "", "0", "", "3"]);
 }
 
 #[test]
-fn equal_delays_keep_the_order_and_the_last_words_arrive() {
+fn equal_delays_keep_the_order_and_closing_delivers_what_was_queued() {
     let (told, _network, mut a, mut b) = connected();
     *told.delay.lock() = Duration::from_millis(40);
     for n in 0..100 {
@@ -174,7 +178,7 @@ fn a_link_cut_one_way_loses_in_silence_then_breaks_and_is_not_made_again() {
 }
 
 #[test]
-fn a_machine_that_stands_still_is_given_up_and_answers_no_dial() {
+fn a_paused_machine_times_out_and_answers_no_dial() {
     let (_told, _network, mut a, mut b) = connected();
     pass(&mut [&mut a], 2 * IDLE);
     assert_eq!(a.events(), ["b down: it is silent"]);

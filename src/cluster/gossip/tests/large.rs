@@ -59,7 +59,7 @@ async fn nodes_of_a_large_cluster_find_a_new_one() {
 /// Regression: the names of replaced pods linger for two minutes. A live node was neither shown nor dialled if its name
 /// sorted after a thousand others.
 #[tokio::test(start_paused = true)]
-async fn nodes_that_are_gone_take_no_place_from_those_that_are_heard() {
+async fn dead_nodes_do_not_push_live_ones_over_the_limit() {
     let net = Arc::new(Net::default());
     let a = start(&net, unhurried("a", 1, &[])).await;
     let gone: Vec<_> = (0..PEERS_MAX).map(|n| format!("gone-{n}")).collect();

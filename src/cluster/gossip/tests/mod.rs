@@ -1,5 +1,5 @@
-//! Tests of gossip between whole nodes, over an in-memory network with a paused clock. The test over QUIC uses real time,
-//! and waits only for events.
+//! Tests of gossip between complete nodes, over an in-memory network with a paused clock. The test over QUIC uses real time,
+//! and waits only for events. A *card* is the state that a node publishes about itself, and chitchat is the gossip library.
 
 mod large;
 mod older;
@@ -41,6 +41,7 @@ struct Member {
     from: HashMap<SocketAddr, usize>,
 }
 
+/// One node's `Transport` on the fake network.
 struct Port {
     net: Arc<Net>,
     addr: SocketAddr,
@@ -125,10 +126,12 @@ impl Transport for Port {
     async fn close(&self) {}
 }
 
+/// The loopback address with this port.
 fn at(port: u16) -> SocketAddr {
     ([127, 0, 0, 1], port).into()
 }
 
+/// The card of a node at `address` whose data directory was opened `boot` times.
 fn card(address: SocketAddr, boot: u64) -> GossipedState {
     GossipedState {
         address,
@@ -148,6 +151,7 @@ fn card(address: SocketAddr, boot: u64) -> GossipedState {
     }
 }
 
+/// A node's settings in the cluster "blue", whose voters are a, b and c. `boot` also serves as its start time.
 fn config(name: &str, address: SocketAddr, boot: u64, seeds: &[&str]) -> Config {
     Config {
         node: node(name),
@@ -275,7 +279,7 @@ async fn a_silent_node_is_dead_and_a_moved_one_is_dialled_where_it_went() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn strangers_are_shown_but_not_dialled() {
+async fn a_node_without_a_vote_is_shown_but_not_dialled() {
     let net = Arc::new(Net::default());
     let a = start(&net, config("a", at(1), 1, &[])).await;
     let _x = start(&net, config("x", at(9), 1, &[&at(1).to_string()])).await;
@@ -299,7 +303,7 @@ async fn gossip_to_an_advertised_address_takes_the_connection_that_its_node_has(
 }
 
 #[test]
-fn of_many_nodes_a_few_are_told_at_once_and_each_in_its_turn() {
+fn round_robin_reaches_every_node_once() {
     let mut turn = 0;
     assert!(in_turn(Vec::<usize>::new(), 10, &mut turn).is_empty());
     for (most, turns) in [(100, 1), (10, 7), (1, 70), (0, 70)] {
@@ -459,7 +463,8 @@ async fn malformed_cards_are_ignored_until_they_are_well_formed() {
     until(&a, |peers| live(peers) == ["b"] && peers[0].card.boot == 2).await;
 }
 
-/// What an ACK says of a node: keys, their values and their versions.
+/// The part of an ACK that describes a node: keys, their values and their versions. In chitchat's encoding, the tag 0 begins a node, 1 sets
+/// a key, and 2 sets the node's highest version.
 fn news(name: &str, address: SocketAddr, keys: &[(&str, &str, u64)]) -> Vec<u8> {
     let mut ops = vec![0];
     ChitchatId::new(name, 1 << RESTART_BITS, address).serialize(&mut ops);
@@ -473,6 +478,7 @@ fn news(name: &str, address: SocketAddr, keys: &[(&str, &str, u64)]) -> Vec<u8> 
     ops
 }
 
+/// Wraps encoded updates in an ACK message of chitchat.
 fn ack(ops: &[u8]) -> Bytes {
     const ACK: u8 = 2;
     const UNCOMPRESSED: u8 = 2;
@@ -488,7 +494,7 @@ fn bad_ack(name: &str, key: &str, version: u64, max_version: u64) -> Bytes {
     ack(&ops)
 }
 
-/// Lets everyone in.
+/// A handshake that accepts every peer.
 struct Host;
 
 impl Handshake for Host {

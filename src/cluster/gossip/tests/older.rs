@@ -2,6 +2,7 @@
 
 use super::*;
 
+/// A chitchat transport that hands out one socket, which passes messages on without rewriting them.
 struct Untouched(Mutex<Option<PlainSocket>>);
 
 struct PlainSocket {
@@ -30,7 +31,7 @@ impl chitchat::transport::Socket for PlainSocket {
 }
 
 #[tokio::test(start_paused = true)]
-async fn nodes_of_both_versions_tell_each_other_of_all() {
+async fn nodes_of_both_versions_learn_of_all_nodes() {
     let net = Arc::new(Net::default());
     let seed = at(1).to_string();
     let a = start(&net, config("a", at(1), 1, &[])).await;

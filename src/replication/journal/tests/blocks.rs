@@ -16,7 +16,8 @@ use crate::replication::journal::{Durability, JournalError};
 /// Not a whole number of blocks.
 const CAPACITY: usize = (1 << 20) + 1_000;
 
-/// A real file whose writes of blocks end as `fault` says for their number, after the first block.
+/// A real file with injected faults. `fault` gets the number of each `write_blocks` call. If it returns a result, only the first block is
+/// written, and the call ends with that result.
 #[derive(Debug)]
 struct FaultyBlocks {
     file: Box<dyn File>,
@@ -97,7 +98,7 @@ fn a_segment_holds_its_batches_and_then_zeros() {
 }
 
 #[test]
-fn blocks_that_found_no_room_are_written_again() {
+fn blocks_that_found_the_disk_full_are_written_again() {
     let full = |number| (number % 3 == 0).then(|| Err(io::ErrorKind::StorageFull.into()));
     assert!(fill(tempfile::tempdir().unwrap().path(), 3, full) > 3);
 }
@@ -115,6 +116,7 @@ fn ext4_and_xfs_take_blocks() {
     let file = OsDisk.create(&directory.path().join("file")).unwrap();
     file.reserve(BLOCK_BYTES as u64).unwrap();
     let is_taken = file.write_blocks(LastBlock::default().with(b"batch", 0), 0).unwrap();
+    // The magic numbers of ext4 and XFS.
     assert_eq!(is_taken, matches!(kind, 0xEF53 | 0x5846_5342));
     file.write_at(b"of any length", 1).unwrap();
 }

@@ -51,6 +51,7 @@ struct Disk {
 }
 
 impl Disk {
+    /// Replays one recorded operation on the model.
     fn take(&mut self, did: &Did) {
         match did {
             Did::Create(path) => match self.seen.get(path) {
@@ -93,6 +94,7 @@ impl Disk {
         }
     }
 
+    /// Makes durable the pending changes that `is` selects, as a sync does.
     fn settle(&mut self, is: impl Fn(&Atom) -> bool) {
         let (now, later): (Vec<_>, Vec<_>) = std::mem::take(&mut self.pending).into_iter().partition(is);
         self.pending = later;
@@ -140,6 +142,7 @@ impl Disk {
         let kept = |is: bool| if is { Kept::Whole } else { Kept::Lost };
         let mut images = vec![self.image(|_| Kept::Lost)];
         for one in 0..count {
+            // For each change: all up to it, all but it, it alone, and it half written with all others or with the earlier ones.
             images.push(self.image(|n| kept(n <= one)));
             images.push(self.image(|n| kept(n != one)));
             images.push(self.image(|n| kept(n == one)));
@@ -160,6 +163,7 @@ impl Disk {
     }
 }
 
+/// What a crash leaves of one pending change.
 #[derive(Debug, Clone, Copy)]
 enum Kept {
     Lost,
@@ -167,6 +171,7 @@ enum Kept {
     Torn,
 }
 
+/// The files on a disk after a crash: paths and contents.
 type Image = Vec<(PathBuf, Vec<u8>)>;
 
 /// The state that a journal must report when it is opened.
@@ -194,6 +199,7 @@ struct Shown {
 }
 
 impl State {
+    /// What a journal in this state must report, computed independently of the real replay.
     fn shown(&self) -> Shown {
         let (mut ceiling, mut outbox, mut refused) = (self.noted_ceiling, BTreeMap::new(), BTreeMap::new());
         let (mut pending, mut chosen) = (BTreeMap::new(), BTreeMap::new());
@@ -247,6 +253,7 @@ impl Run {
         run
     }
 
+    /// Ends a step: stores its disk operations with the state that must hold after it.
     fn done(&mut self) {
         self.steps.push((recorded(), self.state.clone()));
     }
@@ -288,6 +295,7 @@ impl Run {
         self.done();
     }
 
+    /// Stores in the header that a peer was seen at this journal position.
     fn remember(&mut self, position: u64) {
         let figures = Figures { storage_id: StorageId(5), run: 1, ceiling: Ballot(7), position };
         let _ = self.state.peers.observe(&NodeId::parse("b").unwrap(), &figures);
@@ -298,6 +306,7 @@ impl Run {
         self.done();
     }
 
+    /// Fences the disk.
     fn bar(&mut self) {
         self.journal().header_mut().bar("forgot").unwrap();
         self.state.barred = Some("forgot".to_owned());
@@ -310,12 +319,14 @@ fn fast_dir() -> tempfile::TempDir {
     tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap()
 }
 
+/// A vote for a value of this many bytes.
 fn big(key: &str, ballot: i64, bytes: usize) -> Entry {
     let op = Op::Put(Value::from(vec![u8::try_from(ballot % 251).unwrap(); bytes]));
     let record = Record { ballot: Ballot(ballot), upd: Ballot(ballot), op, lineage: Lineage::default() };
     Entry::Accepted(address(key), record)
 }
 
+/// A local write with the version `upd`.
 fn own(key: &str, upd: i64) -> Entry {
     Entry::Local(address(key), LocalWrite { upd: Ballot(upd), op: record(upd).op })
 }
@@ -349,7 +360,7 @@ fn workload() -> Run {
     run
 }
 
-/// Puts an image in the place of whatever is in the directory.
+/// Replaces the journal in `directory` with the files of an image.
 fn lay(run: &Run, directory: &Path, image: &Image) {
     let _ = fs::remove_dir_all(directory.join(DIRECTORY));
     fs::create_dir_all(directory.join(DIRECTORY)).unwrap();
@@ -425,8 +436,8 @@ fn files(run: &Run) -> Image {
     image
 }
 
-/// Opens a corrupted image. The journal must report damage or show everything. If the corruption reaches from the batch
-/// after `cut` to the end of the journal, it may instead show everything up to that batch.
+/// Opens a corrupted image, which `harmed` describes. The journal must report damage or show everything. `cut` is the last intact batch if
+/// the corruption reaches to the end of the journal; it may then show everything up to that batch instead.
 fn verdict(run: &Run, directory: &Path, image: &Image, harmed: &str, cut: Option<u64>) {
     lay(run, directory, image);
     match Journal::open(config(directory), 1) {
@@ -445,11 +456,12 @@ fn verdict(run: &Run, directory: &Path, image: &Image, harmed: &str, cut: Option
 /// Corrupts one bit of every byte, every block and every page of the synced data. Each is either reported or loses nothing. Only corruption
 /// that reaches the very last batch looks like an unfinished write. That case is detected by what peers remember.
 #[test]
-fn no_harm_to_what_was_synced_is_passed_over() {
+fn corruption_of_synced_data_is_reported_or_loses_nothing() {
     let run = small();
     let (directory, whole) = (fast_dir(), files(&run));
     assert_eq!(whole.len(), 4, "three segments and the header");
     let newest = whole.iter().rposition(|(path, _)| path.extension().is_some()).unwrap();
+    // `first` is the first batch of the newest segment, which holds three.
     let (mut reported_or_harmless, first) = (0, run.state.next - 3);
     for file in 0..whole.len() {
         let (path, bytes) = &whole[file];
@@ -483,7 +495,7 @@ fn starts(bytes: &[u8]) -> Vec<usize> {
 }
 
 #[test]
-fn no_lost_file_is_passed_over() {
+fn the_loss_of_any_file_is_reported_or_loses_nothing() {
     let run = small();
     let (directory, whole) = (fast_dir(), files(&run));
     for lost in 0..whole.len() {
@@ -517,7 +529,7 @@ fn what_opening_relies_on_is_synced() {
 
 /// Regression: the directory's own entry was never synced, so a power failure could lose the whole journal.
 #[test]
-fn the_way_to_the_journal_is_synced() {
+fn every_directory_on_the_path_to_the_journal_is_synced() {
     let dir = fast_dir();
     recorded();
     let data = dir.path().join("var").join("data");

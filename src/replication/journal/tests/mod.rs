@@ -28,6 +28,7 @@ fn record(ballot: i64) -> Record {
     Record { ballot: Ballot(ballot), upd: Ballot(ballot), op, lineage: Lineage::default() }
 }
 
+/// The journal entry of a vote for `key` at this ballot.
 fn accepted(key: &str, ballot: i64) -> Entry {
     Entry::Accepted(address(key), record(ballot))
 }
@@ -76,7 +77,7 @@ fn a_vote_that_was_dropped_stays_so() {
 
 /// Regression: an entry about an earlier round, written after a later round's result, undid that result.
 #[test]
-fn what_is_said_late_of_an_older_round_takes_nothing_back() {
+fn a_late_entry_about_an_older_round_undoes_nothing() {
     let (_dir, mut journal) = fresh();
     let shard = || address("a").shard;
     let first = [
@@ -150,7 +151,7 @@ fn rotating_twice_without_a_batch_between_is_harmless() {
 
 /// Regression: opening created a whole segment, so a node with a full disk could not start and report that.
 #[test]
-fn opening_takes_no_room() {
+fn opening_creates_no_segment() {
     let (_dir, journal) = fresh();
     assert_eq!(journal.bytes(), 0);
 }
@@ -252,6 +253,7 @@ fn a_batch_of_a_later_version_is_refused_not_cut_off() {
     let (path, end) = tail(&journal);
     drop(journal);
     let mut later = segment::encode(2, &[]).unwrap();
+    // After the 24 bytes of the prefix, replace the empty list with MessagePack's `true`, and correct the checksum.
     later[24] = 0xc3;
     let sum = crc32c::crc32c_append(crc32c::crc32c(&2_u64.to_le_bytes()), &[0xc3]);
     later[8..12].copy_from_slice(&sum.to_le_bytes());
@@ -261,7 +263,7 @@ fn a_batch_of_a_later_version_is_refused_not_cut_off() {
 }
 
 #[test]
-fn segments_roll_over_and_are_given_up() {
+fn segments_roll_over_and_old_ones_are_deleted() {
     let (_dir, mut journal) = fresh();
     for n in 0..300 {
         journal.append(&[accepted("a", 10 + n)], Lsn(1)).unwrap();
@@ -280,7 +282,7 @@ fn segments_roll_over_and_are_given_up() {
 /// Regression: a failed sync was remembered only in memory. The next process read the page cache, which may hold what
 /// the disk does not, and voted on that.
 #[tokio::test]
-async fn a_disk_whose_write_failed_stays_barred() {
+async fn a_disk_whose_write_failed_stays_fenced() {
     let (dir, mut journal) = fresh();
     let lost = std::io::Error::from_raw_os_error(5);
     journal.poisoned = Some(io("sync", dir.path())(lost));
@@ -295,7 +297,7 @@ async fn a_disk_whose_write_failed_stays_barred() {
 
 /// If there are other voters, a fenced disk starts over under a new id, and keeps its chosen records and local writes.
 #[test]
-fn a_barred_disk_starts_over_as_another_and_keeps_what_is_no_vote() {
+fn a_fenced_disk_starts_over_with_a_new_id_and_without_its_votes() {
     let (dir, mut journal) = fresh();
     let was = journal.header().storage_id();
     let write = LocalWrite { upd: Ballot(30), op: Op::Del };

@@ -21,7 +21,7 @@ pub(super) enum Did {
 
 thread_local! {
     static DONE: RefCell<Option<Vec<Did>>> = const { RefCell::new(None) };
-    /// What a file is called now that was opened under another name.
+    /// The current name of each renamed file, by the name under which it was opened.
     static RENAMED: RefCell<BTreeMap<PathBuf, PathBuf>> = const { RefCell::new(BTreeMap::new()) };
 }
 

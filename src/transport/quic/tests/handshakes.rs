@@ -26,6 +26,7 @@ struct Papers {
 }
 
 impl Authority {
+    /// Credentials for node b from this certificate authority, after this `change` to the certificate.
     fn papers(&self, change: impl FnOnce(&mut CertificateParams)) -> Papers {
         let (certificate, key) = self.sign("b", change);
         Papers { chain: vec![certificate.der().clone()], key: PrivateKeyDer::try_from(key.serialize_der()).unwrap() }
@@ -106,10 +107,12 @@ fn endpoint() -> quinn::Endpoint {
     quinn::Endpoint::client(loopback()).unwrap()
 }
 
+/// Starts node a, which trusts only the authority `ours`.
 async fn guarded(harness: &OverQuic, ours: &Authority) -> QuicPeer {
     harness.start_with(ours.config(harness, "a", "a", &ours.pem)).await
 }
 
+/// Checks that `a` refuses a peer that dials it with these credentials. `what` names the case.
 async fn refused_when_dialling(what: &str, mut a: QuicPeer, papers: Option<&Papers>) {
     let endpoint = endpoint();
     // A client is through with its handshake before the server has looked at its certificate.
@@ -122,6 +125,7 @@ async fn refused_when_dialling(what: &str, mut a: QuicPeer, papers: Option<&Pape
     assert!(a.inbox.events.try_recv().is_err(), "{what}");
 }
 
+/// Checks that node a refuses a peer with these credentials when a is the one that dials.
 async fn refused_when_dialled(what: &str, ours: &Authority, papers: &Papers) {
     let harness = OverQuic::default();
     let mut a = guarded(&harness, ours).await;
@@ -134,7 +138,7 @@ async fn refused_when_dialled(what: &str, ours: &Authority, papers: &Papers) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn papers_that_are_not_in_order_are_refused_whichever_side_dialled() {
+async fn invalid_certificates_are_refused_whichever_side_dialled() {
     let (ours, others) = (Authority::new(), Authority::new());
     let both = [
         ("of another CA", others.papers(|_| ())),
@@ -166,7 +170,7 @@ async fn a_peer_without_a_certificate_gets_nowhere() {
 
 /// Any host that saw early data (0-RTT) could replay it. So a node issues no session tickets, and uses none.
 #[tokio::test(start_paused = true)]
-async fn nothing_can_be_said_before_the_handshake_is_over() {
+async fn a_node_neither_accepts_nor_sends_early_data() {
     let (harness, ours) = (OverQuic::default(), Authority::new());
     let a = guarded(&harness, &ours).await;
     let (endpoint, client) = (endpoint(), client(Some(&ours.papers(|_| ()))));
@@ -231,6 +235,7 @@ impl Tap {
         Self { addr, behind, heard, _tasks: tasks }
     }
 
+    /// Replays to the server all that the dialling end sent. Returns the number of packets.
     async fn says_it_again(&self) -> usize {
         let copies = self.heard.lock().clone();
         for packet in &copies {
@@ -243,7 +248,7 @@ impl Tap {
 /// A host that sees a node's packets can replay them, during the connection or after it. Neither has any effect: a packet
 /// number counts only once, and each connection has its own keys, to which both ends contribute.
 #[tokio::test(start_paused = true)]
-async fn a_hello_that_is_said_again_is_not_heard() {
+async fn replayed_packets_have_no_effect() {
     let harness = OverQuic::default();
     let mut a = harness.start("a").await;
     let mut b = harness.start("b").await;
@@ -266,7 +271,8 @@ async fn a_hello_that_is_said_again_is_not_heard() {
     assert!(b.transport.links().iter().all(|link| link.node.as_str() == "c"));
 }
 
-/// Connects with a valid certificate, sends these first bytes, and returns how the connection ends.
+/// Connects with a valid certificate, sends these first bytes, and returns how the connection ends. With a `pace` above zero, they are sent
+/// one at a time, that far apart.
 async fn says(a: &QuicPeer, ours: &Authority, first: &[u8], pace: Duration) -> String {
     let (endpoint, papers) = (endpoint(), ours.papers(|_| ()));
     let connecting = endpoint.connect_with(client(Some(&papers)), a.addr, "x").unwrap();

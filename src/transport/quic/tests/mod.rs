@@ -90,6 +90,7 @@ async fn noise_on_the_port_does_nothing() {
 
 #[tokio::test(start_paused = true)]
 async fn a_message_that_cannot_be_read_closes_the_connection_with_the_reason() {
+    // The protocol lane (1) with a message of the largest length, and a lane that does not exist.
     for (bytes, reason) in [(&[1_u8, 0xff, 0xff, 0xff, 0xff][..], "a message of 4294967295 bytes"), (&[9], "lane 9")] {
         let harness = OverQuic::default();
         let (mut a, mut b) = harness.connected("a", "b").await;
@@ -133,7 +134,7 @@ fn run_until(runtimes: [&Runtime; 2], what: &str, is_so: impl Fn() -> bool) {
 }
 
 #[test]
-fn a_killed_peer_that_is_back_is_noticed_before_the_silence_is() {
+fn a_restart_of_a_killed_peer_is_noticed_before_the_idle_timeout() {
     let harness = OverQuic::default();
     let (here, there) = (runtime(), runtime());
     let mut a = here.block_on(harness.start("a"));
@@ -229,6 +230,7 @@ impl Authority {
         (params.signed_by(&key, &self.issuer).unwrap(), key)
     }
 
+    /// Settings for node `name`, with a certificate of this CA for the name `certified`. It trusts the CAs in the PEM text `trusted`.
     fn config(&self, harness: &OverQuic, name: &str, certified: &str, trusted: &str) -> Config {
         let (cert, key) = self.sign(certified, |_| ());
         let identity = tls::Identity::Pem {
@@ -293,7 +295,7 @@ async fn a_port_that_is_taken_is_named() {
 
 /// Regression: the connection of a peer over the limit was closed without a reason, so nothing explained why it had no peers.
 #[tokio::test(start_paused = true)]
-async fn a_peer_too_many_is_told_the_bound() {
+async fn a_peer_over_the_limit_is_told_the_limit() {
     let harness = OverQuic::default();
     let (b, a) = harness.connected("b", "a").await;
     let connection = a.transport.shared.registry.get(&b.node).unwrap().connection.clone();

@@ -25,7 +25,7 @@ impl QuicPeer {
         until("the change", || (self.transport.identity_changes() > before).then_some(())).await;
     }
 
-    /// Its one connection ends with it.
+    /// Closes this node, and waits until `other`, its only peer, has noticed.
     async fn leaves(self, other: &mut Self) {
         self.transport.close().await;
         other.down(self.node.as_str()).await;

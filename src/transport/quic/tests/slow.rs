@@ -57,6 +57,7 @@ impl SlowLink {
     }
 }
 
+/// Puts the packets that arrive at the socket into the router's queue.
 async fn take_in(socket: Arc<UdpSocket>, router: mpsc::Sender<Vec<u8>>) {
     let mut packet = vec![0; DATAGRAM_BYTES_MAX];
     while !router.is_closed() {
@@ -67,6 +68,7 @@ async fn take_in(socket: Arc<UdpSocket>, router: mpsc::Sender<Vec<u8>>) {
     }
 }
 
+/// Sends the queued packets at the link's speed, and counts their bytes in `passed`.
 async fn pass_on(mut router: mpsc::Receiver<Vec<u8>>, socket: Arc<UdpSocket>, passed: Arc<AtomicUsize>) {
     let mut ticks = interval(TICK);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
