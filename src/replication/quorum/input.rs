@@ -120,6 +120,7 @@ pub(super) enum Input {
     RepairProgress(ShardId, RepairProgress),
     Floors(Floors),
     Lost(Lost),
+    /// Asks which voters can vote now.
     Voters {
         reply: oneshot::Sender<Voters>,
     },

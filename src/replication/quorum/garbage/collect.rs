@@ -97,7 +97,7 @@ pub(in crate::replication::quorum) async fn collect_early(handles: Handles, orde
         orders.ordered.notified().await;
         let graces = std::mem::take(&mut *orders.graces.lock());
         for (shard, grace) in graces {
-            // As in `Schedule::due`, a ballot that no round has.
+            // As in `Schedule::due`, `overwritten` turns the time into a ballot that no round can have.
             let floor = Ballot(handles.clock.now().wall.saturating_sub(nanos(grace))).overwritten();
             see_to(&handles, &shard, floor).await;
         }
@@ -133,6 +133,7 @@ impl Collector {
     }
 }
 
+/// Collects one shard up to this GC floor if that is this node's job, and reports the outcome.
 async fn see_to(handles: &Handles, shard: &ShardId, floor: Ballot) {
     let collected = match floors::replicas(handles, shard).await {
         Ok(Some(Replicas { peers, epoch })) => {
@@ -156,10 +157,12 @@ async fn see_to(handles: &Handles, shard: &ShardId, floor: Ballot) {
     }
 }
 
+/// Runs the three steps in the diagram above, on this node and on the other replicas, `peers`.
 async fn forget(handles: &Handles, collection: &Collection, peers: &[NodeId]) -> Result<Collected, HelperError> {
     let with = || peers.iter().map(|peer| PeerComparison::new(peer, handles));
     let mine = floors::refuse(handles, collection).await?;
     let theirs = try_join_all(with().map(async |with| with.refuse(collection).await)).await?;
+    // The highest GC floor that any replica has already.
     let above = theirs.iter().map(|refused| refused.floor).fold(mine.floor, Ballot::max);
     if above >= collection.floor {
         return Ok(Collected::Waiting);

@@ -156,6 +156,7 @@ async fn backlog_turn(
     Ok(found)
 }
 
+/// Scans for up to `limit` expired values, and keeps those whose home is this node.
 pub(super) async fn look(handles: &Handles, shard: &ShardId, limit: usize) -> Result<ExpiredKeys, HelperError> {
     let Some(open) = handles.manager.find(shard).await? else { return Ok(ExpiredKeys::default()) };
     let mut expired = blocking(move || open.expired(limit)).await?;
@@ -188,6 +189,7 @@ pub(super) async fn delete(
     Ok(Some(handles.clock.monotonic().saturating_sub(began)))
 }
 
+/// Sleeps, unless disk space is tight.
 async fn pause(handles: &Handles, rest: Duration) {
     if handles.manager.free_space() == FreeSpace::Plenty {
         tokio::time::sleep(rest).await;

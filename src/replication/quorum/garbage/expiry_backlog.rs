@@ -24,7 +24,7 @@ const ADDED_WITHIN: Duration = Duration::from_secs(10);
 const SHARDS_MAX: usize = 4;
 const DELETIONS_MAX: usize = 4;
 
-/// Ends with the driver.
+/// Finds the shards whose backlog is growing, and works on a few at once. Ends with the driver.
 pub(in crate::replication::quorum) async fn keep_up(handles: Handles) {
     let (handles, mut due, mut running) = (&handles, BTreeSet::new(), FuturesUnordered::new());
     let (mut begun, mut looks) = (BTreeSet::new(), tokio::time::interval(CHECK_EVERY));
@@ -57,6 +57,7 @@ fn is_added_to(handles: &Handles, shard: &ShardId) -> bool {
     handles.manager.resident(shard).is_some_and(|shard| shard.has_got_expiring_within(ADDED_WITHIN))
 }
 
+/// Deletes the shard's expired values without pausing, while it has a backlog and gets more.
 async fn work_off(handles: &Handles, shard: &ShardId) -> Result<(), HelperError> {
     let mut throttle = None;
     while is_added_to(handles, shard) {
@@ -65,6 +66,7 @@ async fn work_off(handles: &Handles, shard: &ShardId) -> Result<(), HelperError>
         let copy = Arc::clone(&open);
         let (values, bytes) = blocking(move || copy.expired_in_file(2 * BACKLOG_VALUES)).await?;
         let bytes_each = bytes / values.max(1) + ROW_OVERHEAD_BYTES;
+        // The backlog, in multiples of the threshold. From two on, writers are throttled.
         match (values / BACKLOG_VALUES).max(bytes / BACKLOG_BYTES) {
             0 => break,
             1 => throttle = None,

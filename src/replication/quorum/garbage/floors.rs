@@ -1,5 +1,5 @@
-//! A replica's part in garbage-collecting tombstones (rule 10). `collect.rs` coordinates the replicas. This file also adopts
-//! a peer's GC floor if that is higher than the local one.
+//! A replica's part in garbage-collecting tombstones (rule 10). `collect.rs` coordinates the replicas. Every *floor* here is a GC
+//! floor: the ballot up to which a shard's tombstones are dropped. This file also adopts a peer's floor if that is higher.
 //!
 //! No step ever has to be undone. An unused refusal costs nothing, and a floor is raised only on a replica that had all rows,
 //! whatever happens to the others. Every request may be repeated.
@@ -78,6 +78,7 @@ pub(in crate::replication::quorum) async fn adopt(
     Ok(())
 }
 
+/// Fails unless this node, in this epoch, refuses all ballots up to the floor and has no undecided vote among them.
 async fn confirm(handles: &Handles, Collection { shard, floor, epoch }: &Collection) -> Result<(), HelperError> {
     let asked = |done| Input::Floors(Floors::Confirm { shard: shard.clone(), floor: *floor, epoch: *epoch, done });
     handles.ask(asked).await?.ok_or(HelperError::NotRefused)
@@ -101,6 +102,7 @@ pub(super) async fn let_go_of_refusals(handles: &Handles) -> Result<(), HelperEr
     Ok(())
 }
 
+/// Reports the file's floor to the driver, which then no longer has to keep a refusal that the floor covers.
 async fn raised(handles: &Handles, shard: ShardId, floor: Ballot) -> Result<(), HelperError> {
     handles.inputs.send(Input::Floors(Floors::Raised { shard, floor })).await.map_err(|_| HelperError::Stopping)
 }

@@ -1,10 +1,10 @@
 //! Deletes, in the background, the pages of large collections that were deleted, replaced or trimmed. So each of those writes costs
 //! only one row.
 //!
-//! A *life* is one generation of a paged collection, and its *anchor* is a row that names the key that owns it. The anchor's home runs
-//! the sweep. A generation that has left its key never comes back, so a sweep may stop anywhere and be repeated by any node. Pages are
-//! deleted from the leaves up and the anchor last, so the rest can always be found. A sweep only deletes, which works on a full disk
-//! too.
+//! A *generation* (`life` in the code) is one paged collection from its creation to its end. Its *anchor* is a row that names the key
+//! that owns it. A *sweep* deletes one anchor and its pages, and runs on the anchor's home. A generation that has left its key never
+//! comes back, so a sweep may stop anywhere and be repeated by any node. Pages are deleted from the leaves up and the anchor last, so
+//! the rest can always be found. A sweep only deletes, which works on a full disk too.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -84,6 +84,7 @@ pub(in crate::replication::quorum) async fn sweep_orphans(handles: Handles) {
     }
 }
 
+/// Runs one time slice for a shard: scans for orphaned anchors, and sweeps those whose home is this node.
 async fn turn(handles: &Handles, shard: &ShardId) -> Result<SweepOutcome, HelperError> {
     let without_scan = |again_after| Ok(SweepOutcome { scan_took: Duration::ZERO, again_after });
     if !handles.manager.exists(shard) {
@@ -164,7 +165,9 @@ impl Sweep<'_> {
     async fn run(mut self, value: Value) -> Result<(), SweepError> {
         let (anchor, version) = self.anchor.clone();
         match Generation::of_anchor(&anchor) {
+            // A note about a trimmed subtree. Its value is the version of the subtree's top page.
             Some((life, Some(page))) => self.pages(life, page, u8::MAX, Some(value.as_bytes().to_vec())).await?,
+            // The anchor of a whole generation.
             Some((life, None)) => {
                 let Some(owner) = owner_in(&value) else { return Ok(()) };
                 // The order matters: the anchor must name this owner both before and after the owner is read. A
@@ -231,6 +234,7 @@ impl Sweep<'_> {
         }
     }
 
+    /// Deletes these keys in one transaction, provided that the anchor is unchanged. Then grants the throttle credit, or pauses.
     async fn delete(&mut self, keys: Vec<Key>) -> Result<(), SweepError> {
         let (began, (anchor, version)) = (self.handles.clock.monotonic(), self.anchor.clone());
         let pages = keys.iter().filter(|key| **key != anchor).count();

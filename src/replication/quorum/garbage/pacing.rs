@@ -10,6 +10,7 @@ const GRANT_EVERY: Duration = Duration::from_millis(20);
 const GRANTS: usize = 10;
 
 /// For a moment, grants credit for each deletion that this copy hears of, as if it freed `bytes_each`.
+/// It counts deletions of pages if `of_pages`, and of ordinary keys otherwise.
 pub(super) async fn follow_deletions(copy: &Shard, throttle: &Throttle, of_pages: bool, bytes_each: u64) {
     let mut seen = copy.deletions(of_pages);
     for _ in 0..GRANTS {

@@ -20,6 +20,7 @@ pub(super) struct RoundRobin {
 #[derive(Debug, Default)]
 struct OrgQueue {
     shards: VecDeque<ShardId>,
+    /// The org's next turn goes to its newest shard.
     is_last_next: bool,
 }
 

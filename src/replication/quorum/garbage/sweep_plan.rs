@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn changes_during_a_rest_get_one_look_after_it() {
+    fn changes_during_a_pause_get_one_scan_after_it() {
         assert_eq!(looks(&[1, 2, 3], SECOND / 10, None, 100), (vec![1, 11], false));
         assert_eq!(looks(&[1, 2], SECOND * 60, None, 400), (vec![1, 301], true));
     }

@@ -22,6 +22,7 @@ impl NetworkModel for Hoarse {
     }
 }
 
+/// A cluster whose messages from `a` can be limited, and the limits, which are off at first.
 async fn hoarse() -> (Cluster, Arc<Hoarse>) {
     let weather = Arc::new(Hoarse { to_b: AtomicI32::new(-1), to_c: AtomicI32::new(-1) });
     let cluster = Cluster::start_on(Network::under(weather.clone())).await;
@@ -30,7 +31,7 @@ async fn hoarse() -> (Cluster, Arc<Hoarse>) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_others_had_committed_is_fetched() {
+async fn catching_up_fetches_rows_that_peers_have_committed() {
     let (cluster, weather) = hoarse().await;
     weather.to_c.store(0, Ordering::Relaxed);
     cluster.nodes[0].accepted("k", put("v")).await;
@@ -49,7 +50,7 @@ async fn what_others_had_committed_is_fetched() {
 
 /// The only other node that has it has accepted it, and was never told that it was chosen.
 #[tokio::test(start_paused = true)]
-async fn what_another_had_only_accepted_is_settled_and_fetched() {
+async fn catching_up_fetches_a_record_that_a_peer_had_only_accepted() {
     let (cluster, weather) = hoarse().await;
     weather.to_c.store(0, Ordering::Relaxed);
     // One prepare and one accept.

@@ -1,4 +1,5 @@
-//! Changes of voters on whole drivers: a node joins, votes, leaves, loses its disk.
+//! Tests of changes of voters on complete drivers: a node joins, gets a vote, leaves, or loses its disk. Each change takes two
+//! epochs: a *joint* one, in which old and new voters decide together, and the final one.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize};
 
@@ -59,6 +60,7 @@ impl Node {
         self.goes_by(|membership| !membership.is_joint() && membership.voter_names().iter().eq(&voters)).await;
     }
 
+    /// Waits until the node reports that it is no member, for a reason that contains `why`.
     async fn is_no_member_as(&self, why: &str) {
         self.status_is(why, |status| status.not_joined.as_ref().is_some_and(|told| told.contains(why))).await;
     }
@@ -81,7 +83,7 @@ impl Cluster {
         (d, e)
     }
 
-    /// Adds a node that knows the first three, but that no node knows yet.
+    /// Starts a node whose configuration file names these `voters`, and connects it to all others. Returns its index.
     pub(super) async fn join(&mut self, name: &str, voters: &[&str]) -> usize {
         let dir = tempfile::tempdir().unwrap();
         let node = Node::start(&self.network, dir.path(), name, voters).await;
@@ -134,7 +136,7 @@ async fn a_node_joins_gets_a_vote_and_is_removed_again_under_load() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_observer_that_knows_nothing_but_the_way_reads_and_writes() {
+async fn an_observer_that_knows_only_addresses_reads_and_writes() {
     let mut cluster = Cluster::start().await;
     cluster.nodes[0].accepted("k", put("v")).await;
     let d = cluster.join("d", &[]).await;
@@ -151,7 +153,7 @@ async fn an_observer_that_knows_nothing_but_the_way_reads_and_writes() {
 
 /// An observer's write reached another observer, to which it is not connected, only with the next comparison of rows.
 #[tokio::test(start_paused = true)]
-async fn observers_that_do_not_meet_are_told_of_each_other_s_writes() {
+async fn unconnected_observers_get_each_others_writes() {
     let mut cluster = Cluster::start().await;
     let (d, e) = cluster.join_apart().await;
     // A comparison of rows takes seconds each time.
@@ -166,7 +168,7 @@ async fn observers_that_do_not_meet_are_told_of_each_other_s_writes() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lost_disk_is_replaced_without_anybody_asking_again_and_again() {
+async fn a_lost_disk_is_replaced_automatically_each_time() {
     let mut cluster = Cluster::start_with_latency(3).await;
     let load = Load::on(&cluster.nodes[0]);
     for _ in 0..3 {
@@ -250,7 +252,7 @@ async fn a_second_process_of_a_name_waits_until_the_first_is_gone() {
 
 /// Two processes with the same name, connected to different nodes, kept replacing each other's disk.
 #[tokio::test(start_paused = true)]
-async fn a_second_process_of_a_name_gets_no_place_from_who_has_not_met_the_first() {
+async fn a_duplicate_node_gets_no_slot_from_a_voter_that_has_not_met_the_original() {
     let (network, dirs) = (Network::new(), [(); 4].map(|()| tempfile::tempdir().unwrap()));
     let start = async |n: usize, name| Node::start(&network, dirs[n].path(), name, &NAMES).await;
     let (a, b, c) = (start(0, "a").await, start(1, "b").await, start(2, "c").await);
@@ -292,7 +294,7 @@ async fn a_node_is_not_ready_before_its_new_disk_has_its_vote() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn nobody_is_removed_whose_place_nobody_in_reach_could_take() {
+async fn a_voter_is_not_removed_if_the_rest_would_have_no_reachable_majority() {
     let cluster = Cluster::start().await;
     cluster.isolate(1);
     cluster.nodes[0].reaches(2).await;
@@ -344,7 +346,7 @@ async fn went_back(since: &str) -> Cluster {
 
 /// The peers kept what they had seen of the disk only in memory.
 #[tokio::test(start_paused = true)]
-async fn a_disk_that_went_back_is_noticed_though_all_were_restarted() {
+async fn a_rolled_back_disk_is_detected_after_its_peer_has_restarted() {
     let mut cluster = Cluster::start().await;
     cluster.nodes[2].accepted("k", put("old")).await;
     cluster.nodes[2].open().await.checkpoint().await.unwrap();
@@ -362,7 +364,7 @@ async fn a_disk_that_went_back_is_noticed_though_all_were_restarted() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_disk_that_went_back_does_not_vote_and_starts_over_as_another() {
+async fn a_rolled_back_disk_does_not_vote_and_restarts_with_a_new_id() {
     let mut cluster = went_back("k").await;
     let back = &cluster.nodes[2];
     let decision = back.update("k", put("x")).await;
@@ -413,7 +415,7 @@ async fn with_two_of_three_disks_lost_the_last_one_decides_alone_when_it_is_told
 /// The last remaining disk was itself rolled back. Told to decide alone, it made itself the only voter, and then could
 /// not vote.
 #[tokio::test(start_paused = true)]
-async fn a_disk_that_must_not_vote_decides_alone_only_as_another() {
+async fn a_fenced_disk_can_recover_alone_only_after_a_restart_with_a_new_id() {
     let mut cluster = went_back("other").await;
     // It also has no quorum before it has connected to them.
     cluster.nodes[2].status_is("in reach", |status| status.no_quorum.is_none()).await;
@@ -450,7 +452,7 @@ async fn a_change_whose_driver_is_gone_is_ended_by_another() {
 
 /// Two of three nodes that came back with empty disks took themselves for a new cluster, until they met the third.
 #[tokio::test(start_paused = true)]
-async fn a_majority_with_empty_disks_is_no_new_cluster_while_a_peer_may_know_better() {
+async fn a_majority_with_empty_disks_founds_no_cluster_while_a_voter_is_away() {
     let mut cluster = Cluster::start().await;
     cluster.nodes[0].accepted("k", put("v")).await;
     cluster.nodes[2].has("k", "v").await;
@@ -482,7 +484,7 @@ async fn a_majority_with_empty_disks_is_no_new_cluster_while_a_peer_may_know_bet
 
 /// Disks that are lost before a new cluster was founded had promised nothing.
 #[tokio::test(start_paused = true)]
-async fn a_new_cluster_is_founded_once_all_first_voters_are_there_whatever_became_of_them_before() {
+async fn a_cluster_is_founded_once_all_initial_voters_connect_even_on_replaced_disks() {
     let (network, dirs) = (Network::new(), [(); 4].map(|()| tempfile::tempdir().unwrap()));
     let start = async |n: usize, name| Node::start(&network, dirs[n].path(), name, &NAMES).await;
     let (a, b) = (start(0, "a").await, start(1, "b").await);

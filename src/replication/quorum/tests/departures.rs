@@ -1,11 +1,12 @@
-//! Tests of a home that leaves: peers that forwarded updates to it propose them themselves.
+//! Tests of a home (the node that proposes a contended key's writes) that shuts down: peers that forwarded updates to it
+//! propose them themselves.
 
 use super::*;
 
 /// A leaving home's refusal reached the other node's client as that node's own refusal. An update that reached the home
 /// after its driver had ended timed out as unknown after two seconds, though it was never started.
 #[tokio::test(start_paused = true)]
-async fn what_a_retired_home_refuses_is_proposed_where_its_client_is() {
+async fn an_update_that_a_stopping_home_refuses_is_proposed_at_its_origin() {
     let cluster = Arc::new(Cluster::start_with_latency(15).await);
     let voters = Membership::epoch_one(NAMES.iter().map(|name| node(name)).collect()).unwrap();
     let home = voters.home(&shard(), &key("n"), |_| true).unwrap().clone();

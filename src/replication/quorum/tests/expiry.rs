@@ -48,6 +48,7 @@ async fn expired_values_are_deleted_everywhere_and_watchers_are_told_why() {
 async fn a_quiet_shard_waits_for_no_backlog() {
     let cluster = Cluster::start().await;
     let of = |org, namespace| ShardId::parse(org, namespace).unwrap();
+    // Puts `count` values that have already expired straight into every node's store.
     let fill = |shard: &ShardId, count: u64| {
         let op = Op::Put(Value::from("v").expiring(Some(Expiry(cluster.nodes[0].manager.time()))));
         let (upd, ballot) = (Ballot(1), Ballot(1));
@@ -56,6 +57,7 @@ async fn a_quiet_shard_waits_for_no_backlog() {
         let frames: Vec<_> = (0..count).map(frame).collect();
         cluster.nodes.iter().for_each(|node| node.manager.on_commit_together(&frames));
     };
+    // How many of the shard's first `count` keys are not deleted yet.
     let left = async |shard: &ShardId, count: u64| {
         let open = cluster.nodes[0].manager.get(shard).await.unwrap();
         (0..count).filter(|n| open.stored(&key(&format!("k{n}"))).unwrap().unwrap().op != Op::Del).count()

@@ -10,7 +10,7 @@ use super::*;
 use crate::replication::wire::Request;
 use crate::transport::memory::Words;
 
-/// How long a test checks that a state does not change.
+/// How many times a test checks that a state does not change.
 const LOOKS: usize = 30;
 const CHECK_EVERY: Duration = Duration::from_millis(20);
 
@@ -19,6 +19,7 @@ const CHECK_EVERY: Duration = Duration::from_millis(20);
 struct Deaf(Mutex<BTreeSet<NodeId>>);
 
 impl Deaf {
+    /// Replaces the set of nodes that cannot compare rows.
     fn are(&self, names: &[&str]) {
         *self.0.lock() = names.iter().map(|name| node(name)).collect();
     }
@@ -34,6 +35,7 @@ impl NetworkModel for Deaf {
     }
 }
 
+/// Three nodes that all have `k`, and the switch that keeps some from comparing rows.
 async fn three() -> (Cluster, Arc<Deaf>) {
     let deaf = Arc::<Deaf>::default();
     let cluster = Cluster::start_on(Network::under(deaf.clone())).await;
@@ -78,7 +80,7 @@ async fn an_empty_disk_waits_for_the_others_however_often_it_is_started() {
 
 /// A caught-up node keeps serving local reads without its peers, whatever changed before its restart.
 #[tokio::test(start_paused = true)]
-async fn a_level_voter_reads_its_rows_after_a_restart_without_anybody() {
+async fn a_caught_up_voter_serves_local_reads_after_a_restart_without_peers() {
     let (mut cluster, _) = three().await;
     cluster.isolate(2);
     cluster.restart(2).await;
@@ -109,7 +111,7 @@ async fn a_level_voter_reads_its_rows_after_a_restart_without_anybody() {
 /// A new disk that had compared rows with only one of five voters counted as caught up. It read "not found" for its
 /// application's earlier write if that voter had missed it.
 #[tokio::test(start_paused = true)]
-async fn a_new_disk_is_level_once_it_has_compared_with_a_majority() {
+async fn a_new_disk_is_caught_up_once_it_has_compared_with_a_majority() {
     let deaf = Arc::<Deaf>::default();
     let mut cluster = Cluster::placed(Network::under(deaf.clone()), How { factor: None, ..how() }).await;
     cluster.isolate(0);

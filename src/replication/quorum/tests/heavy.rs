@@ -1,4 +1,4 @@
-//! Transactions on large values: their bundles hold what they only read, too.
+//! Tests of transactions on large values. A transaction's bundle also holds the values that it only reads, so it can be huge.
 
 use futures_util::future::join_all;
 
@@ -16,7 +16,8 @@ fn large_keys(count: usize) -> impl Iterator<Item = Key> {
 }
 
 impl Cluster {
-    /// `a` is gone. It had these nodes accept a transaction that read this many megabytes, and set `written` to 1.
+    /// A cluster whose node `a` is gone. Before that, the nodes with the indexes `accepted_by` accepted its transaction, which read
+    /// this many keys of one megabyte each and set `written` to 1.
     async fn left_with_a_bundle(network: Arc<Network>, megabytes: usize, accepted_by: &[usize]) -> Self {
         let mut cluster = Self::start_on(network).await;
         cluster.stop_all().await;
@@ -72,7 +73,7 @@ async fn a_heavy_bundle_is_completed_on_a_slow_link() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_that_knows_no_pieces_gets_large_messages_in_its_lane() {
+async fn a_node_that_refuses_chunks_gets_large_messages_in_one_piece() {
     struct Unknown;
 
     impl NetworkModel for Unknown {
@@ -84,7 +85,7 @@ async fn a_node_that_knows_no_pieces_gets_large_messages_in_its_lane() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_a_transaction_reads_counts_for_its_bound() {
+async fn values_that_a_transaction_reads_count_toward_its_size_limit() {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::ready_alone(dir.path()).await;
     for key in large_keys(73) {

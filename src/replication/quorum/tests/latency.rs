@@ -1,4 +1,4 @@
-//! How long clients wait, by the paused clock. Tests of real processes show that the same waits end, and bound none of them.
+//! Tests of how long clients wait when the network fails. They run on the paused clock, so their bounds do not depend on the machine.
 
 use std::cell::Cell;
 use std::sync::atomic::AtomicBool;
@@ -30,6 +30,7 @@ impl Partition {
         (partition.clone(), Cluster::start_on(Network::under(partition)).await)
     }
 
+    /// From now on the node receives nothing if it `is_deaf`, and what it sends is lost if it `is_mute`.
     fn begin(&self, is_deaf: bool, is_mute: bool) {
         self.is_deaf.store(is_deaf, Ordering::Relaxed);
         self.is_mute.store(is_mute, Ordering::Relaxed);

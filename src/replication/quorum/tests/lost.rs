@@ -1,4 +1,4 @@
-//! Rule 13: a disk that lost one shard's file.
+//! Tests of a node that loses one shard's file (rule 13): it keeps voting on the other shards, and restores this one from its peers.
 
 use super::*;
 
@@ -60,7 +60,7 @@ async fn a_broken_file_costs_its_shard_alone_and_comes_back_from_the_others() {
 
 /// A node forgot a vote with its lost file and voted again for another value, so an acknowledged write was lost.
 #[tokio::test(start_paused = true)]
-async fn who_lost_a_file_does_not_vote_on_it_while_the_others_cannot_tell() {
+async fn a_node_that_lost_a_file_does_not_vote_on_the_shard_until_it_is_restored() {
     let mut cluster = Cluster::start().await;
     cluster.isolate(2);
     cluster.nodes[0].reaches(2).await;
@@ -119,7 +119,7 @@ async fn a_node_alone_goes_on_with_its_other_shards() {
 /// A deleted or emptied file was taken for a new one, so two such nodes agreed that nothing had ever been written. And if a majority
 /// had lost a file, only stopping nodes resolved it.
 #[tokio::test(start_paused = true)]
-async fn files_that_are_gone_are_missed_and_recover_takes_what_is_left() {
+async fn deleted_files_are_detected_and_recover_keeps_the_remaining_rows() {
     let mut cluster = Cluster::start().await;
     cluster.written("k", "v").await;
     outlive_segments(&cluster.nodes[0], &[cluster.dirs[1].path(), cluster.dirs[2].path()]).await;
@@ -146,7 +146,7 @@ async fn files_that_are_gone_are_missed_and_recover_takes_what_is_left() {
 
 /// While another program held the lock of one file, the journal grew with the writes to all shards.
 #[tokio::test(start_paused = true)]
-async fn what_waits_for_a_locked_file_outlives_its_segment() {
+async fn writes_that_wait_for_a_locked_file_survive_journal_compaction() {
     let dir = tempfile::tempdir().unwrap();
     let only = Node::ready_alone(dir.path()).await;
     only.accepted("k", put("v")).await;

@@ -79,6 +79,7 @@ fn other_shard() -> ShardId {
     ShardId::parse("acme", "other").unwrap()
 }
 
+/// The address of this key in the tests' usual shard.
 fn at(name: &str) -> Address {
     Address { shard: shard(), key: key(name) }
 }
@@ -108,6 +109,7 @@ struct SettableClock {
 }
 
 impl SettableClock {
+    /// Sets the wall clock this many seconds ahead of the true time.
     fn set_off(&self, seconds: i64) {
         self.off.store(seconds * 1_000_000_000, Ordering::Relaxed);
     }
@@ -149,6 +151,7 @@ impl NetworkModel for Bandwidth {
 struct How<'a> {
     /// The voters of epoch 1.
     voters: &'a [&'a str],
+    /// The replication factor. `None` puts every shard on all voters.
     factor: Option<usize>,
     /// How long it remembers deletions.
     grace: Duration,
@@ -287,6 +290,7 @@ impl Node {
         self.replicator.propose(Proposal { shard, key: key(name), update, timeout }).await
     }
 
+    /// Runs an update through a quorum, and panics unless it is accepted.
     async fn accepted(&self, name: &str, update: Update) -> Outcome {
         match self.update(name, update.clone()).await {
             Decision::Accept(outcome) => outcome,
@@ -294,6 +298,7 @@ impl Node {
         }
     }
 
+    /// A local read. Fetches a copy of the shard first if the node has none.
     async fn local(&self, name: &str) -> Option<Row> {
         if !self.replicator.has_copy(&shard()) {
             self.replicator.fetch_copy(&shard()).await.unwrap();
@@ -306,12 +311,14 @@ impl Node {
         self.open().await.stored(&key(name)).unwrap()
     }
 
+    /// Waits until a local read of the key returns this value.
     async fn has(&self, name: &str, value: &str) {
         let value = Value::from(value.as_bytes().to_vec());
         until(&format!("{name} = {value:?}"), async || self.local(name).await.is_some_and(|row| row.value == value))
             .await;
     }
 
+    /// Waits for a matching status. `what` describes it if the wait times out.
     async fn status_is(&self, what: &str, is: impl Fn(&QuorumStatus) -> bool) {
         let mut status = self.replicator.watch();
         let seen = tokio::time::timeout(TEST_TIMEOUT, status.wait_for(is)).await;
@@ -327,6 +334,7 @@ impl Node {
         self.status_is(&format!("{voters} in reach"), |status| status.reachable == voters).await;
     }
 
+    /// Waits until the node has found the same rows on every peer.
     async fn in_step(&self) {
         self.status_is("in step", is_in_step).await;
     }
@@ -390,6 +398,7 @@ impl Cluster {
         Self::start_on(Network::under(Arc::new(Latency(Duration::from_millis(millis))))).await
     }
 
+    /// Starts a cluster that garbage-collects tombstones after `grace`.
     async fn start_forgetting(grace: Duration) -> Self {
         Self::start_apart(Network::new(), How { grace, ..How::default() }).await.connected().await
     }
@@ -431,6 +440,7 @@ impl Cluster {
         self.network.heal(&node(one), &node(other));
     }
 
+    /// Cuts the links between the initial voter with this index and the other initial voters.
     fn isolate(&self, n: usize) {
         let name = self.how.voters[n];
         self.how.voters.iter().filter(|other| **other != name).for_each(|other| self.cut(name, other));
@@ -458,7 +468,7 @@ impl Cluster {
         self.restart_off(n, 0).await;
     }
 
-    /// Restarts a node whose clock was set meanwhile.
+    /// Restarts node `n` with its clock this many seconds ahead.
     async fn restart_off(&mut self, n: usize, seconds: i64) {
         self.stop(n).await;
         self.start_off(n, seconds).await;
@@ -488,12 +498,14 @@ impl Cluster {
         }
     }
 
+    /// Stops node `n`. An unconnected placeholder takes its index, so that the other nodes keep theirs.
     async fn stop(&mut self, n: usize) {
         let (placeholder, name) = (tempfile::tempdir().unwrap(), self.how.voters[n]);
         let spare = Node::start(&Network::new(), placeholder.path(), name, &[name]).await;
         std::mem::replace(&mut self.nodes[n], spare).stop().await;
     }
 
+    /// Starts the stopped node `n` with its clock this many seconds ahead.
     async fn start_off(&mut self, n: usize, seconds: i64) {
         let how = How { seconds, ..self.how };
         self.nodes[n] = Node::start_as(&self.network, self.dirs[n].path(), how.voters[n], how).await;
@@ -595,7 +607,7 @@ async fn conditions_are_judged_on_what_is_chosen() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn without_a_majority_nothing_is_written_and_it_is_said_at_once() {
+async fn without_a_majority_a_write_is_rejected_at_once() {
     let cluster = Cluster::start().await;
     cluster.isolate(0);
     let alone = &cluster.nodes[0];
@@ -611,7 +623,7 @@ async fn without_a_majority_nothing_is_written_and_it_is_said_at_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_was_away_fetches_what_was_missed() {
+async fn a_node_that_was_cut_off_fetches_the_writes_it_missed() {
     let cluster = Cluster::start().await;
     cluster.nodes[0].accepted("deleted", put("v")).await;
     cluster.isolate(2);
@@ -645,7 +657,7 @@ async fn a_restart_keeps_everything_and_rejoins() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_full_set_of_segments_is_given_up_and_nothing_with_it() {
+async fn old_journal_segments_are_removed_without_losing_rows() {
     let mut cluster = Cluster::start().await;
     // Segments of 64 KiB: this is several times as many as are kept.
     let big = Update::put(Value::from(vec![b'x'; 32 * 1024]));

@@ -6,7 +6,7 @@ use super::*;
 use crate::store::{Error, ListQuery};
 
 impl Node {
-    /// Writes on this node alone, or deletes.
+    /// Makes a local write, or a local deletion if `value` is `None`. Returns its version, or zero for a deletion.
     async fn own(&self, name: &str, value: Option<&str>) -> Result<Ballot, Error> {
         let shard = self.manager.get(&shard()).await?;
         let outcome = shard.write_local(&key(name), value.map_or_else(Update::del, put), None).await?;
@@ -14,6 +14,7 @@ impl Node {
         Ok(outcome.after.map_or(Ballot::ZERO, |row| row.upd))
     }
 
+    /// Writes through a quorum, and returns the version.
     async fn written(&self, name: &str, value: &str) -> Ballot {
         self.accepted(name, put(value)).await.after.unwrap().upd
     }
@@ -32,6 +33,7 @@ impl Node {
         rows
     }
 
+    /// Waits until the outbox is empty.
     async fn is_drained(&self) {
         self.status_is("drained", |status| status.outbox.entries == 0).await;
     }
@@ -54,7 +56,7 @@ impl Cluster {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_local_write_needs_nobody_and_is_handed_on_once_there_is_a_quorum() {
+async fn a_local_write_needs_no_peer_and_is_proposed_once_there_is_a_quorum() {
     let mut cluster = Cluster::start().await;
     cluster.nodes[0].written("old", "1").await;
     cluster.leave_alone().await;
@@ -105,7 +107,7 @@ async fn a_local_write_outlives_the_segment_that_it_was_written_to() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_newer_by_the_clock_wins_on_either_side() {
+async fn the_later_of_a_local_write_and_a_quorum_write_wins() {
     let cluster = Cluster::start().await;
     cluster.leave_alone().await;
     let [alone, other, _] = cluster.nodes.as_slice() else { panic!() };
@@ -200,7 +202,7 @@ async fn a_watcher_is_told_of_a_local_write_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_that_leaves_hands_its_outbox_on() {
+async fn a_stopping_node_proposes_its_local_writes_if_it_has_a_quorum() {
     let cluster = Cluster::start().await;
     cluster.leave_alone().await;
     let leaving = &cluster.nodes[0];

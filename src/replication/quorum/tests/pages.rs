@@ -1,11 +1,11 @@
-//! Pages whose collection has gone are deleted, and kept for a reader that asks.
+//! Tests of the pages of large collections: they are deleted once their collection is gone, but kept for a reader that needs them.
 
 use super::*;
 use crate::collections::paged::{Generation, upload_key};
 use crate::collections::{Collection as _, List, Storing};
 use crate::types::{Expiry, ValueType};
 
-/// The head of a paged list at `owner`, its anchor, and its pages.
+/// The rows of a paged list of generation `life`: its head at `owner`, its anchor (the row that names the owner), and its pages.
 fn rows_of(life: Generation, owner: &Key, expires: Option<Expiry>) -> Vec<(Key, Value)> {
     let list = List::default().spliced(0..0, std::iter::repeat_n(&[0; 100][..], 200));
     let how = Storing { value_bytes_max: 1 << 20, is_first_change: true, is_contended: false };
@@ -15,6 +15,7 @@ fn rows_of(life: Generation, owner: &Key, expires: Option<Expiry>) -> Vec<(Key, 
     [head, (life.anchor_key(), owner.as_str().as_bytes().to_vec().into())].into_iter().chain(pages).collect()
 }
 
+/// Puts the rows straight into every node's store, without a round.
 fn commit(cluster: &Cluster, ballot: Ballot, rows: impl IntoIterator<Item = (Key, Op)>) {
     let frame = |(key, op)| Frame { shard: shard(), seq: 0, key, op, upd: ballot, ballot };
     let frames: Vec<_> = rows.into_iter().map(frame).collect();
@@ -45,7 +46,7 @@ async fn an_abandoned_upload_goes_with_its_pages() {
 /// Each collection took one of a shard's 64 slots. A transaction that read and deleted more collections did not get their
 /// contents.
 #[tokio::test(start_paused = true)]
-async fn one_reader_has_the_pages_of_many_collections_kept() {
+async fn pages_of_many_deleted_collections_are_kept_for_one_reader() {
     let (cluster, lives) = (Cluster::start().await, (0..100).map(Generation));
     let rows: Vec<_> = lives.clone().flat_map(|life| rows_of(life, &key(&format!("k{}", life.0)), None)).collect();
     commit(&cluster, Ballot(1), puts(&rows));

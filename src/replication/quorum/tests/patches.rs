@@ -23,7 +23,7 @@ impl NetworkModel for ByteMeter {
     }
 }
 
-/// Bytes of a collection, of which `number` are changed.
+/// A collection's value: random bytes from `seed`, with the bytes up to index `number` set to 1.
 fn value(seed: u64, number: usize) -> Value {
     let mut bytes = vec![0; VALUE_BYTES];
     StdRng::seed_from_u64(seed).fill_bytes(&mut bytes);
@@ -64,7 +64,7 @@ async fn times_sent(versions: Versions, is_bundle: bool) -> f64 {
 
 /// Each peer got all of a collection with every change, and the pages of a large one went five times.
 #[tokio::test(start_paused = true)]
-async fn peers_get_what_has_changed_and_older_ones_all_of_it() {
+async fn current_peers_get_patches_and_older_ones_full_values() {
     for is_bundle in [false, true] {
         let times = times_sent(PROTOCOL_VERSIONS, is_bundle).await;
         assert!(times < 0.5, "{times} in a bundle: {is_bundle}");

@@ -10,7 +10,7 @@ pub(super) fn how() -> How<'static> {
 }
 
 impl Cluster {
-    /// Of two nodes only one dials the other.
+    /// Starts and connects five voters. Of each two nodes, only one dials the other.
     pub(super) async fn placed(network: Arc<Network>, how: How<'static>) -> Self {
         let cluster = Self::start_apart(network, how).await;
         for (from, node) in cluster.nodes.iter().enumerate() {
@@ -85,7 +85,7 @@ async fn a_shard_is_on_its_replicas_alone_until_others_use_it() {
 
 /// One replica was enough for a copy: what the two others had agreed on was read as absent.
 #[tokio::test(start_paused = true)]
-async fn a_copy_is_of_a_majority_of_the_replicas() {
+async fn a_first_copy_needs_a_majority_of_the_replicas() {
     let cluster = Cluster::placed(Network::new(), how()).await;
     let (replicas, others) = cluster.split();
     let reader = &cluster.nodes[others[0]];
@@ -134,7 +134,7 @@ async fn a_majority_of_the_replicas_decides_and_nobody_else() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_shard_moves_to_where_it_is_wanted_and_is_given_up_where_it_was() {
+async fn a_moved_shard_reaches_its_new_replicas_and_leaves_the_old_ones() {
     let cluster = Cluster::placed(Network::new(), how()).await;
     let (replicas, others) = cluster.split();
     for n in 0..200 {
@@ -188,7 +188,7 @@ async fn the_factor_changes_and_nothing_is_lost() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_missed_on_the_way_to_a_follower_is_repaired() {
+async fn a_copy_that_missed_commits_is_repaired() {
     let cluster = Cluster::placed(Network::new(), how()).await;
     let (replicas, others) = cluster.split();
     let follower = &cluster.nodes[others[0]];

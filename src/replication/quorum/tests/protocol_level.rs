@@ -1,4 +1,4 @@
-//! Raising the protocol level, beside members that are older or away.
+//! Tests of raising the protocol level, the oldest protocol version that a member may speak, while members are older or away.
 
 use super::*;
 
@@ -19,12 +19,14 @@ impl Node {
         until("the level is raised", async || self.replicator.protocol_level() == LEVEL).await;
     }
 
+    /// Asserts that raising the level is refused, with a reason that starts with `obstacle`.
     async fn is_held_back_by(&self, obstacle: &str) {
         let refused = self.replicator.raise_protocol(LEVEL).await;
         assert!(matches!(&refused, Err(Rejection::Refused(why)) if why.starts_with(obstacle)), "{refused:?}");
         assert_eq!(self.replicator.protocol_level(), ProtocolLevel::BASE);
     }
 
+    /// Waits until this node reports the peer as connected if `live`, and as disconnected otherwise.
     async fn sees(&self, name: &str, live: bool) {
         let is_so = |peer: &PeerStatus| peer.node == node(name) && peer.live == live;
         self.status_is(name, |status| status.peers.iter().any(is_so)).await;
@@ -40,7 +42,7 @@ impl Node {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_that_never_met_a_dead_voter_raises_the_level_by_what_restarted_ones_remember() {
+async fn a_stopped_voters_version_is_learned_from_peers_even_after_their_restart() {
     let mut cluster = Cluster::start().await;
     cluster.stop(2).await;
     cluster.restart(0).await;
@@ -85,7 +87,7 @@ async fn a_rollback_that_only_another_voter_saw_holds_the_level_back() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_older_node_that_came_in_just_before_the_level_is_hung_up_on() {
+async fn an_older_node_that_connected_just_before_the_raise_is_disconnected() {
     let (cluster, dir) = (Cluster::start().await, tempfile::tempdir().unwrap());
     let (a, older) = (&cluster.nodes[0], cluster.start_older(dir.path(), "d").await);
     a.sees("d", true).await;

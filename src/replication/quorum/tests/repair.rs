@@ -1,4 +1,5 @@
-//! Rows that were missed while connected, and what is known of the peers' rows.
+//! Tests of repairing rows that a node missed while it was connected. Nodes notice them because their *roots*, one hash over
+//! all rows, differ. "In step" means that a comparison found the same rows on both.
 
 use super::*;
 use crate::replication::wire::{Answer, Request};
@@ -14,7 +15,7 @@ impl Node {
 }
 
 impl Cluster {
-    /// What gossip does about once a second.
+    /// Gives each node the roots of all nodes, as gossip does about once a second.
     pub(super) fn look(&self) {
         let roots: Vec<_> = self.nodes.iter().zip(NAMES).map(|(each, name)| (node(name), each.root())).collect();
         for (each, (name, root)) in self.nodes.iter().zip(&roots) {
@@ -35,7 +36,7 @@ impl Cluster {
 
 /// A node missed a commit, as when a queue was full, and kept the old row until it reconnected.
 #[tokio::test(start_paused = true)]
-async fn what_nobody_told_is_found_by_the_roots() {
+async fn a_missed_commit_is_found_by_comparing_root_digests() {
     let cluster = Cluster::start().await;
     cluster.written("k", "old").await;
     cluster.all_in_step().await;

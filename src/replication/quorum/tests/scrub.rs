@@ -4,7 +4,7 @@ use super::*;
 use crate::store::feed::Cut;
 
 impl Node {
-    /// What another program does to this node's file.
+    /// Runs SQL on this node's file of the shard, as another program might.
     fn tamper(&self, shard: &ShardId, sql: &str) {
         self.manager.sync_all().unwrap();
         let file = rusqlite::Connection::open(self.manager.shard_path(shard)).unwrap();
@@ -102,7 +102,7 @@ async fn rows_that_were_deleted_added_or_given_other_versions_are_found() {
 /// Up to the floor, a missing row means "deleted". So no comparison fetched what one node lacked or removed its extra rows. The
 /// nodes differed forever, and tombstones were never collected again.
 #[tokio::test(start_paused = true)]
-async fn what_differs_below_the_floor_is_set_right_and_tombstones_go_again() {
+async fn rows_that_differ_below_the_gc_floor_are_repaired_and_collection_resumes() {
     let cluster = Cluster::start_forgetting(Duration::from_millis(200)).await;
     let kept = cluster.written("kept", "v").await;
     cluster.nodes[0].accepted("k", put("v")).await;

@@ -1,4 +1,5 @@
-//! Clocks that are wrong, of one node and of many (rule 11).
+//! Tests of wrong clocks, on one node and on many (rule 11). Ballots and versions are timestamps. A node's *ceiling* is the durable
+//! bound on the ballots that it may have promised, so a clock that was ahead leaves its disk "ahead" even after it is set right.
 
 use super::*;
 use crate::replication::register::Bundle;
@@ -35,7 +36,7 @@ async fn a_clock_that_jumps_does_no_harm() {
 
 /// If two nodes start, neither can tell whose clock is wrong. The one that is ahead is refused, and says so.
 #[tokio::test(start_paused = true)]
-async fn one_clock_against_one_is_refused() {
+async fn of_two_nodes_whose_clocks_disagree_the_one_ahead_is_refused() {
     let mut cluster = Cluster::start().await;
     cluster.isolate(2);
     restart_two(&mut cluster, 600).await;

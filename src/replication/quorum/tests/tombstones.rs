@@ -3,13 +3,16 @@
 use super::*;
 use crate::store::feed::Cut;
 
+/// A grace period after which tombstones are collected during a test.
 const SHORT: Duration = Duration::from_millis(200);
 
 impl Node {
+    /// The shard's GC floor: the ballot up to which its tombstones are dropped.
     async fn floor(&self) -> Ballot {
         self.open().await.gc_floor()
     }
 
+    /// Waits until the key has no row here, and the shard no tombstones.
     async fn has_forgotten(&self, name: &str) {
         until(&format!("{name} is forgotten"), async || {
             self.stored(name).await.is_none() && self.open().await.tombstones().unwrap().count == 0
@@ -26,7 +29,7 @@ impl Cluster {
     }
 }
 
-/// A floor just above the deletion of `name`.
+/// A GC floor just above the deletion of `name`. `overwritten` makes it a ballot that no round can have.
 async fn floor_above(node: &Node, name: &str) -> Ballot {
     let deleted = node.stored(name).await.unwrap();
     Ballot(deleted.ballot.nanos() + 2 * Ballot::TICK).overwritten()
@@ -101,7 +104,7 @@ async fn a_deletion_is_remembered_for_as_long_as_a_replica_is_away() {
 
 /// The node that coordinated the collection died before it reached the last replica.
 #[tokio::test(start_paused = true)]
-async fn a_replica_that_was_not_come_to_adopts_the_floor() {
+async fn a_replica_that_missed_a_collection_adopts_the_gc_floor() {
     let cluster = Cluster::start().await;
     cluster.nodes[0].accepted("kept", put("v")).await;
     cluster.nodes[0].accepted("k", put("v")).await;
@@ -126,7 +129,7 @@ async fn a_replica_that_was_not_come_to_adopts_the_floor() {
 /// A copy was away for longer than tombstones are kept, as on a node that becomes a replica again. Its deleted rows must
 /// neither spread nor stay.
 #[tokio::test(start_paused = true)]
-async fn rows_from_before_a_floor_that_others_have_deleted_go() {
+async fn a_stale_row_below_the_peers_gc_floor_is_removed() {
     let cluster = Cluster::start().await;
     cluster.written("kept", "v").await;
     cluster.all_in_step().await;
@@ -155,7 +158,7 @@ async fn rows_from_before_a_floor_that_others_have_deleted_go() {
 
 /// A single node garbage-collects its tombstones too, and the key can then be written again.
 #[tokio::test(start_paused = true)]
-async fn a_node_alone_forgets_too() {
+async fn a_single_node_collects_its_tombstones() {
     let dir = tempfile::tempdir().unwrap();
     let how = How { voters: &["a"], grace: SHORT, ..How::default() };
     let only = Node::start_as(&Network::new(), dir.path(), "a", how).await;

@@ -56,7 +56,7 @@ async fn a_transaction_is_everywhere_and_survives_a_restart() {
 
 /// The proposer is cut off at an arbitrary moment. The others finish what it left with them, completely or not at all.
 #[tokio::test(start_paused = true)]
-async fn what_a_proposer_leaves_behind_is_whole_or_nothing() {
+async fn a_transaction_whose_proposer_is_cut_off_is_all_or_nothing() {
     let cluster = Cluster::start_with_latency(3).await;
     let mut half_way = 0;
     for round in 0..24 {

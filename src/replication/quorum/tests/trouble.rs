@@ -1,4 +1,5 @@
-//! Restarts, full disks, locked files and connections at the wrong moment.
+//! Tests of restarts, full disks, locked files and connections at the wrong moment. A test's doc comment describes the fault that
+//! it guards against.
 
 use super::*;
 
@@ -205,7 +206,7 @@ async fn long_keys_are_fetched_in_parts() {
 /// A peer compared rows with a node that had not yet noticed its connection, and so announced nothing to it. The peer
 /// counted as "in step" without the commits of that moment, until it reconnected.
 #[tokio::test(start_paused = true)]
-async fn rows_are_not_compared_with_who_has_not_noticed_us() {
+async fn a_comparison_waits_until_the_peer_has_noticed_the_connection() {
     let network = Network::new();
     let dirs: Vec<_> = NAMES.iter().map(|_| tempfile::tempdir().unwrap()).collect();
     let (notice, noticed) = oneshot::channel::<()>();

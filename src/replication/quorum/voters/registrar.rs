@@ -50,7 +50,8 @@ pub(in crate::replication::quorum) async fn order(
     done.await.map_err(|_| busy())?
 }
 
-/// Ends with the driver.
+/// Writes the queued joins and departures to the configuration. If the member list would overflow, observers that no voter is
+/// connected to may give up their slots. Ends with the driver.
 pub(in crate::replication::quorum) async fn serve(mut orders: mpsc::Receiver<MemberOrder>, handles: Handles) {
     let mut waiting = Vec::new();
     while orders.recv_many(&mut waiting, ORDERS_MAX).await > 0 {
@@ -71,6 +72,7 @@ pub(in crate::replication::quorum) async fn serve(mut orders: mpsc::Receiver<Mem
     }
 }
 
+/// Whether the written configuration contains the change, or why it does not.
 fn check(change: &MemberChange, written: &Membership) -> Result<(), ChangeError> {
     match change {
         _ if change.is_done_in(written) => Ok(()),

@@ -83,6 +83,8 @@ async fn compare(old: &Member, membership: &Membership, me: usize, handles: &Han
     }
 }
 
+/// Fetches the shards that move from this old voter to this node. Then stops promising ballots up to that voter's ceiling,
+/// the highest ballot that it may have promised.
 async fn compare_with(old: &Member, membership: &Membership, me: usize, handles: &Handles) -> Result<(), HelperError> {
     let comes_here = |shard: &ShardId| {
         let is_new = || membership.new_replicas(shard).contains(&me);
@@ -139,7 +141,7 @@ mod tests {
     use crate::types::StorageId;
 
     #[test]
-    fn a_new_voter_is_level_once_it_has_compared_with_a_majority_of_the_old_in_this_epoch() {
+    fn a_new_voter_is_caught_up_after_comparing_with_an_old_majority_in_this_epoch() {
         let four = cluster(3, None).register(&node("d"), StorageId(4)).unwrap().unwrap();
         let joint = four.begin(&VoterChange::Add(node("d"))).unwrap().unwrap();
         let with = |epoch, slots: &[usize]| CaughtUpWith { epoch, with: slots.iter().copied().collect() };

@@ -7,7 +7,7 @@
 //!   that a record is chosen), and to vote requests for a lagging replica. An *urgent* peer's next batch is not held.
 //! - *Paced*: the peer is an observer and all of them are announcements, which leave on the timer of `announcements.rs`.
 //! - *Blocked*: the transport refused the last batch. Nothing is sent until the next slow tick (the driver's 100 ms timer).
-//!   Commits and settled bundles are kept, within bounds, because they are sent only once. The rest is dropped: rounds retry.
+//!   Commits and chosen bundles are kept, within bounds, because they are sent only once. The rest is dropped: rounds retry.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -34,7 +34,7 @@ pub(super) struct Rounds {
     /// needs.
     pulls: KeyMap<Address, BTreeMap<usize, Ballot>>,
     inconsistent: InconsistentCopies,
-    /// The votes that were undecided when the joint epoch was installed, and still are.
+    /// The votes that were undecided when the joint epoch (a change of voters) was installed, and still are.
     inherited: BTreeMap<Address, Ballot>,
     waiters: Waiters,
     /// A round has found a record that was not visible here, and no single-key client waits for it.

@@ -1,5 +1,8 @@
-//! Tests of the guarantees that other nodes rely on: that a node's votes are settled, that a floor may be raised, that a
-//! copy is complete.
+//! Tests of the guarantees that other nodes rely on: that a node's votes are *settled* (their outcome is committed), that the GC
+//! floor (the ballot up to which tombstones are dropped) may be raised, and that a copy is complete.
+//!
+//! One real node, `a`, talks to scripted peers. `first()` is the configuration of epoch 1, and `second()` a joint epoch that adds a
+//! voter. A test's doc comment describes the fault that it guards against.
 
 use super::*;
 use crate::replication::register::Refusal;
@@ -7,7 +10,7 @@ use crate::replication::wire::Collection;
 
 /// An old voter reported its votes as settled while one was still undecided, so a change of voters ended without that record.
 #[tokio::test(start_paused = true)]
-async fn an_old_voter_vouches_once_its_votes_are_settled_and_not_before() {
+async fn an_old_voter_confirms_its_votes_only_once_they_are_settled() {
     for is_restarted in [false, true] {
         let mut open = record(Ballot(2 << 20), "open");
         let entries = vec![Entry::Ceiling(open.ballot), Entry::Accepted(at("k"), open.clone())];
@@ -96,7 +99,7 @@ async fn a_change_is_not_ended_before_the_new_voters_have_compared() {
 /// Tombstones were collected although one replica had missed a deletion, or a local write that was still in the outbox was taken for
 /// older than the floor.
 #[tokio::test(start_paused = true)]
-async fn a_floor_is_refused_up_to_vouched_for_and_raised_in_this_order() {
+async fn a_gc_floor_is_raised_only_after_older_ballots_are_refused_and_settled() {
     let real = Real::start(first(), vec![Entry::Chosen(at("old"), record(Ballot(1 << 20), "v"))]).await;
     let mut b = ScriptedPeer::join(&real, 1).await;
     let collection = |floor, epoch| Collection { shard: shard(), floor, epoch };
@@ -157,7 +160,7 @@ async fn a_floor_is_adopted_once_the_votes_below_it_are_settled() {
 
 /// A deletion that one replica had not heard of was forgotten by all, and brought back by that one.
 #[tokio::test(start_paused = true)]
-async fn deletions_are_forgotten_where_all_replicas_hold_the_same_and_not_elsewhere() {
+async fn tombstones_are_not_collected_while_a_replica_differs() {
     let is_seen_to =
         |of: &ShardId| first().home(of, &key("tombstones"), |_| true).is_some_and(|home| home.replica() == 0);
     let mine = (0..).map(|n| ShardId::parse("acme", &format!("s{n}")).unwrap()).find(is_seen_to).unwrap();
@@ -177,7 +180,7 @@ async fn deletions_are_forgotten_where_all_replicas_hold_the_same_and_not_elsewh
 /// A node copied a shard without a record that it had accepted itself, and that another node had already acknowledged to a
 /// client.
 #[tokio::test(start_paused = true)]
-async fn a_copy_is_level_once_what_was_accepted_here_is_settled() {
+async fn catching_up_waits_for_this_nodes_own_undecided_votes() {
     let real = Real::start(first(), Vec::new()).await;
     let mut b = ScriptedPeer::join(&real, 1).await;
     real.node.reaches(2).await;
@@ -196,7 +199,7 @@ async fn a_copy_is_level_once_what_was_accepted_here_is_settled() {
 
 /// A list of all shards lacked those that no node that was asked replicates.
 #[tokio::test(start_paused = true)]
-async fn all_shards_are_listed_where_a_majority_of_each_is_asked_and_not_where_one_of_the_voters_is() {
+async fn listing_all_shards_needs_a_majority_of_every_shards_replicas() {
     let real = Real::start(first().with_replication_factor(Some(2)).unwrap(), Vec::new()).await;
     let _b = ScriptedPeer::join(&real, 1).await;
     real.node.reaches(2).await;
@@ -232,7 +235,7 @@ async fn a_scrub_without_a_majority_is_not_done() {
 /// Empty disks founded a new cluster although one of them had not been asked whether it knew the old one: it was unreachable, or had
 /// connected while the others were being asked.
 #[tokio::test(start_paused = true)]
-async fn a_cluster_is_founded_once_everybody_has_said_that_he_knows_of_none() {
+async fn a_cluster_is_founded_only_after_every_voter_reports_no_configuration() {
     let epoch_one = Membership::epoch_one(NAMES.map(node).to_vec()).unwrap();
     let real = Real::start_on(tempfile::tempdir().unwrap(), epoch_one, How::default()).await;
     let lists = |request: &Request| matches!(request, Request::Shards);

@@ -1,4 +1,5 @@
-//! A node that hears of transactions out of order, or of their rows one by one (rule 17).
+//! Tests of a node that learns of transactions out of order, or of their rows one by one (rule 17). While its copy may hold only
+//! part of a transaction it is *inconsistent*, and lists, watches and backups must not use it.
 
 use super::*;
 use crate::replication::register::{Bundle, BundleBody, BundleMessage};
@@ -25,6 +26,7 @@ impl ScriptedPeer {
         Self::join_as(real, 1, Role { is_mute: true, ..Role::default() }).await
     }
 
+    /// Announces the bundle to the real node as chosen.
     fn tells_of(&self, bundle: &Bundle) {
         let bundles = vec![BundleMessage { shard: shard(), body: BundleBody::Chosen(bundle.clone()) }];
         let batch = Batch { bundles, ..empty_batch(self.epoch, now()) };
@@ -68,7 +70,7 @@ async fn no_list_backup_or_watch_shows_a_transaction_before_the_one_it_builds_on
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_copy_stays_torn_over_a_restart_until_a_majority_has_told_its_rows() {
+async fn a_copy_stays_inconsistent_across_a_restart_until_fetched_from_a_majority() {
     let (real, [one, _]) = (Real::start(first(), Vec::new()).await, two_transactions());
     let b = ScriptedPeer::join_mute(&real).await;
     b.says(at("k"), Body::Chosen { record: record(one.ballot, "v") });

@@ -85,9 +85,9 @@ struct Role {
     is_new: bool,
     /// It speaks protocol version 1 alone.
     is_older: bool,
-    /// It can answer nothing at first.
+    /// It fails every call at first.
     is_mute: bool,
-    /// It answers nothing yet.
+    /// It delays its answers to calls at first.
     is_slow: bool,
     remembers: Option<Remembered>,
     /// Rows of the one shard.
@@ -111,12 +111,12 @@ struct ScriptedPeer {
     greeted: Arc<Mutex<Option<Hello>>>,
 }
 
-/// How it treats peers that compare rows.
+/// How a scripted peer answers the real node's calls, and which calls it got. A test can change it at any time.
 #[derive(Default)]
 struct Manner {
     /// What it was asked for.
     asked: Mutex<Vec<Request>>,
-    /// It cannot answer that now.
+    /// It fails every call until this is cleared.
     is_mute: AtomicBool,
     /// It delays its answers until this is cleared.
     is_slow: AtomicBool,
@@ -138,11 +138,13 @@ impl Manner {
         }
     }
 
+    /// How many matching requests have arrived.
     fn was_asked(&self, is: impl Fn(&Request) -> bool) -> usize {
         self.asked.lock().iter().filter(|request| is(request)).count()
     }
 }
 
+/// A handshake that sends this hello, accepts any peer, and keeps the hello that it received.
 struct Says(Hello, Arc<Mutex<Option<Hello>>>);
 
 impl crate::transport::Handshake for Says {
@@ -186,7 +188,7 @@ impl Role {
 }
 
 impl ScriptedPeer {
-    /// Connects as this one of the voters.
+    /// Connects as the voter with index `n`: 1 is `b`, and 2 is `c`.
     async fn join(real: &Real, n: usize) -> Self {
         Self::join_as(real, n, Role::default()).await
     }
@@ -237,6 +239,7 @@ impl ScriptedPeer {
         self.last_ballot.get()
     }
 
+    /// Sends the real node one message.
     fn says(&self, address: Address, body: Body) {
         self.says_as_of(self.epoch, address, body);
     }
@@ -280,7 +283,7 @@ impl ScriptedPeer {
         self.hears("an answer", is).await
     }
 
-    /// Has the real one vote for this.
+    /// Makes the real node vote for this value. Returns the record, which stays undecided until the test commits it.
     async fn has_accepted(&mut self, name: &str, value: &str) -> Record {
         let record = record(self.ballot(), value.as_bytes().to_vec());
         self.says(at(name), Body::Accept { record: record.clone(), next: None });

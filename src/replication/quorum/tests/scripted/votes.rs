@@ -1,4 +1,7 @@
-//! What a node votes on, whose votes it counts, and what it still knows of them after a start.
+//! Tests of what a node votes on, whose votes it counts, and what it still knows of them after a start.
+//!
+//! One real node, `a`, talks to scripted peers. `first()` is the configuration of epoch 1, and `second()` a joint epoch that adds a
+//! voter. A test's doc comment describes the fault that it guards against.
 
 use futures_util::FutureExt as _;
 
@@ -10,7 +13,7 @@ use crate::store;
 /// A node that was told that its disk had lost state kept voting, answering and committing, and its next process would
 /// not have known that it must not.
 #[tokio::test(start_paused = true)]
-async fn who_is_told_that_it_forgot_is_of_no_use_to_anybody_from_then_on() {
+async fn a_node_that_learns_its_disk_lost_promises_is_fenced_durably() {
     let real = Real::start(second(), Vec::new()).await;
     let more = Remembered { storage_id: StorageId(1), ceiling: Ballot(i64::MAX / 2), position: 0 };
     let mut b = ScriptedPeer::join_as(&real, 1, Role { remembers: Some(more), ..Role::default() }).await;
@@ -66,7 +69,7 @@ async fn votes_of_a_disk_that_forgot_do_not_count() {
 /// A disk that had lost state passed for a new one after a peer's restart, or even without a restart if it had lost only its last
 /// vote.
 #[tokio::test(start_paused = true)]
-async fn what_was_seen_of_a_disk_is_remembered_and_told() {
+async fn a_peers_disk_and_highest_vote_are_remembered_and_sent_in_the_hello() {
     let real = Real::start(first(), Vec::new()).await;
     let mut b = ScriptedPeer::join(&real, 1).await;
     real.node.reaches(2).await;
@@ -99,7 +102,7 @@ async fn what_was_seen_of_a_disk_is_remembered_and_told() {
 
 /// A vote that was requested under another epoch made a majority that had no node in common with the next one.
 #[tokio::test(start_paused = true)]
-async fn a_vote_is_of_one_epoch_and_outlives_it() {
+async fn a_request_counts_only_in_its_epoch_but_a_cast_vote_survives_the_change() {
     let real = Real::start(first(), Vec::new()).await;
     let mut b = ScriptedPeer::join(&real, 1).await;
     let voted = b.has_accepted("voted", "v").await;
@@ -120,7 +123,7 @@ async fn a_vote_is_of_one_epoch_and_outlives_it() {
 
 /// What was asked while a shard's file was being opened was answered as of the epoch that had begun meanwhile.
 #[tokio::test(start_paused = true)]
-async fn a_question_that_waited_for_a_file_is_of_the_epoch_in_which_it_was_asked() {
+async fn a_request_that_waited_for_a_file_is_dropped_if_the_epoch_changed() {
     let (real, disk) = Real::start_with_disk(vec![Entry::Chosen(at("k"), record(Ballot(1 << 20), "v"))]).await;
     let mut b = ScriptedPeer::join(&real, 1).await;
     assert!(real.node.stored("k").await.is_some(), "its directory is there");
@@ -164,7 +167,7 @@ async fn only_replicas_vote_and_their_votes_leave_with_the_shard() {
 
 /// A node that was asked for a record a moment before that was committed never answered: the peer that had asked had to compare all rows.
 #[tokio::test(start_paused = true)]
-async fn a_record_is_handed_out_once_it_is_chosen_to_who_asked_before() {
+async fn an_early_pull_is_answered_once_the_record_is_committed() {
     let real = Real::start(first(), Vec::new()).await;
     let mut b = ScriptedPeer::join(&real, 1).await;
     let open = b.has_accepted("k", "v").await;
@@ -181,7 +184,7 @@ async fn a_record_is_handed_out_once_it_is_chosen_to_who_asked_before() {
 
 /// After a loss of power the journal alone knew what had been chosen, or accepted, a moment before.
 #[tokio::test(start_paused = true)]
-async fn what_the_journal_alone_knows_is_shown_or_waited_for_after_a_start() {
+async fn after_a_start_chosen_records_are_visible_and_undecided_keys_block_reads() {
     let [older, old, open] = [1, 2, 3].map(|n| Ballot(n << 20));
     let own = LocalWrite { upd: old, op: Op::Put(Value::from("own")) };
     let entries = vec![

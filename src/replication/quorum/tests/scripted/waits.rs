@@ -37,7 +37,7 @@ async fn a_vote_that_waited_for_the_disk_does_not_leave_in_the_next_epoch() {
 
 /// A node whose disk stalled kept every version of the same few keys in memory. A paused node expanded all patches at once.
 #[tokio::test(start_paused = true)]
-async fn what_waits_for_the_journal_has_a_bound() {
+async fn a_stalled_journal_makes_the_node_refuse_patches_and_then_votes() {
     let (real, disk) = Real::start_with_disk(Vec::new()).await;
     let mut b = ScriptedPeer::join(&real, 1).await;
     let base = b.has_accepted("k", &"v".repeat(1_000)).await;
