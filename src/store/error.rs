@@ -12,7 +12,7 @@ use crate::types::InvalidInput;
 /// The operation name that marks a failed sync, after which the disk cannot be trusted.
 pub(super) const SYNCING: &str = "syncing";
 
-/// An error of the store. Cheap to clone: a poisoned shard repeats its first one to every later caller.
+/// An error of the store. Cheap to clone: a shard whose file has failed (is *poisoned*) repeats its first error to every later caller.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum Error {
     /// A method ran after the manager or the shard was closed.
@@ -89,6 +89,7 @@ impl Error {
     pub fn is_of_disk(&self) -> bool {
         match self {
             Self::Io { doing, source, .. } => {
+                // A missing or forbidden file says nothing about the disk.
                 let is_name = matches!(source.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied);
                 *doing == SYNCING && !is_name
             }

@@ -12,6 +12,7 @@ use crate::types::{KeyMap, ShardId};
 /// The approximate size of a row besides its key and value: its version and its index entries.
 pub(crate) const ROW_OVERHEAD_BYTES: u64 = 64;
 
+/// The active throttles of all shards. A shard may have several, one for each task.
 #[derive(Debug, Default)]
 pub(crate) struct Throttles {
     by_shard: Mutex<KeyMap<ShardId, Vec<Arc<Credit>>>>,
@@ -21,6 +22,7 @@ pub(crate) struct Throttles {
 
 #[derive(Debug, Default)]
 struct Credit {
+    /// Negative after a write that cost more than was left: a debt that later grants pay first.
     bytes: AtomicI64,
     granted: Notify,
     spent: Notify,
@@ -34,6 +36,7 @@ pub(crate) struct Throttle {
     credit: Arc<Credit>,
 }
 
+/// Converts to a credit, capped so that a few additions cannot overflow.
 fn signed(bytes: u64) -> i64 {
     i64::try_from(bytes).unwrap_or(i64::MAX).min(i64::MAX / 4)
 }
@@ -75,6 +78,7 @@ impl Throttles {
         }
         let cost = signed(bytes.saturating_add(ROW_OVERHEAD_BYTES));
         for credit in self.by_shard.lock().get(shard).into_iter().flatten() {
+            // The credit before this write was positive and at most its cost, so this write used it up.
             if (1..=cost).contains(&credit.bytes.fetch_sub(cost, Ordering::SeqCst)) {
                 credit.spent.notify_one();
             }

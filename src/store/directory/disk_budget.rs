@@ -1,7 +1,7 @@
 //! Tracks the free disk space, and decides which writes may use it.
 //!
 //! Values are refused early enough to leave space for all acknowledged writes, plus a *margin* for deletions. A second margin is
-//! reserved in a *spare* file (`reserve.rs`), for what the accounting cannot foresee: another program that fills the disk, or a
+//! reserved in a *reserve* file (`reserve.rs`), for what the accounting cannot foresee: another program that fills the disk, or a
 //! quota.
 //!
 //! | [`FreeSpace`] | free, less what frames in memory will take | from here on |
@@ -9,7 +9,7 @@
 //! | `Plenty` | | |
 //! | `Tight` | below 5 margins | frames are applied at once, logs are kept short, files give back free pages (`free_space.rs`) |
 //! | `Short` | about 1 margin | clients' values are refused |
-//! | `Exhausted` | next to nothing, or a write failed | the spare file is given back; no values are taken from peers |
+//! | `Exhausted` | next to nothing, or a write failed | the reserve file is released; no values are taken from peers |
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -34,12 +34,12 @@ pub(in crate::store) const ROW_BYTES: u64 = 256;
 /// Before a write of this size, the free space is always measured: that is cheap compared with the write.
 const LARGE_BYTES: u64 = 256 * 1024;
 
-/// The spare file is released after this many checks that found the disk exhausted, or after the minimum if a request waits for
+/// The reserve file is released after this many checks that found the disk exhausted, or after the minimum if a request waits for
 /// the space. By then a program that fills the disk quickly has failed, and does not take that space too.
 const RESERVE_KEPT_CHECKS: u64 = 10;
 const RESERVE_KEPT_CHECKS_MIN: u64 = 2;
 
-/// See the [module](self).
+/// How much disk space is left, from most to least. The table at the top of this file has the thresholds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum FreeSpace {
     Plenty,
@@ -123,6 +123,7 @@ impl DiskBudget {
         [FreeSpace::Plenty, FreeSpace::Tight, FreeSpace::Short].get(free_space).copied().unwrap_or(FreeSpace::Exhausted)
     }
 
+    /// Records that a write found the disk full, and whether a client or a peer waits for that write.
     pub(crate) fn on_disk_full(&self, is_waited_for: bool) {
         self.is_waited_for.fetch_or(is_waited_for, Ordering::Relaxed);
         self.has_failed.store(true, Ordering::Relaxed);
@@ -133,6 +134,7 @@ impl DiskBudget {
         let bytes = (bytes as u64 + ROW_BYTES) * COPIES;
         let all = self.admitted_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
         let admitted = Admitted { budget: self, bytes };
+        // A small write draws on what the last measurement found free, which saves a system call.
         let take = |left: u64| left.checked_sub(bytes).filter(|_| bytes < LARGE_BYTES);
         if self.margin_bytes() == 0
             || self.unasked_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).is_ok()
@@ -177,7 +179,7 @@ impl DiskBudget {
         reserve::fits(&*self.disk, &self.root, bytes)
     }
 
-    /// Measures the free space, and releases or recreates the spare file. `is_stuck`: frames wait for space.
+    /// Measures the free space, and releases or recreates the reserve file. `is_stuck`: frames wait for space.
     /// `reusable_bytes`: the most free pages that any one file has. Blocking, and for one caller at a time.
     pub(crate) fn look(&self, is_stuck: bool, reusable_bytes: u64) {
         let (margin, left, before) = (self.margin_bytes(), self.measure(), self.free_space());
@@ -193,7 +195,7 @@ impl DiskBudget {
         } else {
             FreeSpace::Plenty
         };
-        // Publish the state before the spare file is released, so that no applier uses its space for values.
+        // Publish the state before the reserve file is released, so that no applier uses its space for values.
         self.free_space.store(free_space as u8, Ordering::Relaxed);
         if free_space == FreeSpace::Exhausted {
             let looks = self.exhausted_checks.fetch_add(1, Ordering::Relaxed);
@@ -208,11 +210,12 @@ impl DiskBudget {
         self.on_change(before, free_space);
     }
 
-    /// Creates the spare file if it is missing. Returns false if there is no space for it.
+    /// Creates the reserve file if it is missing. Returns false if there is no space for it.
     fn hold_reserve(&self, left: u64) -> bool {
         if self.has_reserve.load(Ordering::Relaxed) {
             return true;
         }
+        // The file takes one margin, and half a margin must stay free beside it.
         let wanted = self.margin_bytes() * 3 / 2;
         if left < wanted || !self.fits(wanted) {
             return false;

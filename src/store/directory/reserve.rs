@@ -1,4 +1,4 @@
-//! Ballast files. They only occupy disk space, which can be released if another program fills the disk.
+//! Reserve files, also known as ballast. They only occupy disk space, which can be released if another program fills the disk.
 
 use std::io;
 use std::path::{Path, PathBuf};

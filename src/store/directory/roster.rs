@@ -1,5 +1,5 @@
 //! The *roster*: a durable list of the shards that have a file, to detect a file that was deleted or emptied. SQLite would treat that
-//! as a new database, and the node would vote as if it had never accepted anything (rule 13).
+//! as a new database, and the node would vote as if it had never accepted anything (rule 13 in `docs/protocol.md`).
 //!
 //! Each entry is an empty file, `.outrigger/shards/<org>/<namespace>.db.kept`. It is created before the journal drops anything of the
 //! shard, and removed before the shard's file is discarded.

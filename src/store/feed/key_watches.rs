@@ -1,17 +1,18 @@
-//! Watches on single keys (*alarms*): each holds a notification (*bell*) that fires when its key changes. Unlike a
-//! watcher, an alarm has no position among the events and reads none. Pure.
+//! The table of *key watches*, with which blocked clients wait for single keys. Each holds a notifier, of type `B`, to wake when its key
+//! changes. Unlike a watcher, a key watch has no position among the events and reads none. No I/O and no locking.
 
 use std::collections::{BTreeMap, HashMap};
 
 use crate::types::{Key, Org, ShardId};
 
-/// Names an alarm among those of its key.
+/// Identifies a key watch among those of its key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct KeyWatchId(u64);
 
 #[derive(Debug)]
 pub(super) struct KeyWatches<B> {
     by_shard: HashMap<ShardId, HashMap<Key, BTreeMap<KeyWatchId, B>>>,
+    /// The number of key watches of each org that has any.
     of_orgs: HashMap<Org, usize>,
     len: usize,
     last_id: u64,

@@ -1,8 +1,8 @@
 //! The change feed behind watches: an in-memory ring buffer of the latest changes to the watched shards, and each watcher's
-//! position in it. A *bell* is the notification that wakes a watcher.
+//! position in it. Each watcher has a *notifier* that wakes it.
 //!
 //! ```text
-//!   on_commit ─► overlay (reads see it) ─► Feed::push ─► Ring ─► bells of those it concerns
+//!   on_commit ─► overlay (reads see it) ─► Feed::push ─► Ring ─► notifiers of the key's watchers
 //!                                                          ▲
 //!   Watch::take, at the watcher's own pace ────────────────┘
 //! ```
@@ -49,7 +49,7 @@ pub const FEED_EVENTS_MAX: usize = 65_536;
 pub const FEED_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// The most watchers at once. It is below the socket's connection limit, so that connections are left for requests.
 pub const WATCHERS_MAX: usize = 1_536;
-/// The most [alarms](Feed::watch_key) at once: 32 keys for each connection that the socket allows.
+/// The most [key watches](Feed::watch_key) at once: 32 keys for each connection that the socket allows.
 const KEY_WATCHES_MAX: usize = 65_536;
 /// The most prefixes that all watchers watch together.
 pub const WATCHED_PREFIXES_MAX: usize = 16_384;
@@ -108,6 +108,7 @@ impl FromStr for EventId {
 /// The changes of one node's shards.
 pub struct Feed {
     ring: Mutex<Ring<Arc<Notify>>>,
+    /// Whether any shard's events are kept. If not, commits skip the ring's lock.
     is_recording: AtomicBool,
     storage_id: AtomicU64,
     clock: Arc<dyn Clock>,
@@ -140,7 +141,7 @@ impl Feed {
         self.storage_id.store(id.0, Ordering::Relaxed);
     }
 
-    /// Ends every watch: each is told that the node stops.
+    /// Ends every watch: each learns that the node stops.
     pub fn close(&self) {
         let notifiers = self.ring.lock().close();
         notifiers.iter().for_each(|notifier| notifier.notify_one());
@@ -163,6 +164,7 @@ impl Feed {
         since: Option<EventId>,
         notifier: Arc<Notify>,
     ) -> Result<Watch, Error> {
+        // An ID from another node's feed cannot be resumed from.
         let ours = since.filter(|since| *since == self.id(since.number)).map(|since| since.number);
         let mut ring = self.ring.lock();
         let (id, resumed) = ring.watch(shard, prefixes, ours, Arc::clone(&notifier)).map_err(busy)?;
@@ -259,7 +261,7 @@ fn busy(full: Full) -> Error {
     Rejection::Busy(format!("this node has all of the {max} {what} that it may have; try again later")).into()
 }
 
-/// See [`Feed::watch_key`]. Dropping it ends the alarm.
+/// See [`Feed::watch_key`]. Dropping it ends the key watch.
 #[derive(Debug)]
 pub(crate) struct KeyWatch {
     feed: Arc<Feed>,

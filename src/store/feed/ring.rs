@@ -1,9 +1,9 @@
 //! The feed's ring buffer: the latest changes of the watched shards, and how far each watcher has read. Each shard has a
-//! *channel* of events. A *bell* is what wakes a watcher. Pure.
+//! *channel* of events. A *notifier* is what wakes a watcher. No I/O, clock or locking: `mod.rs` adds those.
 //!
 //! ```text
 //!   push ──► order (all shards, oldest first: the order of eviction)
-//!        └─► channel of the shard: [17 put a][19 del b][20 put a]   floor 16: an id from there on can go on here
+//!        └─► channel of the shard: [17 put a][19 del b][20 put a]   floor 16: a watcher can resume from 16 or later
 //!                                              ▲ next of a watcher      index: prefix ──► watchers
 //! ```
 //!
@@ -131,7 +131,7 @@ struct Latest {
 struct Channel {
     events: VecDeque<Event>,
     latest: HashMap<Key, Latest>,
-    /// Every change after this number is in `events`.
+    /// Every change after this event number is in `events`. It has nothing to do with the GC floor.
     floor: u64,
     index: Index,
     /// The number of watchers, including key watches.
@@ -164,6 +164,7 @@ impl Index {
         }
     }
 
+    /// The watchers with a prefix of `key`. It takes one lookup for each prefix length in use.
     fn of(&self, key: &str) -> impl Iterator<Item = WatcherId> {
         let heads = self.0.range(..=key.len()).filter_map(|(length, by_prefix)| by_prefix.get(key.get(..*length)?));
         heads.flatten().copied()
@@ -176,6 +177,7 @@ struct Watcher<B> {
     prefixes: Vec<String>,
     /// The watcher's first unread event. `None` if no event that concerns it is left.
     next: Option<u64>,
+    /// It has missed a change, and must start over with a snapshot.
     is_lost: bool,
     notifier: B,
 }
@@ -194,6 +196,7 @@ pub(super) struct Ring<B> {
     /// The shard of each event, oldest first. This is the order of eviction.
     order: VecDeque<ShardId>,
     bytes: usize,
+    /// The number of prefixes of all watchers together.
     prefixes: usize,
     next_watcher: u64,
     is_closed: bool,
@@ -247,7 +250,7 @@ impl<B: Clone> Ring<B> {
         self.channels.get(&frame.shard).is_some_and(|channel| !channel.latest.contains_key(&frame.key))
     }
 
-    /// Records a committed frame. Returns the notifications of the waiting watchers that it concerns.
+    /// Records a committed frame. Returns the notifiers of the waiting watchers that it concerns.
     pub(super) fn push(&mut self, frame: &Frame, before: Previous) -> Vec<B> {
         let Some(channel) = self.channels.get_mut(&frame.shard) else { return Vec::new() };
         let known = channel.latest.get_mut(&frame.key);
@@ -307,7 +310,7 @@ impl<B: Clone> Ring<B> {
         notifiers
     }
 
-    /// Withholds the shard's events from now on, or releases them. Returns the notifications of the watchers that may have waited for
+    /// Withholds the shard's events from now on, or releases them. Returns the notifiers of the watchers that may have waited for
     /// that.
     pub(super) fn hold(&mut self, shard: &ShardId, is_held: bool) -> Vec<B> {
         match is_held {
@@ -357,6 +360,7 @@ impl<B: Clone> Ring<B> {
         }
     }
 
+    /// Marks these watchers as having missed a change, and returns their notifiers.
     fn lose(&mut self, ids: Vec<WatcherId>) -> Vec<B> {
         let mut notifiers = Vec::new();
         for id in ids {
@@ -446,6 +450,7 @@ impl<B: Clone> Ring<B> {
         }
     }
 
+    /// Moves a watcher to the first event after number `since`.
     fn go_back(&mut self, id: WatcherId, since: u64) {
         let Some(watcher) = self.watchers.get_mut(&id) else { return };
         let Some(channel) = self.channels.get(&watcher.shard) else { return };
@@ -536,7 +541,7 @@ impl<B: Clone> Ring<B> {
         }
     }
 
-    /// Forgets the events of shards that nobody has watched for long.
+    /// Drops the events of shards that nobody has watched for long.
     pub(super) fn expire(&mut self, now: Duration) {
         let kept_for = self.bounds.kept_for;
         let is_over = |channel: &Channel| channel.watchers == 0 && now.saturating_sub(channel.idle_since) >= kept_for;
@@ -559,7 +564,7 @@ impl<B: Clone> Ring<B> {
         self.channels.remove(shard);
     }
 
-    /// Ends all current and future watches. Returns all their notifications.
+    /// Ends all current and future watches. Returns all their notifiers.
     pub(super) fn close(&mut self) -> Vec<B> {
         self.is_closed = true;
         self.watchers.values().map(|watcher| watcher.notifier.clone()).chain(self.key_watches.all()).collect()

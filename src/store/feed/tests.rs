@@ -1,4 +1,9 @@
-//! Tests of the ring against a model that keeps every event, and of the feed of a real store.
+//! Tests of the change feed's ring buffer (`ring.rs`), which keeps recent changes for watchers: single cases first, then random steps
+//! that are checked against a model that remembers every change.
+//!
+//! A *frame* is a committed write. It has a version (`upd`) and the ballot of the round that chose it; a later round may choose the same
+//! version again, under a higher ballot. A *watcher* reads the changes under some prefixes. A *key watch* is only notified when its one
+//! key changes. Here a notifier is just a number, and the ring's methods return the numbers of those to wake.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,6 +18,7 @@ use crate::types::{Ballot, Key, ShardId, StorageId, Value};
 
 const SHARDS: [&str; 2] = ["one", "two"];
 const KEYS: [&str; 4] = ["a", "ab", "b", "ba"];
+/// The sets of prefixes that a watcher in the model can have.
 const PREFIXES: [&[&str]; 5] = [&[""], &["a"], &["ab"], &["a", "b"], &["c"]];
 const KEPT_FOR: Duration = Duration::from_secs(10);
 
@@ -20,15 +26,18 @@ fn shard(n: usize) -> ShardId {
     ShardId::parse("", SHARDS[n]).unwrap()
 }
 
+/// A frame for the key at `at`, which is a pair of indexes: into `SHARDS`, and into `KEYS`. So `(0, 1)` is key "ab" of shard "one".
 fn frame(at: (usize, usize), op: Op, upd: i64, ballot: i64) -> Frame {
     let (shard, key) = (shard(at.0), Key::parse(KEYS[at.1]).unwrap());
     Frame { shard, seq: 0, key, op, upd: Ballot(upd), ballot: Ballot(ballot) }
 }
 
+/// A put of the key at `at`, with `upd` as its version, its ballot and its value.
 fn put(at: (usize, usize), upd: i64) -> Frame {
     frame(at, Op::Put(Value::from(upd.to_string().into_bytes())), upd, upd)
 }
 
+/// The previous version of a key that has never been written.
 const NOTHING: Previous = Previous::Shown { ballot: Ballot::ZERO, upd: Ballot::ZERO, expires: None };
 
 fn bounds() -> Bounds {
@@ -43,22 +52,26 @@ fn bounds() -> Bounds {
     }
 }
 
+/// Takes the watcher's unread events and returns their versions, or why the watcher was cut off.
 fn versions(ring: &mut Ring<u32>, id: WatcherId) -> Result<Vec<i64>, Cut> {
     Ok(ring.take(id, 100, 1 << 20)?.events.iter().map(|event| event.upd.0).collect())
 }
 
+/// Adds a watcher of `prefix` on the shard with index `on`. It starts now, and its notifier is 0.
 fn watch(ring: &mut Ring<u32>, on: usize, prefix: &str) -> WatcherId {
     ring.watch(&shard(on), vec![prefix.to_owned()], None, 0).unwrap().0
 }
 
 #[test]
-fn alarms_ring_for_their_key_alone_and_have_a_bound_of_their_own() {
+fn a_key_watch_is_notified_of_its_key_only_and_has_its_own_limit() {
     let mut ring = Ring::new(bounds(), 100);
     let (Frame { shard, key, .. }, other) = (put((0, 0), 1), Key::parse("ab").unwrap());
     let first = ring.add_key_watch(&shard, &key, 1).unwrap();
     let second = ring.add_key_watch(&shard, &other, 2).unwrap();
+    // One org may have half of the four key watches.
     assert_eq!(ring.add_key_watch(&shard, &key, 3).unwrap_err().max, 2);
     assert_eq!((ring.watchers(), ring.is_watched(&shard)), (0, true));
+    // Each of two writes of the first key wakes notifier 1.
     assert_eq!([1, 2].map(|upd| ring.push(&put((0, 0), upd), NOTHING)), [[1], [1]]);
     assert_eq!(ring.lose_track(&shard, &other), [2]);
     ring.remove_key_watch(&shard, &key, first, Duration::ZERO);
@@ -68,9 +81,9 @@ fn alarms_ring_for_their_key_alone_and_have_a_bound_of_their_own() {
     assert!(!ring.is_watched(&shard) && ring.close().is_empty());
 }
 
-/// One org's blocked clients used up the key watches of all orgs.
+/// One org's blocked clients must not use up the key watches of all orgs.
 #[test]
-fn an_org_gets_half_of_the_alarms() {
+fn an_org_gets_at_most_half_of_the_key_watches() {
     let (mut ring, key) = (Ring::new(bounds(), 100), Key::parse("k").unwrap());
     let [a, b] = ["a", "b"].map(|org| ShardId::parse(org, "jobs").unwrap());
     let set = [&a, &a, &a, &b].map(|shard| ring.add_key_watch(shard, &key, 1).ok());
@@ -80,7 +93,7 @@ fn an_org_gets_half_of_the_alarms() {
 }
 
 #[test]
-fn what_is_chosen_again_or_late_is_no_change() {
+fn a_frame_that_is_chosen_again_or_arrives_late_makes_no_event() {
     let mut ring = Ring::new(bounds(), 100);
     let id = watch(&mut ring, 0, "");
     let shown = |ballot, upd| Previous::Shown { ballot: Ballot(ballot), upd: Ballot(upd), expires: None };
@@ -88,21 +101,23 @@ fn what_is_chosen_again_or_late_is_no_change() {
     ring.push(&frame((0, 0), Op::Del, 5, 9), shown(5, 5));
     ring.push(&put((0, 0), 4), shown(9, 5));
     assert_eq!(versions(&mut ring, id), Ok(vec![]));
+    // Version 10 is new. It is then repeated, and chosen again at ballot 12, which makes 11 late. Version 13 is new.
     ring.push(&put((0, 0), 10), shown(9, 5));
     ring.push(&put((0, 0), 10), Previous::Unknown);
     ring.push(&frame((0, 0), Op::Del, 10, 12), Previous::Unknown);
     ring.push(&put((0, 0), 11), Previous::Unknown);
     ring.push(&put((0, 0), 13), Previous::Unknown);
     assert_eq!(versions(&mut ring, id), Ok(vec![10, 13]));
-    // A row whose first round this node missed is news, whatever its ballot.
+    // A row whose first round this node missed makes an event, although its version (3) is far below its ballot (20).
     ring.push(&frame((0, 1), Op::Del, 3, 20), NOTHING);
     assert_eq!(versions(&mut ring, id), Ok(vec![3]));
 }
 
 #[test]
-fn changes_that_concern_nobody_overrun_nobody() {
+fn changes_under_other_prefixes_do_not_overrun_a_watcher() {
     let mut ring = Ring::new(bounds(), 0);
     let (idle, slow) = (watch(&mut ring, 0, "b"), watch(&mut ring, 0, "a"));
+    // Twenty writes of key "a" overflow the ring, which holds eight events.
     for upd in 1..=20 {
         ring.push(&put((0, 0), upd), NOTHING);
     }
@@ -115,7 +130,7 @@ fn changes_that_concern_nobody_overrun_nobody() {
 }
 
 #[test]
-fn a_bell_rings_once_for_all_that_waits() {
+fn a_watcher_is_notified_only_of_its_first_unread_event() {
     let mut ring = Ring::new(bounds(), 0);
     for (notifier, prefix) in [(1, "a"), (2, "ab"), (3, "")] {
         ring.watch(&shard(0), vec![prefix.to_owned()], None, notifier).unwrap();
@@ -132,7 +147,7 @@ fn a_bell_rings_once_for_all_that_waits() {
 }
 
 #[test]
-fn who_cannot_be_told_in_full_begins_again() {
+fn an_unknown_previous_version_makes_the_keys_watchers_start_over() {
     let mut ring = Ring::new(bounds(), 0);
     let (there, elsewhere) = (watch(&mut ring, 0, "a"), watch(&mut ring, 0, "b"));
     ring.push(&put((0, 0), 1), NOTHING);
@@ -149,7 +164,7 @@ fn who_cannot_be_told_in_full_begins_again() {
 }
 
 #[test]
-fn every_bound_is_kept_and_room_is_given_back() {
+fn every_limit_is_enforced_and_capacity_is_released() {
     let mut ring = Ring::new(bounds(), 0);
     let prefixes = |count: usize| (0..count).map(|n| n.to_string()).collect::<Vec<_>>();
     let (first, _) = ring.watch(&shard(0), prefixes(6), None, 0).unwrap();
@@ -162,7 +177,7 @@ fn every_bound_is_kept_and_room_is_given_back() {
     ring.push(&put((1, 0), 1), NOTHING);
     ring.leave(second, Duration::from_secs(1));
     assert_eq!(ring.audit().0, 1, "kept for those who come back");
-    // The one that nobody watches gives way.
+    // The unwatched shard's events are dropped to make space for the third shard.
     ring.watch(&third, prefixes(1), None, 0).unwrap();
     assert_eq!(ring.audit().0, 0);
     for _ in 0..2 {
@@ -178,7 +193,7 @@ fn every_bound_is_kept_and_room_is_given_back() {
 
 /// An unwatched shard's changes are not recorded, so an old event ID is useless once its events are dropped.
 #[test]
-fn an_id_outlives_its_watcher_for_a_while_only() {
+fn an_event_id_can_be_resumed_from_only_while_its_events_are_kept() {
     let mut ring = Ring::new(bounds(), 0);
     let id = watch(&mut ring, 0, "");
     let since = ring.begin_now(id);
@@ -197,7 +212,7 @@ fn an_id_outlives_its_watcher_for_a_while_only() {
 }
 
 #[test]
-fn ids_are_read_as_they_are_written() {
+fn event_ids_round_trip_and_malformed_ones_are_refused() {
     let id = EventId { storage_id: StorageId(0xf3), number: u64::MAX };
     assert_eq!(id.to_string().parse(), Ok(id));
     let shapes = ["", "1", ".", "00000000000000f3", "00000000000000f3.", "0.1.2"];
@@ -208,16 +223,23 @@ fn ids_are_read_as_they_are_written() {
     }
 }
 
-/// A frame is a write, the same chosen again, or one that comes late. `unknown`: nobody can say what was there.
+/// One random action on the ring. `at` indexes `SHARDS` and `KEYS`, `on` indexes `SHARDS`, and `prefixes` indexes `PREFIXES`. `watcher`
+/// and `since` pick one of the current readers or of the event IDs given out, modulo their number.
 #[derive(Debug, Clone, Copy)]
 enum Step {
+    /// A new version. If `unknown`, the ring is not given the key's previous version.
     Write { at: (usize, usize), unknown: bool },
+    /// The key's current version is chosen again, under a higher ballot.
     Again { at: (usize, usize) },
+    /// A frame arrives that is older than the key's current version.
     Late { at: (usize, usize) },
+    /// A new watcher, which tries to resume from an earlier event ID if `since` is set.
     Watch { on: usize, prefixes: usize, since: Option<usize> },
     Take { watcher: usize, events_max: usize },
+    /// A watcher skips to the present, as it does when it takes a snapshot.
     Begin { watcher: usize },
     Leave { watcher: usize },
+    /// Time passes, and the events of unwatched shards may be dropped.
     Pass { seconds: u64 },
 }
 
@@ -236,26 +258,28 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// One change, as it was: shard, key, version.
+/// One change: the index of its shard, the index of its key, and its version.
 type Change = (usize, usize, i64);
 
+/// The model's record of one watcher. `on` and `prefixes` are as in `Step`.
 struct Reader {
     id: WatcherId,
     on: usize,
     prefixes: usize,
-    /// How many changes of all there were when it began, or up to which it has read.
+    /// Its position in `Model::changes`: it has read or skipped all changes before this index.
     read: usize,
 }
 
-/// Everything that ever happened, and who has read how far.
+/// The ring under test, beside a full history of the changes and each watcher's position in it.
 struct Model {
     ring: Ring<u32>,
     /// Ballot and version that each key shows.
     shown: BTreeMap<(usize, usize), (i64, i64)>,
     changes: Vec<Change>,
     readers: Vec<Reader>,
-    /// Ids that a watcher was given, with the changes that they stand for.
+    /// The event numbers that watchers were given, each with the position in `changes` that it stands for.
     given: Vec<(u64, usize)>,
+    /// The last ballot used. Each round takes the next one.
     clock: i64,
     now: Duration,
 }
@@ -310,7 +334,7 @@ impl Model {
         self.readers.push(Reader { id, on, prefixes, read });
     }
 
-    /// What is taken is what concerns the reader, each once, in order, without a gap.
+    /// Takes a watcher's events, and asserts that they are the changes under its prefixes: each once, in order, without a gap.
     fn take(&mut self, watcher: usize, events_max: usize) {
         let Some(place) = watcher.checked_rem(self.readers.len()) else { return };
         let Reader { id, on, prefixes, read } = self.readers[place];
@@ -323,6 +347,7 @@ impl Model {
                 let expected: Vec<i64> = mine.iter().map(|(_, change)| change.2).take(got.len()).collect();
                 assert_eq!(got, expected, "taken of {mine:?}");
                 assert!(got.len() <= events_max);
+                // The watcher's new position: after the last event that it got, or at the end if nothing is left.
                 let upto = if taken.more {
                     mine.get(got.len().wrapping_sub(1)).map_or(read, |(n, _)| n + 1)
                 } else {
@@ -334,7 +359,7 @@ impl Model {
             }
             Err(Cut::Stopping) => panic!("it does not stop"),
             Err(_) => {
-                // Something that it had not looked at is gone, or was not known.
+                // The watcher was cut off, which only an unread change may cause: one that was evicted, or of unknown history.
                 assert!(!unread.is_empty(), "cut off with everything read");
                 self.ring.leave(id, self.now);
                 self.readers.remove(place);
@@ -342,6 +367,7 @@ impl Model {
         }
     }
 
+    /// Carries out one step, and checks the ring's accounting.
     fn live(&mut self, step: Step) {
         match step {
             Step::Write { at, unknown } => self.write(at, unknown),
@@ -370,6 +396,7 @@ impl Model {
     }
 }
 
+/// Runs the steps on a new ring, and then lets the remaining watchers read.
 fn live_through(steps: Vec<Step>) {
     let mut model = Model {
         ring: Ring::new(bounds(), 1_000),
@@ -400,7 +427,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 2_000, ..ProptestConfig::default() })]
     #[test]
     #[ignore = "long"]
-    fn so_it_does_in_many_more_cases(steps in prop::collection::vec(step(), 1..120)) {
+    fn watchers_match_the_model_in_many_more_cases(steps in prop::collection::vec(step(), 1..120)) {
         live_through(steps);
     }
 }

@@ -65,6 +65,7 @@ impl Store {
         let is_in_memory = self.resident(id).is_some_and(|shard| shard.has_pending());
         match self.context.summaries.get(id).filter(|_| !is_in_memory && !self.context.may_hold_expired(id)) {
             Some(summary) => summary.sum.live != 0,
+            // An inconsistent copy cannot be listed, so it counts as filled.
             None if self.resident(id).is_some_and(|shard| shard.state.inconsistent.is_set()) => self.exists(id),
             None => {
                 let first = PageQuery { limit: 1, keys_only: true, ..PageQuery::prefix("") };
@@ -74,7 +75,7 @@ impl Store {
         }
     }
 
-    /// The shards of an org that have a key with a value, sorted. Empty shards keep their files, which record up to when
+    /// The shards of an org that have a key with a value, sorted. Empty shards keep their files, whose GC floor records up to when
     /// everything was deleted. An unreadable shard counts as filled. Blocking: it opens the shards of which nothing is known since
     /// the start.
     pub fn filled_shards_of(&self, org: &Org) -> Result<Vec<ShardId>, Error> {
@@ -122,6 +123,7 @@ impl Store {
     fn count(&self, id: &ShardId) -> Result<Option<ShardFigures>, Error> {
         self.context.check_open()?;
         let summaries = &self.context.summaries;
+        // Whether the file alone holds all of the shard. Only then may its statistics be cached.
         let is_all_filed = || self.resident(id).is_none_or(|shard| !shard.has_pending() && shard.poisoned().is_ok());
         let (was_open, was_all_filed) = (self.context.open.has(id), is_all_filed());
         if let Some(kept) =

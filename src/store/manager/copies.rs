@@ -1,7 +1,8 @@
-//! Discards this node's copy of a shard, and marks a copy as complete (*whole*). Discarding takes these steps:
+//! Discards this node's copy of a shard, and marks a copy as complete, which means that it has caught up with the replicas. Discarding
+//! takes these steps:
 //!
 //! ```text
-//!   nobody uses it ─► closed: its log is in the file ─► the log's name goes, synced ─► the file's goes, synced ─► forgotten
+//!   nobody uses it ─► closed: its log is in the file ─► log unlinked, synced ─► file unlinked, synced ─► caches cleared
 //! ```
 //!
 //! A crash leaves either the complete file or nothing, because the file is removed last and holds everything by then. A
@@ -40,6 +41,7 @@ impl Store {
         // Frames that arrived after `may` was asked must not be discarded, even if they are in the file by now.
         let is_wanted =
             || shard.state.overlay.last() != last || shard.has_pending() || self.context.feed.is_watched(id);
+        // One reference is the state's own, and one is the open file's.
         let has_one_file = || Arc::strong_count(&shard.state.handles) == 2;
         shard.close_file(false, |open| !open.is_held() && has_one_file() && !is_wanted())?;
         // A closed shard may still have readers, and SQLite does not tolerate a file being removed under them.

@@ -1,4 +1,5 @@
-//! The digest summaries of all shards, and their root, which peers compare (see `store/digest.rs`).
+//! What peers compare to find out whether their rows differ. A shard's *digest* is a set of checksums of its keys and versions, its
+//! *summary* is their total with its GC floor, and the *root* combines the summaries of all shards (see `protocol/store/digest.rs`).
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;

@@ -1,4 +1,7 @@
 //! Syncs all shard files: before the journal drops their frames, and when the store closes.
+//!
+//! The journal is the only durable copy of a committed write (a *frame*) until its shard file is synced. A closed file may have left its
+//! SQLite write-ahead log (its *log*) unsynced, so closed files are covered too.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -49,6 +52,7 @@ impl Store {
             .filter(|shard| !is_lost(shard))
             .try_for_each(|shard| self.sync_file(shard, &mut left));
         synced.and_then(|()| self.sync_entries(&left)).and_then(|()| self.context.roster.sync()).inspect_err(|_| {
+            // Their directory entries may not be durable, so the next call has to sync these logs again.
             for shard in left {
                 let _changing = shard.state.changing.lock();
                 let mut log = shard.state.log.lock();
@@ -87,6 +91,7 @@ impl Store {
 
     /// Syncs the directory entries of these shards' files.
     fn sync_entries(&self, shards: &[Shard]) -> Result<(), Error> {
+        // Each file's parent and grandparent: the org's directory, and the root.
         let directories: BTreeSet<_> =
             shards.iter().flat_map(|shard| shard.path().ancestors().skip(1).take(2)).collect();
         directories.iter().try_for_each(|directory| files::sync_directory(&*self.context.config.disk, directory))
@@ -105,6 +110,7 @@ impl Store {
         blocking::spawn(move || store.close_all()).await.unwrap_or(Err(Error::Closed))
     }
 
+    /// Closes every shard, even after an error, and returns the first error.
     fn close_all(&self) -> Result<(), Error> {
         self.context.queue.stop();
         // An applier ends once it has nothing left to apply.

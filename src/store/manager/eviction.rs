@@ -79,7 +79,8 @@ fn evict_idle(context: &StoreContext, residents: &Residents) {
     let are_many = shards.len() > CLOSED_SHARDS_KNOWN_MAX;
     drop(shards);
     context.open.trim();
-    // Keeping a closed shard's state saves reads of its file.
+    // Keeping a closed shard's state saves reads of its file. An idle one is dropped if there are too many, or if it is unused. But
+    // while the disk is short of space, an unused one stays if it records reusable pages in its file.
     let is_worth_it = |shard: &Shard| {
         let has_space =
             context.budget.free_space() != FreeSpace::Plenty && shard.state.reusable_bytes.load(Ordering::Relaxed) > 0;
@@ -95,7 +96,7 @@ mod tests {
     use crate::store::update::Op;
     use crate::types::{Ballot, Key, ShardId, Value};
 
-    /// A node kept the rows of a burst for ever, as its own background work reads the cluster's configuration.
+    /// Background work reads the cluster's configuration all the time. That must not keep other shards' rows in the cache.
     #[test]
     fn rows_that_nobody_used_for_long_leave_memory() {
         let (_dir, clock, store) = store_at_noon();

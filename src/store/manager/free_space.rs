@@ -1,7 +1,7 @@
-//! Monitors the free disk space (`free_space.rs`), and shrinks shard files.
+//! Monitors the free disk space (see `directory/disk_budget.rs`), and shrinks shard files.
 //!
-//! With plenty of space, only the pages that large deletions left free in open files are released. Otherwise every free
-//! page and every log is.
+//! With plenty of space, only the SQLite pages that large deletions left free in open files are released. Otherwise every free
+//! page is released, and every write-ahead log is emptied.
 
 use std::sync::atomic::Ordering;
 
@@ -65,6 +65,7 @@ impl Store {
         let shards = std::mem::take(&mut *self.context.shrinkable.lock());
         for id in shards.into_iter().filter(|id| self.is_worth_checking(id)) {
             let shard = self.shard(&id);
+            // `None` if every step made progress, and there is still more to free.
             let end = (0..STEPS_MAX).map(|_| self.shrink_once(&shard)).find(|step| *step != Shrunk::Partly);
             has_more |= end.is_none();
             if matches!(end, None | Some(Shrunk::NotNow)) {

@@ -61,6 +61,7 @@ impl Store {
         FileFault::of(&*self.context.config.disk, error) != FileFault::Fatal
     }
 
+    /// The shards whose files take no frames for another reason than a full disk.
     pub(crate) fn stalled(&self) -> Vec<ShardId> {
         self.residents().iter().filter(|shard| shard.is_stalled()).map(|shard| shard.id().clone()).collect()
     }

@@ -1,6 +1,6 @@
-//! The flag for an inconsistent (*torn*) copy, which may hold only part of a transaction. The replicator sets it before the frame that
-//! opens the gap, and clears it after the frame that closes it. While it is set, the shard is not listed or backed up, and its
-//! watchers wait. Single keys are read and written as usual.
+//! The flag for an *inconsistent* copy of a shard: one that may hold only part of a transaction, as when it catches up key by key. The
+//! replicator sets the flag before it commits the first such frame, and clears it after the last missing one. While it is set, the shard
+//! is not listed or backed up, and its watchers wait. Single keys are read and written as usual.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,6 +25,7 @@ impl InconsistencyFlag {
         }
     }
 
+    /// Whether a request or a watcher is held up while the flag is set.
     pub(crate) fn is_waited_for(&self) -> bool {
         self.shard.state.inconsistent.is_waited_for() || self.feed.is_watched(self.shard.id())
     }

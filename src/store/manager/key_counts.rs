@@ -19,12 +19,13 @@ pub(crate) struct StoredTotals {
 /// A value that changes whenever a file's rows do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum RowsMark {
+    /// The digest's checksum of the rows that have a value.
     LiveSum(u64),
-    /// Of a closed file whose digest is not known, as after a crash.
+    /// The size of a closed file whose digest is not known, as after a crash.
     FileBytes(u64),
 }
 
-/// The last count of each shard's keys.
+/// Each shard's last count of keys, with the mark that its rows had then.
 #[derive(Debug, Default)]
 pub(crate) struct KeyCounter(HashMap<ShardId, (Option<RowsMark>, u64)>);
 

@@ -4,7 +4,7 @@
 //!   a file fails ─► nothing is read from it or written to it ─► set aside as <namespace>.db.lost ─► a new one begins, empty
 //! ```
 //!
-//! Replication has to get back from the other replicas what the file held (rule 13). Until then the shard is
+//! Replication has to get back from the other replicas what the file held (rule 13 in `docs/protocol.md`). Until then the shard is
 //! *lacking*: local reads of it are [`Error::Unsettled`].
 
 use std::io;
@@ -18,7 +18,8 @@ use crate::store::{Error, Rejection};
 use crate::types::ShardId;
 
 impl Store {
-    /// Starts using the roster of shard files. From now on a deleted or emptied file counts as failed, even if that
+    /// Starts using the roster, the record of which shard files should exist. From now on a deleted or emptied file counts as failed,
+    /// even if that
     /// happened before this start.
     pub(crate) async fn keep_roster(self: &Arc<Self>) -> Result<(), Error> {
         let this = Arc::clone(self);

@@ -1,9 +1,9 @@
 //! The store: all shards under one directory.
 //!
-//! | the way to a shard | its file |
+//! | method that returns a shard | the shard's file |
 //! | --- | --- |
-//! | `shard`; `resident` for one that is in memory | is opened when a method needs it, on the caller's thread |
-//! | `get`; `find` creates none; `open` blocks; `cached` waits for none | is open on return, so that a task can read it |
+//! | `shard`, or `resident` (only if it is in memory) | is opened when a method needs it, on the caller's thread |
+//! | `get`, `find` (creates no file), `open` (blocking), `cached` (only if already open) | is open on return, so that a task can read it |
 
 mod catalog;
 mod copies;
@@ -39,7 +39,7 @@ use crate::disk;
 use crate::memory::MemoryBounds;
 use crate::types::{KeyMap, ShardId};
 
-/// The shards in memory. These handles never use a file, or it could not be closed.
+/// The shards in memory. These handles never touch their files, because a handle that has done so keeps its file open.
 type Residents = RwLock<KeyMap<ShardId, Shard>>;
 
 fn handles(residents: &Residents) -> Vec<Shard> {
@@ -222,6 +222,7 @@ impl Store {
         self.context.is_journalled.store(is_journalled, Ordering::Release);
     }
 
+    /// In a simulation, which has no applier threads, writes the waiting frames on this thread. Otherwise does nothing.
     fn apply_inline(&self) {
         applier::run_inline(&self.context, || self.residents());
     }

@@ -1,5 +1,5 @@
-//! The store's interface for the replication driver: it looks up rows and receives committed frames. No file is opened on the
-//! caller's thread.
+//! The store's interface for the replication driver, the task that runs Paxos and must never wait: it looks up rows and receives
+//! committed frames. No file is opened on the caller's thread.
 
 use std::sync::{Arc, Weak};
 
@@ -11,8 +11,8 @@ use crate::store::{Error, Frame, Subscriber};
 use crate::types::{Ballot, Key, ShardId};
 
 impl Store {
-    /// The key's committed row, which may be a tombstone, and the GC floor. Returns `None` if a file would have to be
-    /// opened for that.
+    /// The key's committed row, which may be a tombstone, and the GC floor, the ballot up to which tombstones may have been removed.
+    /// Returns `None` if a file would have to be opened for that.
     pub fn known(&self, id: &ShardId, key: &Key) -> Result<Option<Stored>, Error> {
         if self.context.is_closed() {
             return Ok(None);
@@ -65,7 +65,8 @@ impl Store {
         }
     }
 
-    /// Makes a local write with this version visible to clients and watchers, until this or a higher version is
+    /// Makes a local write (one accepted without a quorum) with version `upd` visible to clients and watchers, until this or a higher
+    /// version is
     /// committed. The file must hold nothing as new. Opens no file.
     pub fn show(&self, id: &ShardId, key: &Key, op: &Op, upd: Ballot) {
         let shard = self.shard(id);

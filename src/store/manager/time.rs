@@ -1,7 +1,8 @@
-//! The time by which values expire.
+//! The store's *expiry time*, which is the "now" that expiry times of values are compared with, and the shards that are due for cleanup.
 //!
-//! `.outrigger/lead`: the clock offset, as a number in text: by how many seconds the times in the shard files are ahead of the date.
-//! The file exists only once clocks have been stepped.
+//! The expiry time is not simply the system's date. If an operator sets the clocks, values must not expire early or late, so a cluster's
+//! time runs on steadily. The *clock offset* is how far it is ahead of the date from then on.
+//! The offset is saved in the file `.outrigger/lead`, as a number of seconds in text. The file exists only once clocks have been set.
 
 use std::io;
 use std::path::PathBuf;
@@ -19,40 +20,42 @@ use crate::types::{Ballot, ShardId};
 const OFFSET_SECONDS_MAX: u64 = 150 * 365 * 24 * 3600;
 
 impl Store {
-    /// The time by which values expire on this node, in Unix nanoseconds. In a cluster it runs on steadily when clocks are set,
-    /// and differs from the date from then on. It never lags behind the ballots that this node knows.
+    /// The expiry time of this node, in Unix nanoseconds. In a cluster it runs on steadily when clocks are set, and differs from the
+    /// date from then on. Ballots are timestamps too, and it never lags behind those that this node knows.
     #[must_use]
     pub fn time(&self) -> i64 {
         self.context.time()
     }
 
-    /// How far that time is ahead of the date.
+    /// How far the expiry time is ahead of the system's date.
     pub(crate) fn clock_offset(&self) -> ClockOffset {
         self.context.clock_offset()
     }
 
-    /// Whether that time may still turn out to be far from the cluster's.
+    /// Whether this node's expiry time may still turn out to be far from the cluster's. False for a store without a cluster.
     pub(crate) fn is_time_in_doubt(&self) -> bool {
         self.context.expiries.clock.read().as_ref().is_some_and(|clock| clock.is_in_doubt())
     }
 
-    /// Values expire by this clock from now on.
+    /// Takes the expiry time from `clock`, the cluster's steady clock, instead of the system clock from now on.
     pub(crate) fn expire_by(&self, clock: Arc<SteadyClock>) {
         *self.context.expiries.clock.write() = Some(clock);
     }
 
-    /// Sets the correction of the system clock, in nanoseconds, and the highest known ballot.
+    /// Adjusts the expiry time. `correction`, in nanoseconds, is added to the clock's reading. `reached` is the highest known ballot,
+    /// whose timestamp is a lower bound on the result.
     pub fn set_time(&self, correction: i64, reached: Ballot) {
         self.context.expiries.correction.store(correction, Ordering::Relaxed);
         self.context.expiries.reached.store(reached.nanos(), Ordering::Relaxed);
     }
 
-    /// Takes the shards with pages that have changed since their last scan for orphaned pages.
+    /// Returns and clears the set of shards that are due for a *sweep*: a scan for pages of large collections whose key is gone. A shard
+    /// with pages is due once it has changed since its last sweep.
     pub(crate) fn take_shards_to_sweep(&self) -> std::collections::BTreeSet<ShardId> {
         std::mem::take(&mut *self.context.sweeps.lock())
     }
 
-    /// The shards that hold expired values, or may.
+    /// The shards that may hold expired values, because the earliest expiry noted for them has passed.
     #[must_use]
     pub fn shards_with_expired(&self) -> Vec<ShardId> {
         let time = self.context.time();

@@ -9,8 +9,8 @@
 //! One cache serves all shards, so one bound covers all of them. Absence is cached too, because each step of a key's first write
 //! looks the key up.
 //!
-//! Each shard has an *edition*, a generation number that is part of every cache key. Any change to a file other than applying
-//! frames starts a new edition, and leaves the entries of the old one to be evicted.
+//! Each shard has a cache *generation*, a number that is part of every cache key. Any change to a file other than applying
+//! frames starts a new generation, and leaves the entries of the old one to be evicted.
 
 use std::hash::{Hash, Hasher};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -110,6 +110,7 @@ pub(crate) struct RowCache {
     rows: RwLock<Entries>,
     bytes_max: usize,
     parts: usize,
+    /// The next unused generation.
     editions: AtomicU64,
     enlarged_until: Mutex<Option<Duration>>,
 }
@@ -140,12 +141,12 @@ impl RowCache {
         }
     }
 
-    /// Returns an unused edition.
+    /// Returns an unused generation.
     pub(crate) fn new_generation(&self) -> CacheGeneration {
         CacheGeneration(self.editions.fetch_add(1, Ordering::Relaxed))
     }
 
-    /// What the file of this edition holds of the key.
+    /// What the file of this generation holds of the key.
     pub(crate) fn get(&self, generation: CacheGeneration, key: &Key) -> InFile {
         self.rows
             .read()
@@ -176,6 +177,7 @@ impl RowCache {
 /// The number of cache partitions, each with its own lock: a power of two. A partition takes no row that would fill more than 97 %
 /// of it, so there are four per core only if the largest row still fits.
 fn parts(bytes_max: usize, row_bytes_max: usize, cores: usize) -> usize {
+    // How many of the largest rows fit. The result is at most that, rounded down to a power of two, unless it is below `PARTS_MIN`.
     let fitting = bytes_max / 100 * 96 / row_bytes_max.saturating_add(ENTRY_OVERHEAD_BYTES);
     (4 * cores).next_power_of_two().min(1 << fitting.max(PARTS_MIN).ilog2())
 }
@@ -233,7 +235,7 @@ mod tests {
     use super::*;
     use crate::types::Ballot;
 
-    /// An idle node kept the tables of a full cache, some 20 MiB.
+    /// The tables of a full cache take some 20 MiB, which an idle node should release.
     #[test]
     fn a_cache_that_was_cleared_is_as_small_as_a_new_one() {
         let cache = RowCache::new(1 << 20, 1 << 10);
@@ -245,7 +247,7 @@ mod tests {
         assert!(table_bytes() > new);
         cache.clear();
         assert_eq!(table_bytes(), new);
-        // An idle node made a new cache at each check for idle shards, and read its own few rows from the file again.
+        // A nearly empty cache is kept, or an idle node would read its own few rows from the file again and again.
         let key = Key::parse("own").unwrap();
         cache.insert(generation, &key, None);
         cache.clear();
@@ -260,7 +262,7 @@ mod tests {
         }
     }
 
-    /// With 64 cores, values above 124 KiB were read from SQLite each time.
+    /// More cores mean more and smaller partitions, which must still take the largest row.
     #[test]
     fn the_largest_row_is_kept_however_many_cores_there_are() {
         let place = CacheKey(CacheGeneration(0), Key::parse("k").unwrap());

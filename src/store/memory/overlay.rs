@@ -148,6 +148,7 @@ struct KeySlot {
     pending: Arc<PendingFrame>,
     /// Number of the first frame of this key that is not in the file.
     since: u64,
+    /// The frame is part of the batch that an applier is writing.
     in_flight: bool,
 }
 
@@ -198,6 +199,7 @@ impl Slots {
         (self.moment.generation, self.moment.is_empty) = (cache.new_generation(), false);
     }
 
+    /// Drops the outdated entries at the front of `waiting`.
     fn skip_void(&mut self) {
         while let Some((since, key)) = self.waiting.front() {
             if self.by_key.get(key).is_some_and(|slot| slot.since == *since && !slot.in_flight) {
@@ -207,7 +209,7 @@ impl Slots {
         }
     }
 
-    /// The lowest number of a frame that is not in the file.
+    /// The lowest number of a frame that is not in the file; `u64::MAX` if there is none. Unrelated to the GC floor.
     fn floor(&mut self) -> u64 {
         self.skip_void();
         let waiting = self.waiting.front().map_or(u64::MAX, |(since, _)| *since);
@@ -221,6 +223,7 @@ pub(crate) struct FrameBatch {
     /// Rises from batch to batch of a shard, across restarts too.
     pub(crate) number: u64,
     pub(crate) frames: Vec<(Key, Arc<PendingFrame>)>,
+    /// The `since` of each frame's slot, to restore if the batch fails.
     since: Vec<u64>,
     generation: CacheGeneration,
 }
@@ -290,6 +293,7 @@ impl Overlay {
         if slots.own.get(&frame.key).is_some_and(|own| own.upd <= frame.upd) {
             slots.own.remove(&frame.key);
         }
+        // The number of slots added: none if the frame replaces another.
         let frames = if let Some(slot) = slots.by_key.get_mut(&frame.key) {
             if frame.ballot <= slot.pending.ballot {
                 return false;
@@ -442,6 +446,7 @@ impl Overlay {
             .into_iter()
             .flatten();
         let (mut range, mut own) = (range.peekable(), own.peekable());
+        // Merges committed frames and local writes in key order. For the same key, the local write wins.
         let mut next = || match (range.peek(), own.peek()) {
             (Some((key, _)), Some((above, _))) if key < above => range.next(),
             (Some((key, _)), Some((above, _))) if key == above => range.next().and(own.next()),
@@ -594,6 +599,7 @@ mod tests {
         Overlay::new(Arc::default(), Arc::new(RowCache::new(1 << 20, 1 << 10)), false)
     }
 
+    /// A put of key `name`, with `ballot` as its ballot, version and value.
     fn frame(name: &str, ballot: i64) -> Frame {
         let (shard, key) = (ShardId::parse("", "a").unwrap(), Key::parse(name).unwrap());
         let op = Op::Put(Value::from(ballot.to_string().into_bytes()));
@@ -649,7 +655,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_read_before_a_batch_is_not_remembered_after_it() {
+    fn a_row_read_before_a_batch_is_not_cached_after_it() {
         let (overlay, key) = (overlay(), Key::parse("k").unwrap());
         let filed = || overlay.in_file(overlay.moment(), &key).known().map(|row| row.map(|row| row.ballot.0));
         let before = overlay.moment();
@@ -692,6 +698,7 @@ mod tests {
             let mut file: BTreeMap<Key, i64> = BTreeMap::new();
             let mut arrived: Vec<(Key, i64)> = Vec::new();
             let mut flying: Option<FrameBatch> = None;
+            // Steps 0 to 2 commit a frame of key `n`, 3 takes a batch, 4 fails it, and 5 writes it.
             for (step, n) in steps {
                 match (step, flying.take()) {
                     (0..=2, batch) => {

@@ -1,4 +1,7 @@
 //! Caches the digests, summaries and statistics of shards, so that they are known without reading the rows.
+//!
+//! A *digest* holds checksums of a shard's keys and versions, by bucket. A *summary* is their total, with the GC floor. The *root*
+//! combines the summaries of all shards. Peers compare these to find rows that differ.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;

@@ -1,4 +1,6 @@
 //! Admission checks for writes. They run before a write is proposed, because a committed frame cannot be refused.
+//!
+//! A successful check returns the reservation of disk space, or `None` if the write needs none, as a deletion does.
 
 use std::sync::atomic::Ordering;
 
@@ -25,6 +27,7 @@ impl Shard {
         for (key, change) in transaction.then.iter().chain(&transaction.otherwise) {
             self.check_sizes(key, change)?;
         }
+        // Only one branch runs. A reservation includes the overhead of one row, so add that of the others.
         let further_rows = transaction.then.len().max(transaction.otherwise.len()).saturating_sub(1);
         Ok(self.reserve_space(transaction.may_write(), transaction.weight() + further_rows * ROW_BYTES as usize)?)
     }
@@ -62,12 +65,14 @@ impl Shard {
         // The cluster's configuration is small, and may have to change so that a shard leaves this disk.
         let needs_space = writes == Writes::Values && !self.id().is_system();
         match self.stuck() {
+            // The file is locked or cannot be opened. Writes wait in memory until the backlog gets long.
             Some(stuck) if !stuck.is_full && self.context().is_backlog_long() => {
                 let why =
                     format!("too many writes wait for this shard's file ({}); try again once it is free", stuck.why);
                 return Err(Rejection::Busy(why));
             }
             Some(stuck) if !stuck.is_full => {}
+            // The disk is full. Without a journal every write is refused; with one, only those that need space.
             Some(stuck) if self.context().files_carry_durability() => return Err(Rejection::DiskFull(stuck.why)),
             Some(_) if needs_space => return Err(Rejection::DiskFull(DISK_FULL_MESSAGE.to_owned())),
             _ => {}

@@ -1,4 +1,4 @@
-//! The applier threads, which write committed frames from memory into the shard files.
+//! The applier threads, which write committed changes (*frames*) from memory into the shard files.
 //!
 //! If the journal keeps frames durable, no client waits for this. So frames first gather for a moment: many rows in one
 //! transaction cost far less than one transaction each. While a caller does wait for a file, they are applied without delay.
@@ -65,6 +65,7 @@ impl Applier {
                 next = context.queue.pop(&*context.clock, &context.backlog) => next,
             };
             let began = context.clock.monotonic();
+            // `next` is `None` when a retry is due or the store stops. With no failed shard left to retry, that is the end.
             let is_first = failed.is_empty();
             let is_retry = next.is_none();
             if is_first && is_retry {
@@ -98,7 +99,7 @@ impl Applier {
             loop {
                 let open = shard.open(OpenedBy::Applier)?;
                 let started = self.context.clock.monotonic();
-                // None: `Shard::close` came between the two lines.
+                // `None` means that `Shard::close` closed the file since it was opened above, so open it again.
                 if let Some(written) = open.write(batch) {
                     let took = self.context.clock.monotonic().saturating_sub(started);
                     self.seconds.record(took.as_secs_f64());

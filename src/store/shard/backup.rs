@@ -1,8 +1,8 @@
 //! Takes a point-in-time copy of a shard, for backups.
 //!
 //! ```text
-//!   overlay ─► file ─► one read transaction: SQLite's backup API ─► a file of its own, without a name ─► its reader
-//!      └─ what came since, as of the moment of that transaction ──────────┘
+//!   overlay ─► file ─► one read transaction: SQLite's backup API ─► an unlinked temporary file ─► its reader
+//!      └─ frames still in memory when that transaction began ─────────────┘
 //! ```
 //!
 //! The copy is made on this node's disk first, at the disk's pace, so that a slow reader holds no transaction open and
@@ -46,7 +46,7 @@ pub struct ShardCopy {
 }
 
 impl ShardCopy {
-    /// The format that its reader has to know, if it has pages or streams.
+    /// The version of the shard file format that a reader of the copy needs. `None` if it has neither paged collections nor streams.
     pub(crate) fn format(&self) -> Option<i64> {
         self.format
     }
@@ -136,6 +136,7 @@ fn snapshot<'a>(shard: &'a Shard, from: &'a Connection) -> Result<(Snapshot<'a>,
     Ok((snapshot, was_inconsistent))
 }
 
+/// Turns SQLite's "disk full" into a rejection, and leaves other errors as they are.
 pub(super) fn or_full(error: Error) -> Error {
     match error {
         Error::Sqlite { ref source, .. } if is_full(source) => Rejection::DiskFull(error.to_string()).into(),

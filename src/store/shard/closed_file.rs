@@ -1,8 +1,8 @@
 //! Operations on a closed shard file, and on the write-ahead log that it left.
 //!
 //! ```text
-//!   open ──evicted for another────► closed, its log beside it ──a while unused──► closed, and all in the one file
-//!                                     └── synced with all other files, before the journal forgets what is in it
+//!   open ──evicted for its slot───► closed, its log beside it ──a while unused──► closed, and all in the one file
+//!                                     └── synced with all other files, before the journal drops the frames in it
 //! ```
 //!
 //! Any other program may open such a file at any moment. The last one that closes it checkpoints the log and removes it.
@@ -70,6 +70,7 @@ impl Shard {
         Err(Rejection::Busy(why).into())
     }
 
+    /// A temporary writing connection, which does not count among the open files.
     fn lone_writer(&self) -> Result<Writer, Error> {
         let config = self.config();
         let (conn, meta) = schema::open_writer(&*config.disk, &config.root_dir, self.path())?;

@@ -12,6 +12,9 @@
 //!
 //! A program that changes rows of a file directly makes its digest wrong without notice. `scrub.rs` detects and corrects
 //! that.
+//!
+//! A *digest* is a checksum of the rows' keys and versions for each of 1,024 *buckets*, into which keys are hashed. Two nodes exchange
+//! pairs only for the buckets whose checksums differ.
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::ops::ControlFlow;

@@ -40,17 +40,21 @@ pub(in crate::store) struct StoreContext {
     pub(in crate::store) config: StoreConfig,
     pub(in crate::store) memory: MemoryBounds,
     pub(in crate::store) clock: Arc<dyn Clock>,
+    /// The totals of the committed frames that are not in their files yet.
     pub(in crate::store) backlog: Arc<ApplyBacklog>,
     backlog_gauge: Gauge,
+    /// The free disk space, and how much of it admitted writes have reserved.
     pub(in crate::store) budget: DiskBudget,
+    /// The record of which shard files should exist.
     pub(in crate::store) roster: FileRoster,
     /// Shards whose files may be able to shrink.
     pub(in crate::store) shrinkable: Mutex<BTreeSet<ShardId>>,
     pub(in crate::store) queue: ApplyQueue,
     pub(in crate::store) feed: Arc<Feed>,
+    /// Each shard's checksum, for comparisons with peers.
     pub(in crate::store) summaries: Summaries,
     pub(in crate::store) expiries: Expiries,
-    /// The shards that may have pages without a key.
+    /// The shards that may hold pages of a large collection whose key is gone.
     pub(in crate::store) sweeps: Mutex<BTreeSet<ShardId>>,
     /// Measures how slow the reads of single rows are.
     pub(in crate::store) read_latency: ReadLatency,
@@ -186,6 +190,7 @@ pub(in crate::store) struct Expiries {
 }
 
 impl Expiries {
+    /// Records that the shard holds a value with this expiry.
     pub(super) fn note(&self, shard: &ShardId, expires: Expiry) {
         self.has_met_any.store(true, Ordering::Relaxed);
         let mut first = self.first.lock();

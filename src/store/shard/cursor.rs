@@ -83,6 +83,7 @@ impl Shard {
     /// deletions left in the row numbers. Blocking.
     pub fn any_key(&self, random: u64) -> Result<Option<Key>, Error> {
         let newest = self.walk_keys(0, SAMPLE_KEYS)?;
+        // Row numbers stand in for a count of the keys: pick among the `older` numbers and the keys of the newest sample.
         let older = number(newest.cursor).max(0).unsigned_abs();
         let place = random % older.saturating_add(newest.keys.len() as u64).max(1);
         let mut walked =
@@ -117,7 +118,8 @@ impl Shard {
     }
 }
 
-/// Encodes a row number as a cursor, which is never zero. Small numbers stay small, because some clients parse cursors as
+/// Encodes a row number as a cursor: twice its magnitude, plus one unless it is positive, so never zero. Small numbers stay small,
+/// because some clients parse cursors as
 /// floats.
 fn cursor(number: i64) -> u64 {
     let magnitude = number.unsigned_abs();
@@ -145,14 +147,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_was_there_all_the_while_is_found_by_every_walk() {
+    async fn every_walk_finds_the_keys_that_exist_throughout_it() {
         walk_beside_writes(200).await;
     }
 
-    /// The node remembered 4,096 cursors of all tenants together: a tenant with more scans under way broke another's.
+    /// Cursors keep no state on the node, so one tenant's many scans cannot break another's.
     #[tokio::test]
     #[ignore = "long"]
-    async fn what_was_there_all_the_while_is_found_by_any_number_of_walks() {
+    async fn thousands_of_concurrent_walks_find_the_keys_that_exist_throughout() {
         walk_beside_writes(5_000).await;
     }
 
@@ -162,7 +164,7 @@ mod tests {
             shard.put(&format!("stays {n}"), "v").await.unwrap();
             shard.put(&format!("goes {n}"), "v").await.unwrap();
         }
-        // Each at another pace.
+        // Each walk has its cursor, its own page size, and the keys that it has seen.
         let mut walks: Vec<(u64, usize, HashSet<Key>)> = (0..walks).map(|n| (0, 1 + n % 40, HashSet::new())).collect();
         let step = |(cursor, limit, seen): &mut (u64, usize, HashSet<Key>)| {
             let walked = shard.walk_keys(*cursor, *limit).unwrap();
@@ -187,7 +189,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_walk_of_nothing_ends_at_once_and_a_deleted_key_is_not_told() {
+    async fn a_walk_of_an_empty_shard_ends_at_once_and_deleted_keys_are_left_out() {
         let (_dir, _manager, shard) = opened();
         assert_eq!(shard.walk_keys(0, 10).unwrap(), Walked::default());
         shard.put("k", "v").await.unwrap();
@@ -199,7 +201,7 @@ mod tests {
         assert_eq!(shard.walk_keys(u64::MAX, 10).unwrap(), Walked::default(), "below all of them");
     }
 
-    /// A walk that went upwards never ended if others wrote new keys faster than it read.
+    /// A walk that went upwards would never end if others wrote new keys faster than it read.
     #[tokio::test]
     async fn a_walk_ends_however_fast_others_write() {
         let (_dir, _manager, shard) = opened();

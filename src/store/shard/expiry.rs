@@ -1,4 +1,4 @@
-//! Values that expire (rule 15).
+//! Finds the values of a shard that have expired, so that they can be deleted (rule 15 in `docs/protocol.md`).
 //!
 //! Clients' reads leave out what has expired. The protocol sees it until its deletion is agreed on. The task that deletes expired values
 //! asks [`Store::shards_with_expired`](crate::Store::shards_with_expired) where to look, and [`Shard::expired`] for the values.
@@ -45,6 +45,7 @@ impl Shard {
     fn expired_at(&self, time: i64, limit: usize) -> Result<(Vec<Expired>, Option<Expiry>), Error> {
         // Read the overlay first: a frame that leaves it meanwhile is in the file by then.
         let waiting = self.state.overlay.excerpt(Visibility::Protocol, "", None, usize::MAX, || ()).frames;
+        // Whether the file has any expired row, even one that a waiting frame replaces.
         let mut has_filed = false;
         let is_unchanged = |key: &str| {
             has_filed = true;
@@ -79,6 +80,7 @@ impl Shard {
     }
 }
 
+/// When to check a shard again after a check at `time`.
 fn again(time: i64) -> Expiry {
     Expiry(time.saturating_add(RECHECK_NANOS))
 }

@@ -33,6 +33,7 @@ impl ShardFile {
         let (conn, mut meta) = schema::open_writer(&**disk, &context.config.root_dir, path)?;
         shard.check_log(meta.batch)?;
         context.roster.add(id);
+        // A log that was left beside the closed file, and synced since, needs no further sync.
         meta.is_synced |= meta.is_digest_saved && matches!(*shard.state.log.lock(), LeftLog::Synced(_));
         shard.state.overlay.resume_batches(meta.batch);
         if let Some(first) = queries::first_expiry_from(&conn, i64::MIN).map_err(Error::sqlite("reading", path))? {
@@ -81,6 +82,7 @@ impl ShardFile {
         MutexGuard::try_map(self.writer.lock(), Option::as_mut).map_err(|_| self.closed_or(Error::Closed))
     }
 
+    /// The reason why the file was closed, if it was, and otherwise `error`.
     fn closed_or(&self, error: Error) -> Error {
         self.check_open().err().unwrap_or(error)
     }
@@ -108,6 +110,7 @@ impl ShardFile {
 }
 
 impl Shard {
+    /// Runs `read` on a pooled connection. `doing` names the operation in errors. A fatal error marks the shard as failed.
     pub(in crate::store) fn query<T>(
         &self,
         doing: &'static str,

@@ -1,4 +1,5 @@
-//! The write path of committed frames: into the overlay, and from there into their shard file.
+//! The write path of committed changes (*frames*): `commit` puts them into the overlay, the shard's write buffer in memory, and an
+//! applier thread later moves them to the shard file in batches, with `apply` and `write`.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -47,6 +48,7 @@ impl Shard {
         if state.is_given_up.load(Ordering::Acquire) {
             return;
         }
+        // If the file is discarded meanwhile, the previous versions read here are void.
         let discards = state.discards.load(Ordering::SeqCst);
         let previous = self.previous_versions(frames);
         self.before_pages_change(frames);

@@ -1,4 +1,6 @@
 //! A flag that both threads and async tasks can wait on until it is cleared.
+//!
+//! It marks a shard's copy as inconsistent. It is unrelated to the latches that order Redis commands on a key.
 
 use std::time::Duration;
 

@@ -1,7 +1,7 @@
-//! Streams a list of rows in chunks (*portions*). The list is one consistent snapshot, however slowly it is read.
+//! Streams a list of rows in chunks. The list is one consistent snapshot, however slowly it is read.
 //!
 //! ```text
-//!   a thread: one read transaction ──► portion ──► portion ──► a channel of one ──► Rows::next
+//!   a thread: one read transaction ──► chunk ──► chunk ──► a channel that holds one ──► Rows::next
 //! ```
 //!
 //! For as long as the transaction is open, the write-ahead log cannot be reset, and grows with every write. So a
@@ -96,6 +96,7 @@ impl Rows {
 struct ChunkOutput {
     sender: mpsc::Sender<Vec<Item>>,
     clock: Arc<dyn Clock>,
+    /// What remains of `LIST_WAIT_MAX`.
     left: Duration,
 }
 
@@ -166,7 +167,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_receiver_that_goes_ends_the_walk() {
+    async fn dropping_the_receiver_ends_the_list() {
         let mut rows = begin(i64::MAX);
         assert_eq!(number(&mut rows).await, Some(0));
         let walk = rows.walk.take().unwrap();

@@ -1,7 +1,7 @@
 //! One shard, whether its file is open or not.
 //!
 //! ```text
-//!   Shard ─┬─► state: overlay, GC floor, faults     stays when the file is closed
+//!   Shard ─┬─► state: overlay, GC floor, failures   stays when the file is closed
 //!          └─► file: one writer, a few readers      opened on first use, and kept open while the handle lives
 //! ```
 //!
@@ -10,7 +10,7 @@
 //! | `state`, `file`, `context` | the two parts above, and what all shards of a store have in common |
 //! | `open_files`, `closed_file` | open and close files within their bound; work on a file that stays closed |
 //! | `admission`, `frames`, `queue`, `applier` | a write: disk space for it, its frame in memory, its row in the file |
-//! | `reads`, `weight`, `scans`, `list`, `cursor` | read keys and ranges |
+//! | `reads`, `value_size`, `scans`, `list`, `cursor` | read keys and ranges |
 //! | `compare`, `scrub`, `tombstones`, `expiry` | serve repair and garbage collection |
 //! | `pages` | serve collections that are stored in pages |
 //! | `backup`, `salvage` | copy it |

@@ -2,6 +2,9 @@
 //!
 //! Eviction closes only files that no handle holds, so no caller notices it. A held file is closed by [`Shard::close`], with the
 //! store, or after it has failed.
+//!
+//! A *handle* is a `Shard` value. It *holds* the file from its first use of it until it is dropped. Each open file takes one *slot* of
+//! the limit.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering, fence};
@@ -88,6 +91,7 @@ impl OpenFiles {
         self.show_open();
     }
 
+    /// Updates the metric of open files.
     fn show_open(&self) {
         self.gauge.set(u32::try_from(self.count()).unwrap_or(u32::MAX));
     }

@@ -1,8 +1,8 @@
 //! A shard's support for large collections that are stored in pages. It keeps replaced pages for long reads, and finds orphaned
 //! pages, whose key is gone.
 //!
-//! A collection's *head* is its key's row, a *life* is one generation of its pages, and an *anchor* is a row that names the key that
-//! owns a generation.
+//! A collection's *head* is its key's row, a *generation* identifies one set of its pages, and an *anchor* is a row that names the key that
+//! owns a generation. A *sweep* reads the anchors to find the orphans.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -33,6 +33,7 @@ pub(in crate::store) struct PageState {
     has_pages: AtomicBool,
     /// The shard has changed since its anchors were last scanned.
     is_due: AtomicBool,
+    /// One entry for each long read in progress, which collects the pages that are replaced meanwhile.
     keepers: Mutex<Vec<Weak<ReplacedRows>>>,
     /// The deletions committed since the shard was loaded: of clients' keys, and of pages.
     deletions: [AtomicU64; 2],
@@ -56,6 +57,7 @@ pub(crate) struct ReplacedRows(Mutex<KeptPages>);
 
 #[derive(Debug, Default)]
 struct KeptPages {
+    /// The generations whose pages are kept.
     lives: BTreeSet<Generation>,
     rows: BTreeMap<Key, Vec<Bytes>>,
     bytes: usize,
@@ -180,6 +182,7 @@ impl Shard {
         Ok(keys)
     }
 
+    /// Whether the key that the anchor names still holds the anchor's generation. False for a note about trimmed pages.
     fn is_owned(&self, anchor: &Item) -> Result<bool, Error> {
         let owner = anchor.value.as_ref().and_then(owner_in);
         let (Some((life, None)), Some(owner)) = (Generation::of_anchor(&anchor.key), owner) else { return Ok(false) };

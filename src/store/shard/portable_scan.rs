@@ -40,10 +40,12 @@ impl FileTag {
     }
 }
 
+/// A client's cursor as its position (a row cursor or a hash) and the tag in its low 16 bits.
 fn split(cursor: u64) -> (u64, u16) {
     (cursor >> TAG_BITS, u16::try_from(cursor & u64::from(u16::MAX)).unwrap_or(BY_HASH))
 }
 
+/// The inverse of `split`. `None` if the position does not fit.
 fn join(place: u64, tag: u16) -> Option<u64> {
     place.checked_mul(1 << TAG_BITS).map(|place| place | u64::from(tag))
 }
@@ -101,7 +103,7 @@ mod tests {
     use super::*;
     use crate::store::tests::opened;
 
-    /// Ten pages from one node and the rest from another gave 1,001 of 2,001 keys, and no error.
+    /// A client may get its first pages from one node and the rest from another, whose file numbers the rows differently.
     #[tokio::test]
     async fn a_scan_that_goes_on_in_another_file_leaves_nothing_out() {
         let [(_a, _store_a, a), (_b, _store_b, b)] = [opened(), opened()];

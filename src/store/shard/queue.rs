@@ -21,6 +21,7 @@ pub(super) const GATHER_FOR: Duration = Duration::from_secs(5);
 struct DueShards {
     /// Ordered by due time, then by arrival.
     by_due: BTreeMap<(Duration, u64), Shard>,
+    /// Counts arrivals, to break ties.
     came: u64,
     /// The store is gone. A shard in its queue would keep both alive.
     is_cleared: bool,
@@ -43,6 +44,7 @@ impl ApplyQueue {
         }
     }
 
+    /// Queues a shard whose `is_queued` flag is set already.
     pub(super) fn push_again(&self, shard: Shard, due: Duration) {
         let mut waiting = self.waiting.lock();
         if waiting.is_cleared {

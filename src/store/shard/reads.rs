@@ -1,4 +1,4 @@
-//! Reads of single keys: from the overlay, the cache or the file.
+//! Reads of single keys: from the overlay (committed writes that are still in memory), the row cache or the file.
 //!
 //! [`Reads`] does many in a row at the cost of little more than one: what memory does not know is read on one connection, in one
 //! read transaction.

@@ -1,8 +1,9 @@
-//! Salvages whatever this node still has of a shard, even if its file is damaged or its copy is inconsistent (*torn*),
+//! Salvages whatever this node still has of a shard, even if its file is damaged or its copy is inconsistent (may hold part of a
+//! transaction),
 //! for a backup that cannot wait for other nodes.
 //!
 //! ```text
-//!   a sound file ───► page by page, as in backup.rs, torn or not
+//!   a sound file ───► page by page, as in backup.rs, consistent or not
 //!   a damaged one ──► row by row into a new file: the shard's file, the one set aside, the overlay
 //! ```
 
@@ -25,6 +26,7 @@ use crate::store::sqlite::{queries, schema};
 use crate::store::update::Op;
 use crate::types::{Ballot, Expiry, Flaw, Key};
 
+/// The queries for values and for tombstones. Both yield row number, key, version, whether it has a value, and the value.
 const TABLES: [&str; 2] = [
     "SELECT rowid, key, upd, 1, value FROM kv WHERE rowid >= ?1 ORDER BY rowid",
     "SELECT rowid, key, upd, 0, NULL FROM tombstone WHERE rowid >= ?1 ORDER BY rowid",
@@ -79,6 +81,7 @@ impl Shard {
         }
     }
 
+    /// Builds a new file from the readable rows of the damaged files, and the frames in memory.
     fn rebuild(&self, is_wanted: &dyn Fn() -> bool) -> Result<ShardCopy, Error> {
         let (config, path) = (self.config(), self.path());
         let aside = files::aside_path(path);
@@ -139,6 +142,7 @@ fn copy_table(from: &Connection, sql: &str, to: &Connection, is_wanted: &dyn Fn(
     Ok(())
 }
 
+/// Turns a row of one of the `TABLES` queries into a frame. `None` if it is unreadable.
 fn frame(from: &Connection, row: &rusqlite::Row<'_>) -> Option<(Key, PendingFrame)> {
     let key = Key::parse_stored(row.get_ref(1).ok()?.as_str().ok()?).ok()?;
     let upd = Ballot(row.get(2).ok()?);

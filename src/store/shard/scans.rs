@@ -1,4 +1,8 @@
-//! Reads of ranges of keys, each from one snapshot of overlay and file.
+//! Reads of ranges of keys, each from one snapshot of the file and the overlay (committed writes that are still in memory).
+//!
+//! `page` returns a bounded part, `walk` calls back for each row, and `rows` and `list` stream chunks from another thread. All build on
+//! `scan_as_of`. A *live* row is one with a value. A `mark` callback runs at the moment of the snapshot, so that a watch can start
+//! exactly there.
 
 use std::cell::Cell;
 use std::fmt;
@@ -37,6 +41,7 @@ impl Shard {
                 page.items.push(item);
                 ControlFlow::Continue(())
             })?;
+            // Only part of the overlay was copied, and the scan stopped at that part's last key.
             if let End::Excerpt(key) = end {
                 page.next = Some(key);
             }
@@ -110,10 +115,13 @@ impl Shard {
         self.snapshot(Visibility::Client, &range, usize::MAX, &mut || (), |snapshot| snapshot.key_counts())
     }
 
+    /// Fails if a key of `range`, up to `last`, has a write from before a restart that is still undecided, or if rows are being
+    /// restored.
     pub(super) fn check_settled(&self, range: &KeyRange, last: Option<&Key>) -> Result<(), Error> {
         if self.is_range_settled(range, last) { Ok(()) } else { Err(Error::Unsettled) }
     }
 
+    /// Runs `read` on a snapshot of the file and of at most `frames_max` frames of the overlay.
     fn snapshot<T>(
         &self,
         visibility: Visibility,

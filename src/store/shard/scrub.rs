@@ -3,13 +3,13 @@
 //! ```text
 //!   damage ──────► what SQLite finds wrong with pages and indexes
 //!   verify ──────► the digest kept beside the rows, against the rows; corrected if it is wrong
-//!   agreed ──────► the rows in chunks, each with a fingerprint of its value, for others to compare theirs with
+//!   agreed ──────► the committed rows in chunks, each with a fingerprint of its value, for others to compare theirs with
 //!   mend ────────► repairs one row to what a majority of the other replicas holds
 //! ```
 //!
 //! **A repair is not a write.** A version stands for one value for ever, and the caller names what a majority of the replicas
 //! has committed. So a repair only restores what this node must have had. It is made only if the file still holds the
-//! compared row, the floor is the same, and no frame of the key waits in memory. It never lowers a version. Concurrent and
+//! compared row, the GC floor is the same, and no frame of the key waits in memory. It never lowers a version. Concurrent and
 //! later commits supersede the row by their ballots, as usual.
 
 use std::ops::ControlFlow;

@@ -1,5 +1,10 @@
 //! A shard's in-memory state, which is kept whether or not its file is open: its overlay, GC floor, unsettled keys and
 //! failures.
+//!
+//! A shard can be in trouble in these ways. It is *stuck* while its frames cannot be written for now: it *lacks space* if the disk is
+//! full, and is *stalled* otherwise, as by a lock. It is *poisoned* after a fatal error, and *given up* once its file is being replaced.
+//! It is *lacking* until the other replicas have restored its rows. A single key is *unsettled* while its last write before a restart is
+//! undecided.
 
 use std::collections::BTreeSet;
 use std::io;

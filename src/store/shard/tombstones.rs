@@ -1,8 +1,8 @@
 //! Tombstones and their garbage collection.
 //!
 //! A deletion is stored as a row of `tombstone`, so that an older write that arrives late cannot bring the key back. The
-//! tombstone may be dropped once the shard's GC floor is at or above its ballot: from then on, a missing row means "deleted,
-//! as of the floor". The replicator decides when the floor may rise. This file raises it, and drops the first tombstones in
+//! tombstone may be dropped once the shard's GC (garbage collection) floor is at or above its ballot: from then on, a missing row means
+//! "deleted, as of the floor". The replicator decides when the floor may rise. This file raises it, and drops the first tombstones in
 //! the same transaction. The rest follow in transactions of bounded size, which is safe because tombstones below the floor
 //! are never counted.
 //!

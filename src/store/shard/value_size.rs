@@ -1,6 +1,6 @@
 //! Finds the size of a key's value without reading a large value, for admission control.
 //!
-//! A small row is read whole and stays in the cache, where the round that follows finds it. So one read of the file serves
+//! A small row is read whole and stays in the cache, where the Paxos round of the write finds it. So one read of the file serves
 //! both.
 
 use super::Shard;

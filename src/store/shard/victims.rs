@@ -40,7 +40,8 @@ pub(crate) struct Victim {
 /// The best candidates for eviction among one kind of keys: those with a time to live, or those without.
 #[derive(Default)]
 struct Candidates {
-    /// Ordered by expiry or by time of writing.
+    /// The keys to evict first, with their expiry or time of writing. The heap's top is the latest, which is dropped when memory is
+    /// full.
     first: BinaryHeap<(i64, Victim)>,
     memory_bytes: u64,
     /// The bytes of all keys of this kind.
@@ -48,6 +49,7 @@ struct Candidates {
 }
 
 impl Candidates {
+    /// Counts a key, and keeps it if its `time` is among the earliest.
     fn offer(&mut self, time: i64, key: &str, version: Ballot, bytes: u64) {
         let memory = |key: &str| 2 * ROW_OVERHEAD_BYTES + key.len() as u64;
         self.total_bytes += bytes;
@@ -69,6 +71,7 @@ impl Candidates {
     fn take(self, share: f64, at_least: usize) -> impl Iterator<Item = Victim> {
         let mut left = self.total_bytes as f64 * share;
         let sorted = self.first.into_sorted_vec().into_iter().map(|(_, victim)| victim).enumerate();
+        // A key is taken if at least half of its bytes fall within the share.
         let is_due = move |(place, victim): &(usize, Victim)| {
             left -= victim.bytes as f64;
             *place < at_least || left + victim.bytes as f64 / 2.0 >= 0.0
@@ -104,6 +107,7 @@ fn footprint(conn: &Connection) -> rusqlite::Result<Footprint> {
     Ok(Footprint { used_bytes: queries::used_bytes(conn)?, tombstone_bytes, oldest_tombstone: oldest.map(Ballot) })
 }
 
+/// The selection behind `Shard::victims`. Keys from `char(1)` on are those of clients; internal ones begin with a NUL.
 fn choose(
     conn: &Connection,
     bytes_max: u64,
@@ -136,6 +140,7 @@ fn choose(
         }
     }
     let share = (live_bytes - bytes_max) as f64 / live_bytes as f64;
+    // The larger kind gives up at least one key, so that each selection makes progress.
     let is_mostly_expiring = expiring.total_bytes > lasting.total_bytes;
     let victims = expiring.take(share, is_mostly_expiring.into());
     Ok(Some(victims.chain(lasting.take(share, (!is_mostly_expiring).into())).collect()))
@@ -143,6 +148,7 @@ fn choose(
 
 /// The bytes of the pages of each large collection, and of those pages whose collection is gone.
 fn pages_by_key(conn: &Connection) -> rusqlite::Result<(BTreeMap<String, u64>, u64)> {
+    /// 1114111 is U+10FFFF, the highest character.
     const WITH_PREFIX: &str = "FROM kv WHERE key >= ?1 AND key < ?1 || char(1114111)";
     let (mut by_key, mut orphaned_bytes) = (BTreeMap::new(), 0);
     let mut anchors = conn.prepare(&format!("SELECT key, CAST(value AS BLOB) {WITH_PREFIX}"))?;
@@ -170,7 +176,7 @@ mod tests {
     use crate::types::{Expiry, Key, Value};
 
     #[tokio::test]
-    async fn each_kind_gives_up_its_share_and_a_lock_stays() {
+    async fn expiring_and_lasting_keys_lose_the_same_share_and_exempt_keys_stay() {
         let (_dir, store, shard) = opened();
         let value = Value::from(vec![0; 30_000]);
         shard.put("lock/oldest", "holder").await.unwrap();

@@ -1,4 +1,7 @@
 //! SQL for removing garbage-collected tombstones from a shard file, and for shrinking a file that is left empty.
+//!
+//! A *tombstone* is the row that records a deletion. It may go once the shard's GC floor has reached both its version (`upd`) and its
+//! ballot.
 
 use rusqlite::{Connection, OptionalExtension as _};
 

@@ -1,4 +1,5 @@
-//! Reads of a shard file: point lookups, and range scans merged with the overlay.
+//! Reads of a shard file: point lookups, and range scans merged with the overlay, the committed writes that are still in memory.
+//! `schema.rs` describes the tables. `upd` is a row's version, and keys below `char(1)` are internal ones.
 //!
 //! A scan first copies an *excerpt* of the overlay, then opens a snapshot of the file. A batch that began and committed
 //! in between would be in the snapshot, while other frames of its time are missing from the excerpt. So the file
@@ -28,6 +29,7 @@ const SNAPSHOT_TRIES_MAX: usize = 64;
 /// The most rows without a client's key that one step of a cursor walk skips.
 const PASSED_ROWS_MAX: usize = 4_096;
 
+/// Reads one key: whether it has a value, then its value, version, ballot, expiry and type. `stored_row` decodes that.
 const POINT: &str = "\
     SELECT 1, value, upd, (SELECT ballot FROM outrigger_ballot AS b WHERE b.key = ?1), \
         (SELECT expires FROM outrigger_expiry AS e WHERE e.key = ?1 AND e.upd = kv.upd), \
@@ -165,7 +167,7 @@ pub(crate) fn has_rowids(conn: &Connection) -> rusqlite::Result<bool> {
     conn.query_row(count, [], |row| Ok(row.get::<_, i64>(0)? == 2))
 }
 
-/// Keys, when their values expire, and their types.
+/// Keys that have a value, each with its expiry and its type.
 type Lives = Vec<(Key, Option<Expiry>, ValueType)>;
 
 /// Up to `limit` keys in file order, from rowid `from` downwards, and the rowid to continue at (`None` at the end).

@@ -15,6 +15,7 @@ const SLOW_MAX: Duration = Duration::from_millis(100);
 /// One slow read outweighs this many quick ones, so files count as slow if more than one read in nine is. Waits for the CPU are
 /// rarer than that.
 const SLOW_WEIGHT: u32 = 8;
+/// From this score on, files count as slow.
 const SCORE_SLOW: u32 = 4 * SLOW_WEIGHT;
 const SCORE_MAX: u32 = 2 * SCORE_SLOW;
 
@@ -42,6 +43,7 @@ impl ReadLatency {
     /// Does a read of a row, and counts it.
     pub(crate) fn read<T>(&self, read: impl FnOnce() -> T) -> T {
         let began = self.clock.monotonic();
+        // `owed` is the time that a simulated disk charges for the read.
         let (done, owed) = blocking::owing(read);
         let took = self.clock.monotonic().saturating_sub(began) + owed;
         let score = self.score.load(Ordering::Relaxed);
@@ -64,10 +66,9 @@ mod tests {
     use super::*;
     use crate::clock::ManualClock;
 
-    /// When one slow read was enough, a busy CPU made the files of an idle disk count as slow, and reads cost a fifth
-    /// more.
+    /// A single slow read, as a busy CPU causes, must not make the files of an idle disk count as slow.
     #[test]
-    fn files_are_slow_where_many_reads_are() {
+    fn files_count_as_slow_only_if_many_reads_are_slow_or_one_stalls() {
         let clock = ManualClock::new(0);
         let read_latency = ReadLatency::new(clock.clone());
         // One in this many is slow.

@@ -29,6 +29,7 @@ pub(crate) struct Readers {
     pool: Mutex<ReaderPool>,
     returned: Condvar,
     scan_ended: Condvar,
+    /// The permits for lists, `LIST_READERS_MAX` in all.
     pub(crate) lists: Arc<Semaphore>,
 }
 
@@ -89,6 +90,7 @@ impl Readers {
             self.returned.wait(&mut pool);
         }
         drop(pool);
+        // Created first, so that dropping it frees the slot if opening fails.
         let mut reader = LentReader { readers: self, conn: None, scan: None };
         let conn = schema::open_reader(&*self.disk, &self.path)?;
         schema::set_cache(&conn, self.cache_bytes).map_err(Error::sqlite("opening", &self.path))?;
@@ -136,6 +138,7 @@ impl Drop for LentReader<'_> {
     fn drop(&mut self) {
         let mut pool = self.readers.pool.lock();
         match self.conn.take() {
+            // A connection that is still in a transaction is closed, not reused.
             Some(conn) if !pool.closed && conn.is_autocommit() => pool.idle.push(conn),
             _ => pool.open -= 1,
         }

@@ -33,6 +33,9 @@ const STATEMENTS_MAX: usize = 32;
 /// The size of a connection's page cache. What a transaction changes beyond that spills to the log early.
 const CACHE_BYTES: usize = 1024 * 1024;
 
+/// Each table's name and definition. `kv` holds the values and `tombstone` the deletions, each with its version, `upd`. `outrigger_meta`
+/// holds facts about the file. `outrigger_ballot` holds a row's ballot only if that is above its version, as after a later round has
+/// chosen the same version again.
 const TABLES: [(&str, &str); 6] = [
     ("kv", "CREATE TABLE kv(key TEXT PRIMARY KEY, value BLOB NOT NULL, upd INTEGER NOT NULL)"),
     ("tombstone", "CREATE TABLE tombstone(key TEXT PRIMARY KEY, upd INTEGER NOT NULL)"),
@@ -220,7 +223,7 @@ pub(crate) fn set_cache(conn: &Connection, bytes: usize) -> rusqlite::Result<()>
     conn.pragma_update(None, "cache_size", -i64::try_from(bytes / 1024).unwrap_or(i64::MAX))
 }
 
-/// A connection through the disk's VFS, with nothing set up.
+/// A connection through the disk's VFS (SQLite's file system layer, which a simulation replaces), with nothing set up.
 pub(crate) fn open_on(disk: &dyn Disk, path: &Path, flags: OpenFlags) -> rusqlite::Result<Connection> {
     match disk.sqlite_vfs() {
         Some(vfs) => Connection::open_with_flags_and_vfs(path, flags, vfs),
@@ -299,7 +302,7 @@ pub(crate) fn set_meta(conn: &Connection, key: &str, value: impl ToSql) -> rusql
         .map(drop)
 }
 
-/// Registers the custom SQL function that the queries call.
+/// Registers the SQL function `outrigger_in(key, buckets)`: whether the key's digest bucket is set in the bitmap `buckets`.
 pub(crate) fn add_functions(conn: &Connection) -> rusqlite::Result<()> {
     let flags = FunctionFlags::SQLITE_UTF8 | FunctionFlags::SQLITE_DETERMINISTIC | FunctionFlags::SQLITE_DIRECTONLY;
     conn.create_scalar_function("outrigger_in", 2, flags, |context| {

@@ -1,4 +1,4 @@
-//! The SQL that writes committed frames into the tables of a shard file.
+//! The SQL that writes committed changes (*frames*) into the tables of a shard file, which `schema.rs` describes.
 
 use std::sync::Arc;
 
@@ -16,11 +16,13 @@ use crate::types::{Ballot, Expiry, Key, Value, ValueType};
 const UPDATE: &str = "UPDATE kv SET value = ?2, upd = ?3 WHERE rowid = ?1 AND key = ?4";
 pub(crate) const UPSERT: &str = "INSERT INTO kv(key, value, upd) VALUES(?1, ?2, ?3) \
     ON CONFLICT(key) DO UPDATE SET value = excluded.value, upd = excluded.upd";
+/// Writes a tombstone.
 pub(crate) const BURY: &str = "INSERT OR REPLACE INTO tombstone(key, upd) VALUES(?1, ?2)";
 const EXPIRE: &str = "INSERT OR REPLACE INTO outrigger_expiry(key, upd, expires) VALUES(?1, ?2, ?3)";
 pub(crate) const DROP_EXPIRY: &str = "DELETE FROM outrigger_expiry WHERE key = ?1";
 const SET_TYPE: &str = "INSERT OR REPLACE INTO outrigger_type(key, upd, type) VALUES(?1, ?2, ?3)";
 pub(crate) const DROP_TYPE: &str = "DELETE FROM outrigger_type WHERE key = ?1";
+/// Records a ballot above the row's version (`upd`): a later round has chosen the same version again.
 pub(crate) const RAISE: &str = "INSERT OR REPLACE INTO outrigger_ballot(key, ballot) VALUES(?1, ?2)";
 
 /// A frame, and the rowid of the row that it overwrites, if that is known.
@@ -72,6 +74,7 @@ pub(crate) fn apply_one(
     gc_floor: Ballot,
 ) -> rusqlite::Result<Option<Sum>> {
     let Some(mut change) = pending.digest_change(key, stored.as_ref(), gc_floor) else { return Ok(None) };
+    // The same version was chosen again, so only its ballot changes.
     let same = stored.as_ref().is_some_and(|row| row.upd == pending.upd && row.op == pending.op);
     let run = |sql: &str| conn.prepare_cached(sql)?.execute([key.as_str()]).map(drop);
     match &pending.op {
@@ -109,7 +112,7 @@ pub(crate) fn apply_one(
     Ok(Some(change))
 }
 
-/// Writes the type and the expiry of the key's new value.
+/// Writes the type and the expiry of the key's new row `to`, which replaces `from`. Raises the file's format if the row needs that.
 pub(crate) fn set_attributes(
     conn: &Connection,
     key: &Key,

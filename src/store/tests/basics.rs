@@ -1,4 +1,5 @@
-//! What a user of the store relies on.
+//! Tests of the store's basic behaviour: reads, writes, lists, limits, and files that other programs made. The helpers are in `mod.rs`;
+//! the numbers that `put` and `frame` take are versions and ballots.
 
 use rusqlite::Connection;
 
@@ -44,7 +45,7 @@ async fn an_answered_write_is_in_the_file_for_another_program() {
     assert_eq!(left, 0);
 }
 
-/// A link in the place of an org, or of a shard's file, had another directory's files read and written as this store's own.
+/// A link in the place of an org's directory or a shard's file would let the store read and write another directory's files.
 #[tokio::test]
 async fn links_inside_the_data_directory_are_not_followed_and_the_directory_may_be_one() {
     use std::os::unix::fs::symlink;
@@ -86,7 +87,7 @@ async fn orgs_and_namespaces_are_apart() {
         let shard = manager.get(&id(org, namespace)).await.unwrap();
         assert_eq!(value_of(&shard, "k").unwrap(), format!("{org}/{namespace}").into_bytes());
     }
-    // What else lies around is nobody's shard.
+    // Other files and directories are not taken for shards.
     fs::create_dir_all(dir.path().join(".outrigger")).unwrap();
     fs::create_dir_all(dir.path().join("empty")).unwrap();
     fs::create_dir_all(dir.path().join("acme/dir.db")).unwrap();
@@ -102,7 +103,7 @@ async fn orgs_and_namespaces_are_apart() {
 }
 
 #[tokio::test]
-async fn finding_creates_nothing() {
+async fn find_creates_no_file() {
     let (_dir, manager) = store();
     assert!(manager.find(&a()).await.unwrap().is_none());
     assert!(!manager.shard_path(&a()).exists() && !manager.exists(&a()));
@@ -187,7 +188,7 @@ async fn a_list_is_one_snapshot_while_its_callback_writes_to_the_shard() {
 }
 
 #[tokio::test]
-async fn reads_in_a_row_are_never_older_than_their_call() {
+async fn batched_reads_see_every_commit_before_each_read() {
     let (_dir, manager, shard) = opened();
     let write = |name, ballot| frame(&a(), name, Op::Put(Value::from(vec![b'v'; 9])), ballot, ballot);
     commit(&manager, &write("other", 1));
@@ -336,7 +337,7 @@ fn many_rows_at_once_reach_tables_with_and_without_row_numbers() {
 }
 
 #[tokio::test]
-async fn a_key_that_is_not_text_is_told_and_spoils_nothing() {
+async fn a_key_that_is_not_utf8_fails_its_list_but_not_the_shard() {
     let (_dir, _manager, shard) = opened();
     shard.put("a", "1").await.unwrap();
     let theirs = Connection::open(shard.path()).unwrap();
@@ -377,7 +378,7 @@ async fn unsettled_keys_are_not_read_locally() {
 }
 
 #[tokio::test]
-async fn a_version_without_room_above_is_refused() {
+async fn a_write_over_the_highest_possible_version_is_refused() {
     let (_dir, manager, shard) = opened();
     commit(&manager, &put(&a(), "k", "v", i64::MAX));
     assert!(matches!(shard.put("k", "w").await, Err(Error::Rejected(Rejection::Refused(_)))));

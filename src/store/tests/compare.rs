@@ -1,4 +1,5 @@
-//! Tests that digests match the rows that they cover.
+//! Tests that digests match the rows that they cover. A *digest* holds checksums of a shard's keys and versions, which peers compare. A
+//! *summary* is its total, and the *root* combines the summaries of all shards. The helpers are in `mod.rs`.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -6,12 +7,13 @@ use super::*;
 use crate::store::digest::{Root, Summary};
 use crate::store::memory::summaries::{Summaries, Tracked};
 
+/// The digest that the writer knows without reading the rows. `None` if it would have to be rebuilt.
 fn saved(shard: &Shard) -> Option<Digest> {
     shard.with_writer(|writer| writer.digest().known().cloned()).unwrap()
 }
 
 #[test]
-fn a_digest_is_kept_through_a_good_end() {
+fn a_digest_survives_a_clean_close() {
     let (dir, manager, shard) = opened();
     for (n, name) in (1..).zip(["a", "b", "c"]) {
         commit(&manager, &put(&a(), name, "v", n));
@@ -24,7 +26,7 @@ fn a_digest_is_kept_through_a_good_end() {
     assert_eq!(saved(&shard), Some(digest), "not built anew");
 }
 
-/// Every shard that was merely opened, as all are once after a start, got its digest written again, and its file synced.
+/// All shards are opened once after a start. That alone must not change their files.
 #[test]
 fn a_digest_that_is_in_the_file_is_not_written_again() {
     let dir = tempfile::tempdir().unwrap();
@@ -42,9 +44,8 @@ fn a_digest_that_is_in_the_file_is_not_written_again() {
     assert!(bytes.iter().all(|later| *later == bytes[0]));
 }
 
-/// A stale digest was recognized by the number of the file's last batch. But a batch that was taken before the file was
-/// open was numbered from one again. So after two restarts a stale digest was trusted, and hid later writes from the peers
-/// forever. Found by the simulation.
+/// A stale digest would hide later writes from the peers forever. It must be detected after several restarts too, with frames that
+/// arrive before the file is open.
 #[test]
 fn a_digest_of_earlier_rows_is_not_trusted_though_batches_count_anew() {
     let (dir, mut left) = (tempfile::tempdir().unwrap(), Image::new());
@@ -63,7 +64,7 @@ fn a_digest_of_earlier_rows_is_not_trusted_though_batches_count_anew() {
     assert_eq!(shard.digest().unwrap(), digest_of_rows(&shard));
 }
 
-/// A file that was not closed.
+/// The file is copied without being closed, as a crash leaves it.
 #[test]
 fn a_digest_of_earlier_rows_is_not_trusted() {
     let (dir, manager, shard) = opened();
@@ -123,7 +124,7 @@ fn a_digest_is_built_while_writes_go_on() {
                 }
             }
         });
-        // Only those count between which something was written.
+        // Count only the rebuilds between which something was written.
         let (mut built, mut last) = (0, None);
         while built < 50 {
             shard.with_writer(|writer| *writer.digest() = Default::default()).unwrap();
@@ -173,8 +174,7 @@ fn nodes_with_the_same_rows_agree() {
     assert_eq!(again.root(), root);
 }
 
-/// As after a start, when the journal was replayed: shards were opened faster than their frames got into their files, and
-/// those could not be closed, so that comparing rows failed as busy, time and again.
+/// After a journal replay, frames wait for many shards. Opening them all at once would hit the limit on open files.
 #[test]
 fn more_shards_than_may_be_open_are_summed_while_frames_wait_for_them() {
     let (_dir, manager) = store();
@@ -188,7 +188,7 @@ fn more_shards_than_may_be_open_are_summed_while_frames_wait_for_them() {
     close(&manager);
 }
 
-/// One file that is no database kept all others of its node from being compared, and the node from ever being ready.
+/// One corrupt file must not keep the node's other shards from being compared, or the node would never be ready.
 #[test]
 fn a_file_that_cannot_be_read_does_not_stand_in_the_others_way() {
     let (dir, manager) = store();
@@ -203,7 +203,7 @@ fn a_file_that_cannot_be_read_does_not_stand_in_the_others_way() {
 }
 
 #[test]
-fn the_root_that_is_kept_up_is_that_of_all_summaries() {
+fn the_incremental_root_equals_the_root_of_all_summaries() {
     let (a, b) = (a(), id("", "b"));
     let of = |n: i64| Summary { sum: Sum::of("k", Ballot(n), true), floor: Ballot::ZERO };
     let summaries = Summaries::default();
@@ -225,7 +225,7 @@ fn the_root_that_is_kept_up_is_that_of_all_summaries() {
     assert_eq!(summaries.root(), Some(Root::default()));
 }
 
-/// What was written while a digest was being built was missing in it, or in one that was counted by another floor.
+/// Writes during a build are added to its result. A rise of the GC floor voids the build.
 #[test]
 fn a_digest_that_is_being_built_takes_in_what_comes_meanwhile() {
     let (one, other) = (Sum::of("a", Ballot(1), true), Sum::of("b", Ballot(2), true));
@@ -245,7 +245,7 @@ fn a_digest_that_is_being_built_takes_in_what_comes_meanwhile() {
     assert_eq!(tracked.known(), None, "it begins anew");
 }
 
-/// A cached summary ignored frames that waited for their file, and a rebuilt summary was not cached.
+/// A summary includes the frames that wait for their file, and a rebuilt one is cached.
 #[test]
 fn a_summary_is_of_what_reads_see_and_is_kept() {
     let (_dir, manager, shard) = opened();
@@ -259,13 +259,13 @@ fn a_summary_is_of_what_reads_see_and_is_kept() {
     assert_eq!(manager.root(), None);
     let summaries = manager.summaries().unwrap();
     assert_eq!(manager.root(), Some(summaries.iter().collect()));
-    // A shard that was discarded after it was listed came back empty.
+    // A shard that is discarded after it was listed must not be recreated empty.
     let gone = manager.summarize_all(vec![id("", "gone")]).unwrap();
     assert!(gone.is_empty() && !manager.exists(&id("", "gone")));
 }
 
 #[test]
-fn a_shard_is_filled_where_clients_see_a_row_be_it_in_memory() {
+fn a_shard_counts_as_filled_if_its_only_value_is_in_memory() {
     let (_dir, manager) = store();
     let shard = manager.open(&id("acme", "a")).unwrap();
     commit(&manager, &frame(&id("acme", "a"), "k", Op::Del, 1, 1));
@@ -279,7 +279,7 @@ fn a_shard_is_filled_where_clients_see_a_row_be_it_in_memory() {
     drop(hold);
 }
 
-/// If many rows of other buckets waited in memory, those that were asked for seemed not to be there.
+/// A pair is a key with its version. Many waiting rows of other buckets must not hide those of the requested bucket.
 #[test]
 fn pairs_are_found_behind_many_that_are_not_asked_for() {
     let (_dir, manager, shard) = opened();

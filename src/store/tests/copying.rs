@@ -5,12 +5,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use super::*;
 use crate::store::shard::backup::copy;
 
+/// Writes the copy to `path`, and opens it.
 fn connect(copy: &ShardCopy, path: &Path) -> rusqlite::Connection {
     fs::write(path, bytes_of(copy)).unwrap();
     rusqlite::Connection::open(path).unwrap()
 }
 
-/// A backup of a busy shard held a part of a transaction: many rows at once reach the file in several chunks.
+/// A large batch reaches the file in several chunks. A backup that is taken between them must not hold part of a transaction.
 #[test]
 fn a_copy_holds_all_of_a_transaction_or_nothing() {
     copy_beside_transactions(8);
@@ -22,6 +23,7 @@ fn many_copies_hold_all_of_a_transaction_or_nothing() {
     copy_beside_transactions(50);
 }
 
+/// Takes this many copies while transactions move money between two keys. In each copy the balances must add up to 1,000.
 fn copy_beside_transactions(copies: usize) {
     let dir = tempfile::tempdir().unwrap();
     let (manager, shard) = (Store::new(dir.path().join("data")).unwrap(), a());

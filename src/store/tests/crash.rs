@@ -3,7 +3,7 @@
 //!
 //! The files are taken as they are before and after some more commits; the difference, in blocks of 512 bytes, are the
 //! writes that were never synced. Each prefix of them, each one missing, each one half written and some random choices
-//! make the disks of a crash. The index of the log (`-shm`) is memory, and never there.
+//! make the *crash images*, the sets of files that a crash could leave. The index of the log (`-shm`) is memory, and never there.
 //!
 //! Another program uses the file before each sync, and opens every second crash image before the store does.
 
@@ -36,7 +36,7 @@ impl Run {
         Self { dir, manager, last: 0 }
     }
 
-    /// Commits frames in as many transactions, some of them of many pages.
+    /// Commits `frames` frames, each in its own transaction, with `bytes` of padding in each value.
     fn commit(&mut self, frames: i64, bytes: usize) {
         let shard = self.manager.open(&a()).unwrap();
         for _ in 0..frames {
@@ -72,6 +72,7 @@ fn blocks(before: &Image, after: &Image) -> Vec<(PathBuf, usize)> {
     blocks
 }
 
+/// What a crash leaves of one unsynced block: nothing, all of it, or its first half.
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum Kept {
     Lost,
@@ -117,7 +118,7 @@ fn images(before: &Image, after: &Image, rng: &mut StdRng) -> Vec<Image> {
     images
 }
 
-/// Opens an image: sound, as of one of the commits from `synced` to `last`, and open to more.
+/// Opens an image, and asserts that it is undamaged, shows the state after one of the commits `synced..=last`, and takes new writes.
 fn check(image: &Image, synced: i64, last: i64) {
     let dir = left_with(image);
     let chance = image.values().fold(0, |sum, bytes| crc32c::crc32c_append(sum, bytes)) as usize;
@@ -130,6 +131,7 @@ fn check(image: &Image, synced: i64, last: i64) {
         Some(i64::from_le_bytes(value[..8].try_into().unwrap()))
     };
     let found: Vec<Option<i64>> = (0..KEYS).map(held).collect();
+    // Commit `n` writes key `n % KEYS`, so each key holds the latest such `n` up to `commit`.
     let as_of = |commit: i64| -> Vec<Option<i64>> {
         (0..KEYS).map(|key| (0..KEYS).map(|back| commit - back).find(|n| *n > 0 && n % KEYS == key)).collect()
     };
@@ -160,6 +162,7 @@ fn nothing_synced_is_lost_in_any_image() {
     crash_after_syncs(1);
 }
 
+/// Each round commits `synced` frames, syncs, and commits `more` of `bytes` each. It checks one in `one_in` of the crash images.
 fn crash_after_syncs(one_in: usize) {
     let (mut run, mut rng, mut count) = (Run::start(), StdRng::seed_from_u64(1), 0);
     // Twice through: the second time the log is used anew from its beginning.

@@ -1,4 +1,5 @@
-//! Tests of discarding a copy, and of the mark of a complete copy.
+//! Tests of discarding this node's copy of a shard, also under crashes and concurrent writes, and of the mark in its file that says that
+//! the copy is complete. An *image* is a snapshot of the files. The shared helpers are in `mod.rs`.
 
 use std::io;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
@@ -13,7 +14,7 @@ use crate::store::digest::Root;
 use crate::store::{Error, ListQuery, Rejection};
 use crate::types::StorageId;
 
-/// Whose files these are.
+/// The disk ID for which copies are marked as complete.
 const DISK: StorageId = StorageId(7);
 
 fn fast_store() -> (TempDir, Arc<Store>) {
@@ -62,7 +63,7 @@ fn a_discarded_shard_is_as_if_it_had_never_been() {
     assert_eq!(manager.root().unwrap(), manager.summaries().unwrap().iter().collect::<Root>());
 }
 
-/// An org whose last shard went is none any more.
+/// An org is no longer listed once its last shard is discarded.
 #[test]
 fn an_org_without_shards_is_not_named() {
     let (_dir, manager) = fast_store();
@@ -75,8 +76,7 @@ fn an_org_without_shards_is_not_named() {
 #[tokio::test(flavor = "multi_thread")]
 async fn what_is_in_use_stays() {
     let (dir, clock) = (fast_dir(), ManualClock::new(NOON));
-    // A running list measures its waits by this clock. Advancing it by IDLE_EVICT_AFTER once used up the list's whole time
-    // limit, so the list ended as stalled whenever its thread had to wait again.
+    // Keep this short: a running list measures its waits by the same clock, and would time out if that advanced by ten minutes.
     let idle_evict_after = Duration::from_secs(1);
     let config = StoreConfig { idle_evict_after, ..StoreConfig::at(dir.path()) };
     let manager = Store::with_config(config, clock.clone()).unwrap();
@@ -100,7 +100,7 @@ async fn what_is_in_use_stays() {
     manager.settle(&a(), &key("other"));
 
     assert!(!manager.discard(&a(), || false).unwrap(), "it may not go");
-    // A frame that arrived after the check was lost if it had reached the file before the file was removed.
+    // A frame that arrives after the check must keep the shard, even if it reaches the file before the removal.
     let comes_meanwhile = || {
         commit(&manager, &put(&a(), "meanwhile", "w", 9));
         manager.sync_all().unwrap();
@@ -156,13 +156,14 @@ fn frames_on_their_way_keep_a_shard() {
     assert_eq!(value_of(&manager.open(&id("other", "a")).unwrap(), "k").unwrap(), b"v");
 }
 
-/// The operating system's disk, with the files of one org as they were before each change of their names.
+/// The real disk, but it records an image of the `watched` data directory before each removal and each directory sync.
 #[derive(Debug, Default)]
 struct Stepped {
     watched: Mutex<Option<PathBuf>>,
     steps: Mutex<Vec<Step>>,
     /// A frame is committed here at each step.
     busy: Mutex<Option<Arc<Store>>>,
+    /// If 1, creating a directory fails as on a full disk.
     is_full: AtomicU64,
     logs_synced: AtomicU64,
 }
@@ -196,7 +197,7 @@ impl Disk for Stepped {
         OsDisk.create(path)
     }
     fn open(&self, path: &Path) -> io::Result<Box<dyn File>> {
-        // Nothing but to be synced.
+        // The store opens a log this way only to sync it.
         self.logs_synced.fetch_add(u64::from(path.to_string_lossy().ends_with("-wal")), Ordering::SeqCst);
         OsDisk.open(path)
     }
@@ -237,12 +238,13 @@ impl Disk for Stepped {
     }
 }
 
-/// Every disk that a crash could leave: after a name was taken away and before the directory was synced, it is gone or not.
+/// Every image that a crash could leave: a file that was removed since the last directory sync may or may not be there.
 fn crashes(first: &Image, steps: &[Step], last: &Image) -> Vec<Image> {
     let (mut named, mut images) = (first.clone(), vec![first.clone()]);
     for (seen, is_sync) in steps.iter().map(|step| (&step.before, step.is_sync)).chain([(last, false)]) {
         named.extend(seen.clone());
         let gone: Vec<_> = named.iter().filter(|(name, _)| !seen.contains_key(*name)).collect();
+        // Each bit of `choice` brings one removed file back.
         for choice in 0..1_u32 << gone.len() {
             let back = gone.iter().enumerate().filter(|(n, _)| choice & (1 << n) != 0);
             let back = back.map(|(_, (name, bytes))| ((*name).clone(), (*bytes).clone()));
@@ -259,7 +261,8 @@ fn crashes(first: &Image, steps: &[Step], last: &Image) -> Vec<Image> {
 
 const ROWS: i64 = 40;
 
-/// Starts on a crash image, which must hold all of the shard or nothing. A new frame must add only its own row.
+/// Starts on a crash image, which must hold all of the shard or nothing. A new frame must add only its own row. Returns whether the
+/// shard was there.
 fn check(image: &Image) -> bool {
     let dir = left_with(image);
     let is_there = image.contains_key(Path::new("a.db"));
@@ -286,7 +289,7 @@ fn fill_and_mark(manager: &Arc<Store>) {
     manager.mark_whole(&a(), DISK).unwrap();
 }
 
-/// Discards at `dir`, of which every crash on the way is tried.
+/// Discards the shard in `dir`, whose file is `open` or closed, and checks every image that a crash on the way could leave.
 fn crash_at_each_step(dir: &Path, open: bool) {
     let (disk, manager) = stepped(dir);
     if open {
@@ -364,6 +367,7 @@ fn no_frame_is_lost_to_many_discards_beside_it() {
     discard_beside_frames(60);
 }
 
+/// Runs a writer, a reader and a discarder together, until `wanted` rounds have had a successful discard.
 fn discard_beside_frames(wanted: usize) {
     const KEYS: i64 = 4;
     let (dir, manager) = fast_store();
@@ -434,10 +438,9 @@ fn discard_beside_frames(wanted: usize) {
     assert_eq!(integrity(&dir.path().join("_/a.db")), "ok");
 }
 
-/// A power failure lost a GC floor on which other nodes had relied to drop tombstones, and the mark of a complete copy that reads had
-/// relied on.
+/// Other nodes rely on the GC floor to drop tombstones, and reads rely on the mark, so both must survive a power failure.
 #[test]
-fn a_floor_and_a_mark_are_synced_when_it_is_said_that_they_are_there() {
+fn the_gc_floor_and_the_complete_mark_are_synced_before_the_call_returns() {
     let dir = fast_dir();
     let (disk, manager) = stepped(dir.path());
     fill(&manager, &a());
@@ -452,7 +455,7 @@ fn a_floor_and_a_mark_are_synced_when_it_is_said_that_they_are_there() {
 
 /// If only its file keeps a write, the file's directory entry has to survive a power failure too.
 #[tokio::test]
-async fn a_write_that_its_file_alone_keeps_is_in_a_directory_that_was_synced() {
+async fn a_write_without_a_journal_syncs_its_directory() {
     let dir = fast_dir();
     let (disk, manager) = stepped(dir.path());
     let shard = manager.get(&a()).await.unwrap();
@@ -462,7 +465,7 @@ async fn a_write_that_its_file_alone_keeps_is_in_a_directory_that_was_synced() {
 }
 
 #[test]
-fn the_mark_is_of_one_file_and_goes_with_it() {
+fn the_complete_mark_belongs_to_one_file_and_one_disk_id() {
     let (dir, manager) = fast_store();
     manager.mark_whole(&a(), DISK).unwrap();
     assert!(!manager.is_whole(&a(), DISK).unwrap() && !manager.exists(&a()), "no file is made for it");
@@ -470,7 +473,7 @@ fn the_mark_is_of_one_file_and_goes_with_it() {
     assert!(!manager.is_whole(&a(), DISK).unwrap());
     manager.mark_whole(&a(), DISK).unwrap();
     assert!(manager.is_whole(&a(), DISK).unwrap());
-    // A node that started over as another disk took the mark for its own, and had lost what was in the copy.
+    // A node that starts over with a new disk ID may have lost rows, so the mark is not valid for it.
     assert!(!manager.is_whole(&a(), StorageId(8)).unwrap());
     // A backup is of this shard, and not this node's copy of it.
     let copy = manager.open(&a()).unwrap().copy(&|| true).unwrap();

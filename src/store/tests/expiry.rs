@@ -8,6 +8,7 @@ use crate::types::Expiry;
 
 const SECOND: i64 = 1_000_000_000;
 
+/// Writes a value that expires this many seconds after the clock's start.
 async fn put_for(shard: &Shard, name: &str, seconds: i64) {
     let value = Value::from("v").expiring(Some(Expiry(NOON + seconds * SECOND)));
     shard.update(&key(name), Update::put(value), None).await.unwrap();
@@ -76,7 +77,7 @@ async fn an_expired_value_is_not_shown_and_found_again_after_a_restart() {
     assert_eq!(shard.expired(10).unwrap(), []);
 }
 
-/// `SCAN` and `DBSIZE` showed expired values. And after each scan, a shard's next value waited for five seconds.
+/// Frames that wait for the file override its rows: for the reads behind `SCAN` and `DBSIZE`, and for the time of the next check.
 #[test]
 fn frames_in_memory_decide_what_has_expired() {
     let (_dir, clock, manager) = store_at_noon();
@@ -119,7 +120,7 @@ async fn lists_of_shards_leave_out_what_expired_in_a_closed_file() {
 
 /// Rounds rely on the row that the size lookup leaves in the cache.
 #[tokio::test]
-async fn weighing_remembers_a_small_row_as_it_is_and_reads_no_large_one() {
+async fn a_size_lookup_caches_a_small_row_and_does_not_read_a_large_one() {
     let (_dir, manager, shard) = opened();
     let of = |bytes| Op::Put(Value::from(vec![7; bytes]).expiring(Some(Expiry(NOON))));
     for (name, op, bytes) in [("small", of(4096), 4096), ("large", of(4097), 4097), ("deleted", Op::Del, 0)] {

@@ -1,4 +1,4 @@
-//! Tests of shard statistics, and that computing them does not disturb other work.
+//! Tests of shard statistics (*figures*), and that computing them does not disturb other work.
 
 use std::ops::ControlFlow;
 
@@ -7,7 +7,7 @@ use crate::clock::Clock as _;
 use crate::store::ListQuery;
 use crate::store::sqlite::readers::{READERS_MAX, SCAN_READERS_MAX};
 
-/// Every list of shards opened each closed one, and closed those in use for that.
+/// Listing shards must not open each closed one every time, which would evict those in use.
 #[tokio::test]
 async fn a_closed_shard_is_counted_once_and_again_after_each_change() {
     let (_dir, clock, manager) = store_at_noon();
@@ -30,7 +30,7 @@ async fn a_closed_shard_is_counted_once_and_again_after_each_change() {
     assert_eq!(figures().scrubbed, 7);
 }
 
-/// Four long scans took all readers of a shard. A read of one key then blocked a thread that serves everybody.
+/// If scans took all readers of a shard, a read of one key would block a thread that serves all clients.
 #[test]
 fn scans_leave_a_reader_for_single_keys() {
     let (_dir, manager) = store();
@@ -56,7 +56,7 @@ fn scans_leave_a_reader_for_single_keys() {
     });
 }
 
-/// One broken file ended the list of all shards.
+/// One broken file must not fail the list of all shards.
 #[test]
 fn a_file_that_cannot_be_read_has_no_figures() {
     let (_dir, manager) = store();

@@ -1,4 +1,7 @@
 //! Tests of opening, closing and evicting shards.
+//!
+//! A shard is *held* while a caller has a handle on its file. Committed changes (*frames*) *gather* in memory for some seconds before an
+//! applier writes them, if the replicator is durable (the stub `Durable`). The helpers are in `mod.rs`.
 
 use super::*;
 use crate::blocking;
@@ -89,7 +92,7 @@ async fn idle_shards_are_closed_and_others_are_not() {
     assert_eq!(value_of(&reopened, "k").unwrap(), b"v");
 }
 
-/// Only a node closed idle shards: an embedded store kept their files open for ever.
+/// An embedded store has no node that would close its idle shards.
 #[tokio::test]
 async fn a_store_closes_its_idle_shards_by_itself_and_ends_with_its_owner() {
     let (dir, clock, idle_evict_after) =
@@ -151,10 +154,9 @@ async fn open_files_are_bounded() {
     assert_eq!(manager.open_shard_count(), OPEN_SHARDS_MAX);
 }
 
-/// A client that wrote to more shards than may be open was told that all are in use, for as long as the frames
-/// gathered.
+/// A client that writes to more shards than may be open must not be refused while their frames gather.
 #[tokio::test]
-async fn a_shard_whose_frames_gather_gives_up_its_place() {
+async fn a_shard_with_waiting_frames_is_flushed_to_free_its_slot() {
     let dir = tempfile::tempdir().unwrap();
     let config = StoreConfig { open_shards_max: 4, ..StoreConfig::at(dir.path()) };
     // Its clock stands still: nothing is applied before a caller waits for it.
@@ -169,7 +171,7 @@ async fn a_shard_whose_frames_gather_gives_up_its_place() {
     }
 }
 
-/// Many small frames reached the limit at which clients are refused before they were due to be applied.
+/// Otherwise the backlog would reach the limit at which clients are refused before the frames are due.
 #[tokio::test(start_paused = true)]
 async fn frames_do_not_gather_once_there_are_many() {
     blocking::run_inline();
@@ -191,7 +193,7 @@ async fn frames_do_not_gather_once_there_are_many() {
     }
 }
 
-/// The metric was updated only when frames were applied, so it missed waiting frames for up to five seconds.
+/// The metric must not wait until frames are applied, which may take five seconds.
 #[tokio::test]
 async fn the_metrics_count_frames_as_they_come() {
     let recorder = metrics_exporter_prometheus::PrometheusBuilder::new().build_recorder();
@@ -206,7 +208,7 @@ async fn the_metrics_count_frames_as_they_come() {
     }
 }
 
-/// Writes to ten thousand closed shards waited for each other's files, which were opened, and closed again, for one row each.
+/// Without that delay, writes to many closed shards would open and close a file for each row.
 #[tokio::test(start_paused = true)]
 async fn frames_gather_for_five_seconds() {
     blocking::run_inline();
@@ -226,8 +228,7 @@ async fn frames_gather_for_five_seconds() {
     eventually("the first is applied", || manager.apply_backlog() == 1).await;
 }
 
-/// Each vote on a key of a closed shard waited until its file was open, on every replica: after thousands of new shards that took
-/// seconds, and clients were told that there was no quorum.
+/// Otherwise each vote on a key of a closed shard would wait for its file, which takes seconds with thousands of shards.
 #[test]
 fn a_key_that_was_written_lately_is_known_while_its_file_is_closed() {
     let (_dir, manager) = store();
@@ -287,9 +288,9 @@ async fn a_dropped_store_leaves_no_shard_in_memory() {
     assert!(state.upgrade().is_none());
 }
 
-/// Closing a file with a checkpoint takes several syncs, which the next file to be opened had to wait for.
+/// Closing a file with a checkpoint takes several syncs, which the next file to be opened would have to wait for.
 #[test]
-fn a_file_that_others_need_the_room_of_leaves_its_log_until_it_is_idle() {
+fn an_evicted_file_keeps_its_log_until_it_is_idle() {
     let (dir, clock, manager) = store_at_noon();
     let log = dir.path().join("_/a.db-wal");
     let has_log = || fs::metadata(&log).is_ok_and(|log| log.len() > 0);
@@ -375,8 +376,7 @@ fn the_log_is_used_anew_instead_of_growing() {
     assert!(mib < 24, "{mib} MiB of log after 48 MiB written");
 }
 
-/// Each shard that a backup read was synced four times as it was closed, though nothing had changed: of thousands of small ones
-/// that was most of the time.
+/// A file that is known to be synced needs no sync after it was only read. That matters for a backup of thousands of small shards.
 #[tokio::test]
 async fn a_file_that_was_closed_is_known_to_be_synced_and_one_left_by_a_crash_is_not() {
     let is_synced = |root: &Path| {

@@ -1,4 +1,7 @@
 //! Tests of the store's behaviour, through its public interface where possible.
+//!
+//! This file has the shared helpers. Most tests bypass replication, and hand the store committed changes (*frames*) directly:
+//! `commit(&manager, &put(&a(), "k", "v", 5))` writes `k` at version 5. `manager` is always the `Store`.
 
 mod basics;
 mod compare;
@@ -30,6 +33,7 @@ use crate::clock::ManualClock;
 use crate::replication::{Decision, Proposal, Replicator};
 use crate::types::{Ballot, Key, ShardId, Value};
 
+/// The arbitrary time at which manual clocks start, in Unix nanoseconds.
 const NOON: i64 = 1_700_000_000_000_000_000;
 /// Time enough on any machine.
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);
@@ -60,7 +64,7 @@ fn opened_at(root: &Path) -> (Arc<Store>, Arc<Shard>) {
     (manager, shard)
 }
 
-/// Opens as many other shards as may be open.
+/// Opens as many other shards as may be open, which evicts the files that are not held.
 fn open_others(manager: &Store) {
     (0..OPEN_SHARDS_MAX).for_each(|n| drop(manager.open(&id("other", &format!("n{n}"))).unwrap()));
 }
@@ -102,6 +106,7 @@ fn close(manager: &Store) {
     runtime().block_on(manager.close()).unwrap();
 }
 
+/// Polls until `is_so`, and fails with `what` after the test timeout.
 async fn eventually(what: &str, is_so: impl Fn() -> bool) {
     let wait = async {
         while !is_so() {
@@ -124,10 +129,12 @@ fn key(text: &str) -> Key {
     Key::parse(text).unwrap()
 }
 
+/// A frame that sets key `name` to `value`, with `ballot` as both its ballot and its version.
 fn put(shard: &ShardId, name: &str, value: &'static str, ballot: i64) -> Frame {
     frame(shard, name, Op::Put(Value::from(value)), ballot, ballot)
 }
 
+/// A frame with version `upd`, chosen at `ballot`. A ballot above the version means that a later round chose it again.
 fn frame(shard: &ShardId, name: &str, op: Op, upd: i64, ballot: i64) -> Frame {
     let (upd, ballot) = (Ballot(upd), Ballot(ballot));
     Frame { shard: shard.clone(), seq: 0, key: key(name), op, upd, ballot }

@@ -32,11 +32,15 @@ enum Step {
     Commit(String, bool, u8),
     /// A frame that came before, again.
     Repeat(usize),
+    /// Blocks the applier, so that frames stay in memory until the next `Apply`, `Reopen` or `Evict`.
     Hold,
+    /// Waits until all frames are in the file.
     Apply,
+    /// Closes the store, and opens it again.
     Reopen,
     /// Closes the file, as another shard needs its slot.
     Evict,
+    /// Compares all reads with the model, listing this prefix in pages of this size.
     Check(String, usize),
 }
 
@@ -67,6 +71,7 @@ fn check_digest(shard: &Shard, model: &Model) {
     assert_eq!(shard.digest().unwrap(), digest);
 }
 
+/// Asserts that pages, pairs (keys with their versions), single reads and statistics all match the model.
 fn check(shard: &Shard, model: &Model, prefix: &str, limit: usize) {
     let live: Vec<(String, Vec<u8>, Ballot)> = model
         .iter()
@@ -167,6 +172,7 @@ proptest! {
             while let Some(step) = steps.next_if(|step| !matches!(step, Step::Hold | Step::Apply | Step::Reopen | Step::Evict)) {
                 match step {
                     Step::Commit(name, del, above) => {
+                        // More than `above` can be, so that each commit is newer than all earlier ones.
                         ballot += 16;
                         let op = if del { Op::Del } else { Op::Put(Value::from(ballot.to_string().into_bytes())) };
                         let new = frame(&a(), &name, op, ballot, ballot + i64::from(above));
@@ -253,6 +259,7 @@ fn a_revote_keeps_its_version_and_raises_its_ballot() {
     let row = |value, upd, ballot| {
         Some(StoredRow { op: Op::Put(Value::from(value)), upd: Ballot(upd), ballot: Ballot(ballot) })
     };
+    // How many rows have a separate ballot in the file, because it is above their version.
     let beside = || {
         let theirs = rusqlite::Connection::open(shard.path()).unwrap();
         theirs.query_row("SELECT count(*) FROM outrigger_ballot", [], |row| row.get::<_, i64>(0)).unwrap()

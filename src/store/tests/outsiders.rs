@@ -17,6 +17,7 @@ pub(super) const DEEDS: [&str; 6] = [
     "PRAGMA journal_mode = DELETE",
 ];
 
+/// Runs `deed`, one of `DEEDS`, on its own connection, as another program would.
 pub(super) fn visit(file: &Path, deed: &str) {
     let theirs = Connection::open(file).unwrap();
     theirs.busy_timeout(TEST_TIMEOUT).unwrap();
@@ -69,8 +70,7 @@ impl Visited {
     }
 }
 
-/// The last program to close a file checkpointed and removed its log, and the node took its disk for broken: three SELECTs stopped
-/// a cluster.
+/// The last program to close a file checkpoints and removes its log. The node must not take that for a broken disk.
 #[test]
 fn closed_files_may_be_opened_by_anybody() {
     let mut store = Visited::new();
@@ -90,7 +90,7 @@ fn closed_files_may_be_opened_by_anybody() {
 }
 
 #[test]
-fn so_may_open_ones() {
+fn other_programs_may_use_open_files() {
     let mut store = Visited::new();
     let _held = store.manager.open(&a()).unwrap();
     for deed in &DEEDS[..5] {
@@ -101,7 +101,7 @@ fn so_may_open_ones() {
     }
 }
 
-/// A client broke off a list, the shard was closed for another one, and the thread that still read removed the log as it ended.
+/// A list's thread may outlive the closing of its shard. Its connection must not remove the log when it ends.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_reader_that_ends_last_leaves_the_log() {
     let mut store = Visited::new();
@@ -137,7 +137,7 @@ async fn a_reader_that_ends_last_leaves_the_log() {
 
 /// A log that is removed without a checkpoint loses rows. That must affect only this shard.
 #[test]
-fn a_log_that_was_removed_is_missed() {
+fn a_removed_log_is_detected() {
     let mut store = Visited::new();
     store.write();
     store.close();
@@ -151,7 +151,7 @@ fn a_log_that_was_removed_is_missed() {
 /// A failed file is set aside with its log. The shard continues with a new file, which gets the frames that waited in
 /// memory.
 #[test]
-fn a_file_that_cannot_be_used_makes_room_for_a_new_one() {
+fn an_unusable_file_is_replaced_by_a_new_one() {
     let mut store = Visited::new();
     store.write();
     store.close();
@@ -171,9 +171,9 @@ fn a_file_that_cannot_be_used_makes_room_for_a_new_one() {
     assert_eq!((value_of(&shard, "k1"), value_of(&shard, "new").unwrap()), (None, b"v".to_vec()));
 }
 
-/// The first batch after a start was numbered 1, below the file's last: the loss of its log went unseen.
+/// Batch numbers must continue from the file's last one, or the loss of the log would go unnoticed.
 #[test]
-fn so_is_the_first_log_after_a_start_missed() {
+fn a_removed_log_is_detected_for_the_first_batch_after_a_start() {
     let mut store = Visited::new();
     (0..3).for_each(|_| store.write());
     let root = store.manager.root_dir().to_owned();
@@ -186,7 +186,7 @@ fn so_is_the_first_log_after_a_start_missed() {
     assert!(store.manager.sync_all().unwrap_err().to_string().contains("is gone"));
 }
 
-/// What waited for one locked file filled the memory for frames, and then no shard took writes.
+/// The frames of one locked file must not fill the memory for frames, or no shard would take writes.
 #[tokio::test]
 async fn a_locked_file_leaves_memory_to_the_others() {
     let (_dir, manager, locked) = opened();
@@ -200,7 +200,7 @@ async fn a_locked_file_leaves_memory_to_the_others() {
     (0..32).for_each(|n| commit(&manager, &put(locked.id(), &format!("k{n}"), "small", 2)));
 }
 
-/// After a restart `recover` kept a damaged file whose first pages were sound, and the shard was lost again at once.
+/// A damaged file whose first pages are sound opens without an error, so all its pages have to be checked.
 #[test]
 fn a_file_that_opens_may_be_damaged_all_the_same() {
     let mut store = Visited::new();

@@ -1,4 +1,5 @@
-//! Tests of local writes, which this node's clients see in place of the committed rows.
+//! Tests of local (*own*) writes: those that a node accepts without a quorum. Its clients see them in place of the committed rows until
+//! they are agreed on. The protocol, and so other nodes, never see them.
 
 use super::*;
 use crate::store::PageQuery;
@@ -8,12 +9,13 @@ fn watch(manager: &Store) -> Watch {
     manager.feed().watch(&a(), vec![String::new()], None, Arc::default()).unwrap()
 }
 
+/// Makes a local write of key `k` visible, with version `upd`.
 fn show(manager: &Store, value: &'static str, upd: i64) {
     manager.show(&a(), &key("k"), &Op::Put(Value::from(value)), Ballot(upd));
 }
 
 #[test]
-fn clients_see_it_until_something_as_new_is_committed_and_others_never() {
+fn only_clients_see_a_local_write_until_a_version_as_new_is_committed() {
     let (_dir, manager, shard) = opened();
     let watch = watch(&manager);
     // So that nothing leaves memory meanwhile.
@@ -37,9 +39,9 @@ fn clients_see_it_until_something_as_new_is_committed_and_others_never() {
     drop(hold);
 }
 
-/// Hiding a superseded local write also hid a newer write of the same key, or watchers were not told that it was gone.
+/// Hiding a superseded local write must not hide a newer one of the same key. Once it is hidden, watchers start over.
 #[test]
-fn it_is_hidden_where_it_is_still_what_was_overtaken() {
+fn a_local_write_is_hidden_only_if_its_version_matches() {
     let (_dir, manager, shard) = opened();
     let watch = watch(&manager);
     show(&manager, "own", 10);

@@ -1,8 +1,12 @@
 //! Tests of scrubbing one shard's file: reading, verifying and repairing it.
+//!
+//! A *scrub* finds rows that the disk or another program has changed. The *digest* holds the checksums of the rows, and "floor" is the
+//! GC floor, the ballot up to which tombstones may have been removed.
 
 use super::*;
 use crate::store::{RowRepair, Seen, StoredRow};
 
+/// Changes the file behind the store's back.
 fn tamper(shard: &Shard, sql: &str) {
     shard.wait_applied();
     let file = rusqlite::Connection::open(shard.path()).unwrap();
@@ -11,6 +15,7 @@ fn tamper(shard: &Shard, sql: &str) {
     shard.overlay().file_changed();
 }
 
+/// What a scrub sees of the key's row. A repair is made only if that is still the same.
 fn seen(shard: &Shard, name: &str) -> Option<Seen> {
     let key = key(name);
     Seen::of(&key, shard.stored(&key).unwrap().as_ref(), shard.gc_floor())
@@ -20,7 +25,7 @@ fn row(value: &'static str, upd: i64) -> StoredRow {
     StoredRow { op: Op::Put(value.into()), upd: Ballot(upd), ballot: Ballot(upd) }
 }
 
-/// Rows changed in the file, and the digest in memory went on as if they were not.
+/// The digest in memory does not notice rows that change in the file, until it is verified.
 #[test]
 fn a_digest_that_is_not_of_the_rows_is_corrected_while_the_shard_goes_on() {
     let (dir, manager, shard) = opened();
@@ -48,7 +53,7 @@ fn a_digest_that_is_not_of_the_rows_is_corrected_while_the_shard_goes_on() {
 }
 
 #[test]
-fn a_row_is_mended_if_it_is_what_was_compared_and_never_to_an_older_version() {
+fn a_row_is_repaired_only_if_unchanged_and_never_to_an_older_version() {
     let (_dir, manager, shard) = opened();
     commit(&manager, &put(&a(), "k", "bad", 5));
     shard.wait_applied();
@@ -83,7 +88,7 @@ fn a_row_is_mended_if_it_is_what_was_compared_and_never_to_an_older_version() {
 }
 
 #[test]
-fn below_the_floor_rows_are_brought_back_and_taken_away() {
+fn a_repair_restores_and_removes_rows_below_the_gc_floor() {
     let (dir, manager, shard) = opened();
     commit(&manager, &put(&a(), "added", "v", 5));
     shard.raise_floor(Ballot(100), &[]).unwrap();
@@ -106,7 +111,7 @@ fn below_the_floor_rows_are_brought_back_and_taken_away() {
 }
 
 #[test]
-fn rows_come_by_portions_with_what_waits_in_memory_and_only_what_was_agreed_on() {
+fn committed_rows_are_read_in_chunks_without_local_writes() {
     let (_dir, manager, shard) = opened();
     for n in 0..10 {
         commit(&manager, &put(&a(), &format!("k{n}"), "v", n + 1));
@@ -167,7 +172,7 @@ fn when_it_was_scrubbed_outlives_the_process() {
     assert_eq!(manager.open(&a()).unwrap().scrubbed().unwrap(), 1_700_000_000);
 }
 
-/// Values counted towards the limit, so a scrub was not told of the deletions at the end of a full page.
+/// If values counted towards the limit, a scrub would miss the deletions at the end of a full page.
 #[test]
 fn the_limit_of_deletions_counts_no_values() {
     let (_dir, manager, shard) = opened();

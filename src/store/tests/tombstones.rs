@@ -1,10 +1,13 @@
 //! Tests of tombstones and their garbage collection.
+//!
+//! A *tombstone* records a deletion. Raising the *GC floor* removes the tombstones with ballots up to it. Most tests raise it to 100.
 
 use super::*;
 use crate::store::digest::Summary;
 use crate::store::feed::Cut;
 use crate::types::Expiry;
 
+/// A deletion with version `upd`, chosen at `ballot`. A higher ballot means that a later round chose it again.
 fn del(name: &str, upd: i64, ballot: i64) -> Frame {
     frame(&a(), name, Op::Del, upd, ballot)
 }
@@ -16,7 +19,8 @@ fn rows_in_file(shard: &Shard, table: &str) -> Vec<String> {
     keys.collect::<Result<_, _>>().unwrap()
 }
 
-/// One whose deletion is at the floor, one above it, one that was chosen again above it, and rows of both ages.
+/// Commits values below ("old") and above ("new") a floor of 100, and tombstones at it ("gone"), above it ("later"), and chosen again
+/// above it ("again") and below it ("twice").
 fn fill(manager: &Arc<Store>) {
     let shard = a();
     for frame in [put(&shard, "old", "v", 5), put(&shard, "new", "v", 500), put(&shard, "gone", "v", 6)] {
@@ -28,7 +32,7 @@ fn fill(manager: &Arc<Store>) {
 }
 
 #[test]
-fn what_is_not_above_the_floor_is_forgotten() {
+fn tombstones_up_to_the_gc_floor_are_removed() {
     let (_dir, manager, shard) = opened();
     fill(&manager);
     let before = shard.digest().unwrap();
@@ -56,9 +60,9 @@ fn what_is_not_above_the_floor_is_forgotten() {
     assert_eq!((shard.gc_floor(), shard.digest().unwrap().floor()), (Ballot(100), Ballot(100)));
 }
 
-/// The ballot of a row went with a deletion that another program had left beside it: an older round could have replaced the row.
+/// Another program may leave a tombstone beside a live row. If the row's ballot went with it, an older round could replace the row.
 #[test]
-fn a_row_keeps_its_ballot_when_a_deletion_beside_it_is_forgotten() {
+fn a_row_keeps_its_ballot_when_a_tombstone_beside_it_is_removed() {
     let (_dir, manager, shard) = opened();
     commit(&manager, &frame(&a(), "k", Op::Put(Value::from("v")), 5, 50));
     shard.wait_applied();
@@ -90,7 +94,7 @@ fn the_floor_and_the_digest_outlive_the_process() {
     }
 }
 
-/// Nodes that forgot at different floors, and one that forgot more than it had to, hold the same.
+/// Nodes with different GC floors agree if their values do. With the same floor, tombstones above it are compared too.
 #[test]
 fn what_lies_below_the_floor_is_not_compared() {
     let ((_dir, first, one), (_other_dir, second, other)) = (opened(), opened());
@@ -108,7 +112,7 @@ fn what_lies_below_the_floor_is_not_compared() {
 }
 
 #[test]
-fn more_than_goes_into_one_transaction_is_forgotten() {
+fn more_tombstones_than_fit_into_one_transaction_are_removed() {
     let (_dir, manager, shard) = opened();
     for n in 0..20_000 {
         commit(&manager, &del(&format!("k{n:05}"), 1 + n % 10, 1 + n % 10));
@@ -134,7 +138,7 @@ fn rows_that_were_deleted_elsewhere_go_if_they_are_not_newer() {
     assert_eq!(shard.digest().unwrap(), digest_of_rows(&shard));
 }
 
-/// What two replicas compare before they forget: rows of versions up to there, whatever came since.
+/// What two replicas compare before they raise the GC floor: the rows up to some version, whatever came since.
 #[test]
 fn old_rows_are_compared_apart_from_new_ones() {
     let ((_dir, first, one), (_other_dir, second, other)) = (opened(), opened());
@@ -146,16 +150,16 @@ fn old_rows_are_compared_apart_from_new_ones() {
     assert_eq!(old(&one, 0), old(&other, 0));
     commit(&second, &del("old", 399, 399));
     assert_eq!(old(&one, 0).differing(&old(&other, 0)).iter().collect::<Vec<_>>(), [bucket_of("old")]);
-    // One of them has forgotten already.
+    // One of them has raised its floor already.
     commit(&first, &del("old", 399, 399));
     one.raise_floor(Ballot(100), &[]).unwrap();
     assert_ne!(old(&one, 0), old(&other, 0));
     assert_eq!(old(&one, 100), old(&other, 100));
 }
 
-/// A file kept the size that it once had, though nothing was left in it.
+/// A file shrinks once its last tombstones are removed.
 #[test]
-fn a_file_without_rows_gives_its_room_back() {
+fn a_file_without_rows_shrinks() {
     let (_dir, manager, shard) = opened();
     let large = Value::from(vec![b'v'; 64 * 1024]);
     for n in 0..100 {

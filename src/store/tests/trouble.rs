@@ -1,4 +1,5 @@
-//! Full disks and failed writes.
+//! Tests of the store on a full disk and after failed writes. A full disk loses nothing and is retried. A fatal error *spoils* (poisons)
+//! the shard, which then repeats that error to every caller.
 
 use std::process::Command;
 use std::sync::atomic::Ordering;
@@ -34,6 +35,7 @@ impl Drop for SmallDisk {
     }
 }
 
+/// Writes a file at `path` until the disk is full.
 fn fill(path: &Path) {
     use std::io::Write;
     let mut file = fs::File::create(path).unwrap();
@@ -91,7 +93,7 @@ async fn a_failed_write_spoils_the_shard_with_its_first_error() {
     assert_eq!(shard.get("k").await.unwrap_err().to_string(), first);
     assert_eq!(manager.sync_all().unwrap_err().to_string(), first);
     let trouble = manager.trouble().unwrap();
-    // It is shown at the admin port, and to clients of other shards: it named the shard, and its file.
+    // It is shown at the admin port and to clients of other shards, so it must name neither the shard nor its file.
     assert!(trouble.contains("broken") && !trouble.contains("a.db") && !trouble.contains("_/a"), "{trouble}");
     assert!(first.contains("a.db"), "{first}");
     // Neither closing nor opening it again cures it: what the lost frames left undone is not known here.
@@ -124,9 +126,9 @@ async fn a_full_memory_refuses_writes() {
     assert_eq!(value_of(&shard, "k256").unwrap(), b"small");
 }
 
-/// A shard's file was taken away, and the log beside it stayed: the next file of that name took it for its own.
+/// If a shard's file is removed and its log stays, the next file of that name must not take the log for its own.
 #[tokio::test]
-async fn the_log_of_a_file_that_is_gone_is_not_the_next_one_s() {
+async fn a_new_file_ignores_the_log_of_a_removed_one() {
     let dir = tempfile::tempdir().unwrap();
     let (db, log) = (dir.path().join("acme/a.db"), dir.path().join("acme/a.db-wal"));
     let manager = Store::new(dir.path()).unwrap();
@@ -165,22 +167,22 @@ async fn a_failed_sync_spoils_the_shard() {
     assert_eq!(manager.sync_all().unwrap_err().to_string(), first);
     assert_eq!(shard.get("k").await.unwrap_err().to_string(), first);
     assert_eq!(manager.failure().unwrap().to_string(), first);
-    // Nor is it forgotten with what nobody uses.
+    // The error also outlasts the eviction of the idle shard.
     drop(shard);
     manager.evict_idle();
     assert_eq!(manager.open_shard_count(), 0);
     assert_eq!(manager.get(&id("acme", "a")).await.unwrap_err().to_string(), first);
 }
 
-/// NFS reports a full disk at the sync. The sync was then retried, and succeeded without writing the pages.
+/// NFS reports a full disk at the sync. A retry would succeed without writing the pages.
 #[test]
-fn a_sync_that_found_no_room_is_not_tried_again() {
+fn a_sync_that_fails_on_a_full_disk_is_not_retried() {
     let (dir, manager) = store();
     let full = |doing| Error::io(doing, dir.path(), std::io::ErrorKind::StorageFull.into());
     assert!(manager.is_passing(&full("creating")) && !manager.is_passing(&full(crate::store::error::SYNCING)));
 }
 
-/// SQLite calls a quota an I/O error, which cost the shard its file. `/dev/full` leaves an `errno` of that kind.
+/// SQLite calls a quota an I/O error, which must not cost the shard its file. `/dev/full` leaves an `errno` of that kind.
 #[test]
 fn errno_tells_a_full_disk_from_a_broken_one() {
     let (dir, manager) = store();
@@ -192,9 +194,9 @@ fn errno_tells_a_full_disk_from_a_broken_one() {
     }
 }
 
-/// A step of shrinking needed half a megabyte. With less it failed forever, and its log kept the remaining space.
+/// A step of shrinking usually takes half a megabyte, but must also work with less.
 #[test]
-fn a_file_shrinks_with_next_to_no_room() {
+fn a_file_shrinks_with_almost_no_free_space() {
     let Some(disk) = SmallDisk::mount("16m") else { return };
     let manager = Store::new(disk.path()).unwrap();
     manager.with_replicator(Arc::new(Durable));

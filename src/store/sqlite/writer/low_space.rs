@@ -29,6 +29,7 @@ const FREE_SHARE_KEPT: u64 = 8;
 /// meanwhile.
 const REWRITTEN_BYTES_MAX: u64 = 64 * 1024 * 1024;
 
+/// The page size, the numbers of used and of free pages, and whether incremental vacuum is on.
 const PAGES: &str = "\
     SELECT page_size, page_count - freelist_count, freelist_count, auto_vacuum = 2 \
     FROM pragma_page_size, pragma_page_count, pragma_freelist_count, pragma_auto_vacuum";
@@ -97,6 +98,7 @@ impl Writer {
         step
     }
 
+    /// Whether the file still needs this frame, because its row is older or missing.
     fn lacks(&self, frame: PlacedFrame<'_>, filed: impl Fn(&Key) -> InFile) -> Result<bool, Error> {
         let stored = filed(frame.key).or_read(|| queries::point(&self.conn, frame.key));
         let stored = stored.map_err(Error::sqlite("reading", &self.path))?;
@@ -109,6 +111,7 @@ impl Writer {
     pub(crate) fn shrink(&mut self, budget: &DiskBudget) -> Result<(Shrunk, u64), Error> {
         let pages = self.conn.query_row(PAGES, [], |row| <(u32, u32, u32, bool)>::try_from(row));
         let (page, used, free, is_incremental) = pages.map_err(Error::sqlite("sizing", &self.path))?;
+        // From here on, all three are in bytes.
         let [page, used, free] = [1, used, free].map(|pages| u64::from(pages) * u64::from(page));
         let is_large = free > FREE_BYTES_KEPT.max(used / FREE_SHARE_KEPT);
         let reusable = if is_incremental { 0 } else { free };

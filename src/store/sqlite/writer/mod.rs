@@ -1,5 +1,9 @@
 //! The single write connection of a shard file. It applies frames, raises the GC floor, repairs rows, and runs all
 //! checkpoints.
+//!
+//! *Frames* are committed changes. The *GC floor* is the ballot up to which tombstones may be removed. The *log* is SQLite's write-ahead
+//! log, and a *checkpoint* copies it into the file. The writer also keeps the *digest*, the checksums of the rows that peers compare, up
+//! to date with every change.
 
 mod fault;
 mod low_space;
@@ -66,6 +70,7 @@ pub(crate) struct Writer {
     path: PathBuf,
     /// The busy timeout: how long to wait for another program's lock.
     patience: Duration,
+    /// Whether the connection is set to sync each commit (`synchronous = FULL`).
     syncs_commits: bool,
     /// Something was written since the last [`Writer::sync`].
     is_unsynced: bool,
@@ -172,6 +177,7 @@ impl Writer {
         Ok(())
     }
 
+    /// The transaction of `apply_together`. Returns each frame's bucket and change to the digest, and whether the digest was saved too.
     fn try_apply(
         &mut self,
         batch: u64,
@@ -430,6 +436,7 @@ impl Writer {
 
     /// How much of the log is not in the file yet, in bytes.
     fn log_bytes(&self) -> rusqlite::Result<u64> {
+        // Column 1 is the number of pages in the log, and column 2 the number already copied into the file.
         let pages = |row: &rusqlite::Row<'_>| Ok(row.get::<_, i64>(1)? - row.get::<_, i64>(2)?);
         let pages = self.conn.query_row("PRAGMA wal_checkpoint(NOOP)", [], pages)?;
         Ok(u64::try_from(pages).unwrap_or(0) * PAGE_BYTES)
