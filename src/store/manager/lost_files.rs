@@ -19,8 +19,7 @@ use crate::types::ShardId;
 
 impl Store {
     /// Starts using the roster, the record of which shard files should exist. From now on a deleted or emptied file counts as failed,
-    /// even if that
-    /// happened before this start.
+    /// even if that happened before this start.
     pub(crate) async fn keep_roster(self: &Arc<Self>) -> Result<(), Error> {
         let this = Arc::clone(self);
         let read = move || {

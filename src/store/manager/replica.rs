@@ -66,8 +66,7 @@ impl Store {
     }
 
     /// Makes a local write (one accepted without a quorum) with version `upd` visible to clients and watchers, until this or a higher
-    /// version is
-    /// committed. The file must hold nothing as new. Opens no file.
+    /// version is committed. The file must hold nothing as new. Opens no file.
     pub fn show(&self, id: &ShardId, key: &Key, op: &Op, upd: Ballot) {
         let shard = self.shard(id);
         shard.state.overlay.show(key, op.clone(), upd, || self.context.feed.push_own(id, key, op, upd));

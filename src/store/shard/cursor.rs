@@ -119,8 +119,7 @@ impl Shard {
 }
 
 /// Encodes a row number as a cursor: twice its magnitude, plus one unless it is positive, so never zero. Small numbers stay small,
-/// because some clients parse cursors as
-/// floats.
+/// because some clients parse cursors as floats.
 fn cursor(number: i64) -> u64 {
     let magnitude = number.unsigned_abs();
     if number > 0 { magnitude.saturating_mul(2) } else { magnitude.saturating_mul(2).saturating_add(1) }

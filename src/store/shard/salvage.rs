@@ -1,6 +1,5 @@
 //! Salvages whatever this node still has of a shard, even if its file is damaged or its copy is inconsistent (may hold part of a
-//! transaction),
-//! for a backup that cannot wait for other nodes.
+//! transaction), for a backup that cannot wait for other nodes.
 //!
 //! ```text
 //!   a sound file ───► page by page, as in backup.rs, consistent or not
