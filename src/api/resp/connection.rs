@@ -1,6 +1,9 @@
 //! The state of one RESP connection: splits its input into commands, runs them concurrently if they allow it, and replies in order.
 //!
 //! [`Connection::dispatch`] makes all the decisions and never waits; [`serve`](super::serve) waits and decides nothing.
+//!
+//! A command is answered at once, or joins `running` with a slot reserved for its reply. If it has to wait for earlier commands (see
+//! `Order`), it is `held_back` and nothing behind it is parsed. Nothing starts while too much is in flight or unread (`is_full`).
 
 use std::collections::HashSet;
 use std::future::Future;
@@ -68,7 +71,7 @@ const ARG_BYTES: usize = size_of::<Key>() + size_of::<Range<usize>>();
 pub(super) enum Order {
     /// Those on this key.
     Key(Address),
-    /// Those that cannot follow it in the [`Sequence`].
+    /// Those that cannot follow it in the [`Sequence`], the connection's pipeline of scripts, transactions and moves.
     Sequence,
     /// All.
     Alone,
@@ -120,8 +123,9 @@ pub(super) struct Connection {
     answer_share: Option<Share>,
     /// Why the command being read is discarded, if the reason is not its size.
     turned_away: Option<ApiError>,
+    /// The keys that have a command of this connection in flight.
     pub(super) busy_keys: HashSet<Address, Seeded>,
-    /// The number of edits in flight on each busy key that has only edits in flight.
+    /// The number of edits (read-modify-write commands) in flight on each busy key that has only edits in flight.
     pub(super) queued_edits: KeyMap<Address, usize>,
     pub(super) subscriptions: Option<Box<Subscriptions>>,
     /// The connection has to wait until the peers have processed what it has subscribed to or published.
@@ -133,7 +137,7 @@ pub(super) struct Connection {
     /// That command is a blocking pop of a TCP client, and the memory budget allows reading the input after it.
     pub(super) reads_ahead: bool,
     pub(super) sequence: Sequence,
-    /// Counts the connection as a worker, from its first blocking pop on.
+    /// Counts the connection as a worker (a job queue consumer, see `workers.rs`), from its first blocking pop on.
     pub(super) worker: Option<CountGuard>,
     /// A command was refused with `LOADING`. So is the rest of its pipeline, because clients resend the whole pipeline.
     pub(super) is_loading: bool,
@@ -143,6 +147,7 @@ pub(super) struct Connection {
     pub(super) starved: bool,
     /// The client will send no more, or the connection has stopped reading.
     pub(super) input_ended: bool,
+    /// The input broke the protocol, so nothing more of it is parsed.
     garbage: bool,
     /// The trace span of the command that was read last, until the command is answered or its job takes the span over.
     span: Option<TraceSpan>,
@@ -250,10 +255,12 @@ impl Connection {
         self.starved && !self.input_ended && (self.parser.is_midway() || !self.input.is_empty())
     }
 
+    /// True if no further command may start for now.
     pub(super) fn is_full(&self) -> bool {
         self.in_flight.is_full(|| self.caller.is_congested(&self.session.keyspace.shard.org)) || self.is_output_full()
     }
 
+    /// True if no more replies should be produced for now: too many wait for the client, or the time slice is used up.
     pub(super) fn is_output_full(&self) -> bool {
         self.replies.bytes() >= OUTPUT_BYTES_MAX || self.slice.is_overdrawn() || self.backlog.met().is_some()
     }
@@ -352,6 +359,7 @@ impl Connection {
             let typed;
             let (bytes, args) = match self.parser.next(&self.input) {
                 Ok(Step::Incomplete) => {
+                    // The pipeline has ended once the input is used up outside a transaction.
                     self.is_loading &= !self.input.is_empty() || self.admission.is_in_multi();
                     self.starved = true;
                     return None;
@@ -421,6 +429,7 @@ impl Connection {
         None
     }
 
+    /// Whether the executor may send this request to another node, which needs a copy of its arguments.
     fn may_be_forwarded(&self, request: &Request) -> bool {
         let service = self.caller.service();
         service.peers.get().is_some()
@@ -609,6 +618,7 @@ impl Connection {
         self.answer(|reply| reply.failure(error));
     }
 
+    /// Replies with an error to a command that was parsed, and counts it as failed.
     pub(super) fn refuse(&mut self, refusal: &Refusal) {
         self.tallies().failed.add(1);
         self.reject(refusal);

@@ -60,6 +60,7 @@ impl Answered {
         Self { error: reply.error_label(), out, ..Self::default() }
     }
 
+    /// Like `new`, for a computation that may stop. Its partial reply is then dropped.
     pub(super) fn unless_stopped(
         version: Version,
         write: impl FnOnce(&mut Reply<'_>) -> Result<(), Stop>,

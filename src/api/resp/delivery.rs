@@ -12,6 +12,7 @@ impl Connection {
         self.session.version == Version::Resp2 && self.subscriptions.is_some()
     }
 
+    /// Subscribes or unsubscribes. If the change has to pause, for the client or for other tasks, the rest comes back as `NotYet`.
     pub(super) fn pubsub(&mut self, mut change: Pubsub) -> Begun {
         while self.subscriptions.as_mut().is_some_and(|subscriptions| subscriptions.owes_before(&mut change)) {
             if self.is_full() {
@@ -74,10 +75,12 @@ impl Connection {
         }
     }
 
+    /// Whether there is space for invalidations. They get twice the limit of replies, so that replies do not crowd them out.
     pub(super) fn takes_invalidations(&self) -> bool {
         self.replies.bytes() < 2 * OUTPUT_BYTES_MAX && self.backlog.met().is_none() && !self.session.ended
     }
 
+    /// Writes one chunk of the subscriptions' messages.
     fn deliver_portion(&mut self) {
         let Some(subscriptions) = &mut self.subscriptions else { return };
         let mut cut = Ok(());

@@ -1,4 +1,8 @@
 //! Decides when a connection's next request may start, and routes it to the code that runs it.
+//!
+//! A command on one key waits only for earlier commands on that key. Most others run *alone*: after all earlier commands, and before all
+//! later ones. Scripts, transactions and moves need not wait for each other, because the executor keeps them in order; those in flight are
+//! the connection's *sequence*. An *edit* is a read-modify-write command on one key, such as `HSET`.
 
 use std::sync::Arc;
 
@@ -28,6 +32,7 @@ const LONG_COMMAND_BYTES: usize = 256 * 1024;
 impl Connection {
     /// Starts a request whose command had this many `bytes`, unless it has to wait for earlier commands.
     pub(super) fn begin(&mut self, request: Request, bytes: usize) -> Begun {
+        // `is_sequenced`: the request is of a kind that joins the sequence. `follows`: it may start behind those that are in it now.
         let is_sequenced = fits_sequence(&request, bytes) && self.may_sequence();
         let follows = is_sequenced && !self.sequence.is_empty() && self.sequence.has_capacity();
         if self.alone || !(self.sequence.is_empty() || follows || passes_sequence(&request)) {
@@ -110,6 +115,7 @@ impl Connection {
         }
     }
 
+    /// Whether a plain write has to go through the executor, because batches are using its key or the key is hot.
     fn has_to_queue(&self, at: &Address) -> bool {
         self.session.writes == Consistency::Quorum && self.shared.executor.is_in_use(at, self.caller.service())
     }
@@ -190,7 +196,7 @@ impl Connection {
         }
     }
 
-    /// The selected database number does not change, as in Redis.
+    /// Switches to the login's token and shard. The selected database number does not change, as in Redis.
     fn log_in(&mut self, login: &Login) -> Result<(), ApiError> {
         let (named, current) = (login.keyspace.as_ref(), &self.session.keyspace);
         let caller = self.caller.log_in(named.and_then(Keyspace::only), login.token);
@@ -251,6 +257,7 @@ impl Connection {
         }
     }
 
+    /// Counts the connection as a job queue consumer of the pop's shard. That shard's commands then wait out outages (`workers.rs`).
     fn count_as_worker(&mut self, pop: &BlockingPop) {
         let Some(Ok(shard)) = pop.wait.keys.first().map(|key| self.session.keyspace.shard_of(key.as_str())) else {
             return;
@@ -299,7 +306,7 @@ fn order_of(sequence: Option<&SequenceTag>) -> Order {
     if sequence.is_some() { Order::Sequence } else { Order::Alone }
 }
 
-/// Runs work whose duration is proportional to the length of a command.
+/// Runs work whose duration is proportional to the length of a command. During a long one, another thread serves other connections.
 fn at_length<T>(bytes: usize, work: impl FnOnce() -> T) -> T {
     if bytes >= LONG_COMMAND_BYTES { crate::blocking::in_place(work) } else { work() }
 }

@@ -7,6 +7,7 @@ use crate::types::Value;
 /// The reply of `RESTORE` if it may not replace an existing value.
 pub(super) const BUSY_KEY: &str = "BUSYKEY Target key name already exists.";
 
+/// A command with wrong arguments. The reply is `refusal`, unless the state of its key decides otherwise.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Faulty {
     pub(super) refusal: Refusal,

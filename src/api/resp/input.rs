@@ -41,10 +41,12 @@ impl ReadBuffer {
     pub(super) fn wanted(&self, needed: Option<usize>) -> usize {
         let (length, capacity) = (self.len(), self.capacity());
         match needed {
+            // Nearly full: grow towards the announced length, and at least by one read or a quarter.
             Some(needed) if capacity - length < SPARE_BYTES_MIN => {
                 let believed = (needed + SPARE_BYTES_MIN).min(length * GROWTH_MAX);
                 believed.max(length + READ_BYTES.max(length / 4))
             }
+            // Large and at most a quarter used: shrink.
             _ if capacity > 2 * READ_BYTES && length.max(needed.unwrap_or(0)) <= capacity / 4 => length + READ_BYTES,
             _ => capacity,
         }
@@ -72,7 +74,7 @@ mod tests {
     /// Regression test: half-sent commands took three times their limit, because a buffer doubled, and kept its size after its command
     /// was discarded.
     #[test]
-    fn a_buffer_is_little_larger_than_its_command_and_shrinks_behind_it() {
+    fn a_buffer_grows_only_to_its_command_and_shrinks_afterwards() {
         let mut input = ReadBuffer::new(vec![0; 30]);
         assert!(input.wanted(Some(1_100_000)) < 2 * READ_BYTES, "a claim alone takes nothing");
         for _ in 0..3 {

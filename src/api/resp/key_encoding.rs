@@ -41,6 +41,7 @@ pub(super) fn prefix_of(literal: &[u8]) -> &str {
     literal.utf8_chunks().next().and_then(|chunk| chunk.valid().split(['\0', MARK]).next()).unwrap_or_default()
 }
 
+/// Escapes the bytes that a stored key cannot hold.
 fn spell(bytes: &[u8]) -> String {
     let escape = |text: &mut String, bytes: &[u8]| {
         for byte in bytes {

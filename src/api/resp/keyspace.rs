@@ -1,8 +1,8 @@
 //! Maps the keys of a connection to shards. Pure.
 //!
-//! Normally every key lives in the connection's shard, whatever its name. The exception is a connection that has logged in as
-//! `<org>/*`. There, a key in the canonical layout (`wf/payments/…`) lives in the namespace that it names, and any other key in
-//! `default`.
+//! Normally every key lives in the connection's shard, whatever its name. The exception is an *org-wide* connection, one that has logged in
+//! as `<org>/*`. There, a key of the form `<kind>/<namespace>/…` lives in the namespace that it names, if its kind is one of
+//! `CANONICAL_KINDS`: `wf/payments/1` lives in `payments`. Any other key lives in `default`.
 //!
 //! Database 3 of the namespace `ns` is the namespace `ns.3`, and database 0 is `ns` itself.
 
@@ -31,7 +31,7 @@ pub(super) struct Keyspace {
 }
 
 impl Keyspace {
-    /// Before a login: the sentinel org's default namespace.
+    /// Before a login: the shard `_/default`. `_` is the *sentinel* org, which stands in while no org is named.
     pub(super) fn before_login() -> Self {
         Self {
             shard: ShardId { org: Org::sentinel(), namespace: Namespace::default_name() },
@@ -64,7 +64,7 @@ impl Keyspace {
         self.database
     }
 
-    /// The shard of database 0, which the user named.
+    /// The shard of database 0, which the user named. Unrelated to a shard's home node.
     pub(super) fn home(&self) -> ShardId {
         let name = self.shard.namespace.as_str().rsplit_once('.').filter(|_| self.database > 0);
         let namespace = name.and_then(|(name, _)| Namespace::parse(name).ok());
@@ -111,6 +111,7 @@ impl Keyspace {
     }
 }
 
+/// The namespace that holds this database of `namespace`.
 fn numbered(namespace: Namespace, database: u8) -> Result<Namespace, ApiError> {
     if database == 0 {
         return Ok(namespace);
@@ -140,11 +141,12 @@ mod tests {
         Keyspace::of_user(user.as_bytes()).unwrap().unwrap()
     }
 
+    /// The shard in which `key` lives for a connection of this user, or the error.
     fn place(user: &str, key: &str) -> String {
         of(user).shard_of(key).map_or_else(|error| error.resp_line(), |shard| shard.to_string())
     }
 
-    /// Regression test: `SET id/42 alice` silently went to a namespace 42, and `SET id/user:7/x` was an error.
+    /// `SET id/42 alice` must not go to a namespace 42, nor `SET id/user:7/x` fail, unless the user asked for keys to name namespaces.
     #[test]
     fn only_an_org_wide_connection_sends_keys_elsewhere() {
         for key in ["id/42", "id/user:7/x", "idem/0b2f-1c/x", "ns/a", "wf/mail/1", "k", "wf/"] {

@@ -20,6 +20,7 @@ const AT_HAND_WITHIN: Duration = Duration::from_millis(250);
 /// The most large shards whose last counts are cached.
 const KEPT_MAX: usize = 1_024;
 
+/// The cache of key counts. Counting reads the whole shard, and client libraries send `INFO` whenever they connect.
 #[derive(Debug, Default)]
 pub(super) struct KeptCounts {
     /// The last counts of large shards, each with the time until which it is valid.
@@ -73,6 +74,7 @@ pub(super) async fn at_hand(context: &Context) -> Vec<String> {
         let shard = &keyspace.shard;
         if caller.may(Want::Read(shard)) && service.replicator.holds(shard) {
             let counted = tokio::time::timeout(deadline.left(), count_or_recall(context, shard)).await;
+            // Asking for time zero returns the cached count even if it is out of date.
             let counted = counted.unwrap_or_else(|_| context.shared.key_counts.get(shard, Duration::ZERO));
             lines.extend(counted.and_then(|counts| line(keyspace.database(), counts)));
         }
@@ -80,6 +82,7 @@ pub(super) async fn at_hand(context: &Context) -> Vec<String> {
     lines
 }
 
+/// The shard's cached count if that is still valid, or else a new one.
 async fn count_or_recall(context: &Context, shard: &ShardId) -> Option<KeyCounts> {
     let (service, shared) = (context.caller.service(), Arc::clone(&context.shared));
     let (found, clock) = (service.store().find(shard).await.ok()??, Arc::clone(&service.clock));

@@ -103,7 +103,7 @@ pub(super) struct Shared {
     scripts: Scripts,
     trackers: Trackers,
     executor: Executor,
-    /// The connections that are [`workers`].
+    /// Counts, per shard, the connections that are [`workers`]: job queue consumers, known by their blocking pops.
     workers: Arc<ShardCounts>,
 }
 

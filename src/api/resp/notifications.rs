@@ -10,9 +10,9 @@
 //!
 //! The 0 is the database. A pattern that does not name a database reports on the selected one.
 //!
-//! A subscription stays with the shard that the connection had selected when it subscribed. A channel or pattern that spells out a key
-//! of the canonical layout stays with the namespace that the key names. As in Redis, changes made while no client is subscribed are not
-//! reported later, and a subscriber that reads too slowly is disconnected.
+//! A subscription stays with the shard that the connection had selected when it subscribed. After a login as `<org>/*`, a channel or
+//! pattern whose key names a namespace (`wf/mail/…`, see `keyspace.rs`) stays with that namespace. As in Redis, changes made while no
+//! client is subscribed are not reported later, and a subscriber that reads too slowly is disconnected.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
@@ -61,6 +61,7 @@ struct Origin {
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Source {
     origin: Origin,
+    /// Only changes of keys with this prefix can match.
     prefix: String,
     /// Empty for a channel.
     glob: Glob,
@@ -242,6 +243,7 @@ impl Notifications {
     }
 }
 
+/// The Redis event names under which a change is reported.
 fn event_names(event: &Event) -> Vec<&'static str> {
     match &event.op {
         Op::Put(value) if value.causes().names().next().is_some() => {
@@ -276,7 +278,8 @@ fn named_database(literal: &[u8]) -> Option<u8> {
     database(rest.split(|byte| *byte == b'_').next()?).ok()
 }
 
-/// The source of the changes that the channel or pattern `name` reports, on a connection with this keyspace.
+/// The source of the changes that the channel or pattern `name` reports, on a connection with this keyspace. `None` if it cannot match any
+/// keyspace notification.
 fn source(by: By, name: &[u8], keyspace: &Keyspace) -> Result<Option<Source>, Refusal> {
     let literal = if by == By::Pattern { glob::literal_prefix(name) } else { name.to_vec() };
     if literal.first().is_some_and(|first| *first != b'_') {
@@ -311,6 +314,7 @@ fn source(by: By, name: &[u8], keyspace: &Keyspace) -> Result<Option<Source>, Re
 mod tests {
     use super::*;
 
+    /// The namespace and the key prefix that a subscription of the user `acme/*` watches.
     fn found(by: By, name: &str) -> Option<(String, String)> {
         let keyspace = Keyspace::of_user(b"acme/*").unwrap().unwrap();
         let source = source(by, name.as_bytes(), &keyspace).ok()??;
@@ -318,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn channels_and_patterns_say_where_to_look() {
+    fn a_subscription_watches_the_namespace_and_prefix_that_it_names() {
         let at = |namespace: &str, prefix: &str| Some((namespace.to_owned(), prefix.to_owned()));
         for (by, name, expected) in [
             (By::Channel, "__keyspace@0__:a", at("default", "a")),

@@ -15,6 +15,7 @@ pub(super) fn shortest(number: f64) -> String {
     let text = format!("{number:e}");
     let Some((digits, exponent)) = parts(&text) else { return text.to_lowercase() };
     let count = i32::try_from(digits.bytes().filter(u8::is_ascii_digit).count()).unwrap_or(i32::MAX);
+    // The number is its digits, read as an integer, times 10^shift. The thresholds for using an exponent are those of Redis.
     let shift = exponent - count + 1;
     let is_plain = if shift >= 0 { exponent < count + 7 } else { shift > -7 || exponent.abs() < 4 };
     if is_plain { number.to_string() } else { format!("{digits}e{exponent:+}") }
@@ -54,6 +55,7 @@ pub(super) fn leading(text: &[u8]) -> Option<(f64, usize)> {
     }
 }
 
+/// Like `leading`, for a text without a sign.
 fn magnitude(text: &[u8]) -> Option<(f64, usize)> {
     let words = [("infinity", f64::INFINITY), ("inf", f64::INFINITY), ("nan", f64::NAN)];
     if let Some((word, number)) = words.into_iter().find(|(word, _)| begins(text, word)) {

@@ -1,5 +1,5 @@
-//! The kinds of operation that a command on keys is parsed into, and their one implementation, which runs on a [`TransactionBuffer`] (the
-//! transaction buffer). Pure.
+//! The kinds of operation that a command on keys is parsed into, and their one implementation. It runs on a [`TransactionBuffer`], a
+//! private copy of the rows that records what is read and written. Pure.
 //!
 //! [`Operation::apply`] defines what each kind means, whether in a transaction, in a script or alone. `shortcuts.rs` has faster paths
 //! to the same result for the kinds that need no copy of the rows.
@@ -50,10 +50,13 @@ pub(super) enum Several {
     Atomic(Vec<Key>, Program),
     /// Only reads. Outside a transaction, it has the same consistency as the connection's other reads.
     Query(Vec<Key>, Program),
+    /// Reads each key separately, as `MGET` and `EXISTS` do.
     ReadEach(Vec<Key>, Tally),
     /// Answers how many of the keys had a value.
     DeleteEach(Vec<Key>),
+    /// `MSET`.
     PutEach(Vec<(Key, Value)>),
+    /// Has wrong arguments, but the reply still depends on its key.
     Faulty(Key, Faulty),
     /// Waits until there is an element to take, unless it is part of a transaction or a script.
     Blocking(Arc<BlockingPop>),
@@ -185,6 +188,7 @@ pub(super) struct Answer {
 pub(super) enum Needs {
     /// Only whether the update's condition held.
     Condition,
+    /// The whole outcome, with the rows before and after.
     Outcome,
     /// The previous string. The update must not change a collection.
     ValueBefore,
@@ -233,6 +237,7 @@ pub(super) struct Workspace<'a> {
     pub(super) keyspace: &'a Keyspace,
     /// The shard of the transaction buffer, and the function that loads its other keys. `None` for edits and queries.
     pub(super) unnamed: Option<(&'a ShardId, Fetch<'a>)>,
+    /// Provides the pages of large collections, and accounts for the command's memory.
     pub(super) supply: &'a Arc<PageSupply>,
     /// The key that a blocking pop is trying, outside a transaction.
     pub(super) source: Option<&'a Key>,

@@ -47,6 +47,7 @@ impl Workspace<'_> {
         let bytes_max = bytes_max.min(self.supply.memory_bounds().transaction);
         // Two copies: the flat form, and the dump or the new pages made from it.
         self.hold(MemoryUse::Copies, 2 * form.weight().min(bytes_max))?;
+        // Flattening is charged 8 steps a byte.
         self.budget.pay(8 * form.weight())?;
         let too_large = || {
             ApiError::TooLarge(format!(

@@ -55,8 +55,11 @@ pub(super) struct Parser {
     /// The length of the argument whose header was read.
     bulk: Option<usize>,
     args: Vec<Range<usize>>,
+    /// The total length of the arguments so far.
     args_bytes: usize,
+    /// The length of the longest argument so far, not counting the dump of a `RESTORE`.
     longest: usize,
+    /// The command is being discarded as it arrives.
     skipping: bool,
 }
 
@@ -246,6 +249,7 @@ pub(super) fn parse_i64(text: &[u8]) -> Option<i64> {
     if digits.is_empty() || digits.len() > 19 || leading_zero || (negative && digits == b"0") {
         return None;
     }
+    // The sum is built as a negative number, because `i64::MIN` has no positive counterpart.
     let mut number = 0_i64;
     for digit in digits {
         let digit = i64::from(digit.checked_sub(b'0').filter(|digit| *digit <= 9)?);
@@ -324,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_command_is_told_apart_from_what_is_not_all_there() {
+    fn malformed_input_is_an_error_and_incomplete_input_is_not() {
         for (bytes, why) in [
             (&[b'x'; INLINE_BYTES_MAX + 1][..], "too big inline request"),
             (b"*x\r\n", "invalid multibulk length"),
@@ -346,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_too_large_is_skipped_without_being_kept() {
+    fn a_command_that_is_too_large_is_skipped_without_being_buffered() {
         let big = [b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$5000\r\n".to_vec(), vec![b'\r'; 5_000], b"\r\n".to_vec()].concat();
         let many = [b"*11\r\n".to_vec(), [b"$99\r\n".to_vec(), vec![b'x'; 99], b"\r\n".to_vec()].concat().repeat(11)];
         let all = [&big[..], b"*1\r\n$4\r\nPING\r\n", &many.concat(), b"*1\r\n$4\r\nPONG\r\n"].concat();

@@ -32,8 +32,10 @@ pub(super) struct Pubsub {
 
 #[derive(PartialEq, Eq)]
 enum PubsubStep {
+    /// Subscribing, before the keyspace notifications among the names are set up.
     Check,
     Subscribe,
+    /// Unsubscribing, before the messages that have to be sent first are counted.
     Drain,
     Unsubscribe,
 }
@@ -52,10 +54,12 @@ impl Pubsub {
         self.names.is_empty()
     }
 
+    /// Whether the change unsubscribes.
     fn ends_some(&self) -> bool {
         matches!(self.step, PubsubStep::Drain | PubsubStep::Unsubscribe)
     }
 
+    /// The first element of the confirmation that the client gets for each name.
     fn word(&self) -> &'static [u8] {
         match (self.by, self.ends_some()) {
             (By::Channel, false) => b"subscribe",
@@ -108,6 +112,7 @@ pub(super) struct Subscriptions {
     /// A subscription stays with the namespace that the connection had when it was made.
     scopes: BTreeMap<By, BTreeMap<Bytes, ShardId>>,
     notifications: Notifications,
+    /// The memory that the subscriptions take, which `share` reserves.
     bytes: usize,
     share: Share,
     /// How many messages still have to be sent before the connection may unsubscribe.
@@ -175,6 +180,7 @@ impl Subscriptions {
             self.notifications.subscribe(by, change.names.iter(), keyspace, caller, &self.mailbox.notifier)?;
             change.step = PubsubStep::Subscribe;
         } else if change.is_done() {
+            // An unsubscribe without names applies to all subscriptions of its kind.
             change.names.extend(self.scopes.entry(by).or_default().keys().cloned());
             if change.is_done() {
                 self.confirm(change, None, reply);
@@ -255,6 +261,7 @@ impl Subscriptions {
     ) -> Result<(), ApiError> {
         let (deliveries, has_more) = self.mailbox.take(PORTION_BYTES_SOFT_MAX)?;
         self.owed = self.owed.saturating_sub(deliveries.len());
+        // The subscription that was checked last, so that a run of its messages is checked once.
         let mut allowed = None;
         for delivery in &deliveries {
             let Publication { channel, payload } = delivery.message();

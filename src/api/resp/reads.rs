@@ -21,6 +21,7 @@ struct PendingRead {
 
 /// Why a value that was read is not answered at once.
 enum Deferred {
+    /// Computing the reply from this value is too much work for the connection's task.
     MuchWork(Value),
     /// The value is the head of a paged collection, and the reply needs the pages.
     Paged(Value),
@@ -53,12 +54,13 @@ impl Connection {
         self.metrics().seconds(Class::Read).record(took);
         self.shared.statistics.of(command).took(took);
         match ended {
-            // The asynchronous path settles the key, or reopens the file.
+            // The asynchronous path settles the key (finishes a round that is undecided here), or reopens the file.
             Ok(()) | Err(StoreError::Unsettled | StoreError::Closed) => Ok(()),
             Err(error) => Err(ApiError::from_store(error, Written::No)),
         }
     }
 
+    /// The loop of `read_here`, within one read of the shard. A request that cannot join the run is held back for `dispatch`.
     fn read_run(
         &mut self,
         reads: &mut Reads<'_>,
@@ -91,6 +93,7 @@ impl Connection {
         Ok(())
     }
 
+    /// Answers a read, and counts it as a hit or a miss. `None` if it is answered.
     fn look_up(&mut self, shard: &ShardId, value: Option<&Value>, view: &dyn View) -> Option<Deferred> {
         let deferred = self.answer_read(shard, value, view);
         // A read that has to wait for memory is repeated, and counted then.
@@ -137,6 +140,7 @@ impl Connection {
         }
     }
 
+    /// Reserves memory for a reply of this size. Returns false if there is not enough.
     fn finds_memory(&mut self, shard: &ShardId, bytes: usize) -> bool {
         let mut share = self.caller.answer_share(&shard.org);
         share.resize(bytes).map(|()| self.keep_memory(share)).is_ok()

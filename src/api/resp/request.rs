@@ -54,6 +54,7 @@ pub(super) enum AtOnce {
 }
 
 pub(super) enum Alone {
+    /// A command on several keys, or one that may block.
     Keys(Several),
     Script(ScriptCall),
     Job(Job),
@@ -206,11 +207,12 @@ impl From<Job> for Request {
     }
 }
 
+/// Answers a command that lists keys from this node's copy, without waiting.
 pub(super) type KeySearch = Box<dyn FnOnce(&LocalCopy, &Workspace<'_>, &mut Reply<'_>) -> Result<(), Stop> + Send>;
 
 type Running = BoxFuture<'static, Result<Answered, ApiError>>;
 
-/// A command that names no key and waits for the service.
+/// A command that names no key and has to wait for the node, such as `SCAN` or `FLUSHDB`.
 pub(super) struct Job {
     pub(super) run: Box<dyn FnOnce(Context) -> Running + Send>,
     pub(super) may_write: bool,

@@ -1,4 +1,5 @@
-//! A command's reads and plain writes of one row. In a shard with [workers](super::workers), they are retried during an outage.
+//! A command's reads and plain writes of one row. In a shard with [workers](super::workers) (job queue consumers, which would exit on an
+//! error), they are retried during an *outage*, a time in which this node reaches no majority.
 
 use std::time::Duration;
 
@@ -17,6 +18,7 @@ impl Context {
         self.outlast(wait, at, |at, timeout| self.shared.get(&self.caller, Get { at, consistency, timeout })).await
     }
 
+    /// Like `get_at`, and also reserves the memory for a reply that contains the value.
     pub(super) async fn get_to_send(&self, at: Address) -> Result<(Option<Row>, Share), ApiError> {
         let (wait, consistency) = (self.outage_wait(&at.shard), self.consistency);
         self.outlast(wait, at, |at, timeout| self.shared.get_to_send(&self.caller, Get { at, consistency, timeout }))

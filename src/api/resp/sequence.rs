@@ -15,6 +15,7 @@ use crate::api::admission::pool::Share;
 use crate::store::transaction::{SMALL_BYTES_MAX, SMALL_KEYS_MAX};
 
 pub(super) struct Sequence {
+    /// How many commands are in flight.
     len: usize,
     /// The expected size of each reply.
     reply_bytes: usize,
@@ -47,6 +48,7 @@ impl Sequence {
         self.len == 0
     }
 
+    /// Whether another command may start: the expected replies of those in flight stay below the org's limit.
     pub(super) fn has_capacity(&self) -> bool {
         self.len.saturating_mul(self.reply_bytes) < ORG_BYTES_MAX
     }
@@ -59,6 +61,7 @@ impl Sequence {
         self.len += 1;
     }
 
+    /// Records that a command has ended with a reply of this size. The estimate rises at once, and falls by at most a factor of four.
     pub(super) fn remove(&mut self, reply_bytes: usize, now: Duration) {
         self.tag.iter().for_each(|tag| *tag.last_reply.lock() = now);
         self.len -= 1;

@@ -49,6 +49,7 @@ async fn converse<S: AsyncRead + AsyncWrite + Unpin>(
     backlog: &Arc<Backlog>,
 ) -> Ended {
     let (mut reader, mut writer) = tokio::io::split(stream);
+    // Two timers, for the rest of a command and for a login, and a wait for the client to read enough of its backlog of replies.
     let mut half_sent: Pin<Box<Option<Sleep>>> = Box::pin(None);
     let mut unauthenticated: Pin<Box<Option<Sleep>>> = Box::pin(None);
     let mut room: Option<BoxFuture<'static, Result<(), ApiError>>> = None;

@@ -8,10 +8,11 @@ use bytes::Bytes;
 use super::args::Args;
 use crate::types::ShardId;
 
-/// Redis' defaults.
+/// Redis' defaults: the duration from which a command is slow, and the length of the log.
 pub(super) const SLOW_FROM: Duration = Duration::from_millis(10);
 pub(super) const ENTRIES_MAX: usize = 128;
 
+/// How much of a command is kept: its first words, the first bytes of each, and that many bytes in all.
 const WORDS_MAX: usize = 8;
 const WORD_BYTES_MAX: usize = 96;
 const HEAD_BYTES_MAX: usize = 192;

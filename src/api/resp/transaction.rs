@@ -51,6 +51,7 @@ impl Context {
         let (mut items, mut reply_bytes, mut value_bytes) = (Vec::with_capacity(commands.len()), 0, 0);
         let mut share = self.caller.answer_share(&self.keyspace.shard.org);
         let mut used = None;
+        // The number of this transaction's `MULTI` among the connection's commands. Key tracking goes by it.
         let multi = handler_context.session.commands.saturating_sub(commands.len() as u64 + 1);
         for words in commands.into_iter().map(Arc::new) {
             let into_item = |request: Request| {

@@ -122,7 +122,7 @@ mod tests {
             scripts.keep(&a, Bytes::from(vec![n; 256 * 1024])).unwrap();
         }
         assert!(scripts.known.lock().weight() <= BYTES_MAX as u64);
-        // Regression: with 64 cores, a script of 70 KiB got its digest but was not cached.
+        // A cache that is split by cores would refuse a large script, although the client gets its digest.
         let digest = scripts.keep(&a, Bytes::from(vec![0; SCRIPT_BYTES_MAX])).unwrap();
         assert!(scripts.find(&a, digest.as_bytes()).is_some());
         assert!(scripts.keep(&a, Bytes::from(vec![0; SCRIPT_BYTES_MAX + 1])).is_err());

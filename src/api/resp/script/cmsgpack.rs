@@ -194,6 +194,7 @@ impl<'a> LuaUnpacker<'a> {
         }
     }
 
+    /// Reads one marker byte and what belongs to it. The numbers are those of the MessagePack specification.
     fn item(&mut self) -> mlua::Result<Marked> {
         let marker = self.number(1)?;
         let length = match marker {

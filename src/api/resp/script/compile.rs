@@ -14,7 +14,7 @@ const COMPILED: u8 = 0x1b;
 /// How many instructions are charged for compiling one byte of a short text.
 const BYTE_INSTRUCTIONS: usize = 16;
 
-/// Compiles a [`text`] within a run. On a budget of steps, a text of more than one chunk ends the run.
+/// Compiles a [`text`] within a run. A small run, which has a budget of steps and not of time, ends if the text is longer than a chunk.
 pub(super) fn metered(
     lua: &Lua,
     source: &[u8],

@@ -97,6 +97,7 @@ impl ScriptHost<'_> {
         Ok(())
     }
 
+    /// Parses the arguments of `redis.call` as a command.
     fn understand(&self, arguments: &MultiValue, buffers: &mut CallBuffers) -> Result<Request, Refusal> {
         if arguments.is_empty() {
             return Err(Refusal::new("ERR Please specify at least one argument for this redis lib call"));
@@ -118,6 +119,7 @@ impl ScriptHost<'_> {
         (spec.parse)(args, Limits { key_bytes_max, value_bytes_max, clock: &clock })
     }
 
+    /// Loads the operation's keys that the script has not declared, and runs it.
     fn apply(&mut self, operation: &Operation, budget: &Budget, reply: &mut Reply<'_>) -> Result<(), Stop> {
         for key in operation.keys() {
             if self.buffer.covers(key) {
@@ -136,6 +138,7 @@ impl ScriptHost<'_> {
         operation.apply(&mut Workspace::new(self.buffer, budget, self.keyspace, self.supply, unnamed), reply)
     }
 
+    /// Looks the command up, and refuses it if this script may not use it.
     fn check(&self, args: Args<'_>) -> Result<&'static Spec, Refusal> {
         let spec = spec_of(args).map_err(|refusal| {
             if refusal.line.starts_with("ERR wrong number") {

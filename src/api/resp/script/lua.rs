@@ -26,7 +26,8 @@ const RUN_STEPS: usize = 8 * ITEM_STEPS;
 /// Runs the script of a resolved call on the transaction buffer, and writes its reply. Returns an error if the script was stopped, in
 /// which case none of its writes may take effect.
 ///
-/// On a budget of steps, a script that is not small in every respect ends with [`Stop::Spent`].
+/// A script first runs on its async task, on a budget of steps. If it is not small in every respect, it ends with [`Stop::Spent`], and the
+/// caller runs it again on another thread, on a budget of time.
 pub(in super::super) fn run(
     call: &ScriptCall,
     Workspace { buffer, budget, keyspace, supply, .. }: &mut Workspace<'_>,
@@ -73,6 +74,7 @@ pub(in super::super) fn run(
     if state.meter.wants_all_memory.take() {
         supply.memory.ask_for_large_script();
     }
+    // `is_sound` is false after an unexpected error of Lua itself, which may have left the state unfit for reuse.
     let (ended, is_sound) = match (state.meter.end(budget), ended) {
         (Some(stop), _) => (Err(stop), true),
         (None, Ok(())) => (Ok(()), true),
@@ -89,6 +91,7 @@ pub(in super::super) fn run(
     ended
 }
 
+/// Calls the loaded script with `KEYS`, `ARGV` and its `redis.call`, and writes its result or its error as the reply.
 fn perform(
     state: &LuaState,
     (call, script): (&ScriptCall, &Script),
@@ -101,6 +104,7 @@ fn perform(
     let keys = values::list(lua, meter, call.keys.iter().map(bytes_of))?;
     let arguments = values::list(lua, meter, call.arguments.iter().map(|argument| Cow::from(&**argument)))?;
     let serve = |lua: &Lua, mut arguments: MultiValue| {
+        // `redis.pcall` returns an error as a value, whereas `redis.call` raises it.
         let is_quiet = arguments.pop_front_if(|first| *first == tools::QUIET).is_some();
         let buffers = &mut *state.buffers.borrow_mut();
         meter.lend(budget, || {

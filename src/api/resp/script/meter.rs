@@ -46,7 +46,7 @@ pub(super) struct Meter {
     run: Cell<u64>,
     /// Measures the time of the run. `None` between runs.
     watch: RefCell<Option<Deadline>>,
-    /// None on a budget of steps.
+    /// The run's budget of time. `None` on a budget of steps.
     timed: RefCell<Option<Budget>>,
     /// The instructions of this run.
     counted: Cell<usize>,
@@ -87,6 +87,7 @@ impl Meter {
         self.met.take()
     }
 
+    /// The number of the current run.
     pub(super) fn run(&self) -> u64 {
         self.run.get()
     }
@@ -158,6 +159,7 @@ impl Meter {
         self.counted.get().saturating_mul(INSTRUCTION_STEPS)
     }
 
+    /// On a budget of steps, charges the steps that were counted since the last call.
     fn settle(&self, budget: &Budget) {
         if self.is_on_steps() {
             let owed = self.steps().saturating_sub(self.paid.replace(self.steps()));
@@ -168,6 +170,7 @@ impl Meter {
         }
     }
 
+    /// Checks the limits, and stops the run if it has exceeded one.
     fn look(&self) {
         if self.is_on_steps() {
             let by_time = usize::try_from(self.time().as_nanos() / STEP_NANOSECONDS_MAX).unwrap_or(usize::MAX);

@@ -4,12 +4,12 @@
 //!   EVAL ────► cache: text, code ──► lua: a run in a state ──► values ──► reply
 //!   EVALSHA ──┘                       │ redis.call       ▲
 //!                                     ▼                  │
-//!                                   desk ──► operation ──► values
+//!                                   host ──► operation ──► values
 //! ```
 //!
-//! A script works on a [`TransactionBuffer`](crate::api::execution::transaction_buffer::TransactionBuffer), a transaction buffer that holds its declared keys and loads other
-//! keys as they are used. Its writes take effect as one transaction when it has ended. If other writers have changed its keys in the
-//! meantime, it runs again. So a script may run several times, and only the last run counts.
+//! A script works on a [`TransactionBuffer`](crate::api::execution::transaction_buffer::TransactionBuffer), a private copy of the rows
+//! that holds its declared keys and loads other keys as they are used. Its writes take effect as one transaction when it has ended. If
+//! other writers have changed its keys in the meantime, it runs again. So a script may run several times, and only the last run counts.
 //!
 //! A script is compiled once (`source.rs`), and runs in a Lua state that its thread keeps for its org (`state.rs`). A run gets a copy
 //! of each library that it names, so it cannot affect the next run (`prelude.lua`). It has no files, processes or modules, and no clock

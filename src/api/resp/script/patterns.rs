@@ -146,6 +146,7 @@ impl Matcher<'_, '_> {
         }
     }
 
+    /// `*` and `+`: repeats the class from `p` to `end` as often as possible, and backtracks until the rest of the pattern matches.
     fn most(&mut self, s: usize, p: usize, end: usize, depth: usize) -> Matched<Option<usize>> {
         let mut last = s;
         while self.single(last, p, end)? {
@@ -159,6 +160,7 @@ impl Matcher<'_, '_> {
         Ok(None)
     }
 
+    /// `-`: repeats the class from `p` to `end` as seldom as the rest of the pattern allows.
     fn least(&mut self, mut s: usize, p: usize, end: usize, depth: usize) -> Matched<Option<usize>> {
         loop {
             if let Some(found) = self.at(s, end + 1, depth)? {
@@ -171,6 +173,7 @@ impl Matcher<'_, '_> {
         }
     }
 
+    /// `(`: begins a capture, and matches the rest of the pattern.
     fn open(&mut self, capture: Capture, s: usize, p: usize, depth: usize) -> Matched<Option<usize>> {
         if self.captures.len() >= CAPTURES_MAX {
             return Err(Fault::Malformed("too many captures"));
@@ -184,6 +187,7 @@ impl Matcher<'_, '_> {
         Ok(found)
     }
 
+    /// `)`: ends the innermost open capture, and matches the rest of the pattern.
     fn close(&mut self, s: usize, p: usize, depth: usize) -> Matched<Option<usize>> {
         let is_open = |capture: &Capture| matches!(capture, Capture::Open { .. });
         let level = self.captures.iter().rposition(is_open);
@@ -275,6 +279,7 @@ impl Matcher<'_, '_> {
         }
     }
 
+    /// Whether the subject's byte at `s` belongs to the class from `p` to `end`.
     fn single(&mut self, s: usize, p: usize, end: usize) -> Matched<bool> {
         self.pay(end - p)?;
         let Some(&byte) = self.subject.get(s) else { return Ok(false) };
@@ -305,6 +310,7 @@ impl Matcher<'_, '_> {
     }
 }
 
+/// Whether `%` followed by `class` matches the byte. An upper-case letter stands for the complement.
 fn is_of_class(byte: u8, class: u8) -> bool {
     let is_of = match class.to_ascii_lowercase() {
         b'a' => byte.is_ascii_alphabetic(),
@@ -326,6 +332,7 @@ fn is_of_class(byte: u8, class: u8) -> bool {
 mod tests {
     use super::*;
 
+    /// The match followed by its captures, `nil` without a match, or the error.
     fn told(subject: &str, pattern: &str) -> String {
         match find(subject.as_bytes(), pattern.as_bytes(), 0, true, &mut |_| true) {
             Err(fault) => fault.to_string(),
@@ -377,7 +384,7 @@ mod tests {
     }
 
     #[test]
-    fn the_budget_decides_how_long_it_takes() {
+    fn matching_stops_when_the_budget_is_used_up() {
         let (subject, mut left) = ("a".repeat(1_000), 100_000_usize);
         let mut pay = |steps| {
             left = left.saturating_sub(steps);

@@ -61,6 +61,7 @@ impl Script {
         Self::called(digest_of(&text), text)
     }
 
+    /// A script whose digest is already known.
     pub(super) fn called(digest: ScriptDigest, text: Bytes) -> Self {
         Self {
             digest,

@@ -78,6 +78,7 @@ impl<'a> PackFormat<'a> {
         Ok(Some(PackField { kind, size, padding: (mask + 1 - (offset & mask)) & mask }))
     }
 
+    /// Reads the number that follows a letter of the format, if there is one.
     fn count_or(&mut self, default: usize) -> mlua::Result<usize> {
         let length = self.rest.iter().take_while(|byte| byte.is_ascii_digit()).count();
         let Some(digits @ [_, ..]) = self.rest.split_off(..length) else { return Ok(default) };

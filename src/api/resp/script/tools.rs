@@ -34,7 +34,7 @@ pub(super) fn refused(line: impl Into<String>) -> mlua::Error {
     mlua::Error::external(ErrorReply(line.into()))
 }
 
-/// All functions except those that need access to keys.
+/// The table that the prelude is called with: all functions except those that need access to keys. `redis.setresp` sets `chosen`.
 pub(super) fn all(lua: &Lua, meter: &Rc<Meter>, chosen: &Rc<Cell<Version>>) -> mlua::Result<Table> {
     let library = Library::new(lua, meter)?;
     let node = &library.table;
@@ -156,6 +156,7 @@ fn match_in(given: CallArguments<'_>) -> mlua::Result<MultiValue> {
     finished(given, captured(given.lua, &text.as_bytes(), &found)?)
 }
 
+/// Returns the captures, unless one of them was never closed.
 fn finished(given: CallArguments<'_>, captures: MultiValue) -> mlua::Result<MultiValue> {
     if captures.contains(&UNFINISHED) { Err(given.error("unfinished capture")) } else { Ok(captures) }
 }

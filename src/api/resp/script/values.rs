@@ -47,6 +47,7 @@ fn read(lua: &Lua, meter: &Meter, rest: &mut &[u8]) -> mlua::Result<Value> {
     let (kind, line) = line.split_first().ok_or_else(cut)?;
     let number = super::super::parse::parse_i64(line);
     let single = |name: &str| lua.create_table_from([(name, lua.create_string(line)?)]).map(Value::Table);
+    // By RESP's type byte: status, null, error, integer, nil, bulk string, array, map, set and double.
     match (kind, number) {
         (b'+', _) => single("ok"),
         (b'_', _) => Ok(Value::Nil),
@@ -114,10 +115,12 @@ struct ValueWriter<'a, 'b> {
     chosen: Version,
     meter: &'a Meter,
     memory: &'a WorkMemory,
+    /// How many more bytes the reply may take.
     room: usize,
 }
 
 impl ValueWriter<'_, '_> {
+    /// Accounts for this many more bytes of the reply. Stops the script if it gets too long.
     fn take(&mut self, bytes: usize) -> mlua::Result<()> {
         let too_long = || self.meter.stop(exceeded(&format!("{REPLY_BYTES_MAX} bytes for its reply")));
         self.room = self.room.checked_sub(bytes).ok_or_else(too_long)?;

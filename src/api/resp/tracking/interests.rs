@@ -32,6 +32,7 @@ impl Interests {
         self.bytes
     }
 
+    /// How many prefixes the other connections track.
     pub(super) fn prefixes_beside(&self, id: i64) -> usize {
         self.prefixes.iter().filter(|(_, of)| *of != id).count()
     }
@@ -79,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn a_read_is_told_once_and_a_prefix_each_time() {
+    fn a_read_is_invalidated_once_and_a_prefix_on_every_change() {
         let mut interests = Interests::default();
         [1, 2, 1].into_iter().for_each(|id| interests.add_read(&key("ab"), id));
         interests.add_prefix("a".into(), 3);
@@ -89,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_that_is_read_again_is_not_the_next_to_go() {
+    fn eviction_goes_round_even_if_evicted_keys_are_read_again() {
         let mut interests = Interests::default();
         ["a", "b", "c"].into_iter().for_each(|name| interests.add_read(&key(name), 1));
         for name in ["a", "b", "c", "a"] {

@@ -1,5 +1,5 @@
-//! The invalidations that wait to be sent to one connection. Past a size limit they collapse into one message that invalidates
-//! everything.
+//! The invalidations (messages that a key which the client has cached has changed) that wait to be sent to one connection. Past a size
+//! limit they collapse into one message that invalidates everything.
 
 use std::future::poll_fn;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -53,6 +53,7 @@ pub(super) struct Tracking {
     /// The number of the command that came right after the last `CLIENT CACHING`.
     pub(super) marked: u64,
     follower: Follower,
+    /// The tracker of each shard that the connection follows, and its prefixes there.
     shards: BTreeMap<ShardId, (Arc<Tracker>, Vec<Bytes>)>,
 }
 
@@ -90,6 +91,7 @@ impl Tracking {
         shards.try_for_each(|(tracker, prefixes)| tracker.enter(self.id, self.follower.clone(), prefixes.clone()))
     }
 
+    /// The entry of `shards` for this shard. Joins the shard's tracker if there is none yet.
     fn follow(&mut self, trackers: &Trackers, shard: &ShardId) -> Result<&mut (Arc<Tracker>, Vec<Bytes>), ApiError> {
         if !self.shards.contains_key(shard) && self.shards.len() < SHARDS_MAX {
             let tracker = trackers.of(shard, &self.follower.caller)?;

@@ -1,4 +1,5 @@
-//! One watch on a shard, shared by all connections that track its keys. A write wakes only the connections that it affects.
+//! A *tracker* turns a shard's changes into invalidations for client-side caching. It is one watch on the shard, shared by all connections
+//! that track its keys (its *followers*). A write wakes only the connections that it affects.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Weak};
@@ -123,6 +124,7 @@ impl Tracker {
         state.followers.remove(&id);
     }
 
+    /// Records that this connection reads the key. If memory is short, recorded reads are evicted and invalidated.
     pub(super) fn remember(&self, id: i64, key: &Key) {
         let state = &mut *self.state.lock();
         state.interests.add_read(key, id);
@@ -146,6 +148,7 @@ impl Tracker {
     /// Returns true if there are more changes.
     fn send_changes(&self) -> bool {
         let state = &mut *self.state.lock();
+        // If the watch was cut off, changes were missed, so every follower has to drop its whole cache.
         let taken = self.watch.take(PORTION_EVENTS, usize::MAX).inspect_err(|cut| {
             if *cut != Cut::Stopping {
                 self.watch.begin_now();

@@ -181,6 +181,7 @@ impl<'a> Decoder<'a> {
 /// The number that a text begins with, and its length.
 fn number(text: &[u8], reads_any: bool) -> (JsonToken, usize) {
     let digits = text.strip_prefix(b"-").unwrap_or(text);
+    // Forms that C's `strtod` reads, and JSON does not allow.
     let is_foreign = matches!(digits, [b'+', ..] | [b'0', b'0'..=b'9' | b'x' | b'X', ..])
         || begins(digits, "inf")
         || begins(digits, "nan");

@@ -42,6 +42,7 @@ pub(super) fn fill(library: &Library<'_>) -> mlua::Result<()> {
     library.table.raw_set("_VERSION", "2.1.0")
 }
 
+/// The call's only argument.
 fn only(given: CallArguments<'_>) -> mlua::Result<&Value> {
     match given.values {
         [value] => Ok(value),

@@ -13,6 +13,7 @@ const PRECISION_MAX: usize = 14;
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum NotFinite {
     Refused,
+    /// `inf` or `nan`, which is not valid JSON.
     Word,
     Null,
 }
@@ -82,6 +83,7 @@ fn not_finite(given: CallArguments<'_>, settings: &mut Settings) -> mlua::Result
     }
 }
 
+/// Sets a boolean setting from the first argument, if that is given. Returns the setting.
 fn switch(given: CallArguments<'_>, setting: &mut bool) -> mlua::Result<bool> {
     if given.at(1).is_some() {
         *setting = is_on(given)?;
@@ -100,6 +102,7 @@ fn is_on(given: CallArguments<'_>) -> mlua::Result<bool> {
     }
 }
 
+/// Sets a numeric setting from the argument at `place`, if that is given. Returns the setting.
 fn count(
     given: CallArguments<'_>,
     place: usize,
