@@ -22,6 +22,7 @@ const START_OVER_PAUSE: Duration = Duration::from_secs(2);
 const DRAIN_WITHIN: Duration = Duration::from_secs(20);
 
 fn main() -> ExitCode {
+    // `outrigger lock` starts this program a second time, under another name, as the watchdog of its command.
     if watchdog::is_this_process() {
         watchdog::run();
         return ExitCode::SUCCESS;
@@ -61,6 +62,7 @@ fn raise_file_limit() {
     }
 }
 
+/// Runs the node until it is told to stop or fails. It is restarted whenever its disk must stop voting.
 async fn serve_until_told(setup: Setup, reader: SetupReader, exit_with_parent: bool) -> Result<(), Failure> {
     // One handler for all restarts of the node, so that a signal in the pause between two is not lost.
     let mut stop = Signals::of(&[Signal::TERM, Signal::INT])?;
@@ -76,12 +78,13 @@ async fn serve_until_told(setup: Setup, reader: SetupReader, exit_with_parent: b
 /// Why a node stopped.
 #[derive(Debug, PartialEq, Eq)]
 enum StopCause {
-    /// It was told to.
+    /// A signal came, or the parent process has gone.
     Told,
     /// Its disk must not vote any more. It restarts with a new disk id, which the other voters can put in place of the old one.
     StartsOver,
 }
 
+/// Runs the node once: awaits `start`, serves until there is a reason to stop, and drains. `reader` reads the configuration again.
 async fn serve(
     start: LocalBoxFuture<'_, Result<Node, outrigger::node::Error>>,
     Setup { config, listen, backup, .. }: &Setup,
@@ -130,6 +133,7 @@ async fn serve(
         error!(node = %name, %reason, "failed");
     }
     info!(node = %name, "draining; a second signal ends the process at once");
+    // Why the last writes may be missing from the backups. `finish_backups` replaces this, unless a second signal comes first.
     let mut unshipped = backup.as_ref().map(|_| "a second signal came first".to_owned());
     let is_told = ended == StopCause::Told && failed.is_none();
     let drain = async {

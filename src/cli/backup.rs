@@ -25,16 +25,15 @@ use super::{output, progress};
 
 /// Copy every shard into a new directory while writes go on
 ///
-/// The copy has every write that any node acknowledged before it began. It is a directory of SQLite files,
-/// DIR/<org>/<namespace>.db, and of DIR/_manifest.json with their sizes and SHA-256 hashes, which is written last: a
-/// directory without one is not a whole backup. The node needs room on its disk for a second copy of the largest shards
-/// for a while.
+/// The backup has every write that any node acknowledged before it began. It is a directory of SQLite files, `DIR/ORG/NAMESPACE.db`.
+/// `DIR/_manifest.json` has their sizes and SHA-256 hashes. It is written last, so a directory without it is an unfinished backup. The node
+/// temporarily needs free disk space for a second copy of its largest shards.
 ///
-/// With --consistency local it needs no other node, and saves whatever this one has, the readable rows of a damaged file too.
-/// Shards that are left out, or may lack something, are named here and in the manifest. The exit status is then 3.
+/// With --consistency local it needs no other node, and saves whatever this one has, including the readable rows of a damaged file. Shards
+/// that are left out or may be incomplete are named in the output and in the manifest. The exit status is then 3.
 ///
-/// With s3://, gs://, az:// or file:// it adds a backup to a repository instead, of which only what has changed is uploaded. S3 takes its
-/// address and credentials from AWS_ENDPOINT_URL, AWS_REGION, AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
+/// With s3://, gs://, az:// or file:// it adds a backup to a repository instead, and uploads only what has changed. S3 takes its address
+/// and credentials from AWS_ENDPOINT_URL, AWS_REGION, AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 EXAMPLES
@@ -45,7 +44,7 @@ EXAMPLES
   outrigger backup rescue --consistency local
                                 this node's copy, where no quorum is left")]
 pub(super) struct Backup {
-    /// Where to: a directory that is not there yet, or empty; or a repository, s3://bucket/prefix or file:///path
+    /// The destination: a new or empty directory, or a repository such as s3://bucket/prefix or file:///path
     dir: PathBuf,
     /// How many shards to copy at once
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u8).range(1..=16))]
@@ -155,6 +154,7 @@ impl Backup {
     }
 }
 
+/// Whether the queried node is sure to replicate every shard: it votes, no change is under way, and all voters replicate all shards.
 fn holds_all(now: &ClusterStatus) -> bool {
     let votes = now.nodes.iter().any(|node| node.me && node.role != Role::Observer);
     votes && !now.joint && now.replication_factor.is_none_or(|factor| factor >= now.voters.len() as u64)

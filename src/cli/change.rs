@@ -1,4 +1,5 @@
-//! Carries out a change of the cluster for a command: requests it, retries for as long as the user allows, and waits until it is in force.
+//! Carries out a change of the voters or of a shard's replicas, for `cluster` and `migrate`: requests it, retries for as long as the user
+//! allows, and waits until it is in force. A status is `joint` while a change is under way, as old and new voters then decide together.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -28,15 +29,15 @@ const CONFIRM_WITHIN: Duration = Duration::from_secs(5);
 /// How long the command waits for a change.
 #[derive(Debug, Args)]
 pub(super) struct Wait {
-    /// Return once it is begun
+    /// Return once the change has begun
     #[arg(long)]
     pub(super) no_wait: bool,
-    /// Try again for as long, as in 10m, whatever stands in the way: another change, a node that has not joined, no majority
+    /// Retry for this long, such as 10m, if the change is blocked by another change, a node that has not joined or a missing majority
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration, default_value = "0s", hide_default_value = true)]
     within: Duration,
 }
 
-/// Tries until it is done or the time for it is over.
+/// Retries until the change is done or `--within` has passed.
 pub(super) async fn carry_out(client: &Client, change: &VoterChange, wait: &Wait) -> Result<ClusterStatus, Failure> {
     let clock = OsClock::shared();
     let (began, mut shown) = (clock.monotonic(), None);
@@ -45,6 +46,7 @@ pub(super) async fn carry_out(client: &Client, change: &VoterChange, wait: &Wait
             Ok(now) => return Ok(now),
             Err(why) => why,
         };
+        // Adding a node that votes already succeeds even without a majority, if this node's own status shows the vote.
         let known = match (&why, change) {
             (Failure::Unavailable(_), VoterChange::Add(node)) => {
                 client.cluster().await.ok().filter(|now| votes(now, node) && is_live(now, node))
@@ -203,7 +205,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_change_is_in_force_where_the_status_shows_it_and_not_before() {
+    fn a_change_is_in_force_only_once_the_status_shows_it() {
         let mut now: ClusterStatus = serde_json::from_value(serde_json::json!({
             "cluster": "x", "node": "a", "version": "1", "epoch": 3, "voters": ["a", "b", "c"], "nodes": [],
             "open_shards": 0, "decisions": { "accept": 0, "reject": 0, "timeout": 0 }, "pending_frames": 0,

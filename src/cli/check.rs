@@ -19,10 +19,10 @@ const RETRY: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Args)]
 pub(super) struct Check {
-    /// Wait for as long, as in 2m, until all is in order
+    /// Retry for this long, such as 2m, until the check passes
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration, default_value = "0s", hide_default_value = true)]
     within: Duration,
-    /// Also ask each voter, at this admin port, whether it is ready and the voters are the pods
+    /// Also ask each voter, at this admin port, whether it is ready and whether the voters match the pods
     #[arg(long, value_name = "PORT")]
     admin_port: Option<u16>,
 }

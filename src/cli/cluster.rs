@@ -12,7 +12,7 @@ use super::failure::Failure;
 use super::global::Global;
 use super::output;
 
-/// Change who votes: add, remove or replace a voter, and how many replicate each shard, while the cluster serves
+/// Add, remove or replace a voter, or change how many replicate each shard, while the cluster serves
 #[derive(Debug, Args)]
 #[command(after_help = "\
 A change runs in steps: a new voter copies what a majority has; old and new
@@ -45,10 +45,10 @@ pub(super) struct Cluster {
 
 #[derive(Debug, Subcommand)]
 enum ClusterAction {
-    /// Have a running node vote that has no vote so far
+    /// Make a running node a voter
     ///
-    /// Of a node that votes already nothing is asked. Where no majority answers for 5 s, what the asked node knows counts,
-    /// if it is that node or is connected to it.
+    /// Nothing changes if it is a voter already. If no majority answers for 5 s, the queried node's own view decides whether it is,
+    /// provided that the queried node is that node or is connected to it.
     Add {
         /// Its name
         #[arg(value_parser = NodeId::parse)]
@@ -56,36 +56,35 @@ enum ClusterAction {
         #[command(flatten)]
         wait: Wait,
     },
-    /// Take a voter's vote away, or an observer off the list
+    /// Remove a voter or an observer
     ///
-    /// It is refused where those who would decide then are not in reach: nobody could write until they are back.
+    /// This is refused if too few of the remaining voters are reachable, as no write would succeed until they are back.
     Remove {
         /// Its name
         #[arg(value_parser = NodeId::parse)]
         node: NodeId,
-        /// All voters of this name, but for the number at its end, with this or a higher one; the highest first. There may be none
+        /// Also remove the voters whose names differ only by a higher number at the end, the highest first. Succeeds if none matches
         #[arg(long, conflicts_with = "no_wait")]
         and_higher: bool,
         #[command(flatten)]
         wait: Wait,
     },
-    /// Put a voter's new disk, or another node, in its place
+    /// Replace a voter with another node, or with the same node on a new disk
     Replace {
         /// The voter
         #[arg(value_parser = NodeId::parse)]
         node: NodeId,
-        /// Who votes in its place [default: the same node, on the disk it came back with]
+        /// The node that replaces it [default: the same node, on its new disk]
         #[arg(long, value_name = "NODE", value_parser = NodeId::parse)]
         with: Option<NodeId>,
         #[command(flatten)]
         wait: Wait,
     },
-    /// Have so many voters replicate each shard
+    /// Set how many voters replicate each shard
     ///
-    /// Which those are follows from the shard's name, unless `outrigger migrate` named them. A shard can be written and read through
-    /// a quorum while a majority of its replicas is there: 3 survive the loss of one, 5 of two; an even number survives no more than
-    /// the odd one below it, 1 survives nothing, and with 2 no voter may be away while voters change. The other voters read and
-    /// write the shard through those.
+    /// The shard's name determines its replicas, unless `outrigger migrate` has pinned it. Quorum reads and writes need a majority of the
+    /// replicas: 3 survive the loss of one, and 5 the loss of two. An even number survives no more than the odd one below it. 1 survives no
+    /// loss, and with 2 every voter must be up while voters change. The other voters read and write the shard through its replicas.
     #[command(after_help = "\
 EXAMPLES
   outrigger cluster replication-factor 3     of five voters, say
@@ -97,23 +96,23 @@ EXAMPLES
         #[command(flatten)]
         wait: Wait,
     },
-    /// Check that all voters are there, then write, read and delete a key
+    /// Check that all voters are up, then write, read and delete a key
     ///
-    /// In Kubernetes the voters must also be the pods. The key is in the namespace `outrigger-check`, unless --org and --ns name
-    /// another shard. Exit status 69 comes with the first thing that is wrong.
+    /// In Kubernetes the voters must also match the pods. The key is in the namespace `outrigger-check`, unless --org and --ns name another
+    /// shard. On failure it prints the first problem, and the exit status is 69.
     Check(Check),
-    /// Go on without disks or files that are lost for good
+    /// Continue without disks or files that are permanently lost
     ///
-    /// Acknowledged writes that only they had are lost, and so may be parts of transactions. First take
-    /// `backup --consistency local` on each node that is left. Leave those running, and use this on one of them only.
+    /// Acknowledged writes that only they had are lost, and parts of transactions may be too. First run `backup --consistency local` on
+    /// each remaining node. Leave those nodes running, and run this on only one of them.
     ///
-    /// Where a majority of the voters is lost, this node fetches what the others that are left have, and decides alone. Where
-    /// only some shards have lost a majority of their replicas, the voters that are away lose their votes, and all other shards
-    /// lose nothing. Damaged files of this node are set aside. It says what it gave up.
+    /// If a majority of the voters is lost, this node fetches what the remaining nodes have, and becomes the only voter. If only some
+    /// shards have lost a majority of their replicas, the absent voters are removed, and the other shards lose nothing. This node's damaged
+    /// files are set aside. The command reports what it gave up.
     ///
-    /// Nodes that come back later join as observers: `cluster add` gives them their vote.
+    /// Nodes that come back later join as observers. `cluster add` makes them voters again.
     Recover {
-        /// Yes, acknowledged writes may be lost
+        /// Confirm that acknowledged writes may be lost
         #[arg(long, required = true)]
         force: bool,
     },
@@ -173,7 +172,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_number_is_what_a_name_ends_in() {
+    fn a_name_is_split_before_its_trailing_number() {
         let of = |name: &str| numbered(&NodeId::parse(name).unwrap()).map(|(name, number)| (name.to_owned(), number));
         assert_eq!(of("app-3"), Some(("app-".to_owned(), 3)));
         assert_eq!(of("v2-app-10"), Some(("v2-app-".to_owned(), 10)));

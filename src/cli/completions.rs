@@ -6,7 +6,7 @@ use clap_complete::{Shell, generate};
 use super::failure::Failure;
 use super::{CommandLine, output};
 
-/// Print a script that has your shell complete commands and options
+/// Print a shell completion script
 #[derive(Debug, Args)]
 #[command(after_help = "\
 EXAMPLES
@@ -39,7 +39,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_shell_knows_the_commands_and_no_option_that_nobody_types() {
+    fn every_script_has_the_commands_and_no_placeholder_options() {
         for shell in Shell::value_variants() {
             let script = script(*shell);
             assert!(script.contains("check-config") && script.contains("socket"), "{shell}");

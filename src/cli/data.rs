@@ -1,4 +1,4 @@
-//! The commands on keys: `put`, `get`, `del`, `cas` and `list`.
+//! The commands on keys: `put`, `get`, `ttl`, `del`, `cas` (compare-and-swap) and `list`. `upd` is a row's version.
 
 use std::io::{self, IsTerminal as _, Read as _, Write as _};
 use std::time::Duration;
@@ -33,18 +33,18 @@ EXAMPLES
 pub(super) struct Put {
     /// The key inside the shard
     key: String,
-    /// The value; `-` reads standard input. So does none, but then an empty input is refused
+    /// The value. If it is `-` or omitted, standard input is read; if it is omitted, empty input is refused
     #[arg(allow_negative_numbers = true)]
     value: Option<String>,
     /// The value is the JSON of a whole hash, list, set, zset or stream
     #[arg(long = "type", value_name = "TYPE", value_parser = parse_kind)]
     kind: Option<ValueType>,
-    /// How long the value lives, such as 30s or 7d; for ever where this is left out
+    /// The time to live, such as 30s or 7d [default: no expiry]
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     ttl: Option<Duration>,
 }
 
-/// Print how long a value has left, or `never`; exits 1 where there is none
+/// Print a value's remaining time to live, or `never`; exits 1 if the key has no value
 #[derive(Debug, Args)]
 #[command(after_help = "\
 EXAMPLES
@@ -57,7 +57,7 @@ pub(super) struct Ttl {
     key: String,
 }
 
-/// Print a value, byte for byte, or a collection as JSON; exits 1 where there is none
+/// Print a value, byte for byte, or a collection as JSON; exits 1 if the key has no value
 #[derive(Debug, Args)]
 #[command(after_help = "\
 EXAMPLES
@@ -83,7 +83,7 @@ pub(super) struct Del {
     key: String,
 }
 
-/// Write a value if the key is as expected; prints the new version, or exits 1 with the one that is there
+/// Write a value if the key has the expected version; prints the new version, or exits 1 with the current one
 #[derive(Debug, Args)]
 #[command(after_help = "\
 EXAMPLES
@@ -96,13 +96,13 @@ EXAMPLES
 pub(super) struct Cas {
     /// The key inside the shard
     key: String,
-    /// The version that must be there, or `absent`
+    /// The version that the key must have, or `absent`
     #[arg(long, value_name = "UPD|absent", value_parser = parse_expect)]
     expect: Expect,
     /// The value; `-` reads standard input
     #[arg(allow_negative_numbers = true)]
     value: String,
-    /// How long the value lives, such as 30s or 7d; for ever where this is left out
+    /// The time to live, such as 30s or 7d [default: no expiry]
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     ttl: Option<Duration>,
 }
@@ -218,6 +218,7 @@ impl List {
                 }
             };
             let Some((shape, item)) = item else { break };
+            // Only a large collection has a length, which it has instead of a value.
             left_out += u64::from(json && shape.length.is_some());
             if json {
                 writeln!(out, "{}", shaped_line(shape, json_item(&item)))?;
@@ -326,6 +327,7 @@ pub(super) fn preview(value: &[u8]) -> String {
     let start = value.get(..PREVIEW_CHARS_MAX * 4).unwrap_or(value);
     let text = match std::str::from_utf8(start) {
         Ok(text) => text,
+        // The cut fell inside a character.
         Err(error) if error.error_len().is_none() => {
             start.get(..error.valid_up_to()).and_then(|valid| std::str::from_utf8(valid).ok()).unwrap_or_default()
         }
@@ -350,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn expectations() {
+    fn expect_takes_a_version_or_absent() {
         assert_eq!(parse_expect("absent"), Ok(Expect::Absent));
         assert_eq!(parse_expect("17"), Ok(Expect::Upd(Ballot(17))));
         assert!(parse_expect("now").is_err());

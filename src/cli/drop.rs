@@ -10,16 +10,16 @@ use super::output;
 
 /// Delete all keys of a shard; prints how many there were
 ///
-/// Each key is deleted like any other, through the quorum, and all that were there when it began are gone at its end. What others
-/// write meanwhile may stay. Where it is interrupted some keys are left: run it again to go on. The shard is in no list from then
-/// on, and its file shrinks once the deletions are forgotten (store.tombstone_grace).
+/// Each key is deleted like any other, through the quorum. All keys that existed at the start are gone at the end; keys written meanwhile
+/// may stay. If it is interrupted, run it again to delete the rest. The shard is then no longer listed, and its file shrinks once the
+/// tombstones are garbage-collected (store.tombstone_grace).
 #[derive(Debug, Args)]
 #[command(after_help = "\
 EXAMPLES
   outrigger --org acme --ns pay drop          says what will happen, asks
   outrigger --org acme --ns pay drop --yes    does not ask: for scripts")]
 pub(super) struct Drop {
-    /// Do not ask
+    /// Do not ask for confirmation
     #[arg(long)]
     yes: bool,
 }

@@ -35,7 +35,7 @@ mod tests {
 
     /// U+202E in a key would reverse its row, and JSON by itself leaves DEL and U+009B unescaped.
     #[test]
-    fn nothing_is_left_that_a_terminal_obeys() {
+    fn control_characters_are_escaped_in_text_and_json() {
         let key = "é\n\u{1b}\u{7f}\u{9b}\u{202e}\u{2067}";
         assert_eq!(one_line(key), r"é\n\u{1b}\u{7f}\u{9b}\u{202e}\u{2067}");
         let line = json_line(&serde_json::json!(key));

@@ -19,7 +19,7 @@ pub(crate) enum Failure {
     Unavailable(String),
     /// Exit status 1.
     Other(String),
-    /// Exit status 75: another client holds what was waited for, or a node's last writes were not shipped.
+    /// Exit status 75: another client still holds the lock, or a stopping node's last writes did not reach its backup repository.
     NotInTime(String),
     /// The exit status of a child command, which has printed its own error.
     Command(u8),

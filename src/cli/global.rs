@@ -29,23 +29,23 @@ pub(super) struct Global {
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Client options")]
 pub(super) struct ClientOptions {
-    /// The org of the shard [default: `_`, the org of those who have none; for shards, backup and restore: all]
+    /// The org of the shard [default: `_`, the shared org; for shards, backup and restore: all]
     #[arg(long, global = true, value_parser = org)]
     pub(super) org: Option<String>,
     /// The namespace of the shard [default: `default`; for backup and restore: all]
     #[arg(long, global = true, visible_alias = "namespace")]
     pub(super) ns: Option<String>,
-    /// The file with the token to show to the node, where its rules ask for one; the first of several counts
+    /// The file with the access token, if the node's rules require one; the first token in it is used
     /// [also: OUTRIGGER_TOKEN_FILE]
     #[arg(long, global = true, value_name = "FILE")]
     pub(super) token_file: Option<PathBuf>,
-    /// Who has to agree [default: local for reads, quorum for writes]
+    /// Whether to use only this node's copy, or a quorum [default: local for reads, quorum for writes]
     #[arg(long, global = true, value_enum)]
     consistency: Option<Consistency>,
-    /// How long the node may look for a quorum, as in 500ms or 2s [default: the node's timeouts.propose]
+    /// How long the node may wait for a quorum, such as 500ms or 2s [default: the node's timeouts.propose]
     #[arg(long, global = true, value_name = "DURATION", value_parser = humantime::parse_duration)]
     pub(super) timeout: Option<Duration>,
-    /// Print JSON, an object per line
+    /// Print JSON, one object per line
     #[arg(long, global = true)]
     pub(super) json: bool,
 }

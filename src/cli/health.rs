@@ -19,7 +19,7 @@ const WITHIN: Duration = Duration::from_secs(3);
 /// The most that is read from the admin port, in bytes: the status of the largest cluster.
 const ANSWER_BYTES_MAX: usize = 4 << 20;
 
-/// Say whether a node serves, in one line: exit 0, also where the cluster is degraded, or 69 with the reason
+/// Print a node's health in one line: exits 0 if it serves, even in a degraded cluster, or 69 with the reason
 #[derive(Debug, Args)]
 #[command(after_help = "\
 EXAMPLES
@@ -34,10 +34,10 @@ EXAMPLES
 A node on a new disk is not healthy until that disk has its vote.
 The node has 3 s to answer.")]
 pub(super) struct Health {
-    /// Ask `/readyz` of this admin port, in place of the socket
+    /// Query `/readyz` on this admin port instead of the socket
     #[arg(long, value_name = "HOST:PORT")]
     admin: Option<String>,
-    /// Ask only whether the process is alive: what a start anew would cure
+    /// Check only that the process responds; if it does not, a restart would help
     #[arg(long)]
     live: bool,
 }
@@ -62,6 +62,7 @@ impl Health {
     }
 }
 
+/// The body that the admin port returns for `path`. Fails unless the status is 200.
 pub(super) async fn ask_port(admin: &str, path: &str) -> Result<String, Failure> {
     let why = match tokio::time::timeout(WITHIN, ask_admin(admin, path)).await {
         Ok(Ok((StatusCode::OK, said))) => return Ok(said),

@@ -39,7 +39,7 @@ COLUMNS
   VERSION  of its program; `-` where it is too old to tell, or was not heard")]
 pub(super) struct Status {}
 
-/// Show what this node stores: each shard's keys, size, latest version, who replicates it, and who is in step
+/// List this node's shards: their keys, size, latest version and replicas, and which nodes are in sync
 #[derive(Debug, Args)]
 #[command(after_help = "\
 EXAMPLES
@@ -75,7 +75,7 @@ impl Status {
     }
 }
 
-/// Whether there is a quorum, and what is amiss.
+/// The first lines of `status` and `top`: whether there is a quorum, and what is wrong.
 pub(super) fn render_heading(
     ClusterReport { status, protocol_level, scaling, .. }: &ClusterReport,
     colours: bool,

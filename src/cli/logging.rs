@@ -12,7 +12,7 @@ use super::stderr;
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Logging")]
 pub(super) struct Options {
-    /// What log lines on standard error look like; json is an object per line
+    /// The format of log lines on standard error; json is one object per line
     #[arg(long, global = true, value_enum, default_value_t = LogFormat::Text, value_name = "FORMAT")]
     log_format: LogFormat,
     /// error, warn, info, debug, trace, or directives as in warn,outrigger::transport=debug
@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_typing_error_is_not_a_target() {
+    fn a_misspelt_level_is_not_taken_for_a_target() {
         for good in ["info", "WARN", "off", "warn,outrigger::transport=debug", "outrigger=trace", "outrigger::api", ""]
         {
             assert_eq!(unknown_level(good), None, "{good}");

@@ -84,7 +84,9 @@ pub(super) struct Entry {
     pub(super) bytes: u64,
     pub(super) sha256: String,
     pub(super) keys: u64,
+    /// The highest version (`upd`) in the file, deletions included.
     pub(super) last_upd: Ballot,
+    /// Why the copy may lack rows, if it may.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) flaw: Option<Flaw>,
 }
@@ -156,7 +158,8 @@ impl Manifest {
         Ok(json)
     }
 
-    /// Whether a value in one of its files has a row in `table` that meets the `condition`.
+    /// Whether a value in one of its files has a row in `table` that meets the `condition`. Types and expiry times are in such side tables,
+    /// whose rows count only if their `upd`, the version, is that of the value.
     fn has_rows_in(&self, directory: &Path, table: &str, condition: &str) -> Result<bool, Failure> {
         let any = format!("SELECT 1 FROM {table} CROSS JOIN kv USING (key, upd) WHERE {condition}");
         self.has_any(directory, |file| Ok(has_table(file, table)? && file.prepare(&any)?.exists([])?))

@@ -9,7 +9,7 @@ use super::change::{Wait, carry_out, under_way};
 use super::failure::Failure;
 use super::output;
 
-/// Move a shard to other voters, or back, while it is in use
+/// Move a shard to other voters, or back to its default replicas, while it is in use
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Where each shard is on some of the voters only (`outrigger cluster
@@ -37,10 +37,10 @@ pub(super) struct Migrate {
 #[derive(Debug, Args)]
 #[group(required = true, multiple = false)]
 struct MigrationTarget {
-    /// Who is to replicate it: voters, at most as many as it has replicas
+    /// The voters to pin the shard to, at most as many as it has replicas
     #[arg(long, value_name = "NODE", value_delimiter = ',', value_parser = NodeId::parse)]
     to: Vec<NodeId>,
-    /// Those that follow from its name replicate it again
+    /// Unpin the shard, so that its name determines its replicas again
     #[arg(long)]
     back: bool,
 }

@@ -324,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn every_command_teaches_by_example() {
+    fn every_command_has_examples_in_its_help() {
         for sub in CommandLine::command().get_subcommands() {
             let help = sub.get_after_help().map(ToString::to_string).unwrap_or_default();
             assert!(help.contains("EXAMPLES\n"), "{} has no examples", sub.get_name());
@@ -333,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn examples_are_not_broken_into_lines_that_nobody_could_type() {
+    fn examples_fit_in_80_columns() {
         const TERMINAL_COLUMNS: usize = 80;
         let root = CommandLine::command();
         for command in std::iter::once(&root).chain(root.get_subcommands()) {
@@ -344,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn options_without_effect_are_taken_but_not_shown() {
+    fn options_without_effect_are_accepted_but_hidden() {
         let args = ["outrigger", "--org", "acme", "status", "--ns", "pay", "--json"];
         let matches = command().try_get_matches_from(args).unwrap();
         assert!(CommandLine::from_arg_matches(&matches).unwrap().global.client.json);
@@ -361,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn client_options_stand_anywhere_but_only_where_they_mean_something() {
+    fn client_options_go_before_or_after_a_command_and_serve_refuses_them() {
         for good in [["--org", "acme", "get", "k"], ["get", "k", "--org", "acme"]] {
             let matches = command().try_get_matches_from(["outrigger"].into_iter().chain(good)).unwrap();
             let parsed = CommandLine::from_arg_matches(&matches).unwrap();

@@ -32,12 +32,13 @@ const PAUSE: Duration = Duration::from_millis(500);
 
 /// Move keys that Redis clients wrote before 0.1.0 into the clients' own shard
 ///
-/// Builds before 0.1.0 stored a key like id/42 or wf/mail/7 in the namespace that it names (42, mail). That went for keys that begin
-/// with ns/, wf/, wfh/, sc/, bt/, dp/, nx/, id/, sa/ or idem/. This moves them into the shard that the clients log in to, which --org
-/// and --ns name.
+/// Builds before 0.1.0 stored a key like id/42 or wf/mail/7 in the namespace that it names (42, mail). That applied to keys that begin with
+/// ns/, wf/, wfh/, sc/, bt/, dp/, nx/, id/, sa/ or idem/. This moves them into the shard that the clients log in to, which --org and --ns
+/// name.
 ///
-/// A row does not tell which client wrote it, and HTTP clients put such keys there on purpose. So it lists the rows first, and moves
-/// only those. It writes over no value: such a row stays where it is, and the exit status is 1. If it is interrupted, run it again.
+/// A row does not record which client wrote it, and HTTP clients put such keys there on purpose. So the rows are listed first, and only
+/// those are moved. No value is overwritten: a row whose key has another value stays where it is, and the exit status is 1. If the command
+/// is interrupted, run it again.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 EXAMPLES
@@ -52,10 +53,10 @@ pub(super) struct MoveKeys {
     /// List the rows, and change nothing
     #[arg(long)]
     dry_run: bool,
-    /// Do not ask; needs a PREFIX
+    /// Do not ask for confirmation; needs a PREFIX
     #[arg(long, requires = "prefixes")]
     yes: bool,
-    /// Leave the rows in their old place too, for other clients that read them there
+    /// Keep the rows in their old shards too, for other clients that read them there
     #[arg(long)]
     copy: bool,
 }
@@ -70,10 +71,11 @@ fn parse_prefix(text: &str) -> Result<String, String> {
     }
 }
 
-/// A row in the namespace that its key names.
+/// A row in the namespace that its key names: a key of the form `KIND/NAMESPACE/…`, with one of the `CANONICAL_KINDS`.
 struct MisplacedRow {
     from: Namespace,
     key: String,
+    /// The row's version when it was listed.
     upd: Ballot,
     /// Why it is not moved.
     stays: Option<&'static str>,
@@ -149,6 +151,7 @@ struct Mover<'a> {
 }
 
 impl Mover<'_> {
+    /// A client builder for `namespace` in the same org.
     fn at(&self, namespace: &Namespace) -> Result<client::Builder, client::Error> {
         self.builder.clone().shard(self.to.org.as_str(), namespace.as_str())
     }
@@ -193,6 +196,7 @@ impl Mover<'_> {
         Ok(rows)
     }
 
+    /// Counts a listed row against `LIST_BYTES_MAX`.
     fn count(&self, key: &str) -> Result<(), Failure> {
         self.list_bytes.set(self.list_bytes.get() + size_of::<MisplacedRow>() + key.len());
         if self.list_bytes.get() > LIST_BYTES_MAX {

@@ -1,4 +1,7 @@
 //! `backup` and `restore` for a backup repository: a bucket, or a directory that was written through `[backup]` or a `file://` URL.
+//!
+//! A repository holds backups, and the changes that were recorded between them. They are grouped in *histories*, as several clusters may
+//! have written to it.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -39,7 +42,7 @@ pub(super) struct RepositoryOptions {
     /// The file with the key that encrypts the backups [also: OUTRIGGER__BACKUP__KEY_FILE]
     #[arg(long, value_name = "FILE")]
     key_file: Option<PathBuf>,
-    /// Where rows lie on their way [default: TMPDIR, or the working directory where that cannot be written]
+    /// The directory for temporary files [default: TMPDIR, or the working directory if that is not writable]
     #[arg(long, value_name = "DIR")]
     scratch: Option<PathBuf>,
     /// Ask the machine's metadata service if no variable gives credentials [also: OUTRIGGER__BACKUP__INSTANCE_CREDENTIALS]
@@ -86,13 +89,14 @@ pub(super) fn found(place: &Path) -> Result<Option<Location>, Failure> {
     Ok(url.or_else(|| is_one().then(|| Location::Directory(place.to_owned()))))
 }
 
-/// Reads `--at`, to Unix milliseconds.
+/// Parses `--at` into Unix milliseconds.
 pub(super) fn moment(text: &str) -> Result<i64, String> {
     let wrong =
         || "want a date and time with its zone, as in 2027-01-31T12:00:00Z or 2027-01-31T13:00:00+01:00".to_owned();
     let (local, minutes_east) = match text.strip_suffix(['Z', 'z']) {
         Some(local) => (local, 0),
         None => {
+            // The offset has six characters, as in `+01:00`.
             let (local, zone) = text.split_at_checked(text.len().saturating_sub(6)).ok_or_else(wrong)?;
             let sign =
                 [("+", 1), ("-", -1)].into_iter().find_map(|(mark, sign)| Some((zone.strip_prefix(mark)?, sign)));
@@ -113,6 +117,7 @@ pub(super) fn history(text: &str) -> Result<BackupId, String> {
     BackupId::parse(text).ok_or_else(|| "want a history as --list shows it".to_owned())
 }
 
+/// The current time in Unix milliseconds.
 fn date() -> i64 {
     OsClock::shared().now().wall / 1_000_000
 }
@@ -226,6 +231,7 @@ impl Drop for ScratchCopy {
     }
 }
 
+/// Downloads a shard's copy into a scratch file, and adds its rows to the backup.
 async fn save(client: &Client, run: &BackupRun, shard: &ShardId, scratch: &Path) -> Result<(), Failure> {
     // A shard that was dropped meanwhile has no rows to save.
     let Some(mut copy) = client.copy(shard).await? else { return Ok(()) };
@@ -241,6 +247,7 @@ async fn save(client: &Client, run: &BackupRun, shard: &ShardId, scratch: &Path)
     Ok(run.save(shard.clone(), packed?).await?)
 }
 
+/// Feeds all rows of a shard's copy to `packer`. The columns are key, value, expiry and type. Blocking.
 fn pack(path: &Path, mut packer: ChunkPacker) -> Result<ChunkPacker, Failure> {
     let failed = |why: rusqlite::Error| Failure::Other(format!("its copy cannot be read: {why}"));
     let file = manifest::open(path).map_err(failed)?;
@@ -269,6 +276,7 @@ pub(super) async fn list(repository: &Repository, history: Option<BackupId>, jso
     names.retain(|name| history.is_none_or(|history| name.history == history));
     let next = names.iter().skip(1).map(Some).chain([None]);
     let lines = futures_util::stream::iter(names.iter().zip(next)).map(async |(name, next)| {
+        // The changes after a backup count only up to the next backup of the same history.
         let until = next.filter(|next| next.history == name.history && next.ended >= name.ended).map(|next| next.ended);
         (name, repository.point(*name, until).await)
     });
@@ -318,7 +326,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_moment_has_its_zone() {
+    fn a_time_needs_its_zone() {
         for noon in ["2027-01-31T12:00:00Z", "2027-01-31 13:30:00+01:30", "2027-01-31T07:00:00.000-05:00"] {
             assert_eq!(moment(noon).map(show_date).as_deref(), Ok("2027-01-31T12:00:00.000Z"), "{noon}");
         }

@@ -12,7 +12,7 @@ use super::output;
 /// How often the node is polled for progress.
 const POLL: Duration = Duration::from_millis(500);
 
-/// Read this node's shards through now, and compare them with the other replicas', values included
+/// Read this node's shards in full, and compare them with the other replicas, values included
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Finds what another program, or a failing disk, has changed in the files of this
@@ -29,7 +29,7 @@ EXAMPLES
   outrigger scrub --org acme --ns payments  one of them
   outrigger scrub --no-wait                 begin, and see `status` later")]
 pub(super) struct Scrub {
-    /// Return once it is begun
+    /// Return once the scrub has begun
     #[arg(long)]
     no_wait: bool,
 }
@@ -74,7 +74,7 @@ impl Scrub {
     }
 }
 
-/// Describes the problems that remain, if any.
+/// Describes the problems that remain, if any. `failed` is the number of shards that could not be compared.
 pub(super) fn wrong(now: &ScrubStatus, failed: u64) -> Option<String> {
     let mut wrong = Vec::new();
     if now.damaged > 0 {

@@ -32,19 +32,19 @@ pub(crate) struct Serve {
     /// Where to keep data [default: ./outrigger-data]
     #[arg(long, value_name = "DIR")]
     data_dir: Option<String>,
-    /// A TCP port for clients beside the socket, as in 127.0.0.1:6379 [default: none]
+    /// A TCP address for clients, in addition to the socket, such as 127.0.0.1:6379 [default: none]
     #[arg(long, value_name = "IP:PORT")]
     socket_listen: Option<String>,
-    /// Where peers reach this node, UDP [default: 0.0.0.0:7117]
+    /// The UDP address on which to listen for peers [default: 0.0.0.0:7117]
     #[arg(long, value_name = "IP:PORT")]
     listen: Option<String>,
-    /// What peers dial, where it is not what this node listens on
+    /// The address that peers connect to, if it differs from --listen
     #[arg(long, value_name = "HOST:PORT")]
     advertise: Option<String>,
     /// A peer to find the others through; may be given several times
     #[arg(long, value_name = "HOST:PORT", value_delimiter = ',')]
     seed: Vec<String>,
-    /// A name of the first voter set, this node's among them; may be given several times [default: this node alone]
+    /// The name of a founding voter, including this node; may be given several times [default: this node alone]
     #[arg(long, value_name = "NAME", value_delimiter = ',')]
     voter: Vec<String>,
     /// How many voters replicate each shard at first; 0 for all of them [default: 0]
@@ -53,10 +53,10 @@ pub(crate) struct Serve {
     /// The file with the secret that all nodes share
     #[arg(long, value_name = "FILE")]
     key_file: Option<String>,
-    /// Nodes of different clusters refuse each other [default: default]
+    /// The cluster's id; nodes of different clusters refuse each other [default: default]
     #[arg(long, value_name = "ID")]
     cluster_id: Option<String>,
-    /// Where metrics, probes and the status page are, TCP [default: 127.0.0.1:9464]
+    /// The TCP address for metrics, probes and the status page [default: 127.0.0.1:9464]
     #[arg(long, value_name = "IP:PORT")]
     admin: Option<String>,
     /// Stop when standard input ends, as it does when the process that holds its other end dies

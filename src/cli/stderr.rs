@@ -57,6 +57,7 @@ pub(super) fn detach() -> io::Result<()> {
     std::thread::Builder::new().name("log".to_owned()).spawn(|| QUEUE.wait().write_out())?;
     let queue = QUEUE.get_or_init(LogQueue::default);
     let report = std::panic::take_hook();
+    // The default panic report writes to standard error directly, so it is used only if the reader keeps up.
     std::panic::set_hook(Box::new(move |panic| {
         if queue.flush() { report(panic) } else { queue.push(format!("{panic}\n").as_bytes()) }
     }));

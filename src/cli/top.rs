@@ -23,7 +23,7 @@ const HEADS: [&str; 13] = [
     ">OUTBOX",
 ];
 
-/// Show load, memory, keys and disk of every node, anew every two seconds
+/// Show the load, memory, keys and disk of every node, refreshed every two seconds
 #[derive(Debug, Args)]
 #[command(after_help = "\
 EXAMPLES
@@ -44,7 +44,7 @@ COLUMNS
 
 A `-` is not known: the node is away, has just started, or is too old to tell.")]
 pub(super) struct Top {
-    /// End after so many tables
+    /// Exit after this many tables
     #[arg(short = 'n', long, value_name = "N")]
     count: Option<NonZeroU64>,
 }
@@ -102,6 +102,7 @@ fn row(node: &NodeStatus, vitals: Option<&Vitals>) -> (Vec<String>, Tone) {
     ([node.node.to_string(), state.to_owned()].into_iter().chain(figures).collect(), tone)
 }
 
+/// The cells after NODE and STATE, from a node's resource usage. `None` for a figure that it could not measure.
 fn figures(vitals: &Vitals) -> [Option<String>; HEADS.len() - 2] {
     let number = |number: u64| Some(number.to_string());
     [

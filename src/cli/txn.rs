@@ -14,7 +14,7 @@ use super::output;
 /// The largest transaction that any node takes, as text, in bytes.
 const INPUT_BYTES_MAX: usize = 96 * 1024 * 1024;
 
-/// Read and write several keys of a shard, all or nothing; prints the answer, and exits 1 where the conditions do not hold
+/// Read and write several keys of a shard atomically; prints the result, and exits 1 if the conditions do not hold
 #[derive(Debug, Args)]
 #[command(after_help = "\
 EXAMPLES

@@ -35,6 +35,7 @@ fn advice(name: &str, options: &ClientOptions) -> Option<String> {
         "NS" | "NAMESPACE" => options.ns.is_none().then(|| "use --ns".to_owned()),
         _ => Some(match key_like(name) {
             Some(key) => format!("did you mean {PREFIX}_{key}?"),
+            // `PREFIX` ends in one underscore, so these print the `OUTRIGGER__` of configuration keys.
             None => format!("there are {PREFIX}{}, and {PREFIX}_SECTION__KEY", READ.join(&format!(", {PREFIX}"))),
         }),
     }

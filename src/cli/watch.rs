@@ -23,7 +23,7 @@ use super::output;
 const RECONNECT_AFTER_MIN: Duration = Duration::from_millis(100);
 const RECONNECT_AFTER_MAX: Duration = Duration::from_secs(5);
 
-/// Print the rows that there are, then every change of them as it is committed
+/// Print the current rows, then every change as it is committed
 #[derive(Debug, Args)]
 #[command(after_help = "\
 EXAMPLES
@@ -51,10 +51,10 @@ pub(super) struct Watch {
     /// Only keys that start with this
     #[arg(default_value = "")]
     prefix: String,
-    /// Go on after this event
+    /// Resume after the event with this id
     #[arg(long, value_name = "ID")]
     since: Option<String>,
-    /// Connect again when the connection ends, as often as it takes
+    /// Reconnect and resume whenever the connection ends
     #[arg(long)]
     reconnect: bool,
 }

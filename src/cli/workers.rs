@@ -34,13 +34,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_core_is_left_to_others_unless_a_limit_does_that() {
+    fn one_core_stays_free_unless_a_cpu_limit_is_lower_anyway() {
         let machines = [(1, 1), (2, 2), (8, 8), (64, 2), (64, 1)];
         assert_eq!(machines.map(|(cores, allowed)| usual(cores, allowed)), [1, 1, 7, 2, 1]);
     }
 
     #[test]
-    fn a_count_that_is_none_is_refused_by_its_name() {
+    fn an_invalid_thread_count_is_refused_and_the_variable_named() {
         assert!(matches!(named(OsStr::new("3\r")), Ok(3)));
         for text in ["0", "", "500m", "1.5", "-1"] {
             assert!(matches!(named(OsStr::new(text)), Err(Failure::Configuration(why)) if why.contains(VARIABLE)));

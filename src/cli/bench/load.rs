@@ -55,6 +55,7 @@ pub(super) struct Load {
     pub(super) target: Target,
     pub(super) values: Values,
     pub(super) clients: u16,
+    /// The share of operations that are reads, from 0 to 1.
     pub(super) reads: f64,
     pub(super) keys: u32,
     pub(super) seed: u64,
@@ -105,6 +106,7 @@ impl Load {
             let (load, tallies) = (self.clone(), tallies.clone());
             threads.spawn_blocking(move || {
                 let ran = load.run_thread(thread, &tallies);
+                // If one thread fails to start, the others stop too.
                 load.stop.cancel();
                 ran
             });

@@ -76,22 +76,22 @@ pub(super) struct Bench {
     /// Connections, each with one request at a time: 1 to 1024
     #[arg(long, default_value_t = 64, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=i64::from(CLIENTS_MAX)))]
     clients: u16,
-    /// Bytes of each value, as in 256 or 4KiB: 1 B to 64 MiB, and no more than the node takes
+    /// The size of each value, such as 256 or 4KiB: 1 B to 64 MiB, within the node's limit
     #[arg(long, default_value = "256", value_name = "BYTES", value_parser = parse_size)]
     size: usize,
     /// The share of reads: 0 writes only, 1 reads only
     #[arg(long, default_value_t = 0.5, value_name = "SHARE", value_parser = parse_share)]
     reads: f64,
-    /// Different keys, each as likely as any other: 1 to 1000000 [default: 10000, fewer where these take too long to write]
+    /// How many keys to pick from at random: 1 to 1000000 [default: 10000, or fewer if they take too long to write]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=i64::from(KEYS_MAX)))]
     keys: Option<u32>,
     /// How long to measure: 1 to 3600
     #[arg(long, default_value_t = 10, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=SECONDS_MAX))]
     seconds: u64,
-    /// Which dialect of the socket to speak
+    /// Which protocol to use: HTTP, or RESP, the Redis protocol
     #[arg(long, value_enum, default_value_t = Protocol::Http)]
     protocol: Protocol,
-    /// Draw the same keys and values as the run that printed this [default: a new one]
+    /// Use the same keys and values as the run that printed this seed [default: random]
     #[arg(long, value_name = "N")]
     seed: Option<u64>,
     /// Leave the keys in the shard

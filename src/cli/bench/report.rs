@@ -15,7 +15,7 @@ use crate::cli::output::{self, Tone, milliseconds};
 
 /// The largest latency that the histograms resolve, in microseconds. It is above any operation's timeout.
 const LATENCY_US_MAX: u64 = 120_000_000;
-/// Latencies are kept to three digits.
+/// The significant digits to which latencies are kept.
 const DIGITS: u8 = 3;
 
 /// The statistics of some clients' operations.
@@ -75,6 +75,7 @@ impl Tallies {
         Ok(sum)
     }
 
+    /// The latencies of reads and writes together.
     fn both(&self) -> Result<Histogram<u64>, Failure> {
         let mut both = self.reads.clone();
         both.add(&self.writes).map_err(Failure::other)?;

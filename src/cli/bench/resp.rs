@@ -20,6 +20,7 @@ pub(super) struct Resp {
     /// The shard as AUTH names it.
     shard: String,
     token: Option<Token>,
+    /// The command that sets the consistency of reads: `READONLY` for local ones, `READWRITE` for quorum reads.
     reads: &'static str,
     stream: Option<Stream>,
     out: Vec<u8>,
@@ -181,7 +182,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn answers_are_read_when_they_are_whole() {
+    fn a_reply_is_parsed_only_once_it_is_complete() {
         for (text, expected) in [
             ("+OK\r\n", Reply::Simple),
             ("-BUSY later\r\n", Reply::Error("BUSY later".to_owned())),

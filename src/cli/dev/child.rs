@@ -21,6 +21,7 @@ const STOP_WITHIN: Duration = Duration::from_secs(25);
 const TAIL_BYTES_MAX: u64 = 16 * 1024;
 const TAIL_LINES_MAX: usize = 15;
 
+/// What the supervising tasks are to do with their processes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 enum Order {
     #[default]
@@ -60,7 +61,7 @@ pub(super) struct Children {
 }
 
 impl Children {
-    /// Starts the node at `place`, its output appended to its log.
+    /// Starts a node, with its output appended to its log.
     pub(super) fn start(
         &mut self,
         index: usize,

@@ -36,7 +36,7 @@ const WAITING_CHARS_MAX: usize = 50;
 /// How long a node may take to answer a poll.
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 
-/// Run a cluster on this machine, to develop against and to break
+/// Run a cluster on this machine, for development and for experiments with failures
 #[derive(Debug, Args)]
 #[command(after_help = "\
 EXAMPLES
@@ -54,7 +54,7 @@ pub(super) struct Dev {
     /// Where to keep data, logs and sockets
     #[arg(long, default_value = "./outrigger-dev")]
     dir: PathBuf,
-    /// Begin with an empty cluster: deletes what an earlier `dev` put into the directory
+    /// Start with an empty cluster: deletes what an earlier `dev` put into the directory
     #[arg(long)]
     fresh: bool,
 }

@@ -1,4 +1,4 @@
-//! The command that runs under a lock. It and all its children form one process group.
+//! The command that `outrigger lock` runs while it holds the lock. It and all its children form one process group.
 
 use std::ffi::OsString;
 use std::io;
@@ -26,8 +26,8 @@ pub(super) struct LockedCommand {
 }
 
 impl LockedCommand {
-    /// Starts the command, which the watchdog lets run for `time`. Call it on the main thread: the kernel kills the command when the thread
-    /// that started it ends.
+    /// Starts the command, with the lock's fencing `token` in its environment. The watchdog process kills it after `time`, unless that is
+    /// extended. Call it on the main thread: the kernel kills the command when the thread that started it ends.
     pub(super) fn start(
         words: &[OsString],
         token: Ballot,
@@ -44,6 +44,7 @@ impl LockedCommand {
         watchdog.watch(command.as_std_mut(), time).map_err(Failure::other)?;
         let child = command.spawn().map_err(|error| {
             output::complain(&format!("cannot run {}: {error}", program.to_string_lossy()));
+            // The exit statuses of a shell for a command that is missing, or cannot be run.
             Failure::Command(if error.kind() == io::ErrorKind::NotFound { 127 } else { 126 })
         })?;
         let group = child.id().and_then(|id| Pid::from_raw(i32::try_from(id).ok()?));
@@ -101,6 +102,7 @@ fn die_with_this_process(command: &mut Command) {
     let parent = getpid();
     let ask = move || {
         set_parent_process_death_signal(Some(Signal::KILL))?;
+        // The parent may have died before the signal was set up.
         if getppid() == Some(parent) { Ok(()) } else { Err(rustix::io::Errno::SRCH.into()) }
     };
     // SAFETY: it makes two system calls, allocates nothing and takes no lock.

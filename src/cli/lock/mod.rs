@@ -1,4 +1,7 @@
 //! `outrigger lock`: runs a command while holding a lock.
+//!
+//! The lock is a key that expires unless it is renewed. If renewals fail, the command is ended before another client can get the lock. If
+//! this process is killed or paused, a second one ends the command (`watchdog.rs`).
 
 mod job;
 pub(crate) mod watchdog;
@@ -20,7 +23,7 @@ use super::signals::{self, Signals};
 /// A command that is still running is killed this long before another client could get the lock.
 const KILL_BEFORE: Duration = Duration::from_millis(50);
 
-/// Run a command while holding a lock, so that it runs once at a time in the whole cluster
+/// Run a command while holding a lock, so that only one instance runs at a time in the whole cluster
 #[derive(Debug, Args)]
 #[command(after_help = "\
 EXAMPLES
@@ -44,15 +47,15 @@ EXIT STATUS
   127 where there is no such command, 126 where it cannot be run;
   75 where another still had the lock after --wait")]
 pub(super) struct Lock {
-    /// Any name; it is the key lock/NAME of the shard
+    /// The lock's name; it is stored at the key lock/NAME of the shard
     name: String,
-    /// How long until the lock is free again if this machine is lost, as in 15s
+    /// How long until the lock expires if this machine is lost, such as 15s
     #[arg(long, value_name = "DURATION", default_value = "15s", value_parser = humantime::parse_duration)]
     ttl: Duration,
     /// How long to wait for the lock
     #[arg(long, value_name = "DURATION", default_value = "1m", value_parser = humantime::parse_duration)]
     wait: Duration,
-    /// What to tell others who want the lock [default: the host's name and the process id]
+    /// The holder's name, shown to others that want the lock [default: the host's name and the process id]
     #[arg(long, value_name = "TEXT")]
     holder: Option<String>,
     /// The command and its arguments
@@ -103,6 +106,8 @@ impl Lock {
         let allowed = |held: &Held| held.time_left().saturating_sub(KILL_BEFORE);
         let start = || LockedCommand::start(&self.command, held.token(), watchdog, allowed(held));
         let (mut job, mut signals) = Signals::around(start)?;
+        // The command gets SIGTERM once only this much of the lock's time is left. The loop wakes more often, to report renewals to the
+        // watchdog.
         let time_to_stop = held.time_left() / 4;
         loop {
             watchdog.allow(job.group(), allowed(held));
@@ -128,6 +133,7 @@ fn pass_on(signal: Signal, job: &mut LockedCommand, held: &Held) {
             job.send(Signal::STOP);
             let _ = kill_process(getpid(), Signal::STOP);
         }
+        // Without the lock no signal is forwarded: SIGCONT would resume the command.
         _ if !held.is_held() => {}
         Signal::TERM | Signal::INT | Signal::HUP | Signal::QUIT => job.ask_to_end(signal),
         signal => job.send(signal),

@@ -119,7 +119,7 @@ mod tests {
 
     /// If `outrigger lock` is paused right after starting its command, the command must not keep running without the lock.
     #[tokio::test]
-    async fn the_watchdog_knows_of_a_command_before_that_runs() {
+    async fn a_command_is_announced_to_the_watchdog_before_it_runs() {
         let (input, mut theirs) = UnixStream::pair().unwrap();
         let watchdog = Watchdog(Some((Command::new("true").spawn().unwrap(), input)));
         let time = Duration::from_secs(7);

@@ -73,6 +73,7 @@ impl RestoreJob {
                 continue;
             }
             for row in half {
+                // The refused row is isolated. A collection gets one more try in a request of its own, which may be larger than a batch.
                 match row.kind.is_string() || row.goes_alone {
                     true => self.counts.leave_out(shard, row.key, refused.to_string()),
                     false => waiting.push(vec![Row { goes_alone: true, ..row }]),
@@ -232,6 +233,7 @@ async fn put_all(client: &Client, rows: &[Row], expect: Option<Expect>) -> Vec<R
     }
 }
 
+/// The error of a row whose whole batch failed. `unknown` says that the batch may have been written.
 fn no_result(unknown: bool) -> client::Error {
     client::Error::Problem(Problem {
         kind: "about:blank".to_owned(),
@@ -258,6 +260,7 @@ async fn put_one(client: &Client, row: &Row, expect: Option<Expect>) -> Result<P
     })
 }
 
+/// Whether the write may have taken effect despite this error.
 pub(super) fn may_have_happened(error: &client::Error) -> bool {
     match error {
         client::Error::Problem(problem) => problem.written != Some(Written::No),

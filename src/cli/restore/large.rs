@@ -99,6 +99,7 @@ impl RestoreJob {
         }
     }
 
+    /// Uploads the collection's elements, one chunk per request. `tree` is its pages in the backup.
     async fn send_portions(&self, upload: &mut Upload<'_>, shard: &ShardId, tree: &SavedTree) -> Result<(), Unsent> {
         let mut next = Some(0);
         while let Some(start) = next {
@@ -123,6 +124,7 @@ impl RestoreJob {
         Ok(())
     }
 
+    /// Makes the upload the key's value. Returns false if `--if-absent` found a value there.
     async fn finish(
         &self,
         upload: &Upload<'_>,

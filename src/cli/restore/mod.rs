@@ -4,9 +4,9 @@
 //!   manifest, every hash ──► say what will happen ──► a reader ──► chunks ──► jobs: get, compare, put what differs
 //! ```
 //!
-//! Rows are restored in chunks, and a chunk in *rounds*, until all its rows are done. Each round reads the current values through a quorum,
-//! and writes only what still differs. So a round may fail in any way and simply be repeated. A large collection is restored separately, by
-//! an upload (`large.rs`).
+//! Rows are restored in chunks, and a chunk in *rounds* (not those of Paxos), until all its rows are done. Each round reads the current
+//! values through a quorum, and writes only what still differs. So a round may fail in any way and simply be repeated. A large collection
+//! is restored separately, by an upload (`large.rs`).
 
 mod job;
 mod large;
@@ -43,16 +43,16 @@ const RETRY_FOR: Duration = Duration::from_secs(60);
 
 /// Write the rows of a backup into this cluster
 ///
-/// Every file is compared with its hash before anything is written. Each row is then written like any other, through
-/// the quorum and as a new version, so others may go on meanwhile. Keys that exist get the backup's value, or with
-/// --if-absent stay as they are; keys that the backup does not have stay. A row whose value is there already is left
-/// alone unless it is a large collection, so a restore that was interrupted can simply be run again.
-/// A row that the nodes cannot hold, as it is larger than they
-/// are configured for, is left out and named at the end, and the exit status is 1. Locks are not restored: their holders
-/// are those of another time.
+/// Every file is checked against its hash before anything is written. Each row is then written like any other, through the quorum and as a
+/// new version, so other clients can keep working. Existing keys get the backup's value, unless --if-absent is given. Keys that the backup
+/// does not have stay. A row that has the same value already is skipped, unless it is a large collection, so an interrupted restore can
+/// simply be run again.
 ///
-/// From a repository it restores the latest state, or that of the moment --at. It reads and checks all objects first, into a
-/// scratch file as large as the rows.
+/// A row that exceeds the nodes' size limits is left out and named at the end, and the exit status is 1. Locks are not restored, as their
+/// holders are out of date.
+///
+/// From a repository it restores the latest state, or the state at the time --at. It first reads and checks all objects, into a temporary
+/// file as large as the rows.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 EXAMPLES
@@ -66,7 +66,7 @@ EXAMPLES
 pub(super) struct Restore {
     /// The backup: a directory with a _manifest.json; or a repository, s3://bucket/prefix or its directory
     dir: PathBuf,
-    /// Do not ask
+    /// Do not ask for confirmation
     #[arg(long)]
     yes: bool,
     /// Write only keys that have no value
@@ -75,24 +75,25 @@ pub(super) struct Restore {
     /// How many batches of rows to write at once
     #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u8).range(1..=32))]
     jobs: u8,
-    /// How long to go on trying while nothing can be read or written, as in 30s or 5m [default: 1m for the cluster, 15m for a store that has answered before]
+    /// How long to retry while nothing can be read or written, such as 30s or 5m [default: 1m for the cluster, 15m for a store that has
+    /// answered before]
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     retry_for: Option<Duration>,
     #[command(flatten)]
     repository: RepositoryOptions,
-    /// Restore the state of this moment, as in 2027-01-31T12:00:00Z [default: the latest]
+    /// Restore the state at this time, such as 2027-01-31T12:00:00Z [default: the latest]
     #[arg(long, value_name = "TIME", value_parser = repository::moment)]
     at: Option<i64>,
-    /// Whose backups, where several clusters have theirs in the repository
+    /// Which history to use, as --list shows it, if several clusters have backups in the repository
     #[arg(long, value_parser = repository::history)]
     history: Option<BackupId>,
-    /// Restore nothing, and show the backups. It needs no node
+    /// List the backups, and restore nothing. Needs no node
     #[arg(long, conflicts_with_all = ["at", "yes", "if_absent"])]
     list: bool,
-    /// Restore nothing, but read and check all that a restore would. It needs no node
+    /// Read and check everything that a restore would, and restore nothing. Needs no node
     #[arg(long, conflicts_with_all = ["list", "yes", "if_absent"])]
     verify: bool,
-    /// Go on without the rows of damaged objects, and end the changes before a damaged one. The exit status is then 3
+    /// Skip the rows of damaged objects, and replay changes only up to the first damaged one. The exit status is then 3
     #[arg(long, conflicts_with_all = ["list", "verify"])]
     skip_damaged: bool,
 }
@@ -101,6 +102,7 @@ pub(super) struct Restore {
 struct Source<F> {
     /// The first line of the summary that is shown before the restore.
     about: String,
+    /// A line for each thing that the backup is known to lack.
     lacks: Vec<String>,
     /// No damaged object was skipped.
     is_whole: bool,

@@ -1,4 +1,6 @@
 //! Reads the rows of a backup, and sends them in chunks to the jobs that write them. Every function here blocks.
+//!
+//! A large collection is stored as a *head*, the row of its key, and a tree of *pages*, which are rows under internal keys.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -40,6 +42,7 @@ pub(super) fn of_file(dir: &Path, entry: &Entry, chunks: &mpsc::Sender<Chunk>, c
     };
     let mut chunker = Chunker::new(entry.shard(), &tree, chunks, counts);
     while let Some(row) = stored.next().map_err(failed)? {
+        // The columns are key, value, expiry and type.
         let column = |number: usize| row.get_ref(number).map_err(failed);
         let key = match column(0)? {
             ValueRef::Text(bytes) => String::from_utf8(bytes.to_vec()).map_err(|why| format!("{why}")),
@@ -161,6 +164,8 @@ impl<'a> Chunker<'a> {
 
 /// How a value goes to the node.
 enum Sent {
+    /// In one request.
     Whole(ValueType, Bytes),
+    /// As an upload in several chunks.
     Portions(SavedTree),
 }

@@ -1,4 +1,5 @@
-//! Where a server is and how to log in: a URL, or the node of the global options. No message shows a password.
+//! The address and login of one end of an import or export: a Redis URL, or the node that the global options name. No message shows a
+//! password.
 
 use std::io;
 use std::path::PathBuf;
@@ -27,10 +28,10 @@ impl<T: AsyncRead + AsyncWrite + Unpin> Duplex for T {}
 
 #[derive(Debug, Args)]
 pub(super) struct TlsFiles {
-    /// For rediss://, the authorities to trust, in PEM [default: the system's and Mozilla's]
+    /// For rediss://, the certificate authorities to trust, in PEM [default: the system's and Mozilla's]
     #[arg(long, value_name = "FILE")]
     cacert: Option<String>,
-    /// For rediss://, the certificate to show, in PEM
+    /// For rediss://, the client certificate, in PEM
     #[arg(long, value_name = "FILE", requires = "key")]
     cert: Option<PathBuf>,
     /// The private key of --cert, in PEM
@@ -80,6 +81,7 @@ pub(super) struct Address {
 impl Address {
     pub(super) fn of_node(global: &Global) -> Result<Self, Failure> {
         let (shard, token) = (global.shard()?.to_string(), global.token()?);
+        // `AUTH` needs a password even if there is no token. The user name selects the shard.
         let password = token.as_ref().map_or("-", |token| token.reveal());
         Ok(Self {
             name: format!("the shard {shard} at {}", global.socket()),
@@ -128,6 +130,7 @@ impl Address {
     }
 }
 
+/// Parses `HOST[:PORT][/DATABASE]`. An IPv6 host keeps its brackets.
 fn host_port_database(place: &str) -> Option<(&str, u16, Option<u64>)> {
     let (authority, path) = place.split_once('/').unwrap_or((place, ""));
     let (host, port) = match authority.rsplit_once(':').filter(|_| !authority.ends_with(']')) {
@@ -140,7 +143,7 @@ fn host_port_database(place: &str) -> Option<(&str, u16, Option<u64>)> {
     (!host.is_empty() && host.chars().all(is_host)).then_some((host, port, database))
 }
 
-/// As for `redis-cli`, a word without a colon is the password.
+/// The arguments of `AUTH` for a URL's `USER:PASSWORD`. As for `redis-cli`, a word without a colon is the password.
 fn login(user_info: &str) -> Vec<Vec<u8>> {
     let (user, password) = user_info.split_once(':').unwrap_or(("", user_info));
     let [user, mut password] = [user, password].map(|text| percent_decode_str(text).collect::<Vec<u8>>());

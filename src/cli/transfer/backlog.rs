@@ -1,4 +1,5 @@
-//! The keys that have changed on the source and are still to be copied. Times are those of a monotonic clock, and come in as arguments.
+//! For `import --follow` and `export --follow`: the keys that have changed on the source and are still to be copied. Times are those of a
+//! monotonic clock, and come in as arguments.
 //!
 //! A key is copied by one worker at a time, which has *claimed* it. Otherwise a value that was read earlier could be written later.
 
@@ -18,6 +19,7 @@ type DatabaseKey = (u64, Vec<u8>);
 pub(super) struct Backlog {
     /// The oldest change first.
     queue: VecDeque<(Rc<DatabaseKey>, Duration)>,
+    /// The keys in `queue`, so that none is queued twice.
     waiting: HashSet<Rc<DatabaseKey>>,
     waiting_bytes: usize,
     /// The keys that are being copied. Those that came from the queue have the time of their change.
@@ -29,6 +31,7 @@ pub(super) struct Backlog {
 }
 
 impl Backlog {
+    /// Queues a changed key, unless it is queued already.
     pub(super) fn note(&mut self, database: u64, key: Vec<u8>, now: Duration) {
         let (bytes, key) = (KEY_OVERHEAD_BYTES + key.len(), Rc::new((database, key)));
         if self.waiting.insert(Rc::clone(&key)) {
@@ -41,12 +44,14 @@ impl Backlog {
         }
     }
 
+    /// Records that changes may be missing. A gap that is recorded already is kept.
     pub(super) fn note_gap(&mut self, since: Duration, why: &'static str) {
         self.gap.get_or_insert((since, why));
     }
 
     /// Claims up to `count` keys that had changed by `until`, by database.
     pub(super) fn take(&mut self, count: usize, until: Duration) -> BTreeMap<u64, Vec<Vec<u8>>> {
+        // `passed` collects keys that another worker is still copying. They return to the front of the queue.
         let (mut taken, mut passed, mut left) = (BTreeMap::<_, Vec<_>>::new(), Vec::new(), count);
         while left > 0
             && let Some((key, since)) = self.queue.pop_front_if(|(_, since)| *since <= until)
@@ -83,12 +88,12 @@ impl Backlog {
         self.claimed.remove(&(database, key));
     }
 
-    /// How many changed keys have not arrived.
+    /// How many changed keys have not reached the target.
     pub(super) fn len(&self) -> usize {
         self.queue.len() + self.claimed.values().flatten().count()
     }
 
-    /// The time of the oldest change that has not arrived.
+    /// The time of the oldest change that has not reached the target.
     pub(super) fn oldest(&self) -> Option<Duration> {
         self.queue.front().map(|(_, since)| since).into_iter().chain(self.claimed.values().flatten()).min().copied()
     }
@@ -123,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_remembered_leaves_a_gap() {
+    fn an_overflowing_queue_is_dropped_and_leaves_a_gap() {
         let mut backlog = Backlog::default();
         (1..=4).for_each(|n| backlog.note(n, vec![0; WAITING_BYTES_MAX / 4], at(n)));
         assert_eq!((backlog.len(), backlog.gap.map(|(since, _)| since)), (0, Some(at(1))));

@@ -1,4 +1,4 @@
-//! How far a transfer has come, so that the next one goes on from there.
+//! Records how far an import or export has come, so that the next run resumes there.
 //!
 //! A checkpoint is a key in each database of the target. So it is lost together with the keys that it covers, and a job that starts
 //! again on another machine finds it.
@@ -31,9 +31,11 @@ pub(super) struct Checkpoints<'a> {
     to: &'a Destination,
     /// Identifies the source and the target. None if a later run could not recognize the source.
     source: Option<String>,
+    /// By database, the checkpoints of an interrupted run that this one resumes.
     earlier: BTreeMap<u64, Checkpoint>,
     /// The databases with keys that may not be from the source.
     pub(super) occupied: BTreeSet<u64>,
+    /// No database that is copied had keys when this run began.
     pub(super) is_target_empty: bool,
     /// The databases that have a checkpoint.
     written: RefCell<BTreeSet<u64>>,
@@ -45,7 +47,7 @@ fn name() -> Vec<u8> {
 }
 
 impl<'a> Checkpoints<'a> {
-    /// Reads the checkpoints of the databases that are `moved`. Their positions are used only if `resumes` is set.
+    /// Reads the checkpoints of the databases that `moved` selects. Their positions are used only if `resumes` is set.
     pub(super) async fn load(
         to: &'a Destination,
         source: Option<String>,
@@ -65,6 +67,7 @@ impl<'a> Checkpoints<'a> {
             };
             written.insert(database);
             if Some(&found.source) == source.as_ref() {
+                // A database that was empty before the first run holds only keys from the source.
                 occupied.retain(|other| *other != database || !found.was_empty);
                 earlier.extend(resumes.then_some((database, found)));
             }
@@ -90,6 +93,7 @@ impl<'a> Checkpoints<'a> {
         self.under_way.borrow_mut().begin(database, position)
     }
 
+    /// Marks a batch as done, and writes its database's checkpoint if the position has advanced.
     pub(super) async fn end(&self, batch: u64, link: &mut Link<'_>) -> Result<(), Failure> {
         let reached = self.under_way.borrow_mut().end(batch);
         let reached = reached.filter(|(database, _)| !self.to.is_check && self.to.server.has_database(*database));
@@ -155,6 +159,7 @@ mod tests {
     #[test]
     fn a_checkpoint_never_passes_a_batch_that_is_under_way() {
         let mut under_way = BatchesUnderWay::default();
+        // Pairs of database and position. Cursors of `SCAN` are not ordered, so only the order of the batches counts.
         let [a, b, c, d, other] = [(0, 0), (0, 70), (0, 20), (0, 50), (1, 0)].map(|(db, at)| under_way.begin(db, at));
         let reached = [b, a, d, other, c].map(|batch| under_way.end(batch));
         assert_eq!(reached, [None, Some((0, 20)), None, None, Some((0, 50))]);

@@ -1,4 +1,5 @@
-//! The source's keyspace notifications: turning them on, testing them, and listening to them.
+//! Redis keyspace notifications, by which `--follow` learns which keys change on the source: turning them on, testing them, and listening
+//! to them.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -66,6 +67,7 @@ impl NotifySetting {
             return Ok(false);
         };
         let has = |wanted: &[u8]| wanted.iter().all(|flag| flags.contains(flag));
+        // `E` sends the events by name, and `A` is short for all the classes `g$lshzxet`.
         if has(b"EA") || has(b"Eg$lshzxet") {
             return Ok(false);
         }
@@ -222,7 +224,9 @@ async fn next_frame(replies: &mut FrameReader) -> io::Result<Frame> {
 async fn hear(replies: &mut FrameReader) -> io::Result<SourceEvent> {
     let frame = next_frame(replies).await?;
     let heard = match frame.items() {
+        // The reply to `PING`: "pong" and its argument.
         [_, asked] => asked.number().map(Duration::from_nanos).map(SourceEvent::Pong),
+        // A notification: "pmessage", the pattern, the channel and the key.
         [_, _, Frame::Text(channel), Frame::Text(key)] => {
             let named =
                 str::from_utf8(channel).ok().and_then(|name| name.strip_prefix("__keyevent@")?.split_once("__:"));

@@ -1,4 +1,4 @@
-//! Many keys read at once, each by `DUMP`.
+//! Reads many keys in one pipeline, each by `DUMP`, for an import or export.
 
 use super::link::{BATCH_REPLY_BYTES_MAX, Link, StepFailure};
 use super::server::Server;
@@ -35,6 +35,7 @@ impl<'a> Fetcher<'a> {
         Ok(Self { keys, sizes: sizes.into_iter() })
     }
 
+    /// Fetches the next keys, up to about `DUMPS_BYTES_MAX` together. `None` once all are done.
     pub(super) async fn next(
         &mut self,
         server: &Server,
@@ -64,6 +65,7 @@ impl<'a> Fetcher<'a> {
                 (_, Err(setback)) => Err(setback),
                 (Frame::Nil, _) | (_, Ok(None)) => Ok(Fetched::Absent),
                 (Frame::Text(dump), Ok(Some(expires_at))) => Ok(Fetched::Dump { dump, expires_at }),
+                // The dump did not fit in the memory budget, and was dropped.
                 _ => Ok(Fetched::Large),
             };
             match found {
@@ -86,7 +88,7 @@ pub(super) fn ask_expiry(server: &Server, key: &[u8], questions: &mut Pipeline) 
     }
 }
 
-/// Takes the replies to [`ask_expiry`]. None if the key has no value.
+/// Takes the replies to [`ask_expiry`]. `None` if the key has no value, `Some(None)` if it never expires, else Unix milliseconds.
 pub(super) fn expiry(
     server: &Server,
     link: &Link<'_>,

@@ -1,4 +1,4 @@
-//! An RDB file as the source. A thread reads it, and workers write its batches.
+//! Imports from an RDB file, which is a snapshot of a Redis. A thread reads it, and workers write its records in batches.
 
 use std::cell::Cell;
 use std::fs::File;
@@ -29,7 +29,7 @@ pub(super) struct RdbFile {
     /// It is opened once, as Redis may replace the file with its next snapshot.
     file: Arc<File>,
     pub(super) bytes: u64,
-    /// It stays the same until the file changes.
+    /// Identifies the file in checkpoints. It stays the same until the file changes.
     pub(super) identity: String,
     /// The records before this offset have been handed to workers.
     pub(super) offset: Cell<u64>,
@@ -42,6 +42,7 @@ struct RecordBatch {
     start: u64,
     end: u64,
     records: Vec<Record>,
+    /// The estimated memory of `records`, in bytes.
     weight: usize,
     /// A warning about data in the file that is not a key.
     remark: Option<&'static str>,
@@ -95,6 +96,7 @@ impl RdbFile {
                 continue;
             }
             let (batch, count) = (checkpoints.begin(database, start), records.len());
+            // The time on the target's clock.
             let now = local_millis() + to.server.lead_millis;
             records.retain(|record| record.expires_at.is_none_or(|millis| millis > now));
             to.tally.expired.add(count - records.len());
@@ -107,6 +109,7 @@ impl RdbFile {
 
 /// Whether the file is complete. A server with `rdbchecksum no` writes zeros as the checksum.
 fn is_whole(file: &Arc<File>, bytes: u64) -> io::Result<bool> {
+    // The end-of-file marker, and a checksum of 8 bytes.
     let mut tail = [0; 9];
     file.read_exact_at(&mut tail, bytes.saturating_sub(9))?;
     let [last, sum @ ..] = tail;

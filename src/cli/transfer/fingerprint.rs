@@ -1,4 +1,4 @@
-//! A hash of a key's value that does not depend on how the server encodes it.
+//! A hash of a key's value that does not depend on how the server encodes it. Imports and exports compare source and target by it.
 
 use std::ops::ControlFlow;
 
@@ -23,11 +23,12 @@ pub(super) enum Fingerprint {
         sum: u64,
         expires_at: Option<i64>,
     },
-    /// It equals nothing.
+    /// The value could not be read completely. It matches no fingerprint, not even its own kind.
     Unreadable,
 }
 
 impl Fingerprint {
+    /// `omission` is what the value has that cannot be copied. Mere metadata does not prevent a comparison.
     fn of(sum: &PartSum, expires_at: Option<i64>, omission: Option<&Omission>) -> Self {
         match omission {
             None | Some(Omission::ProducerIds | Omission::KeyMetadata) => {
@@ -52,7 +53,7 @@ impl Fingerprint {
 /// The sum of the parts' hashes, so that order matters only in a list. Delivery times are left out, as `XPENDING` gives only idle times.
 #[derive(Default)]
 struct PartSum {
-    /// Whether both ends have the counters of streams.
+    /// Whether source and target both keep a stream's counters, such as entries-added. Only then are they hashed.
     has_counters: bool,
     sum: u64,
     /// The number of list items so far, or the hash of the current group's name.
@@ -61,6 +62,7 @@ struct PartSum {
 
 impl PartSum {
     fn add(&mut self, part: &ValuePart) {
+        // The leading numbers keep different kinds of parts from hashing alike.
         let hash = match part {
             ValuePart::Text(text) => hash_of((0, text)),
             ValuePart::Item(item) => {
@@ -84,6 +86,7 @@ impl PartSum {
     }
 }
 
+/// The fingerprints of `keys` on `server`, in the same order.
 pub(super) async fn take(
     server: &Server,
     link: &mut Link<'_>,
@@ -114,6 +117,7 @@ pub(super) async fn take(
     Ok(all)
 }
 
+/// The fingerprint of a value that is read in chunks.
 async fn of_large(
     server: &Server,
     link: &mut Link<'_>,

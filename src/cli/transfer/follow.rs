@@ -1,4 +1,7 @@
-//! `--follow`: a first pass beside workers that copy what changes, until a signal comes. Then a comparison of all keys.
+//! `--follow` of `import` and `export`: keeps the target up to date while the source is in use.
+//!
+//! A first pass copies all keys. Meanwhile and afterwards, workers copy the keys that keyspace notifications have put in the *backlog*. A
+//! signal ends that, and all keys are compared a last time.
 //!
 //! Notifications name keys, and a copy takes what the key holds by then, so neither their order nor their number matters. If some
 //! may be missing, all keys are compared. Some commands send none at all, such as `XACK`: the last comparison finds their effects.
@@ -24,6 +27,7 @@ use crate::cli::failure::{Failure, complain};
 use crate::cli::output::count;
 use crate::cli::signals::Signals;
 
+/// The number of workers that drain the backlog.
 const FOLLOWERS: usize = 4;
 /// A worker that finds no full batch sleeps this long, so that a key that is written all the time is not copied all the time.
 const REST: Duration = Duration::from_millis(20);
@@ -117,6 +121,7 @@ impl<'a> Follow<'a> {
         ended
     }
 
+    /// Handles signals: the first starts the last comparison, and the second aborts.
     async fn obey(&self, mut signals: Signals) -> Result<Infallible, Failure> {
         signals.next().await;
         self.is_told_to_end.set(true);
@@ -145,6 +150,7 @@ impl<'a> Follow<'a> {
         Err(Failure::Other("changes were missed during each comparison; stop the source's writers first".to_owned()))
     }
 
+    /// One worker's loop: copies keys from the backlog, until none that changed before `ends_at` is left.
     async fn keep_up(&self) -> Result<(), Failure> {
         let mut worker = Worker::new(self.ends);
         loop {
@@ -163,6 +169,7 @@ impl<'a> Follow<'a> {
         }
     }
 
+    /// Runs the first pass. Then, until a signal comes, compares all keys whenever notifications may have been missed.
     async fn supervise(&self, link: &mut Link<'_>, marks: &mut Marks) -> Result<(), Failure> {
         if self.checkpoints.is_target_empty {
             pass::run(self.ends, Task::Copy, Some(self.checkpoints)).await?;
@@ -214,7 +221,8 @@ impl<'a> Follow<'a> {
         Ok(())
     }
 
-    /// Deletes the keys that only the target has. Without `--delete`, only in databases whose keys all came from the source.
+    /// Deletes the keys that only the target has. Without `--delete`, only in databases whose keys all came from the source. With `lists`,
+    /// the keys that stay are reported as problems.
     async fn sweep(&self, lists: bool) -> Result<(), Failure> {
         let kept = if self.deletes { BTreeSet::new() } else { self.checkpoints.occupied.clone() };
         pass::run(self.ends, Task::Sweep { kept: &kept, lists, is_forced: self.deletes }, None).await

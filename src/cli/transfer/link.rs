@@ -1,4 +1,5 @@
-//! A connection that reconnects when it breaks, and what an error means for the transfer.
+//! A connection of an import or export to one server. It reconnects when it breaks, and classifies errors as transient, limited to one key,
+//! or fatal.
 
 use std::io;
 use std::time::Duration;
@@ -24,7 +25,7 @@ const PAUSES_MAX: Duration = Duration::from_secs(120);
 
 /// Why a step was not done.
 pub(super) enum StepFailure {
-    /// Another try may succeed. It is unknown whether this one had an effect.
+    /// A transient failure: another try may succeed. It is unknown whether this one had an effect.
     Passing(String),
     /// This key cannot be moved, and others can.
     OfKey(String),
@@ -51,11 +52,12 @@ fn first_word(line: &str) -> &str {
     line.split(' ').next().unwrap_or_default()
 }
 
+/// Whether an error reply is transient.
 fn is_passing(line: &str) -> bool {
     matches!(first_word(line), "BUSY" | "NOQUORUM" | "TIMEOUT" | "LOADING" | "TRYAGAIN" | "MASTERDOWN")
 }
 
-/// Pauses that grow, until an outage has lasted too long.
+/// Exponential back-off: each pause is as long as all before it, within bounds. It fails once an outage has lasted too long.
 #[derive(Default)]
 pub(super) struct Backoff {
     paused: Duration,
@@ -67,6 +69,7 @@ impl Backoff {
             return Err(Failure::Unavailable(format!("{why}; gave up after {} s", PAUSES_MAX.as_secs())));
         }
         let pause = self.paused.clamp(PAUSE_MIN, PAUSE_MAX);
+        // Warn once, when the outage is no longer brief.
         if self.paused < PAUSE_MAX && self.paused + pause >= PAUSE_MAX {
             complain(&format!("{why}; trying again for {} s", PAUSES_MAX.as_secs()));
         }
@@ -146,7 +149,7 @@ impl<'a> Link<'a> {
         }
     }
 
-    /// One attempt.
+    /// Sends the pipeline once, and reads its replies. Strings beyond `bytes_max` in total are dropped, except very short ones.
     pub(super) async fn exchange(&mut self, pipeline: &Pipeline, bytes_max: usize) -> Result<Vec<Frame>, StepFailure> {
         let (mut wire, selected) = match self.wire.take() {
             Some(connected) => connected,
@@ -172,6 +175,7 @@ impl<'a> Link<'a> {
     /// For commands that may be repeated, in any order. Transient errors are retried, and others are returned as replies.
     pub(super) async fn ask_all(&mut self, pipeline: &Pipeline, bytes_max: usize) -> Result<Vec<Frame>, Failure> {
         let mut replies: Vec<_> = std::iter::repeat_with(Frame::default).take(pipeline.len()).collect();
+        // `open` has the indexes of the commands that still need a reply, and `again` is a pipeline of only those.
         let (mut open, mut again, mut backoff) = (Vec::from_iter(0..pipeline.len()), None, Backoff::default());
         while !open.is_empty() {
             let answered = match Box::pin(self.exchange(again.as_ref().unwrap_or(pipeline), bytes_max)).await {
@@ -217,6 +221,7 @@ impl<'a> Link<'a> {
             let Some(line) = replies.iter().chain(results).find_map(Frame::error) else {
                 return Ok(replies.pop().unwrap_or_default());
             };
+            // `MULTI` was accepted and `EXEC` failed as a whole. Only a timeout leaves the outcome unknown.
             let is_undone =
                 matches!(&*replies, [Frame::Text(_), .., Frame::Error(end)] if first_word(end) != "TIMEOUT");
             match self.setback(line) {

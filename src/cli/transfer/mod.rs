@@ -1,4 +1,5 @@
-//! `import` and `export`: keys moved between a Redis and a shard. Both speak RESP, so it is one mechanism with its ends swapped.
+//! `import` and `export`: copy keys between a Redis and a shard. Both speak RESP, the Redis protocol, so one mechanism serves both
+//! directions.
 //!
 //! ```text
 //!   pass: SCAN ────────┐               ┌─ fetch: DUMP ─► record ─┐          ┌─ SET, RESTORE
@@ -58,7 +59,7 @@ const CLOCKS_APART_MILLIS_MAX: u64 = 2000;
 /// Copy the keys of a Redis, a Valkey or an RDB file into a shard
 ///
 /// All databases, types and times to live are copied. Database n goes to the namespace NS.n. Keys of the same name are replaced. Each key
-/// that cannot be copied is listed with the reason, and the exit status is 1. If it is interrupted, the same command goes on from there.
+/// that cannot be copied is listed with the reason, and the exit status is 1. After an interruption, the same command resumes.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 EXAMPLES
@@ -76,7 +77,7 @@ pub(super) struct Import {
 /// Copy the keys of a shard to a Redis or Valkey
 ///
 /// All databases, types and times to live are copied. The namespace NS.n goes to database n. Keys of the same name are replaced. Each key
-/// that cannot be copied is listed with the reason, and the exit status is 1. If it is interrupted, the same command goes on from there.
+/// that cannot be copied is listed with the reason, and the exit status is 1. After an interruption, the same command resumes.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 EXAMPLES
@@ -101,7 +102,7 @@ struct TransferOptions {
     /// Delete the keys that only the target has
     #[arg(long)]
     delete: bool,
-    /// Read all keys again, though an earlier run was interrupted
+    /// Start from the beginning instead of resuming an interrupted run
     #[arg(long)]
     restart: bool,
     #[command(flatten)]
@@ -174,6 +175,7 @@ impl TransferOptions {
         Ok(Destination { server, tally, is_check: self.check })
     }
 
+    /// Runs a transfer between two servers.
     async fn between(&self, source: Address, target: Address, global: &Global) -> Result<(), Failure> {
         let database = source.database.or(target.database);
         let (source, to) = (Server::open(source).await?, self.destination(target, global).await?);
@@ -232,6 +234,7 @@ impl TransferOptions {
         Ok(moved)
     }
 
+    /// Prints the summary. Fails if this run, or the one that it resumed, left keys out.
     fn conclude(
         &self,
         to: &Destination,

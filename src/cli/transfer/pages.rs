@@ -1,4 +1,6 @@
-//! One value of any size, read from a server in chunks by the commands of its type.
+//! Reads one value of any size from a server in chunks, by the commands of its type, such as `HSCAN` or `LRANGE`.
+//!
+//! The key is under `WATCH` meanwhile, so a final `EXEC` shows whether it changed. A *page* here is the reply to one such command.
 
 use outrigger::collections::rdb::file::{Omission, PartId, ValuePart};
 use tokio::sync::mpsc::Sender;
@@ -20,6 +22,7 @@ pub(super) struct Ending {
     pub(super) is_absent: bool,
     /// It was written meanwhile, so its chunks may not fit together.
     pub(super) has_changed: bool,
+    /// What the value has that cannot be copied, if anything.
     pub(super) omission: Option<Omission>,
 }
 
@@ -114,6 +117,7 @@ impl Pager<'_, '_> {
         }
     }
 
+    /// Passes a chunk on, and sizes the next page by this one's elements. The count at most quadruples.
     async fn send(&mut self, parts: Vec<ValuePart>) -> Result<(), StepFailure> {
         let weight: usize = parts.iter().map(ValuePart::weight).sum();
         let fitting = CHUNK_BYTES_SOFT_MAX * parts.len() / weight.max(1);
@@ -125,6 +129,7 @@ impl Pager<'_, '_> {
         self.chunks.send(parts).await.map_err(|_| StepFailure::OfKey("its chunks were not taken".to_owned()))
     }
 
+    /// Turns a reply to `command` that could not be parsed into an error.
     fn understood<T>(&self, command: &str, parsed: Option<T>) -> Result<T, StepFailure> {
         parsed.ok_or_else(|| self.link.unexpected(command, &Frame::Nil))
     }
@@ -226,6 +231,7 @@ impl Pager<'_, '_> {
             let now = self.understood("TIME", now)?;
             let range = [b"XPENDING".into(), key.into(), name.clone(), word(&start), b"+".into()];
             let page = self.page(|count| [&range[..], &[word(&count)]].concat()).await?;
+            // An idle time of -1 marks an entry that has no consumer.
             if page.items().iter().any(|entry| entry.items().get(2) == Some(&Frame::Integer(-1))) {
                 self.omission = Some(Omission::UnownedPending);
             }

@@ -1,4 +1,4 @@
-//! One pass over all keys of a server: `SCAN`, and workers that take its pages in batches.
+//! One pass of an import or export over all keys of a server: `SCAN` lists them, and workers copy, compare or delete them in batches.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -23,7 +23,7 @@ pub(super) enum Task<'a> {
     Copy,
     /// Copies it if it differs.
     Reconcile,
-    /// Copies it if it differs, and lists it if it differs still.
+    /// Copies it if it differs, and reports it as a problem if it still differs.
     Verify,
     /// Deletes a key of the target if the source does not have it.
     Sweep {
@@ -77,6 +77,7 @@ pub(super) async fn run(ends: &Ends, task: Task<'_>, checkpoints: Option<&Checkp
     let server = if matches!(task, Task::Sweep { .. }) { &ends.to.server } else { &ends.source };
     let mut databases = VecDeque::new();
     for database in server.key_counts().await?.into_keys() {
+        // There is no need to scan a database in which keys would be neither deleted nor listed.
         let is_idle = matches!(task, Task::Sweep { kept, lists: false, .. } if kept.contains(&database));
         if ends.moves(database) && !is_idle && ends.source.has_database(database) {
             databases.push_back((database, checkpoints.map_or(0, |checkpoints| checkpoints.position(database))));

@@ -1,4 +1,4 @@
-//! A key in transit, with a value that has been decoded once to check and measure it.
+//! A key on its way through an import or export, with a value that has been decoded once to check and measure it.
 
 use std::fs::File;
 use std::io::{self, BufReader, Read};
@@ -15,6 +15,7 @@ use super::fetch::DUMPS_BYTES_MAX;
 use super::link::StepFailure;
 use super::pages::{CHUNK_BYTES_SOFT_MAX, CHUNK_PARTS_MAX};
 
+/// Receives the parts of a value, such as the fields of a hash, as they are decoded. It can stop the decoding.
 pub(super) type PartSink<'a> = &'a mut dyn FnMut(ValuePart) -> ControlFlow<()>;
 
 /// A value in Redis' encoding, which can be read again and again.
@@ -25,11 +26,11 @@ pub(super) enum Encoded {
 }
 
 pub(super) enum Payload {
-    /// It goes by `SET`, which spares the target a checksum and a copy.
+    /// A string. It is written by `SET`, which saves the target a checksum and a copy.
     Text(Vec<u8>),
-    /// It goes by `RESTORE`.
+    /// A dump, which is written by `RESTORE`.
     Whole(Arc<Vec<u8>>),
-    /// It goes in chunks.
+    /// A value that is written in chunks.
     Large(Encoded),
 }
 
@@ -41,6 +42,7 @@ pub(super) struct Record {
     /// The total length of its elements, and the length of the longest.
     pub(super) bytes: usize,
     pub(super) longest: usize,
+    /// What the value has that cannot be copied, if anything.
     pub(super) omission: Option<Omission>,
 }
 

@@ -1,4 +1,4 @@
-//! One end of a transfer, a Redis or a node: what it can do, and what it reports about itself.
+//! One end of an import or export, a Redis or an Outrigger node: what it can do, and what it reports about itself.
 
 use std::collections::BTreeMap;
 
@@ -41,14 +41,19 @@ impl Info {
 
 pub(super) struct Server {
     pub(super) address: Address,
+    /// It is an Outrigger node.
     pub(super) is_node: bool,
+    /// It is part of a Redis Cluster.
     pub(super) is_in_cluster: bool,
-    /// It has `PEXPIRETIME` and the counters of streams.
+    /// It is Redis 7 or later, so it has `PEXPIRETIME` and the counters of streams.
     pub(super) is_version_7: bool,
+    /// It can expire single fields of a hash.
     pub(super) has_expiring_fields: bool,
     /// It stays the same for as long as the server keeps its keys and its cursors are valid.
     pub(super) identity: Option<String>,
+    /// The number of its databases. `None` if it does not allow `CONFIG GET`.
     pub(super) databases: Option<u64>,
+    /// The size limit of a string or element, if the server reveals it.
     pub(super) element_bytes_max: Option<usize>,
     /// By how much its clock is ahead of this machine's.
     pub(super) lead_millis: i64,
@@ -120,6 +125,7 @@ impl Server {
         Ok(generation(&server, &replication) != self.identity)
     }
 
+    /// Whether it evicts keys when it is full.
     pub(super) async fn evicts(&self) -> Result<bool, Failure> {
         let memory = Info::ask(&mut self.link(), "memory").await?;
         let has_bound = self.is_node || memory.get("maxmemory") != Some("0");

@@ -1,4 +1,4 @@
-//! One value of any size, written in chunks by the commands of its type.
+//! Writes one large value of an import or export in chunks, by the commands of its type.
 //!
 //! It is built under a temporary key and then renamed, so no client sees a partial value. The temporary key expires soon after
 //! the last chunk, so a transfer that is killed leaves nothing for long.
@@ -17,6 +17,7 @@ const PENDING_PARTS_MAX: usize = 128;
 pub(super) struct Staging {
     /// The temporary key. Each attempt has a new one, as a chunk of an earlier attempt may still arrive.
     name: Vec<u8>,
+    /// The temporary key may exist on the target.
     pub(super) is_begun: bool,
     stream: StreamBuilder,
 }
@@ -44,6 +45,7 @@ impl Staging {
         commands.push(&[b"PEXPIRE", &self.name, LIFE_MILLIS]);
         commands.push(&[b"EXEC"]);
         let was_begun = std::mem::replace(&mut self.is_begun, true);
+        // `EXISTS` must find the key for every chunk but the first. Otherwise it has expired or was evicted.
         match link.transact(&commands).await?.items() {
             [Frame::Integer(found), ..] if *found == i64::from(was_begun) => Ok(()),
             _ => Err(StepFailure::Passing(format!("{} has lost the chunks of a large value", link.address.name))),

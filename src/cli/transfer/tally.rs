@@ -1,4 +1,4 @@
-//! What has been done, and every key that has not arrived.
+//! The counters of an import or export, and the reports of keys that could not be copied.
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashSet;
@@ -43,14 +43,16 @@ pub(super) struct Tally {
     pub(super) deleted: Counter,
     /// Keys of a file that had already expired.
     pub(super) expired: Counter,
-    /// Keys that a check has found on both sides.
+    /// Keys that `--check` has found on both sides.
     pub(super) existing: Counter,
     pub(super) compared: Counter,
     /// Keys that the last comparison has copied again.
     pub(super) repaired: Counter,
     /// Keys with a problem.
     pub(super) problems: Counter,
+    /// Hashes of the keys that `problems` has counted.
     counted: RefCell<HashSet<u64>>,
+    /// Hashes of the problems and warnings that were printed.
     shown: RefCell<HashSet<u64>>,
 }
 
@@ -85,7 +87,8 @@ impl Tally {
         }
     }
 
-    /// Fails if the omission keeps the key from being copied, and warns if the key is copied without it.
+    /// Judges an omission, which is something in a value that cannot be copied. Fails if the key must be left out, and warns if it is
+    /// copied without that part.
     pub(super) fn weigh(&self, database: u64, key: &[u8], omission: Option<&Omission>) -> Result<(), String> {
         let lost = match omission {
             None => return Ok(()),

@@ -1,4 +1,4 @@
-//! The client's side of RESP2: pipelines out, replies of a bounded size in.
+//! The client's side of RESP2, the Redis protocol: writes pipelines of commands, and reads replies of a bounded size.
 
 use std::io::{self, Write as _};
 
@@ -18,6 +18,7 @@ const SHORT_BYTES_MAX: usize = 32;
 #[derive(Default)]
 pub(super) struct Pipeline {
     bytes: Vec<u8>,
+    /// The offset in `bytes` at which each command ends.
     ends: Vec<usize>,
 }
 
@@ -61,6 +62,7 @@ pub(super) fn word(number: &impl ToString) -> Vec<u8> {
     number.to_string().into_bytes()
 }
 
+/// One reply, or an element of an array reply.
 #[derive(Debug, PartialEq, Eq, Default)]
 pub(super) enum Frame {
     #[default]
@@ -195,6 +197,7 @@ impl FrameReader {
         }
     }
 
+    /// Reads a bulk string, and deducts it from the memory budget `room`. Skips it if it does not fit.
     async fn bulk(&mut self, length: usize, room: &mut usize) -> io::Result<Frame> {
         let frame = if length <= SHORT_BYTES_MAX.max(*room) {
             *room = room.saturating_sub(length);

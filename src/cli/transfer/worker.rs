@@ -1,4 +1,4 @@
-//! A connection to each end, and what is done with a batch of keys.
+//! A worker of an import or export. It has a connection to the source and one to the target, and copies or compares batches of keys.
 
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -59,6 +59,7 @@ impl<'a> Worker<'a> {
         self.copy_claimed(keys).await
     }
 
+    /// Copies keys that this worker has claimed in the backlog of `--follow`, so that no other copies them at once, and releases them.
     pub(super) async fn copy_claimed(&mut self, keys: Vec<Vec<u8>>) -> Result<(), Failure> {
         let large = Box::pin(self.copy_small(&keys)).await?;
         keys.into_iter().filter(|key| !large.contains(key)).for_each(|key| self.release(key));
@@ -149,6 +150,7 @@ impl<'a> Worker<'a> {
     }
 }
 
+/// Those of `keys` that exist on the server, or those that do not if `exists` is false.
 async fn keys_where(link: &mut Link<'_>, keys: Vec<Vec<u8>>, exists: bool) -> Result<Vec<Vec<u8>>, Failure> {
     let mut questions = Pipeline::default();
     // A node reads many of these at once, but one `EXISTS` after the other.
@@ -156,6 +158,7 @@ async fn keys_where(link: &mut Link<'_>, keys: Vec<Vec<u8>>, exists: bool) -> Re
     let mut kept = Vec::new();
     for (key, reply) in keys.into_iter().zip(link.ask_all(&questions, 0).await?) {
         let is_there = match reply {
+            // -2 means that there is no such key.
             Frame::Integer(left) => left != -2,
             // A node has no key with a name that it refuses.
             Frame::Error(line) if line.contains("key_size_max") => false,

@@ -1,4 +1,4 @@
-//! The target's side: values are checked against its limits and written, or only checked.
+//! The target's side of an import or export: checks values against its limits, and writes them unless `--check` is given.
 
 use outrigger::collections::rdb::file::ValuePart;
 use tokio::sync::mpsc::{self, Receiver, Sender};
@@ -12,7 +12,7 @@ use super::tally::Tally;
 use super::wire::{Frame, Pipeline, word};
 use crate::cli::failure::Failure;
 
-/// The connections to each end. A node has 256 commands of one connection under way, and 2,048 of one org.
+/// The number of workers, each with a connection to either end. A node runs 256 commands of one connection at once, and 2,048 of one org.
 pub(super) const WORKERS: usize = 8;
 /// The keys of one pipeline.
 pub(super) const BATCH_KEYS_MAX: usize = 512;
@@ -21,7 +21,7 @@ pub(super) const BATCH_KEYS_MAX: usize = 512;
 pub(super) struct Destination {
     pub(super) server: Server,
     pub(super) tally: Tally,
-    /// Nothing is written.
+    /// `--check`: nothing is written.
     pub(super) is_check: bool,
 }
 
@@ -86,13 +86,14 @@ impl<'a> Writer<'a> {
         Ok(())
     }
 
+    /// Counts a copied key. With `--check`, `reply` is that of `TYPE`, and shows whether the key would be replaced.
     fn count(&self, bytes: usize, reply: &Frame) {
         self.to.tally.copied.add(1);
         self.to.tally.bytes.add(bytes);
         self.to.tally.existing.add((self.to.is_check && reply.text() != Some(b"none")).into());
     }
 
-    /// `TYPE` shows whether the target takes the key's name.
+    /// Adds the command that writes a record. For `--check` and large values it is `TYPE`, which shows whether the target accepts the key.
     fn command(&self, Record { key, expires_at, payload, .. }: &Record, out: &mut Pipeline) {
         // For `RESTORE`, 0 means no expiry.
         let at = expires_at.map(|millis| word(&millis.max(1)));
@@ -185,6 +186,7 @@ impl<'a> Writer<'a> {
         self.admit(longest).map(|()| bytes).map_err(StepFailure::OfKey)
     }
 
+    /// Renames the staged value to `key`, or deletes `key` if the source had no value.
     async fn finish(
         &mut self,
         key: &[u8],
