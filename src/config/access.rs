@@ -94,6 +94,7 @@ pub(super) fn shard_limits(layers: &Layers) -> Result<Vec<ShardLimit>, ConfigErr
     each(layers, "limits.shards", LIMITS_MAX, shard_limit)
 }
 
+/// Reads each table in the list at `key` with `read`. There may be at most `max`.
 fn each<R: DeserializeOwned, T>(
     layers: &Layers,
     key: &'static str,
@@ -151,6 +152,7 @@ fn rule(table: RuleTable) -> Result<Rule, String> {
     }
 }
 
+/// The values of the field `name` as a list, which is empty only if the field is absent. `what` names them in the error.
 fn items<T>(name: &str, given: Option<OneOrMany<T>>, what: &str) -> Result<Vec<T>, String> {
     match given {
         None => Ok(Vec::new()),

@@ -12,6 +12,7 @@ const UNLIMITED_BYTES_MIN: u64 = 1 << 60;
 pub(super) fn memory_limit(root: &Path) -> Option<u64> {
     let groups = fs::read_to_string(root.join("proc/self/cgroup")).ok()?;
     let limit_of = |line: &str| {
+        // A line is `ID:CONTROLLERS:/GROUP`. Version 2 names no controllers.
         let (controllers, group) = line.split_once(':')?.1.split_once(":/")?;
         let (mount, file) = match controllers {
             "" => ("sys/fs/cgroup", "memory.max"),
@@ -30,6 +31,7 @@ pub(super) fn memory_limit(root: &Path) -> Option<u64> {
 mod tests {
     use super::*;
 
+    /// The limit for this content of `/proc/self/cgroup`, and these files (path and content) below `/sys/fs/cgroup`.
     fn limit(groups: &str, files: &[(&str, &str)]) -> Option<u64> {
         let root = tempfile::tempdir().unwrap();
         let limits = files.iter().map(|(path, text)| (format!("sys/fs/cgroup/{path}"), *text));
@@ -42,7 +44,7 @@ mod tests {
     }
 
     #[test]
-    fn the_lowest_limit_on_the_way_up_counts_in_both_versions() {
+    fn the_lowest_limit_of_a_group_and_its_ancestors_applies() {
         assert_eq!(limit("0::/", &[("memory.max", "1073741824")]), Some(1 << 30));
         assert_eq!(limit("0::/", &[("memory.max", "max")]), None);
         let nested = [("a/b/c/memory.max", "max"), ("a/b/memory.max", "500"), ("a/memory.max", "300")];

@@ -227,6 +227,7 @@ impl Layers {
         self.0.get(path)
     }
 
+    /// The error for an invalid value of the key `path`. `want` describes the valid ones.
     pub(super) fn wrong(&self, path: &str, want: &str) -> ConfigError {
         let placed = self.get(path);
         ConfigError::Invalid {
@@ -237,6 +238,7 @@ impl Layers {
         }
     }
 
+    /// Parses the text of the key `path`, or `default` if it is not set. `want` describes the valid values in the error.
     pub(super) fn parsed<T>(
         &self,
         path: &str,
@@ -272,6 +274,7 @@ impl Layers {
         parsed.ok_or_else(|| self.wrong(path, want))
     }
 
+    /// A boolean that is false by default.
     pub(super) fn switch(&self, path: &str) -> Result<bool, ConfigError> {
         self.scalar(path, false, "true or false")
     }
@@ -363,6 +366,7 @@ fn split_list(value: &str) -> Vec<String> {
     value.split(',').map(str::trim).filter(|item| !item.is_empty()).map(str::to_owned).collect()
 }
 
+/// The error for an unknown key. It suggests a key at most three edits away, or else lists the keys or sections.
 fn unknown(path: &str, origin: &str) -> ConfigError {
     let paths = KEYS.iter().map(|key| key.path);
     let (section, _) = path.split_once('.').unwrap_or((path, ""));

@@ -62,7 +62,8 @@ pub struct ClusterConfig {
     pub identity: Option<Identity>,
     /// How far ahead of this node's clock a remote time may be before it is refused.
     pub max_skew: Duration,
-    /// How far ahead of the physical clock ballots are reserved on disk at a time.
+    /// How far ahead of the physical clock the *ceiling* is set. That is a bound on ballots which is kept on disk, so that it outlasts a
+    /// restart.
     pub ceiling_lead: Duration,
 }
 
@@ -94,7 +95,7 @@ pub struct StoreConfig {
     pub value_size_max: usize,
     /// The longest key, in bytes.
     pub key_size_max: usize,
-    /// How many keys may have a local write that waits for a quorum.
+    /// The limit of the outbox: how many keys may have a local write that waits for a quorum.
     pub outbox_entries_max: usize,
     /// How much such writes may take up together, in bytes.
     pub outbox_size_max: usize,

@@ -15,6 +15,7 @@ fn load_with(toml: &str, environment: &[(&str, &str)]) -> Result<Config, ConfigE
     Config::load(Some(file.path()), &environment.iter().copied().collect(), Overrides::default())
 }
 
+/// The error message for this file and these environment variables, which must be one line.
 fn refusal(toml: &str, environment: &[(&str, &str)]) -> String {
     let message = load_with(toml, environment).unwrap_err().to_string();
     assert!(!message.contains('\n'), "more than one line: {message:?}");
@@ -25,6 +26,7 @@ fn default_config() -> Config {
     Config::load(None, &Environment::default(), Overrides::default()).unwrap()
 }
 
+/// The configuration of node `a` in a cluster of three.
 const THREE: &str = r#"
 [node]
 name = "a"
@@ -82,7 +84,7 @@ fn the_documented_file_is_the_defaults_and_names_every_key() {
 }
 
 #[test]
-fn environment_covers_the_file_and_flags_cover_both() {
+fn the_environment_overrides_the_file_and_flags_override_both() {
     let environment = [("OUTRIGGER__NODE__NAME", "b"), ("OUTRIGGER__CLUSTER__VOTERS", "a, b,c"), ("OTHER", "x")];
     assert_eq!(load_with(THREE, &environment).unwrap().node.name.as_str(), "b");
 
@@ -98,7 +100,7 @@ fn environment_covers_the_file_and_flags_cover_both() {
 }
 
 #[test]
-fn a_replication_factor_is_a_number_in_every_layer_and_none_where_all_replicate_all() {
+fn the_replication_factor_is_read_from_every_layer_and_zero_means_all() {
     let of =
         |toml: &str, environment: &[(&str, &str)]| load_with(toml, environment).unwrap().cluster.replication_factor;
     let three = THREE.replace("voters", "replication_factor = 3\nvoters");
@@ -119,7 +121,7 @@ fn a_replication_factor_is_a_number_in_every_layer_and_none_where_all_replicate_
 }
 
 #[test]
-fn every_refusal_names_key_value_and_wish() {
+fn every_error_names_the_key_the_value_and_what_is_expected() {
     for (toml, parts) in [
         ("[node]\nname = \"-a\"", &["node.name", "\"-a\"", "letter or digit first"] as &[&str]),
         ("[node]\nname = 3", &["node.name", "got 3"]),
@@ -181,7 +183,7 @@ fn a_missing_file_is_named() {
 }
 
 #[test]
-fn peers_are_told_an_address_they_can_dial() {
+fn the_advertised_address_is_one_that_peers_can_dial() {
     assert_eq!(load(THREE).unwrap().peer.advertise, "127.0.0.1:7117");
     let everywhere = THREE.replace("127.0.0.1", "0.0.0.0");
     let message = refusal(&everywhere, &[]);
@@ -326,12 +328,13 @@ fn what_a_rule_leaves_out_never_widens_it() {
 }
 
 #[test]
-fn defaults_follow_the_limit_of_memory_and_settings_stay() {
+fn defaults_scale_with_the_memory_limit_and_explicit_settings_do_not() {
     let load = |limit, variables: &[(&str, &str)]| {
         let mut environment: Environment = variables.iter().copied().collect();
         environment.memory_limit = limit;
         Setup::load(None, &environment, Overrides::default())
     };
+    // In MiB: the memory limit, the row cache, and the bound on all waiting replies.
     let mib = |Setup { config, memory_max, .. }: &Setup| {
         (memory_max.map(|bytes| bytes >> 20), config.store.cache_size >> 20, config.socket.replies_total_size_max >> 20)
     };

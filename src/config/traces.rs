@@ -15,6 +15,7 @@ pub(super) fn settings(layers: &Layers, environment: &Environment) -> Result<Opt
         Some(url) => CollectorUrl::parse(url),
         None => CollectorUrl::below(environment.get("OTEL_EXPORTER_OTLP_ENDPOINT").unwrap_or("http://localhost:4318")),
     });
+    // A variable for traces alone overrides the general one.
     let of_exporter = |name: &str| {
         ["TRACES_", ""].into_iter().find_map(|signal| environment.get(&format!("OTEL_EXPORTER_OTLP_{signal}{name}")))
     };
@@ -66,7 +67,7 @@ mod tests {
     }
 
     #[test]
-    fn injected_variables_switch_nothing_on_and_stop_no_start() {
+    fn otel_variables_neither_enable_tracing_nor_fail_the_start() {
         assert_eq!(load(&[(BASE, "http://otel:4318"), ("OTEL_TRACES_EXPORTER", "otlp")]).unwrap().traces, None);
         for unusable in ["grpc://otel", "otel:4317", "http://me:secret@otel", "http://otel:99999", "\u{fffd}"] {
             assert_eq!(collector(&[ON, (BASE, unusable), ("OTEL_SERVICE_NAME", &"n".repeat(999))]), None, "{unusable}");
@@ -74,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn the_key_counts_before_the_variable_for_traces_and_that_before_the_general_one() {
+    fn the_endpoint_key_overrides_the_traces_variable_and_that_the_general_one() {
         let (base, own) = ((BASE, "http://a/otlp/"), ("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "http://[::1]:1/spans"));
         assert_eq!(collector(&[ON, (BASE, "")]).unwrap(), "http://localhost:4318/v1/traces");
         assert_eq!(collector(&[ON, base]).unwrap(), "http://a:80/otlp/v1/traces");
@@ -84,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn resource_attributes_are_decoded_and_name_the_service_last() {
+    fn resource_attributes_are_decoded_and_are_the_fallback_for_the_service_name() {
         let read = |text, name| {
             load(&[ON, ("OTEL_RESOURCE_ATTRIBUTES", text), ("OTEL_SERVICE_NAME", name)]).unwrap().traces.unwrap()
         };

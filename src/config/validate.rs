@@ -1,4 +1,5 @@
-//! Validates the raw values, and builds a [`Config`] from them.
+//! Validates the raw values from file, environment and flags, and builds a [`Config`] from them. The defaults and ranges are here.
+//! Throughout, `want` describes the valid values for an error message, and a `Layers` method's `path` is a key such as `node.name`.
 
 use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
@@ -83,6 +84,7 @@ pub(super) fn quorum_reads(layers: &Layers) -> Result<Vec<ShardPattern>, ConfigE
     patterns.ok_or_else(|| layers.wrong(KEY, "org/namespace in each entry, as in \"acme/limits\" or \"*/limits*\""))
 }
 
+/// The TCP address for clients, if there is one. Any other than loopback needs access rules with tokens.
 pub(super) fn port(layers: &Layers, rules: &[Rule]) -> Result<Option<SocketAddr>, ConfigError> {
     let want = "IP:port, as in \"127.0.0.1:6379\", or \"\" for none";
     let address = layers.optional("socket.listen", want, |text| text.parse().ok())?;
@@ -103,6 +105,7 @@ pub(super) fn browser(layers: &Layers, rules: &[Rule]) -> Result<bool, ConfigErr
     Ok(is_on)
 }
 
+/// The TLS certificate and key of the TCP port for clients, if it has them.
 pub(super) fn port_identity(layers: &Layers, rules: &[Rule]) -> Result<Option<PortIdentity>, ConfigError> {
     let (cert, key) = ("socket.tls.cert", "socket.tls.key");
     match (layers.get(cert).is_some(), layers.get(key).is_some()) {
@@ -208,6 +211,7 @@ fn socket(layers: &Layers, memory: &MemoryBounds) -> Result<SocketConfig, Config
     })
 }
 
+/// `alone` says that the node has no peers, so that its address need not be one that others can dial.
 fn peer(layers: &Layers, pod_ip: Option<&str>, seeds: Vec<String>, alone: bool) -> Result<PeerConfig, ConfigError> {
     let listen = layers.listen("peer.listen", "0.0.0.0:7117")?;
     let advertise = match layers.get("peer.advertise") {
@@ -274,6 +278,7 @@ fn cluster(layers: &Layers, me: &NodeId, has_seeds: bool) -> Result<ClusterConfi
     })
 }
 
+/// The founding voters. Without seeds, the list defaults to this node, and must include it.
 fn voters(layers: &Layers, me: &NodeId, has_seeds: bool) -> Result<Vec<NodeId>, ConfigError> {
     let mut voters: Vec<NodeId> = Vec::new();
     for name in layers.list("cluster.voters", VOTERS_MAX)? {
@@ -309,6 +314,7 @@ fn replication_factor(layers: &Layers) -> Result<Option<usize>, ConfigError> {
     Ok(Some(factor).filter(|factor| *factor > 0))
 }
 
+/// How nodes authenticate each other: by a shared key file, or by certificates.
 fn identity(layers: &Layers) -> Result<Option<Identity>, ConfigError> {
     const TLS: [&str; 3] = ["cluster.tls.ca", "cluster.tls.cert", "cluster.tls.key"];
     let (here, missing): (Vec<&str>, Vec<&str>) = TLS.iter().partition(|path| layers.get(path).is_some());
@@ -338,6 +344,7 @@ fn is_host_port(text: &str) -> bool {
     text.rsplit_once(':').is_some_and(|(host, port)| {
         let label = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_');
         let digits = !port.is_empty() && port.bytes().all(|b| b.is_ascii_digit());
+        // 253 is the longest DNS name.
         (1..=253).contains(&host.len()) && host.chars().all(label) && digits && port.parse::<u16>().is_ok_and(|n| n > 0)
     })
 }
