@@ -26,7 +26,7 @@ pub fn decode_next<T: DeserializeOwned>(bytes: &mut &[u8]) -> Result<T, rmp_serd
     T::deserialize(&mut reader)
 }
 
-/// Reads the value behind the first one, if there is one of this type.
+/// Skips the first value and reads the second, if there is one of this type.
 pub fn decode_second<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Option<T> {
     let mut reader = reader(bytes);
     IgnoredAny::deserialize(&mut reader).and_then(|_| T::deserialize(&mut reader)).ok()
@@ -87,6 +87,7 @@ mod tests {
     fn deep_nesting_is_refused() {
         #[derive(Debug, Deserialize)]
         struct Empty {}
+        // The map `{"x": [[…[nil]…]]}`, with `depth` arrays.
         let nested = |depth: usize| [b"\x81\xa1x".as_slice(), &vec![0x91; depth], b"\xc0"].concat();
         assert!(decode::<Empty>(&nested(DEPTH_MAX / 2)).is_ok());
         assert!(decode::<Empty>(&nested(10_000)).is_err());

@@ -1,5 +1,8 @@
 //! The status that a node reports about itself and its cluster: the types behind `/v1/cluster`, `status`, the status
 //! page and `/readyz`. The server that writes them and the clients that read them share these definitions.
+//!
+//! An *epoch* numbers the cluster's configurations. A *frame* is a change of one row, which is *chosen* once a majority of the replicas has
+//! it on disk. A *voter* votes on changes, and an *observer* does not.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

@@ -86,6 +86,7 @@ impl Stray {
         if is_comment(line) {
             return Some(Self::Comment);
         }
+        // `open` is the quote of the string that the scan is in.
         let (mut chars, mut open) = (line.chars(), None);
         while let Some(next) = chars.next() {
             match (open, next) {
@@ -128,7 +129,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn encodings_are_told_by_their_first_bytes() {
+    fn encodings_are_detected_from_their_first_bytes() {
         for text in ["a = \"é🙂\"", "\u{feff}a = \"é🙂\""] {
             let wide = |bytes: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(bytes).collect::<Vec<_>>();
             for bytes in [text.into(), wide(u16::to_le_bytes), wide(u16::to_be_bytes)] {
@@ -150,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn what_stands_in_strings_and_comments_is_not_blamed() {
+    fn characters_in_strings_and_comments_are_not_strays() {
         assert_eq!(Stray::in_syntax("a = \"\\\"\u{a0}\" '“' # ”"), None);
         assert_eq!(Stray::in_syntax("a = \"“\"\u{a0}"), Some(Stray::Space('\u{a0}')));
     }

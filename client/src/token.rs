@@ -202,6 +202,7 @@ fn parse_line(line: &str) -> Result<TokenLine, String> {
 
 /// A line without what was copied along with its token.
 fn bare(line: &str) -> &str {
+    // Strips in turn a trailing comment, a label such as `token=`, quotes, the word `Bearer`, and list punctuation.
     let mut before_marks = line.match_indices('#').map(|(at, _)| line.split_at(at).0);
     let line = before_marks.find(|before| before.ends_with(char::is_whitespace)).unwrap_or(line).trim_end();
     let line = line.split_once(['=', ':']).filter(|(name, _)| is_label(name)).map_or(line, |(_, rest)| rest.trim());
@@ -211,7 +212,7 @@ fn bare(line: &str) -> &str {
     generated(line).unwrap_or(line)
 }
 
-/// As in `token`, `export API_TOKEN` and `Authorization`.
+/// Whether `name` labels a token, as `token`, `export API_TOKEN` and `Authorization` do.
 fn is_label(name: &str) -> bool {
     let name = name.strip_prefix("export ").unwrap_or(name).trim().to_ascii_lowercase();
     name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')

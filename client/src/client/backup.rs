@@ -55,6 +55,7 @@ pub struct Copy {
     bytes: u64,
     received: u64,
     flaw: Option<Flaw>,
+    /// Keeps the connection open.
     _sender: Sender,
 }
 

@@ -1,4 +1,4 @@
-//! Many operations in one round trip, each with its own result.
+//! Batches: many gets, puts and deletes in one round trip, each with its own result. They are sent as MessagePack.
 
 use std::time::Duration;
 
@@ -62,6 +62,7 @@ enum Op<'a> {
     Put {
         key: &'a str,
         value: &'a Bytes,
+        /// The version that the key must have.
         if_upd: Option<Ballot>,
         if_absent: bool,
         ttl: Option<String>,
@@ -104,6 +105,7 @@ pub(super) struct Single {
     upd: Option<Ballot>,
     #[serde(default)]
     expires: Option<Expiry>,
+    /// The type of the value that was read or, for an error, the type of the problem.
     #[serde(rename = "type", default)]
     kind: String,
     #[serde(default)]
@@ -124,6 +126,7 @@ impl Single {
     }
 }
 
+/// Encodes the request. `kinds` has the value type of each operation; missing ones are strings.
 pub(super) fn body(ops: &[BatchOp], kinds: &[ValueType]) -> Result<Bytes, Error> {
     let kinds = kinds.iter().copied().chain(std::iter::repeat(ValueType::String));
     let body = BatchRequest { ops: ops.iter().zip(kinds).map(|(op, kind)| Op::new(op, kind)).collect() };

@@ -16,7 +16,8 @@ use super::wire::{self, Body, Sender};
 use super::{Error, Problem, Shape};
 use crate::types::{Ballot, Expiry, KEY_BYTES_LIMIT, Kind, VALUE_BYTES_LIMIT};
 
-/// The longest line of a stream, in bytes: the largest value in base64, the longest key with every byte escaped.
+/// The longest line of a stream, in bytes: the largest value in base64, the longest key with every byte escaped as `\u0000`, and the other
+/// fields.
 pub(super) const LINE_BYTES_MAX: usize = VALUE_BYTES_LIMIT / 3 * 4 + 6 * KEY_BYTES_LIMIT + 1024;
 
 /// One key of a listing.

@@ -1,4 +1,6 @@
 //! Locks that expire. A guard holds a lock and renews it, and other clients can watch which client holds it.
+//!
+//! A lock is the key `lock/NAME` with a time to live. Its value names the holder, and its version is the *token*.
 
 use std::time::Duration;
 
@@ -31,10 +33,11 @@ const LOCK_LOST: &str = "urn:outrigger:problem:lock-lost";
 #[derive(Debug)]
 pub struct Lock {
     held: watch::Receiver<Held>,
+    /// Asks the renewing task to release the lock, and passes it a channel for the result. Dropping it releases the lock too.
     release: Option<oneshot::Sender<oneshot::Sender<Result<(), Error>>>>,
 }
 
-/// What the last answer said.
+/// The token and the expiry from the node's last answer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Held {
     token: Ballot,
@@ -122,7 +125,9 @@ pub struct Holders {
     key: String,
     watch: Watch,
     rows: Mirror,
+    /// The watch's connection has ended, and must be resumed first.
     is_over: bool,
+    /// The holder's name that was returned last. `None` before the first call, and `Some(None)` for a free lock.
     told: Option<Option<String>>,
 }
 
@@ -135,6 +140,7 @@ impl Holders {
                 self.watch.resume().await.inspect_err(|_| self.is_over = true)?;
             }
             let change = self.watch.next().await.inspect_err(|_| self.is_over = true)?;
+            // Report after a snapshot, and after a change of this key. The watch is by prefix, so it also sees locks with longer names.
             let is_told = matches!(&change, Change::SnapshotEnd);
             let is_ours = matches!(&change, Change::Put { key, .. } | Change::Del { key, .. } if *key == self.key);
             self.rows.apply(change);
@@ -155,6 +161,7 @@ impl Holders {
     }
 }
 
+/// A node's answer when it grants or renews a lock.
 #[derive(Deserialize)]
 struct Taken {
     token: Ballot,
@@ -162,6 +169,7 @@ struct Taken {
 }
 
 impl Taken {
+    /// Counts the validity from when the request was sent, so that it never ends later than on the node.
     fn since(&self, asked: Instant) -> Held {
         Held { token: self.token, until: asked + Duration::from_millis(self.valid_ms) }
     }
@@ -283,6 +291,7 @@ impl Client {
         let path = format!("{path}?token={token}&ttl={}", parameter(ttl));
         let answer = self.ask(Method::PUT, &path, left, Bytes::new()).await;
         if answer.as_ref().is_ok_and(|answer| is_refused(answer, "lock-lost")) {
+            // An expiry in the past marks the lock as lost.
             held.send_replace(Held { token, until: asked });
             return None;
         }
@@ -308,6 +317,7 @@ fn now() -> Instant {
     Instant::now()
 }
 
+/// Whether the answer is a conflict whose problem type ends in `why`.
 fn is_refused(answer: &Answer, why: &str) -> bool {
     answer.status == StatusCode::CONFLICT && answer.problem().kind.ends_with(why)
 }

@@ -1,4 +1,4 @@
-//! [`Client`], with what it sends and gets back.
+//! [`Client`], which sends HTTP requests for one shard to a node's socket, with its options and results. `upd` is a value's version.
 
 mod backup;
 mod batch;
@@ -134,7 +134,7 @@ impl Builder {
         self
     }
 
-    /// Which shard to work on; an empty org is the sentinel.
+    /// Which shard to work on. An empty org means `_`, the org of clients that name none.
     pub fn shard(mut self, org: &str, namespace: &str) -> Result<Self, Error> {
         self.shard = ShardId::parse(org, namespace)?;
         Ok(self)
@@ -527,6 +527,7 @@ impl Client {
         Ok(detail.map_or(Health::Ready, Health::Degraded))
     }
 
+    /// Sends a request without a body, and parses the JSON answer. `tried` names the operation in errors.
     async fn call<T: DeserializeOwned>(&self, tried: &'static str, method: Method, path: &str) -> Result<T, Error> {
         self.send(tried, self.options.bare(method, path)?).await?.success()?.json()
     }

@@ -98,6 +98,7 @@ pub struct Transaction<'a> {
     otherwise: Vec<Operation>,
 }
 
+/// A condition as it is sent.
 #[derive(Debug, Clone, Serialize)]
 struct If {
     key: String,
@@ -124,6 +125,7 @@ pub struct Transacted {
     pub results: Vec<Result<BatchDone, Problem>>,
 }
 
+/// A node's answer to a transaction.
 #[derive(Deserialize)]
 struct Told {
     succeeded: bool,

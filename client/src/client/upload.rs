@@ -15,7 +15,9 @@ use crate::types::{Kind, ValueType};
 pub struct Upload<'a> {
     client: &'a Client,
     kind: ValueType,
+    /// The request path, with the upload's random id.
     path: String,
+    /// The length that the node last reported. It is sent as the next chunk's offset, so a repeated chunk is added only once.
     length: u64,
 }
 

@@ -53,6 +53,7 @@ pub enum Change {
 pub struct Watch {
     options: Builder,
     path: String,
+    /// How long the node may take to begin its response.
     within: Duration,
     id: Option<String>,
     connection: Option<Connection>,
@@ -62,11 +63,12 @@ pub struct Watch {
 struct Connection {
     body: Incoming,
     events: Events,
+    /// Keeps the connection open.
     _sender: Sender,
 }
 
 impl Watch {
-    /// Begins; `path` is that of the request, with its query.
+    /// Starts a watch, after the event `since` if given. `path` is that of the request, with its query.
     pub(super) async fn start(
         options: Builder,
         path: String,
@@ -117,6 +119,7 @@ impl Watch {
         self.told().await.inspect_err(|_| self.connection = None)
     }
 
+    /// Reads the next change, and keeps `id` up to date.
     async fn told(&mut self) -> Result<(Shape, Change), Error> {
         loop {
             let Some(connection) = &mut self.connection else { return Err(self.ended(&"it has ended")) };
@@ -181,7 +184,7 @@ fn read(name: &str, data: &[u8]) -> Result<Option<(Shape, Change)>, Error> {
     Ok(Some((Shape::default(), change)))
 }
 
-/// One of the Server-Sent Events.
+/// One event of the Server-Sent Events (SSE) stream that carries a watch.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct SentEvent {
     name: String,
@@ -193,6 +196,7 @@ struct SentEvent {
 #[derive(Debug, Default)]
 struct Events {
     lines: Lines,
+    /// The event whose lines are being read. An empty line completes it.
     half: SentEvent,
 }
 
@@ -249,6 +253,7 @@ fn check_bytes(bytes: usize) -> Result<(), Error> {
 /// [`Client::get`](super::Client::get) reads it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Mirror {
+    /// The rows that callers see.
     shown: MirroredRows,
     /// A snapshot that is not complete yet.
     incoming: Option<MirroredRows>,
@@ -316,6 +321,7 @@ impl Mirror {
 mod tests {
     use super::*;
 
+    /// Parses a stream that arrives in these chunks.
     fn events(pieces: &[&str]) -> Vec<SentEvent> {
         let (mut events, mut found) = (Events::default(), Vec::new());
         for piece in pieces {
@@ -328,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn events_are_cut_wherever_the_bytes_are() {
+    fn events_are_parsed_however_the_stream_is_split() {
         let text = "event: put\nid: a.1\ndata: {\"k\":1}\n\n:\nid:a.2\r\n\r\ndata: x\ndata:y\nnew: 1\n\nevent: half";
         let event = |name: &str, id: Option<&str>, data: &str| SentEvent {
             name: name.to_owned(),
@@ -343,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn an_event_without_end_is_not_waited_for() {
+    fn an_oversized_event_is_an_error() {
         let mut events = Events::default();
         events.lines.unread.resize(LINE_BYTES_MAX + 1, b'x');
         assert!(matches!(events.next(), Err(Error::Unreadable(_))));

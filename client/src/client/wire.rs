@@ -1,4 +1,4 @@
-//! The HTTP exchange with a node: one request and its answer.
+//! The HTTP exchange with a node: one request and its answer. Throughout, `tried` names the operation for error messages.
 
 use std::path::Path;
 use std::time::{Duration, SystemTime};
@@ -61,6 +61,7 @@ impl Answer {
         serde_json::from_slice(&self.body).map_err(|error| Error::Unreadable(error.to_string()))
     }
 
+    /// The value's version, which a node sends as the `ETag`.
     pub(super) fn etag(&self) -> Result<Option<Ballot>, Error> {
         let Some(header) = &self.etag else { return Ok(None) };
         let text = header.to_str().unwrap_or_default();
@@ -168,6 +169,7 @@ async fn send(sender: &mut Sender, mut request: Request<Body>) -> Result<Respons
     })
 }
 
+/// Reads the complete body of a response.
 async fn whole(socket: &Path, tried: &'static str, response: Response<Incoming>) -> Result<Answer, Error> {
     let (head, body) = response.into_parts();
     let body = Limited::new(body, ANSWER_BYTES_MAX).collect().await;
@@ -182,6 +184,7 @@ pub(super) fn broken(socket: &Path, tried: &'static str, why: &(impl std::fmt::D
     Error::Broken { socket: socket.to_owned(), tried, reason: why.to_string() }
 }
 
+/// The error for a node that has sent nothing for `time`.
 pub(super) fn silent(socket: &Path, tried: &'static str, time: Duration) -> Error {
     broken(socket, tried, &format!("nothing came for {}", humantime::format_duration(time)))
 }

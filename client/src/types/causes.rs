@@ -1,8 +1,8 @@
-//! The Redis keyspace events that caused a version of a collection.
+//! The Redis keyspace events, such as `hset`, that caused a version of a collection. They are kept as a bit set.
 
 use serde::{Deserialize, Serialize};
 
-/// How many names 0.2.0 knows.
+/// How many of the names in `Causes::NAMES` release 0.2.0 knows. They have the lowest bits on the wire.
 const FIRST_NAMES: u32 = 33;
 const FIRST_NAMES_MASK: u64 = (1 << FIRST_NAMES) - 1;
 /// The wire bit at which the later names begin. 0.2.0 drops these bits and announces a `set`. For an unknown lower bit it would
@@ -42,11 +42,13 @@ impl Causes {
         Self::NAMES.iter().enumerate().filter(move |(place, _)| places & (1 << place) != 0).map(|(_, name)| *name)
     }
 
+    /// The set with this bit mask, in which bit n stands for `NAMES[n]`.
     fn at(places: u64) -> Self {
         let [low @ .., _, _] = places.to_le_bytes();
         Self(low)
     }
 
+    /// The set as such a bit mask.
     fn places(self) -> u64 {
         self.0.iter().rev().fold(0, |places, byte| (places << 8) | u64::from(*byte))
     }
@@ -76,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn an_older_node_reads_the_names_that_it_knows_and_no_trace_of_the_others() {
+    fn names_added_after_0_2_0_use_only_wire_bits_that_it_drops() {
         for (place, name) in Causes::NAMES.iter().enumerate() {
             let causes = Causes::default().and(name);
             let sent = u64::from(causes);

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-/// The worst that is wrong with a salvaged copy of a shard.
+/// The worst flaw of a salvaged copy: one that a node gave of whatever it had, without asking the other replicas.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]

@@ -112,6 +112,7 @@ impl<T> de::Visitor<'_> for Parse<T> {
     }
 }
 
+// Implements the common traits of a name or key. `$read` is the parser that deserialization uses.
 macro_rules! text_type {
     ($name:ident, $read:ident) => {
         impl $name {
@@ -237,6 +238,7 @@ impl Hash for ShardId {
     #[inline]
     fn hash<H: Hasher>(&self, state: &mut H) {
         let (org, namespace) = (self.org.0.as_bytes(), self.namespace.0.as_bytes());
+        // Both lengths in one number, so that `ab/c` and `a/bc` differ.
         state.write_usize(org.len() * (NAME_BYTES_MAX + 1) + namespace.len());
         state.write(org);
         state.write(namespace);
@@ -384,7 +386,7 @@ impl Slot {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Ballot(pub i64);
 
-/// What a round is for. This is encoded in its ballot, so a row or a lineage shows it too. Agreement does not depend on it.
+/// What a Paxos round is for. This is encoded in its ballot, so every version shows it too. Agreement does not depend on it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[doc(hidden)]
 pub enum RoundKind {
@@ -459,8 +461,8 @@ impl Ballot {
         self.0 & !(Self::TICK - 1)
     }
 
-    /// A version just below this ballot and above all earlier ones, which no round ever has. It is given to values that
-    /// were overwritten within this round, so no row has it.
+    /// A version just below this ballot and above all earlier ones, with the lowest bit set, so that no round ever has it. One round may
+    /// carry several writes of a key. Those that a later one overwrote get this version, so no stored row has it. GC floors use it as a bound.
     #[must_use]
     pub fn overwritten(self) -> Self {
         Self((self.0 & !1) - 1)
@@ -482,6 +484,7 @@ impl Ballot {
     #[doc(hidden)]
     pub fn kind(self) -> RoundKind {
         const FOURTH: i64 = 4 * Ballot::ROUND;
+        // The low 6 bits are twice the count, from 0. With `ROUND` added, that is twice the count from 1 to 32.
         match (self.0 & (Self::SLOT - 1)) + Self::ROUND {
             Self::SLOT => RoundKind::Claim,
             count if count % FOURTH == 0 => RoundKind::Bundle,
@@ -489,7 +492,7 @@ impl Ballot {
         }
     }
 
-    /// The first one of `slot` above this.
+    /// The lowest ballot of `slot` above this one.
     #[must_use]
     pub fn next_of(self, slot: Slot) -> Self {
         let first = Self::at(self.0, slot);
@@ -593,7 +596,7 @@ mod tests {
     }
 
     #[test]
-    fn what_one_proposer_issues_within_a_tick_has_nothing_of_others_between() {
+    fn a_proposers_ballots_within_a_tick_are_consecutive() {
         let [a, b, last] = [1, 2, 4094].map(|n| Slot::new(n).unwrap());
         let first = Ballot::at(1_700_000_000_123_456_789, a);
         let row: Vec<Ballot> = std::iter::successors(Some(first), |ballot| ballot.adjacent()).collect();

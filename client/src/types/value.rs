@@ -1,4 +1,4 @@
-//! A value, its type, and when it expires.
+//! A value: its bytes, its type, and when it expires.
 
 use std::fmt;
 use std::hash::{Hash, Hasher};
@@ -64,6 +64,7 @@ pub struct Value {
     expires_at: i64,
     does_expire: bool,
     kind: ValueType,
+    /// The Redis keyspace events that led to this version of a collection. Equality ignores them.
     causes: Causes,
 }
 
@@ -264,7 +265,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_value_without_an_end_is_written_as_before() {
+    fn a_string_without_expiry_is_serialized_as_plain_bytes() {
         let (plain, expiring) = (Value::from("v"), Value::from("v").expiring(Some(Expiry(1 << 60))));
         let written = |value: &Value| rmp_serde::to_vec_named(value).unwrap();
         assert_eq!(written(&plain), rmp_serde::to_vec_named(&Bytes::from_static(b"v")).unwrap());
