@@ -462,7 +462,8 @@ impl Ballot {
     }
 
     /// A version just below this ballot and above all earlier ones, with the lowest bit set, so that no round ever has it. One round may
-    /// carry several writes of a key. Those that a later one overwrote get this version, so no stored row has it. GC floors use it as a bound.
+    /// carry several writes of a key. Those that a later one overwrote get this version, so no stored row has it.
+    /// A GC floor, below which tombstones are collected, has this form too.
     #[must_use]
     pub fn overwritten(self) -> Self {
         Self((self.0 & !1) - 1)
