@@ -82,6 +82,7 @@ fn find_bit(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     };
     Ok(match part {
         Ok(part) => Request::view(key, BitQuery::First { is_set, part, has_end: args.len() > 4 }),
+        // Without a value, Redis replies -1 to a search for a set bit and 0 to one for a clear bit, whatever the range is.
         Err(refusal) => Request::faulty(key, refusal, Unless::Absent(Some(-i64::from(is_set)))),
     })
 }
@@ -122,6 +123,7 @@ enum BitQuery {
     First { is_set: bool, part: Part, has_end: bool },
 }
 
+/// The range of a value that `BITCOUNT` or `BITPOS` looks at.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Part {
     span: Span,
@@ -169,6 +171,7 @@ impl View for BitQuery {
             Self::First { is_set, .. } if value.is_none() => (!is_set).then_some(0),
             Self::First { is_set, part, has_end } => part.of(bytes.len(), Span::cut).and_then(|places| {
                 let found = first(bytes, places, is_set);
+                // If the range has no explicit end, the value counts as followed by zeros.
                 found.or_else(|| (!is_set && !has_end).then_some(bytes.len() * 8))
             }),
         };
@@ -204,6 +207,7 @@ fn count(bytes: &[u8], places: RangeInclusive<usize>) -> usize {
     within(bytes, &places, false).map(|byte| byte.count_ones() as usize).sum()
 }
 
+/// The offset of the first bit in the range that is set, or clear.
 fn first(bytes: &[u8], places: RangeInclusive<usize>, is_set: bool) -> Option<usize> {
     let zeros = |byte: u8| (if is_set { byte } else { !byte }).leading_zeros() as usize;
     let start = places.start() / 8;

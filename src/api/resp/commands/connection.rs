@@ -102,6 +102,7 @@ fn hello(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
     }))
 }
 
+/// The reply of `HELLO`.
 fn greet(session: &Session, reply: &mut Reply<'_>) {
     reply.map(7);
     reply.bulk(b"server");

@@ -53,7 +53,7 @@ fn add_float(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
         if reply.refuses_collection(work.buffer.get(key).as_ref()) {
             return Ok(());
         }
-        // Any other sum may have thousands of digits.
+        // A sum of small numbers is cheap. Any other may have thousands of digits.
         let is_modest = more.is_modest() && Float::looks_modest(work.buffer.peek(key));
         work.budget.pay(if is_modest { 8 * ITEM_STEPS } else { 16 * SLICE_STEPS })?;
         match float_sum(key, more, work) {

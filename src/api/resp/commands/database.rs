@@ -1,4 +1,4 @@
-//! Commands on all keys of a database. They are jobs: each runs alone on its connection, and waits for the service.
+//! Commands on all keys of a database. They are *jobs*: asynchronous commands that each run alone on their connection.
 
 use bytes::{Bytes, BytesMut};
 
@@ -109,6 +109,7 @@ pub(super) struct Scan {
     pub(super) count: usize,
     /// False if `TYPE` asks for a type that no key here can have.
     is_type_known: bool,
+    /// The type that `TYPE` asks for.
     only: Option<ValueType>,
 }
 
@@ -187,6 +188,7 @@ fn matching(keys: &[Key], glob: &Glob, budget: &Budget) -> Result<Vec<Key>, Stop
     keys.iter().filter_map(|key| kept(key).transpose()).collect()
 }
 
+/// Appends the keys as an array to `out`, the start of the reply. Yields to other tasks in between.
 async fn answer_keys(context: &Context, mut out: BytesMut, keys: Vec<Key>) -> Result<Answered, ApiError> {
     let mut share = context.caller.answer_share(&context.keyspace.shard.org);
     share.resize(keys.iter().map(|key| key.as_str().len()).sum())?;

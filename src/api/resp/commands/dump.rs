@@ -49,6 +49,7 @@ const UNPACKED_TIMES_MAX: usize = 88;
 /// If its elements are short, unpacked data takes this multiple of its size in memory until it is split into pages.
 const UNPACKED_COPIES: usize = 6;
 
+/// The cost in steps of decoding a dump of this size. It is high because a dump may be compressed.
 pub(super) fn restore_steps(bytes: usize) -> usize {
     ITEM_STEPS + 128 * bytes
 }
@@ -179,6 +180,7 @@ fn undump(dumped: &[u8], bytes_max: usize) -> Result<Value, Unreadable> {
     undump_within(dumped, bytes_max, usize::MAX)
 }
 
+/// Like `undump`, and also bounds the number of fields or members, which have to be sorted in memory.
 fn undump_within(dumped: &[u8], bytes_max: usize, names_max: usize) -> Result<Value, Unreadable> {
     if dumped.len() > bytes_max.saturating_add(FRAME_BYTES_MAX) {
         return Err(Unreadable::TooLarge { bytes: dumped.len() });
@@ -211,6 +213,7 @@ mod tests {
 
     const MAX: usize = 1 << 20;
 
+    /// Makes a dump of an object by appending the version and a valid checksum.
     fn sealed(object: &[u8]) -> Vec<u8> {
         let mut dumped = [object, &VERSION.to_le_bytes()].concat();
         dumped.extend(CHECKSUM.checksum(&dumped).to_le_bytes());
@@ -236,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_value_is_refused() {
+    fn malformed_dumps_are_refused() {
         let line = |dumped: &[u8]| refusal_of(undump(dumped, 100).unwrap_err(), 100).line;
         assert_eq!(line(b""), "ERR DUMP payload version or checksum are wrong");
         assert_eq!(line(b"\x00\x01w\x06\x00\x07\xe5\xa62\xecm\xb6]"), "ERR DUMP payload version or checksum are wrong");
@@ -253,6 +256,7 @@ mod tests {
     /// Regression test: a dump of 0.9 MB took 560 MiB before it was refused.
     #[test]
     fn a_dump_is_refused_once_it_has_unpacked_to_the_bound() {
+        // A list (type 1) or a set (type 2) of 256 elements, each the integer 1.
         let of_ones = |form: u8| sealed(&[&[form, 0x41, 0x00][..], &b"\xc0\x01".repeat(256)].concat());
         assert_eq!(undump(&of_ones(1), 1_000), Err(Unreadable::TooLarge { bytes: 1_005 }));
         assert!(undump_within(&of_ones(1), MAX, 10).is_ok(), "a list has no names to sort");

@@ -36,6 +36,7 @@ pub(super) enum Unit {
     Millis,
 }
 
+/// What a time counts from: the present, or the Unix epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Since {
     Now,
@@ -69,6 +70,7 @@ pub(super) fn option(
     positive(command, integer(args.at(place + 1))?, *unit, *since, limits).map(Some)
 }
 
+/// Like `expiry`, for the commands that refuse a time of zero or less.
 pub(super) fn positive(
     command: &str,
     count: i64,
@@ -131,6 +133,7 @@ fn expire(command: &str, args: Args<'_>, limits: Limits<'_>, unit: Unit, since: 
     Ok(Request::write(key, Update { condition, change: Change::Expire(Some(expires)) }, ONE_IF_MET))
 }
 
+/// `TTL` and its relatives. The reply is -2 if the key has no value, and -1 if the value never expires.
 fn ask(args: Args<'_>, limits: Limits<'_>, unit: Unit, since: Since) -> Result<Request, Refusal> {
     let since = if since == Since::Now { limits.time() } else { limits.clock_offset().time_at(0) };
     Ok(Request::read(limits.key(args.at(1))?, move |value, reply| {

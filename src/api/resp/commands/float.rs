@@ -74,6 +74,7 @@ impl fmt::Display for Float {
         let bits = self.0.to_bits();
         // The value is significand * 2^exponent.
         let significand = bits & u128::from(u64::MAX);
+        // The x87 format has 15 bits of exponent with a bias of 16,383, and 63 bits of the significand are after the point.
         let exponent = i32::try_from(bits >> 64 & 0x7fff).unwrap_or_default() - 16_383 - 63;
         if exponent >= 0 {
             return write!(f, "{:DIGITS_MAX$.DIGITS_MAX$}", self.0);
@@ -82,6 +83,7 @@ impl fmt::Display for Float {
             // Too small for any decimal.
             128.. => (0, 0),
             shift => {
+                // Scale the bits after the point to 17 decimals, and round half to even.
                 let below = (1_u128 << shift) - 1;
                 let scaled = (significand & below) * UNIT;
                 let (floor, rest, half) = (scaled >> shift, scaled & below, 1_u128 << (shift - 1));
@@ -131,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn only_numbers_are_numbers() {
+    fn malformed_and_out_of_range_numbers_are_refused() {
         for text in [
             "",
             " 1",

@@ -67,6 +67,7 @@ fn names(reply: &mut Reply<'_>) {
     commands().for_each(|spec| reply.bulk(spec.name.as_bytes()));
 }
 
+/// Writes one entry of `COMMAND`: name, arity, flags, first key, last key, key step, ACL categories, tips, key specs, subcommands.
 fn describe(spec: &Spec, reply: &mut Reply<'_>) {
     let is_fast = spec.about.complexity == O_1;
     let (first, last, step) = spec.keys;
@@ -167,6 +168,7 @@ fn get_keys(args: Args<'_>) -> Result<Request, Refusal> {
     }))
 }
 
+/// The indexes of the arguments that are keys. `None` if the arguments do not fit the command.
 fn key_positions(spec: &Spec, args: Args<'_>) -> Option<Vec<usize>> {
     let [first, last, step] = <[i64; 3]>::from(spec.keys).map(|number| number.unsigned_abs() as usize);
     let last = if spec.keys.1 < 0 { args.len().checked_sub(last)? } else { last };
@@ -193,6 +195,7 @@ fn key_positions(spec: &Spec, args: Args<'_>) -> Option<Vec<usize>> {
     Some(places)
 }
 
+/// Writes the words that are not empty, as a set.
 fn words(reply: &mut Reply<'_>, words: &[&str]) {
     let words = words.iter().filter(|word| !word.is_empty());
     reply.set(words.clone().count());

@@ -205,7 +205,7 @@ mod tests {
         assert!(check(&value, &value[..PAIRS_MAX / value.len() - 1]).is_err());
     }
 
-    /// By its definition.
+    /// The length of the longest common subsequence, computed naively from its definition.
     fn length(one: &[u8], other: &[u8]) -> usize {
         match (one, other) {
             ([a, one @ ..], [b, other @ ..]) if a == b => 1 + length(one, other),
@@ -216,7 +216,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn it_is_in_both_values_and_none_is_longer(one in "[abc]{0,9}", other in "[abc]{0,9}") {
+        fn the_result_is_a_subsequence_of_both_values_and_none_is_longer(one in "[abc]{0,9}", other in "[abc]{0,9}") {
             let (one, other) = (one.as_bytes(), other.as_bytes());
             let common = of(one, other, ALL);
             prop_assert_eq!(common.length, length(one, other));

@@ -87,7 +87,7 @@ static INDEX: LazyLock<[Vec<(&Spec, bool)>; LETTERS]> = LazyLock::new(|| {
     })
 });
 
-/// The distance between upper and lower case in ASCII.
+/// The distance between upper and lower case in ASCII. So modulo this number, both cases of a letter have the same index.
 const LETTERS: usize = 32;
 
 fn first_letter(name: &[u8]) -> usize {

@@ -41,6 +41,7 @@ fn info(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
     let names = |words: &[&str]| {
         sections.iter().any(|section| words.iter().any(|word| word.as_bytes().eq_ignore_ascii_case(section)))
     };
+    // `is_exact`: the keyspace section is asked for by name, so keys are counted now. A plain `INFO` may report cached counts.
     let (is_exact, is_default) =
         (names(&["keyspace", "all", "everything"]), sections.is_empty() || names(&["default"]));
     let without_keyspace = {

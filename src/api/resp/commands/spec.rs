@@ -1,4 +1,7 @@
 //! A row of the table of commands: syntax, description and cost. Pure.
+//!
+//! A row reads `Spec::new(name, arity, flag, key positions, parser).about(group, first Redis version, complexity, summary)`. Costs are in
+//! *steps*, the unit in which a connection's work is counted so that it yields to others in time.
 
 use crate::api::admission::budget::{ITEM_STEPS, LARGE_ITEM_STEPS, SLICE_STEPS};
 use crate::api::resp::args::{Args, Limits, Refusal};
@@ -53,6 +56,7 @@ pub(in crate::api::resp) struct Spec {
     pub(super) about: About,
     /// The [steps](crate::api::admission::budget) to parse a command of this many bytes, and also to answer it if it uses no key.
     pub(in crate::api::resp) steps: fn(usize) -> usize,
+    /// Whether `redis.call` may use the command.
     pub(in crate::api::resp) is_for_scripts: bool,
 }
 
@@ -103,14 +107,17 @@ impl Spec {
         Self { steps, ..self }
     }
 
+    /// The argument at `place` gives the number of keys, which follow it.
     pub(super) const fn counts_keys(self, place: usize) -> Self {
         Self { movable: Some(MovableKeys::Counted(place)), is_for_scripts: true, ..self }
     }
 
+    /// The options, which begin at this index, may include `STORE` with a key.
     pub(super) const fn may_store(self, options: usize) -> Self {
         Self { movable: Some(MovableKeys::Stored(options)), ..self }
     }
 
+    /// The keys follow the word `STREAMS`, which is at this index or later.
     pub(super) const fn names_streams(self, from: usize) -> Self {
         Self { movable: Some(MovableKeys::Streams(from)), is_for_scripts: true, ..self }
     }

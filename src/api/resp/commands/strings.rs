@@ -61,6 +61,7 @@ impl SetLifetime {
     /// Consumes the option at `place`, which is either a time or the keyword `word`. Returns the number of arguments consumed.
     fn take(&mut self, args: Args<'_>, place: usize, word: &str) -> Result<usize, Refusal> {
         let is_time = ["EX", "PX", "EXAT", "PXAT"].iter().any(|name| args.is(place, name)) && place + 1 < args.len();
+        // No different option has given a lifetime before.
         let is_alone = self.0.replace(place).is_none_or(|before| args.at(before).eq_ignore_ascii_case(args.at(place)));
         if is_alone && (is_time || args.is(place, word)) { Ok(1 + usize::from(is_time)) } else { Err(syntax()) }
     }

@@ -27,6 +27,7 @@ pub(super) static COMMANDS: &[Spec] = &[
 /// The most prefixes of one connection.
 const PREFIXES_MAX: usize = 256;
 
+/// A request that changes the connection, and replies with `OK` or with the refusal.
 fn fallible(act: impl FnOnce(&mut HandlerContext<'_>) -> Result<(), Refusal> + Send + 'static) -> Request {
     Request::action(|handler_context, reply| match act(handler_context) {
         Ok(()) => reply.ok(),
@@ -76,6 +77,7 @@ fn tracking(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     Ok(fallible(move |handler_context| switch_on(handler_context, mode, prefixes, redirect)))
 }
 
+/// Turns tracking on, or changes its options. New prefixes are added to those that the connection already has.
 fn switch_on(
     handler_context: &mut HandlerContext<'_>,
     mode: TrackingMode,
@@ -108,6 +110,7 @@ fn switch_on(
     Ok(renewed?)
 }
 
+/// Refuses the changes of mode for which Redis wants tracking turned off first.
 fn check_switch(from: TrackingMode, to: TrackingMode) -> Result<(), Refusal> {
     let what = match (from, to) {
         _ if from == to => return Ok(()),
@@ -120,6 +123,7 @@ fn check_switch(from: TrackingMode, to: TrackingMode) -> Result<(), Refusal> {
     )))
 }
 
+/// Refuses too many prefixes, and one that begins with another. In sorted order, such a pair always shows among neighbours.
 fn check_prefixes(prefixes: &BTreeSet<Bytes>) -> Result<(), Refusal> {
     match prefixes.iter().zip(prefixes.iter().skip(1)).find(|(short, long)| long.starts_with(short)) {
         Some((short, long)) => Err(Refusal::new(format!(
@@ -164,6 +168,7 @@ fn info(handler_context: &HandlerContext<'_>, reply: &mut Reply<'_>) {
             TrackingMode::OptOut => &["optout", "caching-no"],
             TrackingMode::Broadcast => &["bcast"],
         };
+        // The second word applies only directly after `CLIENT CACHING`.
         flags.extend(words.iter().take(if tracking.marked == handler_context.session.commands { 2 } else { 1 }));
         flags.extend(matches!(tracking.redirect(), Some((_, false))).then_some("broken_redirect"));
     }

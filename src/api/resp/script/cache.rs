@@ -116,7 +116,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn the_oldest_go_and_the_largest_is_kept() {
+    fn old_scripts_are_evicted_and_the_largest_allowed_one_is_cached() {
         let (scripts, a) = (Scripts::new(BYTES_MAX), Org::parse("a").unwrap());
         for n in 0..40_u8 {
             scripts.keep(&a, Bytes::from(vec![n; 256 * 1024])).unwrap();

@@ -117,6 +117,7 @@ impl LuaState {
         let states_max = if was_long_work { 1 } else { STATES_MAX };
         IDLE.with_borrow_mut(|idle| {
             idle.push(IdleState { state: self, bytes: IdleBytes::new(bytes) });
+            // Drop the oldest states. Beyond the bound of all threads only the one just added may stay, and only if it is small.
             while idle.len() > states_max
                 || idle.iter().map(|idle| idle.bytes.0).sum::<usize>() > THREAD_BYTES_MAX
                 || (idle.len() > usize::from(bytes <= ALLOWED_BYTES) && is_over(0))

@@ -69,6 +69,7 @@ enum SetOperator {
     Difference,
 }
 
+/// What a command does with its result: replies with the members, stores them under a key, or replies with their number.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum SetOutput {
     Members,
@@ -78,7 +79,7 @@ enum SetOutput {
 
 type ScoredMembers<'a> = Vec<(f64, &'a [u8])>;
 
-/// The members of a plain set have the score 1.
+/// A set or a sorted set that takes part in an operation. The members of a plain set have the score 1.
 enum SetOperand {
     Plain(Set),
     Sorted(SortedSet),
@@ -125,6 +126,7 @@ impl SetOperand {
     }
 }
 
+/// Redis turns a score that is NaN, such as 0 times infinity, into 0.
 fn or_zero(score: f64) -> f64 {
     if score.is_nan() { 0.0 } else { score }
 }
@@ -134,8 +136,10 @@ struct Combination {
     operator: SetOperator,
     /// Each with its weight.
     operands: Vec<(SetOperand, f64)>,
+    /// Combines the scores that a member has in two operands.
     aggregate: fn(f64, f64) -> f64,
     with_scores: bool,
+    /// The `LIMIT` of `SINTERCARD` and `ZINTERCARD`.
     count_max: usize,
 }
 
@@ -249,7 +253,7 @@ fn limit(options: &mut OptionReader<'_>) -> Result<usize, Refusal> {
     at_least(0, options.word(), "LIMIT can't be negative").map(or_unlimited)
 }
 
-/// If there is an `event`, the result is stored under the first key.
+/// `SUNION`, `SINTER` and `SDIFF`. If there is an `event` (the name of a keyspace notification), the result is stored under the first key.
 fn of_sets(
     args: Args<'_>,
     limits: Limits<'_>,
@@ -289,6 +293,7 @@ fn count_common(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> 
     Ok(Request::atomic(keys, run))
 }
 
+/// `ZUNION`, `ZINTER`, `ZDIFF` and their forms that store or count.
 fn of_sorted(
     args: Args<'_>,
     limits: Limits<'_>,
@@ -296,6 +301,7 @@ fn of_sorted(
     operator: SetOperator,
     yields: SetOutput,
 ) -> Result<Request, Refusal> {
+    // The source keys are the arguments `first..past`, and their number comes just before them.
     let first = 2 + usize::from(yields == Stored);
     let past = match integer(args.at(first - 1))? {
         ..1 => return refuse(&format!("at least 1 input key is needed for '{name}' command")),

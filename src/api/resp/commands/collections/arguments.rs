@@ -11,6 +11,7 @@ pub(super) fn refuse<T, E: From<Refusal>>(why: &str) -> Result<T, E> {
     Err(Refusal::new(format!("ERR {why}")).into())
 }
 
+/// Parses a number that is at least `min`. `otherwise` is the text of the error.
 pub(super) fn at_least(min: usize, word: &[u8], otherwise: &str) -> Result<usize, Refusal> {
     let number = parse_i64(word).and_then(|number| usize::try_from(number).ok());
     number.filter(|number| *number >= min).map_or_else(|| refuse(otherwise), Ok)
@@ -67,6 +68,7 @@ pub(super) fn lenient_double(word: &[u8]) -> Option<f64> {
     }
 }
 
+/// Parses a word that is a number from its first byte to its last. NaN is refused.
 fn whole_double(word: &[u8]) -> Option<f64> {
     leading(word).filter(|(number, length)| *length == word.len() && !number.is_nan()).map(|(number, _)| number)
 }
@@ -90,7 +92,9 @@ impl Indexes {
         Ok(Self(integer(first)?, integer(last)?))
     }
 
+    /// The indexes that the range covers in a collection of this length.
     pub(super) fn of(self, length: usize) -> Range<usize> {
+        // `past` is 1 for the last index, which turns it into an exclusive end.
         let place = |index: i64, past: usize| match index {
             ..0 => (length + past).saturating_sub(magnitude(index)),
             _ => magnitude(index).saturating_add(past).min(length),

@@ -78,6 +78,7 @@ fn add(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     Scoring { only_new, only_old, counts_changed, ..Scoring::default() }.request(args, limits, scores, 3)
 }
 
+/// Replies for each named member: with `found` if it has a point, and with `absent` otherwise.
 fn each(
     args: Args<'_>,
     limits: Limits<'_>,

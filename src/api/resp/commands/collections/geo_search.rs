@@ -32,6 +32,7 @@ pub(in crate::api::resp::commands) static COMMANDS: &[Spec] = &[
         .about("geo", "3.2.10", O_LENGTH, "The members around another"),
 ];
 
+/// How a command gives its center: by position as `GEORADIUS` and `GEORADIUSBYMEMBER` do, or after keywords as `GEOSEARCH` does.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum GeoSyntax {
     AroundPoint,
@@ -58,6 +59,7 @@ struct GeoSearch<'a> {
     stores_distance: bool,
 }
 
+/// `writes` is true for the commands that store their result, or may do so.
 fn search(args: Args<'_>, limits: Limits<'_>, form: GeoSyntax, writes: bool) -> Result<Request, Refusal> {
     let source = limits.key(args.at(1 + usize::from(form == Keywords && writes)))?;
     // Only the target matters at this point: a wrong type or an unknown member is reported before errors in later arguments.

@@ -31,6 +31,7 @@ impl GeoPoint {
     /// The middle of a score's cell.
     pub(super) fn of_score(score: f64) -> Self {
         let middle = |bits: u64, max: f64| {
+            // Every second bit belongs to this axis.
             let cell = (0..32).fold(0, |cell, bit| cell | (bits >> (2 * bit) & 1) << bit) as f64;
             let edge = |cell: f64| cell / CELLS * (2.0 * max) - max;
             edge(cell).midpoint(edge(cell + 1.0)).clamp(-max, max)
@@ -48,6 +49,7 @@ impl GeoPoint {
 
     /// The standard geohash, whose map reaches the poles. There are bits for ten digits, and the last is 0.
     pub(super) fn geohash(self) -> Vec<u8> {
+        // 50 of the 52 bits make ten digits of five bits, and five zero bits make the eleventh.
         let bits = self.bits(90.0) >> 2 << 5;
         (0..11).rev().filter_map(|digit| GEOHASH_DIGITS.get((bits >> (5 * digit)) as usize % 32).copied()).collect()
     }
@@ -64,11 +66,12 @@ impl GeoPoint {
     }
 }
 
-/// On an axis from `-max` to `max`.
+/// The cell that a coordinate falls into, on an axis from `-max` to `max`.
 fn cell_of(degrees: f64, max: f64) -> i64 {
     ((degrees + max) / (2.0 * max) * CELLS) as i64
 }
 
+/// The score of a cell: the bits of its column and its row, in turn.
 fn interleaved(column: i64, row: i64) -> u64 {
     let spread = |cell: i64| (0..32).fold(0, |bits, bit| bits | (cell.cast_unsigned() >> bit & 1) << (2 * bit));
     spread(column) << 1 | spread(row)
@@ -171,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn a_small_area_has_few_scores_and_an_endless_one_all() {
+    fn a_small_area_covers_few_scores_and_an_infinite_one_covers_all() {
         let share = |radius| {
             let ranges = GeoArea::Circle { radius }.scores_around(GeoPoint { longitude: 13.4, latitude: 52.5 });
             ranges.iter().map(|(start, end)| end - start).filter(|width| width.is_finite()).sum::<f64>()

@@ -52,6 +52,7 @@ fn get(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     read(args, limits, Effort::Elements(1), |hash: &Hash, args, reply| reply.bulk_or_nil(hash.get(args.at(2))))
 }
 
+/// `HEXISTS` and `HSTRLEN`: replies with a number computed from the field's value, or 0 if there is no such field.
 fn measure(args: Args<'_>, limits: Limits<'_>, of: fn(&[u8]) -> usize) -> Result<Request, Refusal> {
     read(args, limits, Effort::Lookup, move |hash: &Hash, args, reply| reply.count(hash.get(args.at(2)).map_or(0, of)))
 }
@@ -81,6 +82,7 @@ fn get_all(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     })
 }
 
+/// `HKEYS` and `HVALS`: lists one part of each field.
 fn column(args: Args<'_>, limits: Limits<'_>, of: fn(Element<'_>) -> &[u8]) -> Result<Request, Refusal> {
     read(args, limits, Effort::ALL, move |hash: &Hash, _, reply| {
         reply.array(hash.len());
@@ -130,7 +132,7 @@ fn add_float(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     edit(args, limits, Adds::Arguments, move |hash: &Hash, editor, reply| {
         let field = editor.args.at(2);
         let before = hash.get(field).unwrap_or(b"0");
-        // Any other sum may have thousands of digits.
+        // A sum of small numbers is cheap. Any other may have thousands of digits.
         let is_modest = more.is_modest() && Float::looks_modest(before);
         editor.work.budget.pay(if is_modest { 8 * ELEMENT_STEPS } else { 16 * SLICE_STEPS })?;
         let Some(number) = Float::parse(before) else { return refuse("hash value is not a float") };

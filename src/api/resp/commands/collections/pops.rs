@@ -75,6 +75,7 @@ trait Poppable: Collection {
     fn event(end: CollectionEnd) -> &'static str;
     /// The command that adds at that end.
     fn adder(end: CollectionEnd) -> &'static str;
+    /// The collection without the elements at these indexes.
     fn cut(&self, places: Range<usize>) -> Self;
     fn answer(element: Element<'_>, reply: &mut Reply<'_>);
 }
@@ -126,6 +127,7 @@ fn end_at<C: Poppable>(args: Args<'_>, place: usize) -> Result<CollectionEnd, Re
     C::ENDS.iter().zip([First, Last]).find_map(|(name, end)| args.is(place, name).then_some(end)).ok_or_else(syntax)
 }
 
+/// The ends that `LMOVE` takes from and adds to.
 fn ends(args: Args<'_>) -> Result<(CollectionEnd, CollectionEnd), Refusal> {
     Ok((end_at::<List>(args, 3)?, end_at::<List>(args, 4)?))
 }
@@ -174,7 +176,8 @@ fn timeout(word: &[u8], limits: Limits<'_>) -> Result<Option<Duration>, Refusal>
     timeout_of_millis(millis as i64, limits)
 }
 
-/// A command that pops from one of `keys`, and blocks if it has `seconds`. `pop` returns false if it has found nothing.
+/// A command that pops from one of `keys`, and blocks if it has `seconds`. A move adds the element to `target`. `pop` returns false if it
+/// has found nothing.
 fn taking<C: Poppable>(
     keys: Vec<Key>,
     end: CollectionEnd,
@@ -209,6 +212,7 @@ fn take_first<C: Poppable>(
     work: &mut Workspace<'_>,
     reply: &mut Reply<'_>,
 ) -> Ran<bool> {
+    // The executor tries a blocking pop on one key at a time, which is then the `source`.
     let source = work.source;
     let mut tried = keys.iter().filter(|key| source.is_none_or(|source| source == *key));
     let Some(key) = tried.find(|key| work.buffer.get(key).is_some()) else {
@@ -232,6 +236,7 @@ fn take_first<C: Poppable>(
     Ok(true)
 }
 
+/// `BLPOP`, `BRPOP`, `BZPOPMIN` and `BZPOPMAX`.
 fn wait_for_one<C: Poppable>(args: Args<'_>, limits: Limits<'_>, end: CollectionEnd) -> Result<Request, Refusal> {
     let (keys, seconds) = (limits.keys(args.from(1).take(args.len() - 2))?, args.from(1).next_back());
     taking::<C>(keys.clone(), end, None, seconds, limits, move |work, reply| {
@@ -239,6 +244,7 @@ fn wait_for_one<C: Poppable>(args: Args<'_>, limits: Limits<'_>, end: Collection
     })
 }
 
+/// `LMPOP` and `ZMPOP`, and with `seconds` their blocking forms.
 fn pop_first<C: Poppable>(args: Args<'_>, limits: Limits<'_>, seconds: Option<&[u8]>) -> Result<Request, Refusal> {
     let first = 2 + usize::from(seconds.is_some());
     let past = first.saturating_add(at_least(1, args.at(first - 1), "numkeys should be greater than 0")?);

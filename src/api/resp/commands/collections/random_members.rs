@@ -30,6 +30,7 @@ const BULK_BYTES_MIN: usize = 6;
 /// Writes the value or score that belongs to the name at an index.
 type Companion<C> = fn(&C, usize, &Workspace<'_>, &mut Reply<'_>) -> Ran;
 
+/// A random index below `bound`.
 fn below(bound: usize, work: &mut Workspace<'_>) -> usize {
     (work.buffer.random() as usize).checked_rem(bound).unwrap_or(0)
 }
@@ -81,7 +82,7 @@ fn random_scored(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal>
     pick(args, limits, args.is(3, "WITHSCORES").then_some(score))
 }
 
-/// With a negative count, the same element may come many times.
+/// `SRANDMEMBER`, `HRANDFIELD` and `ZRANDMEMBER`. With a negative count, the same element may come many times.
 fn pick<C: Collection>(
     args: Args<'_>,
     limits: Limits<'_>,

@@ -57,6 +57,7 @@ enum RangeEdge {
 impl RangeEdge {
     fn parse(by: RangeBy, word: &[u8], is_upper: bool) -> Result<Self, Refusal> {
         let excluded = word.strip_prefix(b"(");
+        // The boundary comes after equal members for an inclusive upper end, and for an exclusive lower end.
         let is_behind = is_upper == excluded.is_none();
         match word {
             _ if by == Score => match lenient_double(excluded.unwrap_or(word)) {
@@ -152,12 +153,14 @@ impl RangeQuery {
         Ok(Self { range, is_reverse, with_scores, skipped, count_max })
     }
 
+    /// The ranks to reply with, after `LIMIT` is applied.
     fn span(&self, set: &SortedSet) -> Listed {
         let all = self.range.of(set);
         let skipped = self.skipped.min(all.len());
         let count = self.count_max.min(all.len() - skipped);
         let start = match self.range {
             _ if !self.is_reverse => all.start + skipped,
+            // In reverse, the ranks that the client gave count from the highest member.
             MemberRange::Ranks(_) => set.len() - all.end,
             MemberRange::Between(..) => all.end - skipped - count,
         };

@@ -35,7 +35,9 @@ struct SortOptions {
     keeps_order: bool,
     skipped: usize,
     count: Option<usize>,
+    /// The pattern that gives the value to sort each element by.
     by: Option<Bytes>,
+    /// The patterns that give what to return for each element.
     gets: Vec<Bytes>,
     target: Option<Key>,
 }

@@ -38,7 +38,7 @@ pub(super) fn number_steps(bytes: usize) -> usize {
     ELEMENT_STEPS + 8 * bytes
 }
 
-/// The options of `ZADD`.
+/// The options of `ZADD`. In the order of the fields: `NX`, `XX`, `CH`, `GT`, `LT` and `INCR`.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Scoring {
     pub(super) only_new: bool,

@@ -1,5 +1,8 @@
-//! Builds the operations of `operation.rs` for a key that has to hold a collection of one type. A key without a value counts as an
-//! empty collection.
+//! The helpers from which commands on collections are built: `read`, `query` and `edit` open a key as a collection of one type, and refuse
+//! any other type. A key without a value counts as an empty collection.
+//!
+//! Work is *paid* for in *steps*, the unit of a command's budget, before it is done. A collection is *flat* (one value) or, if it is large,
+//! *paged* (a tree of rows).
 //!
 //! A command gets a copy of its arguments when it runs, because Redis reports some errors in them only after it has read the key. A
 //! command first validates, then saves, then replies. So a refusal leaves neither a change nor half a reply.
@@ -36,6 +39,7 @@ pub(super) enum Halt {
     Stopped(Stop),
 }
 
+/// The result of a command's body.
 pub(super) type Ran<T = ()> = Result<T, Halt>;
 
 impl From<Refusal> for Halt {
@@ -57,6 +61,7 @@ impl From<ApiError> for Halt {
 }
 
 impl Halt {
+    /// Writes a refusal as the reply, and passes a stop on.
     pub(super) fn tell(self, reply: &mut Reply<'_>) -> Result<(), Stop> {
         match self {
             Self::Refused(refusal) => reply.refusal(&refusal),
@@ -107,6 +112,7 @@ impl Workspace<'_> {
         Ok(self.budget.pay(bytes)?)
     }
 
+    /// Charges for handling this many elements.
     pub(super) fn pay_each(&self, elements: usize) -> Ran {
         if elements > ELEMENTS_IN_USUAL_TIME {
             self.take_time_for_many()?;
@@ -173,6 +179,7 @@ impl Effort {
     pub(super) const ALL: Self = Self::Elements(usize::MAX);
 }
 
+/// A read of one collection of type `C`, which `answer` computes from the collection and the command's arguments.
 struct TypedView<C, F> {
     effort: Effort,
     words: LineWords,
@@ -234,6 +241,7 @@ pub(super) fn check_listed(reply: &Reply<'_>) -> Result<(), ApiError> {
     Ok(())
 }
 
+/// The cost in steps of going through a command's arguments.
 pub(super) fn argument_steps(words: &LineWords) -> usize {
     words.weight() + 2 * ELEMENT_STEPS * words.args().from(2).len()
 }
@@ -281,6 +289,7 @@ pub(super) fn query<C: Collection>(
     ))
 }
 
+/// Wraps a command's body so that it can run many times: keeps a copy of the arguments, charges for them, and replies with refusals.
 pub(super) fn program<F: Fn(Args<'_>, &mut Workspace<'_>, &mut Reply<'_>) -> Ran + Send + Sync + 'static>(
     args: Args<'_>,
     run: F,

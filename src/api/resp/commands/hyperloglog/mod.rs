@@ -45,7 +45,7 @@ fn sketch_of(value: Option<&Value>) -> Result<Sketch, Refusal> {
     }
 }
 
-/// Writes the sketch, or replies with an error. The key keeps its expiry.
+/// Writes the sketch, or replies with an error and returns false. The key keeps its expiry.
 fn save(key: &Key, sketch: Sketch, work: &mut Workspace<'_>, reply: &mut Reply<'_>) -> bool {
     let bytes = sketch.into_changed_bytes();
     let fits = work.check_length(bytes.len()).inspect_err(|why| reply.failure(why)).is_ok();
@@ -132,6 +132,7 @@ fn merge(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     }))
 }
 
+/// The union of the keys' sketches. The inner error is the reply if one of them is not a valid sketch.
 fn union_of(keys: &[Key], work: &mut Workspace<'_>) -> Result<Result<Union, Refusal>, Stop> {
     let mut union = Union::default();
     for key in keys {

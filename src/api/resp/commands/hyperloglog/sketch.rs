@@ -125,7 +125,7 @@ impl Sketch {
         Ok(())
     }
 
-    /// True if the register had a lower rank.
+    /// Sets a register to `rank`, unless it is already as high. True if the register had a lower rank.
     fn raise(&mut self, index: usize, rank: u8) -> Result<bool, Invalid> {
         if !self.is_dense {
             if let Some(has_changed) = self.raise_sparse(index, rank)? {
@@ -168,6 +168,7 @@ impl Sketch {
         Ok(Some(true))
     }
 
+    /// Merges neighbouring runs of the same rank, for a few runs from the byte `at` on.
     fn join_runs(&mut self, mut at: usize) {
         for _ in 0..JOIN_STEPS {
             let Some((run, next)) = RankRun::at(&self.body, at) else { return };

@@ -1,4 +1,5 @@
-//! The pending entries of a group: acknowledging them, listing them, and giving them to another consumer.
+//! The *pending* entries of a stream's consumer group, which were delivered but not yet acknowledged: acknowledging them (`XACK`), listing
+//! them (`XPENDING`), and giving them to another consumer (`XCLAIM`, `XAUTOCLAIM`).
 
 use super::super::arguments::refuse;
 use super::super::typed::{Adds, Editor, Ran, check_listed, edit, program, query};
@@ -111,7 +112,8 @@ fn integer_or(word: &[u8], otherwise: &str) -> Result<i64, Refusal> {
     parse_i64(word).map_or_else(|| refuse(otherwise), Ok)
 }
 
-/// A claim is not an edit, so that a quota counts the bytes that it actually adds.
+/// Builds the request of a claim. It is an atomic command and not an edit: an edit's growth is estimated in advance, whereas here the quota
+/// counts the bytes that are actually added.
 fn taking(
     args: Args<'_>,
     limits: Limits<'_>,
@@ -160,6 +162,7 @@ impl<'a> Claiming<'a> {
         Ok(Self { stream, edit: stream.edit(), group: group.name.clone(), asking, options, claimed, dropped })
     }
 
+    /// Takes over one entry, if it has been idle for long enough. If the entry was deleted from the stream, it stops being pending.
     fn claim(&mut self, id: StreamId) {
         let ClaimOptions { idle_min, delivered_at, deliveries, is_forced, is_just_id } = self.options;
         let Some(place) = self.stream.find_entry(id) else {

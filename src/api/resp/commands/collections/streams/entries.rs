@@ -142,6 +142,7 @@ impl TrimOptions {
         let entry_bytes = (stream.form().weight() / stream.len().max(1)).saturating_sub(ID_BYTES);
         let step = (TRIM_STEP_BYTES / entry_bytes.max(1)).clamp(1, TRIM_STEP_ENTRIES);
         // Steps are counted from the first entry ever added, like the nodes of Redis' radix tree.
+        // `begun` is how many entries of the first step are already gone. Only whole steps are removed.
         let begun = not_negative(stream.header().entries_added).saturating_sub(length) % step;
         ((begun + excess.min(limit)) / step * step).saturating_sub(begun)
     }

@@ -44,6 +44,7 @@ struct StreamRead {
     block: Option<Option<Duration>>,
     /// The names of the group and the consumer.
     names: Option<[Vec<u8>; 2]>,
+    /// False with `NOACK`: delivered entries do not become pending.
     needs_ack: bool,
 }
 
@@ -134,6 +135,7 @@ enum FoundEntries {
     Pending(Vec<(StreamId, Option<usize>)>),
 }
 
+/// Writes the reply of either command. Returns false if no stream has anything to report.
 fn answer(found: &[(&Key, Stream, FoundEntries)], reply: &mut Reply<'_>) -> Ran<bool> {
     if found.is_empty() {
         reply.nil_array();
@@ -260,6 +262,7 @@ struct GroupDelivery<'a> {
 }
 
 impl GroupDelivery<'_> {
+    /// Delivers the entries that the group has not got yet. `None` if there are none.
     fn new_entries(&mut self, read: &StreamRead, work: &Workspace<'_>) -> Ran<Option<FoundEntries>> {
         let Self { stream, edit, group, consumer, now } = self;
         let places = first_of(stream.entries_after(group.last_delivered_id), read.count);
@@ -280,6 +283,7 @@ impl GroupDelivery<'_> {
         Ok(Some(FoundEntries::New(places)))
     }
 
+    /// Delivers the consumer's own pending entries after this id once more.
     fn again(&mut self, after: StreamId, count: usize, work: &Workspace<'_>) -> Ran<FoundEntries> {
         let Self { stream, edit, group, consumer, now } = self;
         let ids = after.next().unwrap_or(StreamId::MAX)..=StreamId::MAX;
