@@ -23,6 +23,7 @@ pub enum OnLoss {
 pub(super) struct StepTime(Duration);
 
 impl StepTime {
+    /// Adds a measurement, with a weight of one eighth.
     pub(super) fn note(&mut self, took: Duration) {
         const PARTS: u32 = 8;
         // One stall does not lengthen the back-off by much.
@@ -30,6 +31,7 @@ impl StepTime {
         self.0 = if self.0.is_zero() { took } else { (self.0 * (PARTS - 1) + took) / PARTS };
     }
 
+    /// How long a transaction takes: its three steps are Prepare, Accept and Learn.
     pub(super) fn transaction(self) -> Duration {
         3 * self.0
     }
@@ -49,6 +51,7 @@ pub(super) fn wait_after(why: Refusal, step_timeout: Duration, timeouts: u32) ->
     if matches!(why, Refusal::Outbid | Refusal::Bundled) {
         step_timeout / PART * (1 << timeouts.min(8))
     } else {
+        // No shorter wait. Halved so that adding the current time cannot overflow.
         Duration::MAX / 2
     }
 }

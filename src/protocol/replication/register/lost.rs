@@ -9,6 +9,8 @@
 //! votes survive, in memory and in the journal.
 //!
 //! Until the rows are restored, every ballot of the shard counts as [refused](super::refusals), also after a restart.
+//!
+//! In the diagram, C is the node's ceiling when the file was lost: the highest ballot at which it may have voted.
 
 use std::collections::BTreeSet;
 

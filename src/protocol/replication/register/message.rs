@@ -154,6 +154,7 @@ impl Body {
     }
 }
 
+/// One message about one key.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Deserialize)]
 pub struct Message {
     /// The register it concerns.

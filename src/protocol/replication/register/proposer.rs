@@ -1,5 +1,9 @@
 //! The Paxos proposer: the part of a node that runs rounds on behalf of its clients (rules 4-6 of docs/protocol.md). It
 //! runs at most one round per key, and folds the updates that wait for a key into a single round.
+//!
+//! An update waits in its key's queue until the driver calls `start`. Answers then arrive through `on_message`, timeouts through `on_tick`,
+//! and all effects leave through `take_actions`. `round.rs` has a round's state, and explains *base* and *try*. A *direct* round skips the
+//! Prepare (`direct.rs`).
 
 use std::collections::BTreeSet;
 use std::collections::hash_map::Entry;
@@ -57,6 +61,7 @@ pub struct Proposer {
     pub(super) direct_after: Ballot,
     pub(super) transactions: Transactions,
     pub(super) reachable: Arc<BTreeSet<usize>>,
+    /// The state of the random generator for back-offs.
     random: u64,
     pub(super) counts: ProposerCounts,
     pub(super) actions: Vec<Action>,
@@ -165,6 +170,7 @@ impl Proposer {
         self.propose_with(address, id, update, deadline, OnLoss::Retry);
     }
 
+    /// Like `propose`. `on_loss` says what becomes of the update if its round keeps losing to other nodes.
     pub fn propose_with(&mut self, address: Address, id: OpId, update: Update, deadline: Duration, on_loss: OnLoss) {
         if let Err(why) = self.find_quorum(&address.shard) {
             return self.actions.push(Action::Decide(id, Decision::Reject(why)));
@@ -191,7 +197,7 @@ impl Proposer {
         self.begin_round(now, address, held, next);
     }
 
-    /// Begins a round. It is a direct round if `next` gives its ballot.
+    /// Begins a round. `held` is this node's record of the key. It is a direct round if `next` gives its ballot.
     pub(super) fn begin_round(&mut self, now: Now, address: &Address, held: Option<Record>, next: Option<Ballot>) {
         if self.transactions.is_busy(address) {
             // It begins when that transaction has ended.
@@ -242,6 +248,7 @@ impl Proposer {
         }
         let Some(mut round) = self.keys.get_mut(&address).and_then(|queue| queue.round.take()) else { return };
         let required = round.updates.iter().find_map(|pending| pending.settles);
+        // False if the round is over. Answers to an earlier ballot or phase are ignored.
         let going_on = match body {
             Body::Promised { ballot, vote } if ballot == round.ballot => match &mut round.phase {
                 Phase::Preparing(tally) => {
@@ -346,6 +353,8 @@ impl Proposer {
         self.ask(now, address, round, |ballot, holds| Body::Prepare { ballot, holds });
     }
 
+    /// Queues a request to all replicas, and sets the step's timeout, which doubles with each retry up to 16 times the first. `body` builds
+    /// the request from the round's ballot and the version that this node holds.
     fn ask(
         &mut self,
         now: Now,
@@ -426,6 +435,7 @@ impl Proposer {
         true
     }
 
+    /// Adds the record to the attempt as a new try, and asks for votes on it.
     pub(super) fn accept_write(
         &mut self,
         now: Now,
@@ -464,6 +474,7 @@ impl Proposer {
         false
     }
 
+    /// Counts a vote. With a majority the record is chosen, and the key's next round starts if updates wait.
     fn on_accepted(&mut self, address: Address, ballot: Ballot, voter: usize) {
         let Entry::Occupied(mut queue) = self.keys.entry(address) else { return };
         let is_chosen = |round: &mut Box<Round>| round.ballot == ballot && round.count_vote(voter);
@@ -479,6 +490,7 @@ impl Proposer {
         self.actions.extend(next.map(Action::Start));
     }
 
+    /// Counts a refusal, and backs off once no majority is possible. Returns false if the round is over.
     fn on_refused(&mut self, now: Now, address: &Address, round: &mut Round, voter: usize, why: Refusal) -> bool {
         let refused = match &mut round.phase {
             Phase::Preparing(tally) | Phase::Reading(tally) => &mut tally.refused,
@@ -523,6 +535,7 @@ impl Proposer {
         true
     }
 
+    /// Answers the clients from a base that is already chosen, and has that record committed here.
     pub(super) fn chosen(&mut self, address: &Address, base: &Base, outcomes: Vec<(Pending, Outcome)>) {
         let decisions = decisions(outcomes);
         match base.again(base.ballot) {
@@ -535,6 +548,7 @@ impl Proposer {
         }
     }
 
+    /// Ends the key's updates whose deadline has passed: as a timeout if their write may have been sent, and otherwise as a rejection.
     fn expire(&mut self, now: Now, address: &Address) {
         let why = Decision::Reject(match self.keys.get(address).and_then(|queue| queue.round.as_ref()) {
             Some(round) if round.has_lost => crowded_out(),

@@ -61,6 +61,7 @@ impl Acceptor {
         self.refused_in_shard(address, stored).max(self.floor)
     }
 
+    /// The higher of the shard's refusal and its GC floor. Unlike `refused_upto`, this leaves out the node's promise floor.
     pub(super) fn refused_in_shard(&self, address: &Address, stored: &Stored) -> Ballot {
         let refused = if self.refused.is_empty() { None } else { self.refused.get(&address.shard) };
         refused.copied().unwrap_or_default().max(stored.floor)
@@ -109,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_binds_whatever_was_promised_and_outlives_the_process() {
+    fn a_refusal_overrides_promises_and_survives_a_restart() {
         let mut before = acceptor(Restored::default());
         let nothing = Stored::default();
         let promised = before.on_prepare(NOW, &address("a"), Ballot(0x2000), None, &nothing).unwrap();
@@ -131,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_settled_once_nothing_up_to_there_is_open() {
+    fn a_shard_is_settled_once_no_vote_up_to_its_refusal_is_pending() {
         let mut acceptor = acceptor(Restored::default());
         let (at, nothing) = (address("a"), Stored::default());
         assert!(!acceptor.is_settled(&at.shard, FLOOR), "it refuses nothing");
@@ -149,7 +150,7 @@ mod tests {
 
     /// Rule 8: a chosen record is stored whatever was promised, unless the key's tombstone has been garbage-collected.
     #[test]
-    fn absence_as_of_a_floor_is_a_record_of_that_ballot() {
+    fn an_absent_key_ranks_as_a_record_at_the_gc_floor() {
         let mut acceptor = acceptor(Restored::default());
         let (at, absent) = (address("a"), Stored { row: None, floor: FLOOR });
         assert!(acceptor.install(NOW, &at, record(0x2000, Op::Del), &absent).is_none());

@@ -1,4 +1,8 @@
 //! The state of one round on one key, and the pure logic that turns votes into decisions. [`Proposer`](super::Proposer) drives it.
+//!
+//! A round reads or prepares, and then asks for votes. If it loses, it backs off and starts over with a higher ballot (`Phase`). It
+//! evaluates its updates on the *base*, the highest record that a majority reports. Each evaluation that is sent out is a *try*. A retry
+//! looks for its earlier tries in the base's *lineage*, the ballots that the base was built on, so that no update counts twice.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -42,7 +46,7 @@ pub(super) struct Base {
     pub(super) flagged: bool,
 }
 
-/// Votes of distinct voters for one question.
+/// The answers to one Prepare or Read, by voter.
 #[derive(Debug, Clone, Default)]
 pub(super) struct VoteTally {
     pub(super) votes: BTreeMap<usize, Vote>,
@@ -94,7 +98,7 @@ impl Base {
         Self { ballot, lineage, record: Some((upd, op)), proven: true, flagged: true }
     }
 
-    /// The version of the key's last change: that of its record, or the GC floor below which deletions are forgotten.
+    /// The version of the key's last change: that of its record, or else the GC floor, up to which tombstones are gone.
     pub(super) fn version(&self) -> Ballot {
         self.record.as_ref().map_or(self.ballot, |(upd, _)| *upd)
     }
@@ -181,6 +185,7 @@ pub(super) fn fold(updates: Vec<Pending>, base: &Base, ballot: Ballot, value_byt
     let Some(last) = outcomes.iter().rposition(|(_, outcome)| outcome.verdict == Verdict::Written) else {
         return Folded { outcomes, written: has_expired.then_some((ballot, Op::Del)) };
     };
+    // Rows that a later update of this round replaced get a version that no stored row has.
     for (at, (_, outcome)) in outcomes.iter_mut().enumerate().take(last + 1) {
         let after = outcome.after.as_mut().filter(|_| at < last);
         for row in outcome.before.as_mut().into_iter().chain(after).filter(|row| row.upd == ballot) {
@@ -200,6 +205,7 @@ pub(super) fn decisions(outcomes: Vec<(Pending, Outcome)>) -> Vec<(OpId, Decisio
 /// One evaluation of a round's updates, sent out to be voted on.
 #[derive(Debug, Clone)]
 pub(super) struct Try {
+    /// The version that it writes.
     pub(super) upd: Ballot,
     /// Every ballot under which it was sent out.
     pub(super) ballots: Vec<Ballot>,
@@ -212,7 +218,7 @@ pub(super) struct Try {
 #[derive(Debug, Clone, Default)]
 pub(super) struct Attempt {
     pub(super) tries: Vec<Try>,
-    /// The try that a chosen record builds on.
+    /// The index of the try that a chosen record builds on, once that is known.
     pub(super) took_effect: Option<usize>,
 }
 
@@ -302,6 +308,7 @@ impl Attempt {
         self.clients().is_empty()
     }
 
+    /// Removes the updates that `late` selects from every try, and returns their ids.
     fn expire(&mut self, late: impl Fn(&Pending) -> bool) -> Vec<OpId> {
         let expired = self.updates().into_iter().filter(|pending| late(pending)).map(|pending| pending.id).collect();
         for one in &mut self.tries {
@@ -315,7 +322,7 @@ impl Attempt {
 #[derive(Debug)]
 #[cfg_attr(test, derive(Clone))]
 pub(super) enum Carried {
-    /// This try of theirs took effect.
+    /// They wrote. Once the record is chosen, the try with this index has taken effect.
     Write(Attempt, usize),
     /// They wrote nothing, and their answers are valid once the record is chosen.
     Answers(Vec<(Pending, Outcome)>),
@@ -350,6 +357,7 @@ pub(super) enum Phase {
 #[derive(Debug)]
 #[cfg_attr(test, derive(Clone))]
 pub(super) struct Round {
+    /// The shard's replicas, and which sets of them are a quorum.
     pub(super) electors: Arc<Electors>,
     /// Identifies the round in messages.
     pub(super) ballot: Ballot,
@@ -510,7 +518,7 @@ mod tests {
     /// Regression: a local write was retried under another ballot, folded with an increment. The proposer then found its first
     /// record, which another node had completed. The version was the same, so the increment was wrongly taken as done.
     #[test]
-    fn a_version_kept_from_round_to_round_does_not_tell_which_of_them_wrote_it() {
+    fn the_version_of_a_local_write_does_not_show_which_try_took_effect() {
         let one = |upd, ballot| Try { upd: Ballot(upd), ballots: vec![Ballot(ballot)], outcomes: Vec::new() };
         let attempt = |upd, ballot| Attempt { tries: vec![one(upd, ballot)], took_effect: None };
         let base = |upd, lineage: &[i64]| Base {
@@ -529,7 +537,7 @@ mod tests {
     /// Regression: six clients incremented a counter with `WATCH`. While a loser waited, the others wrote more records than a lineage
     /// holds, and one transaction in 250 ended with an error.
     #[test]
-    fn what_a_chosen_record_tells_of_a_try_outlives_its_lineage() {
+    fn the_outcome_of_a_try_is_remembered_after_it_has_left_the_lineage() {
         let ballots = |of: &[i64]| of.iter().copied().map(Ballot).collect::<Vec<_>>();
         let chosen = |ballot, of: &[i64]| {
             let ballot = Ballot(ballot);

@@ -21,7 +21,7 @@ impl Proposer {
         self.clock.reached()
     }
 
-    /// Sets how far the voters' ballots have advanced.
+    /// Sets the horizon: how far the voters' ballots have advanced, which may be further than the clock.
     pub fn set_horizon(&mut self, horizon: Ballot) {
         self.clock.set_horizon(horizon);
     }

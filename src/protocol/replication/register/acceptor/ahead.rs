@@ -1,4 +1,5 @@
-//! An acceptor whose floor is too far ahead of the clock accepts nothing, but the votes that it gave earlier still count (rule 7).
+//! An acceptor whose promise floor is too far ahead of the clock accepts nothing, since it refuses every ballot up to that floor. This
+//! happens if it restarts after its clock was ahead. The votes that it gave earlier still count, so it has to report them (rule 7).
 
 use super::Acceptor;
 use crate::clock::Now;

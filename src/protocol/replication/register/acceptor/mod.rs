@@ -118,15 +118,19 @@ pub struct Restored {
     pub bundles: Vec<(Bundle, bool)>,
 }
 
+/// A record that was accepted or learnt here, and is not yet applied to its shard.
 #[derive(Debug)]
 #[cfg_attr(test, derive(Clone))]
 pub(super) struct PendingVote {
     pub(super) record: Record,
+    /// The journal position from which the record is on disk.
     pub(super) lsn: Lsn,
     pub(super) chosen: bool,
+    /// When it became pending, by the monotonic clock.
     pub(super) since: Duration,
 }
 
+/// What the acceptor keeps in memory for one key. A key without a promise or a pending record has none.
 #[derive(Debug, Default)]
 #[cfg_attr(test, derive(Clone))]
 pub(super) struct KeyState {
@@ -139,6 +143,7 @@ pub(super) struct KeyState {
 #[cfg_attr(test, derive(Clone))]
 pub struct Acceptor {
     config: AcceptorConfig,
+    /// The promise floor: every ballot up to it is refused, for all keys. It is not a shard's GC floor, which is `Stored::floor`.
     pub(super) floor: Ballot,
     /// How far the voters' ballots have advanced; see `cluster/horizon.rs`.
     horizon: Ballot,
@@ -154,14 +159,17 @@ pub struct Acceptor {
     /// The unsettled bundles and their write intents.
     pub(super) bundles: Bundles,
     pub(super) lineages: Lineages,
+    /// How many of `keys` have a pending record.
     pending: usize,
     pending_bytes: usize,
     /// No open vote was given before this time.
     oldest_open: Duration,
     /// Until when the limit on promises is raised, after a wide round (one over very many keys).
     wide_until: Option<Duration>,
+    /// The journal position of the last entry.
     appended: Lsn,
     durable: Lsn,
+    /// The entries that the journal has yet to take.
     entries: Vec<Entry>,
     /// The bytes of the values in those entries.
     entries_bytes: usize,
@@ -318,7 +326,7 @@ impl Acceptor {
         Ok(())
     }
 
-    /// Frees the memory that a burst of writes took, some time after the burst.
+    /// Frees the memory that a burst of writes took, some time after the burst. Called by the driver's timer for housekeeping.
     pub fn on_slow_tick(&mut self, now: Now) {
         self.lineages.expire(now.monotonic);
         self.wide_until.take_if(|until| *until <= now.monotonic);
@@ -347,7 +355,8 @@ impl Acceptor {
         self.lineages.latest(address) > Some(ballot)
     }
 
-    /// Handles a Prepare (rule 1).
+    /// Handles a Prepare (rule 1). `holds` is the version that the proposer has, so that its value need not be sent. `stored` is what the
+    /// shard holds of the key.
     pub fn on_prepare(
         &mut self,
         now: Now,
@@ -490,6 +499,8 @@ impl Acceptor {
         }
     }
 
+    /// The key's effective ballot, which a new Prepare has to exceed: the highest of its promise, its vote, its write intent, its row and
+    /// the floors.
     pub(super) fn effective(&self, address: &Address, stored: &Stored) -> Ballot {
         self.effective_without_floor(address, stored).max(self.floor)
     }
@@ -502,6 +513,7 @@ impl Acceptor {
         promised.max(accepted).max(covered).max(stored.ballot()).max(self.refused_in_shard(address, stored))
     }
 
+    /// The key's newest record as a vote, and the journal position that has to be durable before it is reported.
     pub(super) fn vote(&self, address: &Address, holds: Option<Ballot>, stored: &Stored) -> (Vote, Lsn) {
         let pending = self.keys.get(address).and_then(|state| state.pending.as_ref());
         match (pending, &stored.row) {
@@ -513,6 +525,7 @@ impl Acceptor {
         }
     }
 
+    /// The answer to an Accept of a ballot whose record is already here. `None` if it is not.
     fn acknowledge_again(
         &mut self,
         now: Now,
@@ -535,6 +548,7 @@ impl Acceptor {
         Ok(is_committed.then(|| Sealed::new(self.cover(record.ballot, now), again)))
     }
 
+    /// A refusal, which need not wait for the disk. `above` is the ballot that the next try must exceed.
     fn refuse(&self, ballot: Ballot, why: Refusal, above: Ballot) -> Sealed<Body> {
         Sealed::new(Lsn(0), Body::Refused { ballot, above, why })
     }
@@ -580,6 +594,7 @@ impl Acceptor {
             .unwrap_or_else(|| self.append_ceiling(if ballot > led || self.is_time_in_doubt { counting } else { led }))
     }
 
+    /// The usual new ceiling: the clock plus `ceiling_lead`.
     fn led(&self, now: Now) -> Ballot {
         Ballot(now.wall.saturating_add(nanos(self.config.ceiling_lead)))
     }

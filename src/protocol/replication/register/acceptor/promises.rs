@@ -1,4 +1,5 @@
-//! The acceptor's promises, which are kept in memory only. If there are too many, the older ones are dropped (rule 2).
+//! The acceptor's promises, which are kept in memory only. If there are too many, the older ones are dropped, and the *promise floor* is
+//! raised to cover them: every ballot up to it is refused, for all keys (rule 2).
 
 use std::time::Duration;
 
@@ -9,8 +10,8 @@ use crate::replication::register::message::Address;
 use crate::replication::register::rules::BrokenRule;
 use crate::types::Ballot;
 
-/// The factor by which the limit on promises grows after a wide round, and for how long. A few such rounds would exceed the usual
-/// limit, and would keep raising the floor above each other's ballots.
+/// The factor by which the limit on promises grows after a wide round (one over very many keys), and for how long. A few such rounds would
+/// exceed the usual limit, and would keep raising the floor above each other's ballots.
 const WIDE_TIMES: usize = 4;
 const WIDE_FOR: Duration = Duration::from_secs(60);
 
@@ -45,6 +46,7 @@ impl Acceptor {
         Ok(())
     }
 
+    /// Drops the older half of the promises if there are too many.
     fn bound_promises(&mut self) {
         let usual = self.config.promises_max;
         let room = self

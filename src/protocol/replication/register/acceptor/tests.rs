@@ -1,4 +1,7 @@
 //! Unit tests of what one acceptor remembers, and for how long. The model checker covers the consequences for whole clusters.
+//!
+//! Ballots are arbitrary numbers here: only their order matters. An acceptor refuses every ballot up to its *promise floor* (`floor`), and
+//! has promised none above its durable *ceiling*. A vote is *pending* until its record is in the shard file.
 
 use super::*;
 use crate::replication::register::record::Lineage;
@@ -7,19 +10,22 @@ use crate::store::update::Op;
 use crate::types::{Key, Value};
 
 const NOW: Now = Now { wall: 1_000_000, monotonic: Duration::from_secs(5) };
+/// What the shard file holds of a key that was never written: no row, and no GC floor.
 const ABSENT: Stored = Stored { row: None, floor: Ballot::ZERO };
-/// Above every ballot here, so that none waits for a ceiling of its own.
+/// Above the small ballots here, so that no answer has to wait for a higher ceiling to be synced.
 const CEILING: Ballot = Ballot(0xffff);
 
 fn address(key: &str) -> Address {
     Address { shard: ShardId::parse("", "a").unwrap(), key: Key::parse(key).unwrap() }
 }
 
+/// A put of one byte at this ballot, built on the ballot before.
 fn record(ballot: i64) -> Record {
     let lineage = Lineage::on(Ballot(ballot - 1), &Lineage::default());
     Record { ballot: Ballot(ballot), upd: Ballot(ballot), op: Op::Put(Value::from("v")), lineage }
 }
 
+/// What the shard file holds once `record(ballot)` is applied.
 fn stored(ballot: i64) -> Stored {
     let Record { ballot, upd, op, .. } = record(ballot);
     Stored { row: Some(StoredRow { op, upd, ballot }), floor: Ballot::ZERO }
@@ -31,15 +37,18 @@ fn acceptor(config: AcceptorConfig) -> Acceptor {
     acceptor
 }
 
+/// Opens an answer as if the whole journal had been synced.
 fn synced<T: std::fmt::Debug>(sealed: Sealed<T>) -> T {
     sealed.open(Durable::synced(Lsn(u64::MAX))).unwrap()
 }
 
 impl Acceptor {
+    /// The answer to a Prepare of `ballot`. `stored` is what the shard file holds of the key.
     fn prepared(&mut self, key: &str, ballot: i64, stored: &Stored) -> Body {
         synced(self.on_prepare(NOW, &address(key), Ballot(ballot), None, stored).unwrap())
     }
 
+    /// The answer to an Accept of `record(ballot)`.
     fn accepted(&mut self, key: &str, ballot: i64, stored: &Stored) -> Body {
         synced(self.on_accept(NOW, &address(key), record(ballot), stored).unwrap())
     }
@@ -57,23 +66,25 @@ fn told(body: &Body) -> Ballot {
 
 /// Regression: a restart lost a vote that was only in the journal, and with it what a majority had chosen.
 #[test]
-fn a_vote_outlives_the_process() {
+fn a_vote_survives_a_restart() {
     let pending = vec![(address("k"), record(0x2000))];
     let mut acceptor =
         Acceptor::new(AcceptorConfig::default(), Restored { ceiling: Ballot(0x3000), pending, ..Restored::default() });
     assert_eq!((acceptor.pending(), acceptor.pending_bytes()), (1, 1));
+    // A restarted acceptor refuses every ballot up to its old ceiling.
     assert!(is_refused(&acceptor.prepared("k", 0x3000, &ABSENT)));
     assert_eq!(told(&acceptor.prepared("k", 0x4000, &ABSENT)), Ballot(0x2000));
 }
 
 /// Dropping promises means refusing everything up to them, for all keys. Votes are not dropped with them.
 #[test]
-fn a_promise_that_is_forgotten_is_kept() {
+fn dropping_old_promises_raises_the_promise_floor_and_keeps_votes() {
     let mut acceptor = acceptor(AcceptorConfig { promises_max: 2, ..AcceptorConfig::default() });
     assert!(matches!(acceptor.accepted("voted", 0x2000, &ABSENT), Body::Accepted { .. }));
     acceptor.prepared("old", 0x3000, &ABSENT);
     acceptor.prepared("young", 0x7000, &ABSENT);
     assert_eq!(acceptor.floor(), Ballot::ZERO);
+    // The third promise exceeds the limit. Those up to the median, 0x6000, are dropped.
     acceptor.prepared("other", 0x6000, &ABSENT);
     assert_eq!(acceptor.floor(), Ballot(0x6000), "the older ones are forgotten");
     assert!(is_refused(&acceptor.prepared("new", 0x5800, &ABSENT)));
@@ -83,7 +94,7 @@ fn a_promise_that_is_forgotten_is_kept() {
 
 /// Regression: among very many votes, no promise counted as old. All of them stayed, and each new promise scanned all keys.
 #[test]
-fn promises_are_forgotten_beside_many_votes_too() {
+fn old_promises_are_dropped_even_among_many_pending_votes() {
     let mut acceptor = acceptor(AcceptorConfig { promises_max: 2, ..AcceptorConfig::default() });
     (0..9).for_each(|n| assert!(matches!(acceptor.accepted(&format!("v{n}"), 0x2000, &ABSENT), Body::Accepted { .. })));
     for (key, ballot) in [("a", 0x3000), ("b", 0x4000), ("c", 0x5000)] {
@@ -95,7 +106,7 @@ fn promises_are_forgotten_beside_many_votes_too() {
 
 /// Regression: a promise above the chosen record was dropped when that record was written to its shard.
 #[test]
-fn a_promise_outlives_an_older_record() {
+fn storing_an_older_record_keeps_a_higher_promise() {
     let mut acceptor = acceptor(AcceptorConfig::default());
     acceptor.accepted("k", 0x2000, &ABSENT);
     acceptor.prepared("k", 0x5000, &ABSENT);
@@ -105,7 +116,7 @@ fn a_promise_outlives_an_older_record() {
 }
 
 #[test]
-fn nothing_is_told_of_before_it_is_on_the_disk() {
+fn no_answer_can_be_opened_before_the_journal_is_synced() {
     let mut acceptor = acceptor(AcceptorConfig::default());
     let nothing = Durable::synced(Lsn(0));
     let own = LocalWrite { upd: Ballot(0x1000), op: Op::Del };
@@ -117,11 +128,12 @@ fn nothing_is_told_of_before_it_is_on_the_disk() {
 }
 
 #[test]
-fn a_ballot_ahead_of_time_is_refused() {
+fn a_ballot_too_far_ahead_of_the_clock_and_the_horizon_is_refused() {
     let mut acceptor = acceptor(AcceptorConfig::default());
     let ahead = Ballot(NOW.wall + nanos(AcceptorConfig::default().max_skew) + Ballot::TICK);
     let is_early = |body| matches!(body, Body::Refused { why: Refusal::ClockAhead, .. });
     assert!(is_early(acceptor.prepared("k", ahead.0, &ABSENT)) && is_early(acceptor.accepted("k", ahead.0, &ABSENT)));
+    // The horizon is how far the voters' ballots have advanced. It counts as the time if it is later than the clock.
     acceptor.set_horizon(Ballot(NOW.wall + 2 * Ballot::TICK));
     assert!(!is_early(acceptor.prepared("k", ahead.0, &ABSENT)), "the voters have come that far");
 }
@@ -129,7 +141,7 @@ fn a_ballot_ahead_of_time_is_refused() {
 /// Regression: a node that had been away did not adopt a GC floor from a time when all clocks were ahead, and was not ready until
 /// that time had come.
 #[test]
-fn time_is_over_where_the_voters_are_past_it() {
+fn a_ballot_is_past_once_the_clock_or_the_horizon_has_passed_it() {
     let mut acceptor = acceptor(AcceptorConfig::default());
     let later = Ballot(NOW.wall + Ballot::TICK);
     assert!(acceptor.is_past(Ballot(NOW.wall - Ballot::TICK), NOW) && !acceptor.is_past(later, NOW));
@@ -138,7 +150,7 @@ fn time_is_over_where_the_voters_are_past_it() {
 }
 
 #[test]
-fn what_is_chosen_is_taken_in_beside_a_later_vote() {
+fn a_chosen_record_is_installed_without_replacing_a_later_vote() {
     let mut acceptor = acceptor(AcceptorConfig::default());
     let at = address("k");
     acceptor.accepted("k", 0x3000, &ABSENT);
@@ -154,7 +166,9 @@ fn what_is_chosen_is_taken_in_beside_a_later_vote() {
 fn a_vote_is_open_until_it_is_chosen() {
     let mut acceptor = acceptor(AcceptorConfig::default());
     acceptor.accepted("k", 0x2000, &ABSENT);
+    // How many open votes were given by this second of the monotonic clock. The limit of 9 is never reached.
     let stale = |acceptor: &mut Acceptor, seconds| acceptor.stale(Duration::from_secs(seconds), 9).len();
+    // The vote was given at second 5 (`NOW`). Each is asked twice, because a call caches the time of the oldest open vote.
     assert_eq!([4, 5, 4, 5].map(|seconds| stale(&mut acceptor, seconds)), [0, 1, 0, 1]);
     assert!(matches!(acceptor.kept_entries()[..], [Entry::Accepted(..)]));
     assert_eq!(acceptor.peek(&address("k"), &stored(0x1000)), Some(record(0x2000)));
@@ -169,9 +183,10 @@ fn a_vote_is_open_until_it_is_chosen() {
     assert_eq!(stale(&mut acceptor, 5), 1, "a later one is not overlooked");
 }
 
-/// Regression: a retry was answered "unknown" although its fate was known.
+/// Regression: a retry was answered "unknown" although its outcome was known. A retry learns its outcome from the lineage, the ballots that
+/// a record was built on. So the cache has to keep that of the highest record, in whichever order records are applied.
 #[test]
-fn the_lineage_of_the_latest_record_is_remembered_and_told() {
+fn a_promise_reports_the_cached_lineage_of_the_latest_record() {
     let mut acceptor = acceptor(AcceptorConfig { lineages_max: 2, ..AcceptorConfig::default() });
     for ballot in [0x2000, 0x4000, 0x3000] {
         acceptor.on_applied(&Commit { address: address("k"), record: record(ballot) });
@@ -186,7 +201,7 @@ fn the_lineage_of_the_latest_record_is_remembered_and_told() {
 
 /// Regression: promises were dropped between two keys of one Prepare. The next key was then below the floor, and the node stopped voting.
 #[test]
-fn a_prepare_of_more_keys_than_promises_are_kept_breaks_no_rule() {
+fn a_prepare_of_more_keys_than_promises_max_succeeds() {
     let mut acceptor = acceptor(AcceptorConfig { promises_max: 2, ..AcceptorConfig::default() });
     let keys = ["a", "b", "c", "d"].map(|key| address(key).key);
     synced(acceptor.on_prepare_all(NOW, &address("a").shard, Ballot(9), &keys, &[ABSENT; 4]).unwrap());

@@ -1,5 +1,6 @@
-//! The acceptor's side of rounds over several keys (rule 14). It promises or accepts all keys of a bundle, or none, and
-//! keeps a write intent on each key until the bundle is settled. The parent module explains the terms.
+//! The acceptor's side of rounds over several keys (rule 14). It promises or accepts all keys of a *bundle*, the records of one
+//! transaction, or none. It keeps a *write intent* on each key, which blocks single-key rounds, until the bundle is *settled*: a majority
+//! has noted that it is chosen. In the code, a key with an intent is `covered`, and `lying` is an unsettled bundle.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -42,6 +43,7 @@ impl Acceptor {
         ballot > Ballot::ZERO && ballot > accepted()
     }
 
+    /// The ballot of the key's pending single-key record, or zero if it has none.
     fn voted_alone(&self, address: &Address) -> Ballot {
         let pending = self.keys.get(address).and_then(|state| state.pending.as_ref());
         pending.map_or(Ballot::ZERO, |pending| pending.record.ballot)
@@ -169,6 +171,8 @@ impl Acceptor {
         Ok(Sealed::new(after.max(noted), BundleBody::Noted(ballot)))
     }
 
+    /// Journals the bundle, promises its ballot and leaves its write intents. Returns its journal position. `noted` is the position of the
+    /// note that it is chosen, if there is one.
     fn lay(&mut self, now: Now, bundle: &Bundle, noted: Option<Lsn>) -> Result<Lsn, BrokenRule> {
         self.cover(bundle.ballot, now);
         let lsn = self.append(Entry::Bundled(bundle.clone()));
@@ -292,6 +296,7 @@ impl Acceptor {
         self.bundles.by_id.len()
     }
 
+    /// The unsettled bundles, as entries to write again before the journal deletes its old segments.
     pub(in crate::replication::register) fn kept_bundles(&self) -> impl Iterator<Item = Entry> {
         self.bundles.by_id.values().flat_map(|lying| {
             let Bundle { shard, id, .. } = &lying.bundle;

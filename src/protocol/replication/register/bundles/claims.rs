@@ -20,7 +20,9 @@ struct Claim {
     shard: ShardId,
     /// Sorted.
     keys: Vec<Key>,
+    /// Until then this node delays its own claims on these keys.
     active_until: Duration,
+    /// When the claim expires, and other rounds are no longer refused.
     until: Duration,
 }
 
@@ -99,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_defers_to_an_active_claim_and_one_that_ended_does_not_come_back() {
+    fn a_node_defers_to_an_active_claim_and_a_released_claim_is_not_renewed() {
         let (shard, keys) = (ShardId::parse("", "s").unwrap(), [Key::parse("k").unwrap()]);
         let (mut claims, [own, other]) = (Claims::default(), [0, 1].map(|slot| ballot(RoundKind::Claim, slot)));
         claims.on_step(Duration::ZERO, &shard, keys.to_vec(), other, 0);
@@ -110,9 +112,10 @@ mod tests {
     }
 
     #[test]
-    fn a_claim_yields_to_a_better_one_alone_and_ends_in_any_case() {
+    fn a_claim_yields_only_to_a_claim_of_no_higher_slot_and_expires() {
         let shard = ShardId::parse("", "s").unwrap();
         let keys = |names: &[&str]| names.iter().map(|name| Key::parse(name).unwrap()).collect::<Vec<_>>();
+        // The claims after a round of this kind, from slot 1, has sent 40 MiB for the keys k and l.
         let after = |kind| {
             let mut claims = Claims::default();
             claims.on_step(Duration::ZERO, &shard, keys(&["k", "l"]), ballot(kind, 1), 40 << 20);

@@ -82,7 +82,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_too_heavy_is_refused_before_it_begins() {
+    fn an_oversized_transaction_is_rejected_before_its_round_begins() {
+        // Whether a transaction passes that reads and deletes this many keys, each with a value of `bytes`.
         let passes = |reads: usize, deletions: usize, bytes: usize| {
             let change =
                 |n| (Key::parse(&format!("k{n}")).unwrap(), if n < reads { Change::Read } else { Change::Del });

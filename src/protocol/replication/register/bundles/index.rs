@@ -1,4 +1,6 @@
 //! The acceptor's index of unsettled bundles, and of the write intent that each leaves on its keys.
+//!
+//! A bundle is the records of one transaction, voted on together. Its intent blocks single-key rounds until the bundle is settled.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -15,7 +17,7 @@ pub(super) struct WriteIntent {
     pub(super) bundle: Bundle,
     /// The journal position of the bundle.
     pub(super) lsn: Lsn,
-    /// The journal position of the note that the bundle is chosen.
+    /// The journal position of the note that the bundle is chosen. `None` if this node does not know that.
     pub(super) noted: Option<Lsn>,
     pub(super) since: Duration,
     /// The extra time that the proposer of a heavy bundle gets before this node settles the bundle itself.
@@ -35,7 +37,9 @@ impl WriteIntent {
 #[derive(Debug, Default)]
 #[cfg_attr(test, derive(Clone))]
 pub(in crate::replication::register) struct Bundles {
+    /// By shard and bundle id.
     pub(super) by_id: HashMap<(ShardId, Ballot), WriteIntent>,
+    /// For each key with an intent, the id of its bundle.
     pub(super) on_key: KeyMap<Address, Ballot>,
 }
 

@@ -96,6 +96,7 @@ impl Bundle {
         self.records.iter().map(|(key, _)| key)
     }
 
+    /// The bytes of its keys and values.
     fn weight(&self) -> usize {
         self.records.iter().map(|(key, record)| key.as_str().len() + record.op.weight()).sum()
     }

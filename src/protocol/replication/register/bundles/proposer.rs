@@ -43,6 +43,7 @@ impl Proposer {
         self.transact_with(now, shard, id, transaction, deadline, OnLoss::Retry);
     }
 
+    /// Like `transact`. `on_loss` says what becomes of the transaction if it loses to another node's round.
     pub fn transact_with(
         &mut self,
         now: Now,
@@ -69,6 +70,7 @@ impl Proposer {
     }
 
     /// Settles the bundles with intents on these keys, unless a round of this node already has one of the keys. No client waits for it.
+    /// `here` means that the intents are on this node, so the quorum has to include its answer.
     pub fn settle_bundles(&mut self, now: Now, shard: &ShardId, keys: Vec<Key>, here: bool, deadline: Duration) {
         self.begin_settling(now, PendingTransaction::settling(shard, keys, here.then_some(self.config.me), deadline));
     }
@@ -158,6 +160,8 @@ impl Proposer {
         self.send_prepare(now, round);
     }
 
+    /// Sends a Prepare at a new ballot. A large round's Prepare also *claims* its keys, so that acceptors refuse other rounds: see
+    /// `claims.rs`.
     fn send_prepare(&mut self, now: Now, mut round: BundleRound) {
         let kind = if round.may_claim() { RoundKind::Claim } else { RoundKind::Bundle };
         let is_rival = |other: &BundleRound| other.load.claim.is_some() && other.shares_a_key_with(&round);
@@ -174,6 +178,7 @@ impl Proposer {
         self.ask_all(now, ballot, round, body);
     }
 
+    /// Queues the request of the round's next step, sets its timeout, and puts the round back among the running ones under `ballot`.
     fn ask_all(&mut self, now: Now, ballot: Ballot, mut round: BundleRound, body: BundleBody) {
         round.asked = Arc::clone(&self.reachable);
         round.refused.clear();
@@ -261,6 +266,7 @@ impl Proposer {
         self.transactions.running.insert(ballot, round);
     }
 
+    /// The current step cannot succeed. The round prepares again at once, ends, or backs off. `above` is the ballot that outbid it.
     fn on_step_refused(&mut self, now: Now, ballot: Ballot, mut round: BundleRound, why: Refusal, above: Ballot) {
         let is_first_claim = round.load.claim.is_some() && round.load.outbid_claim.is_none();
         if why == Refusal::Outbid && is_first_claim && matches!(round.phase, BundlePhase::Preparing(_)) {
@@ -388,6 +394,7 @@ impl Proposer {
         bases
     }
 
+    /// Asks for votes on the bundle. `answers` is the index of this round's try that it carries, or `None` for another proposer's bundle.
     fn accept_all(&mut self, now: Now, ballot: Ballot, mut round: BundleRound, bundle: Bundle, answers: Option<usize>) {
         round.phase = BundlePhase::Accepting(Voting { bundle: bundle.clone(), answers, yes: BTreeSet::new() });
         self.ask_all(now, ballot, round, BundleBody::Accept(bundle));
@@ -462,6 +469,7 @@ impl Proposer {
         if has_answer {
             self.end(now, &round, None);
         } else {
+            // That was another proposer's bundle. The round starts over with its own keys.
             round.keys = round.wanted.keys.to_vec();
             round.load.bytes = 0;
             self.prepare_all(now, round);

@@ -39,8 +39,9 @@ pub(super) fn snapshot(
     keys.iter().enumerate().map(base).collect()
 }
 
-/// What a replica knew to be chosen: a record, or the key's absence as of a GC floor. The floor matters: if two replicas report
-/// different floors, a record may have been written, deleted and garbage-collected between their answers.
+/// What a replica knew to be chosen: `(ballot, true)` for a record, `(GC floor, false)` for the key's absence, and `None` for an open vote.
+/// The floor matters: if two replicas report different floors, a record may have been written, deleted and garbage-collected between their
+/// answers.
 fn chosen(vote: &Vote) -> Option<(Ballot, bool)> {
     match vote {
         Vote::Absent(floor) => Some((*floor, false)),
@@ -109,6 +110,7 @@ pub(super) struct BaseState {
 struct Reports<'a> {
     /// The bundle as of the latest round that any replica reports.
     bundle: &'a Bundle,
+    /// Some replica has noted that the bundle is chosen.
     is_known: bool,
 }
 
@@ -125,6 +127,7 @@ pub(super) fn resolve(keys: &[Key], promises: &BTreeMap<usize, Promise>, quorums
     let is_above = |bundle: &Bundle| bundle.keys().any(|key| bases.get(key).is_some_and(|b| b.ballot < bundle.ballot));
     let latest = latest_on(told.iter().map(|told| told.bundle));
     let newest = |key: &Key| latest.get(key).copied().max(bases.get(key).map(|base| base.ballot));
+    // Superseded: one of its keys has a newer record or a newer intent.
     let is_passed = |bundle: &Bundle| bundle.keys().any(|key| newest(key) > Some(bundle.ballot));
     // Once a bundle is superseded on one key, its other keys cannot change that verdict. So the latest bundle needs only its own keys,
     // however many bundles overlap.
@@ -135,6 +138,8 @@ pub(super) fn resolve(keys: &[Key], promises: &BTreeMap<usize, Promise>, quorums
         return Some(Resolved::Wider { all, latest: wider.clone() });
     }
     let is_absent = |key: &Key| bases.get(key).is_some_and(|base| base.record.is_none());
+    // `open`: the latest bundle that has to be completed. `took`: those that took effect. `overwritten`: keys whose newer row a replica
+    // lacks. `has_dead`: an intent remains that only a new write removes.
     let (mut open, mut took, mut overwritten, mut has_dead) = (None, Vec::new(), Vec::new(), false);
     for Reports { bundle, is_known } in &told {
         match (is_above(bundle), is_passed(bundle), is_known) {

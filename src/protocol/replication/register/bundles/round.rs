@@ -1,5 +1,8 @@
 //! The state of a proposer's rounds over several keys: each round's transaction, its current phase, and what is known
 //! of its earlier tries. `proposer.rs` beside this file drives the rounds.
+//!
+//! A *try* is one evaluation of the transaction, sent out for votes as a *bundle* of records. A retry learns what became of it from the
+//! *lineages* of its keys' records: the ballots that they were built on.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
 use std::sync::Arc;
@@ -112,6 +115,7 @@ impl PendingTransaction {
         Self { shard, transaction, purpose, deadline, keys, is_large, on_loss: OnLoss::Retry, clears: None, held_at: 0 }
     }
 
+    /// The work of settling the bundles with intents on these keys. It takes the form of a read without a client.
     pub(super) fn settling(shard: &ShardId, keys: Vec<Key>, must_hear: Option<usize>, deadline: Duration) -> Self {
         let deadline = deadline + handling(keys.len(), 0);
         Self::new(shard.clone(), Transaction::read(keys), Purpose::Settle { must_hear }, deadline)
@@ -160,6 +164,7 @@ pub(super) struct BundleRound {
     pub(super) retries: u32,
     /// The last retry was caused by a loss to another round, not by missing answers.
     pub(super) has_lost: bool,
+    /// The replicas that can still answer: those that have been reachable ever since the last request was sent.
     pub(super) asked: Arc<BTreeSet<usize>>,
     /// The replicas that refused the current step.
     pub(super) refused: BTreeSet<usize>,
@@ -248,6 +253,7 @@ impl BundleAttempt {
     /// Whether the record of one of the try's keys was built on the try.
     fn descent(&self, base: &Base) -> Descent {
         let Some((upd, _)) = &base.record else {
+            // The key is absent as of a GC floor. A try below that floor may have been deleted and collected since.
             return if self.ballots.iter().any(|ballot| *ballot <= base.ballot) {
                 Descent::Unknown
             } else {

@@ -12,10 +12,11 @@ use crate::replication::register::message::Refusal;
 use crate::replication::register::proposer::Proposer;
 use crate::types::Ballot;
 
-/// A wide round adds up to one such part of a step's time to its back-off, since each try costs the driver about that much.
+/// A round over very many keys backs off longer, by up to the time of a step divided by this. Each try costs the driver about that much.
 const WIDE_BACK_OFF_PART: u32 = 8;
 
 impl Proposer {
+    /// Sets the deadline of the round's current step. It grows with the retries, and with the step's bytes and keys.
     pub(super) fn time_step(&self, now: Now, round: &mut BundleRound) {
         let usual = self.config.step_timeout * (1 << round.retries.min(4));
         round.step_deadline =
@@ -36,6 +37,7 @@ impl Proposer {
         }
     }
 
+    /// Releases the round's claim on its keys, and makes it wait for a random time before its next Prepare.
     pub(super) fn back_off(&mut self, now: Now, round: &mut BundleRound) {
         round.phase = BundlePhase::BackingOff;
         self.release_claim(round);

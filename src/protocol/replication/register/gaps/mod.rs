@@ -7,6 +7,8 @@
 //!   key a   ── 1 ── T ── 3        here: a is at 3, whose lineage names T, and b at 2.
 //!   key b   ── 2 ── T             The gap closes when T comes, or all that a majority has.
 //! ```
+//!
+//! T is a transaction on both keys, whose records form a *bundle*. A record's *lineage* lists the ballots that it was built on.
 
 use std::collections::BTreeSet;
 
@@ -34,7 +36,7 @@ impl Gap {
         Self { named: BTreeSet::new(), has_unknown: true }
     }
 
-    /// The gap that a chosen record leaves if it replaces `stored`. It arrives together with all records of the rounds `whole`.
+    /// The gap that a chosen record leaves if it replaces `stored`. `whole` has the ballots of the rounds whose records all arrive with it.
     pub fn left_by(record: &Record, stored: &Stored, whole: &[Ballot]) -> Self {
         let mut gap = Self::default();
         if stored.row.as_ref().is_some_and(|row| row.upd == record.upd) {
@@ -71,6 +73,7 @@ impl Gap {
 pub struct Gaps {
     /// Gaps from before the last fetch began. Their bundles were chosen by then, so that fetch brings them.
     fetched_for: Gap,
+    /// Gaps that opened after the last fetch began.
     since: Gap,
 }
 
@@ -88,7 +91,7 @@ impl Gaps {
         self.since.add(gap);
     }
 
-    /// All records of these rounds are in the copy, or later ones.
+    /// Closes the gaps of the rounds with these ballots: all their records, or later ones, are in the copy.
     pub fn close(&mut self, whole: &[Ballot]) {
         for ballot in whole {
             self.fetched_for.named.remove(ballot);

@@ -1,4 +1,6 @@
 //! An exhaustive check of rule 17: every history of four writes on three keys, and every order in which a copy may receive the records.
+//!
+//! Rule 17 says that a copy which holds only a part of a transaction has a *gap*, and so knows that it is inconsistent.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -26,6 +28,7 @@ enum Fault {
     FetchClosesItsOwnGaps,
 }
 
+/// One state of the search: a node's copy of the shard.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 struct Copy {
     /// How many writes are chosen.
@@ -36,6 +39,7 @@ struct Copy {
     fetching: Option<usize>,
 }
 
+/// Every sequence of `WRITES` writes. The digits of a history's number, in base `SHAPES.len()`, pick the keys of its writes.
 fn histories() -> impl Iterator<Item = Vec<Write>> {
     (0..SHAPES.len().pow(WRITES as u32)).map(|mut number| {
         let mut clock = HybridClock::new(Slot::default(), Duration::MAX, Ballot::ZERO);
@@ -59,6 +63,7 @@ impl Copy {
         self.rows[*key] >= record.ballot
     }
 
+    /// The copy after these records have arrived. `whole` has their ballot if they are all the records of their round.
     fn take(&self, records: &[(usize, Record)], whole: &[Ballot], fault: Option<Fault>) -> Self {
         let mut copy = self.clone();
         for (key, record) in records {
@@ -77,6 +82,8 @@ impl Copy {
         copy
     }
 
+    /// The states one step later: another write is chosen, a write arrives in full, one record arrives with any prefix of its lineage, or a
+    /// fetch from a majority begins or ends.
     fn next(&self, history: &[Write], fault: Option<Fault>) -> Vec<Self> {
         let mut next = vec![Self { chosen: history.len().min(self.chosen + 1), ..self.clone() }];
         for write in &history[..self.chosen] {

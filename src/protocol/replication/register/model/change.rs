@@ -29,7 +29,7 @@ pub(super) const NEW: u8 = 3;
 pub(super) struct Installed {
     /// The installed epoch. It is durable, as is everything that follows from it.
     pub(super) epoch: u8,
-    /// What it had voted for when it installed the joint epoch, until something as new is committed here.
+    /// The ballot of the vote that was open when the node installed the epoch. `None` once something as new is committed here.
     pub(super) inherited: Option<Ballot>,
 }
 
@@ -50,6 +50,7 @@ impl World {
         node.proposer.on_tick(now);
     }
 
+    /// Clears the node's inherited vote if its row is now at least as new.
     pub(super) fn settle_inherited(&mut self, n: usize) {
         let row = self.nodes[n].row().map_or(Ballot::ZERO, |row| row.ballot);
         if self.nodes[n].installed.inherited.is_some_and(|open| open <= row) {
@@ -72,7 +73,7 @@ pub(super) fn as_if_decided(proposer: &mut Proposer, quorums: Quorums, work: imp
     }
 }
 
-/// The old voters: the first ones.
+/// The old voters, as bits: the first nodes.
 fn old(scenario: &Scenario) -> u8 {
     (1 << scenario.voters) - 1
 }

@@ -7,6 +7,8 @@
 //!
 //! The replicas are read one by one, and anything may happen in between. A replica whose floor is behind another's adopts
 //! the higher floor in a separate step, without the driver.
+//!
+//! "Floor" here is always the *GC floor*, G: the ballot up to which tombstones are dropped.
 
 use std::rc::Rc;
 
@@ -32,7 +34,7 @@ pub(super) enum Driver {
     Raising(Ballot, usize),
 }
 
-/// A floor at the version of a row, as a collector that chooses by the clock might choose it. No round has its number.
+/// A GC floor just above this version. It is an odd number, which no round has as its ballot.
 fn floor_at(upd: Ballot) -> Ballot {
     Ballot(upd.0 | 1)
 }
@@ -102,6 +104,7 @@ fn repairs(world: &World) -> impl Iterator<Item = (usize, usize)> {
     })
 }
 
+/// Every ordered pair of two different nodes.
 pub(super) fn pairs(world: &World) -> impl Iterator<Item = (usize, usize)> {
     let nodes = world.nodes.len();
     (0..nodes).flat_map(move |from| (0..nodes).map(move |to| (from, to))).filter(|(from, to)| from != to)

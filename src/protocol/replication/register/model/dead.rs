@@ -25,8 +25,9 @@ impl World {
         }
     }
 
-    /// Nor does a request that its acceptor can only refuse and that its proposer has abandoned. A refusal is permanent,
-    /// unless the acceptor crashes before the reason is on its disk, or an injected fault makes it forget.
+    /// Whether a request can change nothing: its proposer has abandoned it and its acceptor can only refuse it, or it announces what the
+    /// receiver has. A refusal is permanent, unless the acceptor crashes before the reason is on its disk, or an injected fault makes it
+    /// forget.
     fn is_moot(&self, packet: &Packet) -> bool {
         let Packet { from, to, message, .. } = packet;
         let forgetful = self.left.crashes > 0 || self.scenario.fault.is_some_and(Fault::forgets);
@@ -46,6 +47,7 @@ impl World {
         }
     }
 
+    /// Drops the packets to or from node `n` that its last step has made useless.
     pub(super) fn forget_dead_messages(&mut self, n: usize) {
         let network = std::mem::take(&mut self.network);
         let touched = |packet: &Packet| packet.to == n || packet.from == n;

@@ -1,5 +1,10 @@
 //! Injected faults: one switch for each violation that docs/protocol.md warns of. Each breaks a rule from outside the
 //! register's code, which stays unchanged. A model check that cannot catch these proves nothing.
+//!
+//! The model calls the functions below in place of the acceptor's and the proposer's own. Each makes the real call, and then tampers with
+//! the result if `fault` names it. With `fault` as `None` it only passes the call on. A *try* is one evaluation of a client's update that
+//! was sent out for votes. The *base* is the highest record that a majority reported, and its *lineage* lists the ballots that it was built
+//! on.
 
 use std::time::Duration;
 
@@ -26,7 +31,7 @@ pub(super) enum Fault {
     CeilingAfterTheReply,
     /// Rule 2: a restart forgets promises and refuses nothing.
     NoFloorAfterRestart,
-    /// Rule 2: old promises are forgotten without raising the floor.
+    /// Rule 2: old promises are dropped without raising the promise floor, up to which every ballot is refused.
     ForgettingSilently,
     /// Rule 4: a retry evaluates its update again, whatever the base shows.
     AlwaysApplyingAgain,
@@ -34,11 +39,11 @@ pub(super) enum Fault {
     BaseAlone,
     /// Rule 4: a retry looks only for the last ballot that it sent out.
     LatestAttemptAlone,
-    /// Rule 4: a try that a majority bypassed is taken for dead.
+    /// Rule 4: a try that a majority bypassed is dropped, although another proposer may still find it on a minority.
     BypassedTryForgotten,
     /// Rule 4: an answer is given on a base that may not be chosen.
     UnprovenBase,
-    /// Rule 5: a node forgets that it has used a ballot.
+    /// Rule 5 (a direct round skips the Prepare): a node uses the same ballot for two direct rounds.
     DirectTwice,
     /// Rule 5: a direct round follows another node's record.
     DirectOfAnother,
@@ -52,7 +57,7 @@ pub(super) enum Fault {
     CopiedAsAVote,
     /// Rule 9: a local write is taken for a vote of its node, whatever that has promised or voted for.
     MergedPastPromises,
-    /// Rule 9: a local write is proposed as if it were made now.
+    /// Rule 9: a local write is proposed without the condition that the key's current version is lower.
     DrainedWithoutCondition,
     /// Rule 9: a write after a local write uses a direct round whose ballot is below that local write.
     DirectBelowLocalWrite,
@@ -66,11 +71,11 @@ pub(super) enum Fault {
     RegainedUnsynced,
     /// Rule 15: an expired value is answered as absent, and its deletion is not written.
     ExpiredUnsettled,
-    /// Rule 15: what had expired is deleted, whatever is there by now.
+    /// Rule 15: the background deletion of an expired value is unconditional, so it may remove a newer value.
     CollectedUnseen,
     /// Epochs: the new voters take the old ones' place at once.
     DirectSwap,
-    /// Epochs: the new epoch follows the joint one without a scan.
+    /// Epochs: the new epoch follows the joint one without the *scan*, in which new voters compare their rows with old ones.
     NoScan,
     /// Epochs: a replica answers the scan before it has installed the joint epoch.
     ScanBeforeInstalling,
@@ -78,19 +83,19 @@ pub(super) enum Fault {
     ScanBeforeSettling,
     /// Epochs: reads ask the old majority alone while the change is under way.
     ReadsOnTheOldMajority,
-    /// Rule 10: a deletion is forgotten as soon as it is known to be chosen.
+    /// Rule 10: a tombstone is dropped as soon as it is known to be chosen.
     DropOnceChosen,
-    /// Rule 10: deletions are forgotten and the floor stays where it is.
+    /// Rule 10: tombstones are dropped, and the GC floor stays where it is.
     DropWithoutFloor,
-    /// Rule 10: absence ranks below every record, whatever the floor.
+    /// Rule 10: "no record" ranks below every record, instead of ranking as the GC floor.
     AbsentLowest,
-    /// Rule 10: the floor is raised on a replica that lacks something chosen up to it.
+    /// Rule 10: the GC floor is raised on a replica that lacks something chosen up to it.
     FloorWhileIncomplete,
-    /// Rule 10: no replica refuses late writes.
+    /// Rule 10: the replicas skip the step in which they refuse all ballots up to the new GC floor.
     NothingRefused,
-    /// Rule 10: a replica's rows are compared while it has open votes up to the floor.
+    /// Rule 10: a replica's rows are compared while it has open votes up to the new GC floor.
     LookBeforeSettling,
-    /// Rule 10: a tombstone is dropped although a round above the floor has chosen it again.
+    /// Rule 10: a tombstone is dropped although a round above the GC floor has chosen it again.
     DropByVersion,
 }
 
@@ -135,7 +140,7 @@ impl Fault {
         (Self::CollectedUnseen, "15", "deleting an expired value whatever is there by now"),
     ];
 
-    /// True if an acceptor may accept what it would have refused before.
+    /// Whether an acceptor may later accept what it refuses now. If so, `dead.rs` must keep refused requests in the network.
     pub(super) fn forgets(self) -> bool {
         matches!(
             self,
@@ -150,17 +155,18 @@ impl Fault {
         )
     }
 
-    /// True if clients are answered on what may not be chosen.
+    /// Whether clients are answered from a record that may not be chosen.
     pub(super) fn answers_early(self) -> bool {
         matches!(self, Self::UnprovenBase | Self::HighestWithoutCompleting)
     }
 }
 
-/// Opens what should wait for the disk.
+/// Opens a sealed answer at once, without waiting for the sync that it needs.
 fn force<T>(sealed: Sealed<T>) -> T {
     sealed.open(Durable::synced(Lsn(u64::MAX))).unwrap_or_else(|_| unreachable!("nothing is sealed for longer"))
 }
 
+/// Lets the node's acceptor answer a Prepare. `holds` is the version that the proposer has, so that its value need not be sent.
 pub(super) fn prepare(
     fault: Option<Fault>,
     node: &mut Node,
@@ -171,10 +177,12 @@ pub(super) fn prepare(
     let (now, row, known) = (node.now(), node.row(), node.known_by(fault));
     let sealed = node.acceptor.on_prepare(now, address, ballot, holds, &known)?;
     let durable = node.sealed.durable.lsn();
+    // The ballot of a vote that is in the journal and not yet synced, if there is one.
     let unflushed = node.acceptor.keys.get(address).and_then(|key| key.pending.as_ref());
     let unflushed = unflushed.filter(|pending| pending.lsn > durable).map(|pending| pending.record.ballot);
     Ok(match (fault, unflushed) {
         (Some(Fault::OldValueWhileUnflushed), Some(hidden)) => {
+            // Replace the unsynced vote by what the disk holds: an older vote, else the row, else nothing.
             let body = match force(sealed) {
                 Body::Promised { ballot, vote } if vote.ballot() == hidden => {
                     let pending = node.disk.pending.get(address);
@@ -188,11 +196,13 @@ pub(super) fn prepare(
             // The promise itself is as durable as it should be.
             node.acceptor.seal(ballot, now, body)
         }
+        // Journal position 0 is always durable, so the promise leaves at once.
         (Some(Fault::CeilingAfterTheReply), None) => Sealed::new(Lsn(0), force(sealed)),
         _ => sealed,
     })
 }
 
+/// Lets the node's acceptor answer a quorum read. `round` identifies the request, and `holds` is as in a Prepare.
 pub(super) fn read(
     fault: Option<Fault>,
     node: &mut Node,
@@ -212,19 +222,22 @@ pub(super) fn asked(fault: Option<Fault>, update: &Update) -> Update {
     if fault == Some(Fault::CollectedUnseen) && *update == collect() { Update::del() } else { update.clone() }
 }
 
-/// Lets a proposer hear an answer.
+/// Passes an acceptor's answer to a proposer, falsified first if the fault calls for that.
 pub(super) fn answer(fault: Option<Fault>, proposer: &mut Proposer, now: Now, from: usize, message: Message) {
     let Message { address, mut body } = message;
     match (fault, &mut body) {
+        // The vote claims that its record is chosen.
         (Some(Fault::UnprovenBase), Body::Promised { vote: Vote::Record { chosen, .. }, .. })
         | (Some(Fault::HighestWithoutCompleting), Body::Held { vote: Vote::Record { chosen, .. }, .. }) => {
             *chosen = true;
         }
+        // The initial value, whose version has the time `WALL`, has expired. Report it as already deleted, so that no round deletes it.
         (Some(Fault::ExpiredUnsettled), Body::Held { round, vote: Vote::Record { upd, op, .. } })
             if EXPIRY.is_past(round.nanos()) && upd.nanos() == WALL =>
         {
             *op = Some(Op::Del);
         }
+        // The record seems to be the key's first, built on no earlier try.
         (Some(Fault::BaseAlone), Body::Promised { vote: Vote::Record { lineage, .. }, .. }) => {
             *lineage = Lineage([Ballot::ZERO].into());
         }
@@ -234,7 +247,7 @@ pub(super) fn answer(fault: Option<Fault>, proposer: &mut Proposer, now: Now, fr
     forget_attempts(fault, proposer);
 }
 
-/// After anything that may have begun a round anew: what the proposer remembers of its earlier tries.
+/// Makes the proposer forget some or all of its earlier tries (the faults of rule 4). Called after anything that may start a retry.
 pub(super) fn forget_attempts(fault: Option<Fault>, proposer: &mut Proposer) {
     let Some(round) = proposer.keys.values_mut().next().and_then(|queue| queue.round.as_mut()) else { return };
     let Some(attempt) = &mut round.attempt else { return };
@@ -243,7 +256,9 @@ pub(super) fn forget_attempts(fault: Option<Fault>, proposer: &mut Proposer) {
             round.updates.extend(attempt.updates());
             round.attempt = None;
         }
+        // Keep only the last try.
         Some(Fault::BypassedTryForgotten) => drop(attempt.tries.drain(..attempt.tries.len() - 1)),
+        // Keep only the last ballot of the last try.
         Some(Fault::LatestAttemptAlone) => {
             drop(attempt.tries.drain(..attempt.tries.len() - 1));
             for one in &mut attempt.tries {
@@ -255,7 +270,8 @@ pub(super) fn forget_attempts(fault: Option<Fault>, proposer: &mut Proposer) {
     }
 }
 
-/// Begins a round of a node, as [`Proposer::start`] does.
+/// Begins a round of a node, as [`Proposer::start`] does. `own` is the version of the local write in its outbox, or zero. The faults of
+/// rule 5 begin a direct round on the node's row without asking its acceptor, which would remember the ballot as used.
 pub(super) fn start(fault: Option<Fault>, node: &mut Node, address: &Address, own: Ballot) {
     let (now, known) = (node.now(), node.known());
     let row = known.row.as_ref().map(|row| chosen(row).body);
@@ -272,12 +288,13 @@ pub(super) fn start(fault: Option<Fault>, node: &mut Node, address: &Address, ow
     node.proposer.begin_round(now, address, Some(record), next.filter(|_| is_own));
 }
 
+/// The state that a restarted acceptor is given. Its promise floor starts at `ceiling`, so with zero it refuses nothing.
 pub(super) fn restored(fault: Option<Fault>, restored: Restored) -> Restored {
     let ceiling = if fault == Some(Fault::NoFloorAfterRestart) { Ballot::ZERO } else { restored.ceiling };
     Restored { ceiling, ..restored }
 }
 
-/// What a node does whose memory of promises is full.
+/// Drops all of an acceptor's promises, as it drops the older ones when it has too many. That should raise its promise floor.
 pub(super) fn forget(fault: Option<Fault>, acceptor: &mut Acceptor) {
     let floor = acceptor.floor;
     let latest = acceptor.keys.values().map(|state| state.promised).max();
@@ -287,13 +304,14 @@ pub(super) fn forget(fault: Option<Fault>, acceptor: &mut Acceptor) {
     }
 }
 
+/// The vote that `CopiedAsAVote` would copy from this node: one that is on its disk, and not known to be chosen.
 fn copied(from: &Node) -> Option<(&Address, &Record)> {
     let unchosen = |pending: &&PendingVote| !pending.chosen && pending.lsn <= from.sealed.durable.lsn();
     let (address, key) = from.acceptor.keys.iter().next()?;
     Some((address, &key.pending.as_ref().filter(unchosen)?.record))
 }
 
-/// Whether a repair by copying would find something to copy.
+/// Whether `from` has such a vote, and `to` has nothing as new.
 pub(super) fn can_copy(from: &Node, to: &Node) -> bool {
     let Some((address, record)) = copied(from) else { return false };
     let pending = to.acceptor.keys.get(address).and_then(|key| key.pending.as_ref());
@@ -301,17 +319,19 @@ pub(super) fn can_copy(from: &Node, to: &Node) -> bool {
         && to.row().is_none_or(|row| row.ballot < record.ballot)
 }
 
-/// A faulty repair that stores a local write as a vote.
+/// `MergedPastPromises`: stores a local write as a vote, with its version as the ballot.
 pub(super) fn merge(node: &mut Node, write: &LocalWrite) {
     let LocalWrite { upd, op } = write.clone();
     plant_vote(node, &address(), Record { ballot: upd, upd, op, lineage: Lineage::default() });
 }
 
+/// `CopiedAsAVote`: makes the open vote of `from` a vote of `to`.
 pub(super) fn copy_vote(from: &Node, to: &mut Node) {
     let Some((address, record)) = copied(from) else { return };
     plant_vote(to, address, record.clone());
 }
 
+/// Journals a vote for the record, whatever the acceptor has promised.
 fn plant_vote(node: &mut Node, address: &Address, record: Record) {
     let lsn = node.acceptor.append(Entry::Accepted(address.clone(), record.clone()));
     node.acceptor.set_pending(address, PendingVote { record, lsn, chosen: false, since: Duration::ZERO });

@@ -74,7 +74,7 @@ impl Hasher for Fingerprint {
     }
 }
 
-/// Hashes a map by key.
+/// Hashes a map in the order of its keys, with `each` for the values.
 fn by_key<V, S>(map: &HashMap<Address, V, S>, into: &mut Fingerprint, mut each: impl FnMut(&V, &mut Fingerprint)) {
     into.write_usize(map.len());
     if map.len() > 1 {
@@ -143,6 +143,7 @@ pub(super) fn of_node(node: &Node) -> u128 {
     into.done()
 }
 
+/// How many journal entries are yet to be synced before `lsn` is durable.
 fn relative(lsn: Lsn, durable: Lsn) -> u64 {
     lsn.0.saturating_sub(durable.0)
 }

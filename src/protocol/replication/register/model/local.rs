@@ -9,7 +9,7 @@ use crate::store::update::{Change, Condition, Op, Update};
 use crate::types::Ballot;
 
 impl World {
-    /// A client of node `n` writes on that node alone.
+    /// A client of node `n` makes a local write, which needs no quorum. `number` is the update's number in the scenario.
     pub(super) fn accept(&mut self, n: usize, number: usize, change: &Change) {
         let Change::Put(value) = change else { return };
         let fault = self.scenario.fault;
@@ -35,6 +35,7 @@ impl World {
         self.client_goes_on(id);
     }
 
+    /// Proposes the local writes that are due in the node's outbox, each on the condition that the key's version is lower.
     pub(super) fn drain(&mut self, n: usize) {
         let fault = self.scenario.fault;
         if self.scenario.full_outboxes || fault == Some(Fault::MergedPastPromises) {

@@ -65,6 +65,7 @@ fn must_hold(report: &Report) {
     }
 }
 
+/// Searches half of the small worlds: those with an even index if `part` is 0, and the others if it is 1.
 fn search_small(part: usize) {
     for (index, scenario) in worlds::small().into_iter().enumerate() {
         if index % 2 == part {
@@ -91,7 +92,7 @@ fn small_worlds_hold_in_every_state_too() {
 
 /// Regression: after their clocks were corrected, three nodes refused everything for as long as the clocks had been ahead.
 #[test]
-fn disks_that_are_ahead_of_time_stop_nobody() {
+fn clients_are_served_although_disks_are_ahead_of_the_clocks() {
     for scenario in worlds::ahead_of_time() {
         let one_is_ahead = scenario.ahead_disks.count_ones() == 1;
         let report = explore(scenario.clone(), Order::DepthFirst, SMALL_STATES_MAX);

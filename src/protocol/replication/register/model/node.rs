@@ -57,6 +57,7 @@ pub(super) struct Node {
     /// The journal, as a restart would read it.
     pub(super) disk: Replay,
     pub(super) unsynced: Vec<Entry>,
+    /// The journal position after the last entry in `unsynced`.
     pub(super) lsn: Lsn,
     /// The clients to answer once the record of this ballot is visible.
     pub(super) waiting: Vec<(Ballot, Vec<(OpId, Decision)>)>,
@@ -66,6 +67,7 @@ pub(super) struct Node {
     pub(super) installed: Installed,
     pub(super) wall: i64,
     pub(super) monotonic: Duration,
+    /// The node's fingerprint, cached.
     pub(super) print: u128,
 }
 
@@ -110,6 +112,7 @@ impl Node {
         self.stored.values().next().cloned()
     }
 
+    /// What the shard file holds of the one key, with the GC floor.
     pub(super) fn known(&self) -> Stored {
         Stored { row: self.row(), floor: self.gc_floor }
     }
@@ -121,6 +124,7 @@ impl Node {
     }
 }
 
+/// The acceptor and the proposer of node `slot`, started from what its journal held. The proposer issues ballots above `floor`.
 pub(super) fn cores(scenario: &Scenario, slot: usize, restored: Restored, floor: Ballot) -> (Acceptor, Proposer) {
     let config = AcceptorConfig { ceiling_lead: scenario.ceiling_lead, ..AcceptorConfig::default() };
     let slot_number = Slot::new(u16::try_from(slot).unwrap()).unwrap();
@@ -137,7 +141,7 @@ pub(super) fn cores(scenario: &Scenario, slot: usize, restored: Restored, floor:
     (acceptor, proposer)
 }
 
-/// The initial horizon of the voters' disks, which all of them know.
+/// The initial horizon, which all voters know: how far the ballots on their disks have advanced, whatever the clocks say.
 fn horizon(scenario: &Scenario) -> Ballot {
     let known = |slot| Known { slot, ceiling: scenario.first_ceiling(slot), in_reach: true, is_off: false };
     let voters: Vec<Known> = (0..scenario.voters).map(known).collect();

@@ -59,6 +59,7 @@ struct Asked {
     record: Rc<Record>,
     /// The voters that decide on it.
     deciding: Quorums,
+    /// The nodes whose disks have held it, as bits.
     disks: u8,
 }
 
@@ -68,7 +69,7 @@ pub(super) struct Oracle {
     watches_inside: bool,
     calls: Vec<Call>,
     own: Vec<Own>,
-    /// By ballot.
+    /// Every record that was sent out for votes, sorted by ballot.
     asked: Vec<Asked>,
     /// The new voters, once the change to them is over. What a majority of them holds by then counts as chosen, in
     /// whichever epoch it was proposed, because every later quorum includes one of them.
@@ -113,6 +114,7 @@ impl Oracle {
         }
     }
 
+    /// Reports a violation unless an internal invariant `holds`: one that clients cannot observe directly.
     pub(super) fn inside(&mut self, holds: bool, what: impl FnOnce() -> String) {
         if self.watches_inside && !holds {
             self.violated(what);
@@ -171,7 +173,7 @@ impl Oracle {
         self.own.iter_mut().filter(|own| own.write.upd == upd).for_each(|own| own.is_acknowledged = true);
     }
 
-    /// Node `n` holds on to its local write of this version, if any.
+    /// Checks that node `n` has lost no acknowledged local write. `held` is the version of the one in its outbox, if any.
     pub(super) fn on_outbox(&mut self, n: usize, held: Option<Ballot>) {
         let newest = self.asked.iter().filter(|asked| self.is_held(asked)).map(|asked| asked.record.upd).max();
         let safe = held.max(newest).unwrap_or_default();
@@ -181,8 +183,8 @@ impl Oracle {
         }
     }
 
-    /// The last writer by clock wins: versions rise from what is chosen to what is chosen, and a local write is chosen under
-    /// its own version, above nothing newer.
+    /// Checks that the last writer by clock wins: the versions of chosen records only rise, and a local write is never built on a record of
+    /// a higher version.
     fn check_last_writer(&mut self, record: &Record) {
         let record_of = |ballot: Ballot| self.asked.iter().find(|asked| asked.record.ballot == ballot);
         let base = record.lineage.0.first().and_then(|base| record_of(*base)).map(|base| base.record.upd);
@@ -295,12 +297,13 @@ impl Oracle {
         self.asked.iter().filter(|asked| self.is_held(asked)).map(|asked| asked.record.ballot).collect()
     }
 
-    /// Whether the voters that decide hold it.
+    /// Whether the record is chosen: a quorum of the voters that decide has had it on disk.
     fn is_held(&self, asked: &Asked) -> bool {
         let is_met = |quorums: &Quorums| quorums.is_met(|node| asked.disks & 1 << node != 0);
         is_met(&asked.deciding) || self.successors.as_ref().is_some_and(is_met)
     }
 
+    /// Checks that the record of ballot `later` builds on the chosen one, by following each record back to its base.
     fn agree(&mut self, later: Ballot, chosen: Ballot) {
         let base_of = |ballot: Ballot| {
             let asked = self.asked.iter().find(|asked| asked.record.ballot == ballot)?;
@@ -321,6 +324,8 @@ impl Oracle {
         self.explain(0, self.first.as_ref(), seen)
     }
 
+    /// Searches for such an order, depth first. `placed` has a bit for each update that is already ordered, and `row` is the result of
+    /// those. An update without an answer may be left out.
     fn explain(&self, placed: u32, row: Option<&Row>, seen: Option<&Option<Value>>) -> bool {
         let done = self.calls.iter().filter(|call| matches!(call.status, Status::Done(_)));
         let answered = done.fold(0, |bits, call| bits | 1 << call.number);
@@ -360,6 +365,7 @@ impl Oracle {
     }
 }
 
+/// Whether two outcomes have the same verdict and values. Versions are ignored, since the search makes up its own.
 fn same(told: &Outcome, outcome: &Outcome) -> bool {
     let value = |row: &Option<Row>| row.as_ref().map(|row| row.value.clone());
     told.verdict == outcome.verdict

@@ -35,11 +35,12 @@ impl World {
         self.restore_outbox(n, recovered.outbox);
         self.find_lost(n);
         for (client, state) in scenario.clients.iter().zip(&mut self.clients) {
+            // This node's clients stop waiting.
             state.1 &= client.node != n;
         }
     }
 
-    /// What a restart finds.
+    /// Refills the outbox with the local writes in the journal that are newer than the node's row.
     fn restore_outbox(&mut self, n: usize, found: Vec<(Address, LocalWrite)>) {
         let node = self.node(n);
         let stored = node.row().map_or(Ballot::ZERO, |row| row.upd);

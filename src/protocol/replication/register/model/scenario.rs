@@ -1,4 +1,6 @@
 //! Scenarios: the parameters of a small world. They say which client asks for what, and how often each fault may happen.
+//!
+//! A set of nodes is a `u8` with bit n for node n: `0b101` means nodes 0 and 2.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -84,7 +86,7 @@ pub(super) struct Scenario {
     pub(super) seeded: u8,
     /// Whether that value expires. It has expired by the clock of node 1, which is ahead, but not by the others' clocks.
     pub(super) expires: bool,
-    /// Whether a node behind another's floor may adopt it.
+    /// Whether a node may adopt another's higher GC floor.
     pub(super) adopts: bool,
     pub(super) budget: Budget,
     pub(super) fault: Option<Fault>,
@@ -126,7 +128,7 @@ impl Scenario {
         self
     }
 
-    /// Lets these take the voters' place.
+    /// Adds a change of voters to this set.
     pub(super) fn next(self, next: u8) -> Self {
         Self { next: Some(next), ..self }
     }
@@ -138,6 +140,7 @@ impl Scenario {
 
     /// How many nodes there are, voters or not.
     pub(super) fn nodes(&self) -> usize {
+        // The highest bit of `next` is the last new node.
         self.voters.max(8 - self.next.unwrap_or_default().leading_zeros() as usize)
     }
 
@@ -153,6 +156,7 @@ impl Scenario {
         Self { mortal, ..self }
     }
 
+    /// Sets node 1's clock this many milliseconds ahead.
     pub(super) fn ahead(self, millis: u64) -> Self {
         Self { ahead: Duration::from_millis(millis), ..self }
     }
@@ -200,7 +204,7 @@ impl Scenario {
         Self { seeded, ..self }
     }
 
-    /// These hold it, and it expires.
+    /// Like `seeded`, with a value that has expired by node 1's clock only.
     pub(super) fn expiring(self, seeded: u8) -> Self {
         Self { seeded, expires: true, ..self }.ahead(1)
     }
@@ -218,7 +222,7 @@ impl Scenario {
         Self { fault, ..self }
     }
 
-    /// The first number of a client's updates.
+    /// The number of a client's first update. Updates are numbered through all clients' scripts, in order.
     pub(super) fn first_number(&self, client: usize) -> usize {
         self.clients[..client].iter().map(|client| client.script.len()).sum()
     }

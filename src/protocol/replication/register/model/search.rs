@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::scenario::Scenario;
 use super::world::{Step, World};
 
-/// Fingerprints are random already.
+/// A hasher that passes a fingerprint's first 64 bits through, since fingerprints are random already.
 #[derive(Debug, Default)]
 struct AsIs(u64);
 
@@ -67,7 +67,8 @@ pub(super) fn explore(scenario: Scenario, order: Order, states_max: usize) -> Re
     let first = World::new(&scenario);
     let mut visited = Visited::default();
     visited.insert(first.fingerprint());
-    // The predecessor of each state, so that the path to a violation can be printed.
+    // For each state: its predecessor's index here, its depth, and the step that led to it. So the path to a violation can be printed. The
+    // first state has no entry, and the index `u32::MAX`.
     let mut origins: Vec<(u32, u16, Step)> = Vec::new();
     let mut frontier = std::collections::VecDeque::from([(first, u32::MAX)]);
     let mut report = Report { name: scenario.name, exhausted: true, ..Report::default() };
@@ -103,6 +104,7 @@ pub(super) fn explore(scenario: Scenario, order: Order, states_max: usize) -> Re
     report
 }
 
+/// Describes the steps from the first state to the state at index `at` of `origins`.
 fn story(scenario: &Rc<Scenario>, origins: &[(u32, u16, Step)], mut at: u32) -> Vec<String> {
     let mut steps = Vec::new();
     while let Some((before, _, step)) = origins.get(at as usize) {

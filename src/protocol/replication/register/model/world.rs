@@ -1,6 +1,8 @@
 //! The state of the model (nodes, disks, network and clients) as one value, and all steps that can happen next. The nodes
 //! run the register's own code, driven as the quorum driver does: a node receives its own messages at once, answers that
 //! need the disk wait for it, and a restart replays the journal with the journal's own code.
+//!
+//! `n` is always a node's index. A set of nodes is a `u8` with bit n for node n.
 
 use std::hash::Hash;
 use std::rc::Rc;
@@ -21,7 +23,7 @@ use crate::replication::register::{Action, Body, Commit, Durable, Entry, Learned
 use crate::store::update::Update;
 use crate::types::Ballot;
 
-/// How far the wall clock advances with every tick.
+/// How far the wall clock advances with every tick, in nanoseconds.
 const TICK_ON_THE_WALL: i64 = 1_000_000_000;
 /// Longer than every back-off and every step's timeout, and shorter than a client's timeout.
 const TICK: Duration = Duration::from_secs(60);
@@ -35,7 +37,9 @@ pub(super) struct Packet {
     pub(super) from: usize,
     pub(super) to: usize,
     pub(super) message: Message,
+    /// The sender's epoch.
     epoch: u8,
+    /// The packet's fingerprint.
     print: u128,
 }
 
@@ -56,7 +60,7 @@ pub(super) enum Step {
     Tick(usize),
     /// A node's clients time out.
     Expire(usize),
-    /// A node asks what became of a record.
+    /// A node begins a round that finds out whether its open vote was chosen (rule 7).
     Settle(usize),
     /// The first completes the open vote of the second, whose disk is ahead.
     SettleFor(usize, usize),
@@ -74,11 +78,11 @@ pub(super) enum Step {
     Begin(Ballot),
     /// The collection takes its next step.
     Collect,
-    /// A row that one node has and another missed is sent.
+    /// The first node sends a row that the second has missed.
     Repair(usize, usize),
-    /// A node that is behind another's floor adopts it.
+    /// The second node adopts the higher GC floor of the first.
     Adopt(usize, usize),
-    /// A fault: a node forgets a deletion that it knows to be chosen.
+    /// A fault: a node drops a tombstone as soon as it is chosen.
     Drop(usize),
     /// A node's disk loses the shard's file.
     Lose(usize),
@@ -93,8 +97,9 @@ pub(super) struct World {
     pub(super) scenario: Rc<Scenario>,
     pub(super) nodes: Vec<Rc<Node>>,
     pub(super) network: Vec<Rc<Packet>>,
-    /// How far each client is, and whether it waits.
+    /// For each client: how many of its updates it has requested, and whether it waits for an answer.
     pub(super) clients: Vec<(u8, bool)>,
+    /// How many more crashes, timeouts and other optional events may happen.
     pub(super) left: Budget,
     pub(super) oracle: Rc<Oracle>,
     /// The latest epoch.
@@ -171,6 +176,7 @@ impl World {
         }
         self.collecting_steps(&mut steps);
         self.losing_steps(&mut steps);
+        // The fingerprints of the packets so far. Equal packets lead to equal states, so only the first of them gets a step.
         let mut seen: Vec<u128> = Vec::new();
         if self.scenario.next.is_some() {
             steps.extend(change::next_epoch(self).map(|_| Step::Publish));
@@ -305,6 +311,7 @@ impl World {
                 return to;
             }
         }
+        // The remaining steps happened to the node that they name. One that names none counts as node 0's.
         match step {
             Step::Sync(n)
             | Step::Crash(n)
@@ -334,6 +341,7 @@ impl World {
         let n = scenario.clients[client].node;
         let update = scenario.clients[client].script[usize::from(next)].clone();
         let number = scenario.first_number(client) + usize::from(next);
+        // Only a local write brings its own version.
         if update.kept_version().is_some() {
             // To quorum clients, a local write promises only that it takes effect at some time from now on, or never.
             self.oracle().on_call(number, n, Rc::new(Update::always(update.change.clone())));
@@ -432,6 +440,7 @@ impl World {
         }
     }
 
+    /// Node `n` learns that the record is chosen, and commits it once it is on that node's disk.
     fn learn(&mut self, n: usize, record: Record) {
         let node = self.node(n);
         let (now, known) = (node.now(), node.known());
@@ -444,6 +453,7 @@ impl World {
         }
     }
 
+    /// Carries out the effect now, or after the sync that it waits for.
     pub(super) fn take(&mut self, n: usize, sealed: Sealed<Effect>) {
         if let Some(effect) = self.node(n).sealed.push(sealed) {
             self.effect(n, effect);
@@ -478,6 +488,7 @@ impl World {
         self.network.push(Rc::new(Packet { from, to, message, epoch, print }));
     }
 
+    /// Makes a chosen record visible on node `n`, and answers the pulls and the clients that waited for it.
     fn commit(&mut self, n: usize, commit: &Commit) {
         let Record { ballot, upd, .. } = commit.record;
         let before = self.nodes[n].row();
@@ -509,6 +520,7 @@ impl World {
         self.oracle().on_decision(id.0 as usize, decision);
     }
 
+    /// Lets the client that waits for this update make its next request.
     pub(super) fn client_goes_on(&mut self, id: OpId) {
         let number = id.0 as usize;
         let scenario = self.scenario.clone();

@@ -1,5 +1,9 @@
 //! The scenarios that the model checker searches: small ones before every change lands, larger ones on request, and for
 //! every fault the smallest known one in which it does harm.
+//!
+//! `scenario.rs` explains the builder's methods. A set of nodes is written as bits: `0b101` means nodes 0 and 2. The functions that are
+//! passed to `lost` return true for a message that is never delivered. They often name a pair of nodes by its sum: of three nodes, `from +
+//! to == 1` means 0 and 1, in either direction. In the scenarios' names, a "forgotten" deletion is a garbage-collected tombstone.
 
 use super::faults::Fault;
 use super::scenario::{Scenario, cas, collect, del, increment, local, put, read, take};
@@ -10,7 +14,7 @@ fn two_increments(name: &'static str) -> Scenario {
     Scenario::new(name).client(0, [increment()]).client(1, [increment()])
 }
 
-/// The writer's node comes back with its disk ahead of time.
+/// The writer's node crashes, and returns with its disk ahead of the clock. So another node has to settle its open vote.
 fn settled_for_another(name: &'static str) -> Scenario {
     let scenario = Scenario::new(name).client(0, [increment()]).restarting_ahead().mortal(0b001).without_commits();
     scenario.budget(|left| (left.crashes, left.settles) = (1, 1))
@@ -338,7 +342,7 @@ fn file_lost_before_a_crash(name: &'static str) -> Scenario {
     asked.lost(through_node_0).without_commits().budget(|left| (left.crashes, left.losses) = (1, 1))
 }
 
-/// Node 1 votes for what node 0 writes, and hears of nothing else; nor does it hear of node 2.
+/// Node 0 writes with node 1 but reads only with node 2, and sends node 1 no Commit. Nodes 1 and 2 do not hear of each other.
 fn read_with_two(from: usize, to: usize, body: &Body) -> bool {
     match (from, to) {
         (0, 1) => matches!(body, Body::Read { .. } | Body::Commit { .. }),
@@ -352,7 +356,7 @@ fn collected(name: &'static str, seeded: u8) -> Scenario {
     Scenario::new(name).seeded(seeded).budget(|left| left.collections = 1)
 }
 
-/// Node 2 never had the value that is deleted and forgotten, and is sent rows at any time.
+/// Node 2 never had the value that is deleted and garbage-collected, and is sent rows at any time.
 fn rows_that_come_late(name: &'static str) -> Scenario {
     let asked = collected(name, 0b011).client(0, [del(), read()]);
     asked.without_commits().lost(two_hears_rows).budget(|left| left.repairs = 3)

@@ -1,4 +1,4 @@
-//! Messages and journal entries in MessagePack, with shortcuts for those that every write has.
+//! Encodes and decodes messages and journal entries as MessagePack, with fast paths for the kinds that every write produces.
 //!
 //! The types' `Serialize` and `Deserialize` define the format. Their general way costs a fifth of a write, so the usual forms are
 //! spelled out here, byte for byte the same. All other forms are left to rmp-serde.
@@ -32,12 +32,13 @@ const TEXT_32: u8 = 0xdb;
 const LIST_16: u8 = 0xdc;
 const LIST_32: u8 = 0xdd;
 
+/// The encoded beginnings of a list of two, a `Record`, an `Op::Put`, and two kinds of `Entry`.
 const PAIR: &[u8] = &[SHORT_LIST + 2];
 const RECORD: &[u8] = &[SHORT_LIST + 4];
 const PUT: &[u8] = b"\x81\xa1p";
 const ACCEPTED_ENTRY: &[u8] = b"\x81\xa1a\x92";
 const COMMITTED_ENTRY: &[u8] = b"\x81\xa1c\x92";
-/// What stands before a body's record or ballot, and what after.
+/// The encoded bytes of a message body before its record or ballot, and after it.
 const ACCEPT: [&[u8]; 2] = [b"\x81\xa6Accept\x82\xa6record", b"\xa4next\xc0"];
 const ACCEPTED: [&[u8]; 2] = [b"\x81\xa8Accepted\x82\xa6ballot", b"\xa7granted\xc2"];
 const COMMIT: &[u8] = b"\x81\xa6Commit\x81\xa6ballot";
@@ -47,6 +48,7 @@ const CHOSEN: &[u8] = b"\x81\xa6Chosen\x81\xa6record";
 pub struct PackedWriter<'a>(pub &'a mut Vec<u8>);
 
 impl PackedWriter<'_> {
+    /// Writes any value through rmp-serde.
     pub(in crate::replication) fn any(&mut self, value: &impl Serialize) -> Result<(), Error> {
         rmp_serde::encode::write_named(self.0, value)
     }
@@ -98,6 +100,7 @@ impl PackedWriter<'_> {
 
     #[inline]
     fn ballot(&mut self, ballot: Ballot) -> Result<&mut Self, Error> {
+        // MessagePack has shorter forms for these, which rmp-serde picks.
         if ballot.0 <= i64::from(u32::MAX) {
             return self.any(&ballot).map(|()| self);
         }
@@ -214,7 +217,8 @@ impl<'a> PackedReader<'a> {
         Some(Record { ballot, upd, op, lineage: Lineage(Arc::from(&*lineage)) })
     }
 
-    /// The forms are those of [`Value`]'s `Serialize`.
+    /// Reads a deletion or a put. The forms are those of [`Value`]'s `Serialize`: a pair of bytes and expiry, a map from the value's type
+    /// to its bytes, expiry and causes, or just the bytes.
     fn op(&mut self) -> Option<Op> {
         if self.skip(PUT).is_none() {
             return self.any();

@@ -95,7 +95,7 @@ proptest! {
     }
 
     #[test]
-    fn what_is_read_of_spoilt_bytes_is_what_serde_reads(
+    fn corrupted_bytes_are_rejected_or_read_as_serde_reads_them(
         messages in vec(message(), 1..3),
         changes in vec((any::<Index>(), any::<u8>()), 32),
     ) {

@@ -1,4 +1,6 @@
 //! Tests of when a round is direct (rule 5), and when it needs a Prepare first.
+//!
+//! A direct round skips the Prepare, because this node wrote the key's last chosen record. `ms` is always the time of the call.
 
 use super::*;
 
@@ -23,6 +25,7 @@ impl Writer {
         self.ask(ms, Update::always(Change::Add(1)), Ballot::ZERO)
     }
 
+    /// Proposes the update, and returns the first request for it. `own` is the version of a local write that waits on this node, or zero.
     fn ask(&mut self, ms: u64, update: Update, own: Ballot) -> Body {
         let deadline = at(ms).monotonic + Duration::from_secs(2);
         self.proposer.propose(address(), OpId(ms), update, deadline);
@@ -79,7 +82,7 @@ fn a_key_that_this_node_was_the_last_to_write_needs_no_promise() {
 
 /// One tick has ballots for 24 rounds of a node on a single key.
 #[test]
-fn now_and_then_a_round_is_prepared() {
+fn a_prepare_is_needed_once_the_ballots_of_a_tick_are_used_up() {
     let mut writer = Writer::new();
     for round in 1..24 {
         let Body::Accept { record, .. } = writer.write(round) else { panic!("round {round}") };
@@ -89,9 +92,10 @@ fn now_and_then_a_round_is_prepared() {
     assert!(!is_direct(&writer.write(24)));
 }
 
-/// A node that is away may take local writes, and of these the later wins by its version.
+/// A direct round's version is as old as the last Prepare. A replica that is away may take local writes, and the higher version wins. So
+/// that version may be at most 250 ms old meanwhile.
 #[test]
-fn direct_rounds_are_numbered_lately_where_a_replica_is_away_or_has_been() {
+fn direct_rounds_need_a_recent_prepare_while_a_replica_is_away_and_a_new_one_after() {
     let apart = || {
         let mut writer = Writer::new();
         writer.proposer.set_reachable([0, 2].into());
@@ -111,7 +115,7 @@ fn direct_rounds_are_numbered_lately_where_a_replica_is_away_or_has_been() {
 
 /// Two records under one ballot would be taken for one another.
 #[test]
-fn a_ballot_is_used_once_whatever_became_of_it() {
+fn the_ballot_of_a_timed_out_direct_round_is_not_used_again() {
     let mut writer = Writer::new();
     assert!(is_direct(&writer.write(1)));
     writer.proposer.on_tick(at(2_002));
@@ -120,7 +124,7 @@ fn a_ballot_is_used_once_whatever_became_of_it() {
 }
 
 #[test]
-fn a_round_is_prepared_where_others_have_come_since() {
+fn a_prepare_is_needed_after_another_nodes_round_or_a_change_of_voters() {
     let mut promised = Writer::new();
     let later = Ballot::at(at(1).wall, Slot::new(1).unwrap());
     let _ = promised.acceptor.on_prepare(at(1), &address(), later, None, &promised.stored).unwrap();
@@ -136,7 +140,7 @@ fn a_round_is_prepared_where_others_have_come_since() {
 }
 
 #[test]
-fn a_direct_round_is_numbered_above_what_is_here() {
+fn no_direct_round_is_numbered_below_a_local_write() {
     let version = |writer: &Writer| writer.stored.row.as_ref().unwrap().upd;
     let mut own = Writer::new();
     let local = Ballot(version(&own).0 + 10);

@@ -51,6 +51,7 @@ struct Node {
     proposer: Proposer,
     stored: Stored,
     disk: Disk<Effect>,
+    /// The clients to answer once the record of this ballot is visible here.
     waiting: Vec<(Ballot, Vec<(OpId, Decision)>)>,
 }
 
@@ -61,9 +62,11 @@ enum Effect {
 
 struct World {
     nodes: Vec<Node>,
+    /// The messages on their way: sender, receiver and message.
     network: Vec<(usize, usize, Message)>,
     now: Now,
     decided: HashMap<OpId, Decision>,
+    /// For each request, how many increments had been acknowledged when it was made.
     asked: HashMap<OpId, i64>,
     acknowledged: i64,
     attempted: i64,
@@ -71,6 +74,7 @@ struct World {
     chosen: HashMap<Ballot, Record>,
 }
 
+/// The acceptor and the proposer of node `slot` among this many `voters`, started from what its journal held.
 fn node(slot: usize, restored: Restored, voters: usize) -> (Acceptor, Proposer) {
     let clock =
         HybridClock::new(Slot::new(u16::try_from(slot).unwrap()).unwrap(), Duration::from_secs(10), restored.ceiling);
@@ -173,6 +177,7 @@ impl World {
         }
     }
 
+    /// Carries out the effect now, or after the sync that it waits for.
     fn take(&mut self, n: usize, sealed: Sealed<Effect>) {
         if let Some(effect) = self.nodes[n].disk.hold(sealed) {
             self.effect(n, effect);
@@ -225,6 +230,7 @@ impl World {
         self.pump(n);
     }
 
+    /// Delivers the message at index `at`, modulo the number of messages. With `keep` it stays in the network, to arrive again.
     fn deliver(&mut self, at: usize, keep: bool) {
         if self.network.is_empty() {
             return;
@@ -315,6 +321,7 @@ impl World {
     }
 }
 
+/// One random step. `Deliver`, `Duplicate` and `Lose` take a message's index, `Tick` milliseconds, and the others a node.
 #[derive(Debug, Clone)]
 enum Event {
     Increment(usize),
@@ -402,7 +409,7 @@ fn sync(acceptor: &mut Acceptor) -> Durable {
     durable
 }
 
-/// Begins a round for an increment whose client waits so long.
+/// Begins a round for an increment whose client waits `ms` milliseconds.
 fn begin_increment(proposer: &mut Proposer, ms: u64) {
     proposer.propose(address(), OpId(1), Update::always(Change::Add(1)), at(ms).monotonic);
     proposer.take_actions();
@@ -519,7 +526,7 @@ fn a_write_that_another_overwrote_in_the_same_round_has_a_version_of_its_own() {
 /// Regression: a request that was prepared with one epoch's quorum but not yet sent went out under the next epoch. Two
 /// changes later, it could have missed everything chosen since.
 #[test]
-fn nothing_that_was_to_be_asked_before_a_change_of_voters_is_asked_after_it() {
+fn a_change_of_voters_drops_the_requests_that_are_not_yet_sent() {
     let (_, mut proposer) = node(0, Restored::default(), 3);
     begin_increment(&mut proposer, 1000);
     proposer.set_electorate(at(1), Quorums::majority_of(0..3));
@@ -562,7 +569,7 @@ fn an_answer_that_comes_late_counts() {
 /// Regression: a transaction that lost its quorum before asking for votes was told that no replica had answered "in time". The
 /// message counted the replicas that were back by then as reachable.
 #[test]
-fn a_transaction_without_a_quorum_is_told_what_was_missing_when_it_was() {
+fn a_no_quorum_error_counts_the_replicas_as_of_the_moment_of_the_loss() {
     let (_, mut proposer) = node(0, Restored::default(), 3);
     let keys = ["k", "l"].map(|name| Key::parse(name).unwrap());
     proposer.transact(at(0), address().shard, OpId(1), Transaction::read(keys), at(60_000).monotonic);
@@ -597,7 +604,7 @@ fn a_raised_floor_is_a_promise_for_every_key() {
 /// A vote that stayed on a node after it stopped replicating the shard would still be there if the node became a replica
 /// again, and might outrank what the others chose meanwhile.
 #[test]
-fn votes_that_count_no_more_are_gone_for_good_and_what_is_chosen_stays() {
+fn a_former_replica_drops_its_open_votes_and_keeps_chosen_records() {
     let (mut acceptor, _) = node(0, Restored::default(), 3);
     let _ = acceptor.on_accept(NOW, &address(), record(4096), &Stored::default()).unwrap();
     let _ = acceptor.take_entries();
@@ -641,7 +648,7 @@ fn a_round_does_not_wait_for_a_replica_that_was_not_asked() {
 /// Regression: when clocks were set on all nodes of a running cluster, a write was refused at once, though the replicas agreed on
 /// the time again a moment later.
 #[test]
-fn a_number_is_refused_as_ahead_only_after_several_tries() {
+fn a_write_fails_for_clock_skew_only_after_several_tries() {
     let (_, mut proposer) = node(0, Restored::default(), 3);
     let mut now = Now { wall: 1_000_000_000_000, monotonic: Duration::ZERO };
     proposer.propose(address(), OpId(1), Update::always(Change::Add(1)), Duration::from_secs(60));
@@ -674,7 +681,7 @@ fn a_number_is_refused_as_ahead_only_after_several_tries() {
 
 /// Regression: with one replica paused, a read of a hot key waited for that replica after each refusal, and never counted as lost.
 #[test]
-fn a_round_is_lost_if_a_majority_has_answered_and_not_if_one_has() {
+fn a_refused_round_counts_as_lost_only_once_a_majority_has_answered() {
     for (has_second_answer, is_returned) in [(true, true), (false, false)] {
         let (mut acceptor, mut proposer) = node(0, Restored::default(), 3);
         proposer.propose_with(address(), OpId(1), Update::put("v".into()), Duration::from_secs(9), OnLoss::Return);

@@ -1,5 +1,7 @@
 //! Changes of voters in the test worlds, one after the other. Each is a joint epoch, in which new voters compare their rows with old ones
 //! as `quorum/voters/scan.rs` does, and then the next epoch. Rows are copied a few at a time, and anything may happen in between.
+//!
+//! This file has no tests: it adds these steps to `World`. Sets of nodes are bits, with bit n for node n.
 
 use super::world::{Fault, World, address, shard};
 use crate::replication::register::tests::{Voters, nodes};
@@ -27,6 +29,7 @@ struct Copying {
     to: usize,
     /// Whether this is the comparison of a joint epoch.
     is_scan: bool,
+    /// The keys that are yet to be fetched.
     left: Vec<Key>,
     /// The other node's GC floor when the copy began.
     floor: Ballot,
@@ -80,7 +83,7 @@ impl World {
         }
     }
 
-    /// With whom a node has compared its rows is not on its disk.
+    /// Node `n` has crashed. It loses its comparisons, finished or not, since they are kept in memory only.
     pub(super) fn forget_comparisons(&mut self, n: usize) {
         let Changing { compared, copying, .. } = &mut self.changing;
         compared[n] = 0;
@@ -137,6 +140,7 @@ impl World {
         self.changing.copying.is_some()
     }
 
+    /// Takes one step of the fetch under way: copies a few rows, and after the last one adopts the source's GC floor if that is higher.
     pub(super) fn copy(&mut self) {
         let Some(mut copying) = self.changing.copying.take() else { return };
         let Copying { from, to, is_scan, floor, .. } = copying;
@@ -167,7 +171,7 @@ impl World {
     fn copy_row(&mut self, from: usize, to: usize, key: &Key, is_scan: bool) {
         let Some(StoredRow { op, upd, ballot }) = self.nodes[from].table.rows.get(key).cloned() else { return };
         let mine = self.stored(to, key);
-        // Versions are compared, and in a joint epoch the ballots of what was voted for again, too.
+        // A repair copies newer versions only. A scan also copies a row of the same version that was chosen again at a higher ballot.
         let is_raised = is_scan && ballot > upd && mine.row.as_ref().is_none_or(|row| row.ballot < ballot);
         if is_missed(upd, mine.row.as_ref().map(|row| row.upd), mine.floor) || is_raised {
             self.install(to, &address(key), Record { ballot, upd, op, lineage: Lineage::default() });
@@ -175,7 +179,7 @@ impl World {
         }
     }
 
-    /// The live rows here that the other node has deleted and forgotten.
+    /// The live rows of `to` that `from` has deleted, and whose tombstones it has collected up to the GC floor `floor`.
     fn deleted_since(&self, from: usize, to: usize, floor: Ballot) -> Vec<Key> {
         let (theirs, mine) = (&self.nodes[from].table.rows, &self.nodes[to].table.rows);
         let is_deleted = |&(key, row): &(&Key, &StoredRow)| {
@@ -184,7 +188,7 @@ impl World {
         mine.iter().filter(is_deleted).map(|(key, _)| key.clone()).collect()
     }
 
-    /// Returns false if votes up to the floor are still open.
+    /// Raises the GC floor of node `n`, and drops the rows `forgotten`. Returns false instead if votes up to the floor are still open.
     fn adopt_floor(&mut self, n: usize, floor: Ballot, forgotten: &[Key]) -> bool {
         self.nodes[n].acceptor.refuse_upto(&shard(), floor);
         self.pump(n);

@@ -20,11 +20,12 @@ const TEST_TIMEOUT: Duration = Duration::from_secs(1_000_000);
 const HOUR_NANOS: i64 = 3_600_000_000_000;
 const VALUE_BYTES_MAX: usize = 1 << 20;
 
+/// A client's request: an update of one key, a transaction, or a local write.
 #[derive(Debug, Clone)]
 enum Wish {
     One(&'static str, Update),
     Several(Transaction),
-    /// Puts this value, with this node alone. It takes effect at any time after that, or never.
+    /// A local write of a key and a value. It takes effect at any time after that, or never.
     Local(&'static str, &'static str),
 }
 
@@ -47,11 +48,13 @@ struct Scenario {
     clients: Vec<(usize, Wish)>,
     budget: Budget,
     fault: Option<Fault>,
-    /// Whether rounds may widen. If not, the third node receives nothing, since the extra rounds would have too many orders otherwise.
+    /// Whether a round may add the keys of bundles that it finds to its Prepare. If not, the third node receives nothing, since the extra
+    /// rounds would have too many orders otherwise.
     may_widen: bool,
     on_loss: OnLoss,
 }
 
+/// What can happen next. `Ask` names a client. `Deliver` and `Overtake` name a packet that is first on its link, or is not.
 #[derive(Debug, Clone, Copy)]
 enum Step {
     Ask(usize),
@@ -73,6 +76,7 @@ struct Call {
 #[derive(Clone)]
 struct State {
     world: World,
+    /// One for each client. `None` until it has asked.
     calls: Vec<Option<Call>>,
     left: Budget,
 }
@@ -174,7 +178,7 @@ impl State {
         let after =
             self.calls.iter().enumerate().filter(|(_, call)| answered(call)).fold(0, |bits, (n, _)| bits | 1 << n);
         self.calls[client] = Some(Call { after, answer: None });
-        // The order of the calls tells nothing else.
+        // The request's id is its client's index plus one, so that states do not differ merely by the order of the calls.
         self.world.next_op = client as u64;
         let (n, wish) = scenario.clients[client].clone();
         match wish {
@@ -184,7 +188,8 @@ impl State {
         }
     }
 
-    /// Whether the calls that are not among those `placed` can follow upon `rows`.
+    /// Whether some order of the remaining calls explains their answers. `placed` has a bit for each call that is already ordered, and
+    /// `rows` is the state after those. A call without an answer may be left out.
     fn is_explained(&self, scenario: &Scenario, placed: u8, rows: &BTreeMap<Key, Before>) -> bool {
         let calls = || self.calls.iter().enumerate().filter_map(|(n, call)| Some((n, call.as_ref()?)));
         let is_refused = |n: usize| self.world.told_busy.contains(&OpId(n as u64 + 1));
@@ -328,6 +333,7 @@ fn worlds() -> Vec<Scenario> {
 /// More than any of them has; reaching it is a failure.
 const STATES_MAX: usize = 400_000;
 
+/// Searches the worlds whose index `is_wanted`, and panics at a violation.
 fn hold(is_wanted: impl Fn(usize) -> bool) {
     for (_, scenario) in worlds().into_iter().enumerate().filter(|(index, _)| is_wanted(*index)) {
         let name = scenario.name;
@@ -357,7 +363,7 @@ fn small_worlds_of_transactions_hold_in_every_state_too() {
 
 /// Shows that the check can find violations. The other faults need longer histories, which the random world covers.
 #[test]
-fn what_is_left_out_of_the_rule_is_noticed_in_small_worlds() {
+fn faults_in_the_rule_of_bundles_are_caught_in_small_worlds() {
     for (fault, name) in [(Fault::Overlooked, "beside a single write"), (Fault::Halved, "a snapshot meanwhile")] {
         let world = worlds().into_iter().find(|world| world.name == name).unwrap();
         let why = explore(&Scenario { fault: Some(fault), ..world }, STATES_MAX).expect_err("a check notices");

@@ -9,6 +9,8 @@
 //!
 //! In the *wider* world, voters also change and tombstones are garbage-collected. There the sides are deleted again and again, and
 //! each transfer writes a *note*, which other clients overwrite with local writes.
+//!
+//! `world.rs` has the nodes and the network, and `Bank` below has the clients. `n` is always the index of the node that a client uses.
 
 mod changes;
 mod every;
@@ -38,6 +40,7 @@ use crate::types::{Ballot, Value};
 const ACCOUNTS: [&str; 3] = ["a", "b", "c"];
 /// Counts the transfers.
 const COUNT: &str = "n";
+/// The amount of each transfer.
 const MOVED: i64 = 1_000;
 /// At most one of them is there at any time.
 const SIDES: [&str; 2] = ["x", "y"];
@@ -48,11 +51,13 @@ const NOTE: &str = "z";
 const TEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// How far clocks are apart, in nanoseconds.
 const APART: i64 = 40_000_000;
-/// All nodes of the wider world, and those that may vote together there, as bits.
+/// The number of nodes in the wider world.
 const NODES: usize = 4;
+/// The sets of voters that the wider world may change to. Bit n stands for node n.
 const ELECTORATES: [u8; 6] = [0b0111, 0b1011, 0b1110, 0b1111, 0b1100, 0b1000];
 
-/// What a client knew when it asked.
+/// What had been acknowledged when a client asked: the counts of transfers and of added ones, and the note's version. The answer must show
+/// at least that.
 #[derive(Clone, Copy)]
 struct Known {
     transfers: i64,
@@ -60,9 +65,11 @@ struct Known {
     note: Ballot,
 }
 
+/// The kind of a request, which decides how its answer is checked.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Asked {
     Transfer,
+    /// A single-key write that adds one to an account.
     One,
     /// The first of the two steps.
     Step,
@@ -73,9 +80,11 @@ enum Asked {
 /// The clients, and the state that their answers are checked against.
 struct Bank {
     world: World,
+    /// The requests that have no answer yet.
     asked: HashMap<OpId, (Asked, Known)>,
-    /// Acknowledged, and asked for.
+    /// How many transfers were acknowledged, and how many were requested.
     transfers: (i64, i64),
+    /// The same for the single writes that add one.
     ones: (i64, i64),
     /// The latest version of the note that anybody was told of.
     note: Ballot,
@@ -107,6 +116,7 @@ impl Bank {
         Known { transfers: self.transfers.0, ones: self.ones.0, note: self.note }
     }
 
+    /// Moves `MOVED` between two accounts, given as indexes into `ACCOUNTS`.
     fn transfer(&mut self, n: usize, from: usize, to: usize) {
         self.transfers.1 += 1;
         let (from, to) = (ACCOUNTS[from], ACCOUNTS[if from == to { (to + 1) % ACCOUNTS.len() } else { to }]);
@@ -123,7 +133,7 @@ impl Bank {
         self.transact(n, Asked::Other, takes(SIDES[side], SIDES[1 - side]));
     }
 
-    /// Deletes both sides, or one with a round of its own.
+    /// Deletes `SIDES[side]` in a single-key round. An index past the end deletes both sides and the note, in a transaction.
     fn leave(&mut self, n: usize, side: usize) {
         match SIDES.get(side) {
             Some(side) => drop(self.world.propose(n, &key(side), Update::del(), TEST_TIMEOUT)),
@@ -134,6 +144,7 @@ impl Bank {
         }
     }
 
+    /// Makes a local write that deletes `SIDES[what]`. An index past the end overwrites the note.
     fn write_locally(&mut self, n: usize, what: usize) {
         match SIDES.get(what) {
             Some(side) => self.world.write_locally(n, &key(side), |_| Op::Del),
@@ -141,6 +152,7 @@ impl Bank {
         }
     }
 
+    /// Increments `STEPS[step]`.
     fn count_up(&mut self, n: usize, step: usize) {
         self.transact(n, if step == 0 { Asked::Step } else { Asked::Other }, adds_to(&[STEPS[step]]));
     }
@@ -196,6 +208,7 @@ impl Bank {
         }
     }
 
+    /// Checks that the counter includes every transfer that was acknowledged before the request.
     fn hold_count(&self, known: Known, count: &Outcome) {
         let transfers = number(count.before.as_ref());
         assert!(transfers >= known.transfers, "{transfers} transfers seen, {} acknowledged before", known.transfers);
@@ -214,6 +227,7 @@ impl Bank {
         );
         let steps = [1, 2].map(|at| number(rest[at].before.as_ref()));
         assert!(steps[0] >= steps[1], "{steps:?}: the second step was seen, and not the first that came before it");
+        // After the counter and the two steps. Only the wider world reads these keys.
         let [_, _, _, x, y, note] = rest else { return };
         assert!(x.before.is_none() || y.before.is_none(), "each was written as the other was absent: {transacted:?}");
         if let Some(row) = &note.before {
@@ -222,7 +236,7 @@ impl Bank {
         }
     }
 
-    /// Ends a change of voters, and has each voter fetch what it has missed.
+    /// Finishes a change of voters that is under way, and has each voter fetch what it has missed.
     fn level(&mut self) {
         for _ in 0..200 {
             self.rest();
@@ -247,7 +261,7 @@ impl Bank {
         }
     }
 
-    /// What the voters hold in the end.
+    /// Checks what the voters hold in the end against what clients requested and were told.
     fn check(&self) {
         for n in nodes(self.world.changing.voters.new) {
             let table = &self.world.nodes[n].table;
@@ -281,6 +295,8 @@ impl Bank {
     }
 }
 
+/// One random step of a test. In a client's request the first number is its node, and the rest are as in the method of `Bank`. `Deliver`,
+/// `Duplicate` and `Lose` take a packet's index, `Sync` and `Crash` a node, and `Tick` milliseconds.
 #[derive(Debug, Clone)]
 enum Event {
     Transfer(usize, usize, usize),
@@ -294,6 +310,7 @@ enum Event {
     Sync(usize),
     Crash(usize),
     Tick(u64),
+    /// Every node begins to settle its open votes.
     Tidy,
     /// This node receives nothing, while the others deliver all their messages to each other.
     Without(usize),
@@ -301,13 +318,17 @@ enum Event {
     Leave(usize, usize),
     /// A write on one node alone.
     Local(usize, usize),
-    /// Other voters, and the nodes that hear of them.
+    /// Begins a change of voters to this entry of `ELECTORATES`.
     Change(usize),
+    /// This node installs the latest epoch.
     Begin(usize),
+    /// The change of voters takes a step. The number picks one of those that are possible.
     GoOnChanging(usize),
+    /// The second node begins to fetch what it has missed from the first.
     Repair(usize, usize),
     /// Collect the tombstones that are older than this many milliseconds.
     Forget(i64),
+    /// The garbage collection takes a step.
     GoOnForgetting,
 }
 
@@ -329,7 +350,7 @@ fn event(nodes: usize) -> impl Strategy<Value = Event> {
     ]
 }
 
-/// Those of the wider world.
+/// The events of the wider world.
 fn wide_event() -> impl Strategy<Value = Event> {
     prop_oneof![
         60 => event(NODES),
@@ -386,6 +407,7 @@ fn run(nodes: usize, events: &[Event], fault: Option<Fault>) {
     heal_and_check(bank, nodes);
 }
 
+/// Lets the world come to rest, reads all keys through every node, and checks the final state.
 fn heal_and_check(mut bank: Bank, nodes: usize) {
     bank.rest();
     if bank.is_wide() {
@@ -404,9 +426,10 @@ fn heal_and_check(mut bank: Bank, nodes: usize) {
 /// written one key and then another, the second at a lower ballot because that node's clock was behind. A client that read both saw
 /// only the second write.
 #[test]
-fn what_was_promised_at_different_moments_is_no_snapshot() {
+fn promises_given_at_different_moments_are_not_a_snapshot() {
     let mut bank = Bank::new(VOTERS, None);
     bank.world.apart = 0;
+    // Makes a request on node `n` with the clock set to `ms`, which decides the order of the ballots.
     let ask = |bank: &mut Bank, n, ms: i64, ask: fn(&mut Bank, usize)| {
         bank.world.now.wall = world::WALL + ms * 1_000_000;
         ask(bank, n);
@@ -430,7 +453,7 @@ fn what_was_promised_at_different_moments_is_no_snapshot() {
 /// Regression: a read combined two reports that a key was absent, from one replica that had missed the key and one that had
 /// deleted and garbage-collected it since. Other keys may have changed between the two.
 #[test]
-fn absence_as_of_two_floors_is_of_no_one_moment() {
+fn absence_under_different_gc_floors_is_not_a_snapshot() {
     let agree = |floors: [i64; 2]| {
         let held = floors.map(|floor| vec![Vote::Absent(Ballot(floor))]);
         snapshot(&[key("x")], &held.into_iter().enumerate().collect(), &Quorums::majority_of(0..VOTERS)).is_some()
@@ -467,11 +490,12 @@ fn a_local_write_of_an_observer_may_come_too_late() {
 /// and then came back. No newer row was left to show that the transaction was over. Its rounds to settle it never ended, and while
 /// they ran it adopted no floor.
 #[test]
-fn what_lies_below_a_forgotten_deletion_is_written_over() {
+fn an_intent_below_a_collected_tombstone_is_overwritten() {
     let (keys, ballot) = ([key("a")], Ballot(5));
     let record = Record { ballot, upd: ballot, op: Op::Del, lineage: Lineage::default() };
     let bundle = Bundle { shard: world::shard(), id: ballot, ballot, records: vec![(key("a"), record)] };
     let promise = |floor, bundles| Promise { votes: vec![Vote::Absent(Ballot(floor))], bundles };
+    // Whether a round may answer without writing, if replica 0 reports the bundles `left`, and replica 1 a GC floor above them.
     let is_certain = |left| {
         let promises = BTreeMap::from([(0, promise(0, left)), (1, promise(10, Vec::new()))]);
         match resolve(&keys, &promises, &Quorums::majority_of(0..VOTERS)) {
@@ -487,7 +511,7 @@ fn what_lies_below_a_forgotten_deletion_is_written_over() {
 /// key needed that node's vote, and was refused because of the intent. It tried to settle the bundle, found the newer row, and announced
 /// nothing, since other replicas had it already. Then it was refused again.
 #[test]
-fn who_still_has_what_was_written_over_is_told() {
+fn a_replica_with_a_superseded_intent_is_sent_the_newer_row() {
     let mut bank = Bank::new(VOTERS, None);
     let side = key(SIDES[0]);
     bank.take(2, 0);
@@ -506,6 +530,7 @@ fn who_still_has_what_was_written_over_is_told() {
     assert_eq!(bank.world.answers.len(), 2, "the next write needs nobody who tidies up");
 }
 
+/// A transaction that adds one to each of these keys.
 fn adds_to(names: &[&str]) -> Transaction {
     Transaction { then: names.iter().map(|name| (key(name), Change::Add(1))).collect(), ..Transaction::default() }
 }
@@ -537,7 +562,7 @@ proptest! {
 
     #[test]
     #[ignore = "long"]
-    fn transactions_are_whole_and_count_once(events in prop::collection::vec(event(VOTERS), 1..500)) {
+    fn transactions_are_atomic_and_count_once(events in prop::collection::vec(event(VOTERS), 1..500)) {
         run(VOTERS, &events, None);
     }
 }
@@ -547,7 +572,7 @@ proptest! {
 
     #[test]
     #[ignore = "long"]
-    fn so_they_do_while_voters_change_and_deletions_are_forgotten(events in prop::collection::vec(wide_event(), 1..700)) {
+    fn transactions_hold_through_changes_of_voters_and_gc(events in prop::collection::vec(wide_event(), 1..700)) {
         run(NODES, &events, None);
     }
 }
@@ -573,16 +598,16 @@ fn must_notice(nodes: usize, event: impl Strategy<Value = Event>, fault: Fault) 
 /// Shows that the check can find violations.
 #[test]
 #[ignore = "long"]
-fn what_is_left_out_of_the_rule_is_noticed() {
+fn faults_in_the_rule_of_bundles_are_caught() {
     for fault in [Fault::OneNotes, Fault::Overlooked, Fault::Halved, Fault::ReadsLeftOut] {
         must_notice(VOTERS, event(VOTERS), fault);
     }
 }
 
-/// Faults against the rules of epochs, forgotten deletions and local writes.
+/// Faults against the rules of epochs, garbage collection and local writes.
 #[test]
 #[ignore = "long"]
-fn what_is_left_out_of_other_rules_is_noticed() {
+fn faults_in_epochs_gc_and_local_writes_are_caught() {
     for fault in [Fault::NoScan, Fault::FloorWhileIncomplete, Fault::DrainedWithoutCondition] {
         must_notice(NODES, wide_event(), fault);
     }
@@ -590,6 +615,6 @@ fn what_is_left_out_of_other_rules_is_noticed() {
 
 #[test]
 #[ignore = "a minute or two: it takes some thousand worlds"]
-fn what_is_left_out_of_other_rules_is_noticed_in_the_end() {
+fn comparing_rows_while_votes_are_open_is_caught() {
     must_notice(NODES, wide_event(), Fault::ScanBeforeSettling);
 }

@@ -29,6 +29,7 @@ impl World {
         self.accepted.push((key, upd));
     }
 
+    /// Proposes the local writes that are due in the node's outbox, each on the condition that the key's version is lower.
     pub(super) fn drain(&mut self, n: usize) {
         let (now, node) = (self.now.monotonic, &mut self.nodes[n]);
         for (address, LocalWrite { upd, op }) in node.outbox.next(now) {

@@ -23,6 +23,7 @@ fn run(delay: u64, jitter: u64, period: u64) -> Run {
     let (mut world, mut run) = (World::new(VOTERS, None), Run::default());
     let mut chance = StdRng::seed_from_u64(delay);
     let mut on_the_way: BTreeMap<u64, Vec<Packet>> = BTreeMap::new();
+    // When the last message on each link arrives, so that no message overtakes another.
     let mut last_due = [[0; VOTERS]; VOTERS];
     let mut asked: [Option<(OpId, Duration)>; VOTERS] = [None; VOTERS];
     for millis in 0..RUN_MILLIS {
@@ -59,6 +60,7 @@ fn run(delay: u64, jitter: u64, period: u64) -> Run {
 fn contended_transactions_get_through_however_long_a_step_takes() {
     for delay in [1, 5, 12, 25, 60] {
         let Run { made, .. } = run(delay, 0, 1);
+        // What one node would get through without contention: a transaction takes three round trips.
         let alone = RUN_MILLIS / (6 * delay);
         let is_shared = made.iter().all(|made| *made >= alone / 20);
         assert!(
@@ -83,7 +85,7 @@ fn no_write_ends_as_unknown_or_outlasts_the_default_timeout_while_all_is_healthy
 
 /// Regression: another node completed the bundle, and wrote more records than a lineage holds before the first node retried.
 #[test]
-fn a_transaction_that_was_completed_by_a_busy_node_learns_of_that() {
+fn a_transaction_completed_by_a_busy_node_still_gets_its_answer() {
     let mut world = with_bundle_on(&[1, 2], &["a", "b"]);
     for _ in 0..20 {
         world.transact(1, adds_to(&["a", "b"]), TIMEOUT);
@@ -99,7 +101,7 @@ fn a_transaction_that_was_completed_by_a_busy_node_learns_of_that() {
 
 /// Regression: such a write was answered `NOQUORUM`, with "3 of 3 in reach" as the reason.
 #[test]
-fn a_write_that_has_lost_until_its_time_is_over_is_told_that_its_keys_are_busy() {
+fn a_write_that_loses_until_its_deadline_is_rejected_as_busy() {
     for is_transaction in [true, false] {
         let (mut world, within) = (World::new(VOTERS, None), Duration::from_millis(50));
         match is_transaction {
@@ -107,6 +109,7 @@ fn a_write_that_has_lost_until_its_time_is_over_is_told_that_its_keys_are_busy()
             false => world.propose(0, &key("a"), Update::always(Change::Add(1)), within),
         };
         world.settle();
+        // Hold back node 0's Prepares until node 1 has outbid them.
         let late = std::mem::take(&mut world.network);
         world.tick(Duration::from_millis(1));
         world.transact(1, adds_to(&["a", "b"]), TIMEOUT);

@@ -38,7 +38,7 @@ impl Table {
         digest
     }
 
-    /// Raises the floor. Drops the tombstones up to it, and these rows unless they are newer.
+    /// Raises the GC floor. Drops the tombstones up to it, and the rows up to it that `forgotten` names.
     pub(super) fn raise(&mut self, floor: Ballot, forgotten: &[Key]) {
         if floor > self.floor {
             self.floor = floor;

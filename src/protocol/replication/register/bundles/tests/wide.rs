@@ -12,6 +12,7 @@ impl World {
         }
     }
 
+    /// Leaves an unfinished bundle (the records of one transaction) on node `n` alone. It adds one to each of these keys.
     fn leave_bundle(&mut self, n: usize, names: &[&str]) {
         self.transact(n, adds_to(names), TEST_TIMEOUT);
         self.accept_alone_and_crash(n);
@@ -49,7 +50,7 @@ fn a_round_that_cannot_widen_has_the_bundle_settled_first() {
 
 /// The round hears from the one replica that has the bundle. The round that it yields to hears from the other two.
 #[test]
-fn a_round_steps_aside_once_for_a_bundle_that_a_majority_never_saw() {
+fn a_round_yields_once_to_clear_a_bundle_that_a_majority_never_saw() {
     let mut world = World::new(VOTERS, None);
     world.leave_bundle(2, &["a", "b"]);
     world.tick(Duration::from_secs(1));
@@ -64,11 +65,12 @@ fn a_round_steps_aside_once_for_a_bundle_that_a_majority_never_saw() {
 
 /// Two overlapping bundles are each accepted by one replica, which never receives a Prepare of all that bundle's keys.
 #[test]
-fn rounds_do_not_step_aside_for_each_other_without_end() {
+fn rounds_do_not_yield_to_each_other_forever() {
     let mut world = World::new(VOTERS, None);
     world.leave_bundle(0, &["b", "c"]);
     world.tick(Duration::from_secs(1));
     world.transact(2, adds_to(&["a", "b"]), TEST_TIMEOUT);
+    // Whether a packet arrives. For each `(node, key)` in `names`, that node gets no Prepare with that key. Only node 2 gets Accepts.
     let hears = |packet: &Packet, names: &[(usize, &str)]| match &packet.said {
         Said::Several(BundleMessage { body: BundleBody::Prepare { keys, .. }, .. }) => {
             !names.iter().any(|(to, name)| packet.to == *to && keys.contains(&key(name)))
@@ -76,6 +78,7 @@ fn rounds_do_not_step_aside_for_each_other_without_end() {
         Said::Several(BundleMessage { body: BundleBody::Accept(_), .. }) => packet.to == 2,
         _ => true,
     };
+    // Delivers all that `hears` allows, with time standing still. Returns false if the messages do not end.
     let run_dry = |world: &mut World, unheard: &[(usize, &str)]| {
         (0..1_000).any(|_| {
             (0..VOTERS).for_each(|n| world.sync(n));
@@ -99,7 +102,7 @@ fn rounds_do_not_step_aside_for_each_other_without_end() {
 }
 
 #[test]
-fn a_bundle_that_was_passed_is_settled_without_most_of_the_keys_written_since() {
+fn a_superseded_bundle_is_settled_with_only_one_of_its_overwritten_keys() {
     let mut world = World::new(VOTERS, None);
     world.leave_bundle(2, &["a", "b", "c", "d"]);
     world.tick(Duration::from_secs(1));
@@ -118,7 +121,7 @@ proptest! {
 
     #[test]
     #[ignore = "long"]
-    fn transactions_are_whole_where_rounds_step_aside(events in prop::collection::vec(event(VOTERS), 1..500)) {
+    fn transactions_are_atomic_if_rounds_yield(events in prop::collection::vec(event(VOTERS), 1..500)) {
         let mut bank = Bank::new(VOTERS, None);
         for event in &events {
             step(&mut bank, event);

@@ -1,5 +1,9 @@
 //! The test world for transactions: nodes that run the register's own code, their disks, and the network between them. The
 //! test decides what happens next.
+//!
+//! A transaction's records are voted on together, as a *bundle*. `n` is always a node's index. A node's proposer returns actions, which
+//! `pump` carries out. Their effects wait for the node's disk until `sync`, and messages wait in `network` until `deliver`. `changes.rs`,
+//! `floors.rs` and `outbox.rs` add changes of voters, garbage collection and local writes.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -21,7 +25,7 @@ use crate::types::{Ballot, Key, ShardId, Slot};
 
 /// The nodes that vote in the beginning.
 pub(super) const VOTERS: usize = 3;
-/// When the world begins.
+/// The wall clock time at which the world begins, in nanoseconds.
 pub(super) const WALL: i64 = 1 << 40;
 const STEP: Duration = Duration::from_millis(1);
 /// The id of a node's own settling requests.
@@ -39,6 +43,7 @@ pub(super) fn address(key: &Key) -> Address {
     Address { shard: shard(), key: key.clone() }
 }
 
+/// The content of a packet: a message about one key, or about several.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(super) enum Said {
     One(Message),
@@ -46,6 +51,7 @@ pub(super) enum Said {
 }
 
 impl Said {
+    /// Whether the message asks for a vote or is one, and so counts only between nodes in the same epoch.
     fn is_of_epoch(&self) -> bool {
         match self {
             Self::One(message) => message.body.is_of_epoch(),
@@ -63,6 +69,7 @@ pub(super) struct Packet {
     pub(super) said: Said,
 }
 
+/// What a node does once its disk is synced.
 #[derive(Clone)]
 pub(super) enum Effect {
     Send(Packet),
@@ -76,6 +83,7 @@ pub(super) enum Effect {
 pub(super) struct Node {
     pub(super) acceptor: Acceptor,
     pub(super) proposer: Proposer,
+    /// The shard file, as reads see it.
     pub(super) table: Table,
     /// The part of the table that survives a crash. The journal has the rest.
     pub(super) synced: Table,
@@ -83,10 +91,11 @@ pub(super) struct Node {
     pub(super) outbox: Outbox,
     /// The voters of the epoch that this node has installed.
     pub(super) voters: Voters,
-    /// What it had voted for when it installed a joint epoch.
+    /// The ballots of the votes that were pending when it installed a joint epoch. They must be decided before its rows are compared.
     pub(super) inherited: BTreeMap<Key, Ballot>,
 }
 
+/// The acceptor and the proposer of node `slot`, in a world of this many `nodes`, started from what its journal held.
 fn cores(slot: usize, nodes: usize, voters: Voters, restored: Restored) -> (Acceptor, Proposer) {
     let number = Slot::new(u16::try_from(slot).unwrap()).unwrap();
     let clock = HybridClock::new(number, Duration::from_secs(10), restored.ceiling);
@@ -105,9 +114,9 @@ pub(super) enum Fault {
     Overlooked,
     /// An acceptor takes a part of a bundle for all of it.
     Halved,
-    /// What was read, and found absent, is not voted on again.
+    /// Keys that a transaction read and found absent are left out of its bundle.
     ReadsLeftOut,
-    /// Epochs: a joint one ends though nobody has compared rows.
+    /// Epochs: a joint epoch ends although no rows were compared.
     NoScan,
     /// Epochs: rows are compared while an old voter's votes are open.
     ScanBeforeSettling,
@@ -138,6 +147,7 @@ pub(super) struct World {
     pub(super) unknown_fates: u64,
     /// The requests that were told that nothing was written, as they had lost to others.
     pub(super) told_busy: Vec<OpId>,
+    /// Whether a transaction that loses to another is retried, or returned to its caller.
     pub(super) on_loss: OnLoss,
     pub(super) next_op: u64,
     /// The latest voters, and how far a change of them is.
@@ -191,6 +201,7 @@ impl World {
         Now { wall: self.now.wall + self.apart * n as i64, ..self.now }
     }
 
+    /// The id and the deadline of a new request whose timeout is `patience`.
     fn ask(&mut self, patience: Duration) -> (OpId, Duration) {
         self.next_op += 1;
         (OpId(self.next_op), self.now.monotonic + patience)
@@ -215,6 +226,7 @@ impl World {
         self.nodes[n].table.get(key)
     }
 
+    /// Proposes the node's waiting local writes, carries out its proposer's actions, and writes its journal without a sync.
     pub(super) fn pump(&mut self, n: usize) {
         self.drain(n);
         loop {
@@ -234,6 +246,7 @@ impl World {
         Packet { from, to, epoch: self.nodes[from].voters.epoch, said }
     }
 
+    /// Sends a request to every replica, once its ballot is under the sender's durable ceiling (rule 2).
     fn send_to_all(&mut self, n: usize, ballot: Ballot, said: &Said) {
         for to in self.nodes[n].proposer.electors(&shard()).replicas.clone() {
             let (now, packet) = (self.now(n), self.packet(n, to, said.clone()));
@@ -291,12 +304,14 @@ impl World {
         self.told_busy.extend(matches!(decision, Decision::Reject(crate::store::Rejection::Busy(_))).then_some(id));
     }
 
+    /// Node `n` learns from another node that the bundle is settled.
     fn told_of_bundle(&mut self, n: usize, bundle: Bundle) {
         let now = self.now(n);
         let ended = self.nodes[n].proposer.on_settled_elsewhere(now, &bundle);
         self.settle_and_answer(n, bundle, ended);
     }
 
+    /// Makes a settled bundle visible on node `n`, and then answers the client that `ended` names, if any.
     fn settle_and_answer(&mut self, n: usize, bundle: Bundle, ended: Option<(OpId, Transacted)>) {
         self.settle_bundle(n, bundle);
         if let Some((id, transacted)) = ended {
@@ -305,6 +320,7 @@ impl World {
         }
     }
 
+    /// Settles the earlier bundles on node `n` that `chosen` was built on.
     fn settle_beneath(&mut self, n: usize, chosen: &Bundle) {
         for beneath in self.nodes[n].acceptor.known_beneath_all(chosen) {
             self.settle_bundle(n, beneath);
@@ -320,6 +336,7 @@ impl World {
         }
     }
 
+    /// Stores a chosen record on node `n`, after the bundle that it was built on, if that still has an intent on the key.
     pub(super) fn install(&mut self, n: usize, address: &Address, record: Record) {
         if let Some(bundle) = self.nodes[n].acceptor.known_beneath(address, record.ballot).cloned() {
             self.settle_bundle(n, bundle);
@@ -330,6 +347,7 @@ impl World {
         }
     }
 
+    /// Carries out the effect now, or after the sync that it waits for.
     pub(super) fn seal(&mut self, n: usize, sealed: Sealed<Effect>) {
         if let Some(effect) = self.nodes[n].disk.hold(sealed) {
             self.effect(n, effect);
@@ -390,6 +408,7 @@ impl World {
         }
     }
 
+    /// Delivers the packet at index `at`, modulo the number of packets. With `keep` it stays in the network, to arrive again.
     pub(super) fn deliver(&mut self, at: usize, keep: bool) {
         if self.network.is_empty() {
             return;
@@ -410,7 +429,7 @@ impl World {
         self.pump(to);
     }
 
-    /// A vote on one key that comes before its epoch waits for that.
+    /// Whether this is a single-key request or vote of an epoch that its receiver has yet to install. It then stays in the network.
     fn is_early(&self, Packet { to, epoch, said, .. }: &Packet) -> bool {
         *epoch > self.nodes[*to].voters.epoch && said.is_of_epoch() && matches!(said, Said::One(_))
     }
@@ -431,6 +450,7 @@ impl World {
 
     fn receive(&mut self, from: usize, to: usize, Message { address, body }: Message) {
         let (now, stored) = (self.now(to), self.stored(to, &address.key));
+        // A node that is not a voter refuses to promise or vote.
         let barred = match &body {
             Body::Prepare { ballot, .. } | Body::Accept { record: Record { ballot, .. }, .. } => Some(*ballot),
             _ => None,
@@ -441,6 +461,7 @@ impl World {
         }
         let node = &mut self.nodes[to];
         if self.fault == Some(Fault::Overlooked) {
+            // Removes the key's write intent, whatever its ballot.
             node.acceptor.lift(&address, Ballot(i64::MAX));
         }
         let reply = match body {
@@ -455,6 +476,7 @@ impl World {
     }
 
     fn receive_bundle(&mut self, from: usize, to: usize, mut message: BundleMessage) {
+        // Injected faults tamper with the message, or acknowledge it without acting on it.
         match (&mut message.body, self.fault) {
             (BundleBody::Accept(bundle), Some(Fault::Halved)) => bundle.records.truncate(1),
             (BundleBody::Accept(bundle), Some(Fault::ReadsLeftOut)) => {
@@ -545,7 +567,7 @@ impl World {
         }
     }
 
-    /// Settles open bundles, as a node does with stale ones.
+    /// Begins rounds that settle each node's open votes and bundles, as a node does with stale ones. At most 9 of each at a time.
     pub(super) fn tidy(&mut self) {
         for n in 0..self.nodes.len() {
             let (now, node) = (self.now(n), &mut self.nodes[n]);
@@ -570,6 +592,7 @@ impl World {
         }
     }
 
+    /// Whether no node has an unsettled bundle.
     pub(super) fn is_tidy(&self) -> bool {
         self.nodes.iter().all(|node| node.acceptor.stale_bundles(self.now.monotonic, 1).is_empty())
     }
@@ -581,7 +604,7 @@ impl World {
             && self.nodes.iter_mut().all(|node| node.outbox.is_empty() && node.acceptor.stale(now, 1).is_empty())
     }
 
-    /// Heals everything and lets it come to rest.
+    /// Syncs, delivers and lets time pass without any loss, until no node has work left. Panics if that does not end.
     pub(super) fn rest(&mut self) {
         for _ in 0..20_000 {
             for n in 0..self.nodes.len() {
