@@ -28,7 +28,7 @@ enum TaggedVersions {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ReadVerdict {
     /// The value is returned.
-    FullListing,
+    SendValue,
     /// The client has this version.
     NotModified,
     /// A condition does not hold.
@@ -51,7 +51,7 @@ impl Conditions {
         } else if self.if_none_match.as_ref().is_some_and(|known| known.have(upd)) {
             ReadVerdict::NotModified
         } else {
-            ReadVerdict::FullListing
+            ReadVerdict::SendValue
         }
     }
 
@@ -178,27 +178,27 @@ mod tests {
     /// read of version 1 comes to.
     #[test]
     fn conditions_are_evaluated_as_the_standard_says() {
-        use ReadVerdict::{Failed, FullListing, NotModified};
+        use ReadVerdict::{Failed, NotModified, SendValue};
         let (m, n) = (&IF_MATCH, &IF_NONE_MATCH);
         let rows: &[(Lines<'_>, [bool; 3], ReadVerdict)] = &[
-            (&[], [true, true, true], FullListing),
-            (&[(m, "*")], [true, true, false], FullListing),
-            (&[(m, "\"1\"")], [true, false, false], FullListing),
+            (&[], [true, true, true], SendValue),
+            (&[(m, "*")], [true, true, false], SendValue),
+            (&[(m, "\"1\"")], [true, false, false], SendValue),
             (&[(m, "\"2\"")], [false, true, false], Failed),
-            (&[(m, "\"7\", \"1\"")], [true, false, false], FullListing),
-            (&[(m, " ,\"7\",, \"1\" ,")], [true, false, false], FullListing),
-            (&[(m, "\"7\""), (m, "\"1\"")], [true, false, false], FullListing),
+            (&[(m, "\"7\", \"1\"")], [true, false, false], SendValue),
+            (&[(m, " ,\"7\",, \"1\" ,")], [true, false, false], SendValue),
+            (&[(m, "\"7\""), (m, "\"1\"")], [true, false, false], SendValue),
             (&[(m, "W/\"1\"")], [false, false, false], Failed),
             (&[(m, "\"a,1\", \"01\", \"\", \"+1\"")], [false, false, false], Failed),
             (&[(n, "*")], [false, false, true], NotModified),
             (&[(n, "\"1\"")], [false, true, true], NotModified),
             (&[(n, "W/\"1\"")], [false, true, true], NotModified),
             (&[(n, "\"x\", W/\"1\""), (n, "\"3\"")], [false, true, true], NotModified),
-            (&[(n, "\"x\"")], [true, true, true], FullListing),
+            (&[(n, "\"x\"")], [true, true, true], SendValue),
             (&[(m, "*"), (n, "\"1\"")], [false, true, false], NotModified),
             (&[(m, "\"1\", \"2\""), (n, "\"1\"")], [false, true, false], NotModified),
             (&[(m, "\"2\""), (n, "\"1\"")], [false, true, false], Failed),
-            (&[(m, "\"1\""), (n, "\"2\"")], [true, false, false], FullListing),
+            (&[(m, "\"1\""), (n, "\"2\"")], [true, false, false], SendValue),
             (&[(m, "\"1\""), (n, "*")], [false, false, false], NotModified),
             (&[(m, "*"), (n, "*")], [false, false, false], NotModified),
         ];

@@ -103,7 +103,7 @@ async fn get(caller: &Caller, shared: &Arc<Shared>, at: Address, head: &Parts) -
     let get = Get { at, consistency, timeout };
     let (mut row, mut share) = shared.get_to_send(caller, get.clone()).await?;
     let needs_pages = |row: &mut Row| {
-        row.value.is_paged() && head.method == Method::GET && conditions.of_read(row.upd) == ReadVerdict::FullListing
+        row.value.is_paged() && head.method == Method::GET && conditions.of_read(row.upd) == ReadVerdict::SendValue
     };
     if let Some(paged) = row.take_if(needs_pages) {
         let bytes = collections::stored_bytes(&paged.value).min(ASSEMBLED_BYTES_MAX);
@@ -116,16 +116,16 @@ async fn get(caller: &Caller, shared: &Arc<Shared>, at: Address, head: &Parts) -
         ReadVerdict::Failed => return Err(ApiError::ConditionFailed { current: Some(row.upd) }),
         ReadVerdict::NotModified => StatusCode::NOT_MODIFIED.into_response(),
         // A `HEAD` request. The `Content-Length` is unknown without reading the pages, so use a streamed body, which has none.
-        ReadVerdict::FullListing if row.value.is_paged() => {
+        ReadVerdict::SendValue if row.value.is_paged() => {
             let nothing = Body::from_stream(futures_util::stream::empty::<Result<Bytes, Infallible>>());
             ([(CONTENT_TYPE, "application/json"), (TYPE, row.value.value_type().name())], nothing).into_response()
         }
-        ReadVerdict::FullListing if row.value.is_collection() => {
+        ReadVerdict::SendValue if row.value.is_collection() => {
             JsonView::new(caller, &org).show(&mut row.value).await?;
             ([(CONTENT_TYPE, "application/json"), (TYPE, row.value.value_type().name())], row.value.into_bytes())
                 .into_response()
         }
-        ReadVerdict::FullListing => {
+        ReadVerdict::SendValue => {
             ([(CONTENT_TYPE, "application/octet-stream")], share.kept_by(row.value.into_bytes())).into_response()
         }
     };

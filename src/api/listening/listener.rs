@@ -234,7 +234,7 @@ struct AcceptContext {
 
 impl std::fmt::Debug for AcceptContext {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Door").field("connections", &self.connections).finish_non_exhaustive()
+        f.debug_struct("AcceptContext").field("connections", &self.connections).finish_non_exhaustive()
     }
 }
 

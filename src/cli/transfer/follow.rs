@@ -42,7 +42,7 @@ enum Phase {
     FirstPass,
     Following,
     /// Comparing all keys after a gap in the notifications that began at this time.
-    RepairProgress(Duration),
+    Reconciling(Duration),
     LastComparison,
 }
 
@@ -100,7 +100,7 @@ impl<'a> Follow<'a> {
         match self.phase.get() {
             Phase::FirstPass => format!("{}; {waiting} to copy", first_pass()),
             Phase::Following => format!("following: {}, {waiting} to copy", behind(since)),
-            Phase::RepairProgress(gap) => format!("following: {}, {compared} compared", behind(since.min(gap))),
+            Phase::Reconciling(gap) => format!("following: {}, {compared} compared", behind(since.min(gap))),
             Phase::LastComparison => format!("comparing both sides: {compared}"),
         }
     }
@@ -186,7 +186,7 @@ impl<'a> Follow<'a> {
             let gap = self.backlog.borrow_mut().gap.take();
             if let Some((since, why)) = gap {
                 complain(&format!("{why}; comparing all keys"));
-                self.phase.set(Phase::RepairProgress(since));
+                self.phase.set(Phase::Reconciling(since));
                 self.ends.to.tally.begin_comparison();
                 pass::run(self.ends, Task::Reconcile, None).await?;
                 self.sweep(false).await?;

@@ -261,18 +261,18 @@ impl<'a, 'b> BatchEvaluator<'a, 'b> {
     /// of its latches yet.
     async fn try_command(&mut self, command: &Arc<QueuedCommand>, is_extra: bool) -> CommandRun {
         // True for the first command of the attempt. No other reply waits for it, so it may take long and write much.
-        let clock_offsets = self.place == 0 && !self.has_done_any;
-        let rows_before = if clock_offsets { 0 } else { self.execution.buffer.rows() };
+        let is_first = self.place == 0 && !self.has_done_any;
+        let rows_before = if is_first { 0 } else { self.execution.buffer.rows() };
         self.execution.buffer.begin_command();
-        let ran = match self.compute(command, clock_offsets).await {
+        let ran = match self.compute(command, is_first).await {
             // The limit that was exceeded may be one on the whole transaction buffer.
-            Err(Stop::Failed(ApiError::TooLarge(_))) if !clock_offsets => CommandRun::Deferred,
+            Err(Stop::Failed(ApiError::TooLarge(_))) if !is_first => CommandRun::Deferred,
             Err(Stop::Failed(why)) => CommandRun::Failed(why),
-            Err(stop) if clock_offsets => CommandRun::Needs(stop),
+            Err(stop) if is_first => CommandRun::Needs(stop),
             Err(_) => CommandRun::Deferred,
             // The command writes a row whose version an earlier transaction of this batch reports.
             Ok(_) if self.execution.buffer.breaks_seal() => CommandRun::Deferred,
-            Ok(_) if !clock_offsets && self.has_outgrown(rows_before) => CommandRun::Deferred,
+            Ok(_) if !is_first && self.has_outgrown(rows_before) => CommandRun::Deferred,
             Ok(_) if !self.latch_used_keys(if is_extra { None } else { Some(&command.keys) }) => CommandRun::Deferred,
             Ok(answered) => {
                 let effect = self.execution.buffer.effect();
@@ -292,9 +292,9 @@ impl<'a, 'b> BatchEvaluator<'a, 'b> {
         rows > rows_before && (rows > SMALL_KEYS_MAX || self.execution.buffer.bytes() > ROWS_BYTES_MAX)
     }
 
-    /// Runs the command on this task. If that takes too long, starts it again on another thread. `clock_offsets` is true for the first
+    /// Runs the command on this task. If that takes too long, starts it again on another thread. `is_first` is true for the first
     /// command of the attempt.
-    async fn compute(&mut self, command: &Arc<QueuedCommand>, clock_offsets: bool) -> Result<Option<Answered>, Stop> {
+    async fn compute(&mut self, command: &Arc<QueuedCommand>, is_first: bool) -> Result<Option<Answered>, Stop> {
         command.admit().await?;
         let (attempts, buffer) = (self.attempts, &mut self.execution.buffer);
         attempts.load(&command.keys, buffer).await?;
@@ -305,23 +305,19 @@ impl<'a, 'b> BatchEvaluator<'a, 'b> {
             return ran;
         }
         buffer.undo_command();
-        Box::pin(self.compute_beside(command, clock_offsets)).await
+        Box::pin(self.compute_beside(command, is_first)).await
     }
 
-    /// Runs the command on another thread, on a copy of the buffer. The first command of the attempt (`clock_offsets`) has until the
+    /// Runs the command on another thread, on a copy of the buffer. The first command of the attempt (`is_first`) has until the
     /// batch's deadline, any other only `FOLLOWER_TIME`.
-    async fn compute_beside(
-        &mut self,
-        command: &Arc<QueuedCommand>,
-        clock_offsets: bool,
-    ) -> Result<Option<Answered>, Stop> {
+    async fn compute_beside(&mut self, command: &Arc<QueuedCommand>, is_first: bool) -> Result<Option<Answered>, Stop> {
         let (service, org) = (Arc::clone(&self.batch.service), self.batch.shard.org.clone());
-        let deadline = if clock_offsets { self.attempts.deadline.clone() } else { service.deadline(FOLLOWER_TIME) };
+        let deadline = if is_first { self.attempts.deadline.clone() } else { service.deadline(FOLLOWER_TIME) };
         let since = self.batch.entries().nth(self.place).map_or(Duration::ZERO, QueueEntry::waits_since);
         let since = since.max(*self.batch.executor().last_outage.lock());
         // Refuse a script that has already waited a whole timeout in the queue. Otherwise each of a queue of endless scripts would hold
         // the key for its full timeout.
-        if clock_offsets
+        if is_first
             && command.has_script()
             && self.attempts.is_light()
             && self.attempts.refusals() == 0
@@ -329,14 +325,14 @@ impl<'a, 'b> BatchEvaluator<'a, 'b> {
         {
             return Err(Stop::Waited);
         }
-        let _long = clock_offsets.then(|| self.batch.executor().long_commands.add(self.batch.shard.clone()));
+        let _long = is_first.then(|| self.batch.executor().long_commands.add(self.batch.shard.clone()));
         let (command, mut buffer) = (Arc::clone(command), self.execution.buffer.clone());
         let (copy, pages) = (self.attempts.local_copy().clone(), Arc::clone(self.attempts.pages()));
         let work = move |budget: &Budget| Ok((command.run(&mut buffer, &copy, &pages, budget)?, buffer));
         let Some(entry) = self.batch.entry_mut(self.place) else { return Err(Stop::Waited) };
         let (answered, buffer) = tokio::select! {
             biased;
-            () = entry.abandoned(), if clock_offsets => return Err(client_left().into()),
+            () = entry.abandoned(), if is_first => return Err(client_left().into()),
             computed = service.compute(&org, &deadline, work) => computed?,
         };
         self.execution.buffer = buffer;
