@@ -80,7 +80,7 @@ pub(in crate::api) struct Attempts<'a> {
     /// Whether the work has waited for memory, or for this node to catch up.
     has_waited: bool,
     /// `None` if writes have only the usual timeout.
-    pub(in crate::api) overtime: Option<TimeoutExtension>,
+    pub(in crate::api) timeout_extension: Option<TimeoutExtension>,
 }
 
 /// Lets a write wait for a majority beyond the usual timeout, so that its outcome is known after an outage.
@@ -117,7 +117,7 @@ impl Service {
             load_permit,
             wide_permit: None,
             has_waited: false,
-            overtime: None,
+            timeout_extension: None,
         })
     }
 
@@ -269,7 +269,7 @@ impl Attempts<'_> {
         }
         let found = async {
             self.service.catch_up(&self.copy.shard, Consistency::Quorum).await?;
-            self.service.find_untorn(&self.copy.shard).await
+            self.service.find_consistent(&self.copy.shard).await
         };
         let found = tokio::time::timeout(self.deadline.left(), found).await;
         self.copy.listable = Listable::CaughtUp(found.map_err(|_| given_up(self.made, &self.deadline))??);
@@ -337,8 +337,9 @@ impl Attempts<'_> {
         on_loss: OnLoss,
     ) -> Result<(Option<Ballot>, RowsByKey), ApiError> {
         let usual = self.deadline.for_replicas();
-        let overtime = self.overtime.as_ref().map(|over| (over.deadline.left(), Weak::clone(&over.users)));
-        let Some((longest, users)) = overtime.filter(|(longest, _)| *longest > usual) else {
+        let timeout_extension =
+            self.timeout_extension.as_ref().map(|over| (over.deadline.left(), Weak::clone(&over.users)));
+        let Some((longest, users)) = timeout_extension.filter(|(longest, _)| *longest > usual) else {
             return self.propose(transaction, keys, usual, on_loss).await;
         };
         let mut proposed = Box::pin(self.propose(transaction, keys, longest, on_loss));
@@ -347,7 +348,7 @@ impl Attempts<'_> {
         }
         let _user = users.upgrade();
         let ended = proposed.await;
-        self.overtime.iter_mut().for_each(|overtime| overtime.is_used = true);
+        self.timeout_extension.iter_mut().for_each(|timeout_extension| timeout_extension.is_used = true);
         self.deadline = self.service.deadline(self.deadline.within);
         ended
     }

@@ -132,7 +132,7 @@ impl Service {
                 "too many whole lists and snapshots of watches are being read: an org has {max} at most; try again"
             ))
         })?;
-        let Some(shard) = self.find_untorn(shard).await? else { return Ok(None) };
+        let Some(shard) = self.find_consistent(shard).await? else { return Ok(None) };
         let rows = shard.rows_as_of(query, mark).await.map_err(|error| ApiError::from_store(error, Written::No))?;
         Ok(Some(HeldRows { rows, shard, _permit }))
     }
@@ -170,7 +170,7 @@ impl Service {
         let bytes_max = ORG_LIST_BYTES_MAX.min(self.memory().transaction);
         let mut merge = Merge::new(rows_max, bytes_max);
         for id in shards {
-            let Some(shard) = self.find_untorn(&id).await? else { continue };
+            let Some(shard) = self.find_consistent(&id).await? else { continue };
             let query = query.clone();
             merge = self
                 .blocking(Some(&id.org), move |wanted| merge.take_in(&shard, &query, wanted).map(|()| merge))
@@ -192,7 +192,7 @@ impl Service {
         bytes_max: usize,
         is_wanted: impl Fn(&Key, &Budget) -> Result<bool, Stop> + Send + 'static,
     ) -> Result<Vec<Key>, ApiError> {
-        let Some(found) = self.find_untorn(shard).await? else { return Ok(Vec::new()) };
+        let Some(found) = self.find_consistent(shard).await? else { return Ok(Vec::new()) };
         let query = ListQuery { prefix, after: None, keys_only: true };
         let within = self.config().timeout_max;
         let (deadline, memory) = (self.deadline(within), self.pools.work.memory());
@@ -276,7 +276,7 @@ impl Service {
 
     /// One page of one shard.
     pub(in crate::api) async fn page(&self, shard: &ShardId, query: PageQuery) -> Result<Page, ApiError> {
-        let Some(found) = self.find_untorn(shard).await? else { return Ok(Page { items: Vec::new(), next: None }) };
+        let Some(found) = self.find_consistent(shard).await? else { return Ok(Page { items: Vec::new(), next: None }) };
         self.blocking(Some(&shard.org), move |_| found.page(&query)).await
     }
 }

@@ -505,7 +505,7 @@ impl Service {
     }
 
     /// [`Service::find`] for reading many keys: waits, up to a request's timeout, while the copy holds only part of a transaction.
-    pub(super) async fn find_untorn(&self, shard: &ShardId) -> Result<Option<Arc<Shard>>, ApiError> {
+    pub(super) async fn find_consistent(&self, shard: &ShardId) -> Result<Option<Arc<Shard>>, ApiError> {
         let found = self.find_current(shard).await?;
         self.store.wait_for_repair(shard, self.timeout(None)).await?;
         Ok(found)

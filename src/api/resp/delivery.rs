@@ -18,7 +18,7 @@ impl Connection {
             if self.is_full() {
                 return Begun::NotYet(Request::Pubsub(change));
             }
-            self.deliver_portion();
+            self.deliver_chunk();
         }
         let Self { caller, session, slice, .. } = self;
         let first = || {
@@ -71,7 +71,7 @@ impl Connection {
             && !self.is_output_full()
             && !self.session.ended
         {
-            self.deliver_portion();
+            self.deliver_chunk();
         }
     }
 
@@ -81,7 +81,7 @@ impl Connection {
     }
 
     /// Writes one chunk of the subscriptions' messages.
-    fn deliver_portion(&mut self) {
+    fn deliver_chunk(&mut self) {
         let Some(subscriptions) = &mut self.subscriptions else { return };
         let mut cut = Ok(());
         self.replies

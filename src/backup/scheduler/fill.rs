@@ -280,7 +280,7 @@ async fn write_tree(
     }
     let to = Destination { key, condition: Condition::Absent, expires, keeps_expiry: false };
     let upload = Upload { shard: shard.clone(), id: rand::random(), timeout: None };
-    let length = match send_portions(parts, &upload, &tree).await {
+    let length = match send_chunks(parts, &upload, &tree).await {
         Err(error @ BackupError::Damaged { .. }) => {
             tracing::error!(%shard, key = ?to.key, %error, "a key is not restored; all others are");
             return persist(parts, || service.discard_upload(&upload)).await.map_err(failed);
@@ -298,7 +298,7 @@ async fn write_tree(
 }
 
 /// Sends the collection's elements to the upload, chunk by chunk. Returns the upload's length.
-async fn send_portions(parts: &SchedulerParts, upload: &Upload, tree: &SavedTree) -> Result<usize, BackupError> {
+async fn send_chunks(parts: &SchedulerParts, upload: &Upload, tree: &SavedTree) -> Result<usize, BackupError> {
     let (mut next, mut length) = (Some(0), 0);
     while let Some(start) = next {
         let tree = tree.clone();

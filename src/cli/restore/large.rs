@@ -78,7 +78,7 @@ impl RestoreJob {
             return Ok(false);
         }
         let mut upload = client.upload_any(row.tree.value_type());
-        let ended = match self.send_portions(&mut upload, shard, &row.tree).await {
+        let ended = match self.send_chunks(&mut upload, shard, &row.tree).await {
             Ok(()) => self.finish(&upload, shard, row, is_tried).await,
             Err(unsent) => Err(unsent),
         };
@@ -100,7 +100,7 @@ impl RestoreJob {
     }
 
     /// Uploads the collection's elements, one chunk per request. `tree` is its pages in the backup.
-    async fn send_portions(&self, upload: &mut Upload<'_>, shard: &ShardId, tree: &SavedTree) -> Result<(), Unsent> {
+    async fn send_chunks(&self, upload: &mut Upload<'_>, shard: &ShardId, tree: &SavedTree) -> Result<(), Unsent> {
         let mut next = Some(0);
         while let Some(start) = next {
             let tree = tree.clone();

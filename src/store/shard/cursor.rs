@@ -62,7 +62,7 @@ impl Shard {
         }
         let from = if cursor == 0 { i64::MAX } else { number(cursor) };
         let moment = overlay.moment();
-        let (found, next) = self.query("scanning", |conn| queries::keys_lying(conn, from, limit))?;
+        let (found, next) = self.query("scanning", |conn| queries::keys_with_intents(conn, from, limit))?;
         for (key, expires, kind) in found {
             let is_live_in_file = is_wanted(kind) && expires.is_none_or(|expires| !expires.is_past(time));
             let is_there = match overlay.get(Visibility::Client, &key) {

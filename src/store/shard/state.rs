@@ -29,8 +29,8 @@ use crate::store::{Stored, StoredRow};
 use crate::types::{Ballot, Key, ShardId};
 
 /// How often a reader tries to find a moment at which the copy is consistent, and how long each try waits.
-const UNTORN_TRIES_MAX: usize = 20;
-const UNTORN_WITHIN: Duration = Duration::from_millis(50);
+const CONSISTENT_TRIES_MAX: usize = 20;
+const CONSISTENT_WITHIN: Duration = Duration::from_millis(50);
 
 pub(in crate::store) struct ShardState {
     pub(super) id: ShardId,
@@ -124,9 +124,9 @@ impl ShardState {
 impl Shard {
     /// Retries `read` until it runs while the copy is consistent. `read` returns `None` if the copy was not. Blocking.
     pub(super) fn consistent<T>(&self, mut read: impl FnMut() -> Result<Option<T>, Error>) -> Result<T, Error> {
-        for _ in 0..UNTORN_TRIES_MAX {
+        for _ in 0..CONSISTENT_TRIES_MAX {
             if !crate::blocking::is_inline() {
-                self.state.inconsistent.block(UNTORN_WITHIN);
+                self.state.inconsistent.block(CONSISTENT_WITHIN);
             }
             if !self.state.inconsistent.is_set()
                 && let Some(found) = read()?

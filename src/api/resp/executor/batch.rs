@@ -41,7 +41,7 @@ pub(super) async fn run(batch: &mut RunningBatch) -> BatchEnd {
         Ok(attempts) => attempts,
         Err(why) => return fail_first(batch, why),
     };
-    attempts.overtime = outage::overtime(batch);
+    attempts.timeout_extension = outage::timeout_extension(batch);
     let mut lease: Option<HomeLease> = None;
     loop {
         let began = service.monotonic();
@@ -62,7 +62,7 @@ pub(super) async fn run(batch: &mut RunningBatch) -> BatchEnd {
         }
         note_origins(batch, &execution);
         let lost = agree(batch, &mut attempts, execution, &first).await;
-        if attempts.overtime.as_ref().is_some_and(|overtime| overtime.is_used) {
+        if attempts.timeout_extension.as_ref().is_some_and(|timeout_extension| timeout_extension.is_used) {
             outage::note_wait(batch);
         }
         let Some(lost) = lost else { return BatchEnd::Over };

@@ -3,7 +3,7 @@
 //! This applies only in a shard with [workers](crate::api::resp::workers): clients of job queues, many of which exit on an error. There a
 //! batch gets two kinds of help:
 //!
-//! - A write that is already proposed may take longer than the usual timeout (`overtime`).
+//! - A write that is already proposed may take longer than the usual timeout (`timeout_extension`).
 //! - A batch that has failed without writing, in an outage or on an overloaded node, is *held* (`hold`): its commands keep their positions
 //!   in the schedule, and run again after a pause.
 
@@ -23,7 +23,7 @@ fn wait_of(batch: &RunningBatch) -> Option<Duration> {
 }
 
 /// The extra time that the batch's write gets to find a majority. `None` if the batch does not wait out outages.
-pub(super) fn overtime(batch: &RunningBatch) -> Option<TimeoutExtension> {
+pub(super) fn timeout_extension(batch: &RunningBatch) -> Option<TimeoutExtension> {
     // A batch that uses the extra time holds a reference to `overdue`, which is how the executor counts such batches.
     let users = || Arc::downgrade(&batch.executor().overdue);
     wait_of(batch).map(|wait| TimeoutExtension {

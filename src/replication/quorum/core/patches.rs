@@ -136,7 +136,7 @@ impl Core {
         members.report_lacked(from, lacked);
         members.send_whole(now, from, &enclosure.lacked);
         if enclosure.has_missed {
-            members.on_told_of_missed(files);
+            members.on_missed_commits(files);
         }
     }
 }

@@ -64,7 +64,7 @@ impl Members {
     }
 
     /// A peer says that commits for this node were lost.
-    pub(crate) fn on_told_of_missed(&mut self, files: &mut Files) {
+    pub(crate) fn on_missed_commits(&mut self, files: &mut Files) {
         if self.is_observer() {
             (self.has_missed, self.has_news) = (true, true);
         } else {

@@ -279,8 +279,8 @@ impl PeerState {
         }
         let message = if self.is_blocked { without_record(message) } else { message };
         // A blocked peer's queue takes only commits, and only up to a limit.
-        if self.is_blocked && (!is_told_once(&message) || self.outbox.len() >= self.untold_max()) {
-            self.note_missed(is_told_once(&message));
+        if self.is_blocked && (!is_sent_once(&message) || self.outbox.len() >= self.unsent_max()) {
+            self.note_missed(is_sent_once(&message));
             note_unsent(&[message], &mut self.unsent);
             return self.dropped.increment(1);
         }
@@ -310,7 +310,7 @@ impl PeerState {
             return chunk_sender.send(Batch { bundles: vec![message], ..batch_header.batch(Vec::new()) });
         }
         let has_capacity =
-            self.bundles.len() < self.untold_max() && self.outbox_bytes < UNSENT_BUNDLES_BYTES_MAX / self.sharing;
+            self.bundles.len() < self.unsent_max() && self.outbox_bytes < UNSENT_BUNDLES_BYTES_MAX / self.sharing;
         if !has_capacity {
             self.flush(batch_header, &**transport);
         }
@@ -334,7 +334,7 @@ impl PeerState {
     }
 
     /// How many unsent commits, and how many unsent bundles, are kept for this peer.
-    fn untold_max(&self) -> usize {
+    fn unsent_max(&self) -> usize {
         UNSENT_COMMITS_MAX / self.sharing
     }
 
@@ -402,7 +402,7 @@ impl PeerState {
         }
         let may_wait = |message: &Message| match message.body {
             Body::Prepare { .. } | Body::Accept { .. } => self.is_lagging,
-            _ => is_told_once(message),
+            _ => is_sent_once(message),
         };
         // Bundles are never held, nor is a report of patches that failed or of commits that were dropped.
         let is_urgent = std::mem::take(&mut self.is_urgent) || !self.bundles.is_empty() || self.patches.has_to_tell();
@@ -452,9 +452,9 @@ impl PeerState {
                 let all = batch.messages.len();
                 // Rounds that needed the dropped messages retry on their own timeout. Commits are kept until the queue
                 // has space. A peer that gets a commit pulls the record if it lacks it.
-                batch.messages = batch.messages.into_iter().map(without_record).filter(is_told_once).collect();
-                self.note_missed(batch.messages.len() > self.untold_max());
-                batch.messages.truncate(self.untold_max());
+                batch.messages = batch.messages.into_iter().map(without_record).filter(is_sent_once).collect();
+                self.note_missed(batch.messages.len() > self.unsent_max());
+                batch.messages.truncate(self.unsent_max());
                 let dropped = all - batch.messages.len();
                 self.dropped.increment(dropped as u64);
                 tracing::debug!(peer = %self.node, dropped, reason, "messages dropped");
@@ -485,7 +485,7 @@ pub(super) fn without_record(message: Message) -> Message {
 }
 
 /// Whether this is a commit, which is sent only once and which no peer requests again.
-fn is_told_once(message: &Message) -> bool {
+fn is_sent_once(message: &Message) -> bool {
     matches!(message.body, Body::Commit { .. })
 }
 
