@@ -57,11 +57,7 @@ pub(super) fn get(root: &Path, name: &str) -> Result<Option<Vec<u8>>, BackupErro
         Ok(_) => Ok(Some(object)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             // Without `backups/`, the whole share is probably unmounted, which must not be mistaken for one lost object.
-            if root.join("backups").is_dir() {
-                Ok(None)
-            } else {
-                Err(not_there(root))
-            }
+            if root.join("backups").is_dir() { Ok(None) } else { Err(not_there(root)) }
         }
         Err(error) if matches!(Errno::from_io_error(&error), Some(Errno::ACCESS | Errno::IO)) => {
             Err(BackupError::Withheld(failed("read", path, &error).to_string()))

@@ -228,19 +228,39 @@ fn event_ids_round_trip_and_malformed_ones_are_refused() {
 #[derive(Debug, Clone, Copy)]
 enum Step {
     /// A new version. If `unknown`, the ring is not given the key's previous version.
-    Write { at: (usize, usize), unknown: bool },
+    Write {
+        at: (usize, usize),
+        unknown: bool,
+    },
     /// The key's current version is chosen again, under a higher ballot.
-    Again { at: (usize, usize) },
+    Again {
+        at: (usize, usize),
+    },
     /// A frame arrives that is older than the key's current version.
-    Late { at: (usize, usize) },
+    Late {
+        at: (usize, usize),
+    },
     /// A new watcher, which tries to resume from an earlier event ID if `since` is set.
-    Watch { on: usize, prefixes: usize, since: Option<usize> },
-    Take { watcher: usize, events_max: usize },
+    Watch {
+        on: usize,
+        prefixes: usize,
+        since: Option<usize>,
+    },
+    Take {
+        watcher: usize,
+        events_max: usize,
+    },
     /// A watcher skips to the present, as it does when it takes a snapshot.
-    Begin { watcher: usize },
-    Leave { watcher: usize },
+    Begin {
+        watcher: usize,
+    },
+    Leave {
+        watcher: usize,
+    },
     /// Time passes, and the events of unwatched shards may be dropped.
-    Pass { seconds: u64 },
+    Pass {
+        seconds: u64,
+    },
 }
 
 fn step() -> impl Strategy<Value = Step> {

@@ -119,12 +119,7 @@ enum ForwardedItem {
     /// An ordinary command, as its arguments.
     Words(Arc<LineWords>),
     /// A script, named by its digest. Its text is sent only if the home asks for it.
-    Script {
-        digest: Bytes,
-        keys: Vec<Key>,
-        arguments: Vec<Bytes>,
-        is_read_only: bool,
-    },
+    Script { digest: Bytes, keys: Vec<Key>, arguments: Vec<Bytes>, is_read_only: bool },
     /// The reply to a command about the connection, which the origin has already computed.
     Answered(Bytes),
 }
