@@ -192,6 +192,7 @@ impl Load {
 
     /// The size estimate of a command whose keys hold `found` bytes on this node. Without a copy of the shard, their size is guessed.
     fn weight(&self, demand: Demand<'_>, found: usize) -> usize {
+        // The estimate is the larger of the bytes sent and the bytes stored, plus a cost per key if there are many keys.
         let found = if demand.keys.len() > 1 && is_heavy(found) { found.saturating_mul(BUNDLED_TIMES) } else { found };
         let of_keys = if demand.keys.len() > SMALL_KEYS_MAX { demand.keys.len() * KEY_COST_BYTES } else { 0 };
         of_keys
@@ -226,12 +227,14 @@ impl Load {
     /// The slow path of admission: estimates the size if `weight` is `None`, and waits for permits if the command is heavy.
     async fn wait(&self, demand: Demand<'_>, weight: Option<usize>, timeout: Duration) -> Result<LoadPermit, ApiError> {
         let _span = crate::traces::span("wait for room");
+        // `named` is the client's own deadline, if it gave a timeout. `patience` is the deadline for admission alone.
         let named = demand.timeout.map(|_| Deadline::after(&self.clock, timeout));
         // Keep a quarter of the client's timeout for the round: with less, even a healthy cluster would leave the outcome unknown.
         let patience = Deadline::after(&self.clock, if named.is_some() { timeout / 4 * 3 } else { self.timeout_max });
         let bytes = match weight {
             Some(bytes) => bytes,
             None => {
+                // Looking up a few sizes gets no more than the command's timeout. Many keys may use all the time for admission.
                 let within =
                     if demand.keys.len() > SMALL_KEYS_MAX { patience.within } else { timeout.min(patience.within) };
                 tokio::time::timeout(within, self.weigh(demand)).await.map_err(|_| unread(demand.shard, within))??

@@ -41,6 +41,7 @@ impl PipelineLimit {
     /// Whether a connection with `counted` commands beyond its free ones may start another.
     fn has_capacity(&self, counted: usize) -> bool {
         let max = self.commands.max();
+        // At the limit, only a connection below its guaranteed share may go on.
         self.commands.taken() < max || counted < max / SURE_PART / self.pipelines.taken().max(1)
     }
 }

@@ -113,6 +113,7 @@ impl WorkMemory {
         if let Some(most) = held.uses.get_mut(what as usize) {
             *most = bytes.max(*most);
         }
+        // Reserve the sum of the peaks of all uses, capped at the most that one request may reserve.
         let total = held.uses.into_iter().fold(0, usize::saturating_add).min(work.bounds.request_work);
         if held.lacks.is_none() && total > held.reserved {
             // A command that is becoming large must not overtake those in the queue.
@@ -160,6 +161,7 @@ impl WorkMemory {
         self.shrink_to(0);
         let bytes = bytes.min(work.bounds.request_work);
         let reserved = async {
+            // Large commands go one at a time, and only the first polls the pool. Small ones poll without queueing.
             let _queued = work.is_large(bytes).then(|| QueuedWork::new(work));
             let _permit = if work.is_large(bytes) { Some(work.queue.take(Some(org)).await) } else { None };
             let mut idle = Duration::ZERO;

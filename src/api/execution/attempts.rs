@@ -11,6 +11,10 @@
 //! to know.
 //!
 //! A write that times out is not retried, because it may have been applied. The caller must check rights and limits.
+//!
+//! The caller's loop is: take a `buffer`, `load` the keys, run the commands, and `settle` (try to commit). A running command cannot wait,
+//! so it returns a `Stop` if it lacks time, memory, a current list of keys, or pages (the rows that hold the parts of a large collection,
+//! whose key's row is the *head*). `provide` obtains what was lacking, and the loop starts again.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -189,7 +193,9 @@ impl Attempts<'_> {
             }
             Stop::NeedsMemory => self.wait_for_memory().await?,
             Stop::NeedsList => self.catch_up().await?,
+            // A collection has outgrown one value. Ask the cluster whether its protocol level allows pages.
             Stop::NeedsLevel if !self.deadline.left().is_zero() => self.service.ask_for_pages().await?,
+            // Prepare for the missing pages, then read the keys and heads from a quorum (by an empty transaction), so that both match.
             Stop::NeedsPages(missing) => {
                 let mut keys: Vec<_> = self.keys.iter().chain(&missing.heads).cloned().collect();
                 keys.sort_unstable();
@@ -215,6 +221,7 @@ impl Attempts<'_> {
         }
         let (service, org) = (self.service, self.copy.shard.org.clone());
         let mut permit = std::pin::pin!(service.wide_commands.take(Some(&org)));
+        // Try without waiting. `unconstrained` keeps tokio's cooperative scheduling from making a free permit look taken.
         self.wide_permit = tokio::task::unconstrained(&mut permit).now_or_never();
         if self.wide_permit.is_some() {
             return Ok(());
@@ -308,6 +315,7 @@ impl Attempts<'_> {
             return Err(given_up(self.made, &self.deadline));
         }
         self.made += 1;
+        // The first few lost rounds are returned to the caller, as the error `crowded_out`. Later ones are retried by the driver.
         let on_loss = if self.returns < RETURNS_MAX { OnLoss::Return } else { OnLoss::Retry };
         let (written, found) = match self.propose_in_time(transaction, &keys, on_loss).await {
             Err(why) if on_loss == OnLoss::Return && why == crowded_out().into() => {
@@ -317,6 +325,7 @@ impl Attempts<'_> {
             }
             proposed => proposed?,
         };
+        // Report the keys that were not at the version in the buffer: another writer got there first.
         let versions = found.iter().map(|(key, row)| (key, row.as_ref().map(|row| row.upd)));
         let overtaken = versions.filter(|(key, version)| buffer.version_before(key) != *version);
         let overtaken = overtaken.map(|(key, version)| (key.clone(), version)).collect();
@@ -363,6 +372,7 @@ impl Attempts<'_> {
         on_loss: OnLoss,
     ) -> Result<(Option<Ballot>, RowsByKey), ApiError> {
         let (service, shard) = (self.service, &self.copy.shard);
+        // A single key needs no transaction. If it is only read, the condition is checked here, against the row that the quorum returned.
         if let Some((key, update)) = single(&mut transaction, keys) {
             let (at, condition) = (Address { shard: shard.clone(), key: key.clone() }, update.condition.clone());
             let (version, row) = if update.is_read() {
@@ -389,6 +399,7 @@ impl Attempts<'_> {
         let transacted = service.transact_with(&mut self.load_permit, shard, transaction, left, on_loss);
         let transacted = Box::pin(transacted).await?;
         let version = version_of(&transacted.outcomes);
+        // There is one outcome for each operation of the branch that ran, in order.
         let rows = transacted.outcomes.into_iter().map(|outcome| outcome.before);
         Ok(if transacted.succeeded && !is_only_read {
             (Some(version), blind.into_iter().zip(rows).filter_map(|(key, row)| Some((key?, row))).collect())

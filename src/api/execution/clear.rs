@@ -37,6 +37,7 @@ impl Caller {
         }
     }
 
+    /// The work of `clear`. It counts in `deleted`, so that the count survives an error.
     async fn clear_counting(&self, shard: &ShardId, writes: Consistency, deleted: &mut u64) -> Result<(), ApiError> {
         let patience = Retries::of(self);
         while let Err(why) = self.catch_up(shard, writes).await {

@@ -5,6 +5,8 @@
 //! A page reads one snapshot of each shard, and so does a full list. The full list of one shard is streamed as it is read, however large it
 //! is. The full list of an org needs the rows of all shards before it knows its first key. So it is collected in memory, shard by shard,
 //! and its size is limited.
+//!
+//! The scans behind the Redis commands `KEYS`, `SCAN` and `RANDOMKEY` are here too.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -154,6 +156,7 @@ impl Service {
                 let _permit = self.org_list_permit().await?;
                 let shards = self.every_shard_of(org.clone()).await?.into_iter().filter(shows).collect();
                 let memory = self.pools.work.memory();
+                // The list's size is not known yet. Reserve twice its limit, and release the excess once it is collected.
                 memory.wait_for(2 * self.memory().transaction, &org, &self.deadline(self.timeout(None))).await?;
                 let listing = self.gather(shards, query, rows_max).await?;
                 memory.shrink_to(listing.bytes());
@@ -198,6 +201,7 @@ impl Service {
         let (deadline, memory) = (self.deadline(within), self.pools.work.memory());
         let walk = move |wanted: &Wanted| {
             let budget = Budget::until(deadline, wanted);
+            // `last` is the verdict on the latest key. An error in it (out of time or memory) ends the scan and is returned.
             let (mut keys, mut bytes, mut last) = (Vec::new(), 0, Ok(false));
             found.walk(&query, |item| {
                 last = is_wanted(&item.key, &budget);

@@ -6,6 +6,9 @@
 //!
 //! The change feed notifies a waiter when the key is deleted, and the waiter retries. On one node, the waiters for a lock try one at a time
 //! in FIFO order. Between nodes the order is random. A client that has disconnected does not get the lock.
+//!
+//! The key's value names the holder. The key's version is the holder's *token*: renewing and releasing are writes on the condition that the
+//! key still has that version, so a client whose lock has expired cannot disturb the next holder.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -63,6 +66,7 @@ impl Caller {
     ) -> Result<TakenLock, ApiError> {
         let began = self.monotonic();
         let left = || (began + wait).saturating_sub(self.monotonic());
+        // Join this node's queue for the lock, so that only one local waiter at a time sends writes.
         let place = self.lock_queues().join(at);
         // If the wait in the queue times out, the caller goes on regardless, and learns who holds the lock.
         let _turn = self.presence().unless_left(tokio::time::timeout(left(), place.queue.lock())).await?;
@@ -81,11 +85,13 @@ impl Caller {
             };
             let lease = self.lease(at, ttl)?;
             let change = Change::Put(holder.clone().expiring(Some(lease.expires)));
+            // Try to create the key. If the lock is taken, `held` is the holder's row.
             let mut held = match self.write_lock(at, Condition::Absent, change).await? {
                 Ok(token) if has_given_up() => return self.release_lock(at, token).await.and(Err(client_left())),
                 Ok(token) => return Ok(self.taken(token, lease, began)),
                 Err(held) => held,
             };
+            // Without time left there is no watch, so fail now. Otherwise wait for a release or the expiry, and try again.
             let Some(watch) = watch else { return Err(ApiError::LockHeld(self.holder(at, held.as_ref()))) };
             let freed = tokio::time::timeout(left(), self.freed(&watch, &at.key, &mut held));
             match self.presence().unless_left(freed).await? {
@@ -112,8 +118,10 @@ impl Caller {
             // The watch is by prefix, and other keys may begin with this one.
             for event in taken.events.into_iter().filter(|event| event.key == *key) {
                 match event.op {
+                    // Not newer than the row that is known already.
                     _ if event.upd <= row.upd => {}
                     Op::Del => return Ok(()),
+                    // Renewed, or taken by another client: wait for the new expiry.
                     Op::Put(value) => *row = Row { value, upd: event.upd },
                 }
             }

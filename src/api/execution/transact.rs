@@ -64,6 +64,7 @@ impl Service {
         let (memory, patience) =
             (self.pools.work.memory(), self.deadline(timeout.unwrap_or(self.config().timeout_max)));
         let mut load_permit = self.load.enter(demand(shard, &keys, &transaction, timeout)).await?;
+        // Reserve memory for the copies that replication makes, and for the rows. If either is lacking, wait and be admitted again.
         let held = memory.hold(MemoryUse::Agreement, AGREEMENT_COPIES.saturating_mul(load_permit.bytes()));
         // The permit's estimate counts stored rows several times, so divide to get the size of the rows themselves.
         match memory.hold(MemoryUse::Rows, load_permit.bytes() / BUNDLED_TIMES).and(held) {
@@ -141,6 +142,7 @@ impl Caller {
     }
 }
 
+/// Describes a transaction to admission control.
 fn demand<'a>(shard: &'a ShardId, keys: &'a [Key], transaction: &Transaction, timeout: Option<Duration>) -> Demand<'a> {
     let (bytes, writes) = (transaction.weight(), transaction.may_write());
     Demand { shard, keys, bytes, writes, consistency: Consistency::Quorum, timeout }

@@ -2,6 +2,10 @@
 //!
 //! Commands run on a [`TransactionBuffer`] in order, and each sees the writes of those before it. The buffer records which rows were read,
 //! so that its [`Transaction`] takes effect only if those are unchanged. The last command can be undone.
+//!
+//! The buffer also collects the commands' pub/sub messages, the bytes that they add (for quotas), and the *pages* that they write. Pages
+//! are the rows that hold the parts of a large collection. The key's own row is the *head*, and all its pages share an id, the
+//! *generation*.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
@@ -254,10 +258,12 @@ impl TransactionBuffer {
     /// The cell of a key. If `is_read`, the transaction depends on the key's original row from now on.
     fn cell(&mut self, key: &Key, is_read: bool) -> &mut Cell {
         let cell = self.cells.entry(key.clone()).or_default();
+        // On a command's first use of the key, save the cell for undoing.
         if cell.used_by != self.undo.command {
             self.undo.cells.push((key.clone(), cell.clone()));
             cell.used_by = self.undo.command;
         }
+        // Reading the buffer's own write does not depend on the original row.
         cell.is_read |= is_read && !cell.is_written;
         cell
     }
@@ -309,6 +315,7 @@ impl TransactionBuffer {
         let upd = Ballot(self.time);
         self.undo.has_added |= !self.undo.is_freeing;
         let cell = self.cell(key, true);
+        // If this is the key's first write, the replicas keep the stored expiry. Otherwise the earlier write has decided that.
         cell.keeps_expiry |= !cell.is_written;
         (cell.is_written, cell.written_by) = (true, cell.used_by);
         let is_sealed = cell.is_sealed;
@@ -414,6 +421,7 @@ impl TransactionBuffer {
         for (key, before) in &self.undo.cells {
             let Some(cell) = self.cells.get(key).filter(|cell| cell.written_by == self.undo.command) else { continue };
             effect.writes = true;
+            // A stored row counts in full, unless the command only moved data into a key that existed already.
             if cell.now.is_some() && !(only_moves && before.now.is_some()) {
                 *effect.growth.get_or_insert(0) += (key.as_str().len() + bytes_of(cell.now.as_ref())) as u64;
             }

@@ -123,6 +123,7 @@ impl<'a, S: AsyncWrite + Unpin> Tap<'a, S> {
         if self.refusal.is_some() {
             return true;
         }
+        // A request is in flight, so these bytes are a handler's response.
         if self.quiet_at != Some(self.traffic.begun()) {
             return false;
         }
@@ -130,6 +131,7 @@ impl<'a, S: AsyncWrite + Unpin> Tap<'a, S> {
         // The status follows the HTTP version, which is that of the previous request.
         let refusal = match own.split(' ').nth(1) {
             Some("400") => ApiError::Invalid("the head of the request cannot be read as HTTP/1.1".to_owned()),
+            // 431 means "head too large". If even the request line has not ended, it is the target that is too long.
             Some("431") if self.has_line => {
                 let (max, headers) = (super::HEAD_BYTES_MAX, super::HEADERS_MAX);
                 ApiError::TooLarge(format!(
@@ -211,6 +213,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Tap<'_, S> {
     /// hyper flushes once it has written all it had.
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         ready!(self.poll_unwritten(context))?;
+        // If all responses are now written, the next bytes read begin a new request head.
         let quiet_at = self.traffic.all_ended();
         if quiet_at != self.quiet_at {
             (self.quiet_at, self.has_line, self.head_bytes) = (quiet_at, false, 0);

@@ -87,6 +87,7 @@ pub(super) async fn handle(caller: Caller, request: Request) -> Result<Response,
         Some(timeout) => tokio::time::timeout(timeout, begin).await.map_err(|_| ApiError::Timeout(Written::No))??,
         None => begin.await?,
     };
+    // Each step waits for the next events and encodes them. The stream ends if the client leaves, or after an `error` event.
     let pieces = futures_util::stream::unfold(Some((watching, caller, shard)), |state| async {
         let (mut watching, caller, shard) = state?;
         let told = caller.presence().unless_left(watching.next()).await.ok()??;

@@ -1,5 +1,9 @@
 //! Wrappers around a connection's byte stream. They replay the bytes that were read to detect the dialect, buffer replies for a client that
 //! is still sending, drop a client that stops reading, and close gracefully.
+//!
+//! `GracefulStream` is the inner one, directly on the socket: it ends the input when the node stops. `Guarded` is the outer one, above TLS
+//! if there is any, and does the rest. Without its buffer, a client that sends a whole pipeline before it reads would deadlock with the
+//! node.
 
 use std::collections::VecDeque;
 use std::future::Future;
@@ -67,6 +71,7 @@ impl GracefulStream {
 
     /// Shuts down the input once the node is stopping.
     fn poll_stop(&mut self, context: &mut Context<'_>) {
+        // `is_deaf`: the node has shut the input down already.
         if !self.socket.is_deaf() && Pin::new(&mut self.stop).poll(context).is_ready() {
             self.socket.end_input();
         }
@@ -76,6 +81,7 @@ impl GracefulStream {
     pub(super) async fn peek_tcp(&mut self) -> io::Result<Option<u8>> {
         std::future::poll_fn(|context| {
             self.poll_stop(context);
+            // `Right` is TCP, and `Left` the Unix socket.
             let (ReadHalf::Right(reader), mut byte) = (&mut self.reader, [0]) else { return Poll::Ready(Ok(None)) };
             let count = ready!(reader.poll_peek(context, &mut ReadBuf::new(&mut byte)))?;
             Poll::Ready(Ok(byte.into_iter().take(count).next()))
@@ -140,6 +146,7 @@ impl Incoming for GracefulStream {
             if self.socket.poll_read_ready(context).is_pending() {
                 return false;
             }
+            // `FIONREAD` returns the number of unread bytes in the socket.
             let look = || match rustix::io::ioctl_fionread(&self.socket) {
                 Ok(1..) => Ok(()),
                 Ok(0) => Err(io::ErrorKind::WouldBlock.into()),
@@ -221,6 +228,7 @@ impl<S: AsyncRead + AsyncWrite + Incoming + Unpin> Guarded<S> {
         let is_sending = self.inner.poll_is_sending(context);
         self.backlog.set_sending(is_sending);
         let timers = [(&mut self.silence, self.timeouts.silence), (&mut self.unread, self.timeouts.unread)];
+        // Start the timers that are not running. Any progress in sending resets them.
         let is_over = timers.into_iter().any(|(timer, timeout)| {
             let timer = timer.get_or_insert_with(|| Box::pin(tokio::time::sleep(timeout)));
             timer.as_mut().poll(context).is_ready()
@@ -242,7 +250,8 @@ impl<S: AsyncRead + AsyncWrite + Incoming + Unpin> Guarded<S> {
         why
     }
 
-    /// Whether more may be queued.
+    /// Whether more may be queued: always within the allowance, and for a stuck client's final error (`is_over`). Otherwise only while the
+    /// client is still sending and no limit is reached.
     fn has_capacity(&self) -> bool {
         let has_capacity = || self.backlog.is_sending() && self.backlog.met().is_none();
         self.backlog.is_over() || self.backlog.queued() < ALLOWANCE_BYTES || has_capacity()
@@ -286,6 +295,7 @@ impl<S: AsyncRead + AsyncWrite + Incoming + Unpin> Guarded<S> {
         if !self.has_capacity() {
             return Poll::Pending;
         }
+        // `put` may reset the silence timer, so `wait` runs again afterwards to restart it.
         let put = self.put(bufs);
         self.wait(context)?;
         Poll::Ready(Ok(put))

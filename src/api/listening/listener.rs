@@ -1,5 +1,9 @@
 //! The listener for clients, on the Unix socket and the TCP port. It accepts and limits connections, detects the dialect of each (HTTP or
 //! RESP), and shuts them down gracefully.
+//!
+//! Each accepted connection takes a *slot*, one permit of the connection limit, and is served by its own task. Without a slot it gets a
+//! `BUSY` error in its dialect. A `SocketStream` is `Left` for the Unix socket and `Right` for TCP. The Unix accept loop also recreates the
+//! socket file if it is removed. At shutdown Redis clients are closed first, and HTTP clients last.
 
 use std::io;
 use std::net::{Shutdown, SocketAddr};
@@ -174,6 +178,7 @@ impl Server {
     /// connection, but not the errors of a stopping node. First, queue workers get no more jobs, and have `lame_duck` to finish theirs.
     pub(crate) async fn dismiss_redis_clients(&self, lame_duck: Duration, deadline: Duration) {
         let AcceptContext { shared, stop, not_http, .. } = &self.accept_context;
+        // Stop serving blocking pops. If any client takes jobs that way, give it time to finish its current one.
         if shared.withhold_jobs() {
             tokio::time::sleep(lame_duck).await;
         }
@@ -401,6 +406,7 @@ impl AcceptContext {
             return drop(tokio::time::timeout(REFUSAL_TIMEOUT, refuse(stream, dialect, why)).await);
         }
         let is_resp = dialect == Dialect::Resp;
+        // A Redis client waits until the starting node can serve it. An HTTP connection switches to the later of the two stop signals.
         if is_resp {
             self.stop.run_until_cancelled(self.service.warmed_up()).await;
         } else {
@@ -411,6 +417,7 @@ impl AcceptContext {
         let (input, again) = if is_resp { (first, Bytes::new()) } else { (BytesMut::new(), first.freeze()) };
         let backlog = self.replies.backlog();
         let mut guarded = Guarded::new(stream, again, Arc::clone(&backlog), READ_TIMEOUTS);
+        // Serve requests until the connection ends. `has_unread`: input may be left, which must be drained before closing.
         let has_unread = if is_resp {
             match resp::serve(&mut guarded, input, caller, self.shared, backlog).await {
                 resp::Ended::Killed => return,

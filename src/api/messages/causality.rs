@@ -40,6 +40,7 @@ impl KeyVersion {
     /// Whether local reads see this version. A failing file counts as yes, because reads will not be answered from it.
     async fn is_shown_by(&self, store: &Store) -> bool {
         let Self(shard, key, version) = self;
+        // `Ok(None)` means that the version is not known without waiting for the file. In that case read the row first, and ask again.
         let mut known = if store.has_to_wait(shard, || vec![key.clone()]) { Ok(None) } else { store.known(shard, key) };
         if matches!(known, Ok(None)) {
             known = store.read_ahead(shard, vec![key.clone()]).await.and_then(|()| store.known(shard, key));
@@ -97,7 +98,9 @@ impl RecentCommits {
     /// and is updated. `time` is the cluster's, in nanoseconds.
     pub(super) fn list(&self, org: &Org, listed: &mut u64, time: i64) -> Vec<KeyVersion> {
         let CommitRing { versions, count, pushed_out } = &*self.ring.lock();
+        // If the org's latest dropped commit was never sent, send it too. It stands for all earlier ones, which the peer got before it.
         let older = pushed_out.get(org).filter(|(place, _)| *place >= *listed).map(|(_, version)| version);
+        // The number of commits, of all orgs, since the previous call.
         let new = usize::try_from(count - std::mem::replace(listed, *count)).unwrap_or(usize::MAX);
         let is_due = |KeyVersion(shard, _, version): &&KeyVersion| {
             shard.org == *org && version.nanos() >= time.saturating_sub(nanos(AGE_MAX))

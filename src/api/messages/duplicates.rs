@@ -4,6 +4,10 @@
 //!
 //! A *path* is the peer that a copy arrives from: the publishing node itself, or a voter that forwards between observers. Every voter
 //! forwards, so an observer gets several copies.
+//!
+//! A *call* is one stream from a peer (`relay.rs`). A path that has just started, or has a new call, may begin in mid-sequence. Delivering
+//! its message 9 while 7 and 8 are in transit on an older path would make those two look like duplicates. So a forwarded copy from such a
+//! path is dropped as long as another path works, because that path will bring the same message in order.
 
 use std::time::Duration;
 
@@ -59,11 +63,13 @@ impl DuplicateFilter {
     pub(super) fn is_new(&mut self, now: Duration, peer: &NodeId, id: MessageId, org: &Org) -> bool {
         self.sweep(now);
         let MessageSource { delivered, at, paths } = self.sources.entry((id.origin, org.clone())).or_default();
+        // Take out this peer's previous entry, so that `paths` holds only the other paths.
         let before = paths.iter().position(|path| path.peer == *peer).map(|place| paths.swap_remove(place));
         // A path is in sync if it has brought nothing beyond what was delivered, so that its next message leaves no gap.
         let is_in_step = |path: &MessagePath| path.last <= *delivered;
         // A new path lacks the earlier messages, which may still be in transit on another path. The direct path never waits for them: it
         // starts when either end becomes a voter, and the voters then stop forwarding.
+        // So drop the copy if it was forwarded, does not continue an in-sync path, and another in-sync path was active recently.
         let leaves_gap = id.call != 0
             && !before.is_some_and(|path| path.call == id.call && is_in_step(&path))
             && paths.iter().any(|other| is_in_step(other) && now < other.at + WORKS_FOR);

@@ -1,5 +1,8 @@
 //! Holds one peer's messages until the commits before them are visible here (`causality.rs`). Each org has its own queue, so that its
 //! messages delay neither other orgs nor changes of subscriptions.
+//!
+//! A peer sends a `Commits` item, the versions that it wrote last, ahead of an org's messages. That item begins a *wait*, and the org's
+//! later items queue behind it. This file does no waiting itself: it returns `RelayStep`s, which the relay carries out.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -75,6 +78,7 @@ impl HeldMessages {
     /// Ends a wait, and releases its org's messages up to the next commits.
     pub(super) fn release(&mut self, wait: &CommitWait, steps: &mut Vec<RelayStep>) {
         let Some(mut queue) = self.by_org.remove(&wait.org) else { return };
+        // The ids differ from the start if this wait was cut short and a later one has begun. Then nothing is released.
         while queue.wait == wait.id {
             let Some((item, arrived)) = queue.items.pop_front() else { return };
             (queue.bytes, self.bytes) = (queue.bytes - item.weight(), self.bytes - item.weight());
@@ -94,6 +98,7 @@ impl HeldMessages {
         steps.push(RelayStep::Wait(CommitWait { org, versions, arrived, id: self.waits }));
     }
 
+    /// Removes the org's queue, which ends its wait, and returns its items.
     fn take(&mut self, org: &Org) -> impl Iterator<Item = (RelayItem, Duration)> + use<> {
         let queue = self.by_org.remove(org).unwrap_or_default();
         self.bytes -= queue.bytes;

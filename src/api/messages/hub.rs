@@ -2,6 +2,10 @@
 //!
 //! A *topic* is a channel or a pattern. Each local subscriber has a *mailbox*, and each peer a *send queue*, which the relay (`relay.rs`)
 //! streams to it. Methods that take a `Slice` add their CPU cost to it, so that the calling task knows when to yield.
+//!
+//! Observers are not connected to each other, so every voter forwards messages between them, and the receiver drops the duplicates. A
+//! *call* is the stream on which one peer's items arrive. A *mark* is a numbered item that the receiver confirms once it has processed all
+//! before it.
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -73,6 +77,7 @@ impl Hub {
         let found = routes.matching(&message.channel, slice)?;
         let (mut id, mut is_congested) = (self.last.lock(), false);
         id.number += 1;
+        // Queue the message for each peer that has subscribers, or forwards to some. `id` stays locked to keep one order in all queues.
         for (peer, send_queue) in &routes.send_queues {
             if let Some(deliveries) = routes.deliveries_through(peer, &found) {
                 is_congested |= send_queue.put_message(message.clone(), *id, deliveries);
@@ -248,6 +253,7 @@ impl Hub {
         let routes = self.routes.read();
         let Ok(found) = routes.matching(&message.channel, slice) else { return };
         // A message is never forwarded twice, as two nodes may each consider the other an observer.
+        // `id.call` is 0 only if the message comes straight from its publishing node.
         if id.call == 0 && routes.forwards_for(peer) {
             for (other, send_queue) in routes.observers().filter(|(other, _)| *other != peer) {
                 if let Some(deliveries) = routes.deliveries_at(other, &found) {
@@ -295,6 +301,7 @@ impl Hub {
         self.duplicates.lock().end_paths(peer);
         let (mut next, mut slice) = (Some(Bound::Unbounded), Slice::default());
         while let Some(from) = next {
+            // Collect one page of the peer's topics under the read lock, then set their counts to zero.
             let mut counted = Vec::new();
             next = self.visit(from.as_ref(), |_, (topic, audience)| {
                 for (of, counts) in [(CountOf::Peer, &audience.remote), (CountOf::OtherObservers, &audience.forwarded)]

@@ -67,6 +67,7 @@ async fn answer_calls(service: Arc<Service>, mut calls: mpsc::Receiver<Call>, ot
 /// Sends the peer its send queue in batches, until either end closes. This node's existing subscriptions are announced page by page in
 /// between.
 async fn stream(hub: &Hub, peer: &NodeId, send_queue: &Arc<PeerQueue>, answers: &mpsc::Sender<Bytes>) -> Option<()> {
+    // Where the next page of subscriptions to announce starts. `None` once all are announced.
     let mut unintroduced = Some(Bound::Unbounded);
     loop {
         if !send_queue.is_congested() {
@@ -135,8 +136,12 @@ struct StreamEnd {
 /// Processes the batches of one call until it has ended and no message is held any more. A *mark* is a numbered item that the peer wants
 /// confirmed once everything before it is processed.
 async fn listen(service: &Service, peer: &NodeId, mut answers: mpsc::Receiver<Result<Bytes, CallError>>) -> StreamEnd {
+    // `held` queues the messages that must not overtake earlier writes, and `waits` has the running waits for those writes. Each pass of
+    // the loop takes one event (a confirmation sent, a wait ended, a batch received), and carries out the `steps` that `held` yields for
+    // it.
     let (mut held, mut waits) = (HeldMessages::new(service.memory().peer_messages / 4), FuturesUnordered::new());
     let (mut slice, mut steps, mut end, mut is_open) = (Slice::default(), Vec::new(), StreamEnd::default(), true);
+    // The call's random number lets other observers notice that this stream was restarted. 0 is reserved for "not forwarded".
     let (hub, call) = (&service.messages, rand::random_range(1..=u32::MAX));
     // At most one mark is being confirmed at a time. Confirming the latest covers all that arrived meanwhile.
     let (mut confirming, mut mark) = (FuturesUnordered::new(), None);
@@ -154,6 +159,7 @@ async fn listen(service: &Service, peer: &NodeId, mut answers: mpsc::Receiver<Re
                     batch.into_iter().for_each(|item| held.push(item, now, &mut steps));
                     end.has_heard = true;
                 }
+                // The call has ended (`None`), or the answer is no batch, which is how a peer refuses the request.
                 other => (is_open, end.is_refused) = (false, other.is_some()),
             },
             else => return end,
@@ -177,6 +183,7 @@ async fn wait_for_commits(service: &Service, peer: &NodeId, wait: CommitWait) ->
     if tokio::time::timeout((wait.arrived + WAIT_MAX).saturating_sub(service.monotonic()), shown).await.is_err() {
         metrics::counter!(telemetry::PUBLISHED_EARLY).increment(1);
     }
+    // This voter forwards the peer's messages to other observers, which must wait for the same commits.
     if service.messages.forwards_for(peer) {
         service.messages.commits.adopt(&wait.versions, &*service.replicator);
     }

@@ -2,6 +2,10 @@
 //!
 //! Observers (members without a vote) are not connected to each other, so voters forward messages between them. A voter *overflows* if it
 //! lacks the memory to track all topics of its observers. The observers then send it every message.
+//!
+//! A *topic* is a channel or a pattern. Its `Audience` has the subscribers on this node (`local`), each peer's own count (`remote`), and
+//! each voter's count of the subscribers on other observers (`forwarded`). A send queue `is_current` if its peer is new enough to support
+//! forwarding.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -102,6 +106,7 @@ impl Routes {
 
     /// The subscribers on all nodes. Each voter counts all observers, also those that this node is connected to.
     pub(super) fn count(&self, audience: &Audience<Arc<Mailbox>>) -> usize {
+        // All voters report the same observers, so take the largest report, not the sum. A voter counts the observers itself.
         let forwarded = audience.forwarded.values().max().filter(|_| !self.is_voter).map_or(0, |count| *count as usize);
         // A peer's subscriptions may come before its call, without which it gets no message.
         let reached = self.voters.iter().filter(|voter| self.send_queues.contains_key(*voter));
@@ -130,6 +135,7 @@ impl Routes {
             .filter_map(|(_, audience)| audience.forwarded.values().max())
             .map(|count| *count as usize)
             .sum();
+        // An observer sends to every peer if other observers subscribe, or if an overflowing voter cannot tell whether they do.
         let is_forwarded = (forwarded > 0 || !self.overflowing.is_empty()) && !self.is_voter;
         let there = self.deliveries_at(peer, found);
         if is_forwarded { Some(there.unwrap_or(0) + forwarded) } else { there }
@@ -153,6 +159,7 @@ impl Routes {
         let audience = self.table.get(topic);
         let all = audience.map_or(0, |audience| self.on_observers(audience));
         for (peer, send_queue) in told {
+            // The subscribers on all observers but the peer itself. Zero if this node does not forward for the peer.
             let others = audience.filter(|_| self.forwards_for(peer)).map_or(0, |audience| all - audience.at(peer));
             send_queue.put(RelayItem::OtherObservers(topic.clone(), u32::try_from(others).unwrap_or(u32::MAX)));
         }

@@ -1,6 +1,10 @@
 //! The send queue of pub/sub traffic for one peer: messages and changes of subscriptions, in order.
 //!
 //! A *mark* is a numbered item that the peer confirms once it has processed everything before it.
+//!
+//! Back-pressure has three stages as the queue grows. First a publisher *flushes*: it queues a mark and waits for the confirmation. At the
+//! limit, messages are dropped. Far beyond it the queue is closed. Each message is preceded by the versions that this node has committed
+//! lately, so that the peer can keep the message from overtaking those writes.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -181,6 +185,7 @@ impl PeerQueue {
     pub(super) fn close(&self) {
         self.waiting.lock().is_closed = true;
         self.notifier.notify_one();
+        // End all flushes that are still waiting.
         self.confirm(u64::MAX);
     }
 

@@ -104,6 +104,7 @@ impl<C> TopicTable<C> {
             self.topics.remove(topic);
         }
         if topic.by == By::Pattern {
+            // The table has grown by one, shrunk by one, or kept its size.
             self.patterns = self.patterns + self.topics.len() - before;
         }
         local

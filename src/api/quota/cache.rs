@@ -99,16 +99,20 @@ impl CacheTask {
             let is_collected =
                 self.meets_all_replicas() && collection_due.is_none_or(|due| now < due + COLLECTION_TIMEOUT);
             let EvictionPlan { credit, evict_to } = pressure.relief(bound, found, is_collected, self.is_home(), now);
+            // While evictions free nothing, waiting would not help writers, so they get ample credit. That ends once no eviction is needed.
             stuck_until.take_if(|_| evict_to.is_none());
             throttle.set(if stuck_until.is_some() { bound } else { credit });
+            // Start an eviction if one is needed, none is running, and any back-off is over.
             if let Some(bytes) =
                 evict_to.filter(|_| eviction.is_empty() && stuck_until.is_none_or(|until| now >= until))
             {
                 eviction.spawn(Arc::clone(service).evict(shard.clone(), bytes));
             }
+            // The cache is active if its size has changed, or a useful eviction is running.
             if std::mem::replace(&mut last, found) != found || (!eviction.is_empty() && stuck_until.is_none()) {
                 changed = now;
             }
+            // Measure again when the eviction ends, when the credit is spent, or after the usual interval.
             tokio::select! {
                 biased;
                 Some(has_freed) = eviction.join_next() => {
@@ -121,6 +125,7 @@ impl CacheTask {
         Ok(())
     }
 
+    /// Whether this node is the cache's home. `peers.home` names only other nodes, and there are no `peers` without a cluster.
     fn is_home(&self) -> bool {
         self.service.peers.get().is_none_or(|peers| peers.home(&self.shard, |_| true).is_none())
     }

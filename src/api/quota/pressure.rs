@@ -7,6 +7,9 @@
 //! ```
 //!
 //! A cache is a shard that evicts keys at its size limit. Normally only its *home*, the reachable replica that ranks first for it, evicts.
+//!
+//! Eviction starts when the live keys pass 90 % of the limit, and goes down to 75 %. Writers get *credit*, the bytes that they may add
+//! before the next measurement. It is a part of the space left below 125 % of the limit, so they wait only if eviction cannot keep up.
 
 use std::time::Duration;
 
@@ -48,6 +51,7 @@ impl Pressure {
         let live = found.used_bytes.saturating_sub(found.tombstone_bytes);
         let is_full = live > bound / 10 * 9;
         let has_shrunk = live < std::mem::replace(&mut self.live_bytes, live);
+        // Shrinking restarts the timer: it shows that the home is evicting, so other nodes need not.
         self.full_since = is_full.then(|| self.full_since.filter(|_| !has_shrunk).unwrap_or(now));
         let is_due = self.full_since.is_some_and(|since| is_home || now >= since + HOME_TIMEOUT);
         let free = bound.saturating_add(bound / 4).saturating_sub(if is_collected { found.used_bytes } else { live });

@@ -33,6 +33,7 @@ pub(crate) async fn report_use(service: Arc<Service>, authorizer: Arc<Authorizer
             uses
         };
         let mut shown = service.quotas.uses.lock();
+        // A gauge cannot be removed, so set those of limits that no longer apply to zero.
         let is_gone = |old: &&LimitUse| !uses.iter().any(|new| (new.kind, &new.pattern) == (old.kind, &old.pattern));
         shown.iter().filter(is_gone).for_each(|old| old.show(0.0));
         uses.iter().for_each(|new| new.show(new.ratio()));
@@ -43,6 +44,7 @@ pub(crate) async fn report_use(service: Arc<Service>, authorizer: Arc<Authorizer
 
 /// The use of each limit by the fullest org or shard that it matches. `sizes` has the bytes of every shard.
 fn uses_of(orgs: &[OrgLimit], shards: &[ShardLimit], sizes: impl Iterator<Item = (u64, ShardId)>) -> Vec<LimitUse> {
+    // `by_org` has each org's total bytes, and its largest shard with that shard's bytes.
     let (mut all, mut by_org) = (Vec::new(), BTreeMap::<Org, (u64, (ShardId, u64))>::new());
     for (bytes, shard) in sizes {
         if let Some(ShardLimit { shard: pattern, bytes_max, evict }) = shard_limit_of(shards, &shard) {

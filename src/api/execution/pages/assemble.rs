@@ -2,6 +2,9 @@
 //!
 //! A paged collection is stored as a tree of pages, and its key's row is the *head* of the tree. Writers may replace pages while they are
 //! being read. So a reader asks the store to retain the replaced pages of that collection until it is done.
+//!
+//! A plain read (`Service::assemble`) starts again from a newer head if a page is gone. A transaction must return the very version that it
+//! read, so its `VersionAssembler` begins to retain pages before the transaction runs.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -121,6 +124,8 @@ impl Caller {
         // A caller that may not write is refused next.
         let taken =
             if self.may(Want::Write(shard)) { branches.map(|branch| taken_by(branch)) } else { Default::default() };
+        // `taken` has, for each branch, the keys that it reads and then overwrites. Their old pages must be retained, so wait briefly for
+        // the shard's file. Without such keys, use the file only if it is open.
         let copy = if service.replicator.has_copy(shard) && taken.iter().any(|keys| !keys.is_empty()) {
             // If the file cannot be opened, the transaction itself reports the error.
             tokio::time::timeout(COPY_WAIT_MAX, service.find(shard)).await.ok().and_then(Result::ok).flatten()
@@ -131,6 +136,7 @@ impl Caller {
         // The pages of further keys are retained only from the end of the transaction.
         let first = branches.into_iter().flatten().take(SMALL_KEYS_MAX).filter(|(_, change)| *change == Change::Read);
         assembler.keep_all(&copy, first.map(|(key, _)| key).collect()).await;
+        // Only one branch runs, so the larger one must fit into the memory for retained pages.
         let mut taken_bytes = 0;
         for keys in taken {
             taken_bytes = taken_bytes.max(assembler.keep_all(&copy, keys).await);

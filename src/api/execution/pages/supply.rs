@@ -100,6 +100,7 @@ impl PageSupply {
         }
         let value = |bytes: Bytes| Value::from(bytes).of_kind(kind);
         if form.wants_pages(kind, value_bytes_max) {
+            // If the cluster refuses pages, the collection stays a single value for as long as it fits.
             match self.permission().ok_or(Stop::NeedsLevel)? {
                 Ok(()) => budget.pay(8 * form.weight())?,
                 Err(_) if form.weight() <= value_bytes_max => return Ok((value(form.bytes().clone()), None)),
@@ -179,6 +180,7 @@ impl PageSupply {
         missing: MissingPages,
         deadline: &Deadline,
     ) -> Result<(), ApiError> {
+        // A quorum lacked this page version, yet a head read since still names it. So it was not replaced, but lost.
         if missing.pages.iter().any(|page| self.gone.contains(page)) {
             let detail = "a page of this collection is lost on all replicas, as can happen through `cluster recover`; nothing was \
                           written: delete the key, or restore it from a backup";
@@ -190,6 +192,7 @@ impl PageSupply {
         }
         self.refills += 1;
         missing.pages.iter().for_each(|page| self.keep_replaced(page.life));
+        // Keep the shard's file open for the next attempt. Only the first retry waits for it to be opened or fetched.
         if self.refills == 1 {
             let found = tokio::time::timeout(COPY_WAIT_MAX, self.service.find(&self.shard)).await;
             self.held = found.ok().and_then(Result::ok).flatten();

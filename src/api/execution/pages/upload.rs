@@ -84,12 +84,15 @@ impl Service {
     ) -> Result<usize, ApiError> {
         let (mut pages, deadline) = (self.pages_for_all(&upload.shard), self.deadline(self.config().timeout_max));
         while !deadline.left().is_zero() {
+            // Read the upload so far, compute the append on another thread, and commit it if the upload is unchanged. Otherwise start
+            // again.
             let (key, staged) = (upload.at().key, self.staged(upload).await?);
 
             let buffer = self.buffer_of(staged.map(|row| (key.clone(), row)));
             let (supply, portion) = (Arc::clone(&pages), portion.clone());
             let work = move |budget: &Budget| extend(buffer, &key, offset, &portion, &supply, budget);
             match self.compute(&upload.shard.org, &deadline, work).await {
+                // The client has repeated its last chunk, which is stored already.
                 Ok((None, length)) => return Ok(length),
                 Ok((Some(transaction), length)) => {
                     // The transaction reserves its own memory, and would wait for this reservation.
@@ -121,6 +124,7 @@ impl Service {
             )));
         }
         let (from, value) = (upload.at().key, value.expiring(None));
+        // The buffer serves only to produce the anchor, the row that ties the collection's pages to their new key.
         let mut buffer = self.buffer_of(None);
         buffer.put(&to.key, Some(value.clone()));
         let put =
@@ -230,6 +234,7 @@ fn extend(
         }
         Some(staged) => {
             let before = Form::open(&staged, || Rc::clone(&reader) as Rc<dyn PageSource>).map_err(malformed)?;
+            // A missing page makes any result meaningless, so `reader.check` comes before each result is used.
             let is_repeated = is_repeated(before.clone(), offset, kind, &form);
             reader.check()?;
             if is_repeated? {
