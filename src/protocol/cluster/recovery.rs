@@ -1,5 +1,9 @@
-//! Recovery: the change of voters that gives up lost disks when some shards have no majority without them (docs/protocol.md,
-//! *Recovery*). Pure: no tokio, no I/O, no clocks, no randomness.
+//! Recovery: the change of voters that gives up lost disks when some shards have no majority without them (docs/protocol.md, *Recovery*).
+//! Pure: no tokio, no I/O, no clocks, no randomness.
+//!
+//! `without` begins a *joint* configuration, which names both the old and the new voters. Every new voter then compares its rows with every
+//! surviving old voter (`not_compared`), and `finish_without` leaves the new voters alone. Disks are given by their *slots*, their numbers
+//! in the member list. A node that returns with a new disk has a second slot, at first as an observer.
 
 use std::collections::BTreeSet;
 use std::fmt::Display;

@@ -36,18 +36,21 @@ pub struct WantedVoters<'a> {
 impl WantedVoters<'_> {
     /// The change that `me` should request, and how many nodes have precedence in requesting it.
     pub fn next_change(&self, me: &Member) -> Option<(VoterChange, usize)> {
+        // A node without a vote asks only for its own, and waits for no other node.
         if !self.membership.is_voter(me.replica()) {
             let add = VoterChange::Add(me.node.clone());
             return (self.wants(&me.node) && self.can_end(&add)).then_some((add, 0));
         }
+        // Any voter may request a removal. Wanted voters come first, then lower slots (member numbers), so that they do not all ask at
+        // once.
         let precedence = |voter: &Member| (!self.wants(&voter.node), voter.slot);
         let before =
             self.membership.voters().filter(|voter| self.is_there(voter) && precedence(voter) < precedence(me));
         Some((self.next_removal()?, before.count()))
     }
 
-    /// Whether `me` has to keep voting though it was told to stop. This can apply to a wanted pod too, if a rollout comes
-    /// with the scale-down.
+    /// Whether `me` has to keep voting though it was told to stop: a surplus voter remains, and either `me` is one, or a change is under
+    /// way or due that needs its vote. The latter applies to a wanted pod if a rollout comes with the scale-down.
     pub fn must_stay(&self, me: &Member) -> bool {
         self.membership.is_voter(me.replica())
             && self.surplus().next().is_some()
@@ -83,6 +86,7 @@ impl WantedVoters<'_> {
 
     /// Whether the change is possible, and enough voters are connected to finish it.
     fn can_end(&self, change: &VoterChange) -> bool {
+        // During a change the configuration is *joint*: each decision needs a majority of both the old and the new voters.
         let joint = self.membership.begin(change).ok().flatten();
         joint.is_some_and(|joint| joint.cannot_decide(|slot| self.connected.contains(&slot)).is_none())
     }

@@ -6,7 +6,9 @@
 //!                                          └ chosen, and issued here
 //! ```
 //!
-//! This needs no state but the row, so it works for every key that this node was the last to write.
+//! The Prepare exists to find records chosen at lower ballots. No other node can issue a ballot between b, this node's chosen record, and
+//! the next ballot of its own, so there is nothing to find. If another node has begun a later round, the Accept is refused as usual. This
+//! needs no state but the row, so it works for every key that this node was the last to write.
 
 use std::time::Duration;
 
@@ -24,17 +26,20 @@ impl Proposer {
         let updates = &self.keys.get(address)?.waiting;
         let only_reads = updates.iter().all(|pending| pending.update.is_read());
         let is_free = !only_reads && !self.transactions.is_busy(address);
+        // The record must be this node's own, and from after the last `begin_with_prepares`, which sets `direct_after`.
         if !is_free || !self.clock.is_own(held.ballot) || held.ballot <= self.direct_after {
             return None;
         }
+        // Take the first ballot after the record's that is of the kind for single-key rounds.
         let mut following = std::iter::successors(held.ballot.adjacent(), |ballot| ballot.adjacent());
         let next = following.find(|ballot| ballot.kind() == RoundKind::Single)?;
-        // A round's ballot must be above every version that it may write.
+        // A round's ballot must be above every version that it may write, and a local write brings a version of its own.
         let kept = updates.iter().filter_map(|pending| pending.update.kept_version()).max();
+        // The ballot carries about the time of the last write, so limit its age. Another limit applies while a replica is unreachable.
         let are_all_there = self.config.electorate.on(&address.shard).replicas.is_subset(&self.reachable);
         let age_max = if are_all_there { self.config.direct_age_max } else { self.config.direct_age_max_apart };
         let age = Duration::from_nanos(u64::try_from(now.wall.saturating_sub(next.nanos())).unwrap_or(0));
-        // The ballot's time is in the past, so the round would miss that a value has expired since.
+        // The round would judge expiry by that old time. So if a value involved has expired by now, use a Prepare with a fresh ballot.
         let time = self.clock.time(now.wall);
         let written = updates.iter().filter_map(|pending| pending.update.change.expires());
         let mut expiries = written.chain(held.op.value().and_then(Value::expires));

@@ -1,16 +1,11 @@
 //! Shards whose file this disk has lost: the acceptor's part in rule 13.
 //!
-//! ```text
-//!   the file fails ─► no vote on any of its keys, durably ─► a quorum of others refuses ≤ C, and has settled that
-//!                 ─► all that they have is here ─► votes again, above C
-//! ```
+//! The file held chosen records, some with this acceptor's vote. If the acceptor went on voting, a majority that includes it could miss
+//! such a record. Its promises and open votes survive, in memory and in the journal. So it recovers in three steps:
 //!
-//! Only the file's content is lost: records known to be chosen, some with this acceptor's vote. The acceptor's promises and open
-//! votes survive, in memory and in the journal.
-//!
-//! Until the rows are restored, every ballot of the shard counts as [refused](super::refusals), also after a restart.
-//!
-//! In the diagram, C is the node's ceiling when the file was lost: the highest ballot at which it may have voted.
+//! 1. `lose` durably [refuses](super::refusals) every ballot of the shard. It returns C, the highest ballot at which it may have voted.
+//! 2. A quorum of the other replicas refuses all ballots up to C and settles its open votes. This node then fetches their rows.
+//! 3. `regain` lowers the refusal to C, so the acceptor votes again above C.
 
 use std::collections::BTreeSet;
 
@@ -24,6 +19,7 @@ impl Acceptor {
     /// Stops voting in this shard. Other nodes may be notified once all appended entries are durable. Returns the highest ballot at
     /// which the acceptor may have voted before, or `None` if too many shards already have a refusal.
     pub fn lose(&mut self, shard: &ShardId) -> Option<Ballot> {
+        // The latest ceiling counts, even if its journal entry is not durable yet.
         let ceiling = self.ceilings_appended.back().map_or(self.ceiling, |(ceiling, _)| *ceiling);
         self.refuse_upto(shard, EVERY).then_some(ceiling)
     }

@@ -1,12 +1,14 @@
 //! Ballots that are refused permanently in a shard: the acceptor's part in garbage-collecting tombstones (rule 10).
 //!
-//! ```text
-//!   refuse ≤ G, durable ─► what is pending ≤ G is settled ─► every replica has all that was chosen ≤ G ─► floor := G, drop
-//! ```
+//! A tombstone keeps an older, delayed write from bringing a deleted key back. The tombstones up to a ballot G are dropped in four steps:
 //!
-//! Once every replica refuses all ballots up to G, nothing more can be chosen up to G. The replicas can then check whether
-//! each has everything that was chosen. A replica that does may answer "absent as of G" for a key without a record, and
-//! needs no tombstones up to G: any write that arrives late ranks below that answer.
+//! 1. Every replica durably refuses all ballots up to G, so that no more votes are given up to G.
+//! 2. Each settles its open votes up to G, so that whatever was chosen up to G is a row somewhere.
+//! 3. The replicas compare their rows, until each has everything that was chosen up to G.
+//! 4. Each sets its GC floor to G, and drops the tombstones.
+//!
+//! A replica then answers "absent as of G" for a key without a record, and any write that arrives late ranks below that answer. This file
+//! holds the refusals of step 1 and the check for step 2.
 //!
 //! A refusal survives restarts as a journal entry, until the shard's file has G as its GC floor, which refuses the same ballots. It works
 //! like a promise that was made to no proposer, and its only cost is that rounds which began before G fail.

@@ -65,6 +65,7 @@ impl VoteTally {
         {
             return None;
         }
+        // At equal ballots a record ranks above an absence. Votes at the highest ballot are of one record, so any may supply the value.
         let highest = self.votes.values().max_by_key(|vote| (vote.ballot(), matches!(vote, Vote::Record { .. })))?;
         let ballot = highest.ballot();
         let alike = || self.votes.values().filter(|vote| vote.ballot() == ballot);
@@ -122,6 +123,7 @@ impl Base {
     /// The next step of a round at `ballot` whose updates write nothing. Their answers are valid only once a record is chosen at
     /// or above both this base and `least`, and no earlier try can take effect any more.
     pub(super) fn without_write(&self, ballot: Ballot, least: Ballot, has_tried: bool) -> WithoutWrite {
+        // `is_old`: the base is chosen, but the caller needs a record chosen at `least` or above, so it has to be chosen once more.
         let is_old = self.proven && self.ballot < least;
         if self.proven && !is_old && !has_tried {
             return WithoutWrite::Answer;

@@ -39,6 +39,7 @@ impl Proposer {
         id: OpId,
         deadline: Duration,
     ) {
+        // A ballot of any other kind belongs to a bundle, which needs a round over several keys.
         if ballot.kind() != RoundKind::Single {
             return self.settle_bundle_of(now, voter, address, deadline);
         }

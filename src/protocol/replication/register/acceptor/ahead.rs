@@ -19,6 +19,7 @@ impl Acceptor {
         let pending = |address| self.keys.get(address).and_then(|state| state.pending.as_ref());
         let is_open =
             |(address, stored)| pending(address).is_some_and(|vote| !vote.chosen) || self.is_covered(address, stored);
+        // In order: the floor refuses the ballot; the floor is too far ahead; a key has an open vote; nothing else refuses the ballot.
         ballot <= self.floor
             && self.is_ahead(self.floor, now)
             && keys.clone().any(is_open)

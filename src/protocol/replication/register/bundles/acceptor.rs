@@ -1,6 +1,10 @@
 //! The acceptor's side of rounds over several keys (rule 14). It promises or accepts all keys of a *bundle*, the records of one
 //! transaction, or none. It keeps a *write intent* on each key, which blocks single-key rounds, until the bundle is *settled*: a majority
 //! has noted that it is chosen. In the code, a key with an intent is `covered`, and `lying` is an unsettled bundle.
+//!
+//! The handlers come first, in the order of a round: Read, Prepare, Accept, Learn. Each returns a `Sealed` answer, which may be sent only
+//! once the journal is durable up to a given position (an `Lsn`). Then follow settling, which turns a bundle into rows, and queries about
+//! the unsettled bundles. `stored` is always what the shard's file and overlay hold of each key, in the order of the keys.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -49,6 +53,7 @@ impl Acceptor {
         pending.map_or(Ballot::ZERO, |pending| pending.record.ballot)
     }
 
+    /// Collects the ballots that could block this bundle. Intents of the bundle itself, from an earlier round, do not count.
     fn barriers(&self, bundle: &Bundle, stored: &[Stored]) -> Barriers {
         let mut barriers = Barriers::default();
         for (key, stored) in bundle.keys().zip(stored) {
@@ -93,9 +98,12 @@ impl Acceptor {
             return Ok(refuse(ballot, Refusal::ClockAhead, Ballot::ZERO));
         }
         let addresses: Vec<Address> = keys.iter().map(|key| address(shard, key)).collect();
+        // First drop the intents that the key's row has caught up with, so that they are not reported.
         for (address, stored) in addresses.iter().zip(stored) {
             self.lift(address, stored.ballot());
         }
+        // The ballot must exceed all that is promised, accepted or refused on any key. The one exception is a node whose promise floor is
+        // far ahead of the clock: it still answers, so that its open votes can be settled.
         let effective = addresses.iter().zip(stored).map(|(address, stored)| self.effective(address, stored));
         let effective = effective.max().unwrap_or_default();
         if ballot > effective {
@@ -103,6 +111,8 @@ impl Acceptor {
         } else if !self.promises_below_floor(now, ballot, addresses.iter().zip(stored)) {
             return Ok(refuse(ballot, Refusal::Outbid, effective));
         }
+        // `cover` raises the ceiling on disk to at least the ballot, so that the promise survives a restart. `after` is the journal
+        // position that the answer waits for: that of the ceiling, and of every vote and intent that it reports.
         let mut after = self.cover(ballot, now);
         let (mut votes, mut bundles, mut told) = (Vec::with_capacity(keys.len()), Vec::new(), BTreeSet::new());
         for (address, stored) in addresses.iter().zip(stored) {
@@ -131,6 +141,7 @@ impl Acceptor {
             return Ok(refuse(ballot, Refusal::ClockAhead, Ballot::ZERO));
         }
         let known = self.bundles.by_id.get(&(bundle.shard.clone(), bundle.id)).cloned();
+        // A repeated Accept gets the same answer. Two different bundles at one ballot are a breach of the protocol.
         if let Some(known) = known.as_ref().filter(|known| known.bundle.ballot == ballot) {
             if known.bundle != bundle {
                 return Err(BrokenRule::TwoBundles { shard: bundle.shard, ballot });
@@ -158,6 +169,7 @@ impl Acceptor {
         if ballot < barriers.top() || ballot <= barriers.refused {
             return Ok(refuse(ballot, Refusal::Outbid, barriers.top()));
         }
+        // A replica that missed the Accept journals the bundle now. The answer waits until both the bundle and the note are durable.
         let known = self.bundles.by_id.get(&(shard.clone(), id)).filter(|known| known.bundle.ballot == ballot);
         let mut after = known.map_or(Lsn(0), |known| known.lsn);
         let noted = known.and_then(|known| known.noted);
@@ -218,8 +230,10 @@ impl Acceptor {
         let lying = self.bundles.remove(&bundle.shard, id).filter(|lying| lying.bundle.ballot >= bundle.ballot);
         // If this node has voted on the bundle again in a later round, use that round's copy.
         let (bundle, lsn) = lying.map_or((bundle, None), |lying| (lying.bundle, Some(lying.lsn)));
+        // Commit only the records that are newer than their key's row.
         let new = bundle.records.iter().zip(stored).filter(|(_, stored)| stored.ballot() < bundle.ballot);
         let new: Vec<_> = new.map(|(part, _)| part.clone()).collect();
+        // Whether the record, or a newer chosen one, is already waiting to be applied.
         let is_on_its_way = |(key, _): &(Key, Record)| {
             let pending = self.keys.get(&address(&bundle.shard, key)).and_then(|state| state.pending.as_ref());
             pending.is_some_and(|pending| pending.chosen && pending.record.ballot >= bundle.ballot)

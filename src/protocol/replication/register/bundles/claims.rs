@@ -42,7 +42,8 @@ pub struct Claims {
 }
 
 impl Claims {
-    /// Whether a Prepare of `ballot` has to be refused. Of two nodes that claim a key, the lower slot gets it on every acceptor.
+    /// Whether a Prepare of `ballot` has to be refused, because another round has claimed one of its keys. Every ballot includes its
+    /// proposer's *slot*, the node's number in the cluster. If two nodes claim a key, the lower slot wins on every acceptor.
     pub fn refuse(&self, shard: &ShardId, keys: &[Key], ballot: Ballot) -> bool {
         let outranks = |held: &Ballot| ballot.kind() == RoundKind::Claim && ballot.slot() <= held.slot();
         self.held.iter().any(|(held, claim)| !outranks(held) && claim.has_any(shard, keys))
@@ -64,6 +65,7 @@ impl Claims {
         if ballot.kind() != RoundKind::Claim || self.released.contains(&ballot) {
             return;
         }
+        // The acceptor has agreed to this round, so its claim replaces all earlier ones that share a key with it.
         self.held.retain(|_, claim| !claim.has_any(shard, &keys));
         if self.held.len() < CLAIMS_MAX {
             let (active_until, until) =

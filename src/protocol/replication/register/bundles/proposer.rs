@@ -1,7 +1,11 @@
-//! The proposer's side of rounds over several keys (rule 14). A round either runs a client's transaction or settles a bundle that was left
-//! unfinished. Its steps are Prepare, Accept and Learn; a read-only transaction tries a plain Read first.
+//! The proposer's side of rounds over several keys (rule 14). A round either runs a client's transaction or settles a *bundle*, the records
+//! of one transaction, that was left unfinished. A read-only transaction tries a plain Read first. Otherwise the steps are:
 //!
-//! A *try* is one evaluation of the transaction that was sent out for votes. The parent module explains the other terms.
+//! 1. Prepare: a majority promises, and reports each key's record (its *base*) and any unsettled bundle on it (a *write intent*).
+//! 2. Accept: it votes for such a bundle, if that may be chosen, or else for a *try*: one evaluation of the transaction on the bases.
+//! 3. Learn: it notes on disk that the bundle is chosen. The bundle is then *settled*, and its records become rows.
+//!
+//! A round that loses backs off and prepares again. A *heavy* round, one with messages of 1 MiB or more, gets longer timeouts.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -194,7 +198,7 @@ impl Proposer {
     pub fn on_bundle_message(&mut self, now: Now, voter: usize, message: BundleMessage) {
         let ballot = message.ballot();
         if let BundleBody::Refused { above, .. } = &message.body {
-            // As for a round of one key.
+            // Move the clock past the ballot that won, so that the next try is higher.
             let _ = self.clock.merge(*above, now.wall);
         }
         let Some(mut round) = self.transactions.running.remove(&ballot) else { return };
@@ -205,6 +209,7 @@ impl Proposer {
                 self.time_step(now, &mut round);
             }
         }
+        // A round that settles one replica's intent needs that replica's promise, in addition to a majority.
         let must_hear = match round.wanted.purpose {
             Purpose::Settle { must_hear } => must_hear.filter(|voter| round.electors.replicas.contains(voter)),
             Purpose::Client(_) => None,
@@ -247,6 +252,7 @@ impl Proposer {
                 if matches!(phase, BundlePhase::Reading(_)) {
                     return self.try_answer_read(now, ballot, round);
                 }
+                // A claiming round cannot finish without this replica, and its claim blocks other rounds, so it gives up the step at once.
                 let holds_up_others = round.load.claim.is_some() && must_hear == Some(voter);
                 if must_hear == Some(voter) && voter != self.config.me && is_preparing {
                     // Either that replica has no open vote any more, or it will ask again.
@@ -255,6 +261,7 @@ impl Proposer {
                 if !round.may_succeed() || holds_up_others {
                     return self.on_step_refused(now, ballot, round, why, above);
                 }
+                // The others may still form a majority, but one of them may be dead: shorten the wait for them.
                 if !round.load.is_heavy() && !round.may_claim() {
                     round.step_deadline = round
                         .step_deadline
@@ -301,6 +308,7 @@ impl Proposer {
             let transacted = self.evaluate(&round, &bases, ballot);
             return self.answer_from(now, &round, &bases, transacted);
         }
+        // No agreement yet. Wait for the remaining answers; with all of them in, read again, and in the end fall back to a Prepare.
         if !round.asked.iter().all(|voter| held.contains_key(voter) || round.refused.contains(voter)) {
             self.transactions.running.insert(ballot, round);
         } else if round.retries + 1 < READS_MAX {
@@ -330,12 +338,14 @@ impl Proposer {
         let BundlePhase::Preparing(promises) = &round.phase else { return };
         let quorums = &round.electors.quorums;
         match resolve(&round.keys, promises, quorums) {
+            // An open bundle has keys that were not prepared: prepare again with them, if they fit into one round.
             Some(Resolved::Wider { all, latest })
                 if all.len() <= self.transactions.width_for(&round.wanted, latest.records.len()) =>
             {
                 round.keys = all.into_iter().collect();
                 self.prepare_all(now, round);
             }
+            // A bundle may be chosen, so it is completed first. If it is this round's own try, settling it answers the client.
             Some(Resolved::Complete(found, base_state)) => {
                 let bases = self.adopt_base_state(&round, base_state);
                 if let Some(transacted) = round.resolve_earlier_tries(&bases) {
@@ -404,6 +414,7 @@ impl Proposer {
     fn decide_on(&mut self, now: Now, ballot: Ballot, mut round: BundleRound, base_state: BaseState) {
         let (is_certain, is_snapshot) = (base_state.is_certain, base_state.is_snapshot);
         let bases = self.adopt_base_state(&round, base_state);
+        // If an earlier try may or may not have taken effect, evaluating again could apply the transaction twice.
         let fate = round.fate(&bases);
         if let BundleOutcome::Unknown = fate {
             return self.end(now, &round, Some(Decision::Timeout));
@@ -427,9 +438,12 @@ impl Proposer {
             is_certain && (is_snapshot || took_effect || matches!(round.wanted.purpose, Purpose::Settle { .. }));
         let is_settled = round.tries.is_empty() || took_effect;
         let is_clear = round.wanted.clears.is_none_or(|bundle| bases.values().all(|base| base.ballot >= bundle));
+        // Answer without a vote only if nothing needs writing: no change, no uncertain base, no open try, no intent left to supersede
+        // (`is_clear`), and no expired value to delete.
         if writes.is_empty() && is_certain && is_settled && is_clear && !has_expired {
             return self.answer_from(now, &round, &bases, transacted);
         }
+        // Otherwise every key gets a record. A key that was only read keeps its value and version, so the vote also confirms the read.
         let record = |(key, base): (Key, Base)| {
             let written = writes.remove(&key).or_else(|| base.has_expired(ballot).then_some(Op::Del));
             let (upd, op) = match (written, &base.record) {
@@ -518,6 +532,7 @@ impl Proposer {
                 self.actions.push(Action::Transacted(id, Decision::Reject(why)));
             }
         }
+        // A running round is over at its deadline, or if it lost its quorum before any try. After a try, the outcome is unknown: a timeout.
         let is_over = |round: &BundleRound| is_late(&round.wanted) || round.tries.is_empty() && round.lost.is_some();
         let is_due = |round: &BundleRound| round.step_deadline <= now.monotonic || is_over(round);
         let due: Vec<Ballot> =

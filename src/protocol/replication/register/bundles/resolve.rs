@@ -1,5 +1,9 @@
-//! Interprets a majority's answers to a Prepare or Read of several keys (rule 14): what each key holds, and whether an unsettled
-//! bundle has to be completed before the proposer may evaluate its transaction.
+//! Interprets a majority's answers to a Prepare or Read of several keys (rule 14): what each key holds, and whether an unsettled bundle has
+//! to be completed before the proposer may evaluate its transaction.
+//!
+//! A replica reports two things: each key's own record, and the *write intents* on the keys, which are bundles that it has accepted and
+//! that are not settled. The highest own record of a key is its *base*. A bundle above the bases may have been chosen, so it is completed
+//! first, unless something newer on one of its keys has superseded it. `snapshot` handles a Read, and `resolve` a Prepare.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,6 +31,7 @@ pub(super) fn snapshot(
     held: &BTreeMap<usize, Vec<Vote>>,
     quorums: &Quorums,
 ) -> Option<BTreeMap<Key, Base>> {
+    // Keep the replicas that have no open vote on any key, then look for a list of records that a quorum of them shares.
     let told = |votes: &[Vote]| votes.iter().map(chosen).collect::<Option<Vec<_>>>();
     let told: BTreeMap<usize, _> = held.iter().filter_map(|(voter, votes)| Some((*voter, told(votes)?))).collect();
     let agreed = told.values().find(|one| quorums.is_met(|voter| told.get(&voter) == Some(one)))?;
@@ -54,6 +59,7 @@ fn chosen(vote: &Vote) -> Option<(Ballot, bool)> {
 /// opposite order.
 fn is_of_one_moment(keys: &[Key], promises: &BTreeMap<usize, Promise>) -> bool {
     let told = |promise: &Promise| -> Option<Vec<(Ballot, bool)>> {
+        // What one replica knew to be chosen on each key: a bundle noted as chosen, if that is newer, or else the key's own record.
         let known = latest_on(promise.bundles.iter().filter(|(_, is_known)| *is_known).map(|(bundle, _)| bundle));
         let told = |(key, vote): (&Key, &Vote)| {
             let known = known.get(key).copied().filter(|ballot| *ballot > vote.ballot());
@@ -116,12 +122,14 @@ struct Reports<'a> {
 
 /// Decides the next step from a majority's promises on `keys`. Returns `None` if no replica sent a value that is needed.
 pub(super) fn resolve(keys: &[Key], promises: &BTreeMap<usize, Promise>, quorums: &Quorums) -> Option<Resolved> {
+    // Step 1: find each key's base, leaving intents aside.
     let mut bases = BTreeMap::new();
     for (place, key) in keys.iter().enumerate() {
         let votes = promises.iter().filter_map(|(voter, promise)| Some((*voter, promise.votes.get(place)?.clone())));
         let tally = VoteTally { votes: votes.collect(), refused: BTreeMap::new() };
         bases.insert(key.clone(), tally.base(quorums, None, None)?);
     }
+    // Step 2: find the bundles that may still be open. To complete one, the round needs promises on all of that bundle's keys.
     let told = told(promises);
     // A bundle that is not above the record of any of its keys was settled or superseded long ago.
     let is_above = |bundle: &Bundle| bundle.keys().any(|key| bases.get(key).is_some_and(|b| b.ballot < bundle.ballot));
@@ -138,11 +146,12 @@ pub(super) fn resolve(keys: &[Key], promises: &BTreeMap<usize, Promise>, quorums
         return Some(Resolved::Wider { all, latest: wider.clone() });
     }
     let is_absent = |key: &Key| bases.get(key).is_some_and(|base| base.record.is_none());
-    // `open`: the latest bundle that has to be completed. `took`: those that took effect. `overwritten`: keys whose newer row a replica
-    // lacks. `has_dead`: an intent remains that only a new write removes.
+    // Step 3: classify each bundle, latest first. `open`: the latest that has to be completed. `took`: those that took effect.
+    // `overwritten`: keys whose newer row a replica lacks. `has_dead`: an intent remains that only a new write removes.
     let (mut open, mut took, mut overwritten, mut has_dead) = (None, Vec::new(), Vec::new(), false);
     for Reports { bundle, is_known } in &told {
         match (is_above(bundle), is_passed(bundle), is_known) {
+            // Newer than a base, and not superseded: it may be chosen.
             (true, false, _) => open = open.or(Some(*bundle)),
             // Something was built on the bundle, or its records are rows on some replica. So a majority has noted it.
             (_, _, true) => took.push((*bundle).clone()),
@@ -157,11 +166,12 @@ pub(super) fn resolve(keys: &[Key], promises: &BTreeMap<usize, Promise>, quorums
     }
     let open = open.cloned();
     for key in overwritten {
-        // Announce the newer row: one replica has it, but the replica that reported the bundle does not.
+        // The replica that reported the bundle lacks the newer row. A base that is not `flagged` as known to be chosen gets announced.
         if let Some(base) = bases.get_mut(key) {
             base.flagged = false;
         }
     }
+    // Step 4: the records of bundles that took effect replace older bases. They are certainly chosen (`proven`).
     for (key, record) in took.iter().flat_map(|bundle| &bundle.records) {
         if let Some(base) = bases.get_mut(key).filter(|base| base.ballot < record.ballot) {
             *base = Base {

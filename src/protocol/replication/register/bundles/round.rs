@@ -1,8 +1,10 @@
-//! The state of a proposer's rounds over several keys: each round's transaction, its current phase, and what is known
-//! of its earlier tries. `proposer.rs` beside this file drives the rounds.
+//! The state of a proposer's rounds over several keys: each round's transaction, its current phase, and what is known of its earlier tries.
+//! `proposer.rs` beside this file drives the rounds.
 //!
-//! A *try* is one evaluation of the transaction, sent out for votes as a *bundle* of records. A retry learns what became of it from the
-//! *lineages* of its keys' records: the ballots that they were built on.
+//! A *try* is one evaluation of the transaction, sent out for votes as a *bundle* of records. A try that got too few votes may still be
+//! completed by another node, so a retry must find out what became of it, or the transaction could take effect twice. It looks at each
+//! key's *base*, the highest record that a majority reports, and at that record's *lineage*, the ballots that it was built on. The base
+//! either descends from the try, or has bypassed it, or its lineage is too short to tell (`Descent`).
 
 use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
 use std::sync::Arc;
@@ -195,7 +197,7 @@ impl Payload {
         self.bytes >= HEAVY_BYTES
     }
 
-    /// How much longer than usual a step may take.
+    /// How much longer than usual a step may take: the transfer time of its bytes, doubled for each timeout so far, up to 64 times.
     pub(super) fn patience(&self) -> Duration {
         journey(self.bytes) * (1 << self.timeouts.min(6))
     }
@@ -260,9 +262,11 @@ impl BundleAttempt {
                 Descent::Bypassed
             };
         };
+        // The record's version is the try's id, so the try itself wrote this value.
         if self.ballots.first() == Some(upd) {
             return Descent::Descends;
         }
+        // Otherwise look in the lineage for each ballot of the try. One match proves descent; "bypassed" needs that verdict for all.
         let before = self.ballots.iter().filter(|ballot| **ballot <= base.ballot);
         let told: Vec<_> = before.map(|ballot| base.lineage.descent(base.ballot, *ballot)).collect();
         let tells = |descent| told.contains(&descent).then_some(descent);
@@ -316,6 +320,7 @@ impl BundleRound {
             if told.contains(&Descent::Descends) {
                 return BundleOutcome::TookEffect(index);
             }
+            // No base descends from the try. One that bypasses it proves that it failed; otherwise use what was noted earlier, if anything.
             match one.took_effect {
                 _ if told.contains(&Descent::Bypassed) => {}
                 Some(true) => return BundleOutcome::TookEffect(index),

@@ -1,4 +1,5 @@
-//! When a round over several keys times out, backs off and gives up its claim. These are hints: safety rests on none of them.
+//! When a round over several keys times out, backs off and gives up its *claim*: a reservation of its keys on the acceptors, which keeps
+//! rivals from outbidding a large round. These are hints: safety rests on none of them.
 
 use std::time::Duration;
 
@@ -42,6 +43,8 @@ impl Proposer {
         round.phase = BundlePhase::BackingOff;
         self.release_claim(round);
         let (step_time, least) = (self.transactions.step_time, self.config.back_off);
+        // The wait is a fixed part, `shortest`, plus a random part of up to `longest`. `step_time` is the measured time of one step.
+        // `OnLoss::Return` means that a losing transaction goes back to its caller, which can forward it to the keys' home.
         let (shortest, longest) = match round.wanted.on_loss {
             OnLoss::Return if round.tries.is_empty() => (Duration::ZERO, least),
             // The winner completes or supersedes this round's try, and the keys are about to get a home.
@@ -58,7 +61,7 @@ impl Proposer {
     }
 }
 
-/// The messages that release the round's claims on the acceptors, if it has any.
+/// The messages that release the round's claims on the acceptors, if it has any. A `Refused` from a round's own proposer means that.
 pub(super) fn end_of_claim(round: &BundleRound) -> impl Iterator<Item = Action> {
     round.load.outbid_claim.into_iter().chain(round.load.claim).map(|ballot| {
         let body = BundleBody::Refused { ballot, above: Ballot::ZERO, why: Refusal::Outbid };

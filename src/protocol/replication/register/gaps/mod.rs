@@ -45,6 +45,7 @@ impl Gap {
         }
         // The copy has all that was chosen up to its floor (rule 10).
         let here = stored.ballot().max(stored.floor);
+        // Walk back from the record to the local row. Each bundle on the way was skipped here, so its other keys may lack it.
         for ballot in record.history() {
             if ballot <= here {
                 return gap;
@@ -53,6 +54,7 @@ impl Gap {
                 gap.named.insert(ballot);
             }
         }
+        // The lineage ended before it reached the local row.
         Self::unknown()
     }
 

@@ -1,12 +1,10 @@
-//! The model of a change of voters: epochs 1 (old), 2 (joint) and 3 (new), as in docs/protocol.md. The register that holds the
-//! configuration is not modelled: an epoch is simply published, and each node learns of it at an arbitrary time.
+//! The model of a change of voters. In epoch 1 the old voters decide, and in epoch 3 the new ones. Epoch 2 is *joint*: a decision needs a
+//! majority of both. The register that holds the configuration is not modelled: an epoch is simply published, and each node installs it at
+//! an arbitrary time. Sets of nodes are bit masks.
 //!
-//! ```text
-//!   publish 2 ─► every node installs it when it does ─► what it had voted for before is settled ─► compare ─► publish 3
-//! ```
-//!
-//! Before epoch 3 is published, each of a majority of the new voters has compared rows with a majority of the old ones. A
-//! pair compares only after both have installed epoch 2, and the old voter has no open vote from epoch 1.
+//! Epoch 3 is safe once the new voters have all that was chosen in epoch 1. So before it is published, each of a majority of the new voters
+//! compares rows with a majority of the old ones. A pair compares only after both have installed epoch 2, and the old voter has no open
+//! vote from epoch 1. Each `Fault` here leaves out one of these conditions on purpose, for the model check to catch.
 
 use std::sync::Arc;
 

@@ -1,14 +1,12 @@
-//! The model of garbage collection of tombstones (rule 10). One driver takes these steps in order, and may stop for good at any point:
+//! The model of garbage collection of tombstones (rule 10). "Floor" here is always the *GC floor*, G: the ballot up to which tombstones are
+//! dropped. One driver takes these steps in order, one replica at a time, and may stop for good at any point:
 //!
-//! ```text
-//!   begin at G ─► each replica refuses ≤ G, durably, and settles ─► look at each ─► all alike? ─► each raises its floor to G
-//!                                                                     └──── no: look again ◄──┘
-//! ```
+//! 1. `Refusing`: each replica durably refuses all ballots up to G and settles its open votes, so nothing more is chosen up to G.
+//! 2. `Looking`: the driver reads each replica's row up to G. If two differ, a replica has missed a write, and the reading starts over.
+//! 3. `Raising`: each replica raises its floor to G, and drops its tombstone. No replica has an older value that could come back.
 //!
-//! The replicas are read one by one, and anything may happen in between. A replica whose floor is behind another's adopts
-//! the higher floor in a separate step, without the driver.
-//!
-//! "Floor" here is always the *GC floor*, G: the ballot up to which tombstones are dropped.
+//! Anything may happen between two steps. A replica whose floor is behind another's adopts the higher floor in a separate step, without the
+//! driver. Each `Fault` here breaks one of these rules on purpose, for the model check to catch.
 
 use std::rc::Rc;
 
@@ -194,6 +192,7 @@ impl World {
     }
 }
 
+/// Only with the fault `DropOnceChosen`: whether node `n` has a tombstone that it may drop at once, without any floor.
 fn can_drop_once_chosen(world: &World, n: usize) -> bool {
     world.scenario.fault == Some(Fault::DropOnceChosen) && world.nodes[n].row().is_some_and(|row| row.op == Op::Del)
 }

@@ -1,8 +1,8 @@
 //! The model of a disk that loses its shard's file, and restores the content from other replicas (rule 13).
 //!
-//! ```text
-//!   the file goes ─► no votes ─► one replica after the other has settled what it had accepted, and tells its row ─► votes again
-//! ```
+//! After `Step::Lose` the node stops voting. In each `Step::Regain`, one other replica that has no open vote sends it its row. Once a
+//! quorum has done so and the rows are on disk, `Step::Resume` lets it vote again. Each `Fault` here leaves out one of these conditions on
+//! purpose, and the model check must then find a violation.
 
 use super::change;
 use super::faults::Fault;
@@ -77,6 +77,7 @@ impl World {
     /// Whether a quorum without this node has sent all its rows, and those are on disk.
     fn may_vote_again(&self, n: usize, lost: &Lost) -> bool {
         let fault = self.scenario.fault;
+        // With this fault the node counts itself towards the quorum, although it has lost its rows.
         let itself = if fault == Some(Fault::RegainedFromOne) { 1 << n } else { 0 };
         let quorums = change::quorums(&self.scenario, self.nodes[n].installed.epoch);
         let is_durable = self.nodes[n].unsynced.is_empty() || fault == Some(Fault::RegainedUnsynced);

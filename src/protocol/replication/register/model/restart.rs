@@ -19,6 +19,7 @@ impl World {
         if scenario.restarts_ahead {
             node.disk.ceiling = Ballot(WALL + AHEAD_OF_TIME);
         }
+        // Rebuild the acceptor, the proposer and the rows from what the journal had made durable.
         let ceiling = node.disk.ceiling;
         let recovered = node.disk.clone().finish(Ballot::ZERO);
         let restored = faults::restored(scenario.fault, recovered.restored);
@@ -26,6 +27,7 @@ impl World {
         node.installed.inherited = node.disk.pending.values().map(|record| record.ballot).max();
         node.proposer.set_electorate(node.now(), change::quorums(&scenario, node.installed.epoch));
         node.stored = recovered.chosen.into_iter().map(|(address, record)| (address, row_of(record))).collect();
+        // Tombstones up to the GC floor were collected, and a replay does not bring them back.
         let floor = node.gc_floor;
         node.stored.retain(|_, row| row.op != Op::Del || row.ballot > floor);
         (node.sealed, node.lsn) = (SealedQueue::default(), Lsn(0));
