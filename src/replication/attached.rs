@@ -1,4 +1,10 @@
-//! The state that replication attaches to a store: its replicator, and the version counters for writes that are decided without peers.
+//! Lets a `Store` hold its replicator, the object that decides every write, and adds the methods that set and get it.
+//!
+//! `store` is a lower layer than `replication`, so it cannot have a field of type `Replicator`. Instead each store has one untyped slot,
+//! its *attachment*, which all its shards share. This file defines what goes into that slot. `attachment().get::<Attached>()` returns it,
+//! and creates an empty one on first use.
+//!
+//! The slot also holds the counters with which `local.rs`, the replicator of a store without peers, numbers its writes.
 
 use std::sync::Arc;
 
@@ -8,31 +14,37 @@ use super::Replicator;
 use crate::clock::HybridClock;
 use crate::store::{Shard, Store};
 
+/// What replication keeps in a store's attachment slot.
 #[derive(Default)]
 pub(super) struct Attached {
+    /// `None` until `Store::with_replicator` is called.
     replicator: RwLock<Option<Arc<dyn Replicator>>>,
-    /// Locked from the read of a row until its frame is committed. `None` before the first such write.
+    /// Used only by `local.rs`, and `None` until its first write. It holds this lock from reading a row until the new value is committed,
+    /// so the lock also makes its writes run one at a time.
     pub(super) counters: Mutex<Option<Counters>>,
 }
 
-/// The sources of versions and of frame sequence numbers.
+/// Numbers the writes of a store without peers. In a cluster, Paxos rounds supply these numbers instead.
 pub(super) struct Counters {
+    /// Issues row versions, which follow the wall clock but never go back.
     pub(super) clock: HybridClock,
+    /// The sequence number of the last committed change (`Frame`).
     pub(super) seq: u64,
 }
 
 impl Store {
-    /// Installs the driver that every write goes through from now on, on open shards too, and subscribes to its
-    /// commits.
+    /// Installs the replicator that every write goes through from now on, on open shards too. Replaces the previous one, if any.
     pub fn with_replicator(&self, replicator: Arc<dyn Replicator>) {
+        // The store receives every write that the replicator commits.
         replicator.subscribe(self.subscription());
+        // If the replicator has a journal, shard files may be written later. If not, the store must sync them at once.
         self.set_journalled(replicator.is_durable());
         let replaced = self.attachment().get::<Attached>().replicator.write().replace(replicator);
         // Dropped outside the lock, because the old replicator may use the store as it shuts down.
         drop(replaced);
     }
 
-    /// The installed driver.
+    /// The installed replicator, if any.
     #[must_use]
     pub fn replicator(&self) -> Option<Arc<dyn Replicator>> {
         self.attachment().get::<Attached>().replicator.read().clone()
@@ -40,7 +52,7 @@ impl Store {
 }
 
 impl Shard {
-    /// The driver that is installed in its store.
+    /// The replicator of the store that this shard belongs to, if one is installed.
     pub(crate) fn replicator(&self) -> Option<Arc<dyn Replicator>> {
         self.attachment().get::<Attached>().replicator.read().clone()
     }

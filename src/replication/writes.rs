@@ -1,8 +1,11 @@
 //! The path of a client's write into the replicator, whether it comes from the socket or from an embedding program.
 //!
-//! ```text
-//!   check sizes and free space ─► the replicator decides, and commits to the store ─► without a journal: wait for the file
-//! ```
+//! An update of one key and a transaction take the same steps:
+//!
+//! 1. Check sizes, reserve disk space, and refuse the write if the shard is overloaded.
+//! 2. Open the shard's file if the write needs it, and keep it open.
+//! 3. Let the replicator decide. It commits an accepted write to the store.
+//! 4. If the replicator has no journal (`is_durable` is false), wait until the write is in the shard's file.
 
 use std::time::Duration;
 
@@ -32,8 +35,8 @@ pub(crate) async fn update(
 ) -> Result<Outcome, Error> {
     let _room = shard.admit_update(&proposal.key, &proposal.update.change)?;
     check_overload(replicator, shard, proposal.update.change.may_write())?;
-    // If no other node or no journal keeps the write, a file that cannot be opened has to fail it now. Also, if the round needs the
-    // file, the file must stay open between its steps.
+    // The file is needed if no other node or no journal keeps the write: a file that cannot be opened has to fail it now. It is also needed
+    // if the key's row is not in memory (`recall`), because the round then reads it from the file.
     let needs_file = || by == AckBy::ThisNode || !replicator.is_durable() || shard.recall(&proposal.key).is_none();
     let _held_open = match shard.if_open() {
         None if needs_file() => {
@@ -42,6 +45,7 @@ pub(crate) async fn update(
         }
         open => open,
     };
+    // A local write is journalled and answered at once, and waits in the outbox for a quorum. Without an outbox it is proposed as usual.
     if by == AckBy::ThisNode && replicator.has_outbox() {
         return result(replicator.accept(proposal).await);
     }
@@ -79,6 +83,7 @@ pub(crate) async fn transact(
     Ok(transacted)
 }
 
+/// Refuses a write while the shard has too large a backlog. Reads pass, as does everything if the replicator checks this itself.
 fn check_overload(replicator: &dyn Replicator, shard: &Shard, writes: Writes) -> Result<(), Rejection> {
     if writes == Writes::Nothing || replicator.checks_overload() { Ok(()) } else { shard.check_backlog() }
 }

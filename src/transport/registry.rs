@@ -1,18 +1,16 @@
 //! The registry of connections: the one connection to each peer, and the decision which of two to keep.
 //!
 //! Two nodes may dial each other at the same moment. One may also have restarted, or have closed a connection that the other still
-//! considers open. So that both keep the same connection, the node with the smaller name decides, using what the other reports. Each
-//! connection that it admits gets a random token, and the other node remembers the last token it learnt. Below, "larger" and "smaller"
-//! compare the nodes' names, and a connection *stands* while it is open.
+//! considers open. So that both keep the same connection, only the node with the smaller name decides. For each new connection:
 //!
-//! ```text
-//!   larger                                            smaller
-//!     │ Knowledge { last token learnt, does it stand }   │
-//!     ├────────────────────────────────────────────────► │ nothing stands, or the other's process is a new one,
-//!     │                                                  │ or it learnt the token of what stands and lost it: keep
-//!     │ ◄────────────────────────────────────────────────┤ else: a duplicate, closed
-//!     │ installs it, whatever it held     keep(token)    │
-//! ```
+//! 1. The larger node reports its `Knowledge`: the token (a random id) of the last connection that it kept, and whether that is still open.
+//! 2. The smaller node keeps the new connection if it has no open one, if the peer has restarted, or if the report shows that the peer has
+//!    lost the current one (`admit`). Otherwise it closes the new one as a duplicate. A report that names an older token proves nothing,
+//!    since the peer may not have heard of the current connection yet.
+//! 3. If it keeps the connection, it sends the token, and the larger node replaces whatever connection it had (`obey`).
+//!
+//! A peer's `Down` event must come before its next `Up`. So the registry remembers a closed connection until its end has been reported, and
+//! hands it to the successor to wait for.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -29,7 +27,7 @@ pub(super) trait LiveConnection: Send + Sync + 'static {
     fn node(&self) -> &NodeId;
     /// Where it is.
     fn addr(&self) -> SocketAddr;
-    /// The peer's process: a random number it drew when it started.
+    /// Identifies the peer's process: a random number that it drew when it started. Another number means that it has restarted.
     fn run(&self) -> u64;
     /// The connection's number, drawn by the smaller of the two nodes.
     fn token(&self) -> u64;
@@ -70,6 +68,7 @@ struct RegistryState<L> {
 }
 
 struct PeerEntry<L> {
+    /// The current connection.
     link: Option<Arc<L>>,
     /// The previous connection, until its end has been reported.
     ending: Option<Arc<L>>,
@@ -144,9 +143,10 @@ impl<L: LiveConnection> Registry<L> {
         self.inner.read().has_capacity(node)
     }
 
-    /// Decides, being the smaller node, whether to keep `link`, whose other end knows `theirs`.
+    /// Decides, on the node with the smaller name, whether to keep the new connection `link`. `theirs` is the peer's report.
     pub(super) fn admit(&self, link: &Arc<L>, theirs: Knowledge) -> Registration<L> {
         self.put(link, |old| {
+            // The peer knew the current connection, and has seen it close.
             let lost = theirs.learnt == old.token() && !theirs.stands;
             old.is_closed() || old.run() != link.run() || lost
         })
@@ -163,6 +163,7 @@ impl<L: LiveConnection> Registry<L> {
         if !inner.has_capacity(link.node()) {
             return Registration::TooMany;
         }
+        // The table is full: evict the entries of disconnected peers.
         if inner.peers.len() >= PEERS_MAX && !inner.peers.contains_key(link.node()) {
             inner.peers.retain(|_, peer| peer.is_connected());
         }
@@ -180,7 +181,7 @@ impl<L: LiveConnection> Registry<L> {
             old.replace();
         }
         self.changed.send_replace(());
-        // A connection that was open until now has itself waited, or still waits, for the end of the one before it.
+        // The new connection waits for its direct predecessor only. If that is `old`, then `old` itself waits for `ending`.
         Registration::Kept(old.or(ending))
     }
 

@@ -1,17 +1,14 @@
 //! Discovery and failure detection: which nodes are up, and at which addresses. Runs the chitchat library over this program's transport.
 //!
-//! ```text
-//!   seeds ─► look up ─► DialList ──► transport.dial ──► a connection ──► gossip over it ──► cards of everyone
-//!                           ▲                                                                   │
-//!                           └────────────────── addresses of voters ◄───────────────────────────┘
-//! ```
+//! Each node publishes a *card* (`GossipedState`), its address and state. chitchat spreads the cards and tells live nodes from silent ones.
+//! Finding nodes is this module's job, in two tasks:
 //!
-//! chitchat spreads each node's [`GossipedState`] and tells live nodes from silent ones. It is not used to find nodes. This module
-//! gossips with every connected peer, and connects to every address that a seed or another node's gossip names. So one seed is
-//! enough, and a node that moved is found again. A large fleet gossips as a star (`star.rs`).
+//! - `look_up_seeds` resolves and dials the *seeds*, the configured addresses to try first.
+//! - `supervise` runs a `GossipSession`, which publishes this node's card, reads the others', gossips with connected peers, and dials every
+//!   voter at the address in its card. So one seed is enough, and a node that moved is found again.
 //!
-//! A node's *card* is the state that it publishes about itself (`GossipedState`), and a *seed* is a configured address to dial first. An
-//! *incarnation* is one start of a node, which chitchat numbers with a *generation*.
+//! With many observers, gossip changes from a full mesh to a *star*, in which observers talk only to voters (`star.rs`). An *incarnation*
+//! is one start of a node, which chitchat numbers with a *generation*.
 //!
 //! Gossip decides nothing, on purpose. A card is second-hand information, good for dialling and for display.
 
@@ -454,6 +451,7 @@ impl GossipSession {
         if let Some(vitals) = &said.vitals {
             chitchat.self_node_state().set(state::VITALS, vitals);
         }
+        // Read the peers' cards, and dial the voters at the addresses in them.
         let view = self.view(&chitchat, &said.voters);
         self.shared.line.set_names(view.names);
         let voters = view.peers.iter().filter(|peer| said.voters.contains(&peer.node));
@@ -461,6 +459,7 @@ impl GossipSession {
         self.shared.dialer.set_voters(voters_at.iter().copied());
         let has_moved = self.voters_at != voters_at;
         self.voters_at = voters_at;
+        // Start exchanges with peers. In a star, only a voter's new address or this node's departure is sent to all at once.
         let star = (said.observers > MESH_OBSERVERS_MAX)
             .then(|| Star { me: self.shared.config.node.clone(), voters: said.voters });
         self.shared.line.set_star(star.clone());
@@ -472,6 +471,7 @@ impl GossipSession {
             None => self.gossip_to_the_unheard(&view.peers, cause == ExchangeCause::OwnState),
         }
         drop(chitchat);
+        // Wake the watchers of the peer list only if it has changed.
         self.shared.peers.send_if_modified(|peers| {
             let changed = **peers != view.peers;
             if changed {
@@ -506,6 +506,7 @@ impl GossipSession {
     ) {
         let (links, is_interval) = (self.shared.transport.links(), cause == ExchangeCause::Interval);
         self.intervals += usize::from(is_interval);
+        // The voter, if any, that this node gossips with in this interval.
         let voter = star.voter_due(self.intervals, |voter| links.iter().any(|link| link.node == *voter));
         let is_due =
             |link: &Link| star.is_among_voters(&link.node) || voter == Some(&link.node) || !is_heard(link, peers);
@@ -514,13 +515,13 @@ impl GossipSession {
         }
     }
 
-    /// Reads all that chitchat knows of the others.
+    /// Builds the list of peers from chitchat's states, with one incarnation per node. Counts each malformed card once.
     fn view(&mut self, chitchat: &Chitchat, voters: &BTreeSet<NodeId>) -> GossipView {
         let live: HashSet<&ChitchatId> = chitchat.live_nodes().collect();
         let mut malformed = HashSet::new();
+        // Each node's best incarnation so far: whether it is live, its generation, and its state.
         let mut latest: BTreeMap<NodeId, (bool, u64, Peer)> = BTreeMap::new();
         let mut names = HashMap::new();
-        // `latest` above holds each node's best incarnation so far: whether it is live, its generation, and its state.
         let mut beside_cards = self.shared.beside_cards.lock();
         // Live nodes first, so that dead ones do not push them over the limit.
         let mut states: Vec<_> =
@@ -586,6 +587,7 @@ fn in_turn<T: Clone>(all: Vec<T>, most: usize, turn: &mut usize) -> Vec<T> {
 /// What gossip knows at one moment.
 struct GossipView {
     peers: Vec<Peer>,
+    /// Which node gossips from which advertised address.
     names: HashMap<SocketAddr, NodeId>,
 }
 

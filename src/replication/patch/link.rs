@@ -38,9 +38,10 @@ pub(in crate::replication) struct PatchLink {
     next_number: u64,
     /// The numbers of the peer's patches that this node could not restore and has yet to report.
     lacked: Vec<u64>,
-    /// Above the number of every settled bundle that is no longer kept. Unlike a vote, such a bundle would not be requested again.
+    /// Patches with a number below this may have announced a settled bundle and are no longer kept. If the peer lacks one, it has to
+    /// compare rows.
     settled_gone_below: u64,
-    /// The peer may have asked for such a bundle, and has yet to be told to compare rows.
+    /// The peer may have missed a settled bundle, and has yet to be told to compare rows.
     has_missed: bool,
 }
 
@@ -54,7 +55,7 @@ impl PatchLink {
         self.is_agreed && self.tick >= self.whole_until
     }
 
-    /// Has the message at index `place` of the next batch sent as its patch, if it has one and the peer takes patches.
+    /// Marks the message at index `place` of the next batch to be sent as a patch, if it has one and the peer takes patches.
     pub(in crate::replication) fn offer(&mut self, place: usize, patched: Option<&Arc<PatchedMessage>>) {
         let patched = patched.filter(|_| self.takes_patches());
         self.due.extend(patched.map(|patched| (place, Arc::clone(patched))));
@@ -76,7 +77,7 @@ impl PatchLink {
         !self.lacked.is_empty() || self.has_missed
     }
 
-    /// The messages to send again in full, for the patches that the peer could not restore.
+    /// Handles the peer's report of patches that it could not restore. Pauses patching, and returns the messages to send again in full.
     pub(in crate::replication) fn on_lacked(&mut self, numbers: &[u64]) -> Vec<AnyMessage> {
         self.whole_until = self.tick + WHOLE_TICKS;
         let first = self.first_kept();
@@ -91,8 +92,10 @@ impl PatchLink {
         if self.due.is_empty() && !self.has_to_tell() {
             return Ok((batch.encode(bytes)?, 0));
         }
+        // The result is a marker byte, an `Enclosure` with the patches and reports, and then the batch without the patched messages.
         let Self { next_number: first_number, has_missed, .. } = *self;
         let mut enclosure = Enclosure { first_number, patches: Vec::new(), lacked: self.lacked.clone(), has_missed };
+        // A batch has two lists, for single keys and for bundles. These collect the indexes to leave out of each.
         let (mut of_keys, mut of_bundles) = (Vec::new(), Vec::new());
         for (place, patched) in std::mem::take(&mut self.due) {
             let places = if matches!(patched.whole, AnyMessage::OfKey(_)) { &mut of_keys } else { &mut of_bundles };
@@ -112,6 +115,7 @@ impl PatchLink {
         (self.lacked, self.has_missed) = (Vec::new(), false);
     }
 
+    /// Gives a patch the next number, and keeps its message in case the peer asks for it in full.
     fn keep(&mut self, patched: Arc<PatchedMessage>) {
         self.next_number += 1;
         self.kept_bytes += patched.whole.weight();

@@ -17,6 +17,7 @@ use crate::transport::wire::pack;
 use crate::transport::{Event, MESSAGE_BYTES_MAX};
 use crate::types::NodeId;
 
+/// The first byte of a stream says which lane it carries.
 const PROTOCOL: u8 = 1;
 const GOSSIP: u8 = 2;
 
@@ -30,10 +31,12 @@ pub(super) fn start(
     keep: Option<(SendStream, u64)>,
 ) {
     tokio::spawn(async move {
+        // `told` is false if the peer could not be told to keep the connection, which is then dropped without any event.
         let told = match keep {
             Some((send, token)) => tell_to_keep(send, token).await.is_ok(),
             None => true,
         };
+        // The old link's `Down` event must come before this link's `Up`.
         if let Some(before) = before {
             before.over.cancelled().await;
         }
@@ -73,6 +76,7 @@ pub(super) async fn run(shared: &Arc<QuicState>, link: &Arc<QuicLink>, hello: By
     let _ = shared.inbox.events.send(Event::Down { node: link.node.clone(), reason }).await;
 }
 
+/// Writes both lanes until their queues are closed and empty, and then signals that the link is flushed.
 async fn write_lanes(link: Arc<QuicLink>) {
     let (protocol, gossip) =
         tokio::join!(write_lane(&link, &link.protocol, PROTOCOL), write_lane(&link, &link.gossip, GOSSIP));
@@ -86,6 +90,7 @@ async fn write_lanes(link: Arc<QuicLink>) {
 /// The lane's stream is opened with its first message. Everything that waits goes into one write.
 async fn write_lane(link: &QuicLink, queue: &SendQueue, lane: u8) -> Result<(), quinn::WriteError> {
     let mut stream = None;
+    // `pack` turns the messages of `batch` into `chunks` to write, and uses `small` to gather short ones.
     let (mut batch, mut chunks, mut small) = (Vec::new(), Vec::new(), BytesMut::new());
     while queue.take(&mut batch).await {
         let stream = match &mut stream {
@@ -102,6 +107,7 @@ async fn write_lane(link: &QuicLink, queue: &SendQueue, lane: u8) -> Result<(), 
         stream.write_all_chunks(&mut chunks).await?;
         chunks.clear();
     }
+    // The queue is closed: end the stream, and wait until the peer has received all of it.
     if let Some(mut stream) = stream {
         let _ = stream.finish();
         let _ = stream.stopped().await;

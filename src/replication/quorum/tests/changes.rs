@@ -151,7 +151,7 @@ async fn an_observer_that_knows_only_addresses_reads_and_writes() {
     cluster.nodes[d].has("k", "x").await;
 }
 
-/// An observer's write reached another observer, to which it is not connected, only with the next comparison of rows.
+/// Regression: an observer's write reached another observer, to which it is not connected, only with the next comparison of rows.
 #[tokio::test(start_paused = true)]
 async fn unconnected_observers_get_each_others_writes() {
     let mut cluster = Cluster::start().await;
@@ -187,7 +187,7 @@ async fn a_lost_disk_is_replaced_automatically_each_time() {
     load.ends_on(&cluster.nodes[2]).await;
 }
 
-/// A voter on an empty disk served local reads as soon as it was given a vote, before it had the rows.
+/// Regression: a voter on an empty disk served local reads as soon as it was given a vote, before it had the rows.
 #[tokio::test(start_paused = true)]
 async fn a_new_voter_s_local_reads_wait_for_its_rows() {
     const KEYS: usize = 64;
@@ -223,7 +223,7 @@ async fn a_new_voter_s_local_reads_wait_for_its_rows() {
     node.has("k0", &value).await;
 }
 
-/// Two processes with the same name kept replacing each other's disk.
+/// Regression: two processes with the same name kept replacing each other's disk.
 #[tokio::test(start_paused = true)]
 async fn a_second_process_of_a_name_waits_until_the_first_is_gone() {
     let mut cluster = Cluster::start().await;
@@ -250,7 +250,7 @@ async fn a_second_process_of_a_name_waits_until_the_first_is_gone() {
     twin.has("k", "w").await;
 }
 
-/// Two processes with the same name, connected to different nodes, kept replacing each other's disk.
+/// Regression: two processes with the same name, connected to different nodes, kept replacing each other's disk.
 #[tokio::test(start_paused = true)]
 async fn a_duplicate_node_gets_no_slot_from_a_voter_that_has_not_met_the_original() {
     let (network, dirs) = (Network::new(), [(); 4].map(|()| tempfile::tempdir().unwrap()));
@@ -344,7 +344,7 @@ async fn went_back(since: &str) -> Cluster {
     cluster
 }
 
-/// The peers kept what they had seen of the disk only in memory.
+/// Regression: the peers kept what they had seen of the disk only in memory.
 #[tokio::test(start_paused = true)]
 async fn a_rolled_back_disk_is_detected_after_its_peer_has_restarted() {
     let mut cluster = Cluster::start().await;
@@ -412,8 +412,8 @@ async fn with_two_of_three_disks_lost_the_last_one_decides_alone_when_it_is_told
     assert!(refused.contains("a majority of the voters is in reach"), "{refused}");
 }
 
-/// The last remaining disk was itself rolled back. Told to decide alone, it made itself the only voter, and then could
-/// not vote.
+/// Regression: the last remaining disk was itself rolled back. Told to decide alone, it made itself the only voter, and then could not
+/// vote.
 #[tokio::test(start_paused = true)]
 async fn a_fenced_disk_can_recover_alone_only_after_a_restart_with_a_new_id() {
     let mut cluster = went_back("other").await;
@@ -450,7 +450,7 @@ async fn a_change_whose_driver_is_gone_is_ended_by_another() {
     cluster.nodes[0].voters_are(&["a", "b", "c", "d"]).await;
 }
 
-/// Two of three nodes that came back with empty disks took themselves for a new cluster, until they met the third.
+/// Regression: two of three nodes that came back with empty disks took themselves for a new cluster, until they met the third.
 #[tokio::test(start_paused = true)]
 async fn a_majority_with_empty_disks_founds_no_cluster_while_a_voter_is_away() {
     let mut cluster = Cluster::start().await;

@@ -3,8 +3,8 @@
 
 use super::*;
 
-/// A leaving home's refusal reached the other node's client as that node's own refusal. An update that reached the home
-/// after its driver had ended timed out as unknown after two seconds, though it was never started.
+/// Regression: a leaving home's refusal reached the other node's client as that node's own refusal. An update that reached the home after
+/// its driver had ended timed out as unknown after two seconds, though it was never started.
 #[tokio::test(start_paused = true)]
 async fn an_update_that_a_stopping_home_refuses_is_proposed_at_its_origin() {
     let cluster = Arc::new(Cluster::start_with_latency(15).await);

@@ -43,7 +43,7 @@ async fn expired_values_are_deleted_everywhere_and_watchers_are_told_why() {
     .await;
 }
 
-/// Shards were expired one after the other, each to its end, so one value of a quiet org waited for 50 s.
+/// Regression: shards were expired one after the other, each to its end, so one value of a quiet org waited for 50 s.
 #[tokio::test(start_paused = true)]
 async fn a_quiet_shard_waits_for_no_backlog() {
     let cluster = Cluster::start().await;

@@ -1,4 +1,9 @@
-//! Tests of local reads and readiness on a node that has just got its vote, its copies or a new disk.
+//! Tests of local reads and readiness on a node that has just got its vote, its copies or a new disk. Until it has compared its rows with
+//! its peers, such a node must neither report ready nor answer local reads from its own, possibly empty, files.
+//!
+//! `cluster.wipe(n)` restarts node `n` on an empty disk. The cluster then replaces the lost disk in two steps: epoch 2 is *joint* (the old
+//! and the new voters both count), and in epoch 3 the change is complete. `has_copy` says whether one shard can be read locally without
+//! fetching it first, and `holds_every_shard` says so of all shards.
 
 use std::collections::BTreeSet;
 
@@ -14,7 +19,7 @@ use crate::transport::memory::Words;
 const LOOKS: usize = 30;
 const CHECK_EVERY: Duration = Duration::from_millis(20);
 
-/// Keeps the named nodes from comparing rows: their requests for that are not understood.
+/// A network that keeps the named nodes from catching up: it garbles their requests to compare rows, and passes all else.
 #[derive(Debug, Default)]
 struct Deaf(Mutex<BTreeSet<NodeId>>);
 
@@ -43,8 +48,7 @@ async fn three() -> (Cluster, Arc<Deaf>) {
     (cluster, deaf)
 }
 
-/// A restarted new voter read "not found", because the fact that it was still waiting for its rows was kept only in
-/// memory.
+/// Regression: a restarted new voter read "not found", because the fact that it was still waiting for its rows was kept only in memory.
 #[tokio::test(start_paused = true)]
 async fn a_new_voter_waits_for_its_rows_after_a_restart_too() {
     let (mut cluster, deaf) = three().await;
@@ -63,7 +67,7 @@ async fn a_new_voter_waits_for_its_rows_after_a_restart_too() {
     assert_eq!(cluster.nodes[2].local("k").await.unwrap().value, Value::from("v"));
 }
 
-/// An empty disk under a voter's name that was started twice before it heard of the others read "not found".
+/// Regression: an empty disk under a voter's name that was started twice before it heard of the others read "not found".
 #[tokio::test(start_paused = true)]
 async fn an_empty_disk_waits_for_the_others_however_often_it_is_started() {
     let (mut cluster, _) = three().await;
@@ -89,14 +93,15 @@ async fn a_caught_up_voter_serves_local_reads_after_a_restart_without_peers() {
     cluster.rejoin(2);
     cluster.nodes[2].ready().await;
 
-    // It gains nothing by this.
+    // Add a fourth voter. Node c gains no shards by this, so it stays caught up.
     let d = cluster.join("d", &NAMES).await;
     cluster.nodes[d].is_member().await;
     cluster.nodes[0].replicator.change(add("d")).await.unwrap();
     cluster.nodes[2].voters_are(&["a", "b", "c", "d"]).await;
-    // This node does gain shards, and catches up a moment later.
+    // The new voter d does gain shards, and catches up a moment later.
     let gained = &cluster.nodes[d];
     until("level", async || gained.replicator.holds_every_shard()).await;
+    // Both serve local reads when cut off from all peers, c even after another restart.
     for (n, name) in [(2, "c"), (d, "d")] {
         for other in NAMES.into_iter().chain(["d"]).filter(|other| *other != name) {
             cluster.cut(name, other);
@@ -108,7 +113,7 @@ async fn a_caught_up_voter_serves_local_reads_after_a_restart_without_peers() {
     }
 }
 
-/// A new disk that had compared rows with only one of five voters counted as caught up. It read "not found" for its
+/// Regression: a new disk that had compared rows with only one of five voters counted as caught up. It read "not found" for its
 /// application's earlier write if that voter had missed it.
 #[tokio::test(start_paused = true)]
 async fn a_new_disk_is_caught_up_once_it_has_compared_with_a_majority() {
@@ -144,8 +149,8 @@ async fn a_new_disk_is_caught_up_once_it_has_compared_with_a_majority() {
     assert_eq!(new.local("k").await.unwrap().value, Value::from("v"));
 }
 
-/// A new voter reported ready as soon as it had its vote, because it had compared rows earlier. Its local reads still waited, and so did
-/// the clients that sent it work.
+/// Regression: a new voter reported ready as soon as it had its vote, because it had compared rows earlier. Its local reads still waited,
+/// and so did the clients that sent it work.
 #[tokio::test(start_paused = true)]
 async fn a_new_voter_is_ready_when_its_reads_do_not_wait() {
     let (mut cluster, deaf) = three().await;
@@ -167,7 +172,7 @@ async fn a_new_voter_is_ready_when_its_reads_do_not_wait() {
     assert_eq!(waiting.local("k").await.unwrap().value, Value::from("v"));
 }
 
-/// After a node started over with a new disk ID, it read its copy of another node's shard at once, although the old disk had
+/// Regression: after a node started over with a new disk ID, it read its copy of another node's shard at once, although the old disk had
 /// lost writes that its application had seen acknowledged.
 #[tokio::test(start_paused = true)]
 async fn a_copy_is_fetched_anew_on_another_disk() {
@@ -176,7 +181,7 @@ async fn a_copy_is_fetched_anew_on_another_disk() {
     let n = others[0];
     cluster.nodes[replicas[0]].accepted("k", put("old")).await;
     cluster.nodes[n].has("k", "old").await;
-    // Marked as complete, and used after a restart without asking any peer.
+    // Snapshot the data directory, in which the copy is marked as complete. Restoring it below simulates a disk that lost writes.
     let yesterday = tempfile::tempdir().unwrap();
     super::changes::copy(cluster.dirs[n].path(), yesterday.path());
     cluster.nodes[n].accepted("k", put("new")).await;
@@ -185,6 +190,7 @@ async fn a_copy_is_fetched_anew_on_another_disk() {
     cluster.nodes[n].reaches(1).await;
     cluster.rejoin(n);
     cluster.nodes[n].reaches(5).await;
+    // The peers notice that the disk went back, and the node is fenced. At its next start it takes a new disk ID.
     cluster.restart_on(n, Some(yesterday)).await;
     cluster.nodes[n].status_is("barred", |status| status.barred.is_some()).await;
 

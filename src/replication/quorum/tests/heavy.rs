@@ -51,8 +51,7 @@ impl Cluster {
     }
 }
 
-/// No promise would report such a bundle, and one that did would not fit into a message, so its keys were blocked
-/// forever.
+/// Regression: no promise would report such a bundle, and one that did would not fit into a message, so its keys were blocked forever.
 #[tokio::test(start_paused = true)]
 #[ignore = "long"]
 async fn a_bundle_is_completed_though_no_message_holds_its_promise() {

@@ -15,12 +15,13 @@ async fn outlive_segments(node: &Node, dirs: &[&Path]) {
     .await;
 }
 
+/// Overwrites the test shard's file with garbage of the same length.
 fn break_file(node: &Node) {
     let file = node.manager.shard_path(&shard());
     std::fs::write(&file, vec![0x5a; std::fs::metadata(&file).unwrap().len().try_into().unwrap()]).unwrap();
 }
 
-/// One unreadable file cost the node its vote on all shards, and the same fault on two nodes stopped the cluster.
+/// Regression: one unreadable file cost the node its vote on all shards, and the same fault on two nodes stopped the cluster.
 #[tokio::test(start_paused = true)]
 async fn a_broken_file_costs_its_shard_alone_and_comes_back_from_the_others() {
     let mut cluster = Cluster::start().await;
@@ -58,7 +59,7 @@ async fn a_broken_file_costs_its_shard_alone_and_comes_back_from_the_others() {
     cluster.nodes[2].accepted("k7", put("w")).await;
 }
 
-/// A node forgot a vote with its lost file and voted again for another value, so an acknowledged write was lost.
+/// Regression: a node forgot a vote with its lost file and voted again for another value, so an acknowledged write was lost.
 #[tokio::test(start_paused = true)]
 async fn a_node_that_lost_a_file_does_not_vote_on_the_shard_until_it_is_restored() {
     let mut cluster = Cluster::start().await;
@@ -116,8 +117,8 @@ async fn a_node_alone_goes_on_with_its_other_shards() {
     only.stop().await;
 }
 
-/// A deleted or emptied file was taken for a new one, so two such nodes agreed that nothing had ever been written. And if a majority
-/// had lost a file, only stopping nodes resolved it.
+/// Regression: a deleted or emptied file was taken for a new one, so two such nodes agreed that nothing had ever been written. And if a
+/// majority had lost a file, only stopping nodes resolved it.
 #[tokio::test(start_paused = true)]
 async fn deleted_files_are_detected_and_recover_keeps_the_remaining_rows() {
     let mut cluster = Cluster::start().await;
@@ -144,7 +145,7 @@ async fn deleted_files_are_detected_and_recover_keeps_the_remaining_rows() {
     }
 }
 
-/// While another program held the lock of one file, the journal grew with the writes to all shards.
+/// Regression: while another program held the lock of one file, the journal grew with the writes to all shards.
 #[tokio::test(start_paused = true)]
 async fn writes_that_wait_for_a_locked_file_survive_journal_compaction() {
     let dir = tempfile::tempdir().unwrap();

@@ -1,4 +1,7 @@
-//! Tests of complete drivers over the in-memory network, with real journals and shard files. Tests cut connections explicitly.
+//! The harness for tests of complete drivers, and the basic tests of reads, writes, partitions and restarts.
+//!
+//! A `Node` is a driver with a real journal and real shard files, on the in-memory network. A `Cluster` is several of them, by default the
+//! voters a, b and c at indexes 0, 1 and 2. There is no gossip: tests dial and cut connections explicitly. Most use one shard, `shard()`.
 //!
 //! Tests run on a paused clock (`paused.rs`). The few that ask for threads have real time and real syncs, and wait for events alone.
 
@@ -146,22 +149,22 @@ impl NetworkModel for Bandwidth {
     }
 }
 
-/// How a node is started.
+/// The options with which a node is started.
 #[derive(Clone, Copy)]
 struct How<'a> {
-    /// The voters of epoch 1.
+    /// The voters of epoch 1. Empty for a node that has to learn them from its peers.
     voters: &'a [&'a str],
     /// The replication factor. `None` puts every shard on all voters.
     factor: Option<usize>,
-    /// How long it remembers deletions.
+    /// How long tombstones are kept.
     grace: Duration,
     /// How long it keeps a copy that nobody uses.
     unused_drop_after: Duration,
-    /// How far its clock is off.
+    /// How many seconds its wall clock is ahead.
     seconds: i64,
     /// The node's disk, for a test that stalls it.
     disk: Option<&'a Arc<dyn Disk>>,
-    /// What its hello claims.
+    /// The protocol versions that it announces in the handshake.
     versions: Versions,
     memory: MemoryBounds,
 }
@@ -219,6 +222,7 @@ impl Node {
         let How { voters, factor, grace, unused_drop_after, seconds, disk, versions, memory } = how;
         let clock = Arc::new(SettableClock { os: paused::clock(), off: AtomicI64::new(0) });
         clock.set_off(seconds);
+        // Open the journal, with small segments so that tests see them rotate, and the store.
         let segment_bytes = 64 * 1024;
         let may_start_over = voters.len() > 1;
         let disk = disk.map_or_else(paused::disk, Arc::clone);
@@ -226,12 +230,14 @@ impl Node {
         let (journal, recovered) = Journal::open(config, rand::random()).unwrap();
         let manager =
             Store::without_evictor(StoreConfig { disk, ..StoreConfig::at(dir) }, clock.clone(), memory).unwrap();
+        // The initial configuration counts only if none is stored on disk.
         let first = match voters {
             [] => Membership::unknown(),
             voters => Membership::epoch_one(voters.iter().map(|name| node(name)).collect()).unwrap(),
         };
         let first = if voters.is_empty() { first } else { first.with_replication_factor(factor).unwrap() };
         let installed = Installed::read(&manager, &recovered, first).await.unwrap();
+        // Join the in-memory network, and start the driver.
         let local =
             Local { versions, cluster: "test".to_owned(), node: node(name), membership: installed.membership.clone() };
         let ceiling = recovered.restored.ceiling;
@@ -306,7 +312,7 @@ impl Node {
         self.open().await.read(&key(name)).unwrap()
     }
 
-    /// What was agreed on, as far as this node knows.
+    /// The key's committed row in this node's store, even a tombstone. Unlike `local`, it does not fetch a copy.
     async fn stored(&self, name: &str) -> Option<StoredRow> {
         self.open().await.stored(&key(name)).unwrap()
     }
@@ -329,7 +335,7 @@ impl Node {
         self.status_is("ready", |status| status.ready().is_ok()).await;
     }
 
-    /// Waits until this many voters are in reach.
+    /// Waits until exactly this many voters are connected, counting this node.
     async fn reaches(&self, voters: usize) {
         self.status_is(&format!("{voters} in reach"), |status| status.reachable == voters).await;
     }
@@ -563,8 +569,8 @@ async fn count_once(clients: tokio::task::JoinSet<(usize, usize)>, reader: &Node
     (accepted, unknown)
 }
 
-/// Many clients on every node write one key. Forwarded to the key's home, their updates queue and share rounds. With
-/// back-off alone, some lost so often that the lineage was too short to tell the outcome of their write.
+/// Many clients on every node write one key. Forwarded to the key's home, their updates queue and share rounds. Regression: with back-off
+/// alone, some lost so often that the lineage was too short to tell the outcome of their write.
 #[tokio::test(start_paused = true)]
 async fn a_contended_key_is_written_at_its_home() {
     const CLIENTS: usize = 16;

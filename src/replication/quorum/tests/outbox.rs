@@ -142,8 +142,7 @@ async fn a_local_deletion_is_remembered_against_older_local_writes() {
     cluster.all_show("k", None).await;
 }
 
-/// A later direct round (rule 5) got a lower version than the local write, so local reads kept showing the replaced
-/// value.
+/// Regression: a later direct round (rule 5) got a lower version than the local write, so local reads kept showing the replaced value.
 #[tokio::test(start_paused = true)]
 async fn a_write_through_the_quorum_is_newer_than_a_local_one_before_it() {
     let cluster = Cluster::start().await;
@@ -221,8 +220,8 @@ async fn a_stopping_node_proposes_its_local_writes_if_it_has_a_quorum() {
     }
 }
 
-/// A local write was chosen in a round with a ballot below its version. Later writes had lower versions, and lost to the same local
-/// write when it was proposed again. Found by the simulation, after a disk that was ahead of time had started over.
+/// Regression: a local write was chosen in a round with a ballot below its version. Later writes had lower versions, and lost to the same
+/// local write when it was proposed again. Found by the simulation, after a disk that was ahead of time had started over.
 #[tokio::test(start_paused = true)]
 async fn a_local_write_numbered_ahead_of_time_waits_until_a_round_can_be_above_it() {
     let mut cluster = Cluster::start().await;

@@ -43,7 +43,7 @@ async fn an_abandoned_upload_goes_with_its_pages() {
     }
 }
 
-/// Each collection took one of a shard's 64 slots. A transaction that read and deleted more collections did not get their
+/// Regression: each collection took one of a shard's 64 slots. A transaction that read and deleted more collections did not get their
 /// contents.
 #[tokio::test(start_paused = true)]
 async fn pages_of_many_deleted_collections_are_kept_for_one_reader() {

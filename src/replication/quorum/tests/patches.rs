@@ -62,7 +62,7 @@ async fn times_sent(versions: Versions, is_bundle: bool) -> f64 {
     meter.0.load(Ordering::Relaxed) as f64 / (WRITES * VALUE_BYTES * (1 + usize::from(is_bundle))) as f64
 }
 
-/// Each peer got all of a collection with every change, and the pages of a large one went five times.
+/// Regression: each peer got all of a collection with every change, and the pages of a large one went five times.
 #[tokio::test(start_paused = true)]
 async fn current_peers_get_patches_and_older_ones_full_values() {
     for is_bundle in [false, true] {

@@ -1,7 +1,9 @@
-//! The clock and the disk of a test whose runtime is paused.
+//! The clock and the disk for tests on tokio's paused clock. Files are real, but a sync only takes simulated time. A test can also *hold*
+//! syncs, or the opening of one file, which makes them slow.
 //!
-//! All work is done on the test's thread (`blocking::run_inline`), so time passes only while every task waits, however slow the
-//! machine is. A loop that waits for no timer and no disk never lets it pass.
+//! All work is done on the test's thread (`blocking::run_inline`), so time passes only while every task waits, however slow the machine is.
+//! A loop that waits for no timer and no disk never lets it pass. `blocking::owe(duration)` charges simulated time to the current disk
+//! operation.
 
 use std::io;
 use std::path::PathBuf;
@@ -43,7 +45,8 @@ pub(crate) fn disk() -> Arc<dyn Disk> {
     if is_paused() { Arc::new(PausedDisk::default()) } else { OsDisk::shared() }
 }
 
-/// Lets the journal's writer end and give up its lock: if it is a task, a node that stops does not wait for that.
+/// Waits for the journal's writer to end and release the directory's lock. On the paused clock the writer is a task, which a stopping node
+/// does not wait for.
 pub(super) async fn workers_end() {
     if is_paused() {
         tokio::time::sleep(10 * SYNC).await;
@@ -68,13 +71,14 @@ impl Clock for PausedClock {
 #[derive(Debug, Clone, Default)]
 pub(super) struct PausedDisk(Arc<Mutex<Held>>);
 
+/// Which operations are currently slow: all syncs, and the opening of this file.
 #[derive(Debug, Default)]
 struct Held {
     syncs: bool,
     opening: Option<PathBuf>,
 }
 
-/// Steps that begin after it is dropped take their usual time again.
+/// A guard. Disk operations that begin after it is dropped take their usual time again.
 pub(super) struct Hold(PausedDisk);
 
 impl Drop for Hold {

@@ -1,10 +1,17 @@
-//! Nodes that hold only some shards: those they replicate, and those their application uses.
+//! Tests of placement: which nodes hold a shard when the replication factor is below the number of voters.
+//!
+//! Most tests run five voters with a factor of three, and use one shard, `shard()`. Its three *replicas* vote on it. The two other nodes
+//! have no file for it until their application uses it. Then they fetch a *copy*, follow its changes, and drop it once it goes unused.
+//!
+//! Helpers from `mod.rs`: `accepted` runs an update through a quorum. `local` is a local read, which fetches a copy if needed and counts as
+//! a use; `has` repeats it until it returns a value. `stored` reads the node's store without fetching. `reaches(n)` waits until the node is
+//! connected to `n` voters, counting itself. `until(label, condition)` polls.
 
 use super::*;
 
 pub(super) const FIVE: [&str; 5] = ["a", "b", "c", "d", "e"];
 
-/// Five voters, each shard on three of them.
+/// The usual options of these tests: five voters, each shard on three of them.
 pub(super) fn how() -> How<'static> {
     How { voters: &FIVE, factor: Some(3), ..How::default() }
 }
@@ -22,11 +29,12 @@ impl Cluster {
         cluster
     }
 
+    /// The cluster's configuration, as the first node knows it.
     fn membership(&self) -> Membership {
         self.nodes[0].replicator.membership().borrow().clone()
     }
 
-    /// Stops a node and starts it on what this directory holds, or its own. Only it dials and is dialled.
+    /// Restarts node `n` on the data directory `dir`, or on its own if `None`, and reconnects it to all other nodes.
     pub(super) async fn restart_on(&mut self, n: usize, dir: Option<TempDir>) {
         self.stop(n).await;
         if let Some(dir) = dir {
@@ -39,12 +47,14 @@ impl Cluster {
         }
     }
 
-    /// The nodes that replicate the shard, and the others.
+    /// The indexes of the nodes that replicate the test shard, and those of the other nodes.
     pub(super) fn split(&self) -> (Vec<usize>, Vec<usize>) {
+        // While no change of the configuration is under way, the "old" replicas are the current ones.
         let replicas = self.membership().old_replicas(&shard());
         (0..FIVE.len()).partition(|n| replicas.contains(n))
     }
 
+    /// Waits until every node has a configuration that matches and is not *joint*, that is, not halfway between two sets of replicas.
     async fn all_go_by(&self, is: impl Fn(&Membership) -> bool) {
         for node in &self.nodes {
             node.goes_by(|now| !now.is_joint() && is(now)).await;
@@ -53,6 +63,7 @@ impl Cluster {
 }
 
 impl Node {
+    /// Whether the test shard's file exists on this node.
     fn holds_file(&self) -> bool {
         self.manager.exists(&shard())
     }
@@ -83,12 +94,13 @@ async fn a_shard_is_on_its_replicas_alone_until_others_use_it() {
     cluster.nodes[first].has("l", "x").await;
 }
 
-/// One replica was enough for a copy: what the two others had agreed on was read as absent.
+/// Regression: a copy was fetched from a single replica, so a write that only the two others had was read as absent.
 #[tokio::test(start_paused = true)]
 async fn a_first_copy_needs_a_majority_of_the_replicas() {
     let cluster = Cluster::placed(Network::new(), how()).await;
     let (replicas, others) = cluster.split();
     let reader = &cluster.nodes[others[0]];
+    // Cut the reader off from two of the three replicas. It still reaches itself, the other non-replica and one replica.
     for away in &replicas[1..] {
         cluster.cut(FIVE[others[0]], FIVE[*away]);
     }
@@ -96,24 +108,26 @@ async fn a_first_copy_needs_a_majority_of_the_replicas() {
     let refused = tokio::time::timeout(AT_ONCE, reader.replicator.fetch_copy(&shard())).await.expect("refused at once");
     assert!(matches!(refused, Err(Rejection::NoQuorum(_))), "{refused:?}");
     assert!(!reader.replicator.has_copy(&shard()));
+    // With a second replica in reach, the fetch succeeds.
     cluster.heal(FIVE[others[0]], FIVE[replicas[1]]);
     reader.reaches(4).await;
     reader.replicator.fetch_copy(&shard()).await.unwrap();
     assert!(reader.replicator.has_copy(&shard()));
 }
 
+/// A write needs two of the shard's three replicas. Voters that do not replicate the shard do not count.
 #[tokio::test(start_paused = true)]
 async fn a_majority_of_the_replicas_decides_and_nobody_else() {
     let cluster = Cluster::placed(Network::new(), how()).await;
     let (replicas, others) = cluster.split();
     let writer = &cluster.nodes[others[0]];
     writer.accepted("k", put("v")).await;
-    // One replica and the other voter are away: two of three are left.
+    // Cut off one replica and the other non-replica. Two replicas are left, so the write succeeds.
     for away in [replicas[0], others[1]] {
         cluster.isolate(away);
     }
     writer.accepted("k", put("w")).await;
-    // With the second replica gone a majority of the voters is there, and not of the shard's replicas.
+    // Cut off a second replica, and bring the non-replica back. The writer then reaches three of five voters, but only one replica.
     cluster.isolate(replicas[1]);
     writer.reaches(2).await;
     cluster.heal(FIVE[others[0]], FIVE[others[1]]);
@@ -125,6 +139,7 @@ async fn a_majority_of_the_replicas_decides_and_nobody_else() {
         }
         other => panic!("{other:?}"),
     }
+    // After healing, all replicas have the accepted "w", not the rejected "x".
     for away in &replicas[..2] {
         cluster.rejoin(*away);
     }
@@ -140,6 +155,7 @@ async fn a_moved_shard_reaches_its_new_replicas_and_leaves_the_old_ones() {
     for n in 0..200 {
         cluster.nodes[replicas[0]].accepted(&format!("k{n}"), put("v")).await;
     }
+    // Pin the shard to the two non-replicas. The factor stays three, so two of the former replicas lose the shard.
     let to = others.iter().map(|n| node(FIVE[*n])).collect();
     cluster.nodes[replicas[0]].replicator.change(VoterChange::Move { shard: shard(), to }).await.unwrap();
     cluster.all_go_by(|now| others.iter().all(|other| now.old_replicas(&shard()).contains(other))).await;
@@ -153,7 +169,7 @@ async fn a_moved_shard_reaches_its_new_replicas_and_leaves_the_old_ones() {
     }
     for n in &left {
         let node = &cluster.nodes[*n];
-        // The one that wrote uses it.
+        // A former replica drops its file, unless it is the node that wrote the keys: that one still uses the shard.
         if *n != replicas[0] {
             until("given up", async || !node.holds_file()).await;
         }
@@ -171,6 +187,7 @@ async fn the_factor_changes_and_nothing_is_lost() {
     for n in 0..100 {
         cluster.nodes[n % 5].accepted(&format!("k{n}"), put("v")).await;
     }
+    // `None` means that all voters replicate every shard.
     for factor in [Some(3), Some(1), None] {
         cluster.nodes[2].replicator.change(VoterChange::Factor(factor)).await.unwrap();
         cluster.all_go_by(|now| now.placement().replication_factor == factor).await;
@@ -216,7 +233,7 @@ async fn a_copy_that_nobody_uses_is_given_up() {
     follower.has("k", "w").await;
 }
 
-/// Writes between a copy's last use and the time at which it would have been dropped were missing when it was used again.
+/// Regression: a copy that was marked as unused, but not yet dropped, missed writes, and was then read without fetching them.
 #[tokio::test(start_paused = true)]
 async fn a_copy_that_was_unused_for_long_is_compared_before_it_is_read_again() {
     let cluster = Cluster::placed(Network::new(), how()).await;
@@ -225,7 +242,8 @@ async fn a_copy_that_was_unused_for_long_is_compared_before_it_is_read_again() {
     let follower = &cluster.nodes[others[0]];
     follower.has("k", "v").await;
     let copies = &follower.replicator.copies;
-    // A copy that was used since the last check survives one more.
+    // Run the periodic check for unused copies by hand; the closure says that no shard is watched. The first run only clears the flag of
+    // the recent use, and the second marks the copy as unused.
     (0..2).for_each(|_| copies.let_unused_go(|_| false));
     assert!(!copies.is_used(&shard()));
     for n in 0..20 {
@@ -234,7 +252,8 @@ async fn a_copy_that_was_unused_for_long_is_compared_before_it_is_read_again() {
     assert_eq!(follower.local("k").await.unwrap().value, Value::from("19"));
 }
 
-/// A watch that outlasted the timeout for unused copies got no more events once the peers had restarted.
+/// An open watch keeps a copy in use. Regression: a watch that outlasted the timeout for unused copies got no more events once the peers
+/// had restarted.
 #[tokio::test(start_paused = true)]
 async fn to_watch_a_shard_is_to_use_it() {
     let cluster = Cluster::placed(Network::new(), How { unused_drop_after: Duration::from_secs(1), ..how() }).await;
@@ -243,7 +262,7 @@ async fn to_watch_a_shard_is_to_use_it() {
     let follower = &cluster.nodes[others[0]];
     let watch = follower.watch("");
     until("fetched", async || follower.stored("k").await.is_some()).await;
-    // Much longer than it is kept unused.
+    // Three times as long as an unused copy is kept.
     tokio::time::sleep(Duration::from_secs(3)).await;
     assert!(follower.replicator.copies.is_used(&shard()) && follower.holds_file());
     cluster.nodes[replicas[0]].accepted("later", put("w")).await;

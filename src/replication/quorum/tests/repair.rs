@@ -34,7 +34,7 @@ impl Cluster {
     }
 }
 
-/// A node missed a commit, as when a queue was full, and kept the old row until it reconnected.
+/// Regression: a node missed a commit, as when a queue was full, and kept the old row until it reconnected.
 #[tokio::test(start_paused = true)]
 async fn a_missed_commit_is_found_by_comparing_root_digests() {
     let cluster = Cluster::start().await;
@@ -59,7 +59,7 @@ async fn a_missed_commit_is_found_by_comparing_root_digests() {
     .await;
 }
 
-/// A peer was reported as "in step" once its rows had been compared, whatever the result.
+/// Regression: a peer was reported as "in step" once its rows had been compared, whatever the result.
 #[tokio::test(start_paused = true)]
 async fn a_peer_that_lacks_a_row_is_not_called_in_step() {
     let cluster = Cluster::start().await;
@@ -84,7 +84,7 @@ async fn a_peer_that_lacks_a_row_is_not_called_in_step() {
     cluster.has_everywhere("k", "here alone").await;
 }
 
-/// Peers fetch rows in the middle of a listing. Sixteen listings held all permits, and waited for their rows for good.
+/// Regression: peers fetch rows in the middle of a listing. Sixteen listings held all permits, and waited for their rows for good.
 #[tokio::test(start_paused = true)]
 async fn rows_are_served_while_listings_wait_for_their_readers() {
     let cluster = Cluster::start().await;

@@ -44,7 +44,7 @@ impl Cluster {
     }
 }
 
-/// A value that was changed in one node's file was served there forever, even by quorum reads: it has the same version as on
+/// Regression: a value that was changed in one node's file was served there forever, even by quorum reads: it has the same version as on
 /// all other nodes, and nothing compared values.
 #[tokio::test(start_paused = true)]
 async fn a_value_that_was_changed_is_set_right_by_the_others() {
@@ -70,7 +70,7 @@ async fn a_value_that_was_changed_is_set_right_by_the_others() {
     assert!(victim.scrubbed().rows >= 4);
 }
 
-/// Rows were deleted, added and given other versions in the file, and the maintained digest showed none of it.
+/// Regression: rows were deleted, added and given other versions in the file, and the maintained digest showed none of it.
 #[tokio::test(start_paused = true)]
 async fn rows_that_were_deleted_added_or_given_other_versions_are_found() {
     let cluster = Cluster::start().await;
@@ -99,7 +99,7 @@ async fn rows_that_were_deleted_added_or_given_other_versions_are_found() {
     assert_eq!(victim.scrubbed().mended, 1, "the others were brought by the comparison of versions");
 }
 
-/// Up to the floor, a missing row means "deleted". So no comparison fetched what one node lacked or removed its extra rows. The
+/// Regression: up to the floor, a missing row means "deleted". So no comparison fetched what one node lacked or removed its extra rows. The
 /// nodes differed forever, and tombstones were never collected again.
 #[tokio::test(start_paused = true)]
 async fn rows_that_differ_below_the_gc_floor_are_repaired_and_collection_resumes() {
@@ -140,7 +140,7 @@ async fn rows_that_differ_below_the_gc_floor_are_repaired_and_collection_resumes
     .await;
 }
 
-/// All rows were the same, and their digests were not: `IN STEP` said no for ever.
+/// Regression: all rows were the same, and their digests were not: `IN STEP` said no for ever.
 #[tokio::test(start_paused = true)]
 async fn a_wrong_digest_over_equal_rows_is_corrected_without_a_scrub() {
     let cluster = Cluster::start().await;

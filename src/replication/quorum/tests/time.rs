@@ -67,8 +67,8 @@ async fn a_node_that_starts_with_a_wrong_clock_takes_the_time_of_one_that_runs()
     }
 }
 
-/// With only one peer in reach, no majority contradicted a clock that was set while the node ran. The ballots that it
-/// issued meanwhile locked it out for the length of the jump, even once the clock was right again.
+/// Regression: with only one peer in reach, no majority contradicted a clock that was set while the node ran. The ballots that it issued
+/// meanwhile locked it out for the length of the jump, even once the clock was right again.
 #[tokio::test(start_paused = true)]
 async fn a_clock_that_jumps_with_one_peer_in_reach_does_no_harm() {
     let cluster = Cluster::start().await;
@@ -80,8 +80,8 @@ async fn a_clock_that_jumps_with_one_peer_in_reach_does_no_harm() {
     }
 }
 
-/// A clock that was set right while the node ran was not trusted until a majority confirmed it. With the third node
-/// away nobody could, and two nodes with the right time refused each other's ballots until one was restarted.
+/// Regression: a clock that was set right while the node ran was not trusted until a majority confirmed it. With the third node away nobody
+/// could, and two nodes with the right time refused each other's ballots until one was restarted.
 #[tokio::test(start_paused = true)]
 async fn a_clock_set_right_is_believed_once_one_peer_agrees() {
     let mut cluster = Cluster::start().await;
@@ -99,7 +99,7 @@ async fn a_clock_set_right_is_believed_once_one_peer_agrees() {
     cluster.nodes[0].status_is("uncorrected", |status| status.clock_correction_us == 0).await;
 }
 
-/// Three nodes whose clocks were an hour ahead, all stopped and started with clocks that were right, refused every write until
+/// Regression: three nodes whose clocks were an hour ahead, all stopped and started with clocks that were right, refused every write until
 /// that hour had passed: each found the others' ballots, and its own, too far ahead of its clock.
 #[tokio::test(start_paused = true)]
 async fn a_cluster_whose_clocks_were_ahead_goes_on_from_there() {
@@ -127,8 +127,8 @@ async fn a_cluster_whose_clocks_were_ahead_goes_on_from_there() {
     }
 }
 
-/// Clocks were corrected one after the other. The first right one was outvoted by the others and kept the wrong time forever, as
-/// did the next.
+/// Regression: clocks were corrected one after the other. The first right one was outvoted by the others and kept the wrong time forever,
+/// as did the next.
 #[tokio::test(start_paused = true)]
 async fn clocks_set_right_one_by_one_are_believed_once_most_are() {
     let mut cluster = Cluster::start().await;
@@ -153,7 +153,7 @@ async fn clocks_set_right_one_by_one_are_believed_once_most_are() {
     }
 }
 
-/// A node whose disk is an hour ahead of the others', because its clock once was, had every write of its clients refused for
+/// Regression: a node whose disk is an hour ahead of the others', because its clock once was, had every write of its clients refused for
 /// that hour. Another replica proposes them, and nobody is dragged along.
 #[tokio::test(start_paused = true)]
 async fn one_disk_that_is_ahead_is_served_by_the_others() {
@@ -197,7 +197,8 @@ async fn the_votes_on_a_disk_that_is_ahead_are_completed_by_the_others() {
     }
 }
 
-/// A node that started with its clock ahead moved its ceiling there, for a promise or a round of its own. It had no vote until then.
+/// Regression: a node that started with its clock ahead moved its ceiling there, for a promise or a round of its own. It had no vote until
+/// then.
 #[tokio::test(start_paused = true)]
 async fn a_clock_that_is_in_doubt_does_not_put_its_disk_ahead() {
     let mut cluster = Cluster::start().await;
@@ -225,7 +226,7 @@ async fn restart_ahead(cluster: &mut Cluster, mut entries: Vec<Entry>) {
     cluster.nodes[0].status_is("ahead", |status| status.overshoot.is_some()).await;
 }
 
-/// A peer's clock was known only from its last message, and an idle cluster sends none. A host that had started with a wrong
+/// Regression: a peer's clock was known only from its last message, and an idle cluster sends none. A host that had started with a wrong
 /// clock counted as wrong for hours, and formed a majority with the next such host against the third.
 #[tokio::test(start_paused = true)]
 async fn an_idle_cluster_knows_how_far_its_clocks_are_apart() {
@@ -241,7 +242,7 @@ async fn an_idle_cluster_knows_how_far_its_clocks_are_apart() {
     until("it is right again", async || sees(-100_000..400_000)).await;
 }
 
-/// A clock that a majority contradicted was corrected once for each queued message. Writes of that moment got ballots minutes
+/// Regression: a clock that a majority contradicted was corrected once for each queued message. Writes of that moment got ballots minutes
 /// ahead, which no node accepted until that time had come. Found by the simulation.
 #[tokio::test(start_paused = true)]
 async fn a_clock_is_corrected_once_however_many_say_that_it_is_wrong() {

@@ -99,8 +99,8 @@ async fn observers_hear_of_each_other_s_transactions() {
     told.await.expect("told at once");
 }
 
-/// If the first key was in memory and the second only in a closed file, a replica gave no answer. Told that the bundle was chosen,
-/// it recursed until its stack overflowed.
+/// Regression: if the first key was in memory and the second only in a closed file, a replica gave no answer. Told that the bundle was
+/// chosen, it recursed until its stack overflowed.
 #[tokio::test(start_paused = true)]
 async fn a_closed_file_is_opened_for_any_key_of_a_transaction() {
     let mut cluster = Cluster::start().await;

@@ -3,8 +3,8 @@
 
 use super::*;
 
-/// A commit that reached the shard file before its entry reached the journal left the record pending forever after a
-/// restart. A few hundred of those kept every other undecided record from being settled.
+/// Regression: a commit that reached the shard file before its entry reached the journal left the record pending forever after a restart. A
+/// few hundred of those kept every other undecided record from being settled.
 #[tokio::test(start_paused = true)]
 async fn what_the_shard_file_holds_is_not_pending_after_a_restart() {
     let dir = tempfile::tempdir().unwrap();
@@ -24,8 +24,7 @@ async fn what_the_shard_file_holds_is_not_pending_after_a_restart() {
     node.stop().await;
 }
 
-/// The driver read slow files itself, so a write of a cached key took eight times as long beside writes of many other
-/// keys.
+/// Regression: the driver read slow files itself, so a write of a cached key took eight times as long beside writes of many other keys.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn slow_files_are_read_ahead() {
     let cluster = Cluster::start().await;
@@ -52,7 +51,7 @@ async fn slow_files_are_read_ahead() {
     futures_util::future::join_all(writes).await;
 }
 
-/// Another program that held a lock on one shard file while it was being opened made the node stop voting for good.
+/// Regression: another program that held a lock on one shard file while it was being opened made the node stop voting for good.
 #[tokio::test(start_paused = true)]
 #[ignore = "long"]
 async fn a_shard_file_locked_by_another_program_is_waited_for() {
@@ -87,7 +86,7 @@ async fn gives_up(node: &Node, why: &str) {
     assert!(matches!(refused, Decision::Reject(Rejection::NoQuorum(_))), "{refused:?}");
 }
 
-/// Nothing was written any more, and the node went on calling itself ready.
+/// Regression: nothing was written any more, and the node went on calling itself ready.
 #[tokio::test(start_paused = true)]
 async fn a_node_whose_journal_fails_is_not_ready_and_says_why() {
     let dir = tempfile::tempdir().unwrap();
@@ -135,7 +134,7 @@ impl Drop for SmallDisk {
     }
 }
 
-/// A node with a full disk kept fetching the others' commits into memory without bound, and could not be stopped.
+/// Regression: a node with a full disk kept fetching the others' commits into memory without bound, and could not be stopped.
 #[tokio::test(start_paused = true)]
 async fn a_full_disk_neither_fills_the_memory_nor_holds_up_the_end() {
     let Some(disk) = SmallDisk::mount("24m") else {
@@ -185,7 +184,7 @@ async fn a_full_disk_neither_fills_the_memory_nor_holds_up_the_end() {
     assert!(closed.is_ok(), "a full disk holds up the end");
 }
 
-/// A thousand long keys at once made a request that was too large to send: the node never got back in sync.
+/// Regression: a thousand long keys at once made a request that was too large to send: the node never got back in sync.
 #[tokio::test(start_paused = true)]
 async fn long_keys_are_fetched_in_parts() {
     let cluster = Cluster::start().await;
@@ -203,8 +202,8 @@ async fn long_keys_are_fetched_in_parts() {
     }
 }
 
-/// A peer compared rows with a node that had not yet noticed its connection, and so announced nothing to it. The peer
-/// counted as "in step" without the commits of that moment, until it reconnected.
+/// Regression: a peer compared rows with a node that had not yet noticed its connection, and so announced nothing to it. The peer counted
+/// as "in step" without the commits of that moment, until it reconnected.
 #[tokio::test(start_paused = true)]
 async fn a_comparison_waits_until_the_peer_has_noticed_the_connection() {
     let network = Network::new();
@@ -234,7 +233,7 @@ async fn a_comparison_waits_until_the_peer_has_noticed_the_connection() {
     quick.status_is("in step with a", |status| status.peers[0].in_step).await;
 }
 
-/// A clock that was set back by an hour made a node that is the only voter refuse its own ballots for that hour.
+/// Regression: a clock that was set back by an hour made a node that is the only voter refuse its own ballots for that hour.
 #[tokio::test(start_paused = true)]
 async fn one_node_alone_follows_its_own_clock() {
     let dir = tempfile::tempdir().unwrap();
@@ -248,7 +247,7 @@ async fn one_node_alone_follows_its_own_clock() {
     only.stop().await;
 }
 
-/// Two replicas at their bound of undecided values refused the very rounds that decide them, for good.
+/// Regression: two replicas at their bound of undecided values refused the very rounds that decide them, for good.
 #[tokio::test(start_paused = true)]
 async fn replicas_with_too_many_open_votes_complete_them() {
     let how = How { memory: MemoryBounds::of(Some(64 << 20)), ..How::default() };

@@ -8,7 +8,7 @@ use super::*;
 use crate::replication::register::Refusal;
 use crate::replication::wire::Collection;
 
-/// An old voter reported its votes as settled while one was still undecided, so a change of voters ended without that record.
+/// Regression: an old voter reported its votes as settled while one was still undecided, so a change of voters ended without that record.
 #[tokio::test(start_paused = true)]
 async fn an_old_voter_confirms_its_votes_only_once_they_are_settled() {
     for is_restarted in [false, true] {
@@ -47,7 +47,7 @@ async fn an_old_voter_confirms_its_votes_only_once_they_are_settled() {
     }
 }
 
-/// A vote of the old epoch that nobody else knew of was above what the new voters had chosen since, and undid it.
+/// Regression: a vote of the old epoch that nobody else knew of was above what the new voters had chosen since, and undid it.
 #[tokio::test(start_paused = true)]
 async fn a_new_voter_outbids_what_the_old_ones_may_have_voted_for() {
     let [old, again] = [1, 2].map(|n| Ballot(n << 20));
@@ -79,7 +79,7 @@ async fn a_new_voter_outbids_what_the_old_ones_may_have_voted_for() {
     assert!(matches!(b.is_answered().await.1, Body::Promised { .. }));
 }
 
-/// The new voters decided alone before they knew what the old ones had chosen.
+/// Regression: the new voters decided alone before they knew what the old ones had chosen.
 #[tokio::test(start_paused = true)]
 async fn a_change_is_not_ended_before_the_new_voters_have_compared() {
     let real = Real::start(second(), Vec::new()).await;
@@ -96,8 +96,8 @@ async fn a_change_is_not_ended_before_the_new_voters_have_compared() {
     assert_eq!(b.hears("anything", first).await, at("k"));
 }
 
-/// Tombstones were collected although one replica had missed a deletion, or a local write that was still in the outbox was taken for
-/// older than the floor.
+/// Regression: tombstones were collected although one replica had missed a deletion, or a local write that was still in the outbox was
+/// taken for older than the floor.
 #[tokio::test(start_paused = true)]
 async fn a_gc_floor_is_raised_only_after_older_ballots_are_refused_and_settled() {
     let real = Real::start(first(), vec![Entry::Chosen(at("old"), record(Ballot(1 << 20), "v"))]).await;
@@ -140,7 +140,8 @@ async fn a_gc_floor_is_raised_only_after_older_ballots_are_refused_and_settled()
     assert!(b.asks(Request::Refuse(collection(later, 1))).await.is_err(), "a local write waits");
 }
 
-/// A node adopted a peer's floor while its own votes below that floor were undecided, so a missing row did not yet mean "deleted".
+/// Regression: a node adopted a peer's floor while its own votes below that floor were undecided, so a missing row did not yet mean
+/// "deleted".
 #[tokio::test(start_paused = true)]
 async fn a_floor_is_adopted_once_the_votes_below_it_are_settled() {
     let [open, newer] = [(1, "open"), (3, "newer")].map(|(n, value)| record(Ballot(n << 20), value));
@@ -158,7 +159,7 @@ async fn a_floor_is_adopted_once_the_votes_below_it_are_settled() {
     until("it is adopted", async || own.gc_floor() == floor).await;
 }
 
-/// A deletion that one replica had not heard of was forgotten by all, and brought back by that one.
+/// Regression: a deletion that one replica had not heard of was forgotten by all, and brought back by that one.
 #[tokio::test(start_paused = true)]
 async fn tombstones_are_not_collected_while_a_replica_differs() {
     let is_seen_to =
@@ -177,7 +178,7 @@ async fn tombstones_are_not_collected_while_a_replica_differs() {
     assert_eq!(b.manner.was_asked(forgets), 0, "b has not heard of it");
 }
 
-/// A node copied a shard without a record that it had accepted itself, and that another node had already acknowledged to a
+/// Regression: a node copied a shard without a record that it had accepted itself, and that another node had already acknowledged to a
 /// client.
 #[tokio::test(start_paused = true)]
 async fn catching_up_waits_for_this_nodes_own_undecided_votes() {
@@ -197,7 +198,7 @@ async fn catching_up_waits_for_this_nodes_own_undecided_votes() {
     tokio::join!(levels, settles);
 }
 
-/// A list of all shards lacked those that no node that was asked replicates.
+/// Regression: a list of all shards lacked those that no node that was asked replicates.
 #[tokio::test(start_paused = true)]
 async fn listing_all_shards_needs_a_majority_of_every_shards_replicas() {
     let real = Real::start(first().with_replication_factor(Some(2)).unwrap(), Vec::new()).await;
@@ -210,7 +211,7 @@ async fn listing_all_shards_needs_a_majority_of_every_shards_replicas() {
     real.node.replicator.shards().await.unwrap();
 }
 
-/// A shard counted as scrubbed although no peer had reported its rows, or while its set of replicas was changing.
+/// Regression: a shard counted as scrubbed although no peer had reported its rows, or while its set of replicas was changing.
 #[tokio::test(start_paused = true)]
 async fn a_scrub_without_a_majority_is_not_done() {
     let real = Real::start(first(), vec![Entry::Chosen(at("k"), record(Ballot(1 << 20), "v"))]).await;
@@ -232,8 +233,8 @@ async fn a_scrub_without_a_majority_is_not_done() {
     assert!(!is_done().await, "a change is under way");
 }
 
-/// Empty disks founded a new cluster although one of them had not been asked whether it knew the old one: it was unreachable, or had
-/// connected while the others were being asked.
+/// Regression: empty disks founded a new cluster although one of them had not been asked whether it knew the old one: it was unreachable,
+/// or had connected while the others were being asked.
 #[tokio::test(start_paused = true)]
 async fn a_cluster_is_founded_only_after_every_voter_reports_no_configuration() {
     let epoch_one = Membership::epoch_one(NAMES.map(node).to_vec()).unwrap();

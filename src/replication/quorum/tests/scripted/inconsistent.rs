@@ -50,7 +50,7 @@ impl Real {
     }
 }
 
-/// A node that had been paused took in the later transaction first, and its lists showed half of the earlier one.
+/// Regression: a node that had been paused took in the later transaction first, and its lists showed half of the earlier one.
 #[tokio::test(start_paused = true)]
 async fn no_list_backup_or_watch_shows_a_transaction_before_the_one_it_builds_on() {
     let (real, [one, two]) = (Real::start(first(), Vec::new()).await, two_transactions());
@@ -82,7 +82,7 @@ async fn a_copy_stays_inconsistent_across_a_restart_until_fetched_from_a_majorit
     assert_eq!(real.listed().await.unwrap(), "kl");
 }
 
-/// The part whose key had a later vote here was left out.
+/// Regression: the part whose key had a later vote here was left out.
 #[tokio::test(start_paused = true)]
 async fn a_later_vote_hides_no_part_of_a_transaction() {
     let ([one, _], real) = (two_transactions(), Real::start(first(), Vec::new()).await);

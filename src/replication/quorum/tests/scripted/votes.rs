@@ -10,8 +10,8 @@ use crate::cluster::memory::Figures;
 use crate::replication::register::{Refusal, Vote};
 use crate::store;
 
-/// A node that was told that its disk had lost state kept voting, answering and committing, and its next process would
-/// not have known that it must not.
+/// Regression: a node that was told that its disk had lost state kept voting, answering and committing, and its next process would not have
+/// known that it must not.
 #[tokio::test(start_paused = true)]
 async fn a_node_that_learns_its_disk_lost_promises_is_fenced_durably() {
     let real = Real::start(second(), Vec::new()).await;
@@ -33,7 +33,7 @@ async fn a_node_that_learns_its_disk_lost_promises_is_fenced_durably() {
     assert!(recovered.damage.is_some(), "it is written down");
 }
 
-/// Two of three were enough though one of the two had forgotten what it had promised others.
+/// Regression: two of three were enough though one of the two had forgotten what it had promised others.
 #[tokio::test(start_paused = true)]
 async fn votes_of_a_disk_that_forgot_do_not_count() {
     let mut peers = PeerMemory::default();
@@ -66,8 +66,8 @@ async fn votes_of_a_disk_that_forgot_do_not_count() {
     }
 }
 
-/// A disk that had lost state passed for a new one after a peer's restart, or even without a restart if it had lost only its last
-/// vote.
+/// Regression: a disk that had lost state passed for a new one after a peer's restart, or even without a restart if it had lost only its
+/// last vote.
 #[tokio::test(start_paused = true)]
 async fn a_peers_disk_and_highest_vote_are_remembered_and_sent_in_the_hello() {
     let real = Real::start(first(), Vec::new()).await;
@@ -100,7 +100,7 @@ async fn a_peers_disk_and_highest_vote_are_remembered_and_sent_in_the_hello() {
     assert!(journal.header().peers().remembered(&node("b")).is_some());
 }
 
-/// A vote that was requested under another epoch made a majority that had no node in common with the next one.
+/// Regression: a vote that was requested under another epoch made a majority that had no node in common with the next one.
 #[tokio::test(start_paused = true)]
 async fn a_request_counts_only_in_its_epoch_but_a_cast_vote_survives_the_change() {
     let real = Real::start(first(), Vec::new()).await;
@@ -121,7 +121,7 @@ async fn a_request_counts_only_in_its_epoch_but_a_cast_vote_survives_the_change(
     }
 }
 
-/// What was asked while a shard's file was being opened was answered as of the epoch that had begun meanwhile.
+/// Regression: what was asked while a shard's file was being opened was answered as of the epoch that had begun meanwhile.
 #[tokio::test(start_paused = true)]
 async fn a_request_that_waited_for_a_file_is_dropped_if_the_epoch_changed() {
     let (real, disk) = Real::start_with_disk(vec![Entry::Chosen(at("k"), record(Ballot(1 << 20), "v"))]).await;
@@ -145,8 +145,8 @@ async fn a_request_that_waited_for_a_file_is_dropped_if_the_epoch_changed() {
     assert_eq!(b.is_answered().await.0, key("last"));
 }
 
-/// Votes of a voter that does not replicate the shard were counted, and its votes from before it lost the shard kept it from ever
-/// being ready.
+/// Regression: votes of a voter that does not replicate the shard were counted, and its votes from before it lost the shard kept it from
+/// ever being ready.
 #[tokio::test(start_paused = true)]
 async fn only_replicas_vote_and_their_votes_leave_with_the_shard() {
     let everywhere = first();
@@ -165,7 +165,8 @@ async fn only_replicas_vote_and_their_votes_leave_with_the_shard() {
     real.node.status_is("settled", |status| status.unsettled == 0 && status.pending == 0).await;
 }
 
-/// A node that was asked for a record a moment before that was committed never answered: the peer that had asked had to compare all rows.
+/// Regression: a node that was asked for a record a moment before that was committed never answered: the peer that had asked had to compare
+/// all rows.
 #[tokio::test(start_paused = true)]
 async fn an_early_pull_is_answered_once_the_record_is_committed() {
     let real = Real::start(first(), Vec::new()).await;
@@ -209,7 +210,7 @@ async fn after_a_start_chosen_records_are_visible_and_undecided_keys_block_reads
     }
 }
 
-/// A local write that the journal still had was shown in the place of what had been chosen since, which only the file had.
+/// Regression: a local write that the journal still had was shown in the place of what had been chosen since, which only the file had.
 #[tokio::test(start_paused = true)]
 async fn a_local_write_is_not_shown_over_what_is_newer_in_the_file() {
     let dir = tempfile::tempdir().unwrap();
@@ -226,7 +227,7 @@ async fn a_local_write_is_not_shown_over_what_is_newer_in_the_file() {
     assert_eq!(only.replicator.status().outbox.entries, 0);
 }
 
-/// A clock that was behind numbered a local write below the row that it was to replace, and the row stayed.
+/// Regression: a clock that was behind numbered a local write below the row that it was to replace, and the row stayed.
 #[tokio::test(start_paused = true)]
 async fn a_local_write_is_newer_than_what_its_key_shows() {
     let ahead = Ballot(now() + 5_000_000_000);
@@ -237,7 +238,7 @@ async fn a_local_write_is_newer_than_what_its_key_shows() {
     assert_eq!(own.read(&key("k")).unwrap(), Some(written));
 }
 
-/// A node that was asked to leave went before its own client had heard what became of a write.
+/// Regression: a node that was asked to leave went before its own client had heard what became of a write.
 #[tokio::test(start_paused = true)]
 async fn a_node_leaves_once_its_clients_are_answered() {
     let real = Real::start(first(), Vec::new()).await;

@@ -4,7 +4,7 @@ use super::*;
 use crate::replication::patch::{self, AnyMessage, PatchBase, PatchLink, Patcher};
 use crate::replication::register::Refusal;
 
-/// A peer's vote counted before its disk ID was saved, so after a crash a disk that had lost state passed for new.
+/// Regression: a peer's vote counted before its disk ID was saved, so after a crash a disk that had lost state passed for new.
 #[tokio::test(start_paused = true)]
 async fn a_peer_s_votes_count_once_its_disk_is_remembered() {
     let (real, disk) = Real::start_with_disk(Vec::new()).await;
@@ -17,7 +17,8 @@ async fn a_peer_s_votes_count_once_its_disk_is_remembered() {
     real.node.reaches(2).await;
 }
 
-/// A vote that had waited for the disk while the configuration changed left in the new epoch, whose voters had not asked for it.
+/// Regression: a vote that had waited for the disk while the configuration changed left in the new epoch, whose voters had not asked for
+/// it.
 #[tokio::test(start_paused = true)]
 async fn a_vote_that_waited_for_the_disk_does_not_leave_in_the_next_epoch() {
     let (real, disk) = Real::start_with_disk(Vec::new()).await;
@@ -35,7 +36,7 @@ async fn a_vote_that_waited_for_the_disk_does_not_leave_in_the_next_epoch() {
     assert_eq!(b.is_answered().await.0, key("after"));
 }
 
-/// A node whose disk stalled kept every version of the same few keys in memory. A paused node expanded all patches at once.
+/// Regression: a node whose disk stalled kept every version of the same few keys in memory. A paused node expanded all patches at once.
 #[tokio::test(start_paused = true)]
 async fn a_stalled_journal_makes_the_node_refuse_patches_and_then_votes() {
     let (real, disk) = Real::start_with_disk(Vec::new()).await;
