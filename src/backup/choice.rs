@@ -1,7 +1,8 @@
 //! Chooses the backups that a restore starts from. An unreadable history fails the restore only if it may hold a newer state.
 //!
-//! A *history* is all backups of one cluster, and a repository may hold several. Each history offers its best candidate, and
-//! `precedence.rs` decides among those. `format.rs` defines the other terms, such as run and segment.
+//! A *history* is all backups of one cluster, and a repository may hold several. Each history offers its best candidate: a *restore point*,
+//! which is a backup and the changes logged after it. `precedence.rs` decides among those. If there is no candidate, this file also works
+//! out why, for example that the location is mistyped.
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
@@ -93,12 +94,14 @@ impl Repository {
     pub async fn choose(&self, target: RestoreTarget) -> Result<RestorePlan, BackupError> {
         let mut names = self.backups().await?;
         names.retain(|name| target.history.is_none_or(|history| name.history == history));
+        // Get each history's candidate. `unread` are those without any readable manifest. Drop those that never had a key.
         let asked: Vec<_> = histories(&names).map(|names| self.offer(names, target.at)).collect();
         let offers: Vec<_> = stream::iter(asked).buffered(REQUESTS_MAX).try_collect().await?;
         let (mut offers, unread): (Vec<_>, Vec<_>) =
             offers.into_iter().flatten().partition(|offer| offer.point.is_some());
         offers.retain(|offer| offer.fault.is_some() || offer.state().is_some_and(|state| !state.manifest.is_blank));
 
+        // Decide among them. The result has indexes into `offers`: those taken, and those of unrelated clusters.
         let states: Vec<_> = offers.iter().filter_map(RestoreCandidate::state).collect();
         let shown =
             |places: &[usize]| -> Vec<_> { places.iter().filter_map(|at| Some(offers.get(*at)?.shown())).collect() };
@@ -111,6 +114,7 @@ impl Repository {
         let strangers = shown(&decided.strangers).into_iter();
         let mut passed_over: Vec<_> =
             strangers.map(|it| format!("history {it} is passed over: it is another cluster's")).collect();
+        // Load the chosen points. The last covers the most shards, and is the base.
         let mut partial = Vec::new();
         for place in decided.taken {
             if let Some(offer) = offers.get_mut(place) {
@@ -118,6 +122,7 @@ impl Repository {
             }
         }
         let base = partial.pop();
+        // A history that cannot be read may be skipped only if it is older than the base.
         for offer in unread.into_iter().rev() {
             passed_over.extend(pass_over(offer, base.as_ref())?);
         }

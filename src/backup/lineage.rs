@@ -1,8 +1,9 @@
 //! The ancestry of a backup: which *history* (the series of one cluster's backups) it continues, and which histories came before that one.
 //! Restores use this to prefer a cluster's successor, and retention to delete its predecessors.
 //!
-//! A cluster is recognized by the *storage ids* of its members: the random id that each data directory has. `format.rs` defines the other
-//! terms.
+//! A cluster is recognized by the *storage ids* of its members: the random id that each data directory has. A backup's manifest lists them
+//! in `disks`, and those of the clusters that it was restored from in `follows`. A history is *blank* if it never had a key. *Running time*
+//! is the cluster's own clock, which unlike a date is never set. A backup's `run` id holds the running time at which it began.
 
 use std::collections::HashSet;
 
@@ -63,6 +64,7 @@ impl Maker {
         let is_kin = |found: &BackupManifest| shared_disk(found, &own.disks).is_some();
         let is_alike = |found: &BackupManifest| found.is_scheduled() == is_scheduled && found.only == own.only;
         let found = heads.iter().find(|(_, found)| is_kin(found) && is_alike(found)).map(|(name, _)| name.history);
+        // A new history's id sorts after this cluster's other histories, even if the clocks were set back.
         let kin = heads.iter().filter(|(_, found)| is_kin(found)).map(|(name, _)| name.history.millis() + 1);
         let history = self.history.or(found).unwrap_or_else(|| BackupId::new(kin.fold(now, i64::max), rand::random()));
         // Old histories may have old encryption keys. But a new cluster that cannot read the newest history most likely has the wrong key.
@@ -110,6 +112,8 @@ impl Maker {
         for (_, head) in heads.iter().filter(|(_, head)| shared_disk(head, &own.disks).is_some()) {
             own.follows = joined(&own.follows, &head.follows);
         }
+        // An older scheduled history is an ancestor if it is blank, or this cluster was restored from it. In the latter case its own
+        // ancestors are inherited too.
         for (name, head) in
             heads.iter().filter(|(name, head)| is_scheduled && name.history < history && head.is_scheduled())
         {
@@ -130,6 +134,7 @@ impl Maker {
         // Keep the earliest run recorded for each ancestor: a later backup then shows that its cluster is still alive.
         own.ancestors.sort_by_key(|ancestor| (ancestor.history, ancestor.run));
         own.ancestors.dedup_by_key(|ancestor| ancestor.history);
+        // Bound both lists, but keep one id for each history that they are linked to.
         for disks in [&mut own.disks, &mut own.follows] {
             let needed: Vec<_> = heads.iter().filter_map(|(_, head)| shared_disk(head, disks)).collect();
             disks.truncate(RECENT_DISKS_MAX);

@@ -1,4 +1,7 @@
-//! Restore points: one backup, and the segments of the change log that follow it. `format.rs` defines the terms.
+//! Restore points: one backup, and the *segments* that follow it. A segment is a numbered object with a few seconds of logged changes, and
+//! a folder holds a thousand of them. This file finds a point's segments, and looks for signs that later data was lost.
+//!
+//! A *history* is all backups of one cluster. *Running time* is that cluster's own clock, which unlike a date is never set.
 
 use super::error::BackupError;
 use super::format::{BackupManifest, BackupName, ChunkName, SegmentName, SegmentNumber, show_date};
@@ -49,6 +52,7 @@ impl Repository {
         manifest: BackupManifest,
         at: Option<i64>,
     ) -> Result<RestorePoint, BackupError> {
+        // `wanted` is the number of the segment that must come next. Each iteration lists the folder that would hold it.
         let mut next = manifest.changes;
         let mut point = RestorePoint { name, manifest, at, segments: Vec::new(), hole: None };
         while let Some(mut wanted) = next.take() {
@@ -67,6 +71,7 @@ impl Repository {
                 }
                 wanted = wanted.next();
             }
+            // Go on only if this folder was full, so that the wanted segment belongs to the next one.
             next = Some(wanted).filter(|wanted| wanted.folder(name.history) != folder);
             // The last segments of a folder may be missing too. List it again first, as they may have been written meanwhile.
             if next.is_none() && !self.segments_in(wanted.in_next_folder().folder(name.history)).await?.is_empty() {
@@ -84,6 +89,7 @@ impl Repository {
             return None;
         }
         let BackupName { history, run, .. } = point.name;
+        // The running time at which the backup that wrote a chunk, or the log that has a segment, began.
         let run_of = |name: &str| Some(ChunkName::parse(name)?.run.millis());
         let term_of = |name: &str| Some(SegmentName::parse(name)?.place.term.millis());
         // A scheduled backup ships a segment before its manifest.

@@ -1,5 +1,11 @@
-//! Stages a restore: assembles the rows of a restore point (a backup, and the changes logged after it) in a temporary SQLite file, so that
-//! all objects are verified before any row is restored.
+//! Stages a restore: assembles the rows to restore in a temporary SQLite file, so that all objects are verified before any row is restored.
+//!
+//! `Staged::read` fills the file in two steps. It loads the backup's *chunks*, which hold each shard's rows as the backup read them. Then
+//! it replays the *segments*, the log of later changes, up to the requested date. A segment is a list of *slices*, each with the changes
+//! of a tenth of a second. An unreadable object fails the restore, unless the user chose to skip damaged ones.
+//!
+//! The caller then reads the rows back: in batches (`Staged::page`), a large collection by its head (`Staged::tree`), or only to validate
+//! them (`Staged::check`).
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -52,6 +58,7 @@ struct StagingFile {
     numbers: BTreeMap<ShardId, i64>,
 }
 
+/// The error for a failure of the temporary file.
 fn unusable(error: impl std::fmt::Display) -> BackupError {
     BackupError::Failed(format!("the scratch file of a restore: {error}"))
 }
@@ -65,6 +72,7 @@ impl StagingFile {
         Ok(Self { connection, directory, numbers: BTreeMap::new() })
     }
 
+    /// Writes rows into the file. A row without a value deletes its key. A shard gets the next number when it first appears.
     fn apply(&mut self, changes: Vec<(ShardId, Vec<SavedRow>)>) -> Result<(), BackupError> {
         scratch::check_free_space(
             &self.directory,
@@ -104,7 +112,7 @@ impl StagingFile {
 }
 
 impl Staged {
-    /// Reads the shards of `plan` into a file in `scratch`, and reports the progress in `percent`.
+    /// Downloads the shards of `plan` into a file in the directory `scratch`, and reports the progress in `percent`.
     pub async fn read(
         repository: &Repository,
         plan: &RestorePlan,
@@ -114,8 +122,11 @@ impl Staged {
         let directory = scratch.to_owned();
         let file = Arc::new(Mutex::new(elsewhere(move || StagingFile::new(directory)).await?));
         let mut staged = Self { shards: Vec::new(), moment: 0, lacks: Vec::new(), skipped: 0, file };
+        // Step 1: list the chunks to load. A point is a backup and the segments after it. The plan has a base point, and perhaps
+        // partial backups from which some shards are taken instead.
         let mut chunks = Vec::new();
         for point in plan.points() {
+            // A hole is a missing segment with later ones after it. If that fails the restore, it does so before any download.
             if let Some(hole) = point.hole {
                 staged.end_before(
                     plan,
@@ -129,11 +140,13 @@ impl Staged {
                     .extend(saved.chunks.iter().map(|chunk| (point.name.history, saved.shard.clone(), chunk.clone())));
             }
         }
+        // Progress is counted in objects: chunks and segments.
         let (all, mut done) = (chunks.len() + plan.base.segments.len(), 0);
         let mut count = || {
             done += 1;
             percent.store((done * 100 / all) as u64, Ordering::Relaxed);
         };
+        // Step 2: download the chunks, several at a time, and write their rows.
         let read = |(history, shard, chunk)| read_chunk(repository, history, shard, chunk);
         let mut chunks = stream::iter(chunks).map(read).buffered(REQUESTS_MAX);
         while let Some(read) = chunks.next().await {
@@ -147,7 +160,7 @@ impl Staged {
             }
             count();
         }
-        // Only scheduled backups have changes, and those are of all shards.
+        // Step 3: replay the changes. Only the base point can have any: they follow scheduled backups, which are never partial.
         staged.replay(repository, plan, count).await?;
         let file = Arc::clone(&staged.file);
         staged.shards = elsewhere(move || file.lock().count().map_err(unusable)).await?;
@@ -164,7 +177,8 @@ impl Staged {
         Ok(())
     }
 
-    /// Handles an unreadable segment after `last`. Fails unless the replay may end there.
+    /// Handles a missing or unreadable segment, which comes after the segment `last`. If the replay may end early, this adds a note to
+    /// `lacks`. Otherwise it fails, and the error names the flags that restore the state up to `last`.
     fn end_before(
         &mut self,
         plan: &RestorePlan,
@@ -190,12 +204,14 @@ impl Staged {
     ) -> Result<(), BackupError> {
         let (point, wanted) = (&plan.base, |shard: &ShardId| plan.takes(shard, &plan.base));
         self.moment = point.manifest.began(point.name);
+        // Changes are numbered in the order of the log. Each shard's saved rows already include the changes up to its position.
         let positions: BTreeMap<_, _> =
             point.manifest.shards.iter().map(|saved| (&saved.shard, saved.position)).collect();
         let (at, history) = (point.at.unwrap_or(i64::MAX), point.name.history);
         let read = |name: SegmentName| repository.read::<Vec<ChangeSlice>>(name.within(history));
         // Two at a time: one may be large.
         let mut segments = stream::iter(point.segments.clone()).map(read).buffered(2);
+        // The last segment applied, and the shards whose changes the last slice lacks because the logging node was catching up.
         let (mut last, mut behind) = (None, Vec::new());
         for name in &point.segments {
             let slices = match segments.next().await {
@@ -208,6 +224,7 @@ impl Staged {
             };
             let mut changes = Vec::new();
             for slice in slices {
+                // This slice ends after the requested date, so it is left out. The rows stay current up to its first change.
                 if slice.millis > at {
                     self.moment = self.moment.max(slice.unchanged_until.min(at));
                     break;
@@ -223,6 +240,7 @@ impl Staged {
             last = Some(name);
             count();
         }
+        // Report how the result falls short: the log ends well before the requested date, or some shards lag.
         if point.at.is_some_and(|at| at - self.moment > GAP_MILLIS_MIN) {
             let (moment, at) = (show_date(self.moment), show_date(at));
             self.lacks
@@ -266,7 +284,7 @@ impl Staged {
         Ok(page)
     }
 
-    /// Checks each row as a restore would, large collections with all their pages. `rows` counts them. Blocking.
+    /// Validates each value as a restore would, large collections with all their pages. Adds the number of keys to `rows`. Blocking.
     pub fn check(&self, rows: &AtomicU64) -> Result<(), BackupError> {
         for (shard, _) in &self.shards {
             let mut page = self.page(shard, None)?;
@@ -286,6 +304,7 @@ impl Staged {
         if !value.is_paged() {
             return collections::check(value.value_type(), &value.into_bytes()).map_err(BackupError::failed);
         }
+        // Reading a chunk of elements validates it, and returns where the next chunk starts.
         let (tree, mut next) = (self.tree(shard, value), Some(0));
         while let Some(start) = next {
             next = tree.portion(start)?.1;
@@ -308,6 +327,7 @@ impl Staged {
     }
 }
 
+/// Downloads and verifies one chunk. If it is unreadable, the error names its shard.
 async fn read_chunk(
     repository: &Repository,
     history: BackupId,

@@ -1,12 +1,16 @@
 //! One sidecar process: wires all modules together, and defines the order in which they start and stop. This is the only module that knows
 //! all the others.
 //!
-//! ```text
-//!   start:  journal ─► shards ─► handshake ─► peers' connections ─► driver ─► gossip ─► socket, admin port
-//!   drain:  not ready ─► socket, Redis clients ─► writes refused ─► requests end, gossip leaves ─► updates end ─► HTTP clients ─► driver ─► shards
-//! ```
+//! A [`Member`] is the part that takes part in the cluster: journal, shards, peer connections, driver and gossip. A [`Node`] is a member
+//! plus its listeners (the client socket and the admin port) and its background tasks. [`Error`] says why one did not start.
 //!
-//! A [`Node`] is a [`Member`] plus its listeners: the client socket and the admin port.
+//! A node starts its member first and its listeners after that, so that no client meets a half-built node. It stops in these steps:
+//!
+//! 1. It reports that it is not ready, stops listening, and closes Redis connections while their commands still succeed.
+//! 2. It refuses new writes. With backups, it waits until its last writes are in the repository.
+//! 3. It tells its peers that it leaves, and finishes the requests in flight. It still votes, so that their rounds can finish too.
+//! 4. It closes the HTTP connections, then the peer connections, the driver and the shards.
+//! 5. It closes the admin port last, so that probes are answered throughout.
 
 mod builder;
 mod directory;
@@ -158,6 +162,7 @@ pub struct Node {
     authorizer: Arc<Authorizer>,
     exporter: Option<Exporter>,
     backup_scheduler: Option<BackupScheduler>,
+    /// Whether the first step of the shutdown has run, so that it is not repeated.
     is_stopping: bool,
     /// The background tasks, which end with the node.
     following: JoinSet<()>,
@@ -181,24 +186,29 @@ impl Node {
         NodeBuilder::new(setup.into())
     }
 
+    /// Starts the member, then the listeners, then the background tasks. `start` says whether this process has run the node before.
     async fn start_as(start: Start, setup: Setup, environment: NodeEnvironment) -> Result<Self, Error> {
         let memory = setup.memory_bounds();
         let Setup { config, quorum_reads, shard_limits, org_metrics_max, browser, tls, traces, backup, .. } = setup;
         let metrics = admin::install_metrics()?;
         let authorizer = Authorizer::with_quorum_reads(config.access.clone(), config.limits.clone(), quorum_reads)?;
+        // Divide the limit on open files among shards and connections, and log the resulting limits.
         let offer = Offer::within(environment.open_files_max)?;
         offer.tell(environment.open_files_max);
         if let Some(bytes) = memory.limit {
             let MemoryBounds { connections, open_shards, .. } = memory;
             tracing::info!(bytes, connections, open_shards, "the bounds on memory derive from [node] memory_max");
         }
+        // Join the cluster, and start the backup scheduler.
         let disk = Arc::clone(&environment.disk);
         let member = Member::start_as(start, &config, memory, setup.stateful_set, environment).await?;
+        // A fill is a new cluster restoring itself from its backups.
         let may_fill = backup.as_ref().is_some_and(|backup| backup.restore_if_new);
         let backup_scheduler = match backup {
             Some(backup) => Some(member.keep_backups(backup).await),
             None => None,
         };
+        // Configure the client socket, and log how well it is protected. `gate` checks each request against the access rules.
         let socket = api::Config {
             path: config.socket.path.clone(),
             mode: config.socket.mode,
@@ -219,6 +229,7 @@ impl Node {
             rules => tracing::info!(rules, "what no rule of [access] allows is denied on the socket"),
         }
         let authorizer = Arc::clone(&socket.gate);
+        // Configure the service before any client can reach it: the web page for browsing keys, shard quotas and tracing.
         member.service().set_page(browser);
         member.service().quotas.set_limits(shard_limits);
         let traces = traces.and_then(|traces| Exporter::start(traces, config.node.name.as_str(), OsClock::shared()));
@@ -226,19 +237,25 @@ impl Node {
             member.service().set_tracer(tracer);
             exporter
         });
+        // Open the listeners. The warm-up begins first: it makes early Redis clients wait until the node accepts writes.
         let warm_up = member.warm_up();
         let mut server = api::serve(socket, member.service()).await?;
         server.set_tls(tls);
+        // The node reports that it is not ready while clients cannot connect, as when the socket file was removed.
         member.mind(server.obstacle());
         let socket = Some(config.socket.path.clone());
         let admin =
             Admin::start_beside(socket, config.admin.listen, offer.probes, member.view(), metrics.clone()).await?;
+        // Start the background tasks.
         let mut following = JoinSet::new();
         following.spawn(warm_up);
+        // In Kubernetes, keeps the voters in line with the pods of the `StatefulSet`.
         following.extend(member.view.scaling.clone().map(|scaling| scaling.run(member.view.replicator.clone())));
+        // Restarting without `restore_if_new` is how an operator cancels a fill in progress.
         if !may_fill {
             following.spawn(give_up_fill(member.view.manager.clone(), member.view.replicator.clone()));
         }
+        // Maintenance of cache shards, and measurements for quotas and metrics.
         following.spawn(api::quota::watch_caches(member.service()));
         following.spawn(api::quota::report_use(member.service(), Arc::clone(&authorizer)));
         member.view.samples.lock().orgs_max = org_metrics_max;
@@ -246,6 +263,7 @@ impl Node {
         following.spawn(sampler.run());
         following.spawn(sampler::show_pools(member.service()));
         following.spawn(sampler::count_stored(member.view.clone()));
+        // Stops the node from voting if its data directory disappears.
         following.spawn(member.watch_directory(disk, config.node.data_dir.clone()));
         Ok(Self { member, server, admin, authorizer, exporter, backup_scheduler, is_stopping: false, following })
     }
@@ -255,7 +273,8 @@ impl Node {
         self.server.listen(address)
     }
 
-    /// Applies changes to the access rules and limits that `read` returns. All other settings stay as they were at startup.
+    /// Starts a task that rereads the configuration through `read`, and applies changed access rules and limits. All other settings stay
+    /// as they were at startup.
     pub fn follow(&mut self, read: Reader) {
         let read = move || Ok((read()?, None));
         self.following.spawn(rules::follow(Arc::clone(&self.authorizer), self.member.service(), Arc::new(read)));
@@ -286,9 +305,9 @@ impl Node {
         }
     }
 
-    /// The first step of [`Node::drain`], for a caller that wants its outcome: ends the connections of Redis clients and, with
-    /// [`Setup::backup`], refuses writes and has the last ones shipped. It takes about 20 s at most. An error says why the backups
-    /// may lack writes that this node has acknowledged.
+    /// The first step of [`Node::drain`], for a caller that wants its outcome. Ends the connections of Redis clients. With
+    /// [`Setup::backup`], it then refuses writes, and waits until the last ones are in the backup repository. It takes about 20 s at most.
+    /// An error says why the backups may lack writes that this node has acknowledged.
     pub async fn finish_backups(&mut self) -> Result<(), String> {
         if !std::mem::replace(&mut self.is_stopping, true) {
             self.member.become_unready();

@@ -60,7 +60,7 @@ const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'
 pub enum Consistency {
     /// This node alone.
     Local,
-    /// A majority of the voters.
+    /// A majority of the shard's replicas.
     Quorum,
 }
 

@@ -162,6 +162,7 @@ impl<'a> Shipper<'a> {
         if (is_in_doubt || queue.bytes >= SLICES_BYTES_SOFT_MAX) && !is_last {
             return;
         }
+        // `before` is the date of this cut. A shard is ready if this node has a complete and consistent copy of it.
         let (before, holds_all) = (self.date().max(queue.cut), replicator.holds_every_shard());
         let mut whole = HashSet::new();
         for shard in if holds_all { Vec::new() } else { self.change_feed.shards() } {
@@ -169,6 +170,7 @@ impl<'a> Shipper<'a> {
             whole.extend(replicator.has_copy(&shard).then_some(shard));
         }
         let ready = |shard: &ShardId| (holds_all || whole.contains(shard)) && !store.is_inconsistent(shard);
+        // `left` are the shards that have changes but are not ready. There is no result once the feed is closed.
         let Some((shards, bytes, mut left)) = self.change_feed.take(ready, store.clock_offset()) else { return };
         let unchanged_until = queue.held.iter().map(|(_, since)| *since).min().unwrap_or(queue.cut);
         let cut = queue.cut;

@@ -113,6 +113,7 @@ impl<'a> Term<'a> {
             let request = self.change_feed.requests().latest;
             // A replica of every shard is sent every commit, so catching up only makes up for lost ones, and may time out.
             let holds_all = self.parts.replicator.holds_every_shard();
+            // Catch up, then ship. The request is answered only if both worked; otherwise it is tried again after a pause.
             let levelled =
                 tokio::time::timeout(if holds_all { LEVELLING_MAX } else { FAILING_MAX }, self.level()).await;
             match levelled.map_or(holds_all, |levelled| levelled.is_ok()) && self.flush().await.unwrap_or(false) {
@@ -171,8 +172,10 @@ impl<'a> Term<'a> {
         loop {
             let began = parts.monotonic();
             let name = self.back_up(is_repair).await?;
-            // If writes come faster than the object store accepts them, backups would otherwise run back to back.
+            // The earliest time for a backup after the log broke off. If writes come faster than the object store accepts them, backups
+            // would otherwise run back to back.
             let rested = parts.monotonic() + parts.since(began).min(parts.config.every);
+            // Until the next backup is due, verify when needed, and watch for reasons to end the term.
             let (mut was_repair, mut may_verify) = (std::mem::take(&mut is_repair), true);
             loop {
                 // Verification is abandoned if a flush request or a restore needs a new backup.
@@ -247,7 +250,8 @@ impl<'a> Term<'a> {
         let (replicator, mut held_all) = (&self.parts.replicator, false);
         loop {
             let (holds_all, began) = (replicator.holds_every_shard(), self.parts.monotonic());
-            // Asking for a copy counts as using it, which keeps it on this node.
+            // If this node has lost the copy of a shard, it may have missed changes, so the log ends. Asking for a copy counts as using
+            // it, which keeps it on this node.
             if !holds_all && (held_all || !self.followed.lock().iter().all(|shard| replicator.has_copy(shard))) {
                 self.change_feed.close();
             }
@@ -267,10 +271,12 @@ impl<'a> Term<'a> {
 
     /// Makes one backup, then deletes expired ones.
     async fn back_up(&self, is_thorough: bool) -> Result<BackupName, BackupError> {
+        // Note where the log stands before any shard is read: a restore replays it from there.
         let (parts, first_segment, began) = (self.parts, self.shipper.next_segment(), self.parts.monotonic());
         let position = self.change_feed.position();
         let saver = &self.persist(|| self.prepare(is_thorough)).await?;
         let (run, of) = (&saver.run, saver.shards.len());
+        // Upload the shards, several at a time, and then the manifest.
         let saved = stream::iter(saver.shards.clone()).map(|shard| async move {
             self.persist(|| saver.save(shard.clone())).await?;
             self.followed.lock().insert(shard);

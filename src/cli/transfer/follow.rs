@@ -93,6 +93,7 @@ impl<'a> Follow<'a> {
     /// The progress line. `first_pass` describes the progress of the first pass.
     pub(super) fn status(&self, first_pass: impl Fn() -> String) -> String {
         let (backlog, compared) = (self.backlog.borrow(), count(self.ends.to.tally.compared.get(), "key"));
+        // The target is current up to the earliest of: the oldest uncopied change, a gap, and the last confirmed notification.
         let known = [backlog.oldest(), backlog.gap.map(|(since, _)| since)].into_iter().flatten();
         let since = known.fold(backlog.heard_until, Duration::min);
         let behind = |since| format!("{:.1} s behind", self.now().saturating_sub(since).as_secs_f64());
@@ -130,12 +131,14 @@ impl<'a> Follow<'a> {
         Err(Failure::Other("stopped before both sides were compared".to_owned()))
     }
 
+    /// Copies and follows until the first signal, and then compares both sides a last time.
     async fn transfer(&self) -> Result<(), Failure> {
         let mut link = self.ends.source.link();
         let mut marks = Marks::read(&mut link).await?;
         let followers = try_join_all((0..FOLLOWERS).map(|_| Box::pin(self.keep_up())));
         tokio::try_join!(followers, Box::pin(self.supervise(&mut link, &mut marks)))?;
         self.phase.set(Phase::LastComparison);
+        // A comparison counts only if it leaves no gap: a time in which notifications may have been missed.
         for _ in 0..LAST_COMPARISONS_MAX {
             self.backlog.borrow_mut().gap = None;
             self.ends.to.tally.begin_comparison();
@@ -161,6 +164,7 @@ impl<'a> Follow<'a> {
                 worker.select(database);
                 worker.copy_claimed(keys).await?;
             }
+            // Stop if the end is set and nothing is left. Before that, pause after a batch that was not full.
             match (keys, ends_at) {
                 (0, Some(_)) => return Ok(()),
                 (..BATCH_KEYS_MAX, None) => sleep(REST).await,

@@ -73,6 +73,8 @@ impl Scanner<'_> {
     }
 }
 
+/// Does `task` for every key. A sweep scans the target, and other tasks the source. With `checkpoints`, the pass resumes from the saved
+/// cursors and records its progress.
 pub(super) async fn run(ends: &Ends, task: Task<'_>, checkpoints: Option<&Checkpoints<'_>>) -> Result<(), Failure> {
     let server = if matches!(task, Task::Sweep { .. }) { &ends.to.server } else { &ends.source };
     let mut databases = VecDeque::new();
@@ -88,6 +90,7 @@ pub(super) async fn run(ends: &Ends, task: Task<'_>, checkpoints: Option<&Checkp
     try_join_all((0..WORKERS).map(|_| Box::pin(work(ends, scanner, task, checkpoints)))).await.map(drop)
 }
 
+/// One worker's loop: takes batches from the shared scanner until none is left.
 async fn work(
     ends: &Ends,
     scanner: &Mutex<Scanner<'_>>,
@@ -107,6 +110,7 @@ async fn work(
     }
 }
 
+/// Does `task` for one batch of keys.
 async fn carry_out(
     ends: &Ends,
     worker: &mut Worker<'_>,

@@ -1,4 +1,11 @@
-//! The target's side of an import or export: checks values against its limits, and writes them unless `--check` is given.
+//! The target's side of an import or export: checks values against the target's limits, and writes or deletes keys there. With `--check`,
+//! nothing is changed.
+//!
+//! Small values are written many to a pipeline, each by one `SET` or `RESTORE` (`Writer::write`). A large value is *staged*: built in
+//! chunks under a temporary key, and then renamed, so that no client sees a part of it (`Writer::write_chunks`).
+//!
+//! A key that cannot be copied is reported as a *problem*, and the transfer goes on. Transient failures are retried. Only a fatal error or
+//! a long outage is returned as a `Failure`, which ends the transfer.
 
 use outrigger::collections::rdb::file::ValuePart;
 use tokio::sync::mpsc::{self, Receiver, Sender};
@@ -19,12 +26,15 @@ pub(super) const BATCH_KEYS_MAX: usize = 512;
 
 /// The state that all writers of a transfer share.
 pub(super) struct Destination {
+    /// The target: an Outrigger node (`is_node`) or another Redis server, with its limits.
     pub(super) server: Server,
+    /// The counters, and the keys with problems.
     pub(super) tally: Tally,
     /// `--check`: nothing is written.
     pub(super) is_check: bool,
 }
 
+/// One worker's connection to the target.
 pub(super) struct Writer<'a> {
     pub(super) to: &'a Destination,
     pub(super) link: Link<'a>,
@@ -35,11 +45,13 @@ impl<'a> Writer<'a> {
         Self { to, link: to.server.link() }
     }
 
+    /// Reports that `key`, in the selected database, could not be copied.
     pub(super) fn problem(&self, key: &[u8], why: &str) {
         self.to.tally.problem(self.link.database, key, why);
     }
 
-    /// Whether the target has the database, and takes an element of this length.
+    /// Checks that the target has the selected database, and accepts an element of `longest` bytes. With 0, only the database is checked.
+    /// The error is a message for the user.
     fn admit(&self, longest: usize) -> Result<(), String> {
         let server = &self.to.server;
         if !server.has_database(self.link.database) {
@@ -55,27 +67,32 @@ impl<'a> Writer<'a> {
         }
     }
 
+    /// Writes a batch of keys in one pipeline. Large values, and dumps that the target refuses, are then written in chunks.
     pub(super) async fn write(&mut self, mut records: Vec<Record>) -> Result<(), Failure> {
         let (database, to) = (self.link.database, self.to);
+        // Report and drop the records that have something that cannot be copied (an omission), or exceed the target's limits.
         records.retain(|record| {
             let fits = to.tally.weigh(database, &record.key, record.omission.as_ref());
             fits.and_then(|()| self.admit(record.longest)).inspect_err(|why| self.problem(&record.key, why)).is_ok()
         });
         let mut commands = Pipeline::default();
         records.iter().for_each(|record| self.command(record, &mut commands));
+        // This retries transient errors. The 0 is the budget for long strings in the replies: these commands return none.
         let replies = self.link.ask_all(&commands, 0).await?;
         drop(commands);
         for (record, reply) in records.into_iter().zip(replies) {
+            // An error that concerns only this key is a refusal. Any other ends the transfer.
             let refusal = match reply.error().map(|line| self.link.setback(line)) {
                 None => None,
                 Some(StepFailure::OfKey(why)) => Some(why),
                 Some(other) => return Err(other.into_failure()),
             };
             match (record.payload, refusal) {
+                // The pipeline only probed this key. Its value is written now.
                 (Payload::Large(value), None) if !to.is_check => {
                     Box::pin(self.write_encoded(&record.key, record.expires_at, value)).await?;
                 }
-                // The target cannot read this encoding, or not so much at once.
+                // `RESTORE` was refused: the target cannot read this encoding, or not so much at once. Ordinary commands may still work.
                 (Payload::Whole(dump), Some(_)) if !to.is_check => {
                     Box::pin(self.write_encoded(&record.key, record.expires_at, Encoded::Dump(dump))).await?;
                 }
@@ -106,17 +123,19 @@ impl<'a> Writer<'a> {
         }
     }
 
+    /// Deletes keys on the target. A database that the target lacks has none to delete.
     pub(super) async fn delete(&mut self, keys: &[&[u8]]) -> Result<(), Failure> {
         if self.to.is_check || self.admit(0).is_err() {
             return Ok(());
         }
-        // A node carries out one `UNLINK` at a time for each connection, but its keys side by side.
+        // Try one `UNLINK` for all keys: a node deletes one command's keys concurrently, but runs a connection's commands in turn.
         if keys.len() > 1
             && let Frame::Integer(count) = self.link.ask(&[&[&b"UNLINK"[..]], keys].concat()).await?
         {
             self.to.tally.deleted.add(usize::try_from(count).unwrap_or(0));
             return Ok(());
         }
+        // There is only one key, or the target refused the batch. Deleting one by one shows which key is at fault.
         for key in keys {
             let reply = self.link.ask(&[b"UNLINK", key]).await?;
             match reply.error().map(|line| self.link.setback(line)) {
@@ -128,12 +147,15 @@ impl<'a> Writer<'a> {
         Ok(())
     }
 
+    /// Decodes a value that is in Redis' dump encoding, and writes it in chunks.
     async fn write_encoded(&mut self, key: &[u8], expires_at: Option<i64>, value: Encoded) -> Result<(), Failure> {
         let read = async |chunks| value.clone().read(chunks).await.map(|()| Ending { expires_at, ..Ending::default() });
         self.write_chunks(key, read).await.map(drop)
     }
 
-    /// Writes the value that `read` sends, and begins anew after an outage. True if it changed while it was read.
+    /// Writes one large value. `read` sends its chunks into the channel, and then returns an `Ending`: the expiry, and whether the value
+    /// was absent or changed meanwhile. After a transient failure, `read` is called again from the start.
+    /// Returns true if the value changed on the source while it was read, so that the copy may be inconsistent.
     pub(super) async fn write_chunks(
         &mut self,
         key: &[u8],
@@ -145,8 +167,10 @@ impl<'a> Writer<'a> {
         }
         let mut backoff = Backoff::default();
         loop {
+            // Read and stage concurrently. Each attempt has a new temporary key.
             let (mut staging, (sender, receiver)) = (Staging::new(&self.to.server), mpsc::channel(1));
             let (ending, staged) = tokio::join!(Box::pin(read(sender)), Box::pin(self.stage(&mut staging, receiver)));
+            // If both succeeded, move the value to its real key.
             let ended = match staged.and_then(|bytes| Ok((bytes, ending?))) {
                 Ok((bytes, ending)) => {
                     self.finish(key, &mut staging, bytes, &ending).await.map(|()| ending.has_changed)
@@ -156,6 +180,7 @@ impl<'a> Writer<'a> {
             if let Err(StepFailure::Fatal(failure)) = ended {
                 return Err(failure);
             }
+            // Delete the temporary key, unless it was renamed.
             staging.discard(&mut self.link).await?;
             match ended {
                 Err(StepFailure::Passing(why)) => backoff.wait(&why).await?,
@@ -168,7 +193,8 @@ impl<'a> Writer<'a> {
         }
     }
 
-    /// Returns the bytes of the elements. After an element that is too long it reads on without writing, so that the error names the longest.
+    /// Appends the received chunks to the temporary key, and returns the total size of their elements. After an element that is too long it
+    /// reads on without writing, so that the error names the longest.
     async fn stage(
         &mut self,
         staging: &mut Staging,
@@ -194,16 +220,20 @@ impl<'a> Writer<'a> {
         bytes: usize,
         ending: &Ending,
     ) -> Result<(), StepFailure> {
+        // Fails if the value has something without which it must not be copied.
         self.to.tally.weigh(self.link.database, key, ending.omission.as_ref()).map_err(StepFailure::OfKey)?;
+        // If no chunk was staged, the value was empty, which in Redis means absent. `--check` never stages any.
         if ending.is_absent || !(staging.is_begun || self.to.is_check) {
             return Ok(self.delete(&[key]).await?);
         }
+        // `TYPE` shows whether the target accepts the key, and whether it already has it.
         let reply = self.link.ask(&[b"TYPE", key]).await?;
         if let Some(line) = reply.error() {
             return Err(self.link.setback(line));
         }
         if !self.to.is_check {
             staging.commit(&mut self.link, key, ending.expires_at).await?;
+            // The temporary key is gone, so there is nothing to discard.
             staging.is_begun = false;
         }
         self.count(bytes, &reply);
