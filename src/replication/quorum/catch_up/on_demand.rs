@@ -46,7 +46,7 @@ impl CatchUpOrder {
     }
 }
 
-/// Asks, and waits for the answer.
+/// Queues a request for `serve`, and waits for the answer. Fails as busy if the queue is full.
 pub(in crate::replication::quorum) async fn ask<T>(
     to: &mpsc::Sender<CatchUpOrder>,
     wanted: impl FnOnce(CatchUpReply<T>) -> CatchUpOrder,
@@ -60,6 +60,7 @@ pub(in crate::replication::quorum) async fn ask<T>(
 /// Serves a few requests at once, at most one per org. One comparison serves all requests for its shard that arrived
 /// before it began.
 pub(in crate::replication::quorum) async fn serve(mut wanted: mpsc::Receiver<CatchUpOrder>, handles: Handles) {
+    // `busy` has the orgs with a running request. `None` in it stands for a request for shard names.
     let (mut waiting, mut busy, mut running) = (VecDeque::new(), BTreeSet::new(), FuturesUnordered::new());
     loop {
         let room = WANTED_MAX - waiting.len();
@@ -69,6 +70,7 @@ pub(in crate::replication::quorum) async fn serve(mut wanted: mpsc::Receiver<Cat
             && let Some(order) = waiting.remove(place)
         {
             let (org, mut replies) = (order.org(), Vec::new());
+            // Take along the other waiting requests for the same shard, and put the rest back in order.
             for other in std::mem::take(&mut waiting) {
                 match (&order, other) {
                     (CatchUpOrder::Rows(shard, _), CatchUpOrder::Rows(same, reply)) if same == *shard => {
@@ -91,7 +93,7 @@ pub(in crate::replication::quorum) async fn serve(mut wanted: mpsc::Receiver<Cat
     }
 }
 
-/// `replies` belong to other callers that want the same shard.
+/// Carries out one request and answers it. `replies` belong to other callers that want the same shard.
 async fn carry_out(order: CatchUpOrder, mut replies: Vec<CatchUpReply<()>>, handles: &Handles) {
     match order {
         CatchUpOrder::Rows(shard, first) => {
@@ -134,6 +136,7 @@ pub(in crate::replication::quorum) async fn all(handles: &Handles, next: &Member
     of_majority(handles, None, fetch).await.map(drop)
 }
 
+/// The shards that have a live row on any of the peers that answer.
 async fn shards(handles: &Handles) -> Result<Vec<ShardId>, Rejection> {
     let of = |peer: NodeId| {
         let handles = handles.clone();
@@ -168,6 +171,7 @@ async fn of_majority<T>(
     let quorums = on.map_or_else(|| membership.quorums(), |shard| membership.quorums_on(shard));
     let replicas = quorums.replicas();
     let peers = peers.into_iter().filter(|(slot, _)| replicas.contains(slot));
+    // `answered` holds slots (members' numbers), and starts with this node's own. `why` keeps the last failure, for the error message.
     let (mut got, mut answered, mut why) = (Vec::new(), BTreeSet::from_iter(me), String::new());
     let is_enough = |answered: &BTreeSet<usize>| {
         quorums.is_met(|slot| answered.contains(&slot))

@@ -1,9 +1,12 @@
-//! Compares rows with one peer and fetches those that this node has missed. `replication/repair.rs` plans the comparison;
-//! this file makes the requests and installs the results. Fetched rows go through the journal like any other chosen
-//! record.
+//! The requests that this node's background tasks make of one peer (`PeerComparison`). `serve.rs` answers them.
 //!
-//! Two nodes compare whenever they connect, and whenever their gossiped root digests differ for no good reason. Each node
-//! pulls for itself. `serve.rs` answers.
+//! Most of the file compares rows and fetches those that this node has missed. Each node does so for itself, on connecting and when
+//! gossiped digests keep differing. A comparison narrows down in steps: each shard's *summary* (one checksum), a differing shard's
+//! *digest* (a checksum for each bucket of keys), the *pairs* (key and version) of differing buckets, and last the newer rows, which go
+//! through the journal like any chosen record. Only the first pass fetches. Later passes find out whether the peer has missed rows too.
+//!
+//! The other requests serve garbage collection, changes of voters, and the scrub (the periodic check of rows against other replicas).
+//! At the end of the file is the check of this node's own digest, for shards that keep differing although there is nothing to fetch.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -37,8 +40,7 @@ const RETRY: Duration = Duration::from_secs(1);
 const RECHECK_PAUSE: Duration = Duration::from_millis(300);
 /// Timeout for the fetch lock, which keeps comparisons with different peers from fetching the same rows.
 const TIME_SLICE_MAX: Duration = Duration::from_secs(30);
-/// How long a caught-up node lets a newly connected peer compare first, since that peer's rows are probably the older
-/// ones.
+/// How long a caught-up node lets a newly connected peer compare first, since that peer's rows are probably the older ones.
 const NEWCOMER_FIRST: Duration = Duration::from_millis(300);
 /// Poll interval while fetching is paused because many committed rows wait to be applied. Clients' writes have priority.
 const APPLY_BACKLOG_POLL: Duration = Duration::from_millis(5);
@@ -49,15 +51,15 @@ const FORGOTTEN_MAX: usize = 1 << 20;
 /// Maximum number of fetched chunks that are not durable yet.
 const INSTALLS_MAX: usize = 4;
 
-/// Compares all shards with the peer in this slot and fetches the missed rows. Reports to the driver when this node has
-/// caught up, and then whether the peer has missed anything. A node that `is_caught_up` with a quorum starts after a delay.
-/// Retries on failure. The task is aborted when the peer disconnects.
+/// Compares all shards with `node`, whose slot (its number in the configuration) is `peer`, and fetches the missed rows. Reports to the
+/// driver when this node has caught up, and then whether the peer has missed anything. A node that `is_caught_up` with a quorum starts
+/// after a delay. Retries on failure. The task is aborted when the peer disconnects.
 pub(in crate::replication::quorum) async fn catch_up(peer: usize, node: NodeId, handles: Handles, is_caught_up: bool) {
     let task = tokio::task::id();
     if is_caught_up {
         tokio::time::sleep(NEWCOMER_FIRST).await;
     }
-    // An observer seldom has anything new, and a fleet of them must not keep the comparisons with voters waiting.
+    // An observer seldom has anything new. It gets a separate fetch lock, so that a fleet of them cannot delay comparisons with voters.
     let is_observer = !handles.membership.borrow().has_vote(&node);
     let handles = if is_observer { handles.with_own_turn() } else { handles };
     let ended = |outcome| metrics::counter!(telemetry::COMPARISONS, "outcome" => outcome).increment(1);
@@ -87,7 +89,7 @@ pub(in crate::replication::quorum) async fn catch_up(peer: usize, node: NodeId, 
     }
 }
 
-/// A comparison with one peer, and the requests that helpers make of that peer.
+/// A client for requests to one peer, with the state of the rows that are being fetched from it.
 pub(in crate::replication::quorum) struct PeerComparison<'a> {
     node: &'a NodeId,
     handles: &'a Handles,
@@ -109,8 +111,10 @@ impl<'a> PeerComparison<'a> {
     /// Returns true if both nodes turn out to hold the same rows. Calls `on_caught_up` with the number of fetched rows once
     /// this node has everything that the peer had at the start.
     async fn compare(&mut self, on_caught_up: impl AsyncFnOnce(u64)) -> Result<bool, HelperError> {
+        // Subscribe first to the shards that this node uses but does not replicate, so that no commit after the comparison is missed.
         self.follow(&self.handles.followed(), true).await?;
         let mut comparison = Comparison::default();
+        // Only shards that both nodes hold are compared.
         let differing = {
             let holding = self.handles.holding();
             self.differing_shards(|shard| holding.is_mine(shard) && holding.is_of(self.node, shard)).await?
@@ -128,8 +132,7 @@ impl<'a> PeerComparison<'a> {
         Ok(next == Next::Same)
     }
 
-    /// The peer's row fingerprints in a key range (start exclusive, end inclusive), unless its live rows add up to the given
-    /// sum.
+    /// For the scrub: the peer's row fingerprints in a key range (start exclusive, end inclusive), unless its live rows add up to `sum`.
     pub(in crate::replication::quorum) async fn prints(
         &self,
         shard: &ShardId,
@@ -171,16 +174,15 @@ impl<'a> PeerComparison<'a> {
         Ok(rows)
     }
 
-    /// Fetches all rows of `shard` that are newer on the peer, including records that it had accepted but not yet
-    /// committed.
+    /// Fetches all rows of `shard` that are newer on the peer. The peer first settles its open votes, so that those are included.
     pub(super) async fn level(&mut self, shard: &ShardId) -> Result<(), HelperError> {
         self.tell(&Request::Settle(shard.clone())).await?;
         let _turn = self.turn().await;
         self.fetch_newer(&mut Comparison::default(), shard).await
     }
 
-    /// Fetches all rows of the selected shards that the peer, as the voter in this slot, had stored or voted for when it
-    /// installed this joint epoch. Returns the highest ballot that it may have promised before that.
+    /// For a change of voters: fetches all rows of the selected shards that the peer, as the voter in this slot, had stored or voted for
+    /// when it installed this *joint* epoch, in which old and new voters both vote. Returns the highest ballot that it may have promised.
     pub(in crate::replication::quorum) async fn scan(
         &mut self,
         epoch: u64,
@@ -189,7 +191,7 @@ impl<'a> PeerComparison<'a> {
     ) -> Result<Ballot, HelperError> {
         self.inherited(epoch, slot).await?;
         self.fetch_all(&is_meant).await?;
-        // A record that was chosen again outranks every vote in between, and such a vote may still be undecided here.
+        // Fetch higher ballots of equal versions too: else an undecided vote here, between the two ballots, would outrank the chosen row.
         for shard in self.shards().await?.into_keys().filter(is_meant) {
             self.fetch_raised(&shard).await?;
         }
@@ -244,8 +246,7 @@ impl<'a> PeerComparison<'a> {
         }
     }
 
-    /// Asks the peer to announce commits in these shards from now on. With `anew`, they replace the shards followed
-    /// before.
+    /// Asks the peer to announce commits in these shards from now on. With `anew`, they replace the shards followed before.
     pub(super) async fn follow(&self, shards: &[ShardId], anew: bool) -> Result<(), HelperError> {
         let (first, rest) = shards.split_at(shards.len().min(SHARDS_PER_ANSWER_MAX));
         self.tell(&Request::Follow { shards: first.to_vec(), anew }).await?;
@@ -268,7 +269,7 @@ impl<'a> PeerComparison<'a> {
         self.tell(&Request::Level(Value::from(next.encode()))).await
     }
 
-    /// Has the peer give this disk a slot.
+    /// Asks the peer to enter this node, with this disk, into the configuration as a member.
     pub(in crate::replication::quorum) async fn register(&self, disk: StorageId) -> Result<(), HelperError> {
         self.tell(&Request::Register(disk)).await
     }
@@ -298,7 +299,7 @@ impl<'a> PeerComparison<'a> {
         Ok(theirs)
     }
 
-    /// Has the peer refuse all ballots up to the collection's GC floor.
+    /// Step 1 of a garbage collection (`garbage/collect.rs`): has the peer refuse all ballots up to the new GC floor.
     pub(in crate::replication::quorum) async fn refuse(&self, collection: &Collection) -> Result<Refused, HelperError> {
         match self.ask_once(&Request::Refuse(collection.clone())).await? {
             Answer::Refused(refused) => Ok(refused),
@@ -306,7 +307,7 @@ impl<'a> PeerComparison<'a> {
         }
     }
 
-    /// The digest of the peer's rows up to the collection's GC floor, without the tombstones up to `above`.
+    /// Step 2: the digest of the peer's rows up to the new GC floor, without the tombstones up to `above`, which some replica has dropped.
     pub(in crate::replication::quorum) async fn old(
         &self,
         collection: &Collection,
@@ -315,7 +316,7 @@ impl<'a> PeerComparison<'a> {
         self.ask_digest(&Request::Old(collection.clone(), above)).await
     }
 
-    /// Asks the peer to raise its GC floor, provided that it still has this disk.
+    /// Step 3: asks the peer to raise its GC floor and drop the tombstones, provided that it still has the disk that refused in step 1.
     pub(in crate::replication::quorum) async fn forget(
         &self,
         collection: &Collection,
@@ -324,6 +325,7 @@ impl<'a> PeerComparison<'a> {
         self.tell(&Request::Forget(collection.clone(), storage_id)).await
     }
 
+    /// The selected shards whose summaries differ between the two nodes, or whose GC floor is higher on the peer.
     async fn differing_shards(&self, is_meant: impl Fn(&ShardId) -> bool) -> Result<Vec<ShardId>, HelperError> {
         let mut theirs = self.shards().await?;
         let manager = self.handles.manager.clone();
@@ -352,20 +354,22 @@ impl<'a> PeerComparison<'a> {
 
     /// Compares one shard's digests. The first pass fetches the peer's newer rows; later ones only check what still differs.
     async fn fetch_newer(&mut self, comparison: &mut Comparison, shard: &ShardId) -> Result<(), HelperError> {
+        // A later pass reads the local digest both before and after it asks for the peer's, to see which buckets change meanwhile.
         let before = if comparison.is_first_look() { None } else { Some(own_digest(self.handles, shard).await?) };
         let theirs = self.ask_digest(&Request::Digest(shard.clone())).await?;
         let mine = own_digest(self.handles, shard).await?;
         let buckets = comparison.buckets(shard, &mine, &theirs);
         if let Some(before) = before {
-            // Buckets that changed here meanwhile are being written, so their difference proves nothing.
+            // Skip the buckets that changed here meanwhile: they are being written, so their difference proves nothing.
             comparison.pass_over(shard, &before.differing(&mine));
             return Ok(());
         }
+        // The peer has a higher GC floor: it has dropped tombstones, so some deletions cannot be fetched as rows.
         let is_behind = theirs.floor() > mine.floor();
         if buckets.is_empty() && !is_behind {
             return Ok(());
         }
-        // A fetch with its own lock may be fetching the same rows.
+        // Some fetches do not share the fetch lock. Wait for those of this shard, so that the same rows are not fetched twice.
         fetches_ended(self.handles, Some(shard)).await;
         let _fetching = Fetching::begin(&self.handles.fetches, shard);
         // Open the shard only now, so that merely asking for a shard that no node stores does not create it.
@@ -373,6 +377,7 @@ impl<'a> PeerComparison<'a> {
         if !buckets.is_empty() {
             self.fetch_missed(&open, shard, buckets.clone()).await?;
         }
+        // Wait until every fetched chunk is durable. Only then may the floor be adopted.
         self.wait_installed(0).await?;
         if is_behind {
             self.adopt_floor(open, theirs.floor(), buckets).await?;
@@ -386,6 +391,8 @@ impl<'a> PeerComparison<'a> {
     /// missed a collection, and keeps a stale copy from resurrecting rows.
     async fn adopt_floor(&mut self, open: Arc<Shard>, floor: Ballot, buckets: Buckets) -> Result<(), HelperError> {
         let (mut forgotten, mut left) = (Vec::new(), buckets);
+        // `theirs` drops whole buckets if their versions exceed its memory bound. The buckets that it dropped are `left` for the next
+        // round.
         while !left.is_empty() {
             let mut theirs = Versions::out_of(left.clone());
             let mut answers = self.ask(&Request::Pairs(open.id().clone(), left.clone())).await?;
@@ -405,7 +412,7 @@ impl<'a> PeerComparison<'a> {
         floors::adopt(self.handles, open, floor, forgotten).await
     }
 
-    /// Takes the fetch lock, because other comparisons may be fetching the same rows.
+    /// Takes the fetch lock, because other comparisons may be fetching the same rows. `None` after a timeout: the caller goes on without.
     async fn turn(&self) -> Option<OwnedMutexGuard<()>> {
         tokio::time::timeout(TIME_SLICE_MAX, self.handles.fetching.clone().lock_owned()).await.ok()
     }
@@ -421,6 +428,7 @@ impl<'a> PeerComparison<'a> {
             self.compared.increment(pairs.len() as u64);
             let (open, versions) = (open.clone(), versions.clone());
             wanted.extend(blocking(move || missed(&open, &versions, pairs)).await?);
+            // Fetch the full chunks now, to bound memory. The last chunk goes on filling.
             if wanted.len() > KEYS_PER_REQUEST_MAX {
                 let mut whole = portions(wanted);
                 wanted = whole.pop().unwrap_or_default();
@@ -450,8 +458,7 @@ impl<'a> PeerComparison<'a> {
         Ok(())
     }
 
-    /// Passes rows to the driver. Only a few chunks are in flight at a time, so that fetched rows do not pile up in
-    /// memory.
+    /// Passes rows to the driver. Only a few chunks are in flight at a time, so that fetched rows do not pile up in memory.
     async fn install(&mut self, shard: &ShardId, rows: Vec<(Key, Record)>) -> Result<(), HelperError> {
         while self.handles.manager.apply_backlog() > store::GATHERED_FRAMES_MAX {
             tokio::time::sleep(APPLY_BACKLOG_POLL).await;
@@ -512,7 +519,7 @@ pub(in crate::replication::quorum) async fn own_digest(
     }
 }
 
-/// Those keys of which the peer has a newer row.
+/// The keys among the peer's `pairs` whose row is newer there. A key whose bucket did not fit into `versions` is looked up in the shard.
 fn missed(open: &Shard, versions: &Versions, pairs: Vec<(Key, Ballot)>) -> Result<Vec<Key>, store::Error> {
     let mut missed = Vec::new();
     for (key, theirs) in pairs {
@@ -588,7 +595,7 @@ impl PeerAnswers {
     }
 }
 
-/// A replica's report on one scrub chunk.
+/// A replica's answer about one key range of a scrub: its GC floor, and its rows' versions and fingerprints.
 #[derive(Debug, Default)]
 pub(in crate::replication::quorum) struct ReplicaAnswer {
     pub(in crate::replication::quorum) floor: Ballot,
@@ -596,8 +603,7 @@ pub(in crate::replication::quorum) struct ReplicaAnswer {
     pub(in crate::replication::quorum) rows: Option<BTreeMap<Key, Seen>>,
 }
 
-/// Handles shards that still differ although a comparison found nothing to fetch. A digest may be wrong, so each node
-/// verifies its own.
+/// Notes shards that still differ after a comparison. A digest may be wrong, so this node verifies its own for those that are due.
 pub(super) async fn suspect(handles: &Handles, shards: Vec<ShardId>) {
     let now = handles.clock.monotonic();
     let due = handles.suspects.lock().differ(now, shards);

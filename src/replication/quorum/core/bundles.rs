@@ -1,5 +1,12 @@
 //! Routes the messages of multi-key transactions and commits their *bundles* (rule 14). A bundle is the records of one
-//! transaction, voted on together. It is *settled* once a majority knows that it is chosen.
+//! transaction, voted on together.
+//!
+//! A round sends `Prepare` and `Accept` as for a single key. Then `Learn` has the replicas note that the bundle is chosen. Once a
+//! majority has, the bundle is *settled* and becomes visible. It is announced with `Settled` (only its ID) to the replicas that have
+//! noted it, and with `Chosen` (all records) to the other copies. `Read` asks for rows without a vote.
+//!
+//! `from` and `to` are slots: members' numbers in the configuration. A *patch* is a delta-compressed form of a message. The acceptor's
+//! `lying` returns a bundle that it holds and has not settled yet. `take` carries out an effect once its journal entries are durable.
 
 use std::collections::BTreeSet;
 
@@ -36,6 +43,7 @@ impl Core {
             }
             return;
         }
+        // Back off if another node's round has claimed (reserved) these keys.
         if self.rounds.defer_to_claim(now, message) {
             return;
         }
@@ -44,6 +52,7 @@ impl Core {
         for &to in &self.rounds.proposer().electors(&message.shard).replicas {
             let message = by_name.as_ref().filter(|_| self.members.me() != Some(to)).unwrap_or(message);
             let effect = Effect::SendBundle { epoch, to, message: message.clone(), patched: patched.clone() };
+            // The request leaves only once the ceiling on disk covers its ballot, so that a restart cannot use the ballot again.
             let sealed = self.rounds.after_ceiling(now, ballot, effect);
             self.take(now, sealed);
         }
@@ -127,6 +136,7 @@ impl Core {
             return;
         }
         let BundleMessage { shard, body } = &message;
+        // A request becomes a task for the acceptor, addressed by its first key. Announcements and answers are handled in their arms.
         let key = match body {
             BundleBody::Read { keys, .. } | BundleBody::Prepare { keys, .. } => keys.first(),
             BundleBody::Accept(bundle) | BundleBody::Learn(bundle) => bundle.keys().next(),
@@ -175,6 +185,7 @@ impl Core {
         let Self { files, rounds, members, .. } = self;
         let (ballot, keys, me) = (message.ballot(), message.keys(), members.active_slot());
         let BundleMessage { shard, body } = &message;
+        // `Full`: too much data, or no space for it. `Barred`: this node may not answer for the shard. `Bundled`: the keys are claimed.
         let refusal = match body {
             BundleBody::Read { .. } | BundleBody::Prepare { .. } if files.hold_too_much(shard, &keys) => {
                 Some(Refusal::Full)
@@ -223,6 +234,7 @@ impl Core {
         self.rounds.release_claim(bundle.ballot);
         self.settle_beneath(now, &bundle);
         let keys: Vec<Key> = bundle.keys().cloned().collect();
+        // A bundle that the acceptor already holds is committed even if space is short.
         let fits = self.files.fits(&bundle.shard, ops(&bundle))
             || self.rounds.acceptor().lying(&bundle.shard, bundle.id).is_some();
         match self.rounds.stored_all(&bundle.shard, &keys, &mut self.files) {

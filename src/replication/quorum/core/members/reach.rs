@@ -1,5 +1,8 @@
 //! Queries about reachability: which voters can vote now, which member is a key's home, and the messages that explain
-//! why this node cannot serve.
+//! why this node cannot serve. The file ends with the peers' rows for the status report.
+//!
+//! Members are named by *slot*, their number in the configuration; `me` is this node's, or `None` until it has registered. A node is
+//! *fenced* once it has stopped voting. A peer has *forgotten* if its disk has lost votes or was replaced, so it may not vote (rule 12).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -74,6 +77,7 @@ impl Members {
         let others = electors.replicas.iter().filter(|slot| Some(**slot) != self.me);
         let peers: Option<Vec<&PeerState>> =
             others.map(|slot| self.peers.get(slot).filter(|peer| peer.votes())).collect();
+        // The membership is *joint* during a change of voters, when the set of replicas is not final.
         let is_settled = self.fenced.is_none() && !membership.is_joint();
         let peers = peers.filter(|_| is_home && is_settled)?;
         Some(Replicas { peers: peers.into_iter().map(|peer| peer.node.clone()).collect(), epoch: membership.epoch() })
@@ -82,6 +86,7 @@ impl Members {
     /// Whether this node is the shard's home: the one replica that does work which any of them could do. It is only a hint.
     /// `is_fit` says which peers are eligible.
     pub(super) fn is_home(&self, shard: &ShardId, is_fit: impl Fn(&PeerState) -> bool) -> bool {
+        // A member without an entry in `peers`, such as this node itself, counts as eligible.
         let home = self.home_of(shard, |member| self.peers.get(&member.replica()).is_none_or(&is_fit));
         home.is_some() && home == self.me
     }

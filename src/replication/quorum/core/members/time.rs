@@ -1,6 +1,9 @@
 //! Maintains the cluster's time (rule 11): the *date*, which a majority's clocks show, plus a *clock offset* that keeps the time
 //! steady when clocks are set. Each node sends its peers *readings* of its time. They go to the `Timekeeper`
 //! (`protocol/cluster/timekeeping/`), and its result goes to the ballot clock, the store and the peers.
+//!
+//! Ballots are timestamps too. The *horizon* is how far the voters' ballots have come, judged by the ceilings on their disks. It is
+//! ahead of the date if clocks once were. `keep_time` is the central function; the others gather its input or send its result.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -75,6 +78,7 @@ impl Time {
         }
     }
 
+    /// Notes that a node has connected, and whether its version still uses the plain date.
     pub(super) fn meet(&mut self, node: &NodeId, versions: Versions) {
         self.lose(node);
         if versions.max < VERSION_WITH_STEADY_TIME {
@@ -82,6 +86,7 @@ impl Time {
         }
     }
 
+    /// Forgets a node that has disconnected.
     pub(super) fn lose(&mut self, node: &NodeId) {
         self.heard.remove(node);
         self.older.remove(node);
@@ -109,6 +114,7 @@ impl Members {
         }
     }
 
+    /// Tells the timekeeper that the date has jumped by this much, and recomputes the time.
     pub(super) fn on_date_set(&mut self, by: i64, rounds: &mut Rounds) {
         self.time.keeper.on_date_set(by);
         self.keep_time(rounds);
@@ -117,19 +123,24 @@ impl Members {
     /// Recomputes the cluster's time and passes it to everything that uses it.
     pub(super) fn keep_time(&mut self, rounds: &mut Rounds) {
         let date = self.time.date.now();
+        // The timekeeper derives the cluster's time, `now`, from the local date, the peers' readings and the horizon.
         let horizon = self.check_horizon(date, rounds);
         let seen = self.seen(date, horizon);
         let now = self.time.keeper.look(date, &seen);
         let reading = self.time.keeper.reading(date);
+        // The time is in doubt while it is not agreed with the peers. With an older node connected, which uses the plain date, it never
+        // is.
         let (is_in_doubt, is_too_far_ahead) =
             (!reading.is_agreed && !seen.has_older, self.time.keeper.is_too_far_ahead(date, &seen));
         self.handles.clock.set(now, reading.clock_offset, is_in_doubt);
         rounds.set_time_in_doubt(is_in_doubt);
+        // A node that is too far ahead begins no rounds: `update_reachable` then leaves its proposer no replica to ask.
         if std::mem::replace(&mut self.time.is_too_far_ahead, is_too_far_ahead) != is_too_far_ahead {
             self.update_reachable(rounds);
         }
         self.handles.handshake.set_reading(reading, now.monotonic, self.config.max_skew);
-        // Other nodes propose for one whose disk alone is ahead, so its values expire by their ballots.
+        // Set the time by which the store expires values: at least the highest ballot reached here. But if this node's ballots are so far
+        // ahead that peers refuse them, other nodes propose for it, so the horizon counts instead. The 0 means no clock correction.
         let is_ahead = rounds.proposer().overshoot(now).is_some();
         self.handles.manager.set_time(0, if is_ahead { Ballot(seen.horizon) } else { rounds.proposer().reached() });
         self.show_clock_offset(reading.clock_offset, seen.horizon.saturating_sub(date.wall));
@@ -168,6 +179,7 @@ impl Members {
         seen
     }
 
+    /// Sends this node's reading to all connected nodes, observers included.
     pub(super) fn announce_time(&mut self) {
         let date = self.time.date.now();
         self.time.told = Some((self.time.keeper.reading(date), date.monotonic));
@@ -175,6 +187,7 @@ impl Members {
         self.announce_time_to(self.connected.keys());
     }
 
+    /// Sends this node's reading to these nodes, attached to an empty batch.
     pub(super) fn announce_time_to<'a>(&self, nodes: impl IntoIterator<Item = &'a NodeId>) {
         let date = self.time.date.now();
         let reading = self.time.keeper.reading(date);

@@ -1,8 +1,13 @@
-//! Tracks inconsistent copies (rule 17). A record that is committed before a bundle that it builds on leaves a *gap*: the
-//! copy holds only part of a transaction. The store is told so until the gap closes, either by itself or by a fetch from a majority.
+//! Tracks and repairs inconsistent copies (rule 17): copies of a shard that hold only part of a transaction.
 //!
-//! A record is checked twice. When it goes to the journal, a possible gap is recorded with it, for a restart. When it becomes
-//! visible, it is checked again: by then, what it builds on is usually visible too.
+//! Commits can arrive out of order. If a record builds on a bundle (a transaction's records) that has not arrived, one key shows the
+//! transaction's effect while its other keys do not. That is a *gap*. While a copy has one, a flag in the store makes lists, watches and
+//! backups wait. A gap closes when the missing bundle arrives, or else by a fetch from a majority. If it is *unknown* which bundles are
+//! missing, as after a restart, only a fetch closes it.
+//!
+//! A record is checked twice. When it goes to the journal (`seal_commit`, `seal_bundle`), a possible gap is marked there too, for a
+//! restart. When it becomes visible (`open_gaps`), it is checked again: by then, what it builds on is usually visible too.
+//! To *seal* an effect is to hold it back until the journal is durable up to a given position.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -45,13 +50,14 @@ pub(super) struct InconsistentCopies {
 
 #[derive(Debug)]
 struct InconsistentCopy {
-    /// The journal position of the mark.
+    /// The position of the journal entry that marks this copy as possibly inconsistent.
     noted: Lsn,
     /// The number of groups of commits that may leave a gap and still wait for the journal.
     sealed: usize,
     gaps: Gaps,
     inconsistency_flag: InconsistencyFlag,
     is_fetching: bool,
+    /// The earliest time for the next fetch, on the monotonic clock.
     fetch_after: Duration,
     /// The current back-off after a failed fetch.
     retry: Duration,
@@ -65,6 +71,7 @@ impl InconsistentCopies {
 }
 
 impl InconsistentCopy {
+    /// Adds a gap and schedules the fetch: at once for an unknown gap, else after the missing bundles have had time to arrive.
     fn open(&mut self, now: Now, gap: Gap) {
         let (was_inconsistent, had_unknown) = (self.gaps.is_inconsistent(), self.gaps.has_unknown());
         self.gaps.open(gap);
@@ -86,6 +93,7 @@ impl InconsistentCopy {
 }
 
 impl Rounds {
+    /// Notes whether the peer is too old to mark its transactions in its ballots.
     pub(crate) fn on_peer_up(&mut self, node: &NodeId, speaks: Versions) {
         self.on_peer_down(node);
         self.inconsistent.older.extend((speaks.max < VERSION_WITH_GAPS).then(|| node.clone()));
@@ -128,6 +136,8 @@ impl Rounds {
         files: &Files,
     ) -> Option<Sealed<Effect>> {
         let shard = bundle.shard.clone();
+        // This node may hold an unsettled vote for the same bundle from a later round. `whole` gets the ballots of both rounds: all their
+        // records arrive with this group, so building on them leaves no gap.
         let again = self.acceptor.lying(&shard, bundle.id).filter(|lying| lying.ballot > bundle.ballot);
         let whole: Vec<Ballot> = again.into_iter().chain([&bundle]).flat_map(Bundle::rounds).collect();
         let mut parts = bundle.records.iter().zip(stored);
@@ -173,6 +183,8 @@ impl Rounds {
     pub(crate) fn open_gaps(&mut self, now: Now, group: &Group, me: Option<usize>, files: &Files) {
         if group.may_leave_gap {
             for Commit { address, record } in &group.commits {
+                // If the record builds on a GC floor that this replica is about to set, use that floor already: the replica has all rows
+                // up to it, so nothing below it can be missing.
                 let mut stored = files.stored(address).ok().flatten().unwrap_or_default();
                 let named =
                     self.acceptor.floor_named_by(&group.shard, record).filter(|_| self.is_replica(me, &group.shard));
@@ -191,6 +203,8 @@ impl Rounds {
         }
     }
 
+    /// Handles a report from the task that fetches the shard. When a fetch ends, schedules the shard's next one and starts any that are
+    /// due.
     pub(crate) fn on_repair_progress(
         &mut self,
         now: Now,
@@ -231,10 +245,12 @@ impl Rounds {
 
     /// Starts fetches from a majority for copies whose gaps do not close by themselves.
     pub(crate) fn repair_inconsistent(&mut self, now: Now, reachable: &BTreeSet<usize>, handles: &Handles) {
+        // Copies that a reader waits for come first, and have a higher limit.
         self.begin_fetches(now, 2 * FETCHES_MAX, InconsistencyFlag::is_waited_for, reachable, handles);
         self.begin_fetches(now, FETCHES_MAX, |_| true, reachable, handles);
     }
 
+    /// Starts fetches for the selected copies that are due and whose shard has a `reachable` majority, until `fetches_max` are running.
     fn begin_fetches(
         &mut self,
         now: Now,
