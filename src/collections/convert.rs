@@ -2,6 +2,8 @@
 //! form, and splits a large one into flat chunks.
 //!
 //! A paged collection gathers its changes in its key's own row, the *head*. When that is full, a *flush* writes them into the pages.
+//!
+//! It also appends one collection to another (`extended`), by which chunks are put together again.
 
 use std::ops::{ControlFlow, Range};
 
@@ -57,6 +59,7 @@ impl Form {
         how: Storing,
         mut random: impl FnMut() -> u64,
     ) -> (Bytes, Option<PageWrites>) {
+        // A flat collection becomes paged if it is too large. A paged one rewrites only its head until that is full.
         let with_pages = |(head, writes)| (head, Some(writes));
         match self {
             Self::Flat(_) if self.wants_pages(kind, how.value_bytes_max) => {
@@ -68,6 +71,8 @@ impl Form {
                 (paged.to_head(how.is_first_change), None)
             }
             Self::Paged(paged) => {
+                // The head is full. Go back to the flat form if the collection has become small, and flush otherwise. The count of
+                // elements rules out most collections before a page is read.
                 let max = FLAT_BYTES_MAX.min(how.value_bytes_max) / 2;
                 match (paged.len() * CELL_OVERHEAD_BYTES <= max).then(|| self.flattened(kind, max)).flatten() {
                     Some(flat) => (flat.bytes().clone(), None),
@@ -156,7 +161,7 @@ impl Form {
     }
 }
 
-/// Puts gathered cells into the order of the flat form.
+/// Puts gathered cells into the order of the flat form. Pages order a hash or a set by the names' checksums, the flat form by name.
 fn assembled(kind: ValueType, cells: Cells) -> Form {
     match kind {
         ValueType::Hash | ValueType::Set => Form::default().extended(kind, &Form::Flat(cells)),

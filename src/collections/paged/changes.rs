@@ -10,6 +10,9 @@
 //! ```
 //!
 //! A mark is three big-endian numbers of four bytes. The cells after the last mark are kept.
+//!
+//! `Changes` is the stored form, `ChangesBuilder` makes one, and `ResultReader` says where each cell of the result comes from, without
+//! reading the cells below. `Changes::then` composes two sets of changes into one.
 
 use std::ops::Range;
 
@@ -21,6 +24,7 @@ const MARK_BYTES: usize = 12;
 /// Greater than every index.
 const END: usize = 1 << 48;
 
+/// The encoded marks, and the own cells of all marks in order.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Changes {
     pub(super) marks: Bytes,
@@ -49,6 +53,7 @@ impl Changes {
         changes.finish()
     }
 
+    /// Decodes the marks. Their counts are relative to the previous mark, and are added up to indexes.
     pub(super) fn marks(&self) -> impl Iterator<Item = ChangeMark> {
         let (mut below, mut own) = (0, 0);
         self.marks.as_chunks::<MARK_BYTES>().0.iter().map(move |&[a, b, c, d, e, f, g, h, i, j, k, l]| {
@@ -79,8 +84,10 @@ impl Changes {
 
     /// The index at which `probe` belongs in a sorted result, given that it belongs at `place` among the cells below.
     pub(super) fn rank(&self, place: usize, probe: &[u8]) -> usize {
+        // How many cells the marks before the probe remove and insert. The index shifts by the difference.
         let (mut removed, mut own) = (0, 0);
         for mark in self.marks().take_while(|mark| mark.removed.start <= place) {
+            // The probe falls where this mark replaces cells, so search among the mark's own cells.
             if place <= mark.removed.end {
                 let before = partition(mark.own.len(), |next| self.cells.get(mark.own.start + next) < probe);
                 return mark.removed.start - removed + own + before;
@@ -92,12 +99,14 @@ impl Changes {
 
     /// Composes these changes with `later`, whose indexes refer to the result of these.
     pub(super) fn then(&self, later: &Self) -> Self {
+        // Copy what each later mark keeps of the earlier result, then add its own cells. A final mark at `END` keeps the rest.
         let (mut both, mut earlier, mut from) = (ChangesBuilder::default(), self.reader(), 0);
         for mark in later.marks().chain([ChangeMark { removed: END..END, own: 0..0 }]) {
             while let Some(Stretch { is_own, places }) = earlier.next_in(from..mark.removed.start) {
                 if is_own {
                     both.push_all(&self.cells, places);
                 } else {
+                    // Both keep these cells below. Those since the last kept cell were removed by one or the other.
                     both.drop_to(places.start);
                     both.keep_to(places.end);
                 }
@@ -114,6 +123,7 @@ pub(super) struct ResultReader<M> {
     marks: M,
     /// The index in the result at which `ahead` begins.
     at: usize,
+    /// The unread part of the current stretch.
     ahead: Stretch,
     /// The own cells that follow `ahead`.
     own: Option<Range<usize>>,
@@ -127,6 +137,7 @@ impl<M: Iterator<Item = ChangeMark>> ResultReader<M> {
         while self.at.max(places.start) < places.end {
             let Range { start, end } = self.ahead.places;
             let skipped = places.start.saturating_sub(self.at);
+            // The current stretch reaches into the wanted range: return the overlap. Otherwise go on to the next stretch.
             if start + skipped < end {
                 let until = end.min(start + places.end - self.at);
                 (self.at, self.ahead.places.start) = (self.at + until - start, until);

@@ -6,6 +6,10 @@
 //!
 //! A node's *floor* is its separator key: in a sorted tree, no cell of the node is less. The *top* is the node above the root, which is
 //! stored in the row of the collection's own key.
+//!
+//! A flush works from the root down. It loads a node and adds its parent's changes (`take`), and rebalances it (`settle`), which does the
+//! same to the children whose changes move down. Then it encodes the resulting nodes (`write`). Nothing is stored here: the caller writes
+//! all pages in one transaction.
 
 use std::collections::BTreeMap;
 
@@ -64,6 +68,7 @@ impl Flush<'_> {
     /// Applies `changes` to the tree below `top`, and writes it with its root in the page `root`. Returns the stored form of its new
     /// top.
     pub(super) fn tree(&mut self, root: u64, top: Option<&TreeNode>, changes: &Changes) -> Vec<u8> {
+        // Load the root, which is the top's only child, and add the changes to it. A new tree begins as an empty leaf.
         let old = top.map(|top| self.read(top.pointer(0), top.height.saturating_sub(1))).unwrap_or_default();
         let mut level = self.settle(DraftNode { changes: old.changes.then(changes), ..old });
         // Until one node is left as the root: a node with a single child gives way to that child, and several nodes get a new parent.
@@ -89,6 +94,7 @@ impl Flush<'_> {
         top
     }
 
+    /// Loads a node, from this flush's pages if it has written that page. A missing page reads as empty, and the source records the miss.
     fn read(&self, pointer: PagePointer, height: u8) -> DraftNode {
         let wanted = WantedPage { life: self.life, pointer, height };
         let node = match self.written.get(&pointer.page) {
@@ -147,8 +153,10 @@ impl Flush<'_> {
 
     /// Rebalances a node. Returns nodes of the same height that are within the limits and hold the same cells. None of them is empty.
     fn settle(&mut self, node: DraftNode) -> Vec<DraftNode> {
+        // A leaf can only be split. In any other node, first move changes down into the children, which may split or vanish.
         let Some(below) = node.height.checked_sub(1) else { return self.split_leaf(node) };
         let (floor, mut flushed, mut slots) = (node.floor.clone(), Vec::new(), Vec::<ChildSlot>::new());
+        // All old children were removed, so the node's inserted cells go into new ones.
         if node.children.is_empty() {
             self.put(DraftNode { height: below, ..node }, &mut flushed);
         } else {
@@ -171,6 +179,7 @@ impl Flush<'_> {
                 None => slots.push(slot),
             }
         }
+        // The first child takes over this node's separator key, and `grouped` hands it back to the first parent.
         if let Some(first) = slots.first_mut() {
             first.floor = floor;
         }
@@ -180,6 +189,7 @@ impl Flush<'_> {
     /// Divides a node's buffered changes among its children, with indexes relative to each child.
     fn slots_of(&self, DraftNode { children, changes, .. }: DraftNode) -> Vec<ChildSlot> {
         let mut end = 0;
+        // For each child: the range of indexes that it holds, and a builder for its changes.
         let part = |(_, child): &TreeChild| {
             end += child.len;
             (end - child.len..end, ChangesBuilder::default())
@@ -187,6 +197,7 @@ impl Flush<'_> {
         let mut parts: Vec<_> = children.iter().map(part).collect();
         let last = children.len().saturating_sub(1);
         for mark in changes.marks() {
+            // Split the mark's removal among the children that it overlaps, from `first` on.
             let first = parts.partition_point(|(places, _)| places.end <= mark.removed.start).min(last);
             for (places, part) in parts.iter_mut().skip(first).take_while(|(places, _)| places.start < mark.removed.end)
             {
@@ -194,6 +205,7 @@ impl Flush<'_> {
                     [mark.removed.start, mark.removed.end].map(|place| place.clamp(places.start, places.end));
                 part.remove(start - places.start..end - places.start);
             }
+            // In a sorted tree, an inserted cell goes to the last child whose separator key is not greater. In a list it goes to `first`.
             for cell in mark.own.take(changes.cells.len()).map(|own| changes.cells.get(own)) {
                 let is_below =
                     |before: usize| children.get(before + 1).is_some_and(|(floor, _)| floor.as_ref() <= cell);
@@ -266,6 +278,7 @@ impl Flush<'_> {
         if cells.bytes().len() <= max {
             return (cells.len() > 0).then_some(leaf).into_iter().collect();
         }
+        // The target size of a part. `starts` collects the index of each part's first cell.
         let aim = cells.bytes().len().div_ceil(cells.bytes().len().div_ceil(3 * max / 4));
         let (mut starts, mut bytes) = (vec![0], 0);
         for (place, more) in cells.iter().map(|cell| cell.len() + CELL_OVERHEAD_BYTES).enumerate() {

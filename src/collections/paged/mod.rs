@@ -102,6 +102,7 @@ impl PageSource for NoPages {
 }
 
 impl Paged {
+    /// Decodes a head. Pages are read from `source` later, as they are needed.
     pub(super) fn open(kind: ValueType, head: Bytes, source: &Rc<dyn PageSource>) -> Result<Self, Malformed> {
         let damaged = Malformed("its head is damaged");
         let Some([FORMAT, numbers @ ..]) = head.first_chunk::<HEADER_BYTES>() else { return Err(damaged) };
@@ -112,6 +113,7 @@ impl Paged {
             let top = TreeNode::open(&tops.shared(place)).filter(|top| top.children() == 1).ok_or(damaged)?;
             Ok(Tree::new(life, Rc::clone(source), top))
         };
+        // The head's first cell is the main tree's top. The second is a sorted set's tree by name, or a stream's header.
         let by_name = (kind == ValueType::SortedSet).then(|| tree(1)).transpose()?;
         let header = (kind == ValueType::Stream).then(|| tops.shared(1));
         Ok(Self { tree: tree(0)?, by_name, header, next_page, carried, head })
@@ -143,6 +145,7 @@ impl Paged {
         Self { head: self.head.clone(), tree, by_name: self.by_name.clone(), header: self.header.clone(), ..*self }
     }
 
+    /// The element at an index. A stream's header is element 0, so its tree's indexes are one less.
     pub(super) fn element(&self, kind: ValueType, place: usize) -> Element<'_> {
         match (&self.header, place) {
             (Some(header), 0) => Element::plain(header),
@@ -150,6 +153,7 @@ impl Paged {
         }
     }
 
+    /// Visits the elements at these indexes until `visit` breaks. A stream's header comes before its tree, or last in reverse.
     pub(super) fn walk(
         &self,
         kind: ValueType,
@@ -203,7 +207,7 @@ impl Paged {
         self.with_tree(self.tree.changed(&changes.finish()))
     }
 
-    /// Whether the head's changes have to be flushed, if they may grow to `patience` times the usual limit.
+    /// Whether the head's changes have to be flushed. `patience` multiplies the usual limits; it is above 1 for a contended key.
     pub(super) fn is_head_full(&self, patience: usize) -> bool {
         let is_full = |Tree { top, .. }: &Tree| {
             top.changes.bytes() > patience * HEAD_CHANGES_BYTES_MAX
@@ -248,6 +252,7 @@ impl Paged {
             cells.sort_unstable();
             Changes::of(cells.iter().map(Vec::as_slice))
         };
+        // The cells of each tree, as insertions into an empty one. A stream's first element is its header, which stays in the head.
         let trees = match kind {
             ValueType::SortedSet => vec![
                 sorted(|member| scored_cell(member.score, member.name)),
@@ -311,6 +316,7 @@ fn finish<'a>(
     (head_of(life, next_page, 0, tops.into_iter(), header), PageWrites { life, rows })
 }
 
+/// Encodes a head, in the layout at the top of this file.
 fn head_of(
     life: Generation,
     next_page: u64,

@@ -39,6 +39,7 @@ impl Tree {
         named: impl IntoIterator<Item = (&'a [u8], Option<V>)>,
     ) -> Self {
         let mut named: Vec<_> = named.into_iter().map(|(name, value)| (named_cell(name, &[]), value)).collect();
+        // The sort is stable and `dedup_by` keeps the first of equal names, so reversing makes the last one count.
         named.reverse();
         named.sort_by(|one, other| one.0.cmp(&other.0));
         named.dedup_by(|earlier, later| earlier.0 == later.0);

@@ -44,6 +44,7 @@ pub(super) type TreeChild = (Bytes, PagePointer);
 pub struct TreeNode {
     pub(super) height: u8,
     pub(super) changes: Changes,
+    /// The encoded node: cell 0 holds the marks, cell 1 the own cells, and cell `2 + n` the pointer and floor of child `n`.
     parts: Cells,
     /// The children that have been loaded. Copies of the node share them.
     pub(super) loaded: Rc<[OnceCell<Option<Self>>]>,
@@ -62,6 +63,7 @@ impl TreeNode {
         parts.write(out);
     }
 
+    /// Decodes a node. `None` if it is malformed, as a leaf with children or an inner node without any.
     pub(super) fn open(bytes: &Bytes) -> Option<Self> {
         let height = *bytes.first()?;
         let parts = Cells::open(bytes.slice(1..)).ok()?;

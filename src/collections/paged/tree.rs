@@ -36,6 +36,7 @@ type CellVisitor<'a> = &'a mut dyn FnMut(&[u8]) -> ControlFlow<()>;
 struct WalkedPath(Option<Box<(usize, Option<TreeNode>, Self)>>);
 
 impl Tree {
+    /// The tree below `top`. Reads no page.
     pub(super) fn new(life: Generation, source: Rc<dyn PageSource>, top: TreeNode) -> Self {
         Self { life, source, len: top.changes.len_after(top.pointer(0).len), top }
     }
@@ -44,17 +45,20 @@ impl Tree {
         self.len
     }
 
+    /// A copy with these changes added to the top node's buffer. No page changes.
     pub(super) fn changed(&self, changes: &Changes) -> Self {
         let mut top = self.top.clone();
         top.changes = top.changes.then(changes);
         Self::new(self.life, Rc::clone(&self.source), top)
     }
 
+    /// Reads a child's page. `is_kept` tells the source that the page stays in memory with the collection.
     fn load(&self, node: &TreeNode, child: usize, is_kept: bool) -> Option<TreeNode> {
         let height = node.height.checked_sub(1)?;
         self.source.page(WantedPage { life: self.life, pointer: node.pointer(child), height }, is_kept)
     }
 
+    /// A child, which is loaded once and then cached in its parent.
     fn child<'a>(&self, node: &'a TreeNode, child: usize) -> Option<&'a TreeNode> {
         node.loaded.get(child)?.get_or_init(|| self.load(node, child, true)).as_ref()
     }
@@ -79,6 +83,7 @@ impl Tree {
     }
 
     fn rank_in(&self, node: &TreeNode, probe: &[u8]) -> usize {
+        // Pick the child by its separator key (`floor`), rank the probe within it, and correct for this node's buffered changes.
         let child = partition(node.children().saturating_sub(1), |before| node.floor(before + 1) <= probe);
         let before: usize = (0..child).map(|child| node.pointer(child).len).sum();
         node.changes.rank(before + self.child(node, child).map_or(0, |child| self.rank_in(child, probe)), probe)
@@ -90,6 +95,7 @@ impl Tree {
         let _ = self.walk_in(&self.top, &mut WalkedPath::default(), places, is_reverse, visit);
     }
 
+    /// Walks one node: splits the range into runs of cells, then visits each run, descending into a child if it holds the run.
     fn walk_in(
         &self,
         node: &TreeNode,
@@ -116,6 +122,8 @@ impl Tree {
                 if is_reverse { places.rev().try_for_each(own) } else { places.try_for_each(own) }?;
                 continue;
             };
+            // Reuse the child of the previous run if it is the same. Otherwise take it from the node's cache, or load it without caching
+            // it.
             path.0.take_if(|last| last.0 != child);
             let load = || node.loaded.get(child).and_then(|kept| kept.get().cloned());
             let load = || load().unwrap_or_else(|| self.load(node, child, false));

@@ -128,12 +128,14 @@ impl StreamEdit<'_> {
     /// The stream after the edit. None if it is the same.
     pub fn changed(self) -> Option<Stream> {
         let Self { before, mut header, cells, removed, .. } = self;
+        // Turn the edit into splices, each a range of old cells and the cell that replaces them, if any. The removed ranges come first.
         let mut splices: Vec<_> =
             removed.into_iter().filter(|places| !places.is_empty()).map(|places| (places, None)).collect();
+        // Then one splice for each key whose value changes. `next` is the key of the highest id so far.
         let (entries, next) = (before.entries(), CellKey::of(Section::Entries).id(before.header().last_id));
         for (key, value) in cells {
             let (is_entry, key) = (key.first() == Some(&(Section::Entries as u8)), CellKey(key));
-            // Adding an entry reads no page.
+            // An entry with a higher id goes after all entries. That needs no search, so adding an entry reads no page.
             let (place, old) = if is_entry && key.0 > next.0 { (entries.end, None) } else { before.seek(&key) };
             if old == value.as_deref() {
                 continue;
@@ -148,6 +150,7 @@ impl StreamEdit<'_> {
         if splices.is_empty() && header == before.header() && !before.is_empty() {
             return None;
         }
+        // Apply the splices in index order, together with the new header, which is cell 0.
         splices.sort_by_key(|(places, _)| (places.start, places.end));
         let splices =
             splices.iter().map(|(places, cell)| Splice { places: places.clone(), score: None, cell: cell.as_deref() });

@@ -6,12 +6,14 @@ use super::read::Stream;
 use super::records::ConsumerGroup;
 
 impl Stream {
-    /// How many entries were added after the last one that was delivered to the group.
+    /// How many entries were added after the last one that was delivered to the group. `None` if deletions make that unknown.
     pub fn lag(&self, group: &ConsumerGroup) -> Option<i64> {
         let (header, first) = (self.header(), self.first_entry_id());
+        // The stream is empty, or all deliveries and deletions precede its first entry: every entry that it has is unread.
         if header.length == 0 || group.last_delivered_id.max(header.max_deleted_id) < first {
             return Some(header.length as i64);
         }
+        // The group's counter is usable only if no entry was deleted from its position on. Otherwise derive the count from the id.
         let counted = group.entries_read.filter(|_| !self.has_deletion_from(group.last_delivered_id));
         let read = counted.or_else(|| self.added_up_to(group.last_delivered_id));
         read.map(|read| header.entries_added.saturating_sub(read))
@@ -20,6 +22,7 @@ impl Stream {
     /// Records in `group` that its next entry is being delivered.
     pub fn advance(&self, group: &mut ConsumerGroup, id: StreamId) {
         let before = group.last_delivered_id;
+        // Counting on by one is right only if no entry was trimmed or deleted since the previous delivery.
         let has_no_gap = |_: &i64| before >= self.first_entry_id() && !self.has_deletion_from(before);
         let counted = group.entries_read.filter(has_no_gap).map(|read| read.saturating_add(1));
         (group.entries_read, group.last_delivered_id) = (counted.or_else(|| self.added_up_to(id)), id);
@@ -31,6 +34,7 @@ impl Stream {
         if header.entries_added == 0 || id == header.last_id || (header.length == 0 && id < header.last_id) {
             return Some(header.entries_added);
         }
+        // If all removed entries precede the first one, they are all that was added before it. For a later id the count is unknown.
         let (first, gone) = (self.first_entry_id(), header.entries_added.saturating_sub(header.length as i64));
         (id <= first && id < header.last_id && header.max_deleted_id < first).then(|| gone + i64::from(id == first))
     }

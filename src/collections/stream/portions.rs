@@ -12,8 +12,10 @@ impl Stream {
     /// A chunk with the cells from the index `start` on, until they take more than `bytes`. Also returns the index after the chunk. If
     /// a cell is unreadable, the chunk has no cells, and so fails every check.
     pub(in crate::collections) fn portion(&self, start: usize, bytes: usize) -> (Self, usize) {
+        // Stop before the last section, `Owned`. It indexes the pending entries by consumer, and copying those rebuilds it.
         let (none, end) = (Self::default(), self.rank(&CellKey::of(Section::Owned)));
         let (mut portion, mut behind, mut is_sound) = (none.edit(), start, true);
+        // The chunk has the stream's header, but counts only its own entries.
         portion.header = self.header();
         portion.header.length = 0;
         self.walk(start..end, false, |cell| {
@@ -51,6 +53,7 @@ impl Stream {
     }
 }
 
+/// Adds a record to an edit. The edit derives the header and the `Owned` index itself.
 fn set(record: StreamRecord<'_>, to: &mut StreamEdit<'_>) {
     match record {
         StreamRecord::Entry(entry) => _ = to.set_entry(entry.id, entry.words()),

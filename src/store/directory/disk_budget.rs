@@ -182,6 +182,7 @@ impl DiskBudget {
     /// Measures the free space, and releases or recreates the reserve file. `is_stuck`: frames wait for space.
     /// `reusable_bytes`: the most free pages that any one file has. Blocking, and for one caller at a time.
     pub(crate) fn look(&self, is_stuck: bool, reusable_bytes: u64) {
+        // `left` is what stays free once the frames in memory are written. The thresholds are those of the table at the top.
         let (margin, left, before) = (self.margin_bytes(), self.measure(), self.free_space());
         let is_out = self.has_failed.swap(false, Ordering::Relaxed) || is_stuck || left < margin / 8;
         // Hysteresis, because each time that space gets tight, all files are checked.
@@ -198,6 +199,7 @@ impl DiskBudget {
         // Publish the state before the reserve file is released, so that no applier uses its space for values.
         self.free_space.store(free_space as u8, Ordering::Relaxed);
         if free_space == FreeSpace::Exhausted {
+            // Release the reserve file only after several such checks in a row; see `RESERVE_KEPT_CHECKS`.
             let looks = self.exhausted_checks.fetch_add(1, Ordering::Relaxed);
             let is_wanted = looks >= RESERVE_KEPT_CHECKS_MIN && self.is_waited_for.swap(false, Ordering::Relaxed);
             if is_wanted || looks == RESERVE_KEPT_CHECKS {
@@ -230,6 +232,7 @@ impl DiskBudget {
         true
     }
 
+    /// Acts on a change of state: makes the appliers write without delay, or ends that, and logs when the disk fills or recovers.
     fn on_change(&self, before: FreeSpace, free_space: FreeSpace) {
         // Apply frames at once while space is tight: deletions in memory free nothing, and the size of values is only
         // an estimate.

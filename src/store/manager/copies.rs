@@ -43,12 +43,15 @@ impl Store {
             || shard.state.overlay.last() != last || shard.has_pending() || self.context.feed.is_watched(id);
         // One reference is the state's own, and one is the open file's.
         let has_one_file = || Arc::strong_count(&shard.state.handles) == 2;
+        // Close the file, without leaving its log, if nothing else uses it.
         shard.close_file(false, |open| !open.is_held() && has_one_file() && !is_wanted())?;
         // A closed shard may still have readers, and SQLite does not tolerate a file being removed under them.
         let is_free = !self.context.open.has(id) && !shard.has_open_file();
         if !is_free || is_wanted() {
             return Ok(false);
         }
+        // Take the shard off the roster (the list of files that must exist) before removing its file, or that would count as a lost file.
+        // `spoil` marks the shard as failed if an error is fatal.
         if self.has_file(id) {
             shard.empty_log()?;
             self.context.roster.remove(id).inspect_err(|error| shard.spoil(error))?;

@@ -27,6 +27,7 @@ impl Store {
     pub(crate) fn sync_all_but(&self, carried: &BTreeSet<ShardId>) -> Result<(), Error> {
         self.context.check_open()?;
         self.apply_inline();
+        // Frames are numbered as they arrive. Wait until all up to the current number are in their files.
         let number = self.context.backlog.arrived.load(Ordering::SeqCst);
         // The rows of a failed file are fetched from other replicas instead.
         let is_kept =
@@ -37,7 +38,8 @@ impl Store {
         self.sync_files(carried)
     }
 
-    /// Syncs all files as they are, open or closed, except the lost ones among `carried`. Blocking.
+    /// Syncs all files as they are, open or closed, then their directories, then the roster, which lists the files that must exist. It
+    /// skips a `carried` shard whose file has failed and is to be restored from other replicas. Blocking.
     fn sync_files(&self, carried: &BTreeSet<ShardId>) -> Result<(), Error> {
         let _syncing = self.syncing.lock();
         let mut left = Vec::new();
@@ -75,6 +77,7 @@ impl Store {
         let log = *shard.state.log.lock();
         if let (None, LeftLog::Unsynced(batch)) = (&open, log) {
             match files::sync_wal(&*self.context.config.disk, shard.path()) {
+                // Another program has moved the log into the file and removed it, so sync the file itself.
                 Err(error) if error.is_not_found() => shard.sync_without_log()?,
                 synced => {
                     synced.inspect_err(|error| shard.spoil(error))?;
@@ -120,6 +123,7 @@ impl Store {
         for shard in self.residents() {
             let _changing = shard.state.changing.lock();
             let closed = shard.close_file(false, |_| true).and_then(|()| shard.poisoned());
+            // Frames that could not be written, as on a full disk, are an error too.
             let stuck = shard.stuck().filter(|_| !shard.state.overlay.is_empty());
             let unapplied = stuck.map_or(Ok(()), |stuck| Err(stuck.into()));
             first = first.and(closed).and(unapplied);

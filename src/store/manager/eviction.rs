@@ -53,6 +53,8 @@ impl Store {
     }
 }
 
+/// One pass of the evictor over the shards in memory (`residents`). It trims the change feed and the row cache, closes unused files,
+/// checkpoints the write-ahead logs that closed files have left, and drops the state of closed shards.
 fn evict_idle(context: &StoreContext, residents: &Residents) {
     context.feed.expire();
     let now = context.clock.monotonic();
@@ -79,8 +81,9 @@ fn evict_idle(context: &StoreContext, residents: &Residents) {
     let are_many = shards.len() > CLOSED_SHARDS_KNOWN_MAX;
     drop(shards);
     context.open.trim();
-    // Keeping a closed shard's state saves reads of its file. An idle one is dropped if there are too many, or if it is unused. But
-    // while the disk is short of space, an unused one stays if it records reusable pages in its file.
+    // Keeping a closed shard's state saves reads of its file. It must stay unless it `is_idle`, that is, holds nothing that would be
+    // lost. An idle one is dropped if there are too many, or if it is unused. But while disk space is short, an unused one stays if it
+    // records free pages in its file, because writes can still use those.
     let is_worth_it = |shard: &Shard| {
         let has_space =
             context.budget.free_space() != FreeSpace::Plenty && shard.state.reusable_bytes.load(Ordering::Relaxed) > 0;

@@ -6,6 +6,9 @@
 //!
 //! Replication has to get back from the other replicas what the file held (rule 13 in `docs/protocol.md`). Until then the shard is
 //! *lacking*: local reads of it are [`Error::Unsettled`].
+//!
+//! A fatal error *poisons* the shard: it keeps the error, and returns it to every later use. `renew` then replaces the file, and
+//! `has_all_again` ends the lacking state.
 
 use std::io;
 use std::sync::Arc;
@@ -74,6 +77,7 @@ impl Store {
         if shard.poisoned().is_ok() && self.is_usable(&shard)? {
             return Ok(false);
         }
+        // Drop new frames from now on, and close the file without writing to it. Its last users have to finish before it is renamed.
         shard.state.is_given_up.store(true, Ordering::Release);
         shard.abandon_file();
         if shard.has_open_file() || shard.state.overlay.is_being_written() {
@@ -82,12 +86,14 @@ impl Store {
         }
         self.context.roster.remove(id)?;
         files::set_aside(&*self.context.config.disk, &self.context.shard_path(id))?;
+        // Forget all that memory knows of the old file.
         shard.state.discards.fetch_add(1, Ordering::SeqCst);
         shard.file_gone();
         self.context.summaries.forget(id);
         self.context.expiries.forget(id);
         // The shard's watchers start over once all rows are restored.
         self.context.feed.lose_shard(id);
+        // Clear the failure. The frames that are still in memory go into the new file.
         shard.begin_anew();
         if !shard.state.overlay.is_empty() {
             self.context.queue.push(&shard, || self.context.gathered_at());

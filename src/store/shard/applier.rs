@@ -56,6 +56,7 @@ impl Applier {
     /// The applier's loop. Shards whose batch failed are set aside for a retry, so that the others continue meanwhile.
     async fn run(self) {
         let context = &self.context;
+        // The shards to retry, their common back-off, and the monotonic time of the retry.
         let (mut failed, mut retry_after, mut retry_at) = (Vec::new(), RETRY_AFTER_MIN, Duration::ZERO);
         loop {
             let pause = retry_at.saturating_sub(context.clock.monotonic());
@@ -80,6 +81,7 @@ impl Applier {
                 }
                 context.show_backlog();
             }
+            // Schedule the next retry. The back-off starts at its minimum if no shard had failed before, and doubles with each retry.
             if is_first || is_retry {
                 retry_after = if is_first { RETRY_AFTER_MIN } else { (retry_after * 2).min(RETRY_AFTER_MAX) };
                 // Opening a locked file takes seconds, so leave at least half of the time to other shards.
@@ -91,8 +93,8 @@ impl Applier {
 
     /// Applies one batch.
     fn serve(&self, shard: &Shard) -> AfterBatch {
-        // Open the file first, so that the batch is numbered after the file's last one. That is how a removed log is
-        // detected.
+        // Open the file before taking the batch, so that batch numbers continue from the last one in the file. If a reopened file has a
+        // lower number than expected, its write-ahead log was lost (`check_log`).
         let opened = (!shard.state.overlay.is_empty()).then(|| shard.open(OpenedBy::Applier)).transpose();
         shard.apply(|batch| {
             let _held = opened?;

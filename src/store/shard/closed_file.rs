@@ -9,6 +9,9 @@
 //!
 //! A checkpoint on close takes several syncs and removes two files, which is most of the cost of a shard that is used once. So it is
 //! put off until no request waits for it. A short log costs next to nothing when the file is opened again.
+//!
+//! To *checkpoint* is to copy the log's pages into the file. The shard's `state.log` records whether a log was left, and whether it is
+//! synced. Its `changing` lock keeps other threads from opening, closing or discarding the file meanwhile.
 
 use std::sync::Arc;
 
@@ -26,6 +29,7 @@ impl Shard {
         &self,
         work: impl FnOnce(&mut Writer) -> Result<T, Error>,
     ) -> Result<T, Error> {
+        // Fail if the file was deleted, as SQLite would create an empty one, or if the left log has vanished with its contents.
         self.context().roster.check(self.id(), self.path())?;
         let mut writer = self.lone_writer()?;
         self.check_log(writer.batch())?;
@@ -33,6 +37,7 @@ impl Shard {
         if *self.state.log.lock() != LeftLog::None {
             writer.sync()?;
         }
+        // Closing the last connection checkpoints the log and removes it.
         drop(writer);
         *self.state.log.lock() = LeftLog::None;
         Ok(done)
@@ -42,6 +47,7 @@ impl Shard {
     pub(in crate::store) fn bring_in_left_log(&self) {
         if let Err(error) = self.at_closed(|_| Ok(())) {
             tracing::debug!(shard = %self.id(), %error, "the log of a closed shard stays beside its file for now");
+            // A fatal error marks the shard as failed.
             self.spoil(&error);
         }
     }
@@ -49,6 +55,7 @@ impl Shard {
     /// Syncs a closed file whose log another program has checkpointed. The caller holds the `changing` lock.
     pub(in crate::store) fn sync_without_log(&self) -> Result<(), Error> {
         let synced = self.at_closed(|writer| {
+            // The other program may not have synced, so count the file as unsynced.
             writer.distrust();
             Ok(())
         });
@@ -63,6 +70,7 @@ impl Shard {
             let why = "it is not a file that can be removed".to_owned();
             return Err(Error::UnusableFile { path: path.to_owned(), why });
         }
+        // Done if there is no log beside the file, or if the checkpoint empties it.
         if files::is_alone(&*self.config().disk, path) || self.lone_writer()?.checkpoint_truncate()? {
             return Ok(());
         }

@@ -104,6 +104,7 @@ impl Versions {
     pub fn of(&self, key: &Key) -> Option<Option<Ballot>> {
         let hash = self.hash(key);
         self.buckets.contains(bucket_in(hash)).then(|| {
+            // The last row with this hash has the highest version.
             let after = self.rows.partition_point(|(other, _)| *other <= hash);
             self.rows.get(..after)?.last().filter(|(other, _)| *other == hash).map(|(_, upd)| *upd)
         })
@@ -125,12 +126,14 @@ impl Shard {
         limit: usize,
     ) -> Result<Vec<(Key, Ballot)>, Error> {
         match place {
+            // Many buckets: return the pairs in memory now, then read the table of values and that of tombstones in file order.
             ScanPosition::Start if buckets.len() >= MANY_BUCKETS && self.has_rowids()? => {
                 *place = ScanPosition::Row(Table::Live, i64::MIN);
                 let excerpt = KeyRange::new("", None).of(Visibility::Protocol, &self.state.overlay, usize::MAX, || ());
                 let pairs = excerpt.frames.into_iter().map(|(key, pending)| (key, pending.upd));
                 Ok(pairs.filter(|(key, _)| buckets.hold(key)).collect())
             }
+            // Few buckets: read in key order, which merges memory and file.
             ScanPosition::Start => {
                 *place = ScanPosition::Key(None);
                 self.next_pairs(buckets, place, limit)
@@ -188,6 +191,7 @@ impl Shard {
             })?;
             match end {
                 End::Whole => break,
+                // The scan covered only the keys up to this one, so continue after it.
                 End::Excerpt(key) => range = KeyRange::new("", Some(&key)),
             }
         }
@@ -232,7 +236,8 @@ impl Shard {
         self.noticed(digest)
     }
 
-    /// Builds the digest from the rows, one builder at a time.
+    /// Builds the digest from the rows, one builder at a time. The writer is locked only while a snapshot is taken. It then tracks its
+    /// changes in an empty digest, to which the snapshot's digest is added at the end.
     fn build_digest(&self) -> Result<(), Error> {
         let _one = self.file()?.comparing.lock();
         let reader = self.file()?.scanner()?;

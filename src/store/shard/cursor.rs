@@ -9,6 +9,9 @@
 //!
 //! There is deliberately no meaningful order and no snapshot; a list has both. A row's number means nothing in another file, so
 //! `portable_scan.rs` makes the cursors that clients get.
+//!
+//! The keys in memory are those of the *overlay*, which buffers committed changes (*frames*) until they are in the file. Picking a random
+//! key (`any_key`) uses the same row numbers.
 
 use std::collections::HashSet;
 
@@ -47,6 +50,7 @@ impl Shard {
         let is_live =
             |op: &Op| op.value().is_some_and(|value| is_wanted(value.value_type()) && !value.has_expired(time));
         let limit = limit.max(1);
+        // Fail while any key's last write before a restart is undecided, or rows are missing after a lost file.
         self.check_settled(&KeyRange::for_clients("", None), None)?;
         if !self.has_rowids()? {
             // Another program created this file without rowids.
@@ -61,10 +65,12 @@ impl Shard {
             keys.extend(live.map(|(key, _)| key));
         }
         let from = if cursor == 0 { i64::MAX } else { number(cursor) };
+        // `moment` changes when frames move into the file. Below, an unchanged one proves that no frame slipped between the two reads.
         let moment = overlay.moment();
         let (found, next) = self.query("scanning", |conn| queries::keys_with_intents(conn, from, limit))?;
         for (key, expires, kind) in found {
             let is_live_in_file = is_wanted(kind) && expires.is_none_or(|expires| !expires.is_past(time));
+            // Decide without a further query if the file and the overlay agree, or if the overlay has no frame for the key.
             let is_there = match overlay.get(Visibility::Client, &key) {
                 Some(pending) if is_live_in_file && is_live(&pending.op) => true,
                 None if is_live_in_file || overlay.moment() == moment => is_live_in_file,
@@ -88,6 +94,7 @@ impl Shard {
         let place = random % older.saturating_add(newest.keys.len() as u64).max(1);
         let mut walked =
             if place < older { self.walk_keys(cursor(place.cast_signed() + 1), SAMPLE_KEYS)? } else { newest };
+        // Try the sample's keys from a random one on, then walk on until a key has a value.
         let mut is_again = false;
         loop {
             let from = usize::try_from(random >> 32).unwrap_or_default() % walked.keys.len().max(1);
@@ -105,6 +112,7 @@ impl Shard {
         }
     }
 
+    /// All keys in one reply, for a file that has no row numbers to continue from.
     fn all_keys(&self, only: Option<ValueType>) -> Result<Walked, Error> {
         let mut keys = Vec::new();
         let query = ListQuery { prefix: String::new(), after: None, keys_only: only.is_none() };

@@ -5,6 +5,9 @@
 //!
 //! A shard is tracked from the moment it is opened, or a value that expires is committed to it. The expired values of a shard that
 //! nobody has used since the start are deleted once it is used.
+//!
+//! `context.expiries` holds the time at which each tracked shard is due for its next check. Values are looked for in the file, and among
+//! the *frames* (committed changes) that wait in the overlay, the shard's write buffer. Times are in Unix nanoseconds.
 
 use super::Shard;
 use super::context::RECHECK_NANOS;
@@ -22,6 +25,7 @@ impl Shard {
         // Values that are committed from here on register their expiry again.
         context.expiries.forget(self.id());
         let found = self.expired_at(time, limit);
+        // After an error, check again later too.
         let next = found.as_ref().map_or(Some(again(time)), |(_, next)| *next);
         if let Some(next) = next {
             context.expiries.note(self.id(), next);
@@ -57,6 +61,7 @@ impl Shard {
                 queries::first_expiry_from(conn, time.saturating_add(1))?,
             ))
         })?;
+        // Moves the next check forward to `then`, if that is earlier.
         let mut look_at = |then: Expiry| next = Some(next.map_or(then, |next| next.min(then)));
         for (key, pending) in waiting {
             let Some(value) = pending.op.value() else { continue };
@@ -68,6 +73,7 @@ impl Shard {
                 None => {}
             }
         }
+        // At the limit there may be more, so the shard is due again at once.
         if expired.len() >= limit {
             look_at(Expiry(time));
         } else if has_filed || !expired.is_empty() {

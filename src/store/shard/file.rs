@@ -1,4 +1,7 @@
 //! The SQLite connections to one open shard file: one writer and a pool of readers.
+//!
+//! Also the `Shard` methods that use them: queries, work with the writer, syncs and checkpoints. They pass results through `noticed`,
+//! which *poisons* the shard after a fatal error: it is marked as failed, and its file is not used again.
 
 use std::sync::{Arc, OnceLock};
 
@@ -29,12 +32,14 @@ impl ShardFile {
     pub(in crate::store) fn open(shard: &Shard) -> Result<Self, Error> {
         let (context, id, path) = (shard.context(), shard.id(), shard.path());
         let disk = &context.config.disk;
+        // The roster lists the shards that must have a file. Fail if that file was deleted, or has lost batches with its write-ahead log.
         context.roster.check(id, path)?;
         let (conn, mut meta) = schema::open_writer(&**disk, &context.config.root_dir, path)?;
         shard.check_log(meta.batch)?;
         context.roster.add(id);
         // A log that was left beside the closed file, and synced since, needs no further sync.
         meta.is_synced |= meta.is_digest_saved && matches!(*shard.state.log.lock(), LeftLog::Synced(_));
+        // Pass on what the file says: its last batch number, its earliest expiry, whether it has large collections, and its digest's sum.
         shard.state.overlay.resume_batches(meta.batch);
         if let Some(first) = queries::first_expiry_from(&conn, i64::MIN).map_err(Error::sqlite("reading", path))? {
             context.expiries.note(id, first);

@@ -48,10 +48,12 @@ impl Shard {
         if state.is_given_up.load(Ordering::Acquire) {
             return;
         }
-        // If the file is discarded meanwhile, the previous versions read here are void.
+        // Watchers need each key's previous version. It is void if the file is discarded meanwhile, which this counter shows.
         let discards = state.discards.load(Ordering::SeqCst);
         let previous = self.previous_versions(frames);
+        // Save the pages of large collections that these frames replace, for reads in progress.
         self.before_pages_change(frames);
+        // The overlay calls this under its lock, so that reads and watchers see the frames in the same order.
         let mut feed = context.feed.push();
         let notify_watchers = move |index, frame: &Frame| {
             let is_same_file = state.discards.load(Ordering::SeqCst) == discards;
@@ -68,6 +70,7 @@ impl Shard {
             context.expiries.note(self.id(), expires);
             *state.got_expiring.lock() = Some(context.clock.monotonic());
         }
+        // Schedule a search for pages whose collection these frames may have removed, and update the backlog metrics.
         self.may_have_orphans();
         context.show_backlog();
     }
@@ -82,7 +85,8 @@ impl Shard {
         watched.map(|(index, frame)| (index, self.shown_version(&frame.key))).collect()
     }
 
-    /// The version that clients see of a key at this moment.
+    /// The version that clients see of a key: the newer of its committed row and a local write that is not yet agreed on. A missing row
+    /// counts as deleted at the GC floor. `Unknown` if neither is known without waiting.
     fn shown_version(&self, key: &Key) -> Previous {
         let expires = |row: &StoredRow| row.op.value().and_then(Value::expires);
         let committed = self.known_at_once(key).ok().flatten().map(|Stored { row, floor }| {
@@ -99,6 +103,7 @@ impl Shard {
 
     /// Has `write` bring the next batch of the shard's frames into its file.
     pub(super) fn apply(&self, write: impl FnOnce(&FrameBatch) -> Result<(), Error>) -> AfterBatch {
+        // Nothing is written to a file that has failed.
         if self.poisoned().is_err() {
             return self.leave();
         }
@@ -117,6 +122,7 @@ impl Shard {
             self.state.overlay.finish(&batch);
             return if batch.frames.len() < APPLY_BATCH_FRAMES_MAX { AfterBatch::More } else { AfterBatch::MoreAtOnce };
         };
+        // The write failed, so the frames stay in memory. A fatal error fails the shard. Any other marks it as stuck until a retry works.
         self.state.overlay.put_back(&batch);
         let fault = FileFault::of(&*self.config().disk, &error);
         if fault == FileFault::Fatal {
@@ -151,7 +157,9 @@ impl Shard {
     pub(in crate::store) fn write(&self, batch: &FrameBatch) -> Option<Result<(), Error>> {
         let durable = self.context().files_carry_durability();
         let mut writer = self.file.get()?.writer().ok()?;
+        // `filed` gives a key's current row in the file if memory knows it, which saves a query.
         let (filed, budget) = (self.state.overlay.in_file_before(batch), &self.context().budget);
+        // If the last try failed too, do not wait for another program's lock again.
         let time_limit = if self.is_stalled() { Duration::ZERO } else { LOCK_WAIT_MAX };
         let apply = |writer: &mut Writer| match budget.free_space() {
             FreeSpace::Plenty => writer.apply(batch, filed, durable),

@@ -78,10 +78,12 @@ impl ReplacedRows {
         (kept.rows, kept.bytes) = (BTreeMap::new(), 0);
     }
 
+    /// The saved values of a page, oldest first.
     pub(crate) fn versions(&self, key: &Key) -> Vec<Bytes> {
         self.0.lock().rows.get(key).cloned().unwrap_or_default()
     }
 
+    /// Saves the value that `before` reads, if the reader needs this generation and the limits allow it.
     fn keep(&self, life: Generation, key: &Key, before: impl FnOnce() -> Option<Bytes>) {
         let KeptPages { lives, rows, bytes } = &mut *self.0.lock();
         if lives.contains(&life)
@@ -110,7 +112,8 @@ impl Shard {
         self.state.pages.deletions(of_pages).load(Ordering::Relaxed)
     }
 
-    /// Counts deletions and saves replaced pages. Call it before these frames become visible.
+    /// Counts deletions, and saves the current value of each page that the frames replace, for the long reads in progress. Call it before
+    /// the frames become visible. A page that cannot be read without waiting is not saved.
     pub(super) fn before_pages_change(&self, frames: &[Frame]) {
         for deleted in frames.iter().filter(|frame| frame.op.value().is_none()) {
             self.state.pages.deletions(deleted.key.is_internal()).fetch_add(1, Ordering::Relaxed);
@@ -144,12 +147,14 @@ impl Shard {
         }
     }
 
-    /// Finds the anchors whose key, in this copy, has another generation or none, and the notes about trimmed pages. Returns
-    /// at most `limit` of those that are `is_wanted`, and whether there are others. Blocking.
+    /// Finds the anchors whose key, in this copy, has another generation or none, and the notes on subtrees that were detached from a
+    /// collection, which share the anchors' prefix. Returns at most `limit` that pass `is_wanted`, and whether there are others.
+    /// Blocking.
     pub(crate) fn orphans(&self, limit: usize, is_wanted: impl Fn(&Key) -> bool) -> Result<(Vec<Item>, bool), Error> {
         self.state.pages.is_due.store(false, Ordering::SeqCst);
         let (mut orphans, mut has_others, mut after) = (Vec::new(), false, None);
         loop {
+            // Read a chunk of anchors, then look up the key that each one names.
             let mut anchors = Vec::new();
             self.scan(&KeyRange::new(ANCHORS_PREFIX, after.as_ref()), ScanFor::Agreed, usize::MAX, |anchor| {
                 anchors.push(anchor);

@@ -72,7 +72,8 @@ impl Shard {
         }
     }
 
-    /// The keys with the lowest hashes `from` this one on.
+    /// The keys with the lowest hashes `from` this one on, up to about `bytes_max`. Reads all keys, and drops those with the highest hash
+    /// whenever it holds too many. `next`, the lowest hash dropped, is where the next page begins.
     fn page_by_hash(&self, only: Option<ValueType>, from: u32, bytes_max: usize) -> Result<Walked, Error> {
         let weight = |key: &Key| KEY_OVERHEAD_BYTES + key.as_str().len();
         let (mut by_hash, mut bytes, mut next) = (BTreeMap::<u32, Vec<Key>>::new(), 0, None);

@@ -5,6 +5,10 @@
 //!   a sound file ───► page by page, as in backup.rs, consistent or not
 //!   a damaged one ──► row by row into a new file: the shard's file, the one set aside, the overlay
 //! ```
+//!
+//! A sound file is copied like any backup. Otherwise every readable row goes into a new file: from the shard's file, from the failed file
+//! that was *set aside* (renamed) if its rows are not restored yet, and from the overlay, the committed changes in memory. The newest
+//! version of each key wins. The result names its flaw, so that the caller can report it.
 
 use std::io;
 use std::path::Path;
@@ -38,8 +42,8 @@ const TYPE: &str = "SELECT type FROM outrigger_type WHERE key = ?1 AND upd = ?2"
 const TRIED_ONE_BY_ONE: i64 = 1024;
 
 impl Shard {
-    /// Copies what can be read of a shard now, and reports any flaw of the result. If other replicas `can_repair` an
-    /// inconsistent copy, it waits briefly for that. Blocking.
+    /// Copies what can be read of a shard now, and reports any flaw of the result. If other replicas `can_repair` an inconsistent copy,
+    /// it waits briefly for that. It stops once `is_wanted` returns false. Blocking.
     pub(crate) fn salvage(
         &self,
         can_repair: bool,
@@ -47,10 +51,12 @@ impl Shard {
     ) -> Result<(ShardCopy, Option<Flaw>), Error> {
         self.context().check_open()?;
 
+        // Try an ordinary copy, unless the file has failed (is poisoned), or replaces a failed one and still lacks its rows.
         if !self.is_lacking() && self.poisoned().is_ok() {
             match self.damage_on_disk() {
                 Ok(None) => {
                     let (copy, was_inconsistent) = copy_even_if_inconsistent(self, can_repair, is_wanted)?;
+                    // The file may have been replaced during the copy.
                     if !self.is_lacking() {
                         return Ok((copy, was_inconsistent.then_some(Flaw::Torn)));
                     }
@@ -85,14 +91,15 @@ impl Shard {
         let (config, path) = (self.config(), self.path());
         let aside = files::aside_path(path);
         let changing = self.state.changing.lock();
-        // The file cannot be set aside while this is held. Until it is, an existing set-aside file is from an earlier
-        // failure.
+        // The file cannot be set aside while this is held.
         let _in_use = Arc::clone(&self.state.handles);
+        // Read the set-aside file only if this failure put it there. While the shard is still poisoned, it is from an earlier one.
         let is_aside = self.is_lacking() && self.poisoned().is_ok();
         drop(changing);
         let sources: &[&Path] = if is_aside { &[path, &aside] } else { &[path] };
         // Read the overlay before the file: a frame leaves the overlay once it is in the file.
         let overlay = self.state.overlay.excerpt(Visibility::Protocol, "", None, usize::MAX, || ());
+        // The new file is temporary, so it needs no journal and no sync.
         let made = Named::beside(config, sources)?;
         let (mut to, _) = schema::open_writer(&*config.disk, &config.root_dir, &made.path)?;
         let fill = move || {
@@ -125,6 +132,7 @@ fn open_damaged(disk: &dyn Disk, path: &Path) -> Option<Connection> {
 fn copy_table(from: &Connection, sql: &str, to: &Connection, is_wanted: &dyn Fn() -> bool) -> rusqlite::Result<()> {
     let Ok(mut statement) = from.prepare(sql) else { return Ok(()) };
     let (mut last_read, mut next) = (0_i64, 1_i64);
+    // Read from row number `next` until an error, then skip ahead and query again.
     while next < i64::MAX && is_wanted() {
         let Ok(mut rows) = statement.query([next]) else { break };
         while let Ok(row) = rows.next() {

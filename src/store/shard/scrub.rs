@@ -11,6 +11,9 @@
 //! has committed. So a repair only restores what this node must have had. It is made only if the file still holds the
 //! compared row, the GC floor is the same, and no frame of the key waits in memory. It never lowers a version. Concurrent and
 //! later commits supersede the row by their ballots, as usual.
+//!
+//! The four lines above are the methods that a scrub calls. The *digest* is a checksum of keys and versions for each bucket of keys. It
+//! does not cover values, which is why replicas also compare fingerprints.
 
 use std::ops::ControlFlow;
 
@@ -98,6 +101,7 @@ impl Shard {
             is_full = agreed.rows.len() >= rows_max || agreed.bytes >= bytes_max;
             if is_full { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         })?;
+        // More rows may follow if the scan covered only part of the range (`Excerpt`), or if a limit stopped it.
         agreed.next = match end {
             End::Excerpt(key) => Some(key),
             End::Whole if is_full => agreed.rows.last().map(|row| row.key.clone()),
@@ -173,6 +177,8 @@ impl Shard {
         files::bytes_on_disk(&*self.config().disk, self.path())
     }
 
+    /// Takes the digest and a snapshot of the rows at the same moment, and computes the digest anew from the snapshot. The difference
+    /// between the two is then applied to the current digest, so writes can go on meanwhile. Returns the buckets that differed.
     fn correct_digest(&self) -> Result<Buckets, Error> {
         let _one = self.file()?.comparing.lock();
         let reader = self.file()?.scanner()?;

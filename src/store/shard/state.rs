@@ -190,7 +190,7 @@ impl Shard {
         }
     }
 
-    /// The key's committed row and the GC floor, if they are in memory. The file may be closed.
+    /// The key's committed row and the GC floor, if the overlay or the row cache has the row. `None` if the file would have to be read.
     pub(crate) fn recall(&self, key: &Key) -> Option<Stored> {
         let (pending, moment) = self.state.overlay.look(Visibility::Protocol, key);
         let filed = || self.state.overlay.in_file(moment, key).or_read(|| Err(()));
@@ -208,6 +208,7 @@ impl Shard {
         pending: &PendingFrame,
         filed: impl FnOnce() -> Result<Option<StoredRow>, E>,
     ) -> Result<Option<StoredRow>, E> {
+        // The frame remembers that it was found newer than the file's row, which saves reading that again.
         if pending.is_above_file() {
             return Ok(Some(pending.to_stored()));
         }

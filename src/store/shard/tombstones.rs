@@ -54,12 +54,15 @@ impl Shard {
     pub fn raise_floor(&self, floor: Ballot, forgotten: &[Key]) -> Result<u64, Error> {
         let context = self.check()?;
         self.flush()?;
+        // The first transaction stores the floor, removes the `forgotten` rows and drops the first tombstones.
         let raised = self.with_writer(|writer| self.raise(writer, floor, forgotten))?;
         let Some(mut dropped) = self.noticed(raised)? else { return Ok(0) };
+        // Those rows vanished without an event, so the shard's watchers have to start over.
         if !forgotten.is_empty() {
             context.feed.lose_shard(self.id());
         }
         self.note_summary();
+        // Drop the other tombstones in chunks. `file_changed` invalidates the cached rows after each.
         let mut rows = dropped.rows;
         while let Some(after) = dropped.upto.take() {
             let more = self.with_writer(|writer| writer.drop_tombstones(&after))?;
@@ -67,6 +70,7 @@ impl Shard {
             dropped = self.noticed(more)?;
             rows += dropped.rows;
         }
+        // Give the freed pages back to the disk.
         context.may_shrink(self.id());
         let shrunk = self.with_writer(Writer::shrink_if_empty)?;
         self.noticed(shrunk)?;

@@ -3,6 +3,9 @@
 //! Keys with a time to live and keys without one lose the same share of their bytes. Among the former, those that expire soonest go
 //! first; among the latter, those that were written longest ago. No index has that order, so one selection reads the whole file and
 //! picks many keys.
+//!
+//! A large collection counts with the rows of its tree (its *pages*). An *anchor* is an internal row that names the key to which a set of
+//! such pages belongs. Pages whose key is gone are *orphaned*: the garbage collector sweeps them, so they do not count.
 
 use std::collections::{BTreeMap, BinaryHeap};
 
@@ -119,6 +122,7 @@ fn choose(
     if live_bytes <= bytes_max {
         return Ok(None);
     }
+    // Read every client key, and rank it by its expiry, or else by its version, which is its time of writing.
     let (mut expiring, mut lasting) = (Candidates::default(), Candidates::default());
     let mut all = conn.prepare(
         "SELECT kv.key, kv.upd, octet_length(kv.value), e.expires FROM kv NOT INDEXED \
@@ -139,6 +143,7 @@ fn choose(
             kind.offer(expires.unwrap_or(version), key, Ballot(version), bytes);
         }
     }
+    // The fraction of the bytes that has to go.
     let share = (live_bytes - bytes_max) as f64 / live_bytes as f64;
     // The larger kind gives up at least one key, so that each selection makes progress.
     let is_mostly_expiring = expiring.total_bytes > lasting.total_bytes;

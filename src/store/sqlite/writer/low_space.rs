@@ -2,6 +2,9 @@
 //!
 //! Every change, even a deletion, is first written to the write-ahead log. So the work is done in small steps, and the log
 //! is emptied between them.
+//!
+//! A *frame* is a committed change of one key. *Free pages* are SQLite's unused pages within the file. With incremental vacuum they can
+//! be given back to the disk a few at a time; without it, only by rewriting the whole file.
 
 use std::io;
 use std::time::Duration;
@@ -46,8 +49,8 @@ pub(crate) enum Shrunk {
 }
 
 impl Writer {
-    /// As [`Writer::apply`], for frames that a journal keeps: first the deletions, then the values for which there is
-    /// space.
+    /// As [`Writer::apply`], for frames that a journal keeps: first the deletions, then the values for which there is space. `filed`
+    /// gives a key's row in the file if memory knows it. With `may_use_margin`, values may take the space that is kept for deletions.
     pub(crate) fn apply_sparingly(
         &mut self,
         batch: &FrameBatch,
@@ -59,6 +62,7 @@ impl Writer {
             batch.frames.iter().map(|(key, pending)| PlacedFrame { key, pending, place: None }).collect();
         frames.sort_unstable_by_key(|frame| (frame.pending.op != Op::Del, frame.key));
         let mut frames = frames.into_iter().peekable();
+        // Each step is one transaction, of deletions only or of values only.
         while let Some(deletes) = frames.peek().map(|first| first.pending.op == Op::Del) {
             let (mut step, mut bytes) = (Vec::new(), 0);
             while step.len() < STEP_FRAMES_MAX
@@ -118,6 +122,7 @@ impl Writer {
         if budget.free_space() == FreeSpace::Plenty && !(is_incremental && is_large) {
             return Ok((Shrunk::Fully, reusable));
         }
+        // Checkpoint first, so that the log's space is free for the work.
         let is_emptied = match self.empty_log() {
             Ok(false) => return Ok((Shrunk::NotNow, reusable)),
             // The file has no space to grow by the log's contents. Once its free pages are dropped, it may not have to
@@ -125,6 +130,7 @@ impl Writer {
             Err(error) if is_incremental && free > 0 && FileFault::of(&*self.disk, &error) == FileFault::Full => false,
             emptied => emptied?,
         };
+        // Release some pages if the file allows that. Otherwise rewrite it, if it is mostly free pages and the rest fits on the disk.
         let shrunk = if is_incremental && free > 0 {
             // Each page that moves is written to the log, and so is the one that points to it.
             self.drop_free_pages((STEP_BYTES.min(budget.free_bytes() / 4) / page).max(1))
