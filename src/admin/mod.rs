@@ -168,6 +168,7 @@ impl Drop for Admin {
     }
 }
 
+/// Drains the recorder's histogram samples regularly, so that they do not pile up without scrapes.
 async fn upkeep(metrics: PrometheusHandle, stop: CancellationToken) {
     let mut ticks = tokio::time::interval(UPKEEP_INTERVAL);
     while stop.run_until_cancelled(ticks.tick()).await.is_some() {
@@ -187,6 +188,7 @@ async fn accept(listener: TcpListener, admin_state: Arc<AdminState>, stop: Cance
     }
 }
 
+/// Serves a connection on its own task, until it ends, reaches its maximum lifetime, or is evicted for a newer one.
 fn admit(stream: TcpStream, admin_state: &Arc<AdminState>, stop: &CancellationToken, tasks: &TaskTracker) {
     let permit = Arc::new(admin_state.limit.take());
     let (admin_state, stop) = (admin_state.clone(), stop.clone());
@@ -258,6 +260,7 @@ impl AdminState {
         }
     }
 
+    /// The liveness probe. With `?socket`, the node must also answer on its client socket.
     async fn livez(&self, query: &str) -> Response<Full<Bytes>> {
         if query.split('&').any(|pair| pair.split('=').next() == Some("socket"))
             && let Some(socket) = &self.socket
@@ -286,6 +289,7 @@ impl AdminState {
     }
 
     fn status(&self) -> Response<Full<Bytes>> {
+        // `showing` filters the shards. This port shows none of them.
         let cluster = self.observe.report(self.observe.cluster().showing(|_| false));
         let status = Status { cluster, waits_for: self.observe.ready().err(), has_quorum: self.observe.has_quorum() };
         match serde_json::to_vec(&status) {

@@ -39,6 +39,7 @@ impl Glob {
                 }
                 [b'\\', byte, rest @ ..] | [byte, rest @ ..] => (GlobElement::Byte(*byte), rest),
             };
+            // Consecutive stars count as one.
             if element != GlobElement::Star || glob.elements.last() != Some(&GlobElement::Star) {
                 glob.elements.push(element);
             }
@@ -58,6 +59,7 @@ impl Glob {
                 (Some(GlobElement::Star), ..) if p + 1 == self.elements.len() => return Ok(true),
                 (Some(GlobElement::Star), ..) => (p, back) = (p + 1, Some((p + 1, t + 1))),
                 (Some(element), Some(byte), _) if self.is(*element, *byte) => (p, t) = (p + 1, t + 1),
+                // A mismatch after a star: let that star take one more byte, and pay for matching the rest again.
                 (_, Some(_), Some((star, from))) => {
                     budget.pay(2 * (p - star))?;
                     (p, t, back) = (star, from, Some((star, from + 1)));

@@ -177,6 +177,7 @@ impl Authorizer {
     ) -> Result<(), ApiError> {
         let max = limit_of(&self.policy.read().limits, org).and_then(|limit| limit.requests_per_second_max);
         let Some(max) = max else { return Ok(()) };
+        // A request may overdraw the bucket by some seconds' worth. A larger one could never pass, so it is refused as too large.
         let at_once = max.saturating_mul(DEBT_SECONDS_MAX).max(1);
         let Some(operations) = u32::try_from(operations).ok().filter(|operations| *operations <= at_once) else {
             return Err(ApiError::TooLarge(format!(

@@ -64,7 +64,7 @@ impl Caller {
         Self { service, authorizer, identity: ClientIdentity { peer, token: None }, presence, is_prepaid: false }
     }
 
-    /// Whether the caller is still there.
+    /// Tells whether the client is still connected.
     pub(crate) fn presence(&self) -> &Presence {
         &self.presence
     }
@@ -193,7 +193,7 @@ impl Caller {
     }
 }
 
-/// The error message for clients while [`Service::is_filling`].
+/// The error message for clients while a new cluster is *filling*: restoring itself from its backups.
 pub(crate) const FILLING: &str =
     "this cluster is new, and serves once it has filled itself from its backups; `outrigger status` says more";
 
@@ -481,7 +481,7 @@ impl Caller {
     }
 }
 
-/// Support for `clear.rs`.
+/// The steps of deleting all keys of a shard (`clear.rs`). They need the right to write, and are not charged to the rate limit.
 impl Caller {
     pub(crate) async fn catch_up(&self, shard: &ShardId, writes: Consistency) -> Result<(), ApiError> {
         self.check(Want::Write(shard))?;
@@ -596,7 +596,7 @@ impl Caller {
     }
 }
 
-/// Administration.
+/// Administration. `Want::Keep` is the right to back up and maintain a shard, and `Want::Govern` the right to change the cluster.
 impl Caller {
     pub(crate) async fn checkpoint(&self, shard: &ShardId) -> Result<(), ApiError> {
         self.check(Want::Keep(shard))?;

@@ -110,6 +110,7 @@ impl Buckets {
         let full = || Bucket { level: f64::from(per_second), at: now, per_second };
         let bucket = self.0.entry(org.clone()).or_insert_with(full);
         let level = bucket.level_at(now);
+        // A request needs its tokens, but never more than a full bucket. The rest becomes debt.
         let is_let_in = is_used || level >= f64::from(count.min(per_second).max(1));
         let level = if is_let_in { level - f64::from(count) } else { level };
         *bucket = Bucket { level, at: now.max(bucket.at), per_second };
@@ -160,6 +161,7 @@ impl<K: Clone + Eq + Hash> UsageBy<K> {
     pub(in crate::api) fn of(&mut self, owner: &K, now: Duration) -> Option<u64> {
         let stored = self.0.get_mut(owner)?;
         if now.saturating_sub(stored.at) > STORED_AGE_MAX {
+            // Restart the age, so that only this caller measures again.
             stored.at = now;
             return None;
         }

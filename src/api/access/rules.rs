@@ -257,6 +257,7 @@ pub fn check(rules: &[Rule], tokens: &Tokens, identity: &ClientIdentity, want: W
     if rules.is_empty() || rules.iter().filter(|rule| rule.allows(want)).any(|rule| holds(&rule)) {
         return Ok(());
     }
+    // The request is denied. What remains is to choose the reason.
     if identity.token.is_some_and(|token| !tokens.know(&token)) {
         return Err(Denial::TokenUnknown);
     }

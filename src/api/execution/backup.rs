@@ -61,6 +61,7 @@ impl Service {
     pub(in crate::api) async fn salvage(&self, shard: &ShardId) -> Result<Option<Copied>, ApiError> {
         let _token = self.begin_unless_draining()?;
         let permit = self.copy_permit().await?;
+        // Try to complete the copy, but go on if that fails. The result is then marked as `Flaw::Behind`.
         let within = if self.has_majority(shard) { REPAIR_TIMEOUT } else { self.timeout(None) };
         let is_whole = matches!(tokio::time::timeout(within, self.fetch_copy(shard)).await, Ok(Ok(())));
         let (store, id) = (Arc::clone(self.store()), shard.clone());
@@ -77,6 +78,7 @@ impl Service {
     /// Whether a majority of the shard's replicas is alive, according to gossip.
     fn has_majority(&self, shard: &ShardId) -> bool {
         let (membership, nodes) = (self.observe().membership(), self.observe().cluster().nodes);
+        // A voter's slot is its number in the configuration. A node that has come back with another disk has none.
         let slot_of = |node: &NodeStatus| Some(membership.slot_of(&node.node, node.storage_id?)?.replica());
         let there: Vec<_> =
             nodes.iter().filter(|node| node.live && node.role == Role::Voter).filter_map(slot_of).collect();

@@ -94,6 +94,7 @@ impl LocalCopy {
         // A key that the buffer has written is listed only if it still has a value of the wanted type.
         let is_left = |key: &Key| !buffer.is_written(key) || buffer.peek_kind(key).is_some_and(is_wanted);
         walked.keys.retain(is_left);
+        // On the last page, add the written keys that the scan cannot have returned, because the copy lacks them.
         if walked.cursor == 0 {
             let shard = self.caught_up()?;
             let is_new = |key: &&Key| {

@@ -1,6 +1,9 @@
 //! Protects the TCP port from web pages other than the node's own key browser. Pure.
 //!
 //! Any page can make a browser send requests to loopback. By pointing its own name at 127.0.0.1 (DNS rebinding), it can read responses too.
+//!
+//! So a request without a token must pass two checks. If `Origin` or `Sec-Fetch-Site` shows that a page sent it, that page must be the
+//! node's own. And `Host` must be an IP address or `localhost`, which rebinding cannot produce.
 
 use std::net::IpAddr;
 

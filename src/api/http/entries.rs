@@ -59,6 +59,8 @@ impl<T: ListEntry> BodyChunks<T> {
         let mut head = Vec::new();
         format.write(&mut head, frame)?;
         let no_gap = || io::Error::other("its frame has no place for the entries");
+        // The envelope was encoded with an empty list. In JSON, split it after the `[`. In MessagePack, replace the empty list's header
+        // with one that has the real length.
         let tail = match format {
             Format::Json => head.split_off(memchr::memchr(b'[', &head).ok_or_else(no_gap)? + 1),
             Format::MsgPack => {

@@ -2,6 +2,11 @@
 //!
 //! A path is split before it is percent-decoded, and everything after the namespace is the key. Slashes, empty segments and dots in the key
 //! have no special meaning.
+//!
+//! A key takes `GET`, `HEAD`, `PUT` and `DELETE`, and its version (`upd`) is its `ETag`. A path without a key lists a shard or an org.
+//! Strings travel as raw bytes, and collections as JSON. A large collection is *paged*: its key's row holds only the head of a tree of
+//! rows. Single-key requests go through `Shared`, the state of all connections, so that the executor can order them with Redis commands on
+//! the same key.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -102,6 +107,7 @@ async fn get(caller: &Caller, shared: &Arc<Shared>, at: Address, head: &Parts) -
     let org = at.shard.org.clone();
     let get = Get { at, consistency, timeout };
     let (mut row, mut share) = shared.get_to_send(caller, get.clone()).await?;
+    // Read a paged collection's pages only if its value will be sent. Reserve the memory for it first.
     let needs_pages = |row: &mut Row| {
         row.value.is_paged() && head.method == Method::GET && conditions.of_read(row.upd) == ReadVerdict::SendValue
     };
@@ -162,6 +168,7 @@ async fn put(
         ApiError::TooLarge(why) => ApiError::TooLarge(format!("{why}; {IN_PORTIONS}")),
         why => why,
     })?;
+    // `_input` keeps the body's memory reserved until the request ends.
     let (value, _input) = if kind.is_string() {
         (Value::from(sent.bytes.clone()), None)
     } else {
@@ -171,6 +178,7 @@ async fn put(
     };
     // A local write of a collection is refused below, whatever its size.
     if value.as_bytes().len() > max && consistency == Consistency::Quorum {
+        // Too large for one write: upload it in chunks under an internal key, and then move it to its key.
         let upload = Upload { shard: at.shard, id: rand::random(), timeout };
         let to = Destination { key: at.key, condition, expires, keeps_expiry: lifetime.keep_ttl };
         return written(&Box::pin(caller.upload_whole(&upload, value, &to)).await?);
@@ -352,6 +360,7 @@ async fn stream(caller: &Caller, list: List, rows_max: Option<usize>) -> Result<
     let mut whole = ShownRows { rows: caller.whole(list.scope, query, rows_max).await?, caller: caller.clone(), org };
     // The first rows decide on the status.
     let (first, clock_offset) = (whole.next().await?, caller.clock_offset());
+    // The state is the rows to send next, their source, and how many rows may still be sent. `None` ends the stream.
     let pieces = futures_util::stream::unfold(Some((Ok(first), whole, rows_max)), move |state| async move {
         let (rows, mut whole, mut rows_left) = state?;
         let mut rows = match rows {

@@ -1,4 +1,8 @@
 //! The HTTP dialect: HTTP/1.1 with raw bytes as values, and RFC 9457 problems as errors.
+//!
+//! `serve` runs one connection on hyper. Each request passes `measure` (metrics and tracing), `route` (back-pressure, the token, and the
+//! checks against foreign web pages), and the `router`, whose handlers are in the files of this folder. This file also turns an `ApiError`
+//! into a response.
 
 mod accept;
 mod backup;
@@ -83,6 +87,7 @@ where
     S: AsyncRead + AsyncWrite + Unpin + Send,
 {
     let traffic = Arc::new(Traffic::default());
+    // The wrapper replaces hyper's own bare responses to malformed requests with this API's errors (`heads.rs`).
     let mut tap = Tap::new(stream, Arc::clone(&traffic), caller.share());
     let service = service_fn(|mut request: Request<Incoming>| {
         // For requests that go to the executor.

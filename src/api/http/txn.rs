@@ -176,10 +176,12 @@ pub(super) async fn handle(
     let [then, otherwise] = [&transaction.then, &transaction.otherwise].map(|branch| {
         branch.iter().map(|(key, change)| (*change == Change::Read).then(|| key.clone())).collect::<Vec<_>>()
     });
+    // A large collection is a tree of rows (pages) that later writes replace. The assembler retains those that the gets will need.
     let assembler = Box::pin(caller.assembler(&shard, &transaction)).await?;
     let transacted = Box::pin(shared.transact(&caller, &shard, transaction, timeout)).await?;
     let gets = if transacted.succeeded { then } else { otherwise };
     let is_get: Vec<_> = gets.iter().map(Option::is_some).collect();
+    // Build the response: complete the large collections, convert collections to JSON, and reserve memory for the values.
     let (frame, mut results) = told(transacted, &is_get);
     let mut share = caller.answer_share(&shard.org);
     Box::pin(assemble(&caller, assembler, &gets, &mut results, &mut share)).await;
@@ -202,6 +204,7 @@ async fn assemble(
     results: &mut [Result<Outcome, ApiError>],
     share: &mut Share,
 ) {
+    // Retain the pages of all collections first, because assembling one takes time in which the others may change.
     let found =
         results.iter().zip(gets).filter_map(|(result, key)| key.as_ref().and(result.as_ref().ok()?.after.as_ref()));
     found.for_each(|row| assembler.keep(&row.value));

@@ -1,4 +1,7 @@
 //! Collections over HTTP. In requests and responses, a collection's value is JSON, and its type is given separately.
+//!
+//! This file converts in both directions. A *flat* collection is stored as one value. A *paged* one is too large for that: its key's row
+//! holds only the head of a tree of rows, and it must be assembled into a flat value before it can be converted.
 
 use std::sync::Arc;
 
@@ -122,6 +125,7 @@ impl<'a> JsonView<'a> {
         }
     }
 
+    /// The JSON of one flat collection, with its memory reserved until it is sent. A large one is converted on another thread.
     async fn json(&mut self, value: &Value) -> Result<Bytes, ApiError> {
         if let Some(why) = &self.refusal {
             return Err(why.clone());
@@ -141,7 +145,7 @@ impl<'a> JsonView<'a> {
             let made = self.caller.compute(self.org, &deadline, move |_| Ok(collections::to_json(kind, &stored))).await;
             made.map_err(|stop| stop.error("the read", deadline.within))?
         };
-        // So that what is read can be written back.
+        // Refuse JSON that is larger than a `PUT` accepts, so that whatever is read can be written back.
         if is_assembled && json.len() > ASSEMBLED_BYTES_MAX {
             return Err(ApiError::too_large_to_assemble(kind));
         }

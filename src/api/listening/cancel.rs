@@ -57,6 +57,8 @@ impl Future for Cancellation {
             return Poll::Pending;
         }
         relay.is_due.store(false, Ordering::SeqCst);
+        // Poll with the relay as the waker, so that a cancellation sets `is_due`. Once cancelled it stays set, so later polls are ready
+        // too.
         let polled = wait.as_mut().poll(&mut Context::from_waker(&Waker::from(Arc::clone(relay))));
         relay.is_due.fetch_or(polled.is_ready(), Ordering::SeqCst);
         polled

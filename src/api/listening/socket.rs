@@ -1,4 +1,7 @@
 //! A client's connection, over the Unix socket or over TCP.
+//!
+//! In each `Either`, `Left` is the Unix socket and `Right` is TCP. The connection is split: its task owns the reading half, and the
+//! `Socket` is shared, so that other code can ask whether the client is still there.
 
 use std::io::{self, IoSlice};
 use std::net::{Shutdown, SocketAddr};
@@ -80,6 +83,7 @@ impl Socket {
         on_stream!(self, ready(interest).await)
     }
 
+    /// Whether the client, and not this node, has shut down the input. Does not wait.
     pub(super) fn has_client_ended_input(&self) -> bool {
         let known = tokio::task::unconstrained(self.input_ended()).now_or_never();
         matches!(known, Some(Ok(ready)) if ready.is_read_closed()) && !self.is_deaf()

@@ -1,4 +1,6 @@
 //! TLS on the TCP port: the certificate in use, and a connection with or without it.
+//!
+//! One port takes both kinds of client, and the first byte tells them apart. `PortTls` reloads the certificate when its files change.
 
 use std::io::{self, IoSlice};
 use std::net::SocketAddr;
@@ -153,6 +155,8 @@ impl AsyncWrite for ClientStream {
         match self.get_mut() {
             Self::Plain(stream) => Pin::new(stream).poll_write_vectored(context, bufs),
             Self::Tls { stream, taken } => {
+                // Encrypt once, and report the bytes as written only after the flush. If the flush is pending, the caller offers the same
+                // bytes again, and `taken` keeps them from being encrypted twice.
                 if *taken == 0 {
                     *taken = ready!(Pin::new(&mut *stream).poll_write_vectored(context, bufs))?;
                 }
