@@ -5,8 +5,7 @@
 //!
 //! A key takes `GET`, `HEAD`, `PUT` and `DELETE`, and its version (`upd`) is its `ETag`. A path without a key lists a shard or an org.
 //! Strings travel as raw bytes, and collections as JSON. A large collection is *paged*: its key's row holds only the head of a tree of
-//! rows. Single-key requests go through `Shared`, the state of all connections, so that the executor can order them with Redis commands on
-//! the same key.
+//! rows. Single-key requests go through `Shared`, the state of all connections, which hands those on hot (contended) keys to the executor.
 
 use std::convert::Infallible;
 use std::sync::Arc;
