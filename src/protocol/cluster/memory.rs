@@ -3,12 +3,9 @@
 //! A disk that forgot is another disk (rule 12): a voter that has lost promises and then votes again can undo what a
 //! majority chose. A new directory or a restored snapshot cannot know that it has lost anything, so its peers check its
 //! *figures* against those they saw before. These are its disk id, its ceiling (a bound on the ballots that it has voted on) and its
-//! journal position. They come in the *hello*, the first message of a connection:
-//!
-//! ```text
-//!   hello(figures) ──► PeerMemory::observe ──► Standing      how we take its votes
-//!   hello(remembered) ──► self_standing ─────► Standing      whether we may vote at all
-//! ```
+//! journal position. They come in the *hello*, the first message of a connection. `PeerMemory::observe` checks a peer's figures, and
+//! decides whether its votes count (its `Standing`). A hello also carries what the sender remembers of the receiver, from which
+//! `self_standing` decides whether this node may vote at all.
 //!
 //! **Figures must be durable before they are sent.** A ceiling or position that is only in the sender's memory may be
 //! gone after a harmless crash, and a sound disk would then be fenced. Likewise, a node must compare what a peer

@@ -1,8 +1,8 @@
 //! Which voters replicate which shard. Pure: no tokio, no I/O, no clocks, no randomness.
 //!
-//! ```text
-//!   all voters, or ── replication_factor R ──► the R best by rendezvous hash ── pins ──► those named come first
-//! ```
+//! By default all voters replicate every shard. With a replication factor R, a shard goes to the R voters that score highest in a
+//! rendezvous hash of node and shard. An operator can *pin* a shard to voters, which then come first. Voters are given by their *slots*,
+//! their numbers in the member list.
 //!
 //! Replicas vote on their shard's keys and hold all its rows, and a majority of *them* decides. For a shard that it does
 //! not replicate, a voter acts like an observer: it proposes, and holds a copy only if its application uses one. The shard
@@ -115,6 +115,7 @@ impl Membership {
                 Quorums::majority_of(new).is_met(|new| old.is_met(|old| has_compared(new, old)))
             });
         }
+        // Any shard may move, so enough new voters to include a majority of every shard's replicas must have caught up.
         self.next_placement().is_enough(|new| self.is_level(new, &has_compared))
     }
 

@@ -1,11 +1,10 @@
 //! Garbage collection of tombstones (rule 10): which shards are due, and whether all replicas hold the rows that make it safe.
 //!
-//! A *tombstone* is the row that a deletion leaves. It is kept for a *grace* period. G below becomes the shard's *GC floor*, the ballot up
-//! to which tombstones are removed:
-//!
-//! ```text
-//!   a deletion older than twice the grace ─► G := now − grace ─► every replica refuses ≤ G ─► old rows compared ─► floor := G
-//! ```
+//! A *tombstone* is the row that a deletion leaves. It is kept for a *grace* period. A shard is due once it has a tombstone older than two
+//! grace periods. G is then the ballot of one grace period ago. Every replica refuses all ballots up to G, so that nothing more is chosen
+//! up to there, and the replicas compare their rows up to G. If they agree, no replica has an older value that could come back, and G
+//! becomes the shard's *GC floor*, the ballot up to which tombstones are removed. `Schedule` picks the shards, and `Agreement` compares
+//! their *digests*: one checksum for each *bucket* of keys.
 //!
 //! A shard is collected at most about once per grace period, because every replica has to read all its rows. So a tombstone
 //! is kept for one to two grace periods, and for as long as a replica is unreachable.

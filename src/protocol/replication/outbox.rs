@@ -1,12 +1,10 @@
 //! The outbox: local writes, which this node accepted without a quorum and has yet to get chosen (rule 9). Pure.
 //!
-//! ```text
-//!   put ─► (fsync) ─► on_durable: shown here, answered ─► next: proposed as "if the current version is below mine"
-//!                                                            │
-//!     retried after a while ◄── decided: unknown, no quorum ─┤
-//!                                                            ▼
-//!   on_chosen: something of its version or above is chosen, by whomever ─► gone
-//! ```
+//! 1. `put` adds a write, which the caller journals.
+//! 2. After `on_durable` it is visible on this node, and its client is answered.
+//! 3. `next` hands it out to be proposed, on the condition that the key's version is still below the write's own (`upd`).
+//! 4. `decided` queues it for a retry if there was no quorum, or if the outcome is unknown.
+//! 5. `on_chosen` removes it.
 //!
 //! The outbox holds one write per key. A later write replaces an earlier one, which it would supersede anyway. While the
 //! earlier write is being proposed the later one waits, so a key's writes arrive in order. A write leaves once its version
@@ -260,6 +258,7 @@ impl Outbox {
         self.proposed_bytes -= bytes;
         let waiting = self.waiting.get_mut(&address).filter(|waiting| waiting.proposed == Some(id))?;
         waiting.proposed = None;
+        // `is_over`: the proposal got a definite answer. If a later write has replaced the proposed one, the later one is due at once.
         let (mine, is_over) = (waiting.write.upd, matches!(decision, Decision::Accept(_)));
         if is_over && mine == upd {
             self.end(&address, false);

@@ -170,15 +170,16 @@ impl Doubt {
         self.since = None;
     }
 
-    /// Checks both roots, about once a second. A root is `None` if it is not known. Rows are compared if the roots differ
-    /// and have stopped changing, if they have not been equal for a long time, or if the last comparison found the peer not
-    /// `in_step`. The pause between comparisons grows as long as they achieve nothing.
+    /// Checks both roots, about once a second. A root is `None` if it is not known. Rows are compared if the roots differ and have stopped
+    /// changing, if they have not been equal for a long time, or if the last comparison left the two nodes different (`in_step` is false).
+    /// The pause between comparisons grows as long as they achieve nothing.
     pub fn look(&mut self, now: Duration, in_step: bool, mine: Option<Root>, theirs: Option<Root>) -> Seen {
         if mine.is_some() && mine == theirs {
             *self = Self::default();
             return Seen::Same;
         }
         let roots = mine.zip(theirs);
+        // The local `since` is when these two values first appeared. `self.since` is when the roots began to differ at all.
         let since = self.last.filter(|(last, _)| Some(*last) == roots).map_or(now, |(_, since)| since);
         self.last = roots.map(|roots| (roots, since));
         let is_still = roots.is_some() && now.saturating_sub(since) >= STILL_MIN;

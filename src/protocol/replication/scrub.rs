@@ -50,6 +50,7 @@ pub enum Verdict {
 /// that could be asked. `votes` says whether this node is a replica itself.
 #[must_use]
 pub fn judge(floor: Ballot, mine: Option<Seen>, others: &[ReplicaReport], replicas: usize, votes: bool) -> Verdict {
+    // Only a contradiction needs a verdict. This node's row is then right if a majority shares it, and wrong if one shares another.
     let is_odd = |told: &&ReplicaReport| is_at_odds(floor, mine, **told);
     if !others.iter().any(|told| is_odd(&told)) {
         return Verdict::Stays;

@@ -1,11 +1,11 @@
 //! The cluster's time, by which ballots are numbered and values expire (rule 11). Pure: no clocks, no I/O.
 //!
 //! The *date* is what the node's clock shows. The cluster's time starts out as the date, and runs on steadily when clocks
-//! are set. The *clock offset* ("lead" in the diagram) is how far the time is ahead of the date from then on:
+//! are set. The *clock offset* is how far the time is ahead of the date from then on:
 //!
 //! ```text
 //!   date   11:00:00  11:00:01  │ set right │  10:00:02  10:00:03
-//!   lead          0         0                     +1 h      +1 h
+//!   offset        0         0                     +1 h      +1 h
 //!   time   11:00:00  11:00:01                 11:00:02  11:00:03
 //! ```
 //!
@@ -121,6 +121,7 @@ impl Timekeeper {
     /// Updates this node's view from what it has `seen` of the others, and returns the cluster's time.
     pub fn look(&mut self, date: Now, seen: &TimeEvidence) -> Now {
         let passed = self.passed(date);
+        // By default the time runs on with the monotonic clock. Beside an older node it is the date. A starting node adopts an offset.
         let mut time = self.last.wall.saturating_add(passed);
         if seen.has_older {
             (self.clock_offset, self.is_agreed, time) = (ClockOffset::NONE, false, date.wall);
@@ -132,6 +133,7 @@ impl Timekeeper {
             }
             time = self.clock_offset.time_at(date.wall);
         }
+        // There is a middle once this node is agreed, and has the readings of a majority of agreed voters.
         if let Some(middle) = self.middle(date, seen) {
             self.choose_offset(date.wall, middle, time, seen);
             let fastest = self.fastest(date.wall, middle, seen);
@@ -146,6 +148,7 @@ impl Timekeeper {
     /// Whether this node has not found the cluster's time yet, and is so far ahead of the reachable voters that no majority admits
     /// its ballots. Issuing them would only push its own disk into the future.
     pub fn is_too_far_ahead(&self, date: Now, seen: &TimeEvidence) -> bool {
+        // `taking` are the voters whose time is at most `max_skew` behind this node's, so that they would admit its ballots.
         let earliest = self.clock_offset.time_at(date.wall).saturating_sub(self.max_skew);
         let (all, taking) =
             (self.voters(date, seen).count(), self.voters(date, seen).filter(|one| one.time >= earliest));
@@ -155,6 +158,7 @@ impl Timekeeper {
     /// A starting node takes the time of the running nodes, whatever its own clock shows.
     fn offset_of_running(&self, date: i64, seen: &TimeEvidence) -> Option<ClockOffset> {
         let time = nth_lowest(seen.running().map(|other| other.time), seen.running().count() / 2 + 1)?;
+        // Prefer an offset that some node already has. Compute a new one only if none brings this node near the median `time`.
         let known = nearest(
             seen.running().map(|other| other.clock_offset).chain([self.clock_offset, ClockOffset::NONE]),
             date,
@@ -185,6 +189,8 @@ impl Timekeeper {
 
     /// Takes the offset that brings this node nearest to the `middle`, unless the voters' disks are far ahead of that.
     fn choose_offset(&mut self, date: i64, middle: i64, time: i64, seen: &TimeEvidence) {
+        // `earliest` is the lowest time that is still within `max_skew` of the ballots on the voters' disks. `off` is the distance from the
+        // middle that an offset would leave. The candidates are the offsets of agreed voters, and zero.
         let earliest = seen.horizon.saturating_sub(self.max_skew);
         let off = |clock_offset: ClockOffset| clock_offset.time_at(date).abs_diff(middle);
         let clock_offsets = seen
@@ -201,6 +207,7 @@ impl Timekeeper {
         {
             self.clock_offset = clock_offset;
         }
+        // If the running time, this node's clock and the fastest clock are all below `earliest`, jump ahead to the horizon.
         if time.max(self.clock_offset.time_at(date)).max(self.fastest(date, middle, seen)) < earliest {
             self.clock_offset = ClockOffset::nearest(seen.horizon.saturating_sub(date));
         }

@@ -2,8 +2,9 @@
 //! runs at most one round per key, and folds the updates that wait for a key into a single round.
 //!
 //! An update waits in its key's queue until the driver calls `start`. Answers then arrive through `on_message`, timeouts through `on_tick`,
-//! and all effects leave through `take_actions`. `round.rs` has a round's state, and explains *base* and *try*. A *direct* round skips the
-//! Prepare (`direct.rs`).
+//! and all effects leave through `take_actions`. A round prepares, evaluates its updates on the *base* (the highest record that a majority
+//! reports), and asks for votes on the result, a *try*. Its tries together are its *attempt*. A *direct* round skips the Prepare. A
+//! `proven` base is certainly chosen. `round.rs` has a round's state.
 
 use std::collections::BTreeSet;
 use std::collections::hash_map::Entry;
@@ -247,6 +248,7 @@ impl Proposer {
             return self.on_accepted(address, ballot, voter);
         }
         let Some(mut round) = self.keys.get_mut(&address).and_then(|queue| queue.round.take()) else { return };
+        // A round that settles one replica's open vote needs that replica's answer, in addition to a majority.
         let required = round.updates.iter().find_map(|pending| pending.settles);
         // False if the round is over. Answers to an earlier ballot or phase are ignored.
         let going_on = match body {
@@ -299,6 +301,7 @@ impl Proposer {
             self.expire(now, &address);
             let Some(queue) = self.keys.get_mut(&address) else { continue };
             let Some(mut round) = queue.round.take_if(|round| round.step_deadline <= now.monotonic) else { continue };
+            // The deadline has passed: either a step got too few answers (`is_late`), or a back-off is over.
             let is_late = !matches!(round.phase, Phase::BackingOff);
             if is_late {
                 round.has_lost = round.is_outvoted();
@@ -369,6 +372,8 @@ impl Proposer {
         self.actions.push(Action::Ask { ballot: round.ballot, message });
     }
 
+    /// The step after a Prepare. If the base includes an earlier try, that try stands: evaluating again would apply the updates twice.
+    ///
     /// Continues from the highest record in a majority's promises. Returns false if the round is over.
     fn build_on(&mut self, now: Now, address: &Address, round: &mut Round, base: &Base) -> bool {
         let mut attempt = round.attempt.take().unwrap_or_default();
@@ -385,6 +390,7 @@ impl Proposer {
             }
             AttemptOutcome::Bypassed => {}
         }
+        // No try is in the base, so evaluate the updates on it.
         let updates = if attempt.tries.is_empty() { std::mem::take(&mut round.updates) } else { attempt.updates() };
         attempt = attempt.still_open_after(base);
         let folded = fold(updates, base, round.ballot, self.config.value_bytes_max);
@@ -394,6 +400,7 @@ impl Proposer {
             self.accept_write(now, address, round, record, attempt, outcomes);
             return true;
         }
+        // The updates write nothing, but their answers hold only once the base is chosen and no earlier try can take effect.
         match base.without_write(ballot, least(&outcomes), !attempt.tries.is_empty()) {
             WithoutWrite::Answer => {
                 self.chosen(address, base, outcomes);
@@ -461,6 +468,8 @@ impl Proposer {
         self.ask(now, address, round, |_, _| body);
     }
 
+    /// The step after a Read. It falls back to a Prepare unless the base is certainly chosen, as new as the readers need, and not expired.
+    ///
     /// Answers quorum reads (rule 6). Returns false if the round is over.
     fn answer_reads(&mut self, now: Now, address: &Address, round: &mut Round, base: &Base) -> bool {
         let is_old = round.updates.iter().any(|pending| base.ballot < pending.update.least());
@@ -506,6 +515,7 @@ impl Proposer {
             return true;
         }
         self.counts.refused += 1;
+        // The step has failed. Settle a bundle that keeps blocking the key, or report the key as contended. Then back off.
         round.has_lost = refused.values().all(|why| matches!(why, Refusal::Outbid | Refusal::Bundled));
         let is_ahead = refused.values().all(|why| *why == Refusal::ClockAhead);
         if refused.values().any(|why| *why == Refusal::Bundled) {

@@ -1,7 +1,10 @@
 //! The Paxos acceptor: the part of a node that promises ballots and votes for records (rules 1-3, 5 and 8 of docs/protocol.md).
 //!
 //! Promises are kept in memory only. The *ceiling*, which is on disk, is at or above every ballot that the node has used. Every ballot up
-//! to the *floor* is refused, and a restart sets the floor to the ceiling. A record is *pending* until it is applied to its shard.
+//! to the *floor* is refused, and a restart sets the floor to the ceiling, so a forgotten promise is still honoured.
+//!
+//! A record is *pending* until it is applied to its shard. An answer is *sealed* until the journal is durable up to a position (an `Lsn`).
+//! `stored` is what the shard holds of a key. A key `is_covered` while an unsettled transaction has a write intent on it.
 
 mod ahead;
 mod lineages;
@@ -415,6 +418,7 @@ impl Acceptor {
         if self.is_covered(address, stored) {
             return Ok(self.refuse(ballot, Refusal::Bundled, Ballot::ZERO));
         }
+        // The ballot must exceed everything known of the key, or be exactly the one that was promised last.
         let effective = self.effective(address, stored);
         let is_promised = effective == ballot
             && self.keys.get(address).is_some_and(|state| state.promised == ballot)
@@ -468,6 +472,7 @@ impl Acceptor {
         }
         let voted = pending.map(|pending| (pending.record.ballot, pending.lsn));
         let lsn = self.append(Entry::Chosen(address.clone(), record.clone()));
+        // A later vote stays pending. The chosen record is committed in either case.
         if voted.is_none_or(|(ballot, _)| ballot <= record.ballot) {
             // If this acceptor voted for the record, it is on disk as soon as that vote is.
             let on_disk = voted.filter(|(ballot, _)| *ballot == record.ballot).map_or(lsn, |(_, lsn)| lsn);
@@ -588,6 +593,8 @@ impl Acceptor {
             return Lsn(0);
         }
         let appended = self.ceilings_appended.iter().find(|(ceiling, _)| ballot <= *ceiling).map(|(_, lsn)| *lsn);
+        // The new ceiling is usually `led`, ahead of the clock. If the ballot is beyond that, or the clock is in doubt, it is `counting`,
+        // only just above the ballot.
         let counting = Ballot(ballot.0.saturating_add(nanos(COUNTING_LEAD.min(self.config.ceiling_lead))));
         let led = self.led(now);
         appended

@@ -186,6 +186,8 @@ impl Oracle {
     /// Checks that the last writer by clock wins: the versions of chosen records only rise, and a local write is never built on a record of
     /// a higher version.
     fn check_last_writer(&mut self, record: &Record) {
+        // Three versions: `base` of the record that this one builds on, `own` of the local write that it carries, if any, and `before`, the
+        // highest among the records chosen at lower ballots.
         let record_of = |ballot: Ballot| self.asked.iter().find(|asked| asked.record.ballot == ballot);
         let base = record.lineage.0.first().and_then(|base| record_of(*base)).map(|base| base.record.upd);
         let own = self.own.iter().find(|own| own.write.op == record.op).map(|own| own.write.upd);
@@ -329,6 +331,7 @@ impl Oracle {
     fn explain(&self, placed: u32, row: Option<&Row>, seen: Option<&Option<Value>>) -> bool {
         let done = self.calls.iter().filter(|call| matches!(call.status, Status::Done(_)));
         let answered = done.fold(0, |bits, call| bits | 1 << call.number);
+        // Success: every answered update is ordered, and the result matches the read, if there is one.
         if answered & !placed == 0 && seen.is_none_or(|seen| seen.as_ref() == row.map(|row| &row.value)) {
             return true;
         }
@@ -336,6 +339,7 @@ impl Oracle {
         if row.is_some_and(|row| row.value.expires().is_some()) && self.explain(placed, None, seen) {
             return true;
         }
+        // Try as the next update each one whose predecessors in real time (`after`) are all ordered.
         let next = self.calls.iter().filter(|call| placed & 1 << call.number == 0 && call.after & !placed == 0);
         next.filter(|call| !matches!(call.status, Status::Rejected)).any(|call| {
             let outcome =

@@ -149,6 +149,8 @@ impl World {
         let mut steps = Vec::new();
         let nodes = || 0..self.nodes.len();
         let is_busy = |n: &usize| self.nodes[*n].proposer.is_busy();
+        // Optional events come first. Each has a budget in `left`, which keeps the search finite. The masks `mortal` and `impatient` name
+        // the nodes that may crash, and those whose timeouts may fire.
         if self.left.crashes > 0 {
             steps.extend(nodes().filter(|n| self.scenario.mortal & 1 << n != 0).map(Step::Crash));
         }
@@ -207,6 +209,7 @@ impl World {
     /// The world after a step.
     pub(super) fn after(&self, step: Step) -> Self {
         let mut world = self.clone();
+        // Take the step, let its node do all that follows without waiting, then drop useless messages and check for lost local writes.
         let n = world.take_step(step);
         world.settle_inherited(n);
         world.pump(n);
@@ -477,6 +480,7 @@ impl World {
         self.oracle().on_sent(from, &message.body, &node.disk);
         drop(node);
         let scenario = &self.scenario;
+        // A node gets its own messages at once, unless the scenario lists it in `deaf`: then they travel like any other.
         if from == to && scenario.deaf & 1 << from == 0 {
             return self.receive(from, to, message);
         }
@@ -572,6 +576,8 @@ impl World {
         if body.asks_acceptor() && node.acceptor.has_lost(&address.shard) {
             return;
         }
+        // Requests to the acceptor yield a reply, which is sent below. The `faults` functions call the real handlers, unless the scenario
+        // injects a fault there. All other messages are handled in their arms.
         let reply = match body {
             Body::Prepare { ballot, holds } => faults::prepare(fault, node, &address, ballot, holds),
             Body::Accept { record, .. } => {
@@ -603,6 +609,7 @@ impl World {
                 }
                 return;
             }
+            // What remains are answers to this node's proposer.
             body => {
                 let message = Message { address, body };
                 let is_joint = node.installed.epoch == JOINT && matches!(message.body, Body::Held { .. });

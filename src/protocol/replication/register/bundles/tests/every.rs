@@ -194,6 +194,8 @@ impl State {
         let calls = || self.calls.iter().enumerate().filter_map(|(n, call)| Some((n, call.as_ref()?)));
         let is_refused = |n: usize| self.world.told_busy.contains(&OpId(n as u64 + 1));
         let open = || calls().filter(|(n, _)| placed & 1 << n == 0 && !is_refused(*n));
+        // Done if only unanswered calls remain. Otherwise try as the next call each one whose predecessors in real time are ordered:
+        // evaluate it on `rows`, and go on if that gives the answer that its client got.
         open().all(|(_, call)| call.answer.is_none())
             || open().filter(|(_, call)| call.after & !placed == 0).any(|(n, call)| {
                 let ballot = Ballot(i64::from(placed) + 1);
