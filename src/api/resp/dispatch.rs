@@ -35,9 +35,11 @@ impl Connection {
         // `is_sequenced`: the request is of a kind that joins the sequence. `follows`: it may start behind those that are in it now.
         let is_sequenced = fits_sequence(&request, bytes) && self.may_sequence();
         let follows = is_sequenced && !self.sequence.is_empty() && self.sequence.has_capacity();
+        // Wait while a command runs alone. Wait for the sequence too, unless the request joins it or depends on nothing in it.
         if self.alone || !(self.sequence.is_empty() || follows || passes_sequence(&request)) {
             return Begun::NotYet(request);
         }
+        // A node that is still fetching its data refuses commands on keys. A job with an `at_once` handler can answer without the data.
         if matches!(request, Request::OnKey(..) | Request::Alone(_)) && self.refuses_as_loading() {
             if let Request::Alone(Alone::Job(Job { at_once: Some(handler), .. })) = request {
                 self.handle(handler);
@@ -49,6 +51,7 @@ impl Connection {
             self.refuse(&Refusal { line: format!("LOADING {FILLING}"), label: "busy" });
             return Begun::Yes;
         }
+        // `CLIENT TRACKING`: record the keys before they are read, so that no change between the read and the record is missed.
         if self.session.is_tracking && (self.running.is_empty() || matches!(request, Request::OnKey(..))) {
             let Self { session, caller, shared, client, .. } = self;
             let command = session.commands;
@@ -274,6 +277,7 @@ impl Connection {
         if may_write {
             return self.start(order, Class::Write, bytes, job);
         }
+        // A read-only script is cancelled if its client leaves.
         let presence = self.caller.presence().clone();
         self.start(order, Class::Write, bytes, async move { presence.unless_left(job).await? });
     }

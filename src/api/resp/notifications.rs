@@ -110,6 +110,7 @@ impl Notifications {
         caller: &Caller,
         notifier: &Arc<Notify>,
     ) -> Result<(), Refusal> {
+        // Find the source of each name that can match, and check the limit, before anything is changed.
         let (mut count, mut sources) = (self.len(), BTreeMap::new());
         for name in names.filter(|_| by != By::ShardChannel) {
             if !sources.contains_key(name)
@@ -128,6 +129,7 @@ impl Notifications {
         if sources.is_empty() {
             return Ok(());
         }
+        // Add the subscriptions, and keep what they replace, to roll back if the store refuses the watches.
         let before: Vec<_> =
             sources.into_iter().map(|(name, source)| (name.clone(), self.of(by).insert(name, source))).collect();
         let Err(why) = self.watch(caller, notifier) else { return Ok(()) };
@@ -281,6 +283,7 @@ fn named_database(literal: &[u8]) -> Option<u8> {
 /// The source of the changes that the channel or pattern `name` reports, on a connection with this keyspace. `None` if it cannot match any
 /// keyspace notification.
 fn source(by: By, name: &[u8], keyspace: &Keyspace) -> Result<Option<Source>, Refusal> {
+    // `literal` is the part before any wildcard. Every notification channel begins with `_`.
     let literal = if by == By::Pattern { glob::literal_prefix(name) } else { name.to_vec() };
     if literal.first().is_some_and(|first| *first != b'_') {
         return Ok(None);
@@ -293,6 +296,7 @@ fn source(by: By, name: &[u8], keyspace: &Keyspace) -> Result<Option<Source>, Re
         prefix: prefix.split_at(prefix.floor_char_boundary(PREFIX_BYTES_MAX)).0.to_owned(),
         glob: if by == By::Pattern { Glob::new(name) } else { Glob::default() },
     };
+    // The name is in `__keyspace@N__:`, so it gives a key, or a prefix of keys, and only those are watched.
     if let Some(key) = literal.strip_prefix(by_key.as_bytes()) {
         if by == By::Channel {
             let key = key_of(key, crate::types::KEY_BYTES_LIMIT).map_err(ApiError::from)?;
@@ -302,6 +306,7 @@ fn source(by: By, name: &[u8], keyspace: &Keyspace) -> Result<Option<Source>, Re
         let (shard, prefix) = keyspace.of_pattern(key)?;
         return Ok(Some(source(shard, &prefix)));
     }
+    // Otherwise all keys of the shard are watched, if the name can match an event's channel or, as `__key*` does, any key's channel.
     let could_be = |channel: &str| {
         if by == By::Pattern { channel.as_bytes().starts_with(&literal) } else { literal == channel.as_bytes() }
     };

@@ -3,6 +3,9 @@
 //!
 //! [`Operation::apply`] defines what each kind means, whether in a transaction, in a script or alone. `shortcuts.rs` has faster paths
 //! to the same result for the kinds that need no copy of the rows.
+//!
+//! Work is paid for in *steps*, units of processor time, from a `Budget`. A large collection is *paged*: its key holds only a *head*, and
+//! its elements are in further rows, the *pages*.
 
 use std::cell::OnceCell;
 use std::rc::Rc;
@@ -260,8 +263,10 @@ impl<'a> Workspace<'a> {
     pub(super) fn command<T>(&mut self, run: impl FnOnce(&mut Self) -> Result<T, Stop>) -> Result<T, Stop> {
         let ran = run(self);
         match self.pages.take().map(|reader| reader.finish(self.budget)) {
+            // The command has opened no paged collection.
             None => ran,
             Some(Ok(written)) => ran.and_then(|ran| Ok(self.buffer.write_pages(written).map(|()| ran)?)),
+            // Report the missing pages together with the heads (root rows) of their collections, found by the pages' generation.
             Some(Err(Stop::NeedsPages(mut missing))) => {
                 missing.heads = self.buffer.heads(|life| missing.pages.iter().any(|page| page.life == life));
                 Err(Stop::NeedsPages(missing))
@@ -345,6 +350,7 @@ impl Operation {
         work.budget.pay(ITEM_STEPS)?;
         work.buffer.check_size()?;
         work.hold(MemoryUse::Rows, work.buffer.bytes())?;
+        // An operation that only removes or moves data is allowed even if the org is at its quota.
         work.buffer.set_freeing(match self {
             Self::Single(_, Single::Write(update, _)) => matches!(update.change, Change::Del | Change::Expire(_)),
             Self::Single(_, single) => single.growth() == 0,

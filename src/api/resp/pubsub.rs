@@ -1,5 +1,9 @@
 //! What one connection is subscribed to, and its messages: those that were [published](crate::api::messages), and keyspace
 //! [notifications](super::notifications).
+//!
+//! The node's *hub* routes published messages into the *mailbox* of each subscribed connection. `By` is the kind of a subscription:
+//! channel, pattern or shard channel. Its *scope* is the namespace whose channels it sees. Long work is cut into *time slices*, between
+//! which the connection yields to other tasks.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -203,6 +207,7 @@ impl Subscriptions {
                 break;
             }
         }
+        // End the keyspace notifications of names that were removed, or that an error has kept from being added.
         if outcome.is_err() || change.ends_some() {
             let is_kept = |by, name: &Bytes| self.scopes.get(&by).is_some_and(|names| names.contains_key(name));
             self.notifications.retain(is_kept, caller, &self.mailbox.notifier);
@@ -224,7 +229,8 @@ impl Subscriptions {
         if self.scope(topic.by, &topic.name) == Some(&topic.scope) {
             return Ok(());
         }
-        // The user `org/*` may have the right to see changes in a key's namespace, but not the channels of the default namespace.
+        // The user `org/*` may have the right to see changes in a key's namespace, but not the channels of the default namespace. Such a
+        // subscription gets only keyspace notifications, and is not registered with the hub.
         let is_for_messages = caller.may(Want::Read(&topic.scope)) || !self.notifications.has(topic.by, &topic.name);
         if is_for_messages {
             caller.check_right(Want::Read(&topic.scope))?;

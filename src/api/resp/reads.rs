@@ -12,7 +12,7 @@ use crate::store::Reads;
 use crate::store::error::Error as StoreError;
 use crate::types::{Key, ShardId, Value};
 
-/// A read, and the size of its command in bytes.
+/// A read, and the size of its command in bytes. The `view` computes the reply from the key's value.
 struct PendingRead {
     key: Key,
     view: Box<dyn View>,
@@ -67,6 +67,7 @@ impl Connection {
         shard: &ShardId,
         next: &mut Option<PendingRead>,
     ) -> Result<(), StoreError> {
+        // Each iteration answers `next`, or starts a job for it, and then parses the following request.
         while let Some(read) = next.as_ref().filter(|read| !reads.would_wait(&read.key)) {
             // A read that has to wait is charged again on the asynchronous path.
             if let Err(refused) = self.caller.charge_request(&shard.org) {
@@ -93,7 +94,7 @@ impl Connection {
         Ok(())
     }
 
-    /// Answers a read, and counts it as a hit or a miss. `None` if it is answered.
+    /// Answers a read, and counts it as a hit or a miss. Returns `None` if it is answered, and otherwise why it has to be deferred.
     fn look_up(&mut self, shard: &ShardId, value: Option<&Value>, view: &dyn View) -> Option<Deferred> {
         let deferred = self.answer_read(shard, value, view);
         // A read that has to wait for memory is repeated, and counted then.
@@ -123,6 +124,7 @@ impl Connection {
         None
     }
 
+    /// Starts an asynchronous job for a read that could not be answered at once.
     fn defer(&mut self, at: Address, view: Box<dyn View>, deferred: Deferred) {
         let context = self.context();
         match deferred {

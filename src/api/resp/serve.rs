@@ -1,4 +1,7 @@
 //! The I/O loop of one connection. It waits for the client, for commands in flight and for timers, and makes no decisions.
+//!
+//! The *backlog* counts the replies that the client has not read yet. At its limit, no further command starts. A *time slice* bounds the
+//! work that the connection does before it yields to other tasks.
 
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
@@ -43,6 +46,7 @@ pub(in crate::api) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
     killed.or(pin!(converse(stream, connection, &backlog))).await.unwrap_or(Ended::Killed)
 }
 
+/// Repeats three steps until the connection is finished: do all the work that needs no waiting, set the timers, wait for one event.
 async fn converse<S: AsyncRead + AsyncWrite + Unpin>(
     stream: &mut S,
     mut connection: Connection,
@@ -62,6 +66,7 @@ async fn converse<S: AsyncRead + AsyncWrite + Unpin>(
             has_more |= connection.slice.is_overdrawn();
             connection.slice.pause(0).await;
         }
+        // After a change of subscriptions, or a publish that met congestion, the peers have to catch up before the client gets its reply.
         if std::mem::take(&mut connection.waits_for_peers) {
             Box::pin(connection.caller.messages().flush()).await;
         }
@@ -74,6 +79,7 @@ async fn converse<S: AsyncRead + AsyncWrite + Unpin>(
         if connection.is_finished() {
             break;
         }
+        // The backlog is at a limit: wait for the client to read. If that wait fails, the connection gives up on the client.
         if room.is_none() && backlog.met().is_some() && !backlog.is_over() {
             room = Some(Arc::clone(backlog).room().boxed());
         }
@@ -85,6 +91,7 @@ async fn converse<S: AsyncRead + AsyncWrite + Unpin>(
         } else {
             unauthenticated.set(None);
         }
+        // Each command that has only partly arrived gets its own timeout.
         if !connection.is_midway() {
             half_sent.set(None);
         } else if half_sent.is_none() || connection.session.commands != commands_before {
@@ -118,6 +125,7 @@ async fn converse<S: AsyncRead + AsyncWrite + Unpin>(
                     connection.give_up(&why);
                 }
             }
+            // Invalidations or messages have arrived. The next iteration delivers them.
             () = connection.client.invalidations.arrival(), if takes_invalidations => {}
             () = or_never(connection.subscriptions.as_deref_mut().map(Subscriptions::notified)) => {}
             () = or_never(unauthenticated.as_mut().as_pin_mut()) => {
@@ -131,6 +139,7 @@ async fn converse<S: AsyncRead + AsyncWrite + Unpin>(
                 connection.input_ended = true;
                 half_sent.set(None);
             }
+            // A time slice ended with work left, so do not wait.
             () = std::future::ready(()), if has_more => {}
         }
     }

@@ -32,8 +32,10 @@ impl Context {
     ) -> impl Future<Output = Result<Answered, ApiError>> + use<> {
         let mut handler_context =
             HandlerContext { session: &mut session, caller: &self.caller, shared: &self.shared, client };
+        // The commands' raw arguments are kept only if the transaction is small enough to be forwarded to another node.
         let mut words = (queue.bytes <= FORWARDED_BYTES_MAX).then(Vec::new);
         let queued = self.items(queue.commands, &mut words, &mut handler_context).map(|(items, used)| {
+            // `session` is a copy, on which queued `SELECT`s have acted. The connection switches database only if the transaction runs.
             let selects = Some(session.keyspace.database()).filter(|last| *last != self.keyspace.database());
             let context = Self { keyspace: used.unwrap_or(self.keyspace), ..self };
             context.atomically(CommandBatch { items, words, is_multi: true, selects }, watched, sequence)
@@ -61,6 +63,7 @@ impl Context {
             };
             let item = parse_item(&words, &self.caller, into_item)
                 .unwrap_or_else(|refusal| BatchItem::Answered(self.answer(|reply| reply.refusal(&refusal)).out));
+            // A command that uses no keys has its reply already. All the others must use one database, which the first of them sets.
             if let BatchItem::Answered(out) = &item {
                 reply_bytes += out.len();
             } else if *used.get_or_insert_with(|| handler_context.session.keyspace.clone())
@@ -84,6 +87,7 @@ impl Context {
         Ok((items, used))
     }
 
+    /// Converts one queued command. A command that uses no keys is answered right here, and its reply is carried along in the batch.
     fn item(&self, request: Request, handler_context: &mut HandlerContext<'_>) -> Result<BatchItem, Refusal> {
         let answered = match request {
             Request::OnKey(key, single) => return Ok(BatchItem::Operation(Operation::Single(key, single))),

@@ -53,6 +53,7 @@ impl Context {
         watched: SharedWatched,
         is_pipelined: bool,
     ) -> Result<Answered, ApiError> {
+        // `ends_transaction`: whether an error of this `WATCH` also has to fail the next `EXEC`.
         let (ended, ends_transaction) = match self.unwatched(keys, &watched).await {
             Ok(keys) => (self.note_versions(keys, &watched).await, true),
             // A client that gets this error sends no `UNWATCH`, and its pool reuses the connection.
@@ -83,6 +84,7 @@ impl Context {
         Ok(new)
     }
 
+    /// Reads the keys, and records their current versions in `watched`.
     async fn note_versions(&self, keys: HashSet<Address>, watched: &SharedWatched) -> Result<(), ApiError> {
         let look_up = |at: Address| async move {
             let row = self.get(at.key.clone()).await?;

@@ -1,5 +1,12 @@
-//! Runs a batch on this node: executes its commands, proposes the resulting write, and replies. If a row that the batch has read has
-//! changed in the meantime, the batch is executed again.
+//! Runs a batch on this node. A *batch* is a list of *entries* (a local client's command, or commands that another node has forwarded)
+//! that wait for the same keys and share one write.
+//!
+//! Each *attempt* executes the commands on a private copy of the rows, and proposes their net effect on the condition that the rows they
+//! have read are unchanged. If the condition fails, nothing is written, so the batch can safely be executed again. Replies are sent only
+//! after the write is agreed on.
+//!
+//! The file also detects contention. A key on which attempts lose to other nodes is marked as *hot*. A batch on hot keys is then
+//! better forwarded to the shard's *home*, the one node that runs such batches for all nodes.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -32,8 +39,9 @@ pub(super) async fn run(batch: &mut RunningBatch) -> BatchEnd {
     let Some(first) = batch.entries().next().and_then(|entry| entry.commands().first()).cloned() else {
         return BatchEnd::Over;
     };
+    // `found` is the size of the first command's value, if known. It goes into the estimate of the batch's memory and time.
     let (service, found) = (Arc::clone(&batch.service), batch.entry_mut(0).and_then(|entry| entry.found.take()));
-    // Wait before the batch's timeout starts.
+    // Commands that may add data wait while the shard throttles writes. They do so here, before the batch's timeout starts.
     if first.growth().is_some() || first.is_charged_by_effect() {
         service.wait_for_credit(&first.shard).await;
     }
@@ -41,10 +49,12 @@ pub(super) async fn run(batch: &mut RunningBatch) -> BatchEnd {
         Ok(attempts) => attempts,
         Err(why) => return fail_first(batch, why),
     };
+    // In a shard with job queue workers, a batch waits for a lost majority to return instead of failing (`outage.rs`).
     attempts.timeout_extension = outage::timeout_extension(batch);
     let mut lease: Option<HomeLease> = None;
     loop {
         let began = service.monotonic();
+        // Step 1: execute. If the first command stops for something it lacks (such as pages, memory or time), provide that and restart.
         let execution = match BatchEvaluator::new(batch, &attempts).work_out().await {
             Ok(execution) => execution,
             Err(stop) => match Box::pin(attempts.provide(first.name(), stop)).await {
@@ -56,17 +66,20 @@ pub(super) async fn run(batch: &mut RunningBatch) -> BatchEnd {
                 Err(why) => return fail_first(batch, why),
             },
         };
+        // Step 2: forward instead, if the commands have turned out to use hot keys. A script may use keys that it has not named.
         let hot = batch.executor().hot_among(&service, &batch.shard, execution.buffer.keys());
         if !hot.is_empty() && origin::may_forward(batch) {
             return BatchEnd::Contended(hot);
         }
         note_origins(batch, &execution);
+        // Step 3: propose and reply. `lost` is `None` if this run is over, and otherwise has the keys on which the attempt conflicted.
         let lost = agree(batch, &mut attempts, execution, &first).await;
         if attempts.timeout_extension.as_ref().is_some_and(|timeout_extension| timeout_extension.is_used) {
             outage::note_wait(batch);
         }
         let Some(lost) = lost else { return BatchEnd::Over };
-        // Commands that join now share the batch's deadline. Rows that a majority reported before they arrived may be stale for them.
+        // Step 4: prepare the next attempt. After the first refusal, newly queued commands may join if half of the deadline is left.
+        // Rows that a majority reported before they arrived may be stale for them, so the next attempt has to ask the replicas again.
         if attempts.refusals() == 1 && attempts.deadline.left() > attempts.deadline.within / 2 && batch.fill() {
             attempts.forget_proof();
         }
@@ -74,7 +87,8 @@ pub(super) async fn run(batch: &mut RunningBatch) -> BatchEnd {
         if !hot.is_empty() && origin::may_forward(batch) {
             return BatchEnd::Contended(hot);
         }
-        // The proposer can evaluate the transaction inside a round, on the current rows, so it is not overtaken as an attempt is.
+        // The error `crowded_out` makes the caller hand the transaction to the Paxos proposer. That evaluates it inside a round, on
+        // the current rows, so no other write can come between its read and its write.
         if attempts.refusals() >= SPLIT_AFTER_REFUSALS && matches!(first.work, CommandWork::Transaction { .. }) {
             return fail_first(batch, crowded_out().into());
         }
@@ -93,8 +107,10 @@ async fn agree(
     execution: BatchExecution,
     first: &QueuedCommand,
 ) -> Option<Vec<Key>> {
+    // `settle` proposes the buffer's changes as one conditional write.
     let version = match attempts.settle(&execution.buffer).await {
         Ok(Settled::Done { version, overtaken }) => {
+            // The write took effect. `overtaken` has keys that it overwrote without reading, and that had changed: a sign of contention.
             note_losses(batch, &overtaken, 1);
             version
         }
@@ -112,6 +128,7 @@ async fn agree(
             Box::pin(note_fight(batch, &keys)).await;
             return Some(keys);
         }
+        // Nothing was written, for lack of a majority or of capacity. The entries stay queued, and run again after a pause.
         Err(why) if outage::holds_execution(batch, attempts, &why) => {
             drop(execution);
             outage::hold(batch, &why).await;
@@ -122,6 +139,7 @@ async fn agree(
             return None;
         }
     };
+    // The write is agreed on. Publish its messages, reply to the blocked clients that it has `served`, and then to its entries.
     let BatchExecution { ends, served, messages, .. } = execution;
     if !messages.is_empty() {
         Box::pin(first.context.caller.messages().publish_all(messages)).await;
@@ -213,6 +231,7 @@ async fn note_fight(batch: &mut RunningBatch, keys: &[Key]) {
     let replicas = peers.other_replicas(shard);
     shared.executor.heat(service, shard, keys);
     for key in keys {
+        // A row's version is the ballot that wrote it, and a ballot identifies its node.
         let version = service.row_at_hand_elsewhere(shard, key).await.map(|row| row.upd);
         let writer = version.filter(|version| !peers.is_own(*version)).and_then(|version| peers.writer_of(version));
         let writer = writer.filter(|writer| !replicas.contains(writer));

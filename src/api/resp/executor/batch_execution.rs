@@ -4,6 +4,10 @@
 //! An attempt covers a prefix of the batch's commands. It ends before a command that would delay the others or make their write large.
 //! That command is undone, and becomes the first of a later batch, where it may run for longer. A command that fails is undone too, and
 //! does not affect the others.
+//!
+//! An *entry* of the batch is a local client's command, or the commands that another node (their *origin*) has forwarded. The replies to
+//! forwarded commands go into a *receipt*, a row that is part of the same write. An attempt also pops elements for *waiters*, the clients
+//! that are blocked in a command such as `BLPOP`. A *latch* is the lock on a key that keeps this node's other batches off it.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -103,6 +107,7 @@ impl<'a, 'b> BatchEvaluator<'a, 'b> {
 
     /// Executes the entries. An error says what the first command needs before it can run.
     pub(super) async fn work_out(mut self) -> Result<BatchExecution, Stop> {
+        // An entry that `is_alone` shares its attempt with no other: it runs only as the first, and closes the attempt.
         while !self.is_closed
             && let Some(entry) = self.batch.latched.entries.get(self.place).map(|ticketed| &ticketed.entry)
             && (self.place == 0 || !entry.is_alone)
@@ -157,6 +162,7 @@ impl<'a, 'b> BatchEvaluator<'a, 'b> {
         let (key, number, commands) =
             (forwarded_batch.receipt.clone(), forwarded_batch.number, forwarded_batch.commands.clone());
         let (mut bytes_left, shared) = (forwarded_batch.bytes_left, forwarded_batch.hot.clone());
+        // The receipt is one more row, and must not turn the earlier entries' write into a large transaction.
         if self.has_done_any && self.execution.buffer.rows() >= SMALL_KEYS_MAX {
             return Ok(None);
         }
@@ -164,9 +170,13 @@ impl<'a, 'b> BatchEvaluator<'a, 'b> {
             return if self.place == 0 { Err(why) } else { Ok(None) };
         }
         self.execution.buffer.begin_command();
+        // Reading the receipt makes its version a condition of the write. So the commands take effect only if the origin has not
+        // cancelled them, and at most once.
         if Receipt::fate(self.execution.buffer.get(&key).as_ref(), number) != ForwardOutcome::Open {
             return Ok(Some(EntryEnd::Origin(Err(ForwardError::Closed))));
         }
+        // Run the commands until one fails or is deferred. `refusal` is reported only if that is the very first; otherwise the origin
+        // sees from the receipt which commands have not run.
         let (mut replies, mut keys, mut refusal) = (Vec::new(), BTreeSet::new(), None);
         for command in &commands {
             let (answered, effect) = match self.run(command).await {
@@ -182,6 +192,7 @@ impl<'a, 'b> BatchEvaluator<'a, 'b> {
             // `None` if the org has no quota, `Some(None)` if this command exceeds it.
             let left = bytes_left.map(|left| left.checked_sub(reply.growth.unwrap_or(0)));
             let is_forbidden = !command.may_write && (effect.writes || !reply.messages.is_empty());
+            // Return the command to its origin, which can refuse it properly, or run it without putting the reply into a row.
             if is_forbidden || left == Some(None) || weight_of(&reply) > RECORDED_BYTES_MAX {
                 self.execution.buffer.undo_command();
                 refusal = Some(ForwardError::Returned);
@@ -201,6 +212,7 @@ impl<'a, 'b> BatchEvaluator<'a, 'b> {
         if replies.is_empty() {
             return Ok(refusal.map(|refusal| EntryEnd::Origin(Err(refusal))));
         }
+        // Record the replies. The receipt also names the keys that are still hot, so that the origin keeps forwarding commands on them.
         let shared = self.batch.executor().hot_among(&self.batch.service, &self.batch.shard, &shared);
         let receipt = Receipt { number, replies, keys: keys.into_iter().collect(), shared };
         self.execution.buffer.begin_command();
@@ -273,6 +285,7 @@ impl<'a, 'b> BatchEvaluator<'a, 'b> {
             // The command writes a row whose version an earlier transaction of this batch reports.
             Ok(_) if self.execution.buffer.breaks_seal() => CommandRun::Deferred,
             Ok(_) if !is_first && self.has_outgrown(rows_before) => CommandRun::Deferred,
+            // The command has used a key that another batch holds.
             Ok(_) if !self.latch_used_keys(if is_extra { None } else { Some(&command.keys) }) => CommandRun::Deferred,
             Ok(answered) => {
                 let effect = self.execution.buffer.effect();
@@ -298,6 +311,7 @@ impl<'a, 'b> BatchEvaluator<'a, 'b> {
         command.admit().await?;
         let (attempts, buffer) = (self.attempts, &mut self.execution.buffer);
         attempts.load(&command.keys, buffer).await?;
+        // A step is a unit of processor work. `Stop::Spent` means that the command needs more of them than an async task may take.
         let budget = Budget::of_steps(command.steps_max());
         let ran = command.run(buffer, attempts.local_copy(), attempts.pages(), &budget);
         self.slice.pause(ITEM_STEPS + command.steps_max() - budget.steps_left()).await;
@@ -313,10 +327,11 @@ impl<'a, 'b> BatchEvaluator<'a, 'b> {
     async fn compute_beside(&mut self, command: &Arc<QueuedCommand>, is_first: bool) -> Result<Option<Answered>, Stop> {
         let (service, org) = (Arc::clone(&self.batch.service), self.batch.shard.org.clone());
         let deadline = if is_first { self.attempts.deadline.clone() } else { service.deadline(FOLLOWER_TIME) };
+        // `since` is when the entry began to wait in the queue. Time up to the last wait for a majority does not count.
         let since = self.batch.entries().nth(self.place).map_or(Duration::ZERO, QueueEntry::waits_since);
         let since = since.max(*self.batch.executor().last_outage.lock());
         // Refuse a script that has already waited a whole timeout in the queue. Otherwise each of a queue of endless scripts would hold
-        // the key for its full timeout.
+        // the key for its full timeout. A batch that is large, or has had to wait or retry, is late for other reasons and is exempt.
         if is_first
             && command.has_script()
             && self.attempts.is_light()
@@ -325,6 +340,7 @@ impl<'a, 'b> BatchEvaluator<'a, 'b> {
         {
             return Err(Stop::Waited);
         }
+        // While this guard lives, plain writes of the shard bypass the schedule, so that they do not queue behind a long command.
         let _long = is_first.then(|| self.batch.executor().long_commands.add(self.batch.shard.clone()));
         let (command, mut buffer) = (Arc::clone(command), self.execution.buffer.clone());
         let (copy, pages) = (self.attempts.local_copy().clone(), Arc::clone(self.attempts.pages()));
@@ -352,6 +368,7 @@ impl<'a, 'b> BatchEvaluator<'a, 'b> {
             return true;
         }
         let taken = shared.executor.schedule.lock().latch(latched, further.map(|key| LatchName::of(shard, key)));
+        // `taken` has the latches that other batches hold. `named` is `None` for a waiter's pop, which has no entry to queue again.
         match latched.entries.get_mut(self.place).filter(|_| named.is_some()) {
             _ if taken.is_empty() => true,
             Some(ticketed) if ticketed.entry.requeues >= REQUEUES_MAX => true,

@@ -40,6 +40,7 @@ const FRUITLESS_CHECKS_MAX: u32 = 8;
 impl Context {
     /// Carries out a blocking pop of the connection numbered `client`.
     pub(in crate::api::resp) async fn pop(self, pop: Arc<BlockingPop>, client: i64) -> Result<Answered, ApiError> {
+        // If the client has left by the time an element is taken, the command `put_back` returns the element to its key.
         let put_back = pop.wait.put_back;
         let answered = self.take_or_wait(pop, client).await?;
         let Some(command) = put_back.filter(|_| answered.error.is_none() && self.caller.presence().has_left()) else {
@@ -57,6 +58,7 @@ impl Context {
     async fn take_or_wait(&self, pop: Arc<BlockingPop>, client: i64) -> Result<Answered, ApiError> {
         let table = &self.shared.executor.blocked;
         let (began, begun) = (self.caller.monotonic(), table.begin_pop(client, self.keyspace.shard.clone()));
+        // Step 1: check rights. `XREAD` only reads; every other blocking command writes.
         let sources = self.sources(&pop)?;
         if pop.wait.awaited.is_read() {
             sources.iter().try_for_each(|at| self.caller.check(Want::Read(&at.shard)))?;
@@ -64,11 +66,13 @@ impl Context {
         } else {
             sources.iter().try_for_each(|at| self.check_edit(at))?;
         }
+        // Step 2: try without blocking. After a transient error the client blocks too, and is served by a later try.
         match self.try_in_order(&pop, &sources).await {
             Ok(Some(answered)) => return Ok(answered),
             Err(why) if !is_transient(&why) => return Err(why),
             _ => {}
         }
+        // Step 3: join the queue of each key. Dropping the guard that `block` returns leaves the queues.
         let watch = |at: &Address, notifier| spawn_unless_stopped(self.clone().watch_key(at.clone(), notifier));
         let (place, mut answer) = table.block(self, &pop, sources, begun.ticket, watch)?;
         let time_over = async {
@@ -79,6 +83,8 @@ impl Context {
                 None => std::future::pending().await,
             }
         };
+        // Step 4: wait. Giving up also goes through the `answer` channel, and only once no try is in progress. So exactly one result
+        // arrives, and an element that a try has taken is never dropped.
         let give_up = async {
             let ended = tokio::select! {
                 () = time_over => Ok(None),
@@ -155,6 +161,7 @@ impl Context {
     /// Tries each key once, until one has an element.
     async fn try_in_order(&self, pop: &Arc<BlockingPop>, sources: &[Address]) -> CommandResult {
         let (executor, service) = (&self.shared.executor, self.caller.service());
+        // The key is empty in the local copy, and no batch is using it.
         let is_quiet = |at: &Address| self.caller.value_bytes(at) == Some(0) && !executor.is_in_use(at, service);
         // A single try covers all the streams.
         let sources = if pop.wait.awaited.is_of_streams() { sources.get(..1).unwrap_or_default() } else { sources };
@@ -229,6 +236,7 @@ impl Context {
     async fn serve(&self, at: &Address, waiters: &[Arc<Waiter>]) -> KeyCheck {
         let Ok(value) = self.local_value(at).await else { return KeyCheck::Failed };
         let waits = waiters.iter().map(|waiter| &waiter.pop.wait);
+        // Counts what the key has to offer, so that no more tries are queued than are likely to succeed.
         let mut ready = Readiness::new(self.caller.service(), at, value.as_ref(), waits);
         let (table, mut tries) = (&self.shared.executor.blocked, Vec::new());
         for waiter in waiters {
@@ -247,6 +255,7 @@ impl Context {
         // Each try yields whether it has failed, and whether its waiter got a reply.
         match join_all(tries).await {
             ended if ended.is_empty() => KeyCheck::Idle,
+            // A try has failed and left its waiter blocked: a transient error.
             ended if ended.contains(&(true, false)) => KeyCheck::Failed,
             ended if ended.iter().any(|(_, is_answered)| *is_answered) => KeyCheck::Served,
             _ => KeyCheck::Fruitless,

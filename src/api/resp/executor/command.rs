@@ -1,4 +1,11 @@
-//! The executor's representation of a command: what the command does, its entry in the schedule, and the channel for its reply.
+//! The executor's representation of a command, from the moment it is queued until its reply.
+//!
+//! - `QueuedCommand` is what to run, with the checks of its client's rights and its org's limits. It may run many times, because a batch
+//!   (commands that share one conditional write) is executed again after a conflict. It is charged only once.
+//! - `QueueEntry` is its position in the schedule, with the channel for its result. An entry waits for the *latches* (locks) of its keys.
+//! - `ArrivedBatch` holds commands that another node, their *origin*, has forwarded to this one, the shard's *home*.
+//!
+//! An *edit* is a read-modify-write command on one key, such as `HSET`. A *step* is a unit of processor work.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -162,10 +169,12 @@ impl QueuedCommand {
     pub(super) async fn admit(&self) -> Result<(), ApiError> {
         let caller = &self.context.caller;
         match &self.work {
+            // The client's timeout has passed.
             CommandWork::Transaction { permit, .. } if !permit.take() => Err(waited_too_long()),
             CommandWork::Transaction { transaction, .. } if transaction.is_read() => {
                 caller.check(Want::Read(&self.shard))
             }
+            // Whether it writes is known only after it has run. `admit_effect` checks and charges that.
             CommandWork::Atomic { .. } => caller.check(Want::Read(&self.shard)),
             _ => {
                 self.check_taker()?;
@@ -228,8 +237,10 @@ impl QueuedCommand {
     ) -> Result<Option<Answered>, Stop> {
         budget.pay(ITEM_STEPS)?;
         let Context { caller, keyspace, version, .. } = &self.context;
+        // Loads a key that a script or `MULTI` uses without having named it.
         let fetch: Fetch<'_> = &|key, buffer| copy.load(key, caller, buffer, budget);
         let mut work = Workspace::new(buffer, budget, keyspace, pages, None);
+        // Set below: whether a pop has found anything, the database that a `MULTI` selects, and the result of a transaction.
         let (mut has_answer, mut selects, mut transaction) = (true, None, None);
         let mut answered = Answered::unless_stopped(*version, |reply| match (&self.work, self.keys.first()) {
             (CommandWork::Atomic { batch, watched }, _) => {
@@ -244,6 +255,7 @@ impl QueuedCommand {
             (CommandWork::Edit { single, .. }, Some(key)) => work.command(|work| single.apply(key, work, reply)),
             (CommandWork::Pop { pop, .. }, source) => {
                 work.source = source;
+                // A pop only removes or moves data, which is allowed even at the quota.
                 work.buffer.set_freeing(true);
                 work.command(|work| (pop.program)(work, reply)).map(|has_found| has_answer = has_found)
             }

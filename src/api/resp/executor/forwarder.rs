@@ -3,6 +3,9 @@
 //!
 //! The replies arrive in the *receipt*, a row that the home writes together with the commands' effects. It is read from this node's own
 //! copy of the shard, so a client that has its reply can read its own write.
+//!
+//! Each request has a number, which is written to the receipt exactly once. If the home falls silent, this node tries to write that
+//! number itself, with no replies. Either that write wins, and the commands can never run, or the home's has won, and lists what ran.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -74,7 +77,8 @@ impl Forwarder {
     /// The node to which the shard's commands on hot keys are forwarded. `None` if they have to run on this node.
     pub(super) fn home(&self) -> Option<Home> {
         let Self { service, shared, shard } = self;
-        // A home would not see this node's local writes.
+        // The receipt is an internal row that is read from this node's copy. So there must be a copy, and the cluster must not have
+        // refused internal rows (pages). A home would not see this node's local writes (`has_any_own`), which are not agreed on yet.
         let is_ready = service.replicator.has_copy(shard)
             && !service.store().resident(shard).is_some_and(|shard| shard.has_any_own())
             && !service.is_draining()
@@ -92,6 +96,7 @@ impl Forwarder {
         }
     }
 
+    /// Forwards the shard's queued batches until none is left. Batches that wait together are sent as one request.
     async fn run(&self) {
         let (outbound, mut receipt) = (&self.shared.executor.outbound, None);
         loop {
@@ -100,6 +105,8 @@ impl Forwarder {
                 return;
             }
             let SentBatch { results, mut is_returned } = self.forward(&batches, &mut receipt).await;
+            // The results cover a prefix of all the commands. Deal them out to the batches. `is_returned` (the command has to run on
+            // this node) is about the first command without a result, so only that command's batch gets it.
             let mut results = results.into_iter();
             for OutboundBatch { commands, done, .. } in batches {
                 let results: Vec<_> = results.by_ref().take(commands.len()).collect();
@@ -109,6 +116,7 @@ impl Forwarder {
         }
     }
 
+    /// Forwards the batches as one. After an error the receipt's state is not known, so it is not used again.
     async fn forward(&self, batches: &[OutboundBatch], receipt: &mut Option<OwnReceipt>) -> SentBatch {
         let commands: Vec<_> = batches.iter().flat_map(|batch| &batch.commands).collect();
         let hot = batches.iter().flat_map(|batch| &batch.hot).cloned().collect();
@@ -128,7 +136,9 @@ impl Forwarder {
         own: &mut Option<OwnReceipt>,
     ) -> Result<SentBatch, ApiError> {
         let _token = self.service.begin_unless_draining()?;
+        // The result that makes the first command run on this node instead.
         let returned = || Ok(SentBatch { results: Vec::new(), is_returned: true });
+        // Step 1: get a receipt. The home never creates the row, so a late request cannot run once the row has expired.
         if own.is_none() {
             *own = match self.create_receipt().await {
                 // A full disk may refuse the receipt and still accept the commands.
@@ -144,6 +154,7 @@ impl Forwarder {
         let Some(forwarded) = commands.iter().map(|command| ForwardedCommand::of(command)).collect() else {
             return returned();
         };
+        // Step 2: send the commands under the next number. Scripts go by digest, and in full only if the home asks for them.
         receipt.number += 1;
         let (key, number) = (&receipt.key.clone(), receipt.number);
         let bytes_left = first.context.caller.bytes_left(&self.shard).await?;
@@ -162,6 +173,7 @@ impl Forwarder {
             forwarded_batch.scripts = texts_of(commands);
             end = self.call(&home, &request, commands, key, number).await;
         }
+        // Step 3: avoid a home that has failed for a while, or reset the back-off of one that has worked.
         let (outbound, now) = (&self.shared.executor.outbound, self.service.monotonic());
         match end {
             CallEnd::Lost | CallEnd::Answered(HomeAnswer::Unfit | HomeAnswer::Closed) => {
@@ -169,6 +181,7 @@ impl Forwarder {
             }
             _ => outbound.on_served(&home.node, now),
         }
+        // Step 4: find out what has run. Only a receipt reports effects; after the answers that return early here, nothing has run.
         let (ended, version) = match end {
             CallEnd::Received(receipt, version) => (receipt, version),
             // The outcome is not known here. Cancelling the batch either succeeds, or finds the home's receipt.
@@ -268,6 +281,8 @@ impl Forwarder {
         // Whether `row` comes from a majority, and not just from the local copy.
         let mut is_proved = false;
         loop {
+            // The batch has ended: done. It is still open: cancel it with an empty receipt. Otherwise the row is missing or has moved
+            // on: ask a majority, and if that says the same, the outcome cannot be known.
             let change = match (Receipt::fate(row.as_ref().map(|row| &row.value), number), &row) {
                 (ForwardOutcome::Ended(receipt), Some(row)) => return Ok((receipt, row.upd)),
                 (ForwardOutcome::Open, _) => {
@@ -279,6 +294,7 @@ impl Forwarder {
             let is_write = change != Change::Read;
             let update = Update { condition: unchanged_since(row.map(|row| row.upd)), change };
             let outcome = self.service.write_own(self.address(key), update).await?;
+            // Go on with the row as it is now: the one just written, or else the one that the majority has.
             (row, is_proved) = (if is_write && !is_refused(&outcome) { outcome.after } else { outcome.before }, true);
         }
     }
@@ -292,6 +308,8 @@ impl Forwarder {
         version: Ballot,
     ) -> SentBatch {
         let copy = self.service.store().resident(&self.shard);
+        // The receipt's version is that of the commands' write. A key whose local row is older, or not in memory, gets a quorum read,
+        // which brings the local copy up to date.
         let is_behind =
             |key: &&Key| copy.as_ref().and_then(|copy| copy.recall(key)).is_none_or(|row| row.ballot() < version);
         let read =
@@ -299,6 +317,7 @@ impl Forwarder {
         let reads = || try_join_all(keys.iter().filter(is_behind).map(read).collect::<Vec<_>>());
         // If the local copy cannot be brought up to date, a client could miss its own write. So the outcome is reported as unknown.
         let is_shown = self.outlast(reads).await.is_ok();
+        // `shared` has the keys that the home still sees other nodes use. They stay hot here.
         self.shared.executor.heat(&self.service, &self.shard, &shared);
         counter!(telemetry::SHIPPED_COMMANDS).increment(replies.len() as u64);
         let mut results = Vec::with_capacity(replies.len());

@@ -44,6 +44,7 @@ pub(in crate::api::resp) fn serve_origins(shared: &Arc<Shared>, service: &Arc<Se
 
 /// Serves one call of an origin. The `Option` only serves to end early.
 async fn answer(context: Context, Call { node, request, answers }: Call) -> Option<()> {
+    // Requests other than a batch to run are handled in full here.
     let forwarded_batch = match messagepack::decode(&request).ok()? {
         PeerRequest::Run(forwarded_batch) => forwarded_batch,
         PeerRequest::Lease(shard, keys, period) if is_fit(context.caller.service(), &shard) => {
@@ -58,6 +59,7 @@ async fn answer(context: Context, Call { node, request, answers }: Call) -> Opti
     };
     // The home can format an error reply only for a Redis command.
     let is_of_redis = forwarded_batch.commands.first().is_some_and(ForwardedCommand::is_of_redis);
+    // Queue the batch, and send heartbeats until it has run. Then translate its result into the call's last answer.
     let ended = match take_in(&context, &node, forwarded_batch) {
         Ok(ended) => with_heartbeat(&context.shared.executor, &answers, ended).await?.ok()?,
         Err(answer) => return tell(&answers, answer).await,
@@ -95,9 +97,12 @@ async fn grant_lease(
     keys.dedup();
     let (service, shared) = (Arc::clone(context.caller.service()), Arc::clone(&context.shared));
     let latches = keys.iter().map(|key| LatchName::of(&shard, key)).collect();
+    // The lease is an entry of the schedule that runs nothing. `granted` fires once it has the latches, and it keeps them until
+    // `refused` is dropped, which is when this function returns.
     let (granted, (answer, mut refused)) = (Arc::<Notify>::default(), oneshot::channel());
     let command = QueuedCommand::new(context, shard, keys, CommandWork::Lease { granted: Arc::clone(&granted) });
     let mut entry = QueueEntry::new(EntrySource::Client(command, answer), service.monotonic());
+    // It shares no batch with commands, and is never forwarded.
     (entry.is_alone, entry.stays) = (true, true);
     enqueue(&shared.executor, latches, entry);
     tokio::select! {
@@ -105,6 +110,8 @@ async fn grant_lease(
         _ = &mut refused => return None,
         waited = with_heartbeat(&shared.executor, answers, granted.notified()) => waited?,
     }
+    // Send the latest commits first, so that the origin runs its batch on current rows. Then hold the latches until the origin ends
+    // the call, the period is over, or the origin falls silent.
     service.replicator.flush_to(origin);
     tell(answers, HomeAnswer::Granted).await?;
     tokio::select! {
@@ -147,7 +154,7 @@ async fn with_heartbeat<T>(
     }
 }
 
-/// Whether this node can serve as the shard's home now.
+/// Whether this node can serve as the shard's home now: it is a replica with a copy, and is neither stopping nor still fetching its data.
 fn is_fit(service: &Service, shard: &ShardId) -> bool {
     let is_replica = service.peers.get().is_some_and(|peers| peers.is_replica(shard));
     is_replica && !service.is_draining() && !service.is_filling() && service.replicator.has_copy(shard)
@@ -179,6 +186,7 @@ fn take_in(
         return Err(HomeAnswer::Returned);
     }
     let now = service.monotonic();
+    // Record which node uses the keys. They stay hot for as long as their commands come from different nodes.
     for key in &hot {
         executor.hot.lock().on_run(Address { shard: shard.clone(), key: key.clone() }, Some(origin), now);
     }

@@ -36,6 +36,7 @@ fn forwarder(batch: &RunningBatch) -> Forwarder {
 
 /// Forwards the batch's first entries to the home, because of these `hot` keys. Entries that have not finished stay in the batch.
 pub(super) async fn forward(batch: &mut RunningBatch, hot: Vec<Key>) {
+    // Collect the leading entries that can be forwarded and fit into one request. One that fails its checks is answered and removed.
     let (mut commands, mut bytes) = (Vec::new(), 0);
     loop {
         let next = batch.entries().nth(commands.len()).and_then(forwardable);
@@ -54,6 +55,7 @@ pub(super) async fn forward(batch: &mut RunningBatch, hot: Vec<Key>) {
     if commands.is_empty() {
         return;
     }
+    // Queue them for a forwarder task, starting one if needed, and wait for the results.
     let (count, (done, forwarded)) = (commands.len(), oneshot::channel());
     if batch.executor().outbound.push(&batch.shard, OutboundBatch { commands, bytes, hot, done }) {
         tokio::spawn(forwarder(batch).start());
@@ -67,6 +69,7 @@ pub(super) async fn forward(batch: &mut RunningBatch, hot: Vec<Key>) {
             let _ = answer.send(result);
         }
     }
+    // If the home has returned the next command, it has to run on this node.
     if let Some(next) = batch.entry_mut(0) {
         next.stays |= forwarded.is_returned;
     }

@@ -1,5 +1,8 @@
 //! Queues commands in the schedule, and spawns a task for each batch. The task runs the batch to its end, either on this node or by
-//! forwarding it to the shard's home.
+//! forwarding it to the shard's *home*, the node that runs commands on *hot* keys (those that several nodes write) for all nodes.
+//!
+//! The *schedule* is a table of *latches*, one lock for each key. Commands that wait for the same latches run together, as a *batch*. A
+//! *lease* is an entry that runs nothing, and only holds latches while another node works on those keys.
 
 use std::sync::Arc;
 
@@ -74,6 +77,7 @@ struct BatchTask {
 impl BatchTask {
     async fn run(mut self) {
         let batch = &mut self.batch;
+        // During a rolling upgrade, pause at times so that nodes of an older release can write too (`older_nodes.rs`).
         if let Some(round_trip) = batch.service.peers.get().and_then(|peers| peers.round_trip_beside_older())
             && let pause = older_nodes::pause(batch.service.store().time(), round_trip)
             && !pause.is_zero()
@@ -82,6 +86,7 @@ impl BatchTask {
         }
         batch.fill();
         refuse_overdue(batch);
+        // Run the batch, inside a trace span if any of its commands is traced.
         match end_waits(batch) {
             None => carry_out(batch).await,
             span => Box::pin(async { traces::within(span, std::pin::pin!(carry_out(batch))).await }).await,
@@ -94,8 +99,10 @@ impl Drop for BatchTask {
     fn drop(&mut self) {
         let mut latched = std::mem::take(&mut self.batch.latched);
         if !self.is_over {
+            // The task has panicked or was cancelled. Its entries may have taken effect, so they must not run again. Dropping them
+            // reports an unknown outcome to their clients.
             latched.entries.clear();
-            // Unless a command has a bug, the runtime is shutting down.
+            // Without a panic, the runtime is shutting down. No further batch could run, so drop all waiting entries too.
             if !std::thread::panicking() {
                 let waiting = std::mem::take(&mut *self.batch.executor().schedule.lock());
                 return drop(waiting);

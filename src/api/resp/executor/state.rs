@@ -1,4 +1,7 @@
-//! The executor's state: the schedule, the hot keys, the blocked clients and the batches being forwarded.
+//! The executor's state, shared by all connections, and a batch while it runs.
+//!
+//! The *schedule* queues commands by the *latches* (locks) of their keys. Commands that wait for the same latches run together, as a
+//! *batch*. A key is *hot* while several nodes write it; batches on such keys are forwarded to one node, and wait in `outbound` for that.
 
 use std::fmt;
 use std::sync::Arc;
@@ -24,7 +27,7 @@ pub(in crate::api::resp) struct Executor {
     pub(super) outbound: Outbound,
     /// Counts, per shard, the commands that are first in their batch and are computing on another thread.
     pub(super) long_commands: Arc<ShardCounts>,
-    /// Each batch that waits for a majority beyond the usual time holds a clone.
+    /// Each batch that waits for a majority beyond the usual time holds a clone, so the reference count says how many there are.
     pub(super) overdue: Arc<()>,
     /// When a batch last waited for a majority, by the monotonic clock.
     pub(super) last_outage: Mutex<Duration>,
@@ -55,7 +58,7 @@ impl Executor {
         Arc::strong_count(&self.overdue) > 1
     }
 
-    /// Marks keys that other nodes are known to write too.
+    /// Marks keys as hot, because other nodes are known to write them too.
     pub(super) fn heat<'a>(&self, service: &Service, shard: &ShardId, keys: impl IntoIterator<Item = &'a Key>) {
         let (now, mut hot) = (service.monotonic(), self.hot.lock());
         keys.into_iter().for_each(|key| hot.heat(Address { shard: shard.clone(), key: key.clone() }, now));

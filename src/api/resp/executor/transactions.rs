@@ -1,4 +1,5 @@
-//! Routes a transaction of `/v1/txn`: either straight to the proposer, or through the executor's schedule.
+//! Routes a transaction of `/v1/txn`: either straight to the Paxos proposer, or through the executor's *schedule*, where commands on the
+//! same keys queue and share one write as a *batch*.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -42,6 +43,7 @@ impl Shared {
         let is_lost =
             |ended: &Result<_, _>| *ended == Err(crowded_out().into()) && left().is_none_or(|left| !left.is_zero());
         let at = |key: &Key| Address { shard: shard.clone(), key: key.clone() };
+        // First way: no batch uses the keys, so propose directly. If that loses to other nodes, mark the keys as hot (contended).
         if !keys.iter().any(|key| self.executor.is_in_use(&at(key), service)) {
             let ended = service.transact_on_loss(shard, transaction.clone(), timeout, OnLoss::Return).await;
             if !is_lost(&ended) {
@@ -49,12 +51,14 @@ impl Shared {
             }
             self.executor.heat(service, shard, &keys);
         }
+        // Second way: join a batch, unless a long-running command in the shard could hold the queue up.
         if !self.executor.long_commands.has_any_in(shard) {
             let ended = self.queue(caller, shard, keys, transaction.clone(), left()).await;
             if !is_lost(&ended) {
                 return ended;
             }
         }
+        // Last way: propose directly, and keep retrying until the timeout.
         service.transact(shard, transaction, left()).await
     }
 
@@ -74,9 +78,11 @@ impl Shared {
         let mut ended = pin!(submit(&QueuedCommand::new(context, shard.clone(), keys, work), None));
         let answered = match tokio::time::timeout(caller.service().timeout(timeout), &mut ended).await {
             Ok(answered) => answered,
+            // The time is over and the transaction has never run. Now it never will, so nothing was written.
             Err(_) if permit.revoke() => Err(waited_too_long()),
             // The caller named no timeout, so the batch's own applies, which depends on its keys.
             Err(_) if timeout.is_none() => ended.await,
+            // It has run, and its write may be under way. Wait a little longer for the outcome.
             Err(_) => {
                 tokio::time::timeout(REPLICATOR_SLACK, ended).await.unwrap_or(Err(ApiError::Timeout(Written::Unknown)))
             }

@@ -1,6 +1,8 @@
 //! Quorum reads and plain writes of one key, over HTTP or RESP. While the key is hot (several nodes write it), their own rounds would
 //! always lose to the back-to-back batches of the shard's home node. So they go through the schedule as transactions, and join those
-//! batches.
+//! batches. The *schedule* is the executor's queue of commands by key, and the *home* is the one node that runs commands on hot keys.
+//!
+//! The error `crowded_out` means that an operation has lost to other writers and written nothing, so another way may safely be tried.
 
 use std::sync::Arc;
 
@@ -17,6 +19,7 @@ use crate::store::update::{Change, Condition, Outcome, Row, Update, Verdict};
 const BARRIERS_MAX: usize = 4;
 
 impl Shared {
+    /// Reads a key, through the schedule if it is hot.
     pub(in crate::api) async fn get(self: &Arc<Self>, caller: &Caller, get: Get) -> Result<Option<Row>, ApiError> {
         if self.is_hot(caller, &get.at, caller.consistency_of(&get)) {
             return Box::pin(self.get_hot(caller, get)).await;
@@ -36,7 +39,8 @@ impl Shared {
         Box::pin(caller.read_within_budget(&get, || self.get_hot(caller, get.clone()))).await
     }
 
-    /// In the outcome only the verdict and the versions are meaningful, and `before` only if the condition has failed.
+    /// Writes a key, through the schedule if it is hot. In the outcome only the verdict and the versions are meaningful, and `before` only
+    /// if the condition has failed.
     pub(in crate::api) async fn write(self: &Arc<Self>, caller: &Caller, write: Write) -> Result<Outcome, ApiError> {
         let Update { condition, change } = &write.update;
         // Whether a batch can evaluate the update as a transaction.
@@ -65,6 +69,7 @@ impl Shared {
     async fn get_hot(self: &Arc<Self>, caller: &Caller, mut get: Get) -> Result<Option<Row>, ApiError> {
         caller.admit_get(&mut get)?;
         let (service, Address { shard, key }) = (caller.service(), &get.at);
+        // The deadline, if the caller has named a timeout. All the steps below share it.
         let named = get.timeout.map(|timeout| service.deadline(timeout));
         match service.read_or_return(get.at.clone(), get.timeout).await {
             Err(why) if why == crowded_out().into() => {}
@@ -74,6 +79,7 @@ impl Shared {
         for _ in 0..BARRIERS_MAX {
             let barrier = Transaction { when: vec![(key.clone(), Condition::Present)], ..Transaction::default() };
             match self.queue(caller, shard, vec![key.clone()], barrier, left()).await {
+                // The condition "is present" has failed, so the key has no value.
                 Ok(Transacted { succeeded: false, .. }) => return Ok(None),
                 Ok(_) => {}
                 Err(why) if why == crowded_out().into() => break,
@@ -102,6 +108,7 @@ impl Shared {
         }
         match self.queue(caller, shard, vec![key.clone()], transaction, write.timeout).await {
             Ok(Transacted { succeeded, mut outcomes }) => {
+                // Either branch has exactly one outcome. After a failed condition it is the read, whose row is the unchanged one.
                 let outcome = outcomes.pop().ok_or_else(super::command::ended_early)?;
                 let failed = || Outcome {
                     verdict: Verdict::ConditionFailed,

@@ -158,6 +158,7 @@ impl BlockedClients {
         watch: impl Fn(&Address, Arc<Notify>),
     ) -> Result<(WaiterGuard<'_>, oneshot::Receiver<CommandResult>), ApiError> {
         let mut by_key = self.by_key.lock();
+        // Create the missing queues first. Registering a key watch can fail, and the table is then left unchanged.
         let line = |at: &Address| {
             let notifier = Arc::default();
             Ok((
@@ -189,6 +190,7 @@ impl BlockedClients {
         }
         self.count.fetch_add(1, Ordering::Relaxed);
         drop(by_key);
+        // Start the new watching tasks, and wake all of them: an element may have arrived since the pop tried its keys.
         unwatched.into_iter().for_each(|(at, notifier)| watch(&at, notifier));
         waiter.notifiers.iter().for_each(|notifier| notifier.notify_one());
         Ok((WaiterGuard { table: self, ticket, waiter }, pending))
@@ -244,6 +246,8 @@ impl BlockedClients {
     /// that client's keys that is ready.
     pub(super) fn reserve_first(&self, ready: &[(Address, ValueType)]) -> Option<(ReservedWaiter, Address)> {
         let by_key = self.by_key.lock();
+        // A key's oldest waiter that wants this type and is not reserved. The search stops at a waiter whose try is already queued,
+        // because later waiters must not overtake it.
         let first_at = |(at, kind): &(Address, ValueType)| {
             let wanting =
                 by_key.get(at)?.waiters.iter().filter(|(_, waiter)| waiter.pop.wait.awaited.is_element_of(*kind));

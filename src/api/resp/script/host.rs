@@ -31,6 +31,7 @@ const KEPT_BYTES_MAX: usize = 32 * 1024;
 #[derive(Default)]
 pub(super) struct CallBuffers {
     words: Vec<u8>,
+    /// The range of each argument in `words`.
     places: Vec<Range<usize>>,
     pub(super) reply: BytesMut,
 }
@@ -44,7 +45,8 @@ impl CallBuffers {
     }
 }
 
-/// A script's access to keys.
+/// A script's access to keys. Commands act on `buffer`, a private copy of the rows that takes effect only if the batch's write is agreed
+/// on. `copy` loads further rows into it from this node's copy of the shard, and `supply` provides the pages of large collections.
 pub(super) struct ScriptHost<'a> {
     pub(super) copy: &'a LocalCopy,
     pub(super) caller: &'a Caller,
@@ -69,11 +71,13 @@ impl ScriptHost<'_> {
         if bytes > bytes_max {
             return Err(out_of_memory(bytes_max));
         }
+        // Reserve memory for two copies of the arguments, and charge the budget for copying them.
         self.supply.memory.hold(MemoryUse::Copies, 2 * bytes)?;
         budget.pay(ITEM_STEPS + arguments.len() * ARGUMENT_STEPS + bytes)?;
         let request = self.understand(arguments, buffers);
         buffers.reply.clear();
         let mut reply = Reply::new(&mut buffers.reply, version);
+        // A command's own error goes into the reply, which the script may catch. An `Err` ends the whole run.
         match request {
             Ok(Request::OnKey(key, single)) => self.apply(&Operation::Single(key, single), budget, &mut reply)?,
             Ok(Request::Alone(Alone::Keys(several))) => self.apply(&Operation::Several(several), budget, &mut reply)?,

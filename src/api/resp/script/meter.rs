@@ -1,6 +1,9 @@
 //! Meters a script's instructions and time, stops the script at its limits, and finds the line that it is executing.
 //!
-//! A run has either a budget of steps (a small run on an async task) or a budget of time (on a thread for long work).
+//! A *run* is one execution of a script. It has either a budget of *steps*, units of processor work (a small run on an async task), or
+//! a budget of time (on a thread for long work). A script that spends its steps is stopped, and started again with a budget of time.
+//!
+//! Lua calls a *hook* after every so many instructions. The hook counts them, and checks the limits.
 
 use std::cell::{Cell, RefCell};
 use std::fmt::Display;
@@ -66,8 +69,10 @@ pub(super) struct Meter {
 }
 
 impl Meter {
+    /// Resets the meter for a new run, and installs the hook.
     pub(super) fn begin(self: &Rc<Self>, lua: &Lua, caller: &Caller, budget: &Budget) -> mlua::Result<()> {
         self.run.set(self.run.get() + 1);
+        // A deadline that never passes serves as a stopwatch.
         self.watch.replace(Some(caller.deadline(Duration::MAX)));
         self.timed.replace(budget.has_time().then(|| budget.clone()));
         self.counted.set(0);
@@ -126,6 +131,7 @@ impl Meter {
             return Err(stopped());
         }
         let done = work();
+        // The work has used part of the budget, which leaves less for the script's own instructions.
         self.steps_max.set(self.paid.get().saturating_add(budget.steps_left()));
         done.map_err(|why| self.stop(why))
     }
@@ -173,6 +179,7 @@ impl Meter {
     /// Checks the limits, and stops the run if it has exceeded one.
     fn look(&self) {
         if self.is_on_steps() {
+            // Slow instructions count for more: raise the count to what the elapsed time stands for.
             let by_time = usize::try_from(self.time().as_nanos() / STEP_NANOSECONDS_MAX).unwrap_or(usize::MAX);
             self.counted.set(self.counted.get().max(by_time / INSTRUCTION_STEPS));
             if self.steps() > self.steps_max.get() {

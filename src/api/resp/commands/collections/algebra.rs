@@ -1,4 +1,7 @@
 //! Unions, intersections and differences of sets and of sorted sets. All keys are read atomically.
+//!
+//! Each command opens its keys as the *operands* of a `Combination`, which computes the result. `work` is the command's access to keys;
+//! its `pay` methods charge the command's budget of processor work, and stop a command that exceeds it.
 
 use std::cmp::Ordering;
 use std::collections::HashMap;
@@ -144,6 +147,7 @@ struct Combination {
 }
 
 impl Combination {
+    /// Opens the keys as operands of weight 1. Without `allows_sorted`, a sorted set is a type error.
     fn open(operator: SetOperator, keys: &[Key], allows_sorted: bool, work: &mut Workspace<'_>) -> Ran<Self> {
         let open = |key| match work.buffer.get(key).as_ref() {
             Some(value) if allows_sorted && value.value_type() == ValueType::SortedSet => {
@@ -156,6 +160,7 @@ impl Combination {
     }
 
     fn read_options(&mut self, mut options: OptionReader<'_>, yields: SetOutput) -> Result<(), Refusal> {
+        // Differences and counts accept neither `WEIGHTS` nor `AGGREGATE`.
         let weighs = self.operator != Difference && yields != Count;
         while options.left() > 0 {
             if weighs && options.takes("WEIGHTS", self.operands.len()) {
@@ -182,6 +187,7 @@ impl Combination {
         if self.operator != Difference {
             operands.sort_by_key(|(operand, _)| operand.len());
         }
+        // An intersection or difference filters the first operand by the others. A union merges them all.
         let (Intersection | Difference, [(first, weight), others @ ..]) = (self.operator, operands.as_slice()) else {
             return self.union(&operands, work);
         };
@@ -275,6 +281,7 @@ fn of_sets(
     Ok(Request::atomic(keys, run))
 }
 
+/// `SINTERCARD`.
 fn count_common(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     let count = at_least(1, args.at(1), "numkeys should be greater than 0")?;
     if count > args.len() - 2 {

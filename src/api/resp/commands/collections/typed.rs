@@ -149,6 +149,7 @@ impl Workspace<'_> {
 
     /// Replaces whatever the key holds with a result, and replies with the result's length.
     pub(super) fn store(&mut self, key: &Key, result: &impl Collection, event: &str, reply: &mut Reply<'_>) -> Ran {
+        // Delete first, so that the result does not keep the old value's expiry.
         if !result.is_empty() || self.buffer.get(key).is_some() {
             self.buffer.put(key, None);
             self.save(key, result, event)?;
@@ -188,6 +189,7 @@ struct TypedView<C, F> {
 }
 
 impl<C: Collection, F: Fn(&C, Args<'_>, &mut Reply<'_>)> TypedView<C, F> {
+    /// Writes the reply from the opened collection, or the error if it could not be opened.
     fn tell(&self, opened: Result<C, Refusal>, reply: &mut Reply<'_>) {
         match opened {
             Ok(collection) => (self.answer)(&collection, self.words.args(), reply),
@@ -198,6 +200,7 @@ impl<C: Collection, F: Fn(&C, Args<'_>, &mut Reply<'_>)> TypedView<C, F> {
 
 impl<C: Collection, F: Fn(&C, Args<'_>, &mut Reply<'_>)> PagedView for TypedView<C, F> {
     fn reply_bytes(&self, head: &Value) -> usize {
+        // The mean size of an element times their number, and at most the whole collection.
         let (Effort::Elements(count), Ok(form)) = (self.effort, Form::without_pages(head)) else { return 0 };
         (form.weight() / form.len(C::KIND).max(1)).saturating_mul(count).min(form.weight())
     }
@@ -220,6 +223,7 @@ impl<C: Collection, F: Fn(&C, Args<'_>, &mut Reply<'_>) + Send + Sync> View for 
     fn steps(&self, length: usize) -> usize {
         argument_steps(&self.words)
             + match self.effort {
+                // Only the value's length in bytes is known here, so these are estimates. A pass costs more for each of up to eight arguments.
                 Effort::Lookup => 0,
                 Effort::Pass => length / 4 * self.words.args().from(2).len().min(8),
                 Effort::Elements(count) => count.saturating_mul(ELEMENT_STEPS).min(8 * length),

@@ -32,6 +32,7 @@ const AUTOCLAIM_COUNT_MAX: i64 = i64::MAX / 16;
 /// `XAUTOCLAIM` examines this many pending entries for each one that it may claim.
 const AUTOCLAIM_SCAN_FACTOR: usize = 10;
 
+/// `XACK key group id...`
 fn acknowledge(stream: &Stream, editor: &mut Editor<'_, '_>, reply: &mut Reply<'_>) -> Ran {
     let (group, mut acknowledged) = (editor.args.at(2), 0);
     if stream.group(group).is_some() {
@@ -44,12 +45,14 @@ fn acknowledge(stream: &Stream, editor: &mut Editor<'_, '_>, reply: &mut Reply<'
     Ok(())
 }
 
+/// `XPENDING key group [[IDLE min-idle] start end count [consumer]]`. The short form replies with a summary.
 fn pending(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     match args.len() {
         3 => return query(args, limits, summary),
         6..=9 => {}
         _ => return Err(syntax()),
     }
+    // `first` is the index of the argument `start`.
     let (idle_min, first) = if args.is(3, "IDLE") { (integer(args.at(4))?, 5) } else { (0, 3) };
     if args.len() < first + 3 {
         return Err(syntax());
@@ -147,6 +150,7 @@ struct Claiming<'a> {
     stream: &'a Stream,
     edit: StreamEdit<'a>,
     group: Vec<u8>,
+    /// The consumer that takes the entries over.
     asking: AskingConsumer,
     options: ClaimOptions,
     /// The claimed ids, with the indexes of their entries.
@@ -169,6 +173,7 @@ impl<'a> Claiming<'a> {
             return self.dropped.extend(self.edit.remove_pending(&self.group, id).then_some(id));
         };
         let now = self.asking.state.seen_at;
+        // The entry's delivery count so far.
         let before = match self.edit.pending_entry(&self.group, id) {
             Some(pending) if is_idle(&pending, idle_min, now) => pending.deliveries,
             None if is_forced => 1,
@@ -192,6 +197,7 @@ impl<'a> Claiming<'a> {
         head: impl FnOnce(&mut Reply<'_>),
     ) -> Ran<Vec<StreamId>> {
         let event = self.asking.finish(&self.group, !self.claimed.is_empty(), &mut self.edit);
+        // `after` is the stream with the edit applied. There is none if the edit is not to be saved.
         if let Some(after) = editor.work.taken(self.stream, self.edit) {
             editor.save(&after, event)?;
         }
@@ -209,6 +215,7 @@ impl<'a> Claiming<'a> {
     }
 }
 
+/// `XCLAIM key group consumer min-idle id... [options]`
 fn claim(stream: &Stream, editor: &mut Editor<'_, '_>, reply: &mut Reply<'_>) -> Ran {
     let (args, now) = (editor.args, editor.work.millis());
     let group = named_group(stream, args)?;
@@ -234,6 +241,7 @@ fn claim(stream: &Stream, editor: &mut Editor<'_, '_>, reply: &mut Reply<'_>) ->
             return refuse(&format!("Unrecognized XCLAIM option '{}'", shown(words.word())));
         }
     }
+    // As in Redis, a delivery time that is negative or in the future is replaced by the current time.
     options.delivered_at.take_if(|at| !(0..=now).contains(at));
     editor.work.pay_pending(ids.len(), group.name.len() + args.at(3).len())?;
     let mut claiming = Claiming::new(stream, &group, options, editor)?;
@@ -244,6 +252,8 @@ fn claim(stream: &Stream, editor: &mut Editor<'_, '_>, reply: &mut Reply<'_>) ->
     claiming.finish(editor, reply, |_| {}).map(drop)
 }
 
+/// `XAUTOCLAIM key group consumer min-idle start [COUNT count] [JUSTID]`. Scans the pending entries from `start`, and replies with the id
+/// at which to continue, the claimed entries, and the ids whose entries were deleted.
 fn claim_idle(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     let idle_min = integer_or(args.at(4), "Invalid min-idle-time argument for XAUTOCLAIM")?.max(0);
     let (start, mut words) = (range_start(args.at(5))?, OptionReader::new(args, 6));

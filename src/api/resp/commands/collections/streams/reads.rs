@@ -1,4 +1,7 @@
 //! `XREAD` and `XREADGROUP`: read the entries after an id, or those not yet delivered to a group, from several streams at once.
+//!
+//! In place of an id, `$` means the stream's last id when the command begins, and `>` the entries that the group has not got yet. An
+//! entry that was delivered to a group's consumer is *pending* until the consumer acknowledges it.
 
 use std::collections::BTreeMap;
 use std::ops::{ControlFlow, Range};
@@ -169,9 +172,11 @@ fn answer_pending(stream: &Stream, id: StreamId, place: Option<usize>, reply: &m
     reply.nil_array();
 }
 
+/// `XREAD`.
 fn read(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     let mut read = StreamRead::parse(args, limits, false)?;
     read.wait_only_with(|word| word == b"$" || strict_id(word, 0).is_ok());
+    // The id after which each stream is read. For `$` it stays unset until the command begins to wait.
     let given = |(_, word): (&Key, &[u8])| strict_id(word, 0).map_or_else(|_| OnceLock::new(), OnceLock::from);
     let ids: Arc<[OnceLock<StreamId>]> = read.streams().map(given).collect();
     Ok(read.into_request(Awaited::EntryAfter(Arc::clone(&ids)), move |read, work, reply| {
@@ -202,13 +207,15 @@ fn read(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     }))
 }
 
+/// `XREADGROUP`. It writes, because the group records what was delivered to which consumer.
 fn read_group(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     let mut read = StreamRead::parse(args, limits, true)?;
     read.wait_only_with(|word| history_after(word) == Ok(None));
     let [group, consumer] = read.names.clone().unwrap_or_default();
     let awaited = Awaited::Undelivered { group: group.clone(), count: read.count };
     Ok(read.into_request(awaited, move |read, work, reply| {
-        // A key may come twice, and is saved once.
+        // First open all streams and check the arguments, so that an error changes nothing. A key may come twice, and is saved once:
+        // `streams` has each key's current stream, and the keyspace event to save it with if it has changed.
         let (mut streams, mut wanted) = (BTreeMap::new(), Vec::new());
         for (key, word) in read.streams() {
             let stream: Stream = work.open_to_change(key)?;
@@ -216,6 +223,7 @@ fn read_group(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
             wanted.push((key, history_after(word)?));
             streams.insert(key, (stream, None));
         }
+        // Then deliver from each stream in turn, and finally save those that have changed.
         let (now, mut found) = (work.millis(), Vec::new());
         for (key, after) in wanted {
             let Some((stream, event)) = streams.get_mut(key) else { continue };
