@@ -98,6 +98,7 @@ pub(super) async fn run(
     shown: watch::Sender<ScrubStatus>,
     changed: Arc<Changed>,
 ) {
+    // A period of zero turns scheduled scrubs off. Requested ones still run.
     let every = Some(config.every).filter(|every| !every.is_zero());
     let mut scrubber = Scrubber::new(handles, config, shown, changed);
     let mut pause = every.map_or(CHECK_EVERY_MAX, |every| every.min(FIRST_AFTER));
@@ -274,6 +275,7 @@ impl Scrubber {
         });
     }
 
+    /// The date, in Unix seconds.
     fn now(&self) -> i64 {
         self.handles.clock.clock_offset().date_at(self.handles.clock.now().wall) / 1_000_000_000
     }
@@ -336,6 +338,7 @@ impl Scrubber {
         let Some(open) = self.handles.manager.find(shard).await? else { return Ok(None) };
         let bytes = open.bytes_on_disk();
         let own = open.clone();
+        // Step 1: SQLite's own check of the file. A damaged file is discarded if the other replicas can restore it.
         if let Some(damage) = blocking(move || own.damage()).await? {
             if self.other_replicas(shard).await.is_ok_and(|other_replicas| other_replicas.can_do_without_this_node()) {
                 self.handles.manager.give_up(shard, damage);
@@ -346,6 +349,8 @@ impl Scrubber {
             counter!(telemetry::SCRUB_FOUND, "kind" => "damage").increment(1);
             tracing::error!(%shard, damage, "the file of this shard is damaged; see docs/alerts.md on OutriggerShardDamaged");
         }
+        // Step 2: check the digest (the checksums by which nodes compare shards) against the rows. A wrong one may have hidden missing
+        // rows, so those are fetched below.
         let is_wrong = verify(&open).await?;
         self.changed.0.fetch_add(u64::from(is_wrong), Ordering::Relaxed);
         drop(open);
@@ -356,6 +361,7 @@ impl Scrubber {
                 PeerComparison::new(peer, &self.handles).fetch_all(|each| each == shard).await?;
             }
         }
+        // Step 3: compare the values with the other replicas, and repair them.
         if !self.compare(shard, &other_replicas, &mut findings).await? {
             return Ok(None);
         }
@@ -388,6 +394,7 @@ impl Scrubber {
         let mut after: Option<Key> = None;
         loop {
             let Some(open) = self.handles.manager.find(shard).await? else { return Ok(false) };
+            // Read the next chunk of rows. `page.next` is where it ends, or `None` at the end of the shard.
             let (own, from, floor) = (open.clone(), after.take(), open.gc_floor());
             let (page, from) = blocking(move || {
                 let page = own.agreed(from.as_ref(), None, PAGE_ROWS_MAX, PAGE_BYTES_MAX)?;
@@ -400,6 +407,7 @@ impl Scrubber {
                 status.rows += page.rows.len() as u64;
                 status.bytes += page.bytes;
             });
+            // Send each peer the chunk's key range and checksum. A peer lists its rows' fingerprints only if its own checksum differs.
             let (range, sum) = ((from.as_ref(), page.next.as_ref()), page.sum());
             let ask = other_replicas
                 .peers
@@ -408,6 +416,7 @@ impl Scrubber {
             let answers = other_replicas.peers.iter().cloned().zip(join_all(ask).await);
             let heard: Vec<(NodeId, ReplicaAnswer)> =
                 answers.filter_map(|(peer, heard)| Some((peer, heard.ok()?))).collect();
+            // No row can be judged without the answers of a majority. This node counts if it is a replica.
             if heard.len() + usize::from(other_replicas.votes) < majority(other_replicas.replicas) {
                 return Err(HelperError::TooFewAsked);
             }
@@ -441,6 +450,7 @@ impl Scrubber {
             Ok((verdicts, heard))
         })
         .await?;
+        // The rows to replace, grouped by a peer that has the right value. `gone` gets the rows to remove.
         let mut from: BTreeMap<NodeId, Vec<PlannedRepair>> = BTreeMap::new();
         let (mut gone, mut unclear) = (Vec::new(), 0);
         for (key, seen, verdict) in verdicts {

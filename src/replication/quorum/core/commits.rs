@@ -1,9 +1,11 @@
-//! The commit path: how a chosen record becomes durable and visible. Other effects that wait for the journal take the
-//! same path.
+//! The commit path: how a chosen record becomes durable and visible. Other effects that wait for the journal take the same path.
 //!
-//! ```text
-//!   learn, install ─► take ─► (fsync) ─► effect ─► publish ─► committed: configuration, helpers, pulls, clients
-//! ```
+//! 1. `learn` or `install` journals the record, and gets a *sealed* effect: one that is held back until those entries are durable.
+//! 2. `take` holds the effect until the journal has been synced, and `effect` then carries it out.
+//! 3. `publish` hands the record to the store, which makes it visible to reads.
+//! 4. `committed` notifies all that waited: the configuration, background tasks, peers that asked for the record (*pulls*), and clients.
+//!
+//! `stored` is the key's current row. A *gap* is a part of a transaction that this copy lacks.
 
 use super::bundles::step;
 use super::effect::Group;
@@ -51,6 +53,7 @@ impl Core {
     }
 
     pub(super) fn effect(&mut self, now: Now, effect: Effect) {
+        // A message of a round must not leave once the epoch has changed.
         if effect.is_stale(self.members.epoch()) {
             return;
         }

@@ -1,5 +1,12 @@
 //! Routes transport events and single-key messages: answers to the proposer, requests to the acceptor, chosen records to the
 //! learner, forwarded updates to the requests.
+//!
+//! A peer's batch goes from `on_event` to `on_batch`, and each of its messages to `receive`. All but answers then wait for their key's
+//! row (`stored`) and continue in `on_message`. `ask` is the other direction: it sends this node's own requests.
+//!
+//! `from` and `to` are *slots*, members' numbers in the configuration. `observe` shows a ballot to this node's proposer, so that its own
+//! can be higher. `take` carries out an effect once its journal entries are durable. `broken` stops voting, as a rule was violated.
+//! `note_missed` records that a chosen record was skipped, so that a later comparison of rows fetches it.
 
 use super::members::IS_FULL;
 use super::{Core, Effect, Task};
@@ -60,6 +67,7 @@ impl Core {
             let Some(rest) = self.members.on_other_epoch(now, from, batch) else { return };
             batch = rest;
         }
+        // Note whether the peer's votes come in time. A peer whose votes are too late to count gets its requests in larger batches.
         self.members.judge_promptness(from, &batch.messages, &self.rounds);
         let mut bundles = batch.bundles.into_iter().peekable();
         for message in batch.messages {
@@ -101,6 +109,7 @@ impl Core {
         self.trace_question(now, &question.address.shard, || RoundMessage::of_key(question));
         let electors = self.rounds.proposer().electors(&question.address.shard);
         if !is_read {
+            // Make sure that a majority is asked without the delay that lagging replicas get.
             self.members.keep_majority_prompt(&electors);
         }
         // A ballot may be sent only if the durable ceiling covers it, so that a restart never issues it again.
@@ -108,6 +117,7 @@ impl Core {
         if may_leave && let Err(broken) = self.rounds.acceptor().check_leaving(question) {
             return self.broken(&broken);
         }
+        // A delta-compressed form of the request, for the peers that can use it.
         let patched = may_leave.then(|| self.patch_question(question, stored)).flatten();
         for &to in &electors.replicas {
             let message = question.clone();
@@ -134,12 +144,14 @@ impl Core {
             self.rounds.observe(now, ballot);
         }
         let voted = match message.body {
+            // Not the answer to a round: the peer announces that its disk is full.
             Body::Refused { .. } if message.body == IS_FULL => return self.members.on_peer_full(now, from),
             Body::Promised { ballot, .. } | Body::Accepted { ballot, .. } => Some(ballot),
             Body::Refused { .. } => {
                 self.members.ask_all_promptly();
                 None
             }
+            // The answer to a `Read`, which is not a vote.
             Body::Held { .. } => None,
             _ => return self.run(now, Task::Message { from, epoch: self.members.epoch(), message }),
         };
@@ -154,6 +166,7 @@ impl Core {
         match message.body {
             Body::Prepare { .. } | Body::Accept { .. } | Body::Read { .. } => self.vote(now, from, message, stored),
             Body::Commit { ballot } => self.on_commit(now, from, message.address, ballot, stored),
+            // The peer has heard that this ballot is chosen, but lacks the record.
             Body::Pull { ballot } => {
                 if let Some(answer) = self.rounds.on_pull(from, message.address, ballot, stored) {
                     self.members.send(now, from, answer);
@@ -171,9 +184,12 @@ impl Core {
                     self.files.note_missed();
                 }
             }
+            // Another node forwards its client's update to this one, the key's home.
             Body::Propose { .. } => {
                 self.requests.propose_for(now, from, message, &mut self.members, &mut self.rounds, &self.files);
             }
+            // The home's answer to an update that this node forwarded. The client must be able to read its write here, so the answer is
+            // withheld until the record of `ballot` is visible.
             Body::Decided { id, decision, ballot } => {
                 let (id, address, is_visible) = (OpId(id), message.address, stored.ballot() >= ballot);
                 if !is_visible && !self.is_told_of(&address.shard) {
@@ -194,6 +210,7 @@ impl Core {
     fn vote(&mut self, now: Now, from: usize, message: Message, stored: &Stored) {
         let Self { files, rounds, members, .. } = self;
         let Address { shard, key } = &message.address;
+        // `Full`: no space for the value. `Bundled`: a transaction has claimed (reserved) the key. `Barred`: the shard's file is lost.
         let refused = match &message.body {
             Body::Accept { record, .. } if !members.may_vote_for(shard, [&record.op], rounds, files) => {
                 Some((record.ballot, Refusal::Full))

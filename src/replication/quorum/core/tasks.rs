@@ -31,11 +31,14 @@ impl Core {
         }
     }
 
+    /// Carries out a task, given its key's row. Votes and requests for votes are dropped if the epoch has changed since they arrived.
     fn run_with(&mut self, now: Now, task: Task, stored: &Stored) {
         match task {
             Task::Message { epoch, message, .. } if epoch != self.members.epoch() && message.body.is_of_epoch() => {}
             Task::Message { from, message, .. } => self.on_message(now, from, message, stored),
             Task::Start(address) => self.start(now, &address, Some(stored)),
+            // This node's own round has succeeded. `decisions` are the answers for its clients, which may leave only once the record is
+            // visible here: at once if the row is that new already, and otherwise after the commit.
             Task::Chosen { address, record, decisions } => {
                 self.members.hurry_for(&record, stored);
                 let ballot = record.ballot;
@@ -55,12 +58,14 @@ impl Core {
                 step(message.cost(), || self.on_bundle(now, from, address, message));
             }
             Task::Settle { bundle, ended, .. } => step(bundle.cost(), || self.on_settled(now, bundle, ended)),
+            // A local write (rule 9), not a Paxos `Accept`: it is journalled now, and proposed later.
             Task::Accept { address, op, id } => {
                 match self.requests.write_down(now, &address, op, id, stored, &mut self.rounds) {
                     Ok(sealed) => self.take(now, sealed),
                     Err(rejection) => self.decide(now, id, Decision::Reject(rejection), Ballot::ZERO),
                 }
             }
+            // A chosen record from outside a round, such as a row that was fetched from a peer.
             Task::Install(address, record) => {
                 if self.install(now, &address, record, stored) {
                     self.metrics.synced_rows.increment(1);
@@ -71,6 +76,7 @@ impl Core {
 
     /// Begins the key's next round. This node's acceptor answers from the same row, if that could be read.
     fn start(&mut self, now: Now, address: &Address, stored: Option<&Stored>) {
+        // The version of the key's pending local write, or zero if there is none.
         let own = self.requests.outbox().get(address).map(|own| own.upd).unwrap_or_default();
         if let Some((ballot, question)) = self.rounds.start(now, address, stored.unwrap_or(&Stored::default()), own) {
             self.ask(now, ballot, &question, stored);
@@ -127,6 +133,7 @@ impl Core {
     /// Handles a shard file that has become unusable (rule 13). This node keeps voting on all other shards. The shard is named only
     /// in the log, because any client may be sent the reason for a refusal.
     pub(super) fn on_file_failed(&mut self, shard: &ShardId, error: &store::Error) {
+        // Nothing new: this node is *fenced* (has stopped voting on all shards), or the file is known to be lost and the disk is sound.
         if self.members.fenced().is_some() || (self.rounds.acceptor().has_lost(shard) && !error.is_of_disk()) {
             return;
         }

@@ -1,10 +1,12 @@
 //! Deletes, in the background, the pages of large collections that were deleted, replaced or trimmed. So each of those writes costs
 //! only one row.
 //!
-//! A *generation* (`life` in the code) is one paged collection from its creation to its end. Its *anchor* is a row that names the key
-//! that owns it. A *sweep* deletes one anchor and its pages, and runs on the anchor's home. A generation that has left its key never
-//! comes back, so a sweep may stop anywhere and be repeated by any node. Pages are deleted from the leaves up and the anchor last, so
-//! the rest can always be found. A sweep only deletes, which works on a full disk too.
+//! A *generation* is one paged collection from its creation to its end. Its *anchor* is a row that names the key that owns it. The anchor
+//! is an *orphan* once that key no longer holds the generation. Trimming leaves a similar row, a *note*, for each subtree that it cuts off.
+//!
+//! A *sweep* deletes one anchor or note and its pages, and runs on that row's home. A generation that has left its key never comes back,
+//! so a sweep may stop anywhere and be repeated by any node. Pages are deleted from the leaves up and the anchor last, so the rest can
+//! always be found. A sweep only deletes, which works on a full disk too.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -104,6 +106,7 @@ async fn turn(handles: &Handles, shard: &ShardId) -> Result<SweepOutcome, Helper
         }
     };
     let copy = Arc::clone(&open);
+    // `has_others`: there are also orphans whose home is another node.
     let (orphans, has_others) = blocking(move || copy.orphans(ANCHORS_MAX, is_home)).await?;
     let scan_took = handles.clock.monotonic().saturating_sub(began);
     let throttle = (orphans.len() >= BACKLOG_MIN).then(|| handles.manager.throttles().begin(shard));
@@ -115,6 +118,7 @@ async fn turn(handles: &Handles, shard: &ShardId) -> Result<SweepOutcome, Helper
     // One failed sweep does not stop the others. Many failures mean that there is no quorum.
     let ended = stream::iter(orphans).map(sweep).buffer_unordered(AT_ONCE_MAX);
     let failures = ended.filter_map(|ended| std::future::ready(ended.err())).take(AT_ONCE_MAX);
+    // After a failure, or if only other nodes have work left, come back later. With a backlog, or if time ran out, come back at once.
     let again_after = match tokio::time::timeout(TIME_SLICE_MAX, failures.collect::<Vec<_>>()).await.as_deref() {
         Ok([error, ..]) => {
             tracing::debug!(%shard, %error, "the pages of deleted collections are deleted later");
@@ -162,6 +166,7 @@ struct Sweep<'a> {
 }
 
 impl Sweep<'_> {
+    /// Deletes the pages and then the anchor or note, whose value is given. Does nothing if a quorum read shows that the pages are in use.
     async fn run(mut self, value: Value) -> Result<(), SweepError> {
         let (anchor, version) = self.anchor.clone();
         match Generation::of_anchor(&anchor) {
@@ -187,8 +192,8 @@ impl Sweep<'_> {
         self.delete(vec![anchor]).await
     }
 
-    /// Deletes a page and all pages below it. If its generation is still live, only the page version `stamp` says which
-    /// pages those are.
+    /// Deletes a page and all pages below it. With a `stamp` (a page version), a page of another version is left alone: the generation is
+    /// still live, and has reused that page. `height_max` bounds the height of the children; `u8::MAX` at the top means no bound.
     fn pages(
         &mut self,
         life: Generation,
@@ -238,6 +243,7 @@ impl Sweep<'_> {
     async fn delete(&mut self, keys: Vec<Key>) -> Result<(), SweepError> {
         let (began, (anchor, version)) = (self.handles.clock.monotonic(), self.anchor.clone());
         let pages = keys.iter().filter(|key| **key != anchor).count();
+        // The owner's key is only read, which makes it part of the transaction.
         let owner = self.owner.clone().map(|owner| (owner, Change::Read));
         let then = keys.into_iter().map(|key| (key, Change::Del)).chain(owner).collect();
         let transaction =

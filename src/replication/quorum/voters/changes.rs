@@ -1,14 +1,16 @@
-//! Changes the set of voters (docs/protocol.md, *Epochs*) through a *joint epoch*, in which old and new voters decide together.
-//! Any node can start a change, and any voter can finish it.
+//! Changes the set of voters (docs/protocol.md, *Epochs*). It also founds a new cluster, and registers new members: each gets a *slot*,
+//! its number in the configuration. The configuration is the value of one Paxos key, the *register*.
 //!
-//! ```text
-//!   add, remove, replace ─► catch-up ────────► register: joint epoch ─► scan.rs, on every new voter ─► register: new epoch
-//!                           (order here)      └──────────────── any voter goes on from here ─────────────────┘
-//! ```
+//! Adding, removing or replacing a voter takes four steps. Any node can take the first two, and any voter can finish the change.
 //!
-//! Each write of the register is a compare-and-swap, so that two nodes that drive the same change, or different ones, do no
-//! harm. A node also does three things unasked: it registers if it is not a member, it finishes a change in progress, and it
-//! replaces a voter's disk that was lost.
+//! 1. `prepare`: the voters that gain shards copy them first. This only keeps the next steps short.
+//! 2. `begin` writes a *joint epoch*, in which every decision needs a majority of the old voters and one of the new voters.
+//! 3. Each new voter fetches what a majority of the old voters has (`scan.rs`), which includes all that was chosen before.
+//! 4. `finish` sees that enough of them have done so, and writes the next epoch, with the new voters alone.
+//!
+//! Each write of the register is a compare-and-swap, so two nodes that drive the same change, or different ones, do no harm.
+//! `serve` takes requests, also for recovery. Unasked, a node founds or joins the cluster if it is not a member, and otherwise runs the
+//! `MaintenanceTask` that is due. `say` reports a step in the status; its last argument is true for a failure.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -59,6 +61,7 @@ pub(in crate::replication::quorum) async fn serve(mut orders: mpsc::Receiver<Vot
     let mut look = tokio::time::interval(POLL_INTERVAL);
     look.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut due = Due::default();
+    // The task that runs steps 1 and 2 of a requested change. At most one runs, and at most one recovery.
     let mut begun: Option<tokio::task::JoinHandle<()>> = None;
     let mut recovering = JoinSet::<(oneshot::Sender<_>, _)>::new();
     let mut installed = handles.membership.subscribe();
@@ -151,6 +154,7 @@ impl Due {
                 now
             }
         };
+        // This voter's place in line. It acts once the task has been due for `time_limit`, plus a delay for each voter ahead of it.
         let rank =
             membership.voters().filter(|voter| voter.replica() < me && connected.contains(&voter.replica())).count();
         let time_limit = match task {
@@ -169,6 +173,7 @@ impl Due {
             MaintenanceTask::Replace(change) => {
                 write(handles, |now| now.begin(change).map_err(refused(change))).await.map(drop)
             }
+            // The configuration is written back as it is known here, which records the disks.
             MaintenanceTask::Bind => write(handles, |now| Ok(Some(now.clone()))).await.map(drop),
         };
         if let Err(error) = done {
@@ -255,7 +260,9 @@ async fn have_registered(handles: &Handles, membership: &Membership) {
 async fn refuse_twin(handles: &Handles, node: &NodeId, disk: StorageId) -> Result<(), ChangeError> {
     let membership = handles.membership.borrow().clone();
     let voters = known_voters(handles, &membership).into_iter().filter(|voter| voter != node);
+    // The configuration names that other disk for the node, or names none.
     let is_meant = |other| membership.newest_disk(node).is_none_or(|meant| meant == other);
+    // The other disk has precedence over the one that asks.
     let is_before = |other| other != disk && (is_meant(other) || other < disk);
     let asked = voters.map(async |voter| {
         let known = tokio::time::timeout(TWIN_TIMEOUT, PeerComparison::new(&voter, handles).disk_of(node)).await;

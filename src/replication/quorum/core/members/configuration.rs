@@ -2,6 +2,10 @@
 //!
 //! Votes count only between nodes of the same epoch. A batch of an older epoch is answered with the newer configuration.
 //! The votes in a batch of a later epoch wait until this node has installed that epoch too.
+//!
+//! The configuration is an ordinary row. When a newer one is committed here, the core calls `begin_install`, `meet_members`,
+//! `end_install` and `spread_configuration`, in that order. A *slot* is a member's number in the configuration, and `me` this node's.
+//! *Helpers* are the driver's background tasks.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -294,6 +298,7 @@ impl Members {
         };
         let (ballot, most) = (row.ballot, UNCONCERNED_BYTES_MAX.div_ceil(row.op.weight().max(1)));
         let Configuration { told, untold: (untold, begun_with), .. } = &mut self.configuration;
+        // Refill the queue once it is empty, if the configuration has changed since it was last filled.
         if untold.is_empty() && begun_with.replace(ballot) != Some(ballot) {
             untold.extend(self.connected.keys().cloned());
         }
@@ -304,6 +309,7 @@ impl Members {
         }
     }
 
+    /// Sends the configuration's row as a chosen record, unless the node was sent the same one a moment ago.
     pub(super) fn send_configuration(&mut self, now: Now, node: &NodeId) {
         let Some(StoredRow { op, upd, ballot }) = self.configuration.row.clone() else { return };
         if !self.configuration.is_time(now.monotonic, node, ballot) {
@@ -329,8 +335,8 @@ mod tests {
     use crate::store::update::Op;
     use crate::types::Value;
 
-    /// A node with a full disk could not install a new configuration. It and its peer then exchanged their epochs as fast
-    /// as the network allowed.
+    /// Regression: a node with a full disk could not install a new configuration. It and its peer then exchanged their epochs as fast as
+    /// the network allowed.
     #[test]
     fn the_same_configuration_is_not_resent_at_once() {
         let mut configuration = Configuration::new(Membership::unknown(), None);

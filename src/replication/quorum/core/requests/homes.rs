@@ -89,8 +89,8 @@ impl Requests {
         self.contended.mark(now.monotonic, address);
     }
 
-    /// Another reachable replica to forward this key's update to, if the key is contended or if this node's ballots are
-    /// refused as too far ahead.
+    /// The slot (member number) of another reachable replica to forward this key's update to, if the key is contended or if this node's
+    /// ballots are refused as too far ahead. With `stays_if_contended`, only the second reason counts.
     pub(super) fn better_home(
         &self,
         now: Now,
@@ -201,7 +201,8 @@ impl Requests {
     }
 }
 
-/// Tells another replica what became of an update that it had forwarded here.
+/// Tells another replica what became of an update that it had forwarded here. `ballot` is that of the record on which the decision
+/// depends, or zero if there is none.
 pub(super) fn answer_peer(
     now: Now,
     to: usize,
@@ -223,7 +224,7 @@ mod tests {
     use super::*;
     use crate::types::{Key, ShardId};
 
-    /// A key that all nodes write at all times was fought over every second.
+    /// Regression: a key that all nodes wrote all the time caused new collisions every second.
     #[test]
     fn a_key_contended_again_and_again_counts_as_such_for_longer_and_longer() {
         let address = Address { shard: ShardId::parse("", "a").unwrap(), key: Key::parse("k").unwrap() };
@@ -243,7 +244,7 @@ mod tests {
         assert!(!contended.is_marked(now + seconds(1), &address), "long ago is forgotten");
     }
 
-    /// A forwarded increment that came twice counted twice.
+    /// Regression: a forwarded increment that arrived twice was counted twice.
     #[test]
     fn a_duplicate_of_a_forwarded_update_is_detected() {
         let mut forwarded = Forwarded::default();
