@@ -98,6 +98,7 @@ fn beside_flat<C: Collection>(change: impl Fn(&C, bool, &[&[u8]], &mut StdRng) -
             let (adds, chance) = (random.random_bool(if round < 200 { 0.9 } else { 0.25 }), random.random());
             [flat, paged] = [flat, paged].map(|one| change(&one, adds, &names, &mut StdRng::seed_from_u64(chance)));
             assert_eq!(paged.len(), flat.len(), "seed {seed}, round {round}");
+            // Store the result: build a tree if there is none yet, and otherwise write only the head or flush it, at random.
             paged = match paged.form() {
                 _ if flat.is_empty() => C::default(),
                 Form::Flat(_) => {
@@ -125,6 +126,7 @@ fn beside_flat<C: Collection>(change: impl Fn(&C, bool, &[&[u8]], &mut StdRng) -
                 height = height.max(paged_of(&paged).tree.top.height);
             }
         }
+        // No page was ever missing, and the tree grew deep enough to have inner nodes.
         assert_eq!((shelf.missed.get(), height > 2), (0, true), "seed {seed}");
     }
 }

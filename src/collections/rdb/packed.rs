@@ -57,6 +57,7 @@ impl Unpacked {
 
     /// Ends the string that was just appended, and checks the limits.
     fn end_item(&mut self) -> Result<(), Unreadable> {
+        // A sorted set's items alternate between member and score. A score is stored in eight bytes, however long its text is.
         let (items, start) = (self.bounds.len(), self.bounds.last().map_or(0, |start| *start as usize));
         let is_score = self.kind == ValueType::SortedSet && items.is_multiple_of(2);
         self.stored_bytes += if is_score { size_of::<f64>() } else { self.bytes.len() - start + CELL_OVERHEAD_BYTES };
@@ -66,6 +67,9 @@ impl Unpacked {
         Ok(())
     }
 
+    /// Appends the items of a listpack, integers as decimal text. The tags are: below 0x80 a 7-bit integer; from 0x80 a string with a
+    /// 6-bit length; from 0xc0 a 13-bit integer; from 0xe0 a string with a 12-bit length; 0xf0 one with a 32-bit length; and 0xf1 to 0xf4
+    /// an integer of 2, 3, 4 or 8 bytes. `below` joins a tag with the next byte into 16 bits.
     pub(super) fn listpack(&mut self, packed: &[u8]) -> Result<(), Unreadable> {
         let mut input = entries_of(packed, 2)?;
         loop {
@@ -107,6 +111,8 @@ impl Unpacked {
         })
     }
 
+    /// Appends the items of a ziplist. Each is the previous item's length, a tag and the data. A tag below 0xc0 begins a string. The
+    /// others give an integer's width, or hold a number from 0 to 12 themselves.
     pub(super) fn ziplist(&mut self, packed: &[u8]) -> Result<(), Unreadable> {
         let mut input = entries_of(packed, 6)?;
         loop {
@@ -132,6 +138,7 @@ impl Unpacked {
         }
     }
 
+    /// Appends the integers of an intset: their width and their count, in four bytes each, and then the integers.
     pub(super) fn intset(&mut self, packed: &[u8]) -> Result<(), Unreadable> {
         let mut input = RdbInput(packed);
         let [width @ (2 | 4 | 8), 0, 0, 0] = input.array()? else { return Err(Unreadable::Malformed) };

@@ -5,6 +5,9 @@
 //!   listpack   entries │ deleted entries │ n │ n fields │ 0 │ the entries
 //!   entry      flags │ id, as two differences to the listpack's │ n values, or m │ m fields and values │ how many items that was
 //! ```
+//!
+//! A listpack begins with the counts of its live and deleted entries, and the `n` field names of its first entry. An entry with the same
+//! fields stores only its `n` values; any other stores its `m` fields with their values. `form` is the RDB type byte.
 
 use std::collections::BTreeMap;
 
@@ -107,7 +110,8 @@ fn write_group(stream: &Stream, group: &ConsumerGroup, out: &mut Vec<u8>) {
     }
 }
 
-/// Reads a stream of one of the three forms. The result is checked.
+/// Reads a stream of one of the three forms, and validates it. The entries are finished first, because the oldest form lacks a group's
+/// count of entries read, which is then derived from them.
 pub(super) fn read(form: u8, input: &mut RdbInput<'_>, bytes_max: usize) -> Result<Bytes, Unreadable> {
     let none = Stream::default();
     let mut reader = StreamReader { form, input, edit: none.edit(), bytes_max };
@@ -169,6 +173,7 @@ impl StreamReader<'_, '_> {
         Ok(())
     }
 
+    /// Adds the entries among one listpack's items, in the layout at the top of this file. Their ids are relative to `first`.
     fn listpack(&mut self, first: StreamId, mut items: &[&[u8]]) -> Result<(), Unreadable> {
         let [_, _, count] = integers(&mut items)?;
         let fields = take(&mut items, count)?;
@@ -204,6 +209,8 @@ impl StreamReader<'_, '_> {
         Ok(())
     }
 
+    /// Reads a consumer group. All its pending entries come first, and then each consumer with the ids that it owns. Every pending entry
+    /// must have exactly one owner.
     fn group(&mut self, entries: &Stream) -> Result<(), Unreadable> {
         let (group, last_delivered_id) = (self.name()?, self.id()?);
         let entries_read = match self.form {

@@ -13,6 +13,9 @@
 //! A frame counts as a change if its version is above the key's previous visible version. The channel knows that version
 //! for every key that it has an event for. For other keys the caller supplies it ([`Previous`]). If it is unknown, the
 //! channel's history is incomplete, and its watchers start over with a snapshot.
+//!
+//! In the diagram, 17, 19 and 20 are event numbers, which count across all shards. A *key watch* has no position: it only notifies of
+//! changes to one key. Methods return the notifiers, so that the caller does the waking.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::time::Duration;
@@ -288,6 +291,7 @@ impl<B: Clone> Ring<B> {
         let Some(channel) = self.channels.get_mut(shard) else { return Vec::new() };
         self.last += 1;
         let number = self.last;
+        // A version is a timestamp, so this tells whether the value had expired by the time of its deletion.
         let has_expired = *op == Op::Del && expired.is_some_and(|expired| expired.is_past(upd.nanos()));
         let event = Event { number, key: key.clone(), op: op.clone(), upd, has_expired };
         let expires = op.value().and_then(Value::expires);
@@ -295,6 +299,7 @@ impl<B: Clone> Ring<B> {
         self.bytes += event.cost();
         channel.events.push_back(event);
         self.order.push_back(shard.clone());
+        // Notify the key watches, and the watchers that had read everything. The others will reach this event as they read on.
         let mut notifiers: Vec<_> = self.key_watches.of_key(shard, key).collect();
         for id in channel.index.of(key.as_str()) {
             if let Some(watcher) = self.watchers.get_mut(&id)
@@ -509,12 +514,14 @@ impl<B: Clone> Ring<B> {
         let Some(next) = watcher.next else {
             return Ok(Taken { events: Vec::new(), upto: self.last, more: false });
         };
+        // The watcher's next event has been evicted.
         if next <= channel.floor {
             return Err(Cut::Overrun);
         }
         let start = channel.events.partition_point(|event| event.number < next);
         let (mut events, mut bytes, mut upto) = (Vec::new(), 0, next - 1);
         let mut rest = channel.events.range(start..).peekable();
+        // Read on from there, but not into withheld events. `upto` advances over events of other prefixes too.
         let last = self.held_after.get(&watcher.shard).copied().unwrap_or(self.last);
         let given_out = std::iter::from_fn(|| rest.next_if(|event| event.number <= last));
         for event in given_out.take(SCAN_EVENTS_MAX) {

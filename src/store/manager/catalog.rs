@@ -126,6 +126,7 @@ impl Store {
         // Whether the file alone holds all of the shard. Only then may its statistics be cached.
         let is_all_filed = || self.resident(id).is_none_or(|shard| !shard.has_pending() && shard.poisoned().is_ok());
         let (was_open, was_all_filed) = (self.context.open.has(id), is_all_filed());
+        // Cached statistics are valid if the file is closed, holds everything, and has no value that may have expired since.
         if let Some(kept) =
             summaries.figures(id).filter(|_| !was_open && was_all_filed && !self.context.may_hold_expired(id))
         {
@@ -137,6 +138,7 @@ impl Store {
             return Ok(None);
         }
         let shard = self.open(id)?;
+        // Take the cache entry before counting: a write in the meantime detaches it, so a stale result is never kept.
         let slot = summaries.slot_for_figures(id);
         let figures = ShardFigures { stats: shard.stats()?, scrubbed: shard.scrubbed()? };
         if was_all_filed && is_all_filed() {

@@ -282,6 +282,7 @@ impl Overlay {
         has_taken
     }
 
+    /// Puts a frame into its key's slot, and ends a local write that it supersedes. Returns false if the slot has something as new.
     fn insert_one(&self, slots: &mut Slots, frame: &Frame) -> bool {
         let pending = |above| PendingFrame {
             op: frame.op.clone(),
@@ -304,6 +305,7 @@ impl Overlay {
             }
             self.backlog.bytes.fetch_sub(weight(&frame.key, &slot.pending.op), Ordering::Relaxed);
             slot.pending = Arc::new(pending(slot.pending.is_above_file()));
+            // The batch in flight writes only the old frame, so the new one queues for a later batch.
             if slot.in_flight {
                 slot.in_flight = false;
                 slot.since = number;
@@ -504,6 +506,7 @@ impl Overlay {
             slots.moment.generation = self.cache.new_generation();
         }
         drop(slots);
+        // Update the cache before the frames leave the overlay, so that no read finds an older row in between.
         for (key, pending) in batch.frames.iter().filter(|_| is_same_file) {
             if pending.is_above_file() {
                 self.cache.insert(batch.generation, key, Some(pending.to_stored()));

@@ -8,6 +8,9 @@
 //! The copy is made on this node's disk first, at the disk's pace, so that a slow reader holds no transaction open and
 //! does not make the log grow. The file is unlinked before it is read, so its space is freed whatever happens to the
 //! reader. A file left by a crashed process is removed at the next start.
+//!
+//! The steps: open a read transaction on the shard's file, and note the committed changes (*frames*) that are only in memory at that
+//! moment. Copy the file's pages, write those frames into the copy, and convert it to a database without a write-ahead log.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};

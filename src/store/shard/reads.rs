@@ -127,7 +127,8 @@ impl Shard {
         })
     }
 
-    /// The row of `key`. If it is not in memory, `read` must get it from the file, as of the given moment or later.
+    /// The row of `key`: the newer of its frame in the overlay and its row in the file, which is taken from the row cache if possible.
+    /// Otherwise `read` must get it from the file, as of the given moment or later, and the result is cached.
     pub(super) fn row_by(
         &self,
         visibility: Visibility,

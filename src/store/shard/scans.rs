@@ -138,6 +138,8 @@ impl Shard {
         self.noticed(reader.run(|conn| read(&Snapshot::open(conn, self.path(), time, excerpt)?)))
     }
 
+    /// Passes the rows of `range` to `emit` in key order. At most `frames_max` frames of the overlay are copied for that. If it has more,
+    /// the scan stops at the last one's key, and returns that as `End::Excerpt`.
     pub(in crate::store) fn scan(
         &self,
         range: &KeyRange,
@@ -161,6 +163,7 @@ impl Shard {
             return self
                 .snapshot(Visibility::Protocol, range, frames_max, mark, |snapshot| snapshot.scan(range, want, emit));
         }
+        // An inconsistent copy may hold part of a transaction. Read the flag at the moment of the snapshot, and try again if it was set.
         let was_inconsistent = Cell::new(false);
         let mut mark = || {
             was_inconsistent.set(self.state.inconsistent.is_set());

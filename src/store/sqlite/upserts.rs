@@ -1,4 +1,8 @@
 //! The SQL that writes committed changes (*frames*) into the tables of a shard file, which `schema.rs` describes.
+//!
+//! A key has a row in `kv` if it has a value, or in `tombstone` if it was deleted. Both hold its version, `upd`. Side tables hold its
+//! expiry, its type if it is a collection, and its ballot if that is above its version. The *digest* is the checksum of keys and versions
+//! that peers compare.
 
 use std::sync::Arc;
 
@@ -81,6 +85,7 @@ pub(crate) fn apply_one(
         _ if same => {}
         Op::Put(value) => {
             let (value, upd) = (value.as_bytes(), pending.upd.0);
+            // Overwrite by rowid (`place`) if it is known, which saves a lookup in the index.
             let is_there = match place {
                 Some(place) => conn.prepare_cached(UPDATE)?.execute((place, value, upd, key.as_str()))? > 0,
                 None => false,
@@ -104,6 +109,7 @@ pub(crate) fn apply_one(
     if !same {
         set_attributes(conn, key, Some(&pending.to_stored()), stored.as_ref())?;
     }
+    // The ballot has a row only while it is above the version.
     if pending.ballot > pending.upd {
         conn.prepare_cached(RAISE)?.execute((key.as_str(), pending.ballot.0))?;
     } else if stored.is_none_or(|row| row.ballot > row.upd) {
@@ -127,6 +133,7 @@ pub(crate) fn set_attributes(
     set_expiry(conn, key, to, from)
 }
 
+/// Writes or removes the key's row in the table of types. Only collections have one.
 fn set_type(conn: &Connection, key: &Key, to: Option<&StoredRow>, from: Option<&StoredRow>) -> rusqlite::Result<()> {
     let typed = |row: &StoredRow| {
         row.op.value().filter(|value| value.is_collection()).map(|value| (row.upd, value.value_type()))
@@ -145,6 +152,7 @@ fn set_type(conn: &Connection, key: &Key, to: Option<&StoredRow>, from: Option<&
     }
 }
 
+/// Writes or removes the key's row in the table of expiry times.
 fn set_expiry(conn: &Connection, key: &Key, to: Option<&StoredRow>, from: Option<&StoredRow>) -> rusqlite::Result<()> {
     let expires = |row: &StoredRow| row.op.value().and_then(Value::expires);
     match to.and_then(|row| Some((row.upd, expires(row)?))) {

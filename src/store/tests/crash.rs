@@ -51,6 +51,7 @@ impl Run {
 
     /// Syncs, after another program has done one of the things that work on an open file.
     fn sync(&self) {
+        // `DEEDS` lists what another program may do to the file, and `visit` does one of those things.
         let deed = DEEDS[usize::try_from(self.last).unwrap() / 2 % (DEEDS.len() - 1)];
         visit(&self.manager.shard_path(&a()), deed);
         self.manager.sync_all().unwrap();
@@ -120,6 +121,7 @@ fn images(before: &Image, after: &Image, rng: &mut StdRng) -> Vec<Image> {
 
 /// Opens an image, and asserts that it is undamaged, shows the state after one of the commits `synced..=last`, and takes new writes.
 fn check(image: &Image, synced: i64, last: i64) {
+    // Write the image to a new directory. Its checksum decides whether another program opens it first, and what that does.
     let dir = left_with(image);
     let chance = image.values().fold(0, |sum, bytes| crc32c::crc32c_append(sum, bytes)) as usize;
     if let Some(deed) = DEEDS.get(chance % (2 * DEEDS.len())) {

@@ -1,4 +1,7 @@
 //! Tests of the store against a simple reference model, however the rows are split between memory and the file.
+//!
+//! The model is a map from keys to rows. Random steps commit frames (changes of one key), write them to the file, and close or reopen the
+//! store; all reads must then match the map. The tests at the end cover single cases: paging, repeated votes, and the GC floor.
 
 use proptest::prelude::*;
 
@@ -300,8 +303,8 @@ fn pages_are_bounded_in_bytes() {
     assert_eq!((sized(1).items.len(), sized(1).next), (1, Some(key("a"))));
 }
 
-/// The file's snapshot is opened after the overlay's excerpt was copied. A batch both taken and committed in between
-/// may hold later frames without earlier ones that still wait, so it is looked at again.
+/// A snapshot first copies the frames in memory (the excerpt), and then opens the file. A batch that reaches the file in between may hold
+/// later frames without earlier ones, so the snapshot has to start over.
 #[test]
 fn a_snapshot_newer_than_its_excerpt_is_opened_again() {
     let (_dir, manager, shard) = opened();

@@ -22,6 +22,7 @@ pub(super) const VALKEY_VERSION_MIN: u16 = 80;
 
 type Unpack = fn(&mut Unpacked, &[u8]) -> Result<(), Unreadable>;
 
+/// Reads one object from `input`, and passes each part to `sink`. `omission` is what it found that a node cannot store.
 pub(super) struct ObjectReader<'a, R> {
     pub(super) input: &'a mut FileInput<R>,
     pub(super) sink: &'a mut dyn FnMut(ValuePart) -> ControlFlow<()>,
@@ -74,6 +75,7 @@ impl<R: Read> ObjectReader<'_, R> {
         (0..self.input.number()?).try_for_each(|_| read(self))
     }
 
+    /// Reads one string as one part.
     fn plain(&mut self, part: fn(Vec<u8>) -> ValuePart) -> Result<(), DecodeError> {
         let string = self.input.string()?;
         self.emit(part(string))
@@ -107,6 +109,7 @@ impl<R: Read> ObjectReader<'_, R> {
         Ok(items)
     }
 
+    /// Reads a string of packed items, each of which is one part.
     fn packed(&mut self, unpack: Unpack, part: fn(Vec<u8>) -> ValuePart) -> Result<(), DecodeError> {
         self.unpack(unpack)?.iter().try_for_each(|item| self.emit(part(item.to_vec())))
     }
@@ -160,6 +163,7 @@ impl<R: Read> ObjectReader<'_, R> {
         self.input.skip_module_values()
     }
 
+    /// Skips a value of Redis' array type, which a node cannot store.
     fn array(&mut self) -> Result<(), DecodeError> {
         self.omit(Omission::Type("array".to_owned()));
         let count = self.input.number()?;

@@ -38,6 +38,8 @@ struct Delivered {
     owner: Option<u32>,
 }
 
+/// Reads a stream in its stored order: the nodes of entries, the length and last id, the counters, the groups, and the producers. What is
+/// read within `unkept` is left out of the dump that is kept of the object.
 pub(super) fn read<R: Read>(reader: &mut ObjectReader<'_, R>, form: u8) -> Result<(), DecodeError> {
     for _ in 0..reader.input.number()? {
         let base = raw_id(reader.input.string()?.try_into().map_err(|_| DecodeError::Malformed)?);
@@ -82,6 +84,7 @@ fn entries<'a, R: Read>(
     let shared = (0..shared).map(|_| next()).collect::<Result<Vec<_>, _>>()?;
     next()?;
     for _ in 0..live.saturating_add(deleted) {
+        // An entry has its own fields and values, or only values for the shared fields. Deleted entries are still stored.
         let (flags, millis, sequence): (i64, _, _) = (parsed(next()?)?, parsed(next()?)?, parsed(next()?)?);
         let mut fields = Vec::new();
         if flags & SAME_FIELDS == 0 {
@@ -103,6 +106,8 @@ fn entries<'a, R: Read>(
     Ok(())
 }
 
+/// Reads a consumer group: its name and position, its pending entries sorted by id, and its consumers, each with the ids that it owns.
+/// The pending entries are emitted last, once their owners are known.
 fn group<R: Read>(reader: &mut ObjectReader<'_, R>, form: u8) -> Result<(), DecodeError> {
     let (name, last_id) = (reader.input.string()?, id(reader.input)?);
     let entries_read = if form >= STREAM_COUNTED { reader.input.number()? } else { u64::MAX };
@@ -136,6 +141,7 @@ fn group<R: Read>(reader: &mut ObjectReader<'_, R>, form: u8) -> Result<(), Deco
         owners.extend((count > 0 && owners.len() < PENDING_MAX).then(|| name.clone()));
         reader.emit(ValuePart::Consumer(name))?;
     }
+    // Skip the ids of the pending entries that have no consumer.
     if form >= STREAM_UNOWNED {
         reader.input.unkept(|input| (0..input.number()?).try_for_each(|_| input.array::<16>().map(drop)))?;
     }

@@ -194,6 +194,7 @@ impl Writer {
         let mut changes = Vec::with_capacity(frames.len());
         for &frame in frames {
             let PlacedFrame { key, place, .. } = frame;
+            // The key's current row: from the cache, else by its rowid (`place`), else by its key.
             let stored = filed(key).or_read(|| {
                 let placed = place.map_or(Ok(None), |place| queries::point_at(&tx, key, place))?;
                 if placed.is_some() { Ok(placed) } else { queries::point(&tx, key) }
@@ -268,6 +269,7 @@ impl Writer {
         Ok(dropped)
     }
 
+    /// The transaction of `raise_floor`. Returns the digest of the rows that no longer count, and the tombstones dropped so far.
     fn try_raise_floor(&mut self, floor: Ballot, forgotten: &[Key]) -> rusqlite::Result<(Digest, Dropped)> {
         let tx = self.conn.transaction_with_behavior(TransactionBehavior::Immediate)?;
         let mut gone = Digest::new(self.gc_floor);
@@ -342,6 +344,7 @@ impl Writer {
         Ok(true)
     }
 
+    /// The transaction of a repair. Returns its change to the digest, or `None` if the row has changed or may not be replaced.
     fn try_repair(&mut self, RowRepair { key, floor, seen, to }: &RowRepair) -> rusqlite::Result<Option<Sum>> {
         let tx = self.conn.transaction_with_behavior(TransactionBehavior::Immediate)?;
         let stored = queries::point(&tx, key)?;
@@ -531,8 +534,11 @@ pub struct RowRepair {
 /// or if a newer row is simply still on its way here.
 pub(crate) fn is_repairable(stored: Option<&StoredRow>, to: Option<&StoredRow>, floor: Ballot) -> bool {
     match (stored, to) {
+        // The others have no row. That means "deleted" only up to the floor.
         (Some(row), None) => row.ballot <= floor,
+        // The same version with other contents, or a newer one that the stored ballot would keep ordinary replication from applying.
         (Some(row), Some(to)) => to.upd == row.upd || (to.upd > row.upd && to.ballot <= row.ballot),
+        // A missing row above the floor arrives by ordinary replication.
         (None, Some(to)) => to.ballot <= floor || to.upd <= floor,
         (None, None) => false,
     }
