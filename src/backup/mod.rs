@@ -1,4 +1,5 @@
-//! Backups in a *repository*: a directory, or a prefix in a bucket. `format.rs` describes its layout and defines the terms.
+//! Backups in a *repository*: a directory, or a prefix in a bucket. A backup is a *manifest* that lists *chunks* of rows. Between scheduled
+//! backups, all changes are logged too, so a restore can go to any moment. `format.rs` describes the layout.
 //!
 //! ```text
 //!   scheduler (on the lease holder) ──┐                                    ┌─► scheduler/fill: a new cluster
@@ -7,6 +8,10 @@
 //!                                                  ▼
 //!                                          objects: bucket, directory
 //! ```
+//!
+//! `run` makes one backup, for the scheduler on the one node that holds the backup lease, or for the command. `repository` reads and writes
+//! objects, `seal` wraps each so that damage is detected, and `objects` talks to the store. `staging` assembles the rows to restore in a
+//! temporary file. From there the command writes them, or a new cluster restores itself (a *fill*). `retention` deletes expired objects.
 //!
 //! The plain directory of SQLite files that `outrigger backup DIR` writes is a different format, implemented in `cli/`.
 

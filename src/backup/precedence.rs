@@ -31,6 +31,7 @@ pub(super) struct Precedence {
 }
 
 impl OfferedState<'_> {
+    /// The org or shard that the backup is limited to. `None` for all shards.
     fn only(&self) -> Option<&str> {
         self.manifest.only.as_deref()
     }
@@ -39,7 +40,8 @@ impl OfferedState<'_> {
         self.manifest.disks.iter().any(|disk| disks.contains(disk))
     }
 
-    /// Whether this state's cluster restored itself from `other`'s cluster, and that cluster has written nothing since.
+    /// Whether this state's cluster restored itself from `other`'s cluster, and that cluster has written nothing since: no change after
+    /// this history began, and no backup after the one noted for it. `follows` has the disks of the clusters that were restored from.
     fn succeeds(&self, other: &Self) -> bool {
         let noted = self.manifest.ancestors.iter().find(|ancestor| ancestor.history == other.name.history);
         other.has_disk_among(&self.manifest.follows)
@@ -55,7 +57,8 @@ pub(super) fn decide(
     wanted: Option<&str>,
     has_moment: bool,
 ) -> Result<Precedence, Vec<usize>> {
-    // A manual backup is older than any backup that has seen it, whatever its date.
+    // The sort key by age. A manual backup is older than any backup that has seen it, whatever its date. `misdated` lists the backups
+    // that already existed when a backup began, although their dates are later.
     let date = |offer: &OfferedState<'_>| {
         let witnesses = offers.iter().filter(|other| other.manifest.misdated.contains(&offer.name.run));
         let seen = witnesses.map(|other| other.reach - 1).filter(|_| !offer.manifest.is_scheduled() && !has_moment);
@@ -72,12 +75,15 @@ pub(super) fn decide(
         let has_all = |other: &&OfferedState<'_>| covers(other.only(), offer.only()) || covers(other.only(), wanted);
         offers.iter().filter(has_all).any(|other| is_newer(other, offer))
     };
+    // Keep the offers that have wanted shards, unless a newer offer has all of those.
     let mut left: Vec<_> = offers.iter().enumerate().collect();
     left.retain(|(_, offer)| is_relevant(offer) && !is_superseded(offer));
-    // Of two overlapping offers, the narrower one remains only if it is newer.
+    // Narrowest first, so that it takes precedence: of two overlapping offers, the narrower one is still here only if it is newer.
     left.sort_by_key(|(_, offer)| std::cmp::Reverse(offer.only().map(str::len)));
     let Some((widest_place, widest)) = left.last().copied() else { return Ok(Precedence::default()) };
     let mut precedence = Precedence::default();
+    // Take the widest offer and those related to it. An unrelated one is ignored if it has only a part of what is wanted, while the
+    // widest has all. Otherwise the choice is ambiguous.
     for (place, offer) in left.iter().copied() {
         if place == widest_place || is_newer(offer, widest) || is_newer(widest, offer) {
             precedence.taken.push(place);
@@ -93,6 +99,7 @@ pub(super) fn decide(
 /// The indexes of one history's backups that a restore to `at` may start from. There are several if a clock was set back.
 pub(super) fn starts(names: &[BackupName], at: Option<i64>) -> Vec<usize> {
     let Some(at) = at else { return Vec::from_iter(names.len().checked_sub(1)) };
+    // A backup that had ended by `at`, unless the next one ended between it and `at`.
     let is_start = |(place, name): &(usize, &BackupName)| {
         name.ended <= at && names.get(place + 1).is_none_or(|next| !(name.ended..=at).contains(&next.ended))
     };

@@ -1,5 +1,5 @@
 //! Making one backup (a *run*): each shard's rows are packed into chunks and uploaded, and then the manifest that lists them is written.
-//! Unchanged chunks are reused from the *parent*, the previous backup of the same cluster.
+//! Unchanged chunks are reused from the *parent*, the previous backup in the cluster's *history* (its series of backups).
 
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -57,11 +57,15 @@ impl BackupRun {
             None => maker.locate(&repository, false, now).await?,
         };
         let mut manifest = BackupManifest { is_blank: true, began: Some(now), ..maker.manifest };
+        // The last backup of each history in the repository. Earlier clusters whose histories are gone are dropped from `ancestors`.
         let heads: Vec<_> = histories(&repository.backups().await?).filter_map(<[_]>::last).copied().collect();
         let head_of = |history| heads.iter().find(|head| head.history == history).copied();
         manifest.ancestors.retain(|ancestor| head_of(ancestor.history).is_some());
+        // Note the backups that are dated in the future, so that a restore knows that they are older than this one.
         manifest.misdated =
             heads.iter().filter(|head| head.ended.max(head.history.millis()) > now).map(|head| head.run).collect();
+        // Find the parent, and which of its chunks are intact and can be reused. A history is blank while it has never had a key. If
+        // the last manifest is unreadable, assume that it had some.
         let latest = head_of(history);
         let (mut parent, mut before) = (None, Vec::new());
         if let Some(name) = latest {
@@ -129,6 +133,7 @@ impl BackupRun {
         self.before.get(shard).filter(|saved| saved.sum == Some(sum))
     }
 
+    /// How many shards the parent backup has. 0 if there is no parent.
     pub(super) fn parent_shards(&self) -> usize {
         self.before.len()
     }

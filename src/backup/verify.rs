@@ -40,6 +40,7 @@ impl Repository {
         of: BackupManifest,
         is_thorough: bool,
     ) -> Result<Vec<SavedShard>, BackupError> {
+        // First check by listing: each chunk must exist, have the recorded size, and not be in cold storage.
         let sizes: HashMap<ChunkName, u64> = of.chunks().map(|chunk| (chunk.name, chunk.bytes)).collect();
         let (mut list, mut sound) = (self.objects.list(ChunkName::folder(history)), HashSet::new());
         while let Some(page) = list.page().await? {
@@ -53,7 +54,8 @@ impl Repository {
                 "chunks of the backup before are missing, archived or of another size; they are uploaded anew"
             );
         }
-        // Sample only listed chunks: some stores answer a request for a missing object as if the credentials were wrong.
+        // Then read a sample back, and all the rest if one is damaged or `is_thorough` is set. Sample only listed chunks: some stores
+        // answer a request for a missing object as if the credentials were wrong.
         let mut sample: Vec<_> = of.chunks().filter(|chunk| sound.contains(&chunk.name)).cloned().collect();
         sample.shuffle(&mut rand::rng());
         let rest = sample.split_off(sample.len().min(SAMPLE_CHUNKS_MAX));
@@ -61,6 +63,7 @@ impl Repository {
         if is_thorough || !unsound.is_empty() {
             unsound.extend(self.unsound_among(history, rest).await?);
         }
+        // A shard that loses a chunk also loses its checksum, so that the next backup reads it again instead of carrying it over.
         let mut shards = of.shards;
         for saved in &mut shards {
             let count = saved.chunks.len();
@@ -90,7 +93,8 @@ impl Repository {
         Ok(found.into_iter().flatten().collect())
     }
 
-    /// Reads and checks the backup `name` and its changes, which were written up to `end`. `objects` counts them.
+    /// Reads and checks the backup `name` and the segments of changes after it. All segments before the number `end` must exist. `objects`
+    /// counts the objects read.
     pub(super) async fn verify(
         &self,
         name: BackupName,
@@ -98,6 +102,7 @@ impl Repository {
         objects: &AtomicU64,
     ) -> Result<(), BackupError> {
         let point = self.point(name, None).await?;
+        // A segment is missing if there is a hole among them, or if they stop before `end`.
         let found_end = point.segments.last().map(|last| last.place.next()).or(point.manifest.changes);
         if let Some(missing) = point.hole.or(found_end.filter(|found| *found < end)) {
             return Err(self.missing_segment(name.history, missing));

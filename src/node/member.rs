@@ -127,8 +127,10 @@ impl Member {
                 first.with_replication_factor(config.cluster.replication_factor)?
             }
         };
+        // Open the journal and the store (`manager`), and read the stored membership.
         free_space_to_start(&*disk, data_dir);
         let (journal, recovered) = open_journal(start, config, &disk, segment_bytes).await?;
+        // A file in the data directory names its owner. This fails if that is another node. A missing file is written below.
         let is_marked = is_marked(&*disk, data_dir, node)?;
         let manager = Store::without_evictor(store_config(config, &disk, open_shards_max), clock.clone(), memory)?;
         let installed = Installed::read(&manager, &recovered, first).await?;
@@ -142,6 +144,7 @@ impl Member {
         let ceiling = recovered.restored.ceiling;
         let run = rand::random();
         let handshake = Arc::new(NodeHandshake::new(local, journal.header(), ceiling, run, clock.clone()));
+        // Open the transport. Its inbox delivers connection events, calls from peers, and gossip.
         let is_reached_within = matches!(network, Network::Memory(_));
         let (transport, inbox) = connect(config, &memory, network, &handshake)?;
         manager.feed().set_storage_id(handshake.figures().storage_id);
@@ -159,6 +162,7 @@ impl Member {
             let (to_driver, others) = mpsc::channel(INBOX_CALLS_MAX);
             (std::mem::replace(&mut calls, others), to_driver)
         });
+        // Start the driver.
         let since_ms = u64::try_from(clock.now().wall / 1_000_000).unwrap_or(0);
         let foundations = Foundations {
             clock,
@@ -173,6 +177,7 @@ impl Member {
         };
         let replicator = QuorumReplicator::start(driver_config(config), foundations).await?;
 
+        // Collect the parts that the status is built from, and start gossip.
         let advertise = if is_reached_within || config.is_alone() {
             transport.local_addr()
         } else {
@@ -201,6 +206,7 @@ impl Member {
             *view.gossip.write() = Some(gossip);
         }
 
+        // Create the service for clients, and start the background tasks.
         let service =
             Service::new(service_config(config, &memory), view.manager.clone(), view.clone(), Some(view.clone()));
         let mut housekeeping = JoinSet::new();
@@ -396,7 +402,8 @@ async fn open_journal(
     };
     let open = move || {
         let (mut journal, recovered) = Journal::open(journal, rand::random())?;
-        // Otherwise, nodes whose directories vanish together would mistake their empty disks for those of a new cluster.
+        // A restart within this process that finds a new journal has lost its directory. Record that in the header. Otherwise, nodes
+        // whose directories vanish together would mistake their empty disks for those of a new cluster.
         if start == Start::Over && journal.header().boot() <= 1 && journal.header().displaced().is_none() {
             journal.header_mut().displace("its data directory was deleted or moved away while it ran")?;
         }
@@ -523,6 +530,7 @@ async fn follow_voters(node: NodeId, gossip: Arc<Gossip>, service: Arc<Service>,
 fn show_votes(view: &NodeView) {
     let (membership, role) = (view.handshake.membership(), view.me(&view.replicator.status()).role);
     metrics::gauge!(telemetry::EPOCH).set(membership.epoch() as f64);
+    // Joint: a change of voters is under way, and both the old and the new ones must agree.
     metrics::gauge!(telemetry::JOINT).set(f64::from(u8::from(membership.is_joint())));
     metrics::gauge!(telemetry::VOTES).set(f64::from(u8::from(role == Role::Voter)));
     metrics::gauge!(telemetry::MEMBERS).set(membership.members().len() as f64);
@@ -543,6 +551,7 @@ async fn keep_house(view: Arc<NodeView>) {
             metrics::gauge!(telemetry::PEER_ROUND_TRIP, "peer" => peer).set(seconds);
         }
         if let Some(gossip) = view.gossip.read().clone() {
+            // `card` is the state that this node gossips, and its `root` is a digest of all its rows.
             let card = view.card();
             let root = card.root;
             gossip.set_observers(view.handshake.observers_expected());
@@ -551,6 +560,7 @@ async fn keep_house(view: Arc<NodeView>) {
             for peer in &peers {
                 view.handshake.heard(&peer.node, &peer.card.figures());
             }
+            // The driver compares rows with the peers whose digests differ.
             let roots = peers.into_iter().filter(|peer| peer.live).map(|peer| (peer.node, peer.card.root));
             view.replicator.look(root, roots.collect());
         }

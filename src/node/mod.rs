@@ -318,7 +318,8 @@ impl Node {
         backup_scheduler.stop().await
     }
 
-    /// Stops: ends the connections of Redis clients, refuses new writes, finishes what is in flight (bounded), leaves, and closes every file.
+    /// Stops: ends the connections of Redis clients, refuses new writes, finishes what is in flight (within a time limit), leaves the
+    /// cluster, and closes every file.
     pub async fn drain(mut self) {
         if let Err(why) = self.finish_backups().await {
             tracing::warn!("the backups may lack this node's last writes: {why}");

@@ -48,7 +48,8 @@ pub(super) struct ReplayProgress {
 }
 
 impl ReplayProgress {
-    /// Only the overload at startup counts as unhealthy. Otherwise a burst of writes would take all nodes out of service at once.
+    /// Fails until the store has been seen without overload once. Only the overload at startup counts as unhealthy: otherwise a burst of
+    /// writes would take all nodes out of service at once.
     fn check(&self, is_overloaded: bool) -> Result<(), String> {
         if !self.is_over.fetch_or(!is_overloaded, Ordering::Relaxed) && is_overloaded {
             return Err("changes from before the restart are being written to their shard files".to_owned());
@@ -88,7 +89,8 @@ impl NodeView {
         }
     }
 
-    /// This node's own entry in the cluster's status.
+    /// This node's own entry in the cluster's status. It is `barred` if it is fenced from voting, and its slot is its number in the
+    /// membership.
     pub(super) fn me(&self, status: &QuorumStatus) -> NodeStatus {
         let membership = self.handshake.membership();
         NodeStatus {
@@ -229,6 +231,7 @@ impl Observe for NodeView {
             refusals: self.transport.refusals().iter().map(refused).collect(),
             degraded: None,
         };
+        // A cluster that works although voters are missing is reported as degraded.
         let mut shown = if status.health().is_ok() { shown.with_missing_votes() } else { shown };
         if let (Some(degraded), Some(short)) = (&mut shown.degraded, self.short_of_replicas(&status)) {
             *degraded = format!("{degraded}; {short}");

@@ -117,6 +117,7 @@ impl BackupScheduler {
         if parts.news.check_filled().is_err() {
             return Ok(());
         }
+        // A node that has just started gets a moment to find a majority.
         if had_everything.lock().is_none() {
             drop(
                 tokio::time::timeout(JOINED_WITHIN, parts.replicator.watch().wait_for(|it| it.no_quorum.is_none()))
@@ -124,6 +125,7 @@ impl BackupScheduler {
             );
         }
         parts.with_majority(parts.service.drained()).await;
+        // Untouched: no change was committed here since the start, and no local write is waiting in the outbox.
         let is_untouched =
             || change_feed.requests().last_change.is_none() && parts.replicator.status().outbox.entries == 0;
         if is_untouched() && parts.replicator.holds_every_shard() && !fill::has_shards(parts).await? {
@@ -136,6 +138,7 @@ impl BackupScheduler {
         stop.cancel();
         (&mut self.task).await.map_err(BackupError::failed)?;
         let (stored, me) = (Ledger::read(&parts.store).await?.0, parts.observe.cluster().node.to_string());
+        // If this node was the holder, it could not write its last ledger without a majority, so use the one in memory.
         let ledger = match &stored.holder {
             Some((holder, _)) if *holder == me => {
                 Ledger { holder: None, ..last_ledger.lock().take().unwrap_or(stored) }
@@ -186,6 +189,7 @@ fn show(parts: &SchedulerParts, ledger: &Ledger, may_be_new: bool) {
     let note = |(what, why): (&str, &Option<String>)| Some(format!("{what}: {}", why.as_ref()?));
     *parts.news.notes.lock() = failures.into_iter().filter_map(note).collect();
     let (from, percent) = (&parts.config.to, ledger.filled_percent);
+    // Clients are refused while the cluster is being filled, or may have to be.
     let obstacle = match ledger.filling {
         Filling::Undecided if may_be_new => {
             Some(format!("this cluster may be new, and has yet to look for backups in {from}"))
@@ -217,6 +221,7 @@ async fn contend(state: &SchedulerState) {
         }
         *state.last_ledger.lock() = Some(lease.ledger.lock().clone());
         parts.with_majority(lease.release()).await;
+        // Back off further if this tenure made no backup. A stopping node waits only the minimum, as it may need the lease to ship.
         pause = if lease.ledger.lock().backed_up == backed_up { (pause * 2).min(PAUSE_MAX) } else { PAUSE_MIN };
         stop.run_until_cancelled(tokio::time::sleep(PAUSE_MIN)).await;
         stopping.run_until_cancelled(tokio::time::sleep(pause - PAUSE_MIN)).await;
@@ -270,6 +275,7 @@ async fn keep_renewing(lease: &BackupLease) -> LeaseError {
 /// The work of one tenure. Returns `Ok` only when the node stops.
 async fn hold(state: &SchedulerState, lease: &BackupLease) -> Result<(), BackupError> {
     let SchedulerState { parts, change_feed, stop, .. } = state;
+    // Fill the cluster if it is new, and find the history (its series of backups in the repository) to continue.
     let prepare = async {
         fill::settle(parts, lease).await?;
         let (repository, known) = (parts.open_repository().await?, lease.ledger.lock().clone());
@@ -277,6 +283,7 @@ async fn hold(state: &SchedulerState, lease: &BackupLease) -> Result<(), BackupE
         let mut maker = parts.maker(known.history, &known.follows);
         let history = maker.locate(&repository, true, parts.date()).await?;
         let (last, reached) = maker.resume(&repository).await?;
+        // Continue the running time (the cluster's clock for the age of backups) from the repository. A new one starts at the date.
         lease.running_time(reached.unwrap_or(if known.running_time == 0 { parts.date() } else { 0 }));
         let run = last.map(|last| last.run);
         if run < known.run {

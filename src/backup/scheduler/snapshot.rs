@@ -80,6 +80,7 @@ impl<'a> ShardSaver<'a> {
             && self.shards.iter().all(|id| sum(id).is_some_and(|sum| self.run.unchanged(id, sum).is_some()))
     }
 
+    /// Adds one shard to the backup: reuses its chunks if it is unchanged, and otherwise reads and uploads it.
     pub(super) async fn save(&self, id: ShardId) -> Result<(), BackupError> {
         let (SchedulerParts { store, replicator, .. }, run) = (self.parts, &self.run);
         let of_shard = |why: &dyn std::fmt::Display| BackupError::Failed(format!("shard {id}: {why}"));
@@ -99,10 +100,12 @@ impl<'a> ShardSaver<'a> {
         if asks_others {
             replicator.catch_up(&id).await.map_err(|why| of_shard(&why))?;
         }
+        // Read one shard at a time, and not while its copy may hold only part of a transaction.
         let turn = self.reading.acquire().await.map_err(BackupError::failed)?;
         store.wait_for_repair(&id, REPAIR_TIMEOUT).await.map_err(|why| of_shard(&why))?;
         let Some(shard) = store.find(&id).await.map_err(|why| of_shard(&why))? else { return Ok(()) };
         let (packer, change_feed, wanted) = (run.packer(&id), Arc::clone(self.change_feed), CancellationToken::new());
+        // If this future is dropped, the guard cancels the token, which stops the blocking read.
         let _ends_with_this = wanted.clone().drop_guard();
         let read = elsewhere(move || pack(&shard, packer, &change_feed, clock_offset, &wanted)).await;
         let (packer, sum, position) = read.map_err(|why| of_shard(&why))?;

@@ -72,8 +72,9 @@ impl RestoreJob {
                 waiting.extend([half, rows]);
                 continue;
             }
+            // The first half is empty, so `half` is the one refused row.
             for row in half {
-                // The refused row is isolated. A collection gets one more try in a request of its own, which may be larger than a batch.
+                // A collection gets one more try in a request of its own, which may be larger than a batch.
                 match row.kind.is_string() || row.goes_alone {
                     true => self.counts.leave_out(shard, row.key, refused.to_string()),
                     false => waiting.push(vec![Row { goes_alone: true, ..row }]),
@@ -110,12 +111,14 @@ impl RestoreJob {
     async fn round(&self, client: &Client, rows: &mut Vec<Row>) -> Result<(), client::Error> {
         let gets: Vec<_> = rows.iter().map(|row| BatchOp::Get(row.key.clone())).collect();
         let found = client.batch_any(&gets, &[]).await?;
+        // Sort the rows: finished, to be written (`writes`), or to be retried (`left`). `first` keeps the first error.
         let (mut left, mut writes, mut first) = (Vec::new(), Vec::new(), Ok(()));
         for (row, found) in std::mem::take(rows).into_iter().zip(found) {
             match value_of(client, &row.key, found).await {
                 Ok(Some((kind, value, expires)))
                     if kind == row.kind && value == row.value && is_alike(expires, row.expires) =>
                 {
+                    // The value is there. If an earlier write had an unknown outcome, that write counts as the cause.
                     let count = if row.tried { &self.counts.written } else { &self.counts.unchanged };
                     count.fetch_add(1, Ordering::Relaxed);
                 }

@@ -33,7 +33,8 @@ impl From<Failure> for Unsent {
     }
 }
 
-/// Classifies an error. Returns it as `Ok` if it is not specific to this collection.
+/// Classifies an error: 404 means that the upload is gone, and 400, 409 and 413 that the node refuses this collection. Any other error
+/// is returned as `Ok`, for the caller to retry or fail on.
 fn sort_out(error: client::Error) -> Result<client::Error, Unsent> {
     match &error {
         client::Error::Problem(problem) if problem.status == 404 => Err(Unsent::Gone(error.to_string())),
@@ -45,6 +46,7 @@ fn sort_out(error: client::Error) -> Result<client::Error, Unsent> {
 }
 
 impl RestoreJob {
+    /// Uploads one collection, again if the upload is lost, and counts it as written, kept or left out.
     pub(super) async fn restore_large(&self, shard: &ShardId, row: LargeRow) -> Result<(), Failure> {
         let (client, mut is_tried, mut why) = (self.client(shard)?, false, String::new());
         for _ in 0..UPLOADS_MAX {

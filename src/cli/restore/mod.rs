@@ -1,12 +1,11 @@
 //! `outrigger restore`: writes the rows of a backup through the socket, as any client would.
 //!
-//! ```text
-//!   manifest, every hash ──► say what will happen ──► a reader ──► chunks ──► jobs: get, compare, put what differs
-//! ```
+//! The backup is a plain directory of SQLite files, or a repository. Either is verified first. The command then says what will happen, and
+//! asks for confirmation. One reader thread sends the rows in chunks (`rows.rs`) to several concurrent jobs (`job.rs`).
 //!
-//! Rows are restored in chunks, and a chunk in *rounds* (not those of Paxos), until all its rows are done. Each round reads the current
-//! values through a quorum, and writes only what still differs. So a round may fail in any way and simply be repeated. A large collection
-//! is restored separately, by an upload (`large.rs`).
+//! A job restores a chunk in *rounds* (not those of Paxos), until all its rows are done. Each round reads the current values through a
+//! quorum, and writes only what still differs. So a round may fail in any way and simply be repeated. A large collection is restored
+//! separately, by an upload (`large.rs`).
 
 mod job;
 mod large;
@@ -110,6 +109,7 @@ struct Source<F> {
     moment: Option<String>,
     shards: usize,
     rows: u64,
+    /// Reads the rows, and sends them to the jobs.
     read: F,
 }
 
@@ -146,6 +146,7 @@ struct SkippedRow {
 }
 
 impl Counts {
+    /// The rows written, unchanged and kept.
     fn figures(&self) -> [u64; 3] {
         [&self.written, &self.unchanged, &self.kept].map(|count| count.load(Ordering::Relaxed))
     }
@@ -211,6 +212,7 @@ impl Restore {
         if let Some(location) = repository::found(&self.dir)? {
             return Box::pin(self.run_on_repository(global, &location, stopwatch)).await;
         }
+        // The backup is a plain directory, so the options for repositories are usage errors.
         self.repository.refuse()?;
         if self.at.is_some() || self.history.is_some() || self.list || self.verify || self.skip_damaged {
             let dir = self.dir.display();
@@ -240,6 +242,7 @@ impl Restore {
         self.restore(global, source, stopwatch).await
     }
 
+    /// Lists or verifies a repository, or else chooses a backup, downloads it into a temporary file, and restores from that.
     async fn run_on_repository(
         &self,
         global: &Global,
@@ -284,6 +287,7 @@ impl Restore {
         self.restore(global, source, stopwatch).await
     }
 
+    /// Asks for confirmation, writes the rows, and prints a summary. Fails if any row was left out or any object was skipped.
     async fn restore(
         &self,
         global: &Global,
@@ -358,6 +362,7 @@ impl Restore {
         source.lacks.iter().for_each(|lack| super::failure::complain(&format!("in this backup, {lack}")));
     }
 
+    /// Runs the reader and the jobs, joined by a bounded channel, until all rows are done or one of them fails.
     async fn write_all(&self, global: &Global, read: impl ReadRows, counts: &Arc<Counts>) -> Result<(), Failure> {
         let jobs = usize::from(self.jobs);
         let (sender, chunks) = mpsc::channel(jobs);
@@ -409,6 +414,7 @@ fn describe(plan: &RestorePlan, staged: &Staged) -> String {
     parts.join("; ")
 }
 
+/// The final report, as text or JSON. `of` is what the backup has: its numbers of shards and rows, and its date.
 fn summary(of: (usize, u64, Option<String>), counts: &Counts, took: Duration, complete: bool, json: bool) -> String {
     let (shards, rows, moment) = of;
     let ([written, unchanged, kept], seconds) = (counts.figures(), took.as_secs_f64());

@@ -26,7 +26,7 @@ pub(super) struct Ending {
     pub(super) omission: Option<Omission>,
 }
 
-/// Sends a stream's groups first, then its entries, then its end.
+/// Sends the value of `key` to `chunks`, and then reads its expiry and whether it changed meanwhile.
 pub(super) async fn read(
     server: &Server,
     link: &mut Link<'_>,
@@ -34,11 +34,13 @@ pub(super) async fn read(
     chunks: Sender<Vec<ValuePart>>,
 ) -> Result<Ending, StepFailure> {
     link.ask(&[b"UNWATCH"]).await?;
+    // Start with pages of 8 elements, as their size is still unknown.
     let mut pager = Pager { server, link, key, chunks, count: 8, omission: None };
     pager.ask(&[b"WATCH", key]).await?;
     let connection = pager.link.connections;
     let read = pager.value().await;
     let Pager { link, omission, .. } = pager;
+    // Ask for the expiry, and then run a transaction that writes nothing. Its `EXEC` returns nil if the watched key has changed.
     let (mut questions, mut unchanged) = (Pipeline::default(), Pipeline::of(&[b"MULTI"]));
     ask_expiry(server, key, &mut questions);
     // A Redis that is at its `maxmemory` can refuse every command in a transaction, so its transaction stays empty.
@@ -52,6 +54,7 @@ pub(super) async fn read(
     if let Some(line) = executed.error() {
         return Err(link.setback(line));
     }
+    // A reconnect loses the `WATCH`, so it counts as a change.
     let has_changed = executed == Frame::Nil || link.connections != connection;
     match read {
         // The change may have caused the error, for example by giving the key another type.
@@ -73,6 +76,7 @@ struct Pager<'a, 'b> {
 }
 
 impl Pager<'_, '_> {
+    /// Reads the value by its type. A type that cannot be copied is noted in `omission`.
     async fn value(&mut self) -> Result<(), StepFailure> {
         match self.ask(&[b"TYPE", self.key]).await?.text().unwrap_or_default() {
             b"none" => Ok(()),
@@ -158,6 +162,7 @@ impl Pager<'_, '_> {
         Ok(())
     }
 
+    /// Reads a set, hash or sorted set by `command`. `part` makes one element of each `N` strings in the reply.
     async fn scan<const N: usize>(
         &mut self,
         command: &str,
@@ -193,6 +198,7 @@ impl Pager<'_, '_> {
         Ok(self.ask(&words).await?.items().iter().any(|left| matches!(left, Frame::Integer(0..))))
     }
 
+    /// Sends a stream's consumer groups first, then its entries, then its last id and counters.
     async fn stream(&mut self) -> Result<(), StepFailure> {
         let key = self.key;
         for group in self.ask(&[b"XINFO", b"GROUPS", key]).await?.items() {
@@ -201,6 +207,7 @@ impl Pager<'_, '_> {
         let info = self.ask(&[b"XINFO", b"STREAM", key]).await?;
         let last_id = self.understood("XINFO", id_in(&info, "last-generated-id"))?;
         let counters = info.field("entries-added").and_then(Frame::number).zip(id_in(&info, "max-deleted-entry-id"));
+        // The ids by which the stream recognizes repeated messages (`XADD IDMP`) cannot be copied.
         if info.field("pids-tracked").and_then(Frame::number::<u64>) > Some(0) {
             self.omission = self.omission.take().max(Some(Omission::ProducerIds));
         }
@@ -216,6 +223,7 @@ impl Pager<'_, '_> {
         self.send(vec![ValuePart::StreamEnd { last_id, counters }]).await
     }
 
+    /// Sends one consumer group, its consumers and its pending entries. `info` is its entry in `XINFO GROUPS`.
     async fn group(&mut self, info: &Frame) -> Result<(), StepFailure> {
         let name_in = |info: &Frame| info.field("name").and_then(Frame::text).map(<[u8]>::to_vec);
         let (name, last_id) = self.understood("XINFO", name_in(info).zip(id_in(info, "last-delivered-id")))?;
