@@ -88,6 +88,7 @@ impl Dialer {
     }
 }
 
+/// The task of one address: dials whenever no connection serves it, and pauses according to the outcome.
 async fn keep_dialling<C: Connector>(connector: Arc<C>, addr: SocketAddr, backoff_max: Duration) {
     let mut backoff = BACKOFF_MIN;
     loop {

@@ -145,6 +145,7 @@ impl GossipLine {
             let link = self.transport.links().into_iter().find(|link| link.addr == from);
             link.map_or(Some(Vec::new()), |link| star.scope(&link.node))
         });
+        // Only a SYN, the first message of an exchange, names its cluster.
         if let Some(cluster) = &greeting.cluster {
             if *cluster != self.cluster_id {
                 self.log_other_cluster(from, cluster);
@@ -152,6 +153,7 @@ impl GossipLine {
             }
             self.send(from, digest::answer(known(chitchat, scope.as_deref())));
         }
+        // Remove the nodes outside the scope, and those with invalid names or over the limit, so that chitchat never learns of them.
         if let Some(scope) = &scope {
             greeting.narrow(chitchat.node_states(), |id| is_among(id, scope));
         }

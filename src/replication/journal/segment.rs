@@ -1,11 +1,14 @@
-//! One file of the journal: batches one after the other, then zeros.
+//! A *segment*, one file of the journal: how it is created, appended to, and read back after a restart.
+//!
+//! Its space is reserved in advance, so it holds numbered batches one after the other, then zeros. A batch, by byte offset:
 //!
 //! ```text
 //!   0        4        8        12       16               24
 //!   | magic  | length | crc32c |  zero  |  batch number  | entries … | padding to 8 |
 //! ```
 //!
-//! The checksum covers number and entries. Integers are little-endian.
+//! The checksum covers number and entries. Integers are little-endian. Reading stops at the first bad batch. If no good batch follows, that
+//! is the normal end, or a write that a crash cut short. If one does, the segment is damaged.
 
 use std::path::{Path, PathBuf};
 
@@ -121,12 +124,14 @@ impl Segment {
         let (end, end_max) = (self.end + batch.len() as u64, block_start(self.capacity));
         let fits = batch.len() <= UNCACHED_BYTES_MAX && end <= end_max;
         let Some(last) = self.last_block.as_mut().filter(|_| fits) else { return Ok(false) };
+        // If a small batch passes the zeroed region, zero the next stretch in the same write; see `READIED_BYTES`.
         let mut zeros = 0;
         if end > self.readied && batch.len() <= SMALL_BATCH_BYTES_MAX {
             self.readied = (end + 1).next_multiple_of(READIED_BYTES).min(end_max);
             zeros = usize::try_from(self.readied - end).unwrap_or_default();
         }
         let is_written = self.file.write_blocks(last.with(batch, zeros), block_start(self.end))?;
+        // The file does not support such writes: do not try again.
         self.last_block.take_if(|_| !is_written);
         Ok(is_written)
     }

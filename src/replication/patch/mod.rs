@@ -1,12 +1,11 @@
 //! Delta compression of messages. A *patch* encodes a message as its difference to values that the receiver has, the *bases*. Pure.
 //!
-//! ```text
-//!   on the wire   0xc1 │ (number of the first patch, patches, the receiver's that were lacked, missed) │ a batch without them
-//!   a patch       place among the whole messages │ shard │ bases: key, version │ round that it answers │ length │ CRC-32C │ a zstd frame
-//! ```
-//!
-//! The zstd frame holds the encoded message, with the bases as its dictionary. A receiver that lacks a base reports that, and gets
+//! The sender compresses the encoded message with zstd, using the bases as the dictionary, and names each base by key and version. The
+//! receiver looks the bases up, decompresses, and verifies a checksum. If that fails, it reports the patch's number as *lacked*, and gets
 //! the message in full (`link.rs`). So to Paxos, a patch is just a message that may arrive late.
+//!
+//! On the wire, a batch with patches is the byte `MARKER`, an `Enclosure` with the patches and such reports, and then an ordinary batch
+//! with the remaining messages. Each patch records its position, so that the receiver can restore the original order.
 
 mod link;
 #[cfg(test)]
@@ -196,6 +195,7 @@ impl Patcher {
         if enclosure.patches.is_empty() {
             return Vec::new();
         }
+        // A base may also be a value that arrives in this same batch, in full or in an earlier patch.
         let mut proposed = ProposedValues::default();
         batch.messages.iter().for_each(|message| proposed.add_message(message));
         batch.bundles.iter().for_each(|message| proposed.add_bundle(message));
@@ -212,6 +212,7 @@ impl Patcher {
                     proposed.add_bundle(&message);
                     bundles.push((*place, message));
                 }
+                // An answer to a round that is over need not be sent again.
                 None if patch.answers.is_some_and(|round| !is_awaited(round)) => {}
                 None => lacked.push(enclosure.first_number.wrapping_add(count)),
             }
@@ -229,6 +230,7 @@ impl Patcher {
         room: &mut usize,
         base: impl Fn(Address, Ballot) -> Option<Value>,
     ) -> Option<AnyMessage> {
+        // Takes bytes from the budget; `None` if too few are left.
         let mut take = |bytes: usize| room.checked_sub(bytes).map(|left| *room = left);
         let mut values = Vec::with_capacity(patch.bases.len());
         for (key, upd) in &patch.bases {
@@ -236,6 +238,7 @@ impl Patcher {
             take(value.as_bytes().len())?;
             values.push(value);
         }
+        // Give up if the declared length exceeds the limit or the budget.
         (patch.length <= PATCHED_BYTES_MAX).then(|| take(patch.length))??;
         let bases = patch.bases.iter().zip(&values).map(|((key, upd), value)| PatchBase { key, upd: *upd, value });
         let mut plain = Vec::with_capacity(patch.length);

@@ -141,6 +141,7 @@ pub(super) async fn run(
         tokio::join!(receive(&shared, &link, &opposite, lanes.0), receive(&shared, &link, &opposite, lanes.1));
         opposite.flushed.cancel();
     };
+    // Receive, send keep-alives and watch for silence until the wire is cut. If all of that ends first, still wait for the cut.
     let live = async { tokio::join!(receive, notice_silence(&shared, &link), keep_alive(&shared, &link, &opposite)) };
     link.wire.cut.run_until_cancelled(live).await;
     link.wire.cut.cancelled().await;
@@ -155,6 +156,7 @@ pub(super) async fn run(
 /// Takes what the other end sends in one lane, until it has finished and all of it has arrived.
 async fn receive(shared: &NetworkState, link: &MemoryLink, opposite: &MemoryLink, lane: Lane) {
     let model = shared.model();
+    // `transit` holds the messages that the network model delays. `more` is false once the sender's queue is closed and empty.
     let (mut transit, mut batch, mut more) = (Transit::default(), Vec::new(), true);
     while more || !transit.is_empty() {
         tokio::select! {

@@ -235,6 +235,7 @@ impl NetworkState {
         self.dead.load(Ordering::Acquire)
     }
 
+    /// Simulates dialling `addr`: waits out the round trips, has both nodes check each other's hello, and connects them.
     async fn shake_hands(self: Arc<Self>, addr: SocketAddr) -> DialOutcome {
         let Some(peer) = self.network.reach(&self.node, addr) else { return DialOutcome::Failed };
         if peer.run == self.run {
@@ -286,12 +287,14 @@ impl NetworkState {
 fn meet(smaller: &Arc<NetworkState>, to_smaller: Bytes, larger: &Arc<NetworkState>, to_larger: Bytes) -> DialOutcome {
     let wire = Arc::new(Wire::default());
     let token = rand::random_range(1..=u64::MAX);
+    // The two ends of the link: `down` belongs to the smaller node, and `up` to the larger.
     let (down, up) = (MemoryLink::to(larger, token, &wire), MemoryLink::to(smaller, token, &wire));
     // One handshake at a time, or two could be registered in opposite orders at the two ends.
     let world = smaller.network.world.lock();
     if smaller.is_dead() || larger.is_dead() || world.cuts.contains(&pair(&smaller.node, &larger.node)) {
         return DialOutcome::Failed;
     }
+    // The smaller node decides from what the larger knows, and the larger follows. Each gets the link that the new one replaces, if any.
     let known = larger.registry.knowledge(&smaller.node);
     let before = match smaller.registry.admit(&down, known) {
         Registration::Kept(before) => before,

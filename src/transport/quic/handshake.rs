@@ -1,18 +1,12 @@
-//! The handshake that turns a QUIC connection into a *link*: each end reads the peer's name from its certificate and
-//! checks the peer's *hello* (its first message), and then both agree on whether to keep the connection. A *run* is the random id of a
-//! process, and a *token* the random number of a connection.
+//! Accepts and dials QUIC connections, and runs the handshake that turns one into a *link*, a connection that both nodes have agreed to
+//! use.
 //!
-//! ```text
-//!   dialling                        accepting
-//!      │ run, hello                     │
-//!      ├──────────────────────────────► │      each judges the other's hello; one that refuses closes with the reason
-//!      │ ◄──────────────────────────────┤
-//!      │      run, hello                │
-//!      │                                │
-//!   smaller name                  larger name            (whichever dialled)
-//!      │ ◄──────────────────────────────┤ accepted, what it knows of former connections
-//!      ├──────────────────────────────► │ keep, token   (see registry.rs)
-//! ```
+//! 1. TLS verifies both certificates. Each end reads the peer's name from its certificate.
+//! 2. On the first stream, each end sends its *run* (the random id of its process) and its *hello* (its description of itself). An end that
+//!    finds the other's hello incompatible closes the connection with the reason.
+//! 3. Both nodes may have dialled at once, so they agree on whether to keep this connection. The node with the larger name reports what it
+//!    knows of their previous one. The node with the smaller name decides (`registry.rs`): it sends a *token*, the random id of the kept
+//!    connection, or closes it as a duplicate.
 
 use std::cmp::Ordering;
 use std::net::SocketAddr;
@@ -51,6 +45,7 @@ pub(super) async fn accept(shared: Arc<QuicState>) {
     let limiter = Arc::new(HandshakeLimiter::default());
     while let Some(incoming) = shared.endpoint.accept().await {
         let from = canonical(incoming.remote_address()).ip();
+        // Bound the handshakes in progress. A client that may not be asked to retry has already validated its address.
         let visit = match limiter.enter(from, !incoming.may_retry()) {
             HandshakeVerdict::Comes(visit) => visit,
             HandshakeVerdict::MustProve => {
@@ -137,6 +132,7 @@ impl QuicState {
             close(&connection, MALFORMED, "no certificate");
             return DialOutcome::Refused;
         };
+        // Remember which node is at this address, so that it is not dialled again while that node is connected.
         if let Some(dialled) = dialled
             && node != self.node
         {
@@ -148,6 +144,7 @@ impl QuicState {
             Ok(Err(stop)) => stop,
             Err(_) => HandshakeStop::Malformed(format!("no hello within {HELLO_TIMEOUT:?}")),
         };
+        // The handshake has failed. If the connection is closed already, its reason says more than the local error.
         if let Some(error) = connection.close_reason() {
             return self.ended(&CloseCause::of(&error), addr, Some(&node));
         }
@@ -214,6 +211,7 @@ impl QuicState {
         let mut hello = talk.hear(RUN_BYTES + HELLO_BYTES_MAX).await?;
         let run = hello.try_get_u64().map_err(|_| HandshakeStop::Malformed("a hello without a number".to_owned()))?;
 
+        // A peer with this node's name is either this very process, dialled by its own address, or a misconfigured second node.
         match (node.cmp(&self.node), run == self.run) {
             (Ordering::Equal, true) => Err(HandshakeStop::Quiet(MYSELF, DialOutcome::Myself)),
             (Ordering::Equal, false) => Err(HandshakeStop::Refuse(format!(

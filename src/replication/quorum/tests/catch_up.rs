@@ -48,7 +48,7 @@ async fn catching_up_fetches_rows_that_peers_have_committed() {
     assert!(open.read(&key("k")).unwrap().is_some());
 }
 
-/// The only other node that has it has accepted it, and was never told that it was chosen.
+/// b has accepted a record but never learns that it was chosen, and its proposer a is gone. c must still get it by catching up.
 #[tokio::test(start_paused = true)]
 async fn catching_up_fetches_a_record_that_a_peer_had_only_accepted() {
     let (cluster, weather) = hoarse().await;

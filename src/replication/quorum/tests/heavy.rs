@@ -21,6 +21,7 @@ impl Cluster {
     async fn left_with_a_bundle(network: Arc<Network>, megabytes: usize, accepted_by: &[usize]) -> Self {
         let mut cluster = Self::start_on(network).await;
         cluster.stop_all().await;
+        // Write the journals of b and c by hand: the large rows as chosen one tick earlier, and the bundle as an undecided vote.
         let ballot = Ballot::at(now(), Slot::default());
         let before = Ballot(ballot.0 - Ballot::TICK);
         let row = record(before, megabyte());
@@ -37,7 +38,8 @@ impl Cluster {
         cluster
     }
 
-    /// Clients of both nodes that are left ask for its keys without a pause, until they get them.
+    /// Checks that the abandoned transaction is completed: the two remaining nodes retry writes of its keys until they succeed, and its own
+    /// write is then visible.
     async fn frees_its_keys(&self) {
         let write = async |(node, key): (&Node, Key)| {
             let timeout = Some(Duration::from_secs(2));
@@ -58,7 +60,7 @@ async fn a_bundle_is_completed_though_no_message_holds_its_promise() {
     Cluster::left_with_a_bundle(Network::new(), 40, &[1, 2]).await.frees_its_keys().await;
 }
 
-/// Each step takes longer than a round usually has, and the clients that wait outbid it meanwhile.
+/// At 4 MB/s each step takes longer than a round's usual timeout, while waiting clients compete with higher ballots.
 #[tokio::test(start_paused = true)]
 async fn a_heavy_bundle_is_completed_on_a_slow_link() {
     struct Slow;
@@ -71,6 +73,7 @@ async fn a_heavy_bundle_is_completed_on_a_slow_link() {
     Cluster::left_with_a_bundle(Network::under(Arc::new(Slow)), 4, &[2]).await.frees_its_keys().await;
 }
 
+/// The network turns every large request (a chunk) into one of an unknown kind, as a node without chunking would see it.
 #[tokio::test(start_paused = true)]
 async fn a_node_that_refuses_chunks_gets_large_messages_in_one_piece() {
     struct Unknown;
@@ -101,7 +104,7 @@ async fn values_that_a_transaction_reads_count_toward_its_size_limit() {
     assert!(matches!(node.transact(deletes, TEST_TIMEOUT).await, Decision::Accept(_)));
 }
 
-/// A round of one key is over before the Prepare of a thousand has arrived.
+/// A write of one key finishes before the Prepare of a thousand keys has even arrived. It must not starve those transactions.
 #[tokio::test(start_paused = true)]
 async fn large_transactions_of_all_nodes_get_through_beside_a_busy_key() {
     let cluster = Cluster::start_on(Network::under(Arc::new(Bandwidth { bytes_per_second: 1 << 20 }))).await;

@@ -119,6 +119,8 @@ async fn all_go_on_within_ten_seconds_on_links_that_lose_packets_flap_or_are_slo
         let (again_after, chance) = (Duration::from_millis(millis), Mutex::new(StdRng::seed_from_u64(1)));
         Arc::new(Loss { share, is_everywhere, again_after, chance })
     };
+    // Each case has a name, a network, and how many nodes write. `loss` takes the share of lost packets, whether all links lose them or
+    // only c's, and the milliseconds until a retransmission.
     for (links, weather, writers) in [
         ("lossy", loss(0.2, true, 30), 3),
         ("flapping", loss(0.5, false, 350), 2),

@@ -34,6 +34,7 @@ async fn count_left(node: &Node, rows: &[(Key, Value)]) -> usize {
 #[tokio::test(start_paused = true)]
 async fn an_abandoned_upload_goes_with_its_pages() {
     let cluster = Cluster::start().await;
+    // Two uploads of a large value: one whose head has just expired, and one that is still in progress.
     let abandoned = rows_of(Generation(1), &upload_key(1), Some(Expiry(cluster.nodes[0].manager.time())));
     let under_way = rows_of(Generation(2), &upload_key(2), None);
     commit(&cluster, Ballot(1), puts(&abandoned).chain(puts(&under_way)));
@@ -50,6 +51,7 @@ async fn pages_of_many_deleted_collections_are_kept_for_one_reader() {
     let (cluster, lives) = (Cluster::start().await, (0..100).map(Generation));
     let rows: Vec<_> = lives.clone().flat_map(|life| rows_of(life, &key(&format!("k{}", life.0)), None)).collect();
     commit(&cluster, Ballot(1), puts(&rows));
+    // A reader asks the shard to keep replaced pages for it, of every collection but the first. Then all rows are deleted.
     let kept = cluster.nodes[0].open().await.keep_replaced().unwrap();
     lives.skip(1).for_each(|life| kept.cover(life));
     commit(&cluster, Ballot(2), rows.iter().map(|(key, _)| (key.clone(), Op::Del)));

@@ -1,8 +1,15 @@
-//! Tests of the guarantees that other nodes rely on: that a node's votes are *settled* (their outcome is committed), that the GC
-//! floor (the ballot up to which tombstones are dropped) may be raised, and that a copy is complete.
+//! Tests of the guarantees that other nodes rely on: that a node's votes are *settled* (their outcome is committed), that the GC floor (the
+//! ballot up to which tombstones are dropped) may be raised, and that a copy is complete.
 //!
-//! One real node, `a`, talks to scripted peers. `first()` is the configuration of epoch 1, and `second()` a joint epoch that adds a
-//! voter. A test's doc comment describes the fault that it guards against.
+//! One real node, `a`, talks to the scripted peers `b` and `c`; their indexes are 0, 1 and 2. `first()` is the configuration of epoch 1.
+//! `second()` is epoch 2, which adds a voter and is *joint*: both the old and the new voters count. An *open* vote is an undecided one.
+//!
+//! The requests that these tests use:
+//!
+//! - `Inherited`: a new voter asks an old one to settle its votes of earlier epochs, and to report its ceiling, the bound on all its votes.
+//! - `Scanned`: with which voters has the node finished that, and compared rows, in this epoch?
+//! - `Refuse`, `Old`, `Forget`: the three steps of garbage collection. Refuse ballots up to a floor, report a digest of the rows up to it,
+//!   and drop the tombstones.
 
 use super::*;
 use crate::replication::register::Refusal;
@@ -11,6 +18,7 @@ use crate::replication::wire::Collection;
 /// Regression: an old voter reported its votes as settled while one was still undecided, so a change of voters ended without that record.
 #[tokio::test(start_paused = true)]
 async fn an_old_voter_confirms_its_votes_only_once_they_are_settled() {
+    // The open vote is either cast in epoch 1 while the node runs, or found in its journal when it starts in epoch 2.
     for is_restarted in [false, true] {
         let mut open = record(Ballot(2 << 20), "open");
         let entries = vec![Entry::Ceiling(open.ballot), Entry::Accepted(at("k"), open.clone())];
@@ -22,11 +30,12 @@ async fn an_old_voter_confirms_its_votes_only_once_they_are_settled() {
             assert!(b.asks(inherited(1)).await.is_err() && b.asks(inherited(2)).await.is_err(), "it is not there yet");
             b.tells(&real, &second()).await;
         }
-        // An older one of the key settles nothing.
+        // An older chosen record of the key does not settle the vote.
         b.says(at("k"), Body::Chosen { record: record(Ballot(1 << 20), "older") });
         until("the older one is here", async || real.node.stored("k").await.is_some()).await;
         b.sees_time_pass().await;
         let is_chosen = AtomicBool::new(false);
+        // The node lists itself (index 0) as done only once its own votes are settled.
         let has_compared_with_itself = async || {
             let answers = b.asks(Request::Scanned).await.unwrap();
             matches!(&answers[..], [Answer::Scanned(2, with)] if with.contains(&0))
@@ -43,6 +52,7 @@ async fn an_old_voter_confirms_its_votes_only_once_they_are_settled() {
             assert!(is_chosen.load(Ordering::SeqCst), "it vouched for what was open; restarted: {is_restarted}");
             assert!(matches!(answers[..], [Answer::Ceiling(ceiling)] if ceiling >= open.ballot), "{answers:?}");
         };
+        // The request is made at once, but must not be answered before the commit.
         tokio::join!(asks, settles);
     }
 }
@@ -56,7 +66,7 @@ async fn a_new_voter_outbids_what_the_old_ones_may_have_voted_for() {
     let raised = Record { ballot: again, ..record(old, "v") };
     let mut b =
         ScriptedPeer::join_as(&real, 1, Role { ceiling, rows: vec![(key("k"), raised)], ..Role::default() }).await;
-    // Its clock is years ahead: a node that promised nothing up to there would be of no use for as long.
+    // c reports a ceiling years ahead. The node must not adopt it, or it would refuse every ballot until then.
     let far = Role { ceiling: Ballot(i64::MAX / 2), ..Role::default() };
     let c = ScriptedPeer::join_as(&real, 2, far).await;
     let compared = async || match &b.asks(Request::Scanned).await.unwrap()[..] {
@@ -73,6 +83,7 @@ async fn a_new_voter_outbids_what_the_old_ones_may_have_voted_for() {
         let fetches = asked.iter().position(|request| matches!(request, Request::Raised(_)));
         assert!(asked.iter().position(is_inherited) < fetches, "what is settled first is among the rows");
     }
+    // The node has adopted b's ceiling: it refuses ballots below it, and promises those above.
     b.prepares("below");
     assert!(matches!(b.is_answered().await.1, Body::Refused { why: Refusal::Outbid, .. }));
     b.says(at("above"), Body::Prepare { ballot: Ballot::at(ceiling.0 + 1_000_000_000, b.slot), holds: None });
@@ -88,7 +99,7 @@ async fn a_change_is_not_ended_before_the_new_voters_have_compared() {
     let is_asked = || b.manner.was_asked(|request| matches!(request, Request::Scanned));
     until("b is asked how far it is, and says that it has compared with nobody", async || is_asked() > 3).await;
     b.prepares("k");
-    // To end it is to read the configuration first, and to write it.
+    // Ending the change would begin with a round on the configuration. So b must hear the answer about `k`, and no request before it.
     let first = |said: &Message| {
         let asks = matches!(said.body, Body::Read { .. } | Body::Prepare { .. } | Body::Accept { .. });
         (asks || said.address == at("k")).then(|| said.address.clone())
@@ -103,10 +114,12 @@ async fn a_gc_floor_is_raised_only_after_older_ballots_are_refused_and_settled()
     let real = Real::start(first(), vec![Entry::Chosen(at("old"), record(Ballot(1 << 20), "v"))]).await;
     let mut b = ScriptedPeer::join(&real, 1).await;
     let collection = |floor, epoch| Collection { shard: shard(), floor, epoch };
+    // `overwritten()` rounds a ballot to the form that a floor has. A floor of another epoch, or in the future, is rejected.
     let to_come = Ballot(now() + 60_000_000_000).overwritten();
     assert!(b.asks(Request::Refuse(collection(Ballot(9).overwritten(), 2))).await.is_err(), "another epoch");
     assert!(b.asks(Request::Refuse(collection(to_come, 1))).await.is_err(), "nobody could write until then");
     let open = b.has_accepted("k", "v").await;
+    // Put the floor just above the open vote. The later steps fail as long as `Refuse` has not succeeded.
     let floor = Ballot(open.ballot.0 + 4096).overwritten();
     until("that is past", async || now() > floor.nanos()).await;
     let old = |epoch| b.asks(Request::Old(collection(floor, epoch), Ballot::ZERO));
@@ -124,7 +137,9 @@ async fn a_gc_floor_is_raised_only_after_older_ballots_are_refused_and_settled()
         is_chosen.store(true, Ordering::SeqCst);
         b.says(at("k"), Body::Commit { ballot: open.ballot });
     };
+    // `Refuse` is answered only after the open vote is committed.
     tokio::join!(refuses, settles);
+    // The later steps must name this node's disk (id 1) and epoch. Then they raise the floor.
     assert!(forget(8).await.is_err(), "that was another disk");
     assert!(old(2).await.is_err(), "that was another epoch");
     let own = real.node.open().await;
@@ -133,7 +148,7 @@ async fn a_gc_floor_is_raised_only_after_older_ballots_are_refused_and_settled()
     forget(1).await.unwrap();
     assert_eq!(own.gc_floor(), floor);
 
-    // Nobody else knows of this one, so that nobody could say what is older.
+    // A local write that waits in the outbox is unknown to the peers, so no floor may pass it.
     own.write_local(&key("own"), put("v"), None).await.unwrap();
     let later = Ballot(now()).overwritten();
     until("later", async || now() > later.nanos()).await;
@@ -162,6 +177,7 @@ async fn a_floor_is_adopted_once_the_votes_below_it_are_settled() {
 /// Regression: a deletion that one replica had not heard of was forgotten by all, and brought back by that one.
 #[tokio::test(start_paused = true)]
 async fn tombstones_are_not_collected_while_a_replica_differs() {
+    // Find a shard whose garbage collection the real node coordinates. It has a tombstone there that b and c lack.
     let is_seen_to =
         |of: &ShardId| first().home(of, &key("tombstones"), |_| true).is_some_and(|home| home.replica() == 0);
     let mine = (0..).map(|n| ShardId::parse("acme", &format!("s{n}")).unwrap()).find(is_seen_to).unwrap();
@@ -241,6 +257,7 @@ async fn a_cluster_is_founded_only_after_every_voter_reports_no_configuration() 
     let real = Real::start_on(tempfile::tempdir().unwrap(), epoch_one, How::default()).await;
     let lists = |request: &Request| matches!(request, Request::Shards);
     let new = |is_mute, is_slow| Role { is_new: true, is_mute, is_slow, ..Role::default() };
+    // b delays its answer. Meanwhile c connects, and fails every call. The cluster must not be founded until c answers too.
     let b = ScriptedPeer::join_as(&real, 1, new(false, true)).await;
     until("b is asked", async || b.manner.was_asked(lists) > 0).await;
     let c = ScriptedPeer::join_as(&real, 2, new(true, false)).await;

@@ -6,7 +6,8 @@ use crate::replication::register::{Bundle, BundleBody, BundleMessage};
 use crate::store::{self, PageQuery};
 use crate::types::{Flaw, RoundKind};
 
-/// Two transactions of `b`: the first writes `k` and `l`, the second `l` and `m`.
+/// Two transactions of `b`: the first writes `k` and `l`, the second `l` and `m`. The lineage of the second `l` (the ballots that it builds
+/// on) names the first transaction. That is how a node can tell that it has missed one.
 fn two_transactions() -> [Bundle; 2] {
     let mut clock = HybridClock::new(Slot::new(1).unwrap(), Duration::MAX, Ballot::ZERO);
     let [one, two] = [(); 2].map(|()| clock.issue_for(RoundKind::Bundle, now()));
@@ -22,6 +23,7 @@ fn two_transactions() -> [Bundle; 2] {
 }
 
 impl ScriptedPeer {
+    /// Connects as `b`, which fails every call, so that the real node cannot repair its copy from it.
     async fn join_mute(real: &Real) -> Self {
         Self::join_as(real, 1, Role { is_mute: true, ..Role::default() }).await
     }
@@ -56,6 +58,7 @@ async fn no_list_backup_or_watch_shows_a_transaction_before_the_one_it_builds_on
     let (real, [one, two]) = (Real::start(first(), Vec::new()).await, two_transactions());
     let watch = real.node.watch("");
     let b = ScriptedPeer::join_mute(&real).await;
+    // With only the second transaction, lists and backups (`copy`) fail, a salvage reports the gap, and watches get nothing.
     b.tells_of(&two);
     real.node.has("m", "v").await;
     assert_eq!(real.listed().await, None);
@@ -101,7 +104,7 @@ async fn a_part_that_a_crash_left_in_the_file_is_in_no_backup() {
     assert!(real.node.open().await.copy(&|| true).is_err());
 }
 
-/// Its single writes have ballots of every kind, and its rows no lineages.
+/// A node of version 1 does not mark transactions in its ballots, so its single write must not be taken for part of one.
 #[tokio::test(start_paused = true)]
 async fn lists_go_on_beside_a_node_of_protocol_version_1() {
     let (real, [one, _]) = (Real::start(first(), Vec::new()).await, two_transactions());

@@ -1,8 +1,11 @@
-//! Tests of one real node whose peers are scripted by the test, message by message. They check what the node sends to whom, and how
-//! it handles what it receives.
+//! The harness for tests of one real node, `a` (`Real`), whose peers `b` and `c` are scripted by the test, message by message
+//! (`ScriptedPeer`). The tests check what the node sends to whom, and how it handles what it receives.
 //!
-//! Whole clusters rarely reach the states that these tests cover, and hide many faults: another node has the data, or a retry
-//! succeeds. To check that something has not happened *yet*, a test waits for the answer to a later message, not for some time.
+//! Peers talk in two ways. *Messages* are one-way and carry Paxos; the test sends and awaits each one itself. *Calls* are requests with
+//! answers, used to compare rows and collect tombstones; a scripted peer answers them automatically, from the data in its `Role`.
+//!
+//! Whole clusters rarely reach the states that these tests cover, and hide many faults: another node has the data, or a retry succeeds. To
+//! check that something has not happened *yet*, a test waits for the answer to a later message, not for some time.
 
 mod assurances;
 mod inconsistent;
@@ -32,7 +35,7 @@ fn first() -> Membership {
     Membership::epoch_one(NAMES.map(node).to_vec()).unwrap().with_disks(disk)
 }
 
-/// The joint epoch 2, in which `d` gets a vote.
+/// The configuration of epoch 2, in which `d` gets a vote. It is *joint*: decisions need a majority of the old voters and of the new.
 fn second() -> Membership {
     let four = first().register(&node("d"), StorageId(4)).unwrap().unwrap();
     four.begin(&VoterChange::Add(node("d"))).unwrap().unwrap()
@@ -53,6 +56,7 @@ impl Real {
         let config = JournalConfig { segment_bytes: 64 * 1024, ..JournalConfig::at(dir.path()) };
         let (mut journal, _) = Journal::open(config, 1).unwrap();
         journal.header_mut().set_peers(peers).unwrap();
+        // Mark the disk as caught up, and journal the configuration as chosen, as if the node had long been a member.
         journal.header_mut().set_level(membership.epoch()).unwrap();
         let known = Entry::Chosen(configuration_address(), record(Ballot(1 << 12), membership.encode()));
         journal.append(&std::iter::once(known).chain(entries).collect::<Vec<_>>(), Lsn(1)).unwrap();
@@ -82,6 +86,7 @@ impl Real {
 /// What a scripted peer reports when it connects, and the data that it serves.
 #[derive(Clone, Default)]
 struct Role {
+    /// Its hello says that its disk is new.
     is_new: bool,
     /// It speaks protocol version 1 alone.
     is_older: bool,
@@ -89,12 +94,13 @@ struct Role {
     is_mute: bool,
     /// It delays its answers to calls at first.
     is_slow: bool,
+    /// What its hello says that it last saw of the real node's disk.
     remembers: Option<Remembered>,
     /// Rows of the one shard.
     rows: Vec<(Key, Record)>,
     /// The GC floor of that shard.
     floor: Ballot,
-    /// It may have promised this much.
+    /// The highest ballot that it may have promised, as reported to a new voter that asks.
     ceiling: Ballot,
 }
 
@@ -105,6 +111,7 @@ struct ScriptedPeer {
     last_ballot: Cell<Ballot>,
     transport: Arc<MemoryTransport>,
     events: mpsc::Receiver<Event>,
+    /// Messages that have arrived from the real node, and that the test has not read yet.
     heard: VecDeque<Message>,
     manner: Arc<Manner>,
     /// The real node's hello.
@@ -167,6 +174,7 @@ impl Role {
         digest
     }
 
+    /// The answer to a call, computed from this peer's rows. `None` if the call is only acknowledged.
     fn answer(&self, request: &Request) -> Option<Answer> {
         let pairs = |of: fn(&Record) -> Ballot| {
             Answer::Pairs(self.rows.iter().map(|(key, record)| (key.clone(), of(record))).collect())
@@ -175,6 +183,7 @@ impl Role {
             Request::Shards => Some(Answer::Shards(vec![(shard(), self.digest().summary())])),
             Request::Digest(of) if *of == shard() => Some(Answer::Digest(self.digest())),
             Request::Digest(_) => Some(Answer::Digest(Digest::new(Ballot::ZERO))),
+            // Keys with their versions, and keys with the ballots of their last votes.
             Request::Pairs(of, _) if *of == shard() => Some(pairs(|record| record.upd)),
             Request::Raised(of) if *of == shard() => Some(pairs(|record| record.ballot)),
             Request::Rows(..) => Some(Answer::Rows(self.rows.clone())),
@@ -220,6 +229,7 @@ impl ScriptedPeer {
             is_slow: AtomicBool::new(role.is_slow),
             ..Manner::default()
         });
+        // Answer the real node's calls in the background.
         let (role, shown) = (Arc::new(role), manner.clone());
         tokio::spawn(async move {
             while let Some(call) = inbox.calls.recv().await {
@@ -233,7 +243,7 @@ impl ScriptedPeer {
         peer
     }
 
-    /// A ballot of its own, of now, and above its last one.
+    /// A fresh ballot of this peer: the current time, and above its last one.
     fn ballot(&self) -> Ballot {
         self.last_ballot.update(|last| Ballot::at(now(), self.slot).max(last.next_of(self.slot)));
         self.last_ballot.get()
@@ -254,7 +264,7 @@ impl ScriptedPeer {
         self.says(at(name), Body::Prepare { ballot: self.ballot(), holds: None });
     }
 
-    /// Waits for the next matching message from the real node.
+    /// Skips the real node's messages until `is` returns a value for one. `what` describes it if the wait times out.
     async fn hears<T>(&mut self, what: &str, is: impl Fn(&Message) -> Option<T>) -> T {
         let heard = tokio::time::timeout(TEST_TIMEOUT, async {
             loop {

@@ -1,7 +1,10 @@
 //! Tests of what a node votes on, whose votes it counts, and what it still knows of them after a start.
 //!
-//! One real node, `a`, talks to scripted peers. `first()` is the configuration of epoch 1, and `second()` a joint epoch that adds a
-//! voter. A test's doc comment describes the fault that it guards against.
+//! One real node, `a`, talks to the scripted peers `b` and `c`; their indexes are 0, 1 and 2. `first()` is the configuration of epoch 1.
+//! `second()` is epoch 2, which adds a voter and is *joint*: both the old and the new voters count.
+//!
+//! Nodes remember each peer's disk: its id, its highest ballot (`ceiling`) and its journal position. A disk that comes back with less has
+//! lost data, and is *fenced*: it may not vote any more.
 
 use futures_util::FutureExt as _;
 
@@ -15,6 +18,7 @@ use crate::store;
 #[tokio::test(start_paused = true)]
 async fn a_node_that_learns_its_disk_lost_promises_is_fenced_durably() {
     let real = Real::start(second(), Vec::new()).await;
+    // b claims to have seen a far higher ballot on a's disk than that disk has now.
     let more = Remembered { storage_id: StorageId(1), ceiling: Ballot(i64::MAX / 2), position: 0 };
     let mut b = ScriptedPeer::join_as(&real, 1, Role { remembers: Some(more), ..Role::default() }).await;
     real.node.status_is("barred", |status| status.barred.is_some()).await;
@@ -37,6 +41,7 @@ async fn a_node_that_learns_its_disk_lost_promises_is_fenced_durably() {
 #[tokio::test(start_paused = true)]
 async fn votes_of_a_disk_that_forgot_do_not_count() {
     let mut peers = PeerMemory::default();
+    // The node remembers ceiling and position 9 of c. A scripted peer's hello reports 1 for both, so c has lost data.
     let seen = Figures { storage_id: StorageId(3), run: 1, ceiling: Ballot(9), position: 9 };
     let _ = peers.observe(&node("c"), &seen);
     let real = Real::start_as(first(), Vec::new(), peers, How::default()).await;
@@ -46,6 +51,7 @@ async fn votes_of_a_disk_that_forgot_do_not_count() {
     real.node.status_is("b votes and c forgot", is_as_meant).await;
     let timeout = Some(Duration::from_millis(500));
     let proposal = Proposal { shard: shard(), key: key("k"), update: put("v"), timeout };
+    // b stays silent, and c agrees to everything. That must not make a majority.
     let agrees = async {
         loop {
             let (address, asked) = c.hears("a question", |said| Some((said.address.clone(), said.body.clone()))).await;
@@ -73,7 +79,7 @@ async fn a_peers_disk_and_highest_vote_are_remembered_and_sent_in_the_hello() {
     let real = Real::start(first(), Vec::new()).await;
     let mut b = ScriptedPeer::join(&real, 1).await;
     real.node.reaches(2).await;
-    // The node's end waits for it.
+    // The write never completes, and stopping the node waits for this timeout.
     let timeout = Some(Duration::from_secs(10));
     let proposal = Proposal { shard: shard(), key: key("k"), update: put("v"), timeout };
     let asks = real.node.replicator.propose(proposal);
@@ -90,6 +96,7 @@ async fn a_peers_disk_and_highest_vote_are_remembered_and_sent_in_the_hello() {
         voted = votes => voted,
         decision = asks => panic!("{decision:?}"),
     };
+    // When b reconnects, the node's hello reports b's disk and the ballot that b promised.
     b.transport.close().await;
     real.node.reaches(1).await;
     let again = ScriptedPeer::join(&real, 1).await;
@@ -111,6 +118,7 @@ async fn a_request_counts_only_in_its_epoch_but_a_cast_vote_survives_the_change(
     b.prepares("early");
     b.tells(&real, &second()).await;
     assert_eq!(b.is_answered().await.0, key("early"), "it is answered once the configuration is here");
+    // A request of the old epoch is ignored, so the next answer is about `voted`, and reports the vote cast in epoch 1.
     b.says_as_of(1, at("late"), Body::Prepare { ballot: b.ballot(), holds: None });
     b.prepares("voted");
     match b.is_answered().await {
@@ -153,6 +161,7 @@ async fn only_replicas_vote_and_their_votes_leave_with_the_shard() {
     let joint = everywhere.begin(&VoterChange::Factor(Some(1))).unwrap().unwrap();
     let alone = joint.finish().unwrap();
     let shards = (0..).map(|n| ShardId::parse("acme", &format!("s{n}")).unwrap());
+    // Find a shard that the real node loses when the replication factor drops to 1, and give it an undecided vote there.
     let elsewhere = shards.take(100).find(|shard| !alone.old_replicas(shard).contains(&0)).unwrap();
     let address = Address { shard: elsewhere, key: key("k") };
     let open = Entry::Accepted(address.clone(), record(Ballot(1 << 20), "v"));
@@ -172,6 +181,7 @@ async fn an_early_pull_is_answered_once_the_record_is_committed() {
     let real = Real::start(first(), Vec::new()).await;
     let mut b = ScriptedPeer::join(&real, 1).await;
     let open = b.has_accepted("k", "v").await;
+    // A pull asks for a chosen record. The answer to a later request shows that the pull has arrived before the commit.
     b.says(at("k"), Body::Pull { ballot: open.ballot });
     b.prepares("later");
     assert_eq!(b.is_answered().await.0, key("later"));
@@ -183,7 +193,7 @@ async fn an_early_pull_is_answered_once_the_record_is_committed() {
     assert_eq!(b.hears("the record", handed).await, open.ballot);
 }
 
-/// After a loss of power the journal alone knew what had been chosen, or accepted, a moment before.
+/// The state after a power loss: only the journal has what was chosen, or accepted, a moment before.
 #[tokio::test(start_paused = true)]
 async fn after_a_start_chosen_records_are_visible_and_undecided_keys_block_reads() {
     let [older, old, open] = [1, 2, 3].map(|n| Ballot(n << 20));

@@ -1,4 +1,6 @@
 //! Tests of effects that must wait for the disk, and of what happens to them when the disk answers.
+//!
+//! One real node, `a`, talks to a scripted peer, `b`. `disk.hold_syncs()` stalls the real node's syncs until its guard is dropped.
 
 use super::*;
 use crate::replication::patch::{self, AnyMessage, PatchBase, PatchLink, Patcher};
@@ -10,6 +12,7 @@ async fn a_peer_s_votes_count_once_its_disk_is_remembered() {
     let (real, disk) = Real::start_with_disk(Vec::new()).await;
     let held = disk.hold_syncs();
     let _b = ScriptedPeer::join(&real, 1).await;
+    // b is connected, but does not count as reachable until its disk ID is synced.
     let is_live = |status: &QuorumStatus| status.peers.iter().any(|peer| peer.live);
     real.node.status_is("b is there", is_live).await;
     assert_eq!(real.node.replicator.status().reachable, 1);
@@ -31,7 +34,7 @@ async fn a_vote_that_waited_for_the_disk_does_not_leave_in_the_next_epoch() {
     real.node.status_is("the vote waits, too", |status| status.pending == 2).await;
     drop(held);
     b.epoch = 2;
-    // Written down after it, so that it would have been answered first.
+    // This vote is journalled after "before". If that one were answered at all, its answer would come first.
     b.says(at("after"), Body::Accept { record: record(b.ballot(), "v"), next: None });
     assert_eq!(b.is_answered().await.0, key("after"));
 }
@@ -43,10 +46,11 @@ async fn a_stalled_journal_makes_the_node_refuse_patches_and_then_votes() {
     let mut b = ScriptedPeer::join(&real, 1).await;
     let base = b.has_accepted("k", &"v".repeat(1_000)).await;
     let (_held, large) = (disk.hold_syncs(), Value::from(vec![0; 1 << 20]));
+    // Sends up to `count` writes of 1 MiB to the stalled node. True once the node refuses because its backlog is full.
     let writes_until_refused = async |b: &mut ScriptedPeer, count: usize| {
         for _ in 0..count {
             b.says(at("large"), Body::Accept { record: record(b.ballot(), large.clone()), next: None });
-            // A refusal waits for no disk, and tells why.
+            // A probe with a stale ballot. It is refused without waiting for the disk, and the reason shows whether the backlog is full.
             b.says(at("k"), Body::Prepare { ballot: base.ballot, holds: None });
             if let (_, Body::Refused { why: Refusal::Full, .. }) = b.is_answered().await {
                 return true;
@@ -54,8 +58,10 @@ async fn a_stalled_journal_makes_the_node_refuse_patches_and_then_votes() {
         }
         false
     };
+    // With a backlog of 20 MiB, the node still takes votes.
     assert!(!writes_until_refused(&mut b, 20).await);
 
+    // But it no longer expands a patch (a message sent as its difference to `base`), and reports it, number 0, as not restored.
     let accept = Message {
         address: at("k"),
         body: Body::Accept { record: record(b.ballot(), "v".repeat(1_001).into_bytes()), next: None },
@@ -77,5 +83,6 @@ async fn a_stalled_journal_makes_the_node_refuse_patches_and_then_votes() {
     };
     assert_eq!(tokio::time::timeout(TEST_TIMEOUT, lacked).await.unwrap(), [0]);
 
+    // With a much larger backlog, it refuses votes too.
     assert!(writes_until_refused(&mut b, 300).await);
 }
