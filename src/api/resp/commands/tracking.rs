@@ -35,6 +35,7 @@ fn fallible(act: impl FnOnce(&mut HandlerContext<'_>) -> Result<(), Refusal> + S
     })
 }
 
+/// Parses `CLIENT TRACKING ON` or `OFF`, with its options.
 fn tracking(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     let (mut is_broadcast, mut opts_in, mut opts_out) = (false, false, false);
     let (mut redirect, mut prefixes, mut rest) = (None, BTreeSet::new(), args.from(3));
@@ -102,6 +103,7 @@ fn switch_on(
     tracking.mode = mode;
     tracking.set_redirect(redirect);
     let renewed = tracking.renew(&shared.trackers, caller, &session.keyspace);
+    // After an error, go back to the previous prefixes, or to no tracking if it was off.
     match renewed {
         Ok(()) => session.is_tracking = true,
         Err(_) if session.is_tracking => tracking.prefixes = before,
@@ -140,6 +142,7 @@ fn too_many_prefixes() -> Refusal {
     Refusal::new(format!("ERR a connection may track {PREFIXES_MAX} prefixes; use fewer and shorter ones"))
 }
 
+/// `CLIENT CACHING YES` or `NO`. Marks the next command as the exception to the mode `OPTIN` or `OPTOUT`.
 fn caching(args: Args<'_>) -> Request {
     let known = [("YES", "OPTIN", TrackingMode::OptIn), ("NO", "OPTOUT", TrackingMode::OptOut)];
     let asked = known.into_iter().find(|(word, ..)| args.is(2, word));

@@ -192,6 +192,7 @@ mod tests {
             };
         }
 
+        /// The invariant: the command runs at most once, and what the origin believes about it is true.
         fn is_right(&self) -> bool {
             match self.origin {
                 OriginStep::Free => self.runs == 0,
@@ -213,6 +214,7 @@ mod tests {
             if !seen.insert(world.clone()) {
                 continue;
             }
+            // Let each home take a step, and, as the last actor, the origin.
             for actor in 0..=world.homes.len() {
                 let mut next = world.clone();
                 if actor < world.homes.len() {

@@ -39,6 +39,7 @@ pub(in super::super) fn run(
         reply.error(&no_script().line);
         return Ok(());
     };
+    // The shebang is the script's optional first line, such as `#!lua flags=no-writes`. An invalid one has an error reply.
     let is_read_only = match &script.shebang {
         Ok(shebang) => call.is_read_only || shebang.only_reads,
         Err(line) => {
@@ -47,11 +48,13 @@ pub(in super::super) fn run(
         }
     };
     budget.pay(RUN_STEPS)?;
+    // A script first gets a low memory limit. `has_all_memory` is true if it has the full one.
     let (org, (bytes_max, has_all_memory)) = (&keyspace.shard.org, supply.memory.for_script());
     // A run on a budget of steps reserves no memory: it is small, and each async worker thread runs only one at a time.
     if budget.has_time() {
         supply.memory.hold(MemoryUse::Script, bytes_max)?;
     }
+    // Reuse this thread's idle Lua state of the org, if there is one. Then load the script and call it, under the meter.
     let mut state = match LuaState::take(org) {
         Some(state) => state,
         None => budget.pay(NEW_STATE_STEPS).and_then(|()| LuaState::new(org).map_err(|why| failed(&why)))?,
@@ -71,6 +74,7 @@ pub(in super::super) fn run(
     if !is_on_steps && matches!(ended, Err(mlua::Error::MemoryError(_))) {
         state.meter.ran_short();
     }
+    // The script has exceeded the low limit, so its next run gets the full one.
     if state.meter.wants_all_memory.take() {
         supply.memory.ask_for_large_script();
     }
@@ -103,6 +107,7 @@ fn perform(
     let LuaState { lua, meter, version, .. } = state;
     let keys = values::list(lua, meter, call.keys.iter().map(bytes_of))?;
     let arguments = values::list(lua, meter, call.arguments.iter().map(|argument| Cow::from(&**argument)))?;
+    // The implementation of `redis.call` and `redis.pcall`.
     let serve = |lua: &Lua, mut arguments: MultiValue| {
         // `redis.pcall` returns an error as a value, whereas `redis.call` raises it.
         let is_quiet = arguments.pop_front_if(|first| *first == tools::QUIET).is_some();
@@ -115,6 +120,7 @@ fn perform(
                 Err(failed(&mlua::Error::runtime("a command panicked")))
             })
         })?;
+        // The command's reply is encoded in RESP, where `-` begins an error.
         match &*buffers.reply {
             [b'-', line @ .., b'\r', b'\n'] if !is_quiet => Err(tools::refused(String::from_utf8_lossy(line))),
             reply => values::of_reply(lua, meter, reply),
@@ -123,6 +129,7 @@ fn perform(
     // The only function that is created for each run, because it borrows the transaction buffer.
     let (is_done, value): (bool, Value) = lua
         .scope(|scope| state.guard.call((state.loaded(script)?, scope.create_function_mut(serve)?, keys, arguments)))?;
+    // `guard` has called the script in protected mode: `value` is its result if `is_done`, and otherwise its error.
     match (is_done, &value) {
         (true, value) => values::write(value, version.get(), meter, &host.supply.memory, reply),
         (false, Value::Table(why)) => {

@@ -3,7 +3,7 @@
 //! A *run* is one execution of a script. It has either a budget of *steps*, units of processor work (a small run on an async task), or
 //! a budget of time (on a thread for long work). A script that spends its steps is stopped, and started again with a budget of time.
 //!
-//! Lua calls a *hook* after every so many instructions. The hook counts them, and checks the limits.
+//! Lua calls a *hook* at intervals of a few instructions. The hook counts them, and checks the limits.
 
 use std::cell::{Cell, RefCell};
 use std::fmt::Display;

@@ -1,4 +1,6 @@
-//! The Rust functions from which `prelude.lua` builds a script's environment.
+//! The Rust functions from which `prelude.lua`, the Lua code that sets up each Lua state, builds a script's environment: parts of the
+//! `redis` table, pattern searches, random numbers and the libraries. Each charges its work to the `Meter`, which enforces a script's
+//! limits.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -37,6 +39,7 @@ pub(super) fn refused(line: impl Into<String>) -> mlua::Error {
 /// The table that the prelude is called with: all functions except those that need access to keys. `redis.setresp` sets `chosen`.
 pub(super) fn all(lua: &Lua, meter: &Rc<Meter>, chosen: &Rc<Cell<Version>>) -> mlua::Result<Table> {
     let library = Library::new(lua, meter)?;
+    // The prelude knows this table as `node`. Each closure below that needs the meter gets its own handle, named after its use.
     let node = &library.table;
     node.raw_set("quiet", QUIET)?;
     node.raw_set("version", REDIS_VERSION)?;
@@ -189,6 +192,7 @@ enum SearchMode {
 fn search(given: CallArguments<'_>, how: SearchMode) -> mlua::Result<(LuaString, Option<Found>)> {
     let (subject, pattern, from) = (given.text(1)?, given.text(2)?, given.integer_or(3, 1)?);
     let (text, pattern) = (subject.as_bytes(), pattern.as_bytes());
+    // Lua counts positions from 1, and negative ones from the end. Convert to an offset from 0.
     let distance = usize::try_from(from.unsigned_abs()).unwrap_or(usize::MAX);
     let from = if from < 0 { text.len().saturating_sub(distance) } else { distance.saturating_sub(1).min(text.len()) };
     given.meter.charge(pattern.len() / 8)?;
@@ -233,6 +237,7 @@ fn chance(library: &Library<'_>) -> mlua::Result<()> {
     library.add("random", move |given| {
         let (next, drawn) = next_random(state.get(given).unwrap_or_else(|| seeded(i64::from(rand::random::<u32>()))));
         state.set(given, next);
+        // Without arguments: a fraction. With one: an integer from 1 to that. With two: an integer between them.
         let (first, last) = match (given.at(1), given.at(2)) {
             (None, _) => return Ok(drawn),
             (_, None) => (1.0, given.number(1)?.trunc()),

@@ -5,7 +5,10 @@
 //!                              └─► Invalidations of the connection ─► behind its replies
 //! ```
 //!
-//! A key is recorded before it is read, and invalidations are queued after the slots of all replies in flight. So a reply that has
+//! `Tracking` is one connection's state, and records the keys that it reads with the `Tracker` of their shard. The tracker watches the
+//! shard's changes, and puts the changed keys into the `Invalidations` queue of each connection that has read them, its *followers*.
+//!
+//! A key is recorded before it is read, and invalidations are queued after all replies that are in flight. So a reply that has
 //! become stale is always followed by an invalidation. A key that cannot be recorded is invalidated at once, since extra invalidations
 //! do no harm.
 
@@ -111,6 +114,7 @@ impl Tracking {
             TrackingMode::Broadcast => false,
         };
         if is_wanted && keys.len() > KEYS_MAX {
+            // Too many to record: invalidate the client's whole cache instead.
             return self.follower.tell(None);
         }
         let id = self.id;

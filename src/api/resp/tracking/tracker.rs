@@ -35,6 +35,7 @@ impl Follower {
     /// Sends the invalidation of one key, or with `None` of all keys.
     pub(super) fn tell(&self, key: Option<&Key>) {
         match self.redirect.as_ref().map(|(id, other)| other.upgrade().ok_or(*id)) {
+            // No redirect; a redirect to a live connection; a redirect to one that has closed.
             None => self.own.put(key),
             Some(Ok(other)) => other.put(key),
             Some(Err(id)) => self.own.put_broken_redirect(id),
@@ -49,6 +50,7 @@ pub(in crate::api::resp) struct Trackers {
 }
 
 impl Trackers {
+    /// The shard's tracker. If there is none, creates it and starts its task.
     pub(super) fn of(&self, shard: &ShardId, caller: &Caller) -> Result<Arc<Tracker>, ApiError> {
         caller.check(Want::Read(shard))?;
         let mut shards = self.shards.lock();
@@ -128,6 +130,7 @@ impl Tracker {
     pub(super) fn remember(&self, id: i64, key: &Key) {
         let state = &mut *self.state.lock();
         state.interests.add_read(key, id);
+        // The watch reports no changes at the moment, so the key must not be cached.
         if self.watch.check_open().is_err() {
             state.tell(id, key);
         }

@@ -132,7 +132,8 @@ fn ends(args: Args<'_>) -> Result<(CollectionEnd, CollectionEnd), Refusal> {
     Ok((end_at::<List>(args, 3)?, end_at::<List>(args, 4)?))
 }
 
-/// Removes up to `count` elements from `from` and saves the result. Returns their indexes, outermost first.
+/// Removes up to `count` elements from `from` and saves the result. Returns their indexes, and whether to list them in reverse, so that
+/// the outermost comes first.
 fn take<C: Poppable>(from: &C, key: &Key, end: CollectionEnd, count: usize, work: &mut Workspace<'_>) -> Ran<Listed> {
     let places = outermost(from.len(), end, count);
     if !places.is_empty() {
@@ -221,6 +222,7 @@ fn take_first<C: Poppable>(
     };
     let from: C = work.open_to_change(key)?;
     let taken = take(&from, key, end, count.unwrap_or(1), work)?;
+    // The reply is the key, followed by the element's items, or with a `count` by one array of all elements.
     reply.array(1 + count.map_or(C::WIDTH * taken.0.len(), |_| 1));
     reply.bulk(&bytes_of(key));
     if count.is_some() {
@@ -246,6 +248,7 @@ fn wait_for_one<C: Poppable>(args: Args<'_>, limits: Limits<'_>, end: Collection
 
 /// `LMPOP` and `ZMPOP`, and with `seconds` their blocking forms.
 fn pop_first<C: Poppable>(args: Args<'_>, limits: Limits<'_>, seconds: Option<&[u8]>) -> Result<Request, Refusal> {
+    // The keys are the arguments `first..past`. Their number comes just before them, and the end to take from just after.
     let first = 2 + usize::from(seconds.is_some());
     let past = first.saturating_add(at_least(1, args.at(first - 1), "numkeys should be greater than 0")?);
     let (end, mut options) = (end_at::<C>(args, past)?, OptionReader::new(args, past + 1));
@@ -260,6 +263,7 @@ fn pop_first<C: Poppable>(args: Args<'_>, limits: Limits<'_>, seconds: Option<&[
     })
 }
 
+/// `LMOVE` and `RPOPLPUSH`, and with `seconds` their blocking forms.
 fn move_one(
     args: Args<'_>,
     limits: Limits<'_>,

@@ -45,6 +45,7 @@ struct SortOptions {
 fn sort(args: Args<'_>, limits: Limits<'_>, may_store: bool) -> Result<Request, Refusal> {
     let (options, key) = (SortOptions::parse(args, limits, may_store)?, limits.key(args.at(1))?);
     let keys = [&key].into_iter().chain(&options.target).cloned().collect();
+    // Only a pattern with `*` names other keys. Without those and without `STORE`, this is a plain read.
     let reads_one_key =
         options.target.is_none() && !options.by.iter().chain(&options.gets).any(|word| word.contains(&b'*'));
     let source = key.clone();
@@ -85,6 +86,7 @@ impl SortOptions {
         Ok(sort)
     }
 
+    /// Sorts `from`, applies `LIMIT`, resolves each `GET` pattern for each element, and replies with the results or stores them.
     fn run(&self, from: &impl Collection, work: &mut Workspace<'_>, reply: &mut Reply<'_>) -> Ran {
         work.pay_all(from)?;
         let places = if self.keeps_order {
@@ -135,6 +137,8 @@ impl SortOptions {
             let number = weight.as_deref().filter(|_| !self.is_alpha).map_or(Ok(0.0), number_of)?;
             rows.push((number, weight, place));
         }
+        // A row is the number, the text it came from, and the element's index. With `ALPHA` all numbers are 0, so the texts decide.
+        // Otherwise equal numbers are ordered by the elements themselves.
         rows.sort_by(|one, other| {
             let (one, other) = if self.is_descending { (other, one) } else { (one, other) };
             let texts = || if self.is_alpha { one.1.cmp(&other.1) } else { from.name(one.2).cmp(from.name(other.2)) };

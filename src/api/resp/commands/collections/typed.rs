@@ -223,7 +223,7 @@ impl<C: Collection, F: Fn(&C, Args<'_>, &mut Reply<'_>) + Send + Sync> View for 
     fn steps(&self, length: usize) -> usize {
         argument_steps(&self.words)
             + match self.effort {
-                // Only the value's length in bytes is known here, so these are estimates. A pass costs more for each of up to eight arguments.
+                // Estimates, from the value's length in bytes alone. A pass costs more for each of up to eight arguments.
                 Effort::Lookup => 0,
                 Effort::Pass => length / 4 * self.words.args().from(2).len().min(8),
                 Effort::Elements(count) => count.saturating_mul(ELEMENT_STEPS).min(8 * length),

@@ -197,7 +197,7 @@ impl<'a> Claiming<'a> {
         head: impl FnOnce(&mut Reply<'_>),
     ) -> Ran<Vec<StreamId>> {
         let event = self.asking.finish(&self.group, !self.claimed.is_empty(), &mut self.edit);
-        // `after` is the stream with the edit applied. There is none if the edit is not to be saved.
+        // `after` is the stream with the edit applied. There is none if nothing has changed.
         if let Some(after) = editor.work.taken(self.stream, self.edit) {
             editor.save(&after, event)?;
         }
