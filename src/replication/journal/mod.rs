@@ -181,6 +181,7 @@ impl Journal {
         }
         disk::create_directory(&*config.disk, &directory).map_err(io("create", &directory))?;
         let lock = lock(&*config.disk, &directory, &config.data_dir)?;
+        // Read the header and the segments. The disk is damaged if an earlier run fenced it, or if batches are missing or corrupt.
         let files = segment::find(&*config.disk, &directory)?;
         let mut header = Header::open(&*config.disk, &directory, fresh_storage_id, !files.is_empty())?;
         let found = read_needed(&*config.disk, &directory, files, &header)?;
@@ -188,6 +189,7 @@ impl Journal {
         if let Some(found) = find_damage(&directory, &found, &header) {
             damage.get_or_insert(found);
         }
+        // Replay all readable entries. A damaged disk then starts over under a new id if it may, and otherwise opens fenced.
         let mut replay = Replay::default();
         found.iter().flat_map(|scanned| &scanned.batches).for_each(|entries| replay.take(entries));
         if let Some(why) = damage.take_if(|_| config.may_start_over) {
@@ -309,6 +311,7 @@ impl Journal {
 
     /// Makes an empty segment with at least `room` bytes the current one, and closes the previous one.
     fn begin_segment(&mut self, room: usize) -> Result<&mut segment::Segment, JournalError> {
+        // Reuse the current segment if it is still empty, and large enough.
         let fresh = self.current.take_if(|current| current.is_empty() && current.has_capacity(room));
         // An empty segment has the same name as the new one, which replaces it. Any other segment is closed now, even if there
         // is no space for the new one, because the new one's name may be on the disk from now on.
@@ -412,6 +415,7 @@ fn find_damage(directory: &Path, found: &[segment::Scanned], header: &Header) ->
         }
         expected = Some(scanned.next_number());
     }
+    // The segments that were found are contiguous. Check against the header that none is missing at the end.
     let is_gone =
         |newest: &u64| header.kept_from() <= Some(*newest) && found.iter().all(|scanned| scanned.first < *newest);
     if let Some(newest) = header.newest_segment().filter(is_gone) {

@@ -1,5 +1,10 @@
-//! Tests of changes of voters on complete drivers: a node joins, gets a vote, leaves, or loses its disk. Each change takes two
-//! epochs: a *joint* one, in which old and new voters decide together, and the final one.
+//! Tests of changes of voters on complete drivers: a node joins, gets a vote, leaves, or loses its disk.
+//!
+//! Each change takes two epochs: a *joint* one, in which old and new voters decide together, and the final one. So a cluster is in epoch 3
+//! after its first change. Each member's disk has a *slot*, its number in the configuration, and a new disk gets a new one.
+//!
+//! A disk that was rolled back to an earlier state is *fenced* (`status.barred`): it must not vote. `recover()` is the operator's command
+//! that makes one node the only voter when a majority is lost for good.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize};
 
@@ -55,6 +60,7 @@ impl Load {
 }
 
 impl Node {
+    /// Waits until exactly these nodes are the voters, and no change is under way.
     pub(super) async fn voters_are(&self, names: &[&str]) {
         let voters: Vec<_> = names.iter().map(|name| node(name)).collect();
         self.goes_by(|membership| !membership.is_joint() && membership.voter_names().iter().eq(&voters)).await;
@@ -206,6 +212,8 @@ async fn a_new_voter_s_local_reads_wait_for_its_rows() {
     }
     cluster.wipe(2).await;
     let node = &cluster.nodes[2];
+    // Until the node is ready: whenever it allows local reads (`has_copy`), it must have all rows. `has_waited` shows that the test did
+    // catch it in a later epoch with rows still missing.
     let (mut looks, mut has_waited) = (0, false);
     while node.replicator.status().ready().is_err() {
         if node.replicator.has_copy(&shard()) {
@@ -239,12 +247,13 @@ async fn a_second_process_of_a_name_waits_until_the_first_is_gone() {
         known.iter().any(|refusal| refusal.node == Some(node(other)) && refusal.reason.contains("on another disk"))
     };
     until("it is told why", async || refused_by("a") && refused_by("b")).await;
-    // By its initial voter list it would vote and hold every shard. It used to answer "not found".
+    // Its configuration file names it as a voter, but it must not answer local reads from its empty disk.
     assert!(!twin.replicator.has_copy(&shard()));
     cluster.nodes[0].accepted("k", put("w")).await;
     assert_eq!(cluster.nodes[0].replicator.status().reachable, 3);
     assert_eq!(cluster.nodes[0].replicator.membership().borrow().epoch(), 1);
 
+    // Once the original c is gone, the second process replaces its disk.
     cluster.nodes.remove(2).stop().await;
     twin.has_changed_to(3).await;
     twin.has("k", "w").await;
@@ -306,6 +315,7 @@ async fn a_voter_is_not_removed_if_the_rest_would_have_no_reachable_majority() {
     cluster.nodes[0].accepted("k", put("w")).await;
 }
 
+/// Copies a directory recursively.
 pub(super) fn copy(from: &Path, to: &Path) {
     std::fs::create_dir_all(to).unwrap();
     for entry in std::fs::read_dir(from).unwrap() {

@@ -1,4 +1,8 @@
 //! Tests that rows which another program or the disk has changed in a shard file are found and repaired.
+//!
+//! The ordinary comparison between nodes looks only at keys and versions. A *scrub* also reads the values, compares them with the other
+//! replicas', and repairs this node's rows by the majority. Its status counts the rows that it repaired (`mended`), and those on which no
+//! majority agrees (`unclear`). In the SQL below, `x'626164'` is "bad" and `x'6e6577'` is "new".
 
 use super::*;
 use crate::store::feed::Cut;
@@ -34,6 +38,7 @@ impl Node {
 }
 
 impl Cluster {
+    /// Exchanges root digests (one hash over all of a node's rows) as gossip would, until all are equal and all nodes report being in sync.
     async fn agree(&self) {
         until("all agree, and know it", async || {
             self.look();
@@ -81,7 +86,7 @@ async fn rows_that_were_deleted_added_or_given_other_versions_are_found() {
     let victim = &cluster.nodes[2];
     victim.tamper(&shard(), "DELETE FROM kv WHERE key = 'deleted'");
     victim.tamper(&shard(), "UPDATE kv SET upd = upd - 4096, value = x'626164' WHERE key = 'lowered'");
-    // No fetched record is above the ballot beside it.
+    // This row also gets a ballot above the peers', so fetching their record does not replace it. Only the scrub can.
     victim.tamper(&shard(), "UPDATE kv SET upd = upd - 4096, value = x'626164' WHERE key = 'stuck'");
     victim.tamper(&shard(), "INSERT INTO outrigger_ballot SELECT key, upd + 8192 FROM kv WHERE key = 'stuck'");
     victim.tamper(&shard(), "UPDATE kv SET upd = upd + 4096, value = x'6e6577' WHERE key = 'raised'");

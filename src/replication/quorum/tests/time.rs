@@ -1,5 +1,11 @@
-//! Tests of wrong clocks, on one node and on many (rule 11). Ballots and versions are timestamps. A node's *ceiling* is the durable
-//! bound on the ballots that it may have promised, so a clock that was ahead leaves its disk "ahead" even after it is set right.
+//! Tests of wrong clocks, on one node and on many (rule 11 of docs/protocol.md). Ballots and versions are timestamps, and peers refuse
+//! those that are more than `max_skew` (10 s here) ahead.
+//!
+//! A node whose clock its peers contradict applies a *correction* (`clock_correction_us`). A node's *ceiling* is the durable bound on the
+//! ballots that it may have promised, so a clock that was ahead leaves its disk "ahead" even after it is set right. The status calls that
+//! `overshoot` for one disk, and `ahead_of_time` if the whole cluster runs on from such a time.
+//!
+//! `clock.set_off(seconds)` puts a running node's wall clock that far ahead of the true time, and `restart_off` does so across a restart.
 
 use super::*;
 use crate::replication::register::Bundle;
@@ -153,8 +159,8 @@ async fn clocks_set_right_one_by_one_are_believed_once_most_are() {
     }
 }
 
-/// Regression: a node whose disk is an hour ahead of the others', because its clock once was, had every write of its clients refused for
-/// that hour. Another replica proposes them, and nobody is dragged along.
+/// A node's disk is an hour ahead of the others', because its clock once was. Another replica proposes its clients' writes, with the right
+/// time. Regression: they were all refused for that hour.
 #[tokio::test(start_paused = true)]
 async fn one_disk_that_is_ahead_is_served_by_the_others() {
     let mut cluster = Cluster::start().await;
@@ -169,8 +175,8 @@ async fn one_disk_that_is_ahead_is_served_by_the_others() {
     assert!(seconds_ahead(Ballot(cluster.nodes[0].manager.time())) < 60, "its values expire by the others' time");
 }
 
-/// Such a vote may be the last trace of an acknowledged write, if another disk has lost state. It used to be overwritten, and a
-/// transaction's vote was never completed, so that its node was not ready.
+/// An undecided vote on a disk that is ahead may be the last trace of an acknowledged write, if another disk has lost state. Regression: it
+/// was overwritten, and a transaction's vote was never completed, so that its node was not ready.
 #[tokio::test(start_paused = true)]
 async fn the_votes_on_a_disk_that_is_ahead_are_completed_by_the_others() {
     let mut cluster = Cluster::start().await;
@@ -180,6 +186,7 @@ async fn the_votes_on_a_disk_that_is_ahead_are_completed_by_the_others() {
     let old = clock.issue_for(RoundKind::Single, now() - 60_000_000_000);
     let (single, several) = (clock.issue_for(RoundKind::Single, now()), clock.issue_for(RoundKind::Bundle, now()));
     let records = ["x", "y"].map(|name| (key(name), record(several, "voted"))).into();
+    // Votes on a key with an older value, on a new key, on a key that has been written since (that vote loses), and of a transaction.
     let votes = vec![
         Entry::Accepted(at("written"), record(single, "voted")),
         Entry::Accepted(at("absent"), record(single, "voted")),
@@ -248,6 +255,7 @@ async fn an_idle_cluster_knows_how_far_its_clocks_are_apart() {
 async fn a_clock_is_corrected_once_however_many_say_that_it_is_wrong() {
     let dirs: [_; 3] = std::array::from_fn(|_| tempfile::tempdir().unwrap());
     let network = Network::new();
+    // Route a's transport events through a channel, so that the test can inject its own.
     let (say, heard) = mpsc::channel(100);
     let mut hears_others = None;
     let through = |mut events: mpsc::Receiver<Event>| {
@@ -267,7 +275,7 @@ async fn a_clock_is_corrected_once_however_many_say_that_it_is_wrong() {
         others.push(other);
     }
     one.reaches(3).await;
-    // From here on it hears only this.
+    // Stop the real events, and queue twenty messages whose senders' clocks are 70 s ahead.
     hears_others.unwrap().abort();
     let wall = now() + 70_000_000_000;
     let message = wire::encode(&empty_batch(1, wall)).unwrap();

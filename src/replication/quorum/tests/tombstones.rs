@@ -1,4 +1,9 @@
-//! Tests that tombstones are garbage-collected by all replicas or by none, and that deleted keys stay deleted.
+//! Tests that tombstones (the rows that record deletions) are garbage-collected by all replicas or by none, and that deleted keys stay
+//! deleted.
+//!
+//! After a grace period the replicas raise the shard's *GC floor*, a ballot, and drop the tombstones up to it. From then on, a row at or
+//! below the floor that the peers lack counts as deleted. There is no gossip here: `cluster.look()` exchanges the nodes' digests in its
+//! place, which makes nodes that differ compare their rows.
 
 use super::*;
 use crate::store::feed::Cut;
@@ -58,6 +63,7 @@ async fn deletions_are_forgotten_everywhere_and_what_was_deleted_stays_so() {
     assert!(floors.iter().all(|floor| *floor > Ballot::ZERO));
     let seen = watch.take(1000, usize::MAX).unwrap().events;
     assert!(seen.iter().all(|event| event.op != Op::Del || event.key.as_str() != "kept"));
+    // The 21 puts and 20 deletions at most: collecting a tombstone is no event.
     assert!(seen.len() <= 41, "nothing but puts and deletions was seen: {seen:?}");
     for (n, floor) in floors.into_iter().enumerate() {
         cluster.restart(n).await;
@@ -68,7 +74,7 @@ async fn deletions_are_forgotten_everywhere_and_what_was_deleted_stays_so() {
     }
     cluster.has_everywhere("kept", "v").await;
     assert_eq!(cluster.nodes[0].local("kept").await, Some(kept));
-    // What is written on absence as of a floor is a write like any other.
+    // A key whose tombstone is gone counts as absent, and can be created again, but only once.
     let again = cluster.nodes[0].accepted("k7", put_if_absent("again")).await;
     assert_eq!(again.verdict, Verdict::Written);
     assert_eq!(cluster.nodes[1].accepted("k7", put_if_absent("later")).await.verdict, Verdict::ConditionFailed);
@@ -133,6 +139,7 @@ async fn a_stale_row_below_the_peers_gc_floor_is_removed() {
     let cluster = Cluster::start().await;
     cluster.written("kept", "v").await;
     cluster.all_in_step().await;
+    // Give the third node alone a row that is older than "kept". Then raise the other nodes' floor above both.
     let upd = Ballot(cluster.nodes[0].stored("kept").await.unwrap().upd.0 - 4096);
     let stale = &cluster.nodes[2];
     stale.manager.on_commit(&frame("k", Op::Put(Value::from("stale")), upd));

@@ -8,6 +8,7 @@ use super::*;
 #[tokio::test(start_paused = true)]
 async fn what_the_shard_file_holds_is_not_pending_after_a_restart() {
     let dir = tempfile::tempdir().unwrap();
+    // The journal has 599 undecided votes. The shard file already holds all but the last ten as committed.
     let name = |n: i64| format!("k{n}");
     let mut journal = journal_at(dir.path());
     let entries: Vec<_> = (1..600).map(|n| Entry::Accepted(at(&name(n)), record(Ballot(n << 12), "v"))).collect();
@@ -37,6 +38,7 @@ async fn slow_files_are_read_ahead() {
         node.manager.forget_cached(&shard());
         node.manager.slow_down();
     }
+    // The row is not cached and the file counts as slow, so the driver would have to wait, until the row is read ahead.
     let keys = || vec![key("k1")];
     assert!(first.manager.has_to_wait(&shard(), keys));
     first.manager.read_ahead(&shard(), keys()).await.unwrap();
@@ -91,7 +93,7 @@ async fn gives_up(node: &Node, why: &str) {
 async fn a_node_whose_journal_fails_is_not_ready_and_says_why() {
     let dir = tempfile::tempdir().unwrap();
     let only = Node::ready_alone(dir.path()).await;
-    // Here its next segment would be.
+    // Move the journal's directory away, and write until the journal needs a new segment, which it cannot create.
     std::fs::rename(dir.path().join(crate::replication::journal::DIRECTORY), dir.path().join("gone")).unwrap();
     let writes = async {
         for n in 0.. {
@@ -155,6 +157,7 @@ async fn a_full_disk_neither_fills_the_memory_nor_holds_up_the_end() {
     small.ready().await;
     first.accepted("k", put("v")).await;
     small.has("k", "v").await;
+    // Fill the third node's disk while the others write on. It must not pile their commits up in memory.
     let ballast = disk.fill();
     let big = Update::put(Value::from(vec![b'x'; 40 * 1024]));
     for n in 0..150 {
@@ -164,6 +167,7 @@ async fn a_full_disk_neither_fills_the_memory_nor_holds_up_the_end() {
     let held = small.replicator.status().pending;
     assert!(held < 30, "{held} records wait in memory for a full disk");
     assert!(matches!(small.update("k", Update::read()).await, Decision::Accept(_)), "reads go on");
+    // With free space again, it catches up.
     std::fs::remove_file(&ballast).unwrap();
     small.status_is("room", |status| status.full.is_none()).await;
     small.ready().await;
@@ -171,7 +175,7 @@ async fn a_full_disk_neither_fills_the_memory_nor_holds_up_the_end() {
         let name = format!("k{n}");
         until(&name, async || small.local(&name).await.is_some()).await;
     }
-    // The journal gradually frees space as its frames reach their files.
+    // Fill the disk again, repeatedly, since the journal frees space as it goes. The node must still be able to stop.
     let mut n = 0;
     until("full again", async || {
         disk.fill();
@@ -208,6 +212,7 @@ async fn long_keys_are_fetched_in_parts() {
 async fn a_comparison_waits_until_the_peer_has_noticed_the_connection() {
     let network = Network::new();
     let dirs: Vec<_> = NAMES.iter().map(|_| tempfile::tempdir().unwrap()).collect();
+    // Hold back a's first transport event, b's connection, until the test sends `notice`.
     let (notice, noticed) = oneshot::channel::<()>();
     let late = |mut events: mpsc::Receiver<Event>| {
         let (forward, forwarded) = mpsc::channel(64);
@@ -254,6 +259,7 @@ async fn replicas_with_too_many_open_votes_complete_them() {
     let mut cluster = Cluster::start_apart(Network::new(), how).await.connected().await;
     cluster.nodes[0].accepted("k", put("before")).await;
     cluster.stop_all().await;
+    // Give a and b eleven large undecided votes each, more than their memory bound allows. c stays down, so both are needed.
     for (n, dir) in cluster.dirs.iter().enumerate().take(2) {
         let ballot = Ballot(now()).next_of(Slot::new(2).unwrap());
         // Settling those of the second node writes deletions.
