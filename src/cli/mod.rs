@@ -126,7 +126,7 @@ const SYNONYMS: [(&str, &[&str]); 7] = [
     after_help = "\
 EXAMPLES
   outrigger dev                              three nodes on this machine
-  outrigger serve                            one node, alone: ./outrigger-data
+  outrigger serve                            a single node in ./outrigger-data
   outrigger put greeting hello               write (prints the version) ...
   outrigger get greeting                     ... then read it
   outrigger --org acme --ns pay list wf/     one tenant's shard
@@ -135,8 +135,8 @@ EXAMPLES
 
 EXIT STATUS
   0 success              64 bad configuration
-  2 bad usage            69 socket or quorum out of reach
-  1 anything else         3 a backup that lacks something"
+  2 bad usage            69 socket or quorum unreachable
+  1 anything else         3 an incomplete backup"
 )]
 pub(crate) struct CommandLine {
     #[command(flatten)]
@@ -243,6 +243,10 @@ fn command() -> clap::Command {
         let hidden: Vec<Arg> = command.get_arguments().filter(is_hidden).map(|arg| arg.clone().hide(true)).collect();
         command.mut_subcommand(name, |sub| sub.args(hidden))
     });
+    // Unlike the other subcommands of `cluster`, `check` uses a shard, so its help shows the options that name one.
+    let names_shard = |arg: &&Arg| matches!(arg.get_id().as_str(), "org" | "ns");
+    let shown: Vec<Arg> = command.get_arguments().filter(names_shard).cloned().collect();
+    let command = command.mut_subcommand("cluster", |sub| sub.mut_subcommand("check", |check| check.args(shown)));
     NOT_CLIENTS.into_iter().fold(command, |command, name| {
         let socket = (name != "serve").then_some(("socket", "no-such-option-socket"));
         command.mut_subcommand(name, |sub| {
@@ -358,6 +362,10 @@ mod tests {
         );
         assert!(!shards.contains("--ns") && shards.contains("--org <ORG>"), "{shards}");
         assert!(help("get").contains("--consistency"));
+        let cluster = command.find_subcommand_mut("cluster").unwrap();
+        let mut help = |name| cluster.find_subcommand_mut(name).unwrap().render_long_help().to_string();
+        assert!(help("check").contains("--org <ORG>"));
+        assert!(!help("add").contains("--org <ORG>"));
     }
 
     #[test]
