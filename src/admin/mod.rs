@@ -423,7 +423,7 @@ mod tests {
         assert_eq!(status, 200);
         assert!(head.contains("content-type: text/plain; version=0.0.4"), "{head}");
         for line in [
-            "# HELP outrigger_journal_fsync_seconds Writing and syncing one batch of the journal.",
+            "# HELP outrigger_journal_fsync_seconds Time to write and sync one batch of the journal.",
             "# TYPE outrigger_journal_fsync_seconds histogram",
             r#"outrigger_journal_fsync_seconds_bucket{le="0.0001"} 0"#,
             r#"outrigger_journal_fsync_seconds_bucket{le="0.0002"} 1"#,

@@ -38,11 +38,11 @@ use super::{output, progress};
 #[command(after_help = "\
 EXAMPLES
   outrigger backup /backups/monday           every shard
-  outrigger --org acme backup acme           one org's
+  outrigger --org acme backup acme           the shards of one org
   outrigger --org acme --ns pay backup pay   one shard
   outrigger backup s3://bucket/prefix        only what has changed
   outrigger backup rescue --consistency local
-                                this node's copy, where no quorum is left")]
+                                this node's copy, if there is no quorum")]
 pub(super) struct Backup {
     /// The destination: a new or empty directory, or a repository such as s3://bucket/prefix or file:///path
     dir: PathBuf,

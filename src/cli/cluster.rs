@@ -15,29 +15,29 @@ use super::output;
 /// Add, remove or replace a voter, or change how many replicate each shard, while the cluster serves
 #[derive(Debug, Args)]
 #[command(after_help = "\
-A change runs in steps: a new voter copies what a majority has; old and new
-voters decide together; the new voters make sure that they have what the old
-ones chose; the new voters decide alone. Any node can be asked, whatever it is,
-and any voter ends what another began. What `voters` and `replication_factor`
-of the configuration file say counts at first only: leave them as they are.
+A change runs in steps: a new voter copies the data of a majority; old and new
+voters decide together; the new voters make sure that they have all that the old
+ones chose; the new voters decide alone. Any node can be asked, and any voter
+can finish a change that another began. `voters` and `replication_factor` in the
+configuration file apply only to a new cluster: leave them as they are.
 
 EXAMPLES
-  outrigger cluster add d                a node that runs already, with a seed
+  outrigger cluster add d                a node that is running, with a seed
                                          and the cluster's key
   outrigger cluster add d --within 10m   one that is being started, or waits
                                          for others to be added
-  outrigger cluster remove a             before its machine goes
+  outrigger cluster remove a             before its machine is retired
   outrigger cluster remove app-3 --and-higher
                                          app-3, app-4 ..., the highest first
   outrigger cluster replace c --with d   in one step
   outrigger cluster replace c            c came back with an empty disk
-                                         (done without asking, in a moment)
+                                         (also happens automatically, soon)
   outrigger cluster replication-factor 3
-                                         each shard on three voters, which its
-                                         name picks; `all` for every voter
+                                         each shard on three voters, chosen by
+                                         its name; `all` for every voter
   outrigger cluster check --within 2m    after an installation or an upgrade
-  outrigger cluster recover --force      a majority of the voters, or of a
-                                         shard's replicas, is lost for good")]
+  outrigger cluster recover --force      if a majority of the voters, or of a
+                                         shard's replicas, is permanently lost")]
 pub(super) struct Cluster {
     #[command(subcommand)]
     what: ClusterAction,
@@ -87,7 +87,7 @@ enum ClusterAction {
     /// loss, and with 2 every voter must be up while voters change. The other voters read and write the shard through its replicas.
     #[command(after_help = "\
 EXAMPLES
-  outrigger cluster replication-factor 3     of five voters, say
+  outrigger cluster replication-factor 3     three replicas of each shard
   outrigger cluster replication-factor all   every voter replicates every shard")]
     ReplicationFactor {
         /// A number of voters, or `all`

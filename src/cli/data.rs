@@ -24,10 +24,11 @@ const PREVIEW_CHARS_MAX: usize = 60;
 EXAMPLES
   outrigger put greeting hello         org `_`, namespace `default`
   outrigger --org acme --ns payments put wf/payments/a/1 started
-  outrigger put logo - < logo.png      from standard input, bytes as they are
-  date | outrigger put now             the same: no VALUE is standard input
-  outrigger put mood fine --consistency local   on this node alone, handed on
-                                       once there is a quorum; may lose then
+  outrigger put logo - < logo.png      from standard input, byte for byte
+  date | outrigger put now             without VALUE, reads standard input too
+  outrigger put mood fine --consistency local   on this node first, replicated
+                                       once there is a quorum; a newer write
+                                       may supersede it
   outrigger put session/7 alice --ttl 30m       expires; see `outrigger ttl`
   outrigger put --type list jobs '[\"a\",\"b\"]'   a collection, as `get` prints it")]
 pub(super) struct Put {
@@ -87,11 +88,11 @@ pub(super) struct Del {
 #[derive(Debug, Args)]
 #[command(after_help = "\
 EXAMPLES
-  # only the first one gets it, and keeps the version that it wrote
+  # only the first client succeeds; it saves the version that it wrote
   upd=$(outrigger cas lock --expect absent worker-7)
-  # only if nobody wrote it meanwhile
+  # only if the key has not been written since
   outrigger cas lock --expect $upd worker-8
-  # a lock that is free again by itself
+  # a lock that expires automatically
   outrigger cas lock --expect absent worker-7 --ttl 30s")]
 pub(super) struct Cas {
     /// The key inside the shard
@@ -113,7 +114,7 @@ pub(super) struct Cas {
 EXAMPLES
   outrigger list                                each key with version, size and
                                                 the start of the value
-  outrigger --org acme --ns payments list wf/   those that start with wf/
+  outrigger --org acme --ns payments list wf/   keys that start with wf/
   outrigger list --keys-only | wc -l            one key per line, nothing else
   outrigger list --json | jq -r '.value | @base64d'")]
 pub(super) struct List {

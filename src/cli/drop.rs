@@ -16,7 +16,7 @@ use super::output;
 #[derive(Debug, Args)]
 #[command(after_help = "\
 EXAMPLES
-  outrigger --org acme --ns pay drop          says what will happen, asks
+  outrigger --org acme --ns pay drop          shows the plan, then asks
   outrigger --org acme --ns pay drop --yes    does not ask: for scripts")]
 pub(super) struct Drop {
     /// Do not ask for confirmation

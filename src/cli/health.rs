@@ -24,14 +24,14 @@ const ANSWER_BYTES_MAX: usize = 4 << 20;
 #[command(after_help = "\
 EXAMPLES
   outrigger health                        can this node serve quorum operations?
-  outrigger health || outrigger status    what is wrong, where something is
-  outrigger health --admin 10.0.0.7:9464  is that one ready: does it also have
-                                          what the others have?
-  outrigger health --live                 does a node answer at the socket,
-                                          whatever it answers? With --admin, and
-                                          does that port say that it is alive?
+  outrigger health || outrigger status    show the status if it is unhealthy
+  outrigger health --admin 10.0.0.7:9464  is that node ready, and has it caught
+                                          up with the others?
+  outrigger health --live                 does a node answer on the socket at
+                                          all? With --admin, does that port also
+                                          report that it is alive?
 
-A node on a new disk is not healthy until that disk has its vote.
+A node on a new disk is not healthy until it may vote with that disk.
 The node has 3 s to answer.")]
 pub(super) struct Health {
     /// Query `/readyz` on this admin port instead of the socket

@@ -29,22 +29,22 @@ EXAMPLES
   outrigger status --json | jq '.nodes[] | select(.live | not) | .node'
 
 COLUMNS
-  RTT      smoothed round trip to that node
+  RTT      smoothed round-trip time to that node
   EPOCH    the voter configuration it has installed
   OPEN     shards whose files it holds open now; `outrigger shards` lists all
   PENDING  accepted frames it does not yet know to be chosen
-  LAG      committed frames that wait for their shard file there
+  LAG      committed frames that it has not yet applied to its shard files
   SKEW     how far its clock is ahead of ours
-  IN STEP  all rows there and here were compared since the two last connected
-  VERSION  of its program; `-` where it is too old to tell, or was not heard")]
+  IN STEP  in sync: the two nodes have compared all rows since they connected
+  VERSION  of its program; `-` if it is too old to report it, or has not yet")]
 pub(super) struct Status {}
 
 /// List this node's shards: their keys, size, latest version and replicas, and which nodes are in sync
 #[derive(Debug, Args)]
 #[command(after_help = "\
 EXAMPLES
-  outrigger shards                of every org
-  outrigger shards --org acme     of one; `_` is the org of those who have none
+  outrigger shards                the shards of every org
+  outrigger shards --org acme     of one org; `_` is for clients without an org
   outrigger shards --json | jq 'select(.bytes > 1000000)'")]
 pub(super) struct Shards {}
 
@@ -54,12 +54,11 @@ pub(super) struct Shards {}
 EXAMPLES
   outrigger check-config /etc/outrigger.toml
   OUTRIGGER__NODE__NAME=b outrigger check-config /etc/outrigger.toml
-                                        the environment counts, as in `serve`
+                                        the environment applies, as in `serve`
 
-Of the file with the key, where there is one, only the mode is looked at: one
-that everybody may read, or that its group may change, is refused. Files of
-tokens are read as `serve` reads them; one that is not there, or closed to this
-user, is passed over.")]
+If there is a key file, only its permissions are checked: it is refused if it is
+world-readable or group-writable. Token files are read as `serve` reads them,
+but one that is missing, or that this user may not read, is skipped.")]
 pub(super) struct CheckConfig {
     /// The configuration file, TOML
     file: PathBuf,

@@ -12,21 +12,21 @@ use super::output;
 /// Move a shard to other voters, or back to its default replicas, while it is in use
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Where each shard is on some of the voters only (`outrigger cluster
-replication-factor --help`), its name says on which. The nodes named here come
-before those: one name moves one of its replicas there, and as many names as it
-has replicas say all of them. Naming others later takes the place of this.
+If each shard is on only some of the voters (`outrigger cluster
+replication-factor --help`), its name determines which. The nodes named here
+take priority: one name moves one replica there, and as many names as the shard
+has replicas set all of them. A later migration replaces this one.
 
-The shard is read and written all the while: old and new replicas decide
-together until the new ones have all that the old ones chose, then the new ones
-alone. Any node can be asked, and any voter ends what another began. One change
-at a time: `--within` waits for its turn. `outrigger shards` shows who
-replicates what, `outrigger status` which shards were moved.
+The shard stays readable and writable: old and new replicas decide together
+until the new ones have caught up, then the new ones decide alone. Any node can
+be asked, and any voter can finish a change that another began. Only one change
+runs at a time: `--within` waits for an earlier one. `outrigger shards` shows
+each shard's replicas, and `outrigger status` shows which shards were moved.
 
 EXAMPLES
   outrigger migrate --org acme --namespace payments --to d
   outrigger migrate --org acme --namespace payments --to b,c,d --within 10m
-  outrigger migrate --org acme --namespace payments --back   where its name says")]
+  outrigger migrate --org acme --namespace payments --back   default placement")]
 pub(super) struct Migrate {
     #[command(flatten)]
     target: MigrationTarget,

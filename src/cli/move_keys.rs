@@ -42,8 +42,8 @@ const PAUSE: Duration = Duration::from_millis(500);
 #[derive(Debug, Args)]
 #[command(after_help = "\
 EXAMPLES
-  outrigger --org acme --ns web move-keys --dry-run     lists all such rows
-  outrigger --org acme --ns web move-keys id/ idem/     lists these, asks
+  outrigger --org acme --ns web move-keys --dry-run     lists all rows to move
+  outrigger --org acme --ns web move-keys id/ idem/     lists these, then asks
   outrigger --org acme --ns web move-keys id/ --yes     does not ask
   outrigger move-keys id/                  for clients that do not log in")]
 pub(super) struct MoveKeys {

@@ -15,19 +15,19 @@ const POLL: Duration = Duration::from_millis(500);
 /// Read this node's shards in full, and compare them with the other replicas, values included
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Finds what another program, or a failing disk, has changed in the files of this
-node's shards. Rows that a majority of the replicas holds otherwise are set
-right. Every node does it by itself every `store.scrub_every`, reading about
-`store.scrub_rate` in a second; this begins at once, at the same rate. Each node
-sees to its own files: ask the others, too.
+Finds changes that another program or a failing disk has made to this node's
+shard files. Rows that differ from a majority of the replicas are repaired.
+Every node scrubs automatically every `store.scrub_every`, reading about
+`store.scrub_rate` per second. This command starts a scrub now, at the same
+rate. Each node scrubs only its own files, so run it on the others too.
 
-With --org and --ns one shard is read, with neither all of them. Exits 1 where
-something is wrong that could not be set right: see docs/operations.md.
+With --org and --ns it reads one shard; with neither, all shards. It exits with
+status 1 if it finds a problem that it cannot repair: see docs/operations.md.
 
 EXAMPLES
   outrigger scrub                           all shards of this node
   outrigger scrub --org acme --ns payments  one of them
-  outrigger scrub --no-wait                 begin, and see `status` later")]
+  outrigger scrub --no-wait                 start, and check `status` later")]
 pub(super) struct Scrub {
     /// Return once the scrub has begun
     #[arg(long)]

@@ -10,18 +10,18 @@ use tokio::sync::oneshot;
 #[derive(Debug, Clone, Args)]
 #[command(after_help = "\
 EXAMPLES
-  outrigger serve                                alone, in ./outrigger-data
-  outrigger serve --config /etc/outrigger.toml   as the file says
+  outrigger serve                                one node, in ./outrigger-data
+  outrigger serve --config /etc/outrigger.toml   configured by that file
 
-  # the environment covers the file, flags cover both
+  # the environment overrides the file, and flags override both
   OUTRIGGER__NODE__NAME=b outrigger serve --config /etc/outrigger.toml
 
-  # one of three, by flags alone
+  # one of three nodes, configured only by flags
   outrigger serve --name a --voter a,b,c --key-file cluster.key \\
       --listen 10.0.0.7:7117 --seed 10.0.0.8:7117,10.0.0.9:7117
 
 config/outrigger.toml in the sources shows every key;
-`outrigger check-config FILE` prints what a file amounts to.")]
+`outrigger check-config FILE` prints the effective configuration.")]
 pub(crate) struct Serve {
     /// The configuration file, TOML
     #[arg(long, value_name = "FILE")]

@@ -37,12 +37,13 @@ COLUMNS
   LATE/S   proposals that timed out
   CONNS    connections of its clients
   CPU      100% is one core
-  KEYS     in its shard files; seconds behind, minutes in a large store
+  KEYS     in its shard files; lags by seconds, or by minutes in a large store
   STORED   the size of those files and their logs
-  FREE     room on its disk
+  FREE     free space on its disk
   OUTBOX   local writes that wait for a quorum
 
-A `-` is not known: the node is away, has just started, or is too old to tell.")]
+A `-` means unknown: the node is unreachable, has just started, or is too old
+to report the value.")]
 pub(super) struct Top {
     /// Exit after this many tables
     #[arg(short = 'n', long, value_name = "N")]

@@ -26,22 +26,22 @@ EXAMPLES
             {\"put\": {\"key\": \"bob\",   \"text\": \"15\"}}],
    \"else\": [{\"get\": {\"key\": \"alice\"}}, {\"get\": {\"key\": \"bob\"}}]}
 EOF
-  # two keys as they are at one moment
+  # reads two keys atomically
   echo '{\"then\": [{\"get\": {\"key\": \"alice\"}}, {\"get\": {\"key\": \"bob\"}}]}' |
     outrigger txn
   outrigger txn transfer.json                   from a file
 
-All that stands in `if` must hold for `then` to be done; otherwise `else` is.
+If all conditions in `if` hold, `then` runs; otherwise `else` runs.
 A condition is a `text`, or an `upd`: a version, `absent` or `present`. There
 are three operations: get, del, and put, which takes a `ttl` such as 30s.
-In place of `text`, `value` takes any bytes in base64. Answers have `value`.
+Instead of `text`, `value` takes any bytes in base64. Responses use `value`.
 
 EXIT STATUS
-  0   `then` was done: the answer has \"succeeded\":true
-  1   `else` was done, if there is one: the answer has \"succeeded\":false.
-      Also where there is no answer, for any reason but these:
-  2   the transaction is not well-formed; nothing was written
-  69  the node or a majority is out of reach; the message says whether
+  0   `then` ran: the response has \"succeeded\":true
+  1   `else` ran, if there is one: the response has \"succeeded\":false.
+      Also if there is no response, for any reason other than these:
+  2   the transaction is malformed; nothing was written
+  69  the node or a majority is unreachable; the message says whether
       something may have been written")]
 pub(super) struct Txn {
     /// The file with the transaction, in JSON; `-` or nothing reads standard input

@@ -36,17 +36,17 @@ EXAMPLES
 OUTPUT
   snapshot              what follows replaces all that was printed before
   put UPD KEY VALUE     a key has this value
-  snapshot-end ID       the rows that there were are complete
+  snapshot-end ID       the snapshot is complete
   del UPD KEY           a key was deleted
 
-It begins with a snapshot, or with --since after the event of that id, where
-this node still knows what happened since. Only the node that an id is of
-knows that, until it restarts. Of several changes of a key in a short time
-the last one comes for certain, and none comes twice or out of order.
+The output begins with a snapshot. With --since it begins after the event with
+that id, if this node still has the later changes. Only the node that issued the
+id has them, and only until it restarts. If a key changes several times quickly,
+the last change is always delivered. No change comes twice or out of order.
 
-When the node stops, is gone, or cuts this watcher off because it reads too
-slowly, it ends with status 69 or 1, and says with which --since to go on.
-With --reconnect it tries again by itself, and goes on where it was.")]
+If the node stops, is unreachable, or disconnects this watcher for reading too
+slowly, the command exits with status 69 or 1 and prints the --since to resume
+with. With --reconnect it retries automatically and resumes where it stopped.")]
 pub(super) struct Watch {
     /// Only keys that start with this
     #[arg(default_value = "")]

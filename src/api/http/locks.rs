@@ -119,6 +119,6 @@ fn duration(
 }
 
 fn version(text: &str) -> Result<Ballot, ApiError> {
-    let wrong = || ApiError::Invalid(format!("token={text:?} is none: want the token of the last answer"));
+    let wrong = || ApiError::Invalid(format!("token={text:?} is not a token: want the token of the last answer"));
     text.parse().map(Ballot).map_err(|_| wrong())
 }

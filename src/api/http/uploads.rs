@@ -56,7 +56,7 @@ fn upload_in(uri: &Uri, timeout: Option<&str>, caller: &Caller) -> Result<Upload
     let is_id = |id: &&str| id.len() == ID_DIGITS && id.bytes().all(|digit| digit.is_ascii_hexdigit());
     let id = uri.path().rsplit('/').next().filter(is_id).and_then(|id| u128::from_str_radix(id, 16).ok());
     let id = id.ok_or_else(|| {
-        ApiError::Invalid(format!("the id of an upload: want {ID_DIGITS} hexadecimal digits, drawn by chance"))
+        ApiError::Invalid(format!("the id of an upload: want {ID_DIGITS} hexadecimal digits, chosen at random"))
     })?;
     Ok(Upload { shard: request::shard(uri, "/v1/uploads/")?, id, timeout: request::timeout(timeout, caller)? })
 }

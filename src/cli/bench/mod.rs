@@ -58,20 +58,20 @@ EXAMPLES
 
 It first writes its keys, bench/00000000 and so on, into the shard that --org
 and --ns name, then measures for --seconds, prints the summary, and deletes
-the keys again (--keep: leaves them for the next run). Without --keys it stops
-writing them after --seconds and uses those that there are by then. Its names
-are the same each time, so two runs at once want a --ns each. Ctrl-C ends the
-measuring early; a second one leaves the keys where they are.
+the keys (--keep leaves them for the next run). Without --keys it stops writing
+keys after --seconds and uses those written so far. The key names are the same
+in every run, so concurrent runs each need their own --ns. Ctrl-C ends the
+measurement early; a second Ctrl-C skips deleting the keys.
 
-Each client has one connection and one request on its way. Latencies are of
-operations that succeeded. One that failed is counted by its kind, and its
-client pauses for 100 ms. One without an answer in 10 s, or 5 s more than
---timeout, is a timeout. RESP knows no --timeout of a request; there
---consistency is about reads alone.
+Each client has one connection and one request in flight. Latencies cover only
+successful operations. A failed operation is counted by its kind, and its client
+pauses for 100 ms. An operation with no response in 10 s, or in 5 s more than
+--timeout, counts as a timeout. With RESP, requests carry no --timeout, and
+--consistency applies only to reads.
 
-Ends with status 69 where an operation failed because the node was busy or
-out of reach, had no quorum or no answer in time, and 1 where only other
-errors came; the summary is printed all the same.")]
+It exits with status 69 if an operation failed because the node was busy or
+unreachable, had no quorum or did not respond in time, and with 1 if there were
+only other errors. The summary is printed in both cases.")]
 pub(super) struct Bench {
     /// Connections, each with one request at a time: 1 to 1024
     #[arg(long, default_value_t = 64, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=i64::from(CLIENTS_MAX)))]

@@ -28,24 +28,24 @@ const KILL_BEFORE: Duration = Duration::from_millis(50);
 #[command(after_help = "\
 EXAMPLES
   outrigger lock nightly-report -- ./report.sh
-  outrigger lock migrate --wait 0s -- ./migrate   only if nobody else does
+  outrigger lock migrate --wait 0s -- ./migrate   only if the lock is free
   outrigger lock leader --ttl 30s --wait 1d -- ./scheduler
 
-The command gets OUTRIGGER_LOCK_TOKEN, a number that is higher than that of
-any earlier holder. Send it along with what must not come too late, and have
-the receiver refuse a number that is lower than one it has seen.
+The command gets OUTRIGGER_LOCK_TOKEN, a fencing token that is higher than that
+of any earlier holder. Send it with each request that the lock protects, and
+have the receiver refuse a token that is lower than one it has seen.
 
-The lock is renewed while the command runs. Where that fails, because this
-node or a majority is out of reach, the command is ended (SIGTERM, then
-SIGKILL) before another can have the lock. It runs in a process group of its
-own, and cannot read from a terminal. HUP, INT, QUIT, TERM, USR1, USR2, ALRM,
-VTALRM, PROF, WINCH and CONT are passed on to that group; Ctrl-Z stops it. It
-is killed if this process dies, or stands still until the lock runs out.
+The lock is renewed while the command runs. If renewal fails because this node
+or a majority is unreachable, the command is ended (SIGTERM, then SIGKILL)
+before another client can take the lock. The command runs in its own process
+group, and cannot read from a terminal. HUP, INT, QUIT, TERM, USR1, USR2, ALRM,
+VTALRM, PROF, WINCH and CONT are forwarded to that group; Ctrl-Z stops it. It
+is killed if this process dies, or is stalled until the lock expires.
 
 EXIT STATUS
-  that of the command; 128 and the signal's number where a signal ended it;
-  127 where there is no such command, 126 where it cannot be run;
-  75 where another still had the lock after --wait")]
+  that of the command; 128 plus the signal's number if a signal ended it;
+  127 if there is no such command, 126 if it cannot be run;
+  75 if another client still held the lock after --wait")]
 pub(super) struct Lock {
     /// The lock's name; it is stored at the key lock/NAME of the shard
     name: String,

@@ -56,12 +56,12 @@ const RETRY_FOR: Duration = Duration::from_secs(60);
 #[derive(Debug, Args)]
 #[command(after_help = "\
 EXAMPLES
-  outrigger restore /backups/monday                 says what will happen, asks
+  outrigger restore /backups/monday                 shows the plan, then asks
   outrigger restore /backups/monday --yes           does not ask: for scripts
   outrigger restore /backups/monday --if-absent     only keys without a value
   outrigger --org acme --ns pay restore /backups/monday      one shard of it
-  outrigger restore s3://bucket/prefix --list       what is there
-  outrigger restore s3://bucket/prefix --verify     would it work?
+  outrigger restore s3://bucket/prefix --list       list the backups
+  outrigger restore s3://bucket/prefix --verify     check that it would work
   outrigger restore s3://bucket/prefix --at 2027-01-31T12:00:00Z")]
 pub(super) struct Restore {
     /// The backup: a directory with a _manifest.json; or a repository, s3://bucket/prefix or its directory
