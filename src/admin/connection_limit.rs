@@ -50,9 +50,9 @@ impl ConnectionLimit {
     pub(super) fn take(self: &Arc<Self>) -> ConnectionPermit {
         let mut taken = self.taken.lock();
         if taken.by_id.len() >= self.max {
-            let silent = taken.by_id.iter().min_by_key(|(_, place)| (place.has_asked, place.last)).map(|(id, _)| *id);
-            if let Some(place) = silent.and_then(|id| taken.by_id.remove(&id)) {
-                place.leave.cancel();
+            let silent = taken.by_id.iter().min_by_key(|(_, usage)| (usage.has_asked, usage.last)).map(|(id, _)| *id);
+            if let Some(usage) = silent.and_then(|id| taken.by_id.remove(&id)) {
+                usage.leave.cancel();
             }
         }
         taken.events += 1;
@@ -68,13 +68,13 @@ impl ConnectionPermit {
         let mut taken = self.limit.taken.lock();
         taken.events += 1;
         let now = taken.events;
-        if let Some(place) = taken.by_id.get_mut(&self.id) {
-            (place.has_asked, place.last) = (true, now);
+        if let Some(usage) = taken.by_id.get_mut(&self.id) {
+            (usage.has_asked, usage.last) = (true, now);
         }
     }
 
     /// Completes when this connection is evicted.
-    pub(super) async fn must_leave(&self) {
+    pub(super) async fn evicted(&self) {
         self.leave.cancelled().await;
     }
 }

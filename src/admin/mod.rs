@@ -198,7 +198,7 @@ fn admit(stream: TcpStream, admin_state: &Arc<AdminState>, stop: &CancellationTo
             served = serving => if let Ok(Err(error)) = served {
                 tracing::trace!(%error, "an admin connection broke");
             },
-            () = permit.must_leave() => {}
+            () = permit.evicted() => {}
         }
     });
 }

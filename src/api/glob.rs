@@ -33,9 +33,9 @@ impl Glob {
                 [b'?', rest @ ..] => (GlobElement::Any, rest),
                 [b'[', rest @ ..] => {
                     let (class, rest) = ByteSet::read(rest);
-                    let place = u32::try_from(glob.classes.len()).unwrap_or(u32::MAX);
+                    let index = u32::try_from(glob.classes.len()).unwrap_or(u32::MAX);
                     glob.classes.push(class);
-                    (GlobElement::Class(place), rest)
+                    (GlobElement::Class(index), rest)
                 }
                 [b'\\', byte, rest @ ..] | [byte, rest @ ..] => (GlobElement::Byte(*byte), rest),
             };
@@ -74,7 +74,7 @@ impl Glob {
         match element {
             GlobElement::Star | GlobElement::Any => true,
             GlobElement::Byte(literal) => literal == byte,
-            GlobElement::Class(place) => self.classes.get(place as usize).is_some_and(|class| class.has(byte)),
+            GlobElement::Class(index) => self.classes.get(index as usize).is_some_and(|class| class.has(byte)),
         }
     }
 }

@@ -124,7 +124,7 @@ impl Repository {
         let base = partial.pop();
         // A history that cannot be read may be skipped only if it is older than the base.
         for offer in unread.into_iter().rev() {
-            passed_over.extend(pass_over(offer, base.as_ref())?);
+            passed_over.extend(skip_unreadable(offer, base.as_ref())?);
         }
         match base {
             Some(base) => Ok(RestorePlan { base, partial, passed_over, target }),
@@ -237,7 +237,7 @@ fn misplaced(place: &str, name: &str) -> Option<String> {
 }
 
 /// The note for a history without a readable manifest. Fails unless that history is older than `base`.
-fn pass_over(offer: RestoreCandidate, base: Option<&RestorePoint>) -> Result<Option<String>, BackupError> {
+fn skip_unreadable(offer: RestoreCandidate, base: Option<&RestorePoint>) -> Result<Option<String>, BackupError> {
     let (name, Some(fault)) = (offer.name, offer.fault) else { return Ok(None) };
     let Some(base) = base else { return Err(fault) };
     let is_ancestor = base.manifest.ancestors.iter().any(|it| it.history == name.history && name.run <= it.run);

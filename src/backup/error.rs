@@ -72,7 +72,7 @@ impl BackupError {
 }
 
 /// Runs CPU-bound or blocking work on another thread.
-pub(super) async fn elsewhere<T: Send + 'static>(
+pub(super) async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, BackupError> + Send + 'static,
 ) -> Result<T, BackupError> {
     crate::blocking::spawn(work).await.map_err(BackupError::failed)?

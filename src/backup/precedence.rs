@@ -80,17 +80,17 @@ pub(super) fn decide(
     left.retain(|(_, offer)| is_relevant(offer) && !is_superseded(offer));
     // Narrowest first, so that it takes precedence: of two overlapping offers, the narrower one is still here only if it is newer.
     left.sort_by_key(|(_, offer)| std::cmp::Reverse(offer.only().map(str::len)));
-    let Some((widest_place, widest)) = left.last().copied() else { return Ok(Precedence::default()) };
+    let Some((widest_index, widest)) = left.last().copied() else { return Ok(Precedence::default()) };
     let mut precedence = Precedence::default();
     // Take the widest offer and those related to it. An unrelated one is ignored if it has only a part of what is wanted, while the
     // widest has all. Otherwise the choice is ambiguous.
-    for (place, offer) in left.iter().copied() {
-        if place == widest_place || is_newer(offer, widest) || is_newer(widest, offer) {
-            precedence.taken.push(place);
+    for (index, offer) in left.iter().copied() {
+        if index == widest_index || is_newer(offer, widest) || is_newer(widest, offer) {
+            precedence.taken.push(index);
         } else if covers(widest.only(), wanted) && !covers(offer.only(), wanted) {
-            precedence.strangers.push(place);
+            precedence.strangers.push(index);
         } else {
-            return Err(left.iter().map(|(place, _)| *place).collect());
+            return Err(left.iter().map(|(index, _)| *index).collect());
         }
     }
     Ok(precedence)
@@ -100,8 +100,8 @@ pub(super) fn decide(
 pub(super) fn starts(names: &[BackupName], at: Option<i64>) -> Vec<usize> {
     let Some(at) = at else { return Vec::from_iter(names.len().checked_sub(1)) };
     // A backup that had ended by `at`, unless the next one ended between it and `at`.
-    let is_start = |(place, name): &(usize, &BackupName)| {
-        name.ended <= at && names.get(place + 1).is_none_or(|next| !(name.ended..=at).contains(&next.ended))
+    let is_start = |(index, name): &(usize, &BackupName)| {
+        name.ended <= at && names.get(index + 1).is_none_or(|next| !(name.ended..=at).contains(&next.ended))
     };
-    names.iter().enumerate().filter(is_start).map(|(place, _)| place).collect()
+    names.iter().enumerate().filter(is_start).map(|(index, _)| index).collect()
 }

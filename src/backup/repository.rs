@@ -6,7 +6,7 @@ use std::sync::Arc;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::error::{BackupError, elsewhere};
+use super::error::{BackupError, run_blocking};
 use super::format::{BackupId, BackupManifest, BackupName, ChunkRows, SavedChunk, SegmentNumber};
 use super::location::Location;
 use super::objects::{ObjectStore, StoreRetries};
@@ -103,7 +103,7 @@ impl Repository {
     pub(super) async fn read<T: DeserializeOwned + Send + 'static>(&self, name: String) -> Result<T, BackupError> {
         let object = self.objects.get(&name).await?.ok_or_else(|| self.damaged(&name, "it is missing"))?;
         let (keys, place) = (Arc::clone(&self.keys), self.place.clone());
-        elsewhere(move || {
+        run_blocking(move || {
             let content = keys.open(&place, &name, object)?;
             let why = |why| format!("this version cannot read what it holds: {why}");
             let unread = |error| BackupError::Damaged { object: format!("{place}/{name}"), why: why(error) };
@@ -121,7 +121,7 @@ impl Repository {
     ) -> Result<(), BackupError> {
         let (keys, own) = (Arc::clone(&self.keys), name.clone());
         let seal = move || keys.seal(&own, &rmp_serde::to_vec_named(&content).map_err(BackupError::failed)?, format);
-        self.objects.put(&name, elsewhere(seal).await?).await
+        self.objects.put(&name, run_blocking(seal).await?).await
     }
 
     pub(super) fn missing_segment(&self, history: BackupId, place: SegmentNumber) -> BackupError {

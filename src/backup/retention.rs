@@ -25,7 +25,7 @@ use super::repository::{REQUESTS_MAX, Repository};
 impl Repository {
     /// Deletes what is not needed to restore to the `keep` milliseconds before the running time `now`. Returns how many objects were
     /// deleted.
-    pub(super) async fn clear_away(
+    pub(super) async fn delete_expired(
         &self,
         history: BackupId,
         ancestors: &[AncestorHistory],

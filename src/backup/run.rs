@@ -9,7 +9,7 @@ use std::sync::atomic::AtomicU64;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use parking_lot::Mutex;
 
-use super::error::{BackupError, elsewhere};
+use super::error::{BackupError, run_blocking};
 use super::format::{
     BackupId, BackupManifest, BackupName, ChunkName, SAVED_SHARDS_MAX, SavedShard, SegmentNumber, histories,
 };
@@ -114,14 +114,14 @@ impl BackupRun {
         sum: Option<u64>,
         position: u64,
     ) -> Result<(), BackupError> {
-        let ChunkPacker { chunks, new, .. } = elsewhere(move || packer.cut().map(|()| packer)).await?;
+        let ChunkPacker { chunks, new, .. } = run_blocking(move || packer.cut().map(|()| packer)).await?;
         let uploads = stream::iter(new).map(|(name, spooled)| self.upload(name, spooled));
         uploads.buffer_unordered(REQUESTS_MAX).try_collect::<()>().await?;
         self.note(SavedShard { shard, sum, position, chunks })
     }
 
     async fn upload(&self, name: ChunkName, spooled: Spooled) -> Result<(), BackupError> {
-        let object = elsewhere(move || spooled.read()).await?;
+        let object = run_blocking(move || spooled.read()).await?;
         let bytes = object.len() as u64;
         self.repository.objects.put(&name.within(self.packing.history), object).await?;
         self.figures.lock().uploaded_bytes += bytes;

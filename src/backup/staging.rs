@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 use rusqlite::{Connection, OptionalExtension as _, params};
 
 use super::choice::RestorePlan;
-use super::error::{BackupError, elsewhere};
+use super::error::{BackupError, run_blocking};
 use super::format::{BackupId, ChangeSlice, ChunkRows, SAVED_SHARDS_MAX, SavedChunk, SavedRow, SegmentName, show_date};
 use super::point::RestorePoint;
 use super::repository::{REQUESTS_MAX, Repository};
@@ -120,7 +120,7 @@ impl Staged {
         percent: &AtomicU64,
     ) -> Result<Self, BackupError> {
         let directory = scratch.to_owned();
-        let file = Arc::new(Mutex::new(elsewhere(move || StagingFile::new(directory)).await?));
+        let file = Arc::new(Mutex::new(run_blocking(move || StagingFile::new(directory)).await?));
         let mut staged = Self { shards: Vec::new(), moment: 0, lacks: Vec::new(), skipped: 0, file };
         // Step 1: list the chunks to load. A point is a backup and the segments after it. The plan has a base point, and perhaps
         // partial backups from which some shards are taken instead.
@@ -128,7 +128,7 @@ impl Staged {
         for point in plan.points() {
             // A hole is a missing segment with later ones after it. If that fails the restore, it does so before any download.
             if let Some(hole) = point.hole {
-                staged.end_before(
+                staged.stop_replay_early(
                     plan,
                     point,
                     point.segments.last(),
@@ -163,7 +163,7 @@ impl Staged {
         // Step 3: replay the changes. Only the base point can have any: they follow scheduled backups, which are never partial.
         staged.replay(repository, plan, count).await?;
         let file = Arc::clone(&staged.file);
-        staged.shards = elsewhere(move || file.lock().count().map_err(unusable)).await?;
+        staged.shards = run_blocking(move || file.lock().count().map_err(unusable)).await?;
         Ok(staged)
     }
 
@@ -179,7 +179,7 @@ impl Staged {
 
     /// Handles a missing or unreadable segment, which comes after the segment `last`. If the replay may end early, this adds a note to
     /// `lacks`. Otherwise it fails, and the error names the flags that restore the state up to `last`.
-    fn end_before(
+    fn stop_replay_early(
         &mut self,
         plan: &RestorePlan,
         point: &RestorePoint,
@@ -217,7 +217,7 @@ impl Staged {
             let slices = match segments.next().await {
                 Some(Ok(slices)) => slices,
                 Some(Err(error)) => {
-                    self.end_before(plan, point, last, error)?;
+                    self.stop_replay_early(plan, point, last, error)?;
                     break;
                 }
                 None => break,
@@ -255,7 +255,7 @@ impl Staged {
 
     async fn apply(&self, changes: Vec<(ShardId, Vec<SavedRow>)>) -> Result<(), BackupError> {
         let file = Arc::clone(&self.file);
-        elsewhere(move || file.lock().apply(changes)).await
+        run_blocking(move || file.lock().apply(changes)).await
     }
 
     /// The shard's next rows in key order, without internal keys. Empty at the end. Their expiries are dates, and their values are not

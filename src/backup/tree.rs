@@ -45,11 +45,11 @@ impl SavedTree {
         let (kind, pages) =
             (self.value_type(), Rc::new(SavedPages { read: Arc::clone(&self.read), fault: RefCell::new(None) }));
         let form = Form::open(&self.head, || Rc::clone(&pages) as Rc<dyn PageSource>).map_err(damaged)?;
-        let (portion, behind) = form.next_portion(kind, start);
+        let (portion, next_start) = form.next_portion(kind, start);
         pages.fault.take().map_or(Ok(()), Err)?;
         // This also refuses an empty chunk, so every call makes progress.
         collections::check(kind, portion.bytes()).map_err(damaged)?;
-        Ok((Value::from(portion.bytes().clone()).of_kind(kind), (behind < form.len(kind)).then_some(behind)))
+        Ok((Value::from(portion.bytes().clone()).of_kind(kind), (next_start < form.len(kind)).then_some(next_start)))
     }
 }
 

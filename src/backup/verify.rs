@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use rand::seq::SliceRandom as _;
 
-use super::error::{BackupError, elsewhere};
+use super::error::{BackupError, run_blocking};
 use super::format::{
     BackupId, BackupManifest, BackupName, ChangeSlice, ChunkName, SavedChunk, SavedRow, SavedShard, SegmentNumber,
 };
@@ -122,7 +122,7 @@ impl Repository {
 
 async fn check_rows(rows: Vec<SavedRow>, objects: &AtomicU64) -> Result<(), BackupError> {
     objects.fetch_add(1, Ordering::Relaxed);
-    elsewhere(move || {
+    run_blocking(move || {
         let mut values = rows.iter().filter(|row| !row.is_paged()).filter_map(|row| Some((row.2, row.1.as_ref()?)));
         let checked = values.try_for_each(|(kind, bytes)| collections::check(kind, bytes));
         checked.map_err(|why| {

@@ -112,9 +112,9 @@ fn is_live(now: &ClusterStatus, node: &NodeId) -> bool {
     now.nodes.iter().any(|known| known.node == *node && known.live)
 }
 
-/// Runs a recovery, and shows its steps as seen through `onlooker`, a second connection. The last step says what was given up.
-pub(super) async fn recover(client: &Client, onlooker: &Client) -> Result<ClusterStatus, Failure> {
-    let mut shown = onlooker.cluster().await?.change;
+/// Runs a recovery, and shows its steps as seen through `monitor`, a second connection. The last step says what was given up.
+pub(super) async fn recover(client: &Client, monitor: &Client) -> Result<ClusterStatus, Failure> {
+    let mut shown = monitor.cluster().await?.change;
     let mut show = |now: &ClusterStatus| {
         if let Some(change) = now.change.as_ref().filter(|change| change.change == "recover" && now.change != shown) {
             tell(&format!("{}: {}\n", change.change, change.step));
@@ -126,7 +126,7 @@ pub(super) async fn recover(client: &Client, onlooker: &Client) -> Result<Cluste
         let ended = tokio::time::timeout(POLL, &mut recovering).await;
         match &ended {
             Ok(Ok(done)) => show(done),
-            _ => onlooker.cluster().await.iter().for_each(&mut show),
+            _ => monitor.cluster().await.iter().for_each(&mut show),
         }
         if let Ok(ended) = ended {
             return Ok(ended?);

@@ -56,24 +56,24 @@ impl Form {
     pub fn stored(
         &self,
         kind: ValueType,
-        how: Storing,
+        storing: Storing,
         mut random: impl FnMut() -> u64,
     ) -> (Bytes, Option<PageWrites>) {
         // A flat collection becomes paged if it is too large. A paged one rewrites only its head until that is full.
         let with_pages = |(head, writes)| (head, Some(writes));
         match self {
-            Self::Flat(_) if self.wants_pages(kind, how.value_bytes_max) => {
+            Self::Flat(_) if self.wants_pages(kind, storing.value_bytes_max) => {
                 let elements = (0..self.len(kind)).map(|place| self.element(kind, place));
                 with_pages(Paged::create(kind, &elements, Generation(random()), random()))
             }
             Self::Flat(cells) => (cells.bytes().clone(), None),
-            Self::Paged(paged) if !paged.is_head_full(if how.is_contended { CONTENDED_HEAD_FACTOR } else { 1 }) => {
-                (paged.to_head(how.is_first_change), None)
+            Self::Paged(paged) if !paged.is_head_full(if storing.is_contended { CONTENDED_HEAD_FACTOR } else { 1 }) => {
+                (paged.to_head(storing.is_first_change), None)
             }
             Self::Paged(paged) => {
                 // The head is full. Go back to the flat form if the collection has become small, and flush otherwise. The count of
                 // elements rules out most collections before a page is read.
-                let max = FLAT_BYTES_MAX.min(how.value_bytes_max) / 2;
+                let max = FLAT_BYTES_MAX.min(storing.value_bytes_max) / 2;
                 match (paged.len() * CELL_OVERHEAD_BYTES <= max).then(|| self.flattened(kind, max)).flatten() {
                     Some(flat) => (flat.bytes().clone(), None),
                     None => with_pages(paged.flushed(kind, random())),
@@ -95,12 +95,12 @@ impl Form {
     /// chunk.
     pub fn portion(&self, kind: ValueType, start: usize, bytes: usize) -> (Self, usize) {
         if kind == ValueType::Stream {
-            let (portion, behind) = Stream(self.clone()).portion(start, bytes);
-            return (portion.0, behind);
+            let (portion, next_index) = Stream(self.clone()).portion(start, bytes);
+            return (portion.0, next_index);
         }
         let (cells, _) = self.gather(kind, start..self.len(kind), bytes);
-        let behind = start + Self::Flat(cells.clone()).len(kind);
-        (assembled(kind, cells), behind)
+        let next_index = start + Self::Flat(cells.clone()).len(kind);
+        (assembled(kind, cells), next_index)
     }
 
     /// Collects elements as flat cells, in index order, up to the first that exceeds `bytes_max`. Also returns their size in bytes.

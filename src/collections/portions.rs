@@ -7,15 +7,15 @@ use super::{Collection as _, Hash, Set};
 use crate::types::ValueType;
 
 /// A chunk ends with the element that takes it beyond this many bytes.
-const PORTION_BYTES: usize = 512 * 1024;
+const CHUNK_BYTES: usize = 512 * 1024;
 /// Chunks of a sorted set are smaller: in one of its two trees each member goes into a different page, and all those pages are in
 /// memory at once.
-const SCORED_PORTION_BYTES: usize = 64 * 1024;
+const SCORED_CHUNK_BYTES: usize = 64 * 1024;
 
 impl Form {
     /// The chunk that begins at the index `start`, and the index after it.
     pub fn next_portion(&self, kind: ValueType, start: usize) -> (Self, usize) {
-        self.portion(kind, start, if kind == ValueType::SortedSet { SCORED_PORTION_BYTES } else { PORTION_BYTES })
+        self.portion(kind, start, if kind == ValueType::SortedSet { SCORED_CHUNK_BYTES } else { CHUNK_BYTES })
     }
 
     /// All chunks of a flat collection. The chunks of a hash or a set follow the order of its pages. In the order of names, each chunk
@@ -24,9 +24,9 @@ impl Form {
         let (mut portions, mut start) = (Vec::new(), 0);
         if !matches!(kind, ValueType::Hash | ValueType::Set) {
             while start < self.len(kind) {
-                let (portion, behind) = self.next_portion(kind, start);
+                let (portion, next_index) = self.next_portion(kind, start);
                 portions.push(portion);
-                start = behind;
+                start = next_index;
             }
             return portions;
         }
@@ -35,7 +35,7 @@ impl Form {
         let mut elements = places.into_iter().map(|place| self.element(kind, place)).peekable();
         while elements.peek().is_some() {
             let (mut pairs, mut bytes) = (Vec::new(), 0);
-            while let Some(element) = elements.next_if(|_| bytes <= PORTION_BYTES) {
+            while let Some(element) = elements.next_if(|_| bytes <= CHUNK_BYTES) {
                 bytes += element.name.len() + element.value.len() + 2 * super::CELL_OVERHEAD_BYTES;
                 pairs.push((element.name, element.value));
             }

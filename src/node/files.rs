@@ -39,7 +39,7 @@ pub(super) fn limit() -> Option<u64> {
 
 /// The node's limits that depend on the number of open files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Offer {
+pub(super) struct FileBudget {
     /// Shards open at once.
     pub(super) open_shards: usize,
     /// Connections to the socket.
@@ -50,7 +50,7 @@ pub(super) struct Offer {
     pub(super) probes: usize,
 }
 
-impl Offer {
+impl FileBudget {
     /// What `limit` open files allow.
     pub(super) fn within(limit: Option<u64>) -> Result<Self, Error> {
         let all = Self {
@@ -77,7 +77,7 @@ impl Offer {
     }
 
     /// Logs the resulting limits.
-    pub(super) fn tell(&self, limit: Option<u64>) {
+    pub(super) fn log_limits(&self, limit: Option<u64>) {
         let limit = limit.map_or_else(|| "none".to_owned(), |limit| limit.to_string());
         let Self { open_shards, connections, probes, .. } = *self;
         if connections < api::CONNECTIONS_MAX || open_shards < OPEN_SHARDS_MAX {
@@ -100,19 +100,19 @@ impl Offer {
 mod tests {
     use super::*;
 
-    fn needed(offer: Offer) -> usize {
+    fn needed(offer: FileBudget) -> usize {
         own(offer.open_shards) + offer.connections + offer.refusals + offer.probes
     }
 
     #[test]
     fn the_derived_limits_never_exceed_the_limit_on_open_files() {
-        let all = Offer::within(None).unwrap();
+        let all = FileBudget::within(None).unwrap();
         assert_eq!((all.connections, all.open_shards), (api::CONNECTIONS_MAX, OPEN_SHARDS_MAX));
         assert_eq!(needed(all), OPEN_FILES_WANTED);
         assert_eq!((OPEN_FILES_MIN, OPEN_FILES_WANTED), (218, 3686), "as docs/operations.md says");
         let mut last = None;
         for limit in 0..=OPEN_FILES_WANTED {
-            match Offer::within(Some(limit as u64)) {
+            match FileBudget::within(Some(limit as u64)) {
                 Ok(offer) => {
                     assert!(limit >= OPEN_FILES_MIN && needed(offer) <= limit, "{limit}: {offer:?}");
                     assert!(offer.open_shards >= OPEN_SHARDS_MIN && offer.connections >= CONNECTIONS_MIN);

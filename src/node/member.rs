@@ -11,7 +11,7 @@ use tokio::task::JoinSet;
 
 use super::Error;
 use super::directory::{is_marked, mark, reset_key};
-use super::files::{self, Offer};
+use super::files::{self, FileBudget};
 use super::kubernetes::PodResolver;
 use super::scaling::PodScaling;
 use super::view::{NodeView, ReplayProgress};
@@ -114,7 +114,7 @@ impl Member {
         environment: NodeEnvironment,
     ) -> Result<Self, Error> {
         let NodeEnvironment { clock, disk, network, segment_bytes, open_files_max } = environment;
-        let open_shards_max = Offer::within(open_files_max)?.open_shards.min(memory.open_shards);
+        let open_shards_max = FileBudget::within(open_files_max)?.open_shards.min(memory.open_shards);
         let (data_dir, node) = (&config.node.data_dir, &config.node.name);
         let unmade = |source| Error::DataDirectory { path: data_dir.clone(), source };
         disk::create_directory(&*disk, data_dir).map_err(unmade)?;
@@ -145,7 +145,7 @@ impl Member {
         let run = rand::random();
         let handshake = Arc::new(NodeHandshake::new(local, journal.header(), ceiling, run, clock.clone()));
         // Open the transport. Its inbox delivers connection events, calls from peers, and gossip.
-        let is_reached_within = matches!(network, Network::Memory(_));
+        let is_in_process = matches!(network, Network::Memory(_));
         let (transport, inbox) = connect(config, &memory, network, &handshake)?;
         manager.feed().set_storage_id(handshake.figures().storage_id);
         if !is_marked {
@@ -158,7 +158,7 @@ impl Member {
             (std::mem::replace(&mut calls, others), to_driver)
         });
         // Commands that other nodes forward to this one are taken out of the calls in the same way.
-        let shipped = (!config.is_alone()).then(|| {
+        let forwarded = (!config.is_alone()).then(|| {
             let (to_driver, others) = mpsc::channel(INBOX_CALLS_MAX);
             (std::mem::replace(&mut calls, others), to_driver)
         });
@@ -178,7 +178,7 @@ impl Member {
         let replicator = QuorumReplicator::start(driver_config(config), foundations).await?;
 
         // Collect the parts that the status is built from, and start gossip.
-        let advertise = if is_reached_within || config.is_alone() {
+        let advertise = if is_in_process || config.is_alone() {
             transport.local_addr()
         } else {
             resolve(config, transport.local_addr()).await?
@@ -210,7 +210,7 @@ impl Member {
         let service =
             Service::new(service_config(config, &memory), view.manager.clone(), view.clone(), Some(view.clone()));
         let mut housekeeping = JoinSet::new();
-        housekeeping.spawn(keep_house(view.clone()));
+        housekeeping.spawn(run_housekeeping(view.clone()));
         if let Some((calls, to_driver)) = relayed {
             housekeeping.spawn(messages::serve_peers(service.clone(), calls, to_driver));
             housekeeping.spawn(messages::follow_peers(
@@ -219,7 +219,7 @@ impl Member {
                 view.handshake.connections(),
             ));
         }
-        if let Some((calls, to_driver)) = shipped {
+        if let Some((calls, to_driver)) = forwarded {
             let peers = Peers::new(view.transport.clone(), view.handshake.clone());
             service.set_peers(Arc::clone(&peers));
             housekeeping.spawn(peers.serve(calls, to_driver));
@@ -237,7 +237,7 @@ impl Member {
     }
 
     /// Starts this node's backup scheduler.
-    pub(super) async fn keep_backups(&self, config: BackupConfig) -> BackupScheduler {
+    pub(super) async fn start_backups(&self, config: BackupConfig) -> BackupScheduler {
         let NodeView { manager, replicator, backups, .. } = &*self.view;
         let (store, replicator, news) = (manager.clone(), replicator.clone(), backups.clone());
         BackupScheduler::start(SchedulerParts {
@@ -502,13 +502,13 @@ async fn resolve(config: &Config, bound: SocketAddr) -> Result<SocketAddr, Error
 /// Reports to the driver which peers are leaving or silent, as soon as gossip knows.
 async fn follow_leavers(gossip: Arc<Gossip>, replicator: Arc<QuorumReplicator>) {
     let mut peers = gossip.watch();
-    let mut told = Vec::new();
+    let mut reported = Vec::new();
     while peers.changed().await.is_ok() {
         let gone = |peer: &gossip::Peer| (!peer.live).then(|| peer.node.clone());
         let leavers: Vec<_> = peers.borrow_and_update().iter().filter_map(gone).collect();
-        if leavers != told {
+        if leavers != reported {
             replicator.avoid(leavers.clone()).await;
-            told = leavers;
+            reported = leavers;
         }
     }
 }
@@ -540,7 +540,7 @@ fn show_votes(view: &NodeView) {
 }
 
 /// Periodically refreshes this node's gossip state, has the peers' digests compared with its own, closes idle shards, and updates gauges.
-async fn keep_house(view: Arc<NodeView>) {
+async fn run_housekeeping(view: Arc<NodeView>) {
     let ready = metrics::gauge!(telemetry::READY);
     loop {
         ready.set(if view.ready().is_ok() { 1.0 } else { 0.0 });

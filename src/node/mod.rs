@@ -60,7 +60,7 @@ use crate::traces::Exporter;
 use crate::transport::quic;
 use crate::types::NodeId;
 
-use files::Offer;
+use files::FileBudget;
 use member::Start;
 use sampler::Sampler;
 
@@ -165,7 +165,7 @@ pub struct Node {
     /// Whether the first step of the shutdown has run, so that it is not repeated.
     is_stopping: bool,
     /// The background tasks, which end with the node.
-    following: JoinSet<()>,
+    tasks: JoinSet<()>,
 }
 
 impl Node {
@@ -193,8 +193,8 @@ impl Node {
         let metrics = admin::install_metrics()?;
         let authorizer = Authorizer::with_quorum_reads(config.access.clone(), config.limits.clone(), quorum_reads)?;
         // Divide the limit on open files among shards and connections, and log the resulting limits.
-        let offer = Offer::within(environment.open_files_max)?;
-        offer.tell(environment.open_files_max);
+        let budget = FileBudget::within(environment.open_files_max)?;
+        budget.log_limits(environment.open_files_max);
         if let Some(bytes) = memory.limit {
             let MemoryBounds { connections, open_shards, .. } = memory;
             tracing::info!(bytes, connections, open_shards, "the bounds on memory derive from [node] memory_max");
@@ -205,15 +205,15 @@ impl Node {
         // A fill is a new cluster restoring itself from its backups.
         let may_fill = backup.as_ref().is_some_and(|backup| backup.restore_if_new);
         let backup_scheduler = match backup {
-            Some(backup) => Some(member.keep_backups(backup).await),
+            Some(backup) => Some(member.start_backups(backup).await),
             None => None,
         };
         // Configure the client socket, and log how well it is protected. `gate` checks each request against the access rules.
         let socket = api::Config {
             path: config.socket.path.clone(),
             mode: config.socket.mode,
-            connections_max: offer.connections.min(memory.connections),
-            refusals_max: offer.refusals,
+            connections_max: budget.connections.min(memory.connections),
+            refusals_max: budget.refusals,
             replies_bytes_max: config.socket.replies_size_max,
             replies_total_bytes_max: config.socket.replies_total_size_max,
             gate: authorizer,
@@ -245,27 +245,27 @@ impl Node {
         member.mind(server.obstacle());
         let socket = Some(config.socket.path.clone());
         let admin =
-            Admin::start_beside(socket, config.admin.listen, offer.probes, member.view(), metrics.clone()).await?;
+            Admin::start_beside(socket, config.admin.listen, budget.probes, member.view(), metrics.clone()).await?;
         // Start the background tasks.
-        let mut following = JoinSet::new();
-        following.spawn(warm_up);
+        let mut tasks = JoinSet::new();
+        tasks.spawn(warm_up);
         // In Kubernetes, keeps the voters in line with the pods of the `StatefulSet`.
-        following.extend(member.view.scaling.clone().map(|scaling| scaling.run(member.view.replicator.clone())));
+        tasks.extend(member.view.scaling.clone().map(|scaling| scaling.run(member.view.replicator.clone())));
         // Restarting without `restore_if_new` is how an operator cancels a fill in progress.
         if !may_fill {
-            following.spawn(give_up_fill(member.view.manager.clone(), member.view.replicator.clone()));
+            tasks.spawn(give_up_fill(member.view.manager.clone(), member.view.replicator.clone()));
         }
         // Maintenance of cache shards, and measurements for quotas and metrics.
-        following.spawn(api::quota::watch_caches(member.service()));
-        following.spawn(api::quota::report_use(member.service(), Arc::clone(&authorizer)));
+        tasks.spawn(api::quota::watch_caches(member.service()));
+        tasks.spawn(api::quota::report_use(member.service(), Arc::clone(&authorizer)));
         member.view.samples.lock().orgs_max = org_metrics_max;
         let sampler = Sampler { view: member.view.clone(), disk: disk.clone(), metrics, admin: admin.local_addr() };
-        following.spawn(sampler.run());
-        following.spawn(sampler::show_pools(member.service()));
-        following.spawn(sampler::count_stored(member.view.clone()));
+        tasks.spawn(sampler.run());
+        tasks.spawn(sampler::show_pools(member.service()));
+        tasks.spawn(sampler::count_stored(member.view.clone()));
         // Stops the node from voting if its data directory disappears.
-        following.spawn(member.watch_directory(disk, config.node.data_dir.clone()));
-        Ok(Self { member, server, admin, authorizer, exporter, backup_scheduler, is_stopping: false, following })
+        tasks.spawn(member.watch_directory(disk, config.node.data_dir.clone()));
+        Ok(Self { member, server, admin, authorizer, exporter, backup_scheduler, is_stopping: false, tasks })
     }
 
     /// Serves clients over TCP too. Returns the address, with the port that the system chose for a 0.
@@ -277,13 +277,13 @@ impl Node {
     /// as they were at startup.
     pub fn follow(&mut self, read: Reader) {
         let read = move || Ok((read()?, None));
-        self.following.spawn(rules::follow(Arc::clone(&self.authorizer), self.member.service(), Arc::new(read)));
+        self.tasks.spawn(rules::follow(Arc::clone(&self.authorizer), self.member.service(), Arc::new(read)));
     }
 
     /// Like [`Node::follow`], but also applies changes to [`Setup::shard_limits`].
     pub fn follow_setup(&mut self, read: SetupReader) {
         let read = move || read().map(|setup| (setup.config, Some(setup.shard_limits)));
-        self.following.spawn(rules::follow(Arc::clone(&self.authorizer), self.member.service(), Arc::new(read)));
+        self.tasks.spawn(rules::follow(Arc::clone(&self.authorizer), self.member.service(), Arc::new(read)));
     }
 
     /// The node without its listeners.

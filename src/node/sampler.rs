@@ -46,7 +46,7 @@ impl Sampler {
         let started = self.view.manager.clock().now();
         metrics::gauge!(telemetry::START_TIME).set((started.wall / 1_000_000_000) as f64);
         let (view, sampler, mut before) = (self.view.clone(), Arc::new(self), None);
-        for turn in 0_usize.. {
+        for sample_number in 0_usize.. {
             let sampler = sampler.clone();
             let Ok((mut vitals, totals)) = blocking::spawn(move || sampler.sample(before)).await else { return };
             before = Some(totals);
@@ -56,9 +56,9 @@ impl Sampler {
                 (vitals.keys, vitals.stored_bytes) = samples.stored.map(|held| (held.keys, held.bytes)).unzip();
                 (samples.vitals, samples.cpu) = (Some(vitals), totals.cpu);
             }
-            // Gossip gets only every `turns`-th sample.
-            let turns = view.handshake.membership().members().len().div_ceil(VITALS_HEARD_PER_SAMPLE_MAX).max(1);
-            if let Some(gossip) = view.gossip.read().as_ref().filter(|_| turn.is_multiple_of(turns)) {
+            // Gossip gets only every `gossip_every`-th sample.
+            let gossip_every = view.handshake.membership().members().len().div_ceil(VITALS_HEARD_PER_SAMPLE_MAX).max(1);
+            if let Some(gossip) = view.gossip.read().as_ref().filter(|_| sample_number.is_multiple_of(gossip_every)) {
                 gossip.set_vitals(&vitals);
             }
             view.replicator.idle.sleep(SAMPLE_EVERY).await;

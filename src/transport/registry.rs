@@ -157,8 +157,8 @@ impl<L: LiveConnection> Registry<L> {
         self.put(link, |_| true)
     }
 
-    /// Makes `link` the connection to its peer, unless there already is one for which `gives_way` is false.
-    fn put(&self, link: &Arc<L>, gives_way: impl FnOnce(&L) -> bool) -> Registration<L> {
+    /// Makes `link` the connection to its peer, unless there already is one for which `is_replaceable` is false.
+    fn put(&self, link: &Arc<L>, is_replaceable: impl FnOnce(&L) -> bool) -> Registration<L> {
         let mut inner = self.inner.write();
         if !inner.has_capacity(link.node()) {
             return Registration::TooMany;
@@ -169,7 +169,7 @@ impl<L: LiveConnection> Registry<L> {
         }
         let peer = inner.peers.entry(link.node().clone()).or_insert(PeerEntry { link: None, ending: None, learnt: 0 });
         if let Some(old) = &peer.link
-            && !gives_way(old)
+            && !is_replaceable(old)
         {
             return Registration::Duplicate;
         }

@@ -111,10 +111,10 @@ impl Buckets {
         let bucket = self.0.entry(org.clone()).or_insert_with(full);
         let level = bucket.level_at(now);
         // A request needs its tokens, but never more than a full bucket. The rest becomes debt.
-        let is_let_in = is_used || level >= f64::from(count.min(per_second).max(1));
-        let level = if is_let_in { level - f64::from(count) } else { level };
+        let is_allowed = is_used || level >= f64::from(count.min(per_second).max(1));
+        let level = if is_allowed { level - f64::from(count) } else { level };
         *bucket = Bucket { level, at: now.max(bucket.at), per_second };
-        is_let_in
+        is_allowed
     }
 }
 

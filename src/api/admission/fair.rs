@@ -28,7 +28,7 @@ struct Occupancy {
     /// A logical clock that orders arrivals and grants.
     ticks: u64,
     /// The queue of each org that holds a permit or waits for one. The node's own work counts as one more org.
-    lines: BTreeMap<Option<Org>, OrgWaiters>,
+    queues: BTreeMap<Option<Org>, OrgWaiters>,
 }
 
 #[derive(Debug, Default)]
@@ -51,7 +51,7 @@ pub(in crate::api) struct FairPermit {
 impl FairSemaphore {
     pub(in crate::api) fn new(pool: Arc<Pool>) -> Self {
         let org_max = pool.max().div_ceil(2);
-        Self(Arc::new(Mutex::new(Occupancy { pool, org_max, ticks: 0, lines: BTreeMap::new() })))
+        Self(Arc::new(Mutex::new(Occupancy { pool, org_max, ticks: 0, queues: BTreeMap::new() })))
     }
 
     /// Creates `count` permits, without a gauge.
@@ -67,7 +67,7 @@ impl FairSemaphore {
 
     /// Whether any job of `org` is waiting for a permit.
     pub(in crate::api) fn is_waited_for(&self, org: &Org) -> bool {
-        self.0.lock().lines.get(&Some(org.clone())).is_some_and(|line| !line.waiting.is_empty())
+        self.0.lock().queues.get(&Some(org.clone())).is_some_and(|queue| !queue.waiting.is_empty())
     }
 
     /// Waits for `count` permits, at least one, which are released together.
@@ -86,8 +86,8 @@ impl Occupancy {
     fn join(&mut self, org: Option<Org>, count: usize, grant: oneshot::Sender<()>) -> u64 {
         self.ticks += 1;
         let ticket = self.ticks;
-        let line = self.lines.entry(org).or_insert_with(|| OrgWaiters { served: ticket, ..OrgWaiters::default() });
-        line.waiting.insert(ticket, (count, grant));
+        let queue = self.queues.entry(org).or_insert_with(|| OrgWaiters { served: ticket, ..OrgWaiters::default() });
+        queue.waiting.insert(ticket, (count, grant));
         self.hand_out();
         ticket
     }
@@ -95,13 +95,15 @@ impl Occupancy {
     /// Grants free permits to waiting jobs, by the rules at the top of this file.
     fn hand_out(&mut self) {
         while let free @ 1.. = self.pool.max().saturating_sub(self.pool.taken()) {
-            let due =
-                self.lines.values_mut().filter(|line| line.held < free.min(self.org_max) && !line.waiting.is_empty());
-            let Some(line) = due.min_by_key(|line| (line.held, line.served)) else { return };
-            let Some((_, (count, grant))) = line.waiting.pop_first() else { return };
+            let due = self
+                .queues
+                .values_mut()
+                .filter(|queue| queue.held < free.min(self.org_max) && !queue.waiting.is_empty());
+            let Some(queue) = due.min_by_key(|queue| (queue.held, queue.served)) else { return };
+            let Some((_, (count, grant))) = queue.waiting.pop_first() else { return };
             self.ticks += 1;
             self.pool.add(count);
-            (line.held, line.served) = (line.held + count, self.ticks);
+            (queue.held, queue.served) = (queue.held + count, self.ticks);
             let _ = grant.send(());
         }
     }
@@ -118,13 +120,13 @@ impl FairPermit {
 impl Drop for FairPermit {
     fn drop(&mut self) {
         let state = &mut *self.state.lock();
-        let Some(line) = state.lines.get_mut(&self.org) else { return };
-        if line.waiting.remove(&self.ticket).is_none() {
-            line.held -= self.count;
+        let Some(queue) = state.queues.get_mut(&self.org) else { return };
+        if queue.waiting.remove(&self.ticket).is_none() {
+            queue.held -= self.count;
             state.pool.give_back(self.count);
         }
-        if line.held == 0 && line.waiting.is_empty() {
-            state.lines.remove(&self.org);
+        if queue.held == 0 && queue.waiting.is_empty() {
+            state.queues.remove(&self.org);
         }
         state.hand_out();
     }
@@ -148,7 +150,7 @@ mod tests {
         assert_eq!(taken.each_ref().map(Vec::len), [8, 4, 2, 1, 1, 0]);
         drop(taken);
         let state = permits.0.lock();
-        assert_eq!((state.pool.taken(), state.lines.len()), (0, 0));
+        assert_eq!((state.pool.taken(), state.queues.len()), (0, 0));
     }
 
     #[test]

@@ -57,7 +57,7 @@ pub(in crate::api) struct Load {
     /// Local writes have their own limit: they must not wait behind commands that wait for a quorum.
     local: FairSemaphore,
     /// Permits for the threads that look up row sizes in files.
-    weighers: FairSemaphore,
+    size_lookups: FairSemaphore,
 }
 
 /// What a command is about to ask of the replicator.
@@ -132,8 +132,8 @@ impl Load {
     ) -> Self {
         let bytes_max = 2 * store.memory().org_load;
         let [quorum, local] = ["quorum_load_bytes", "local_load_bytes"].map(|name| pools.permits(name, bytes_max));
-        let weighers = pools.permits("weighers", WEIGHERS_MAX);
-        Self { store, replicator, clock, timeout_default, timeout_max, quorum, local, weighers }
+        let size_lookups = pools.permits("weighers", WEIGHERS_MAX);
+        Self { store, replicator, clock, timeout_default, timeout_max, quorum, local, size_lookups }
     }
 
     /// Waits until the command may start. A timeout given by the client includes this wait. The default timeout starts after it.
@@ -215,7 +215,7 @@ impl Load {
         if demand.keys.len() > NARROW_KEYS_MAX {
             self.store.expect_many_rows();
         }
-        let permit = self.weighers.take(Some(&demand.shard.org)).await;
+        let permit = self.size_lookups.take(Some(&demand.shard.org)).await;
         let (shard, keys) = (open().await?, demand.keys.to_vec());
         let found = crate::blocking::spawn(move || {
             let _permit = permit;
@@ -227,42 +227,43 @@ impl Load {
     /// The slow path of admission: estimates the size if `weight` is `None`, and waits for permits if the command is heavy.
     async fn wait(&self, demand: Demand<'_>, weight: Option<usize>, timeout: Duration) -> Result<LoadPermit, ApiError> {
         let _span = crate::traces::span("wait for room");
-        // `named` is the client's own deadline, if it gave a timeout. `patience` is the deadline for admission alone.
-        let named = demand.timeout.map(|_| Deadline::after(&self.clock, timeout));
+        // `client_deadline` is the client's own deadline, if it gave a timeout. `admit_by` is the deadline for admission alone.
+        let client_deadline = demand.timeout.map(|_| Deadline::after(&self.clock, timeout));
         // Keep a quarter of the client's timeout for the round: with less, even a healthy cluster would leave the outcome unknown.
-        let patience = Deadline::after(&self.clock, if named.is_some() { timeout / 4 * 3 } else { self.timeout_max });
+        let admit_by =
+            Deadline::after(&self.clock, if client_deadline.is_some() { timeout / 4 * 3 } else { self.timeout_max });
         let bytes = match weight {
             Some(bytes) => bytes,
             None => {
                 // Looking up a few sizes gets no more than the command's timeout. Many keys may use all the time for admission.
                 let within =
-                    if demand.keys.len() > SMALL_KEYS_MAX { patience.within } else { timeout.min(patience.within) };
+                    if demand.keys.len() > SMALL_KEYS_MAX { admit_by.within } else { timeout.min(admit_by.within) };
                 tokio::time::timeout(within, self.weigh(demand)).await.map_err(|_| unread(demand.shard, within))??
             }
         };
-        let permit = if is_heavy(bytes) { Some(self.permit(demand, bytes, &patience).await?) } else { None };
+        let permit = if is_heavy(bytes) { Some(self.permit(demand, bytes, &admit_by).await?) } else { None };
         Ok(LoadPermit {
             quick: permit.is_some().then(|| self.quick()),
             permit,
             bytes,
             org_bytes_max: self.org_bytes_max(),
-            timeout: named.map_or(timeout, |named| named.left()),
+            timeout: client_deadline.map_or(timeout, |client_deadline| client_deadline.left()),
         })
     }
 
-    /// Waits for one permit per byte. Fails as busy at the deadline `patience`.
-    async fn permit(&self, demand: Demand<'_>, bytes: usize, patience: &Deadline) -> Result<FairPermit, ApiError> {
+    /// Waits for one permit per byte. Fails as busy at the deadline `admit_by`.
+    async fn permit(&self, demand: Demand<'_>, bytes: usize, admit_by: &Deadline) -> Result<FairPermit, ApiError> {
         let permits = match demand.consistency {
             Consistency::Quorum => &self.quorum,
             Consistency::Local => &self.local,
         };
         // Capped, so that even the largest command leaves capacity for another org.
         let taken = permits.take_many(Some(&demand.shard.org), bytes.min(self.org_bytes_max()));
-        let permit = tokio::time::timeout(patience.left(), taken)
+        let permit = tokio::time::timeout(admit_by.left(), taken)
             .await
-            .map_err(|_| crowded(patience.within, self.org_bytes_max()))?;
+            .map_err(|_| permit_timeout(admit_by.within, self.org_bytes_max()))?;
         // Slow down while the store falls behind: once it is overloaded, it refuses the writes of all orgs.
-        let brake = Deadline::after(&self.clock, BRAKE_MAX.min(patience.left()));
+        let brake = Deadline::after(&self.clock, BRAKE_MAX.min(admit_by.left()));
         while demand.writes == Writes::Values && self.store.is_falling_behind() && !brake.left().is_zero() {
             tokio::time::sleep(BRAKE_STEP).await;
         }
@@ -276,7 +277,7 @@ fn unread(shard: &ShardId, within: Duration) -> ApiError {
 }
 
 /// The error if no permits became free in time.
-fn crowded(waited: Duration, max: usize) -> ApiError {
+fn permit_timeout(waited: Duration, max: usize) -> ApiError {
     ApiError::Busy(format!(
         "waited {waited:?} behind other commands on large values, of which an org has up to {max} bytes under way; nothing was \
          written: send fewer at once, or try again"

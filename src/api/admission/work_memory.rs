@@ -117,9 +117,9 @@ impl WorkMemory {
         let total = held.uses.into_iter().fold(0, usize::saturating_add).min(work.bounds.request_work);
         if held.lacks.is_none() && total > held.reserved {
             // A command that is becoming large must not overtake those in the queue.
-            let would_pass =
+            let would_overtake =
                 work.is_large(total) && !work.is_large(held.reserved) && work.queued.load(Ordering::Relaxed) > 0;
-            held.lacks = (would_pass || held.reserve(total).is_err()).then_some(total);
+            held.lacks = (would_overtake || held.reserve(total).is_err()).then_some(total);
         }
         held.lacks.map_or(Ok(()), |_| Err(Stop::NeedsMemory))
     }

@@ -229,9 +229,9 @@ impl Attempts<'_> {
         // Release these first: a command that holds the permit may be waiting for admission or for memory.
         self.load_permit.leave();
         self.pages.memory.shrink_to(0);
-        let patience = service.config().timeout_max;
-        let permit = tokio::time::timeout(patience, permit).await;
-        self.wide_permit = Some(permit.map_err(|_| Stop::Waited.error("the command", patience))?);
+        let wait_max = service.config().timeout_max;
+        let permit = tokio::time::timeout(wait_max, permit).await;
+        self.wide_permit = Some(permit.map_err(|_| Stop::Waited.error("the command", wait_max))?);
         (self.load_permit, self.deadline) = service.begin_work(&self.copy.shard, self.keys, 0, None).await?;
         self.forget_rows();
         Ok(())
@@ -384,8 +384,8 @@ impl Attempts<'_> {
                 ((!is_refused(&outcome)).then(|| version_of([&outcome])), outcome.before)
             };
             // The caller needs the row if it was refused, or wrote without reading.
-            let is_news = version.is_none() || condition == Condition::Always;
-            return Ok((version, is_news.then_some((key, row)).into_iter().collect()));
+            let needs_row = version.is_none() || condition == Condition::Always;
+            return Ok((version, needs_row.then_some((key, row)).into_iter().collect()));
         }
         let reads = keys.iter().map(|key| (key.clone(), Change::Read)).collect();
         // A blind write is one to a key that the transaction has no condition on.

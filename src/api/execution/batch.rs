@@ -51,8 +51,8 @@ impl Service {
     ) -> Vec<Result<Outcome, ApiError>> {
         let mut results: Vec<Option<Result<Outcome, ApiError>>> = batch.ops.iter().map(|_| None).collect();
         let mut by_key: HashMap<Key, Vec<(usize, BatchOp)>> = HashMap::new();
-        for (place, op) in std::mem::take(&mut batch.ops).into_iter().enumerate() {
-            by_key.entry(op.key().clone()).or_default().push((place, op));
+        for (index, op) in std::mem::take(&mut batch.ops).into_iter().enumerate() {
+            by_key.entry(op.key().clone()).or_default().push((index, op));
         }
         let run = &BatchRun {
             service: self,
@@ -64,17 +64,17 @@ impl Service {
         // Each key has one operation running at a time. Its future returns the operation's position, its result, and the key's remaining
         // operations.
         let next_of = |mut ops: std::vec::IntoIter<(usize, BatchOp)>| {
-            ops.next().map(|(place, op)| async move { (place, run.carry_out(op).await, ops) })
+            ops.next().map(|(index, op)| async move { (index, run.carry_out(op).await, ops) })
         };
         let mut waiting = by_key.into_values();
         let mut next_key = || next_of(waiting.next()?.into_iter());
         let mut running: FuturesUnordered<_> = (0..CONCURRENCY_MAX).map_while(|_| next_key()).collect();
         let mut slice = Slice::default();
-        while let Some((place, result, rest)) = running.next().await {
+        while let Some((index, result, rest)) = running.next().await {
             running.extend(next_of(rest).or_else(&mut next_key));
             let bytes = result.as_ref().map_or(0, |outcome| value_bytes(outcome.before.as_ref()));
             slice.pause(READ_STEPS + bytes).await;
-            if let Some(slot) = results.get_mut(place) {
+            if let Some(slot) = results.get_mut(index) {
                 *slot = Some(result);
             }
         }
@@ -114,7 +114,7 @@ impl BatchRun<'_> {
                 let mut row = self.service.get(get.clone()).await?;
                 // Assembled before the next operation on its key, so that a later head is as valid a result as this one.
                 if let Some(head) = row.take_if(|row| row.value.is_paged()) {
-                    let _turn = self.assembling.lock().await;
+                    let _guard = self.assembling.lock().await;
                     self.reads.lock().check()?;
                     row = Box::pin(self.service.assemble(get, head)).await?;
                 }

@@ -18,7 +18,7 @@ use crate::store::update::{Update, Verdict};
 use crate::types::{Key, ShardId};
 
 /// How many keys are listed and deleted in one chunk.
-const PORTION_KEYS: usize = 1_024;
+const CHUNK_KEYS: usize = 1_024;
 /// The most bytes of keys in one chunk.
 const PORTION_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// How long deletion may stall, because the node is busy or the org is at its limit, before the caller gets the error.
@@ -39,31 +39,31 @@ impl Caller {
 
     /// The work of `clear`. It counts in `deleted`, so that the count survives an error.
     async fn clear_counting(&self, shard: &ShardId, writes: Consistency, deleted: &mut u64) -> Result<(), ApiError> {
-        let patience = Retries::of(self);
+        let retries = Retries::of(self);
         while let Err(why) = self.catch_up(shard, writes).await {
-            patience.wait(why).await?;
+            retries.wait(why).await?;
         }
         let mut after = None;
         loop {
-            let portion = PageQuery {
+            let chunk = PageQuery {
                 prefix: String::new(),
                 after,
-                limit: PORTION_KEYS,
+                limit: CHUNK_KEYS,
                 keys_only: true,
                 bytes_max: PORTION_BYTES_MAX,
             };
-            let patience = Retries::of(self);
-            let portion = loop {
-                match self.page_to_clear(shard, portion.clone()).await {
-                    Ok(portion) => break portion,
-                    Err(why) => patience.wait(why).await?,
+            let retries = Retries::of(self);
+            let chunk = loop {
+                match self.page_to_clear(shard, chunk.clone()).await {
+                    Ok(chunk) => break chunk,
+                    Err(why) => retries.wait(why).await?,
                 }
             };
-            self.delete_all(shard, writes, portion.items.into_iter().map(|item| item.key).collect(), deleted).await?;
-            if portion.next.is_none() {
+            self.delete_all(shard, writes, chunk.items.into_iter().map(|item| item.key).collect(), deleted).await?;
+            if chunk.next.is_none() {
                 return Ok(());
             }
-            after = portion.next;
+            after = chunk.next;
         }
     }
 
@@ -75,7 +75,7 @@ impl Caller {
         mut keys: Vec<Key>,
         deleted: &mut u64,
     ) -> Result<(), ApiError> {
-        let mut patience = Retries::of(self);
+        let mut retries = Retries::of(self);
         while !keys.is_empty() {
             let ops = keys.iter().map(|key| BatchOp::Write(key.clone(), Update::del())).collect();
             let batch = Batch { shard: shard.clone(), ops, reads: Consistency::Local, writes, timeout: None };
@@ -86,17 +86,17 @@ impl Caller {
                     Err(why) => {
                         left.push(key);
                         // A permanent error takes precedence over a transient one.
-                        failed = failed.filter(|failed| !is_passing(failed)).or(Some(why));
+                        failed = failed.filter(|failed| !is_transient(failed)).or(Some(why));
                     }
                 }
             }
             keys = left;
             // Progress restarts the stall timeout.
             if *deleted > before {
-                patience = Retries::of(self);
+                retries = Retries::of(self);
             }
             if let Some(why) = failed {
-                patience.wait(why).await?;
+                retries.wait(why).await?;
             }
         }
         Ok(())
@@ -104,7 +104,7 @@ impl Caller {
 }
 
 /// Whether the error is transient, so that a retry may succeed.
-fn is_passing(why: &ApiError) -> bool {
+fn is_transient(why: &ApiError) -> bool {
     matches!(why, ApiError::Busy(_) | ApiError::RateLimited(_))
 }
 
@@ -122,7 +122,7 @@ impl<'a> Retries<'a> {
     /// Pauses before a retry. Returns `why` instead if retrying is pointless or has gone on for too long.
     async fn wait(&self, why: ApiError) -> Result<(), ApiError> {
         let waited = self.caller.monotonic().saturating_sub(self.since);
-        if !is_passing(&why) || self.caller.is_draining() || waited >= STALL_MAX {
+        if !is_transient(&why) || self.caller.is_draining() || waited >= STALL_MAX {
             return Err(why);
         }
         tokio::time::sleep(PAUSE).await;

@@ -24,8 +24,8 @@ pub(in crate::api) struct KeyLockWaiter<'a> {
 impl KeyLocks {
     pub(in crate::api) fn join(&self, at: &Address) -> KeyLockWaiter<'_> {
         let mut queues = self.0.lock();
-        let (queue, places) = queues.entry(at.clone()).or_default();
-        *places += 1;
+        let (queue, waiters) = queues.entry(at.clone()).or_default();
+        *waiters += 1;
         KeyLockWaiter { queues: self, at: at.clone(), queue: Arc::clone(queue) }
     }
 }
@@ -34,7 +34,7 @@ impl Drop for KeyLockWaiter<'_> {
     fn drop(&mut self) {
         let mut queues = self.queues.0.lock();
         match queues.get_mut(&self.at) {
-            Some((_, places @ 2..)) => *places -= 1,
+            Some((_, waiters @ 2..)) => *waiters -= 1,
             _ => drop(queues.remove(&self.at)),
         }
     }

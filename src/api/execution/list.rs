@@ -104,13 +104,13 @@ impl FullListing {
                 Err(ApiError::from_store(StoreError::Stalled(LIST_WAIT_MAX), Written::No))
             }
             Self::Org { items, .. } => {
-                let mut portion = ListChunk::default();
-                while !portion.is_full()
+                let mut chunk = ListChunk::default();
+                while !chunk.is_full()
                     && let Some(item) = items.next()
                 {
-                    portion.push(item);
+                    chunk.push(item);
                 }
-                Ok(Some(portion.items).filter(|rows| !rows.is_empty()))
+                Ok(Some(chunk.items).filter(|rows| !rows.is_empty()))
             }
         }
     }
@@ -176,9 +176,9 @@ impl Service {
             let Some(shard) = self.find_consistent(&id).await? else { continue };
             let query = query.clone();
             merge = self
-                .blocking(Some(&id.org), move |wanted| merge.take_in(&shard, &query, wanted).map(|()| merge))
+                .blocking(Some(&id.org), move |wanted| merge.add_shard(&shard, &query, wanted).map(|()| merge))
                 .await?;
-            if merge.is_out_of_room() {
+            if merge.is_over_size() {
                 return Err(ApiError::TooLarge(format!(
                     "the list has more than {bytes_max} bytes of keys and values: ask for pages, with limit and after"
                 )));
@@ -352,24 +352,24 @@ impl Merge {
     }
 
     /// Adds one shard's rows, which come in key order.
-    fn take_in(&mut self, shard: &Shard, query: &ListQuery, wanted: &Wanted) -> Result<(), StoreError> {
-        let mut portion = ListChunk::default();
+    fn add_shard(&mut self, shard: &Shard, query: &ListQuery, wanted: &Wanted) -> Result<(), StoreError> {
+        let mut chunk = ListChunk::default();
         shard.walk(query, |item| {
             if !wanted.still() || self.horizon.as_ref().is_some_and(|horizon| item.key > *horizon) {
                 return ControlFlow::Break(());
             }
-            portion.push(item);
-            if portion.is_full() {
-                self.add(shard.namespace(), Page { items: std::mem::take(&mut portion).items, next: None });
+            chunk.push(item);
+            if chunk.is_full() {
+                self.add(shard.namespace(), Page { items: std::mem::take(&mut chunk).items, next: None });
             }
             ControlFlow::Continue(())
         })?;
-        self.add(shard.namespace(), Page { items: portion.items, next: None });
+        self.add(shard.namespace(), Page { items: chunk.items, next: None });
         Ok(())
     }
 
     /// True if rows had to be dropped for their size, although fewer than `limit` remain.
-    fn is_out_of_room(&self) -> bool {
+    fn is_over_size(&self) -> bool {
         self.horizon.is_some() && self.rows.len() < self.limit
     }
 

@@ -92,13 +92,13 @@ impl LocalCopy {
         let mut walked = walked.map_err(|error| ApiError::from_store(error, Written::No))?.unwrap_or_default();
         let is_wanted = |kind| only.is_none_or(|only| only == kind);
         // A key that the buffer has written is listed only if it still has a value of the wanted type.
-        let is_left = |key: &Key| !buffer.is_written(key) || buffer.peek_kind(key).is_some_and(is_wanted);
-        walked.keys.retain(is_left);
+        let is_listed = |key: &Key| !buffer.is_written(key) || buffer.peek_kind(key).is_some_and(is_wanted);
+        walked.keys.retain(is_listed);
         // On the last page, add the written keys that the scan cannot have returned, because the copy lacks them.
         if walked.cursor == 0 {
             let shard = self.caught_up()?;
             let is_new = |key: &&Key| {
-                is_left(key)
+                is_listed(key)
                     && shard.is_none_or(
                         |shard| !matches!(shard.read(key), Ok(Some(row)) if is_wanted(row.value.value_type())),
                     )

@@ -67,9 +67,9 @@ impl Caller {
         let began = self.monotonic();
         let left = || (began + wait).saturating_sub(self.monotonic());
         // Join this node's queue for the lock, so that only one local waiter at a time sends writes.
-        let place = self.lock_queues().join(at);
+        let waiter = self.lock_queues().join(at);
         // If the wait in the queue times out, the caller goes on regardless, and learns who holds the lock.
-        let _turn = self.presence().unless_left(tokio::time::timeout(left(), place.queue.lock())).await?;
+        let _queue_guard = self.presence().unless_left(tokio::time::timeout(left(), waiter.queue.lock())).await?;
         // A lock whose token reaches no client could be neither renewed nor released.
         let has_given_up = || self.presence().has_left();
         loop {

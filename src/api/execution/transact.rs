@@ -61,7 +61,7 @@ impl Service {
     ) -> Result<Transacted, ApiError> {
         check(&transaction)?;
         let keys: Vec<_> = transaction.keys().into_iter().cloned().collect();
-        let (memory, patience) =
+        let (memory, memory_by) =
             (self.pools.work.memory(), self.deadline(timeout.unwrap_or(self.config().timeout_max)));
         let mut load_permit = self.load.enter(demand(shard, &keys, &transaction, timeout)).await?;
         // Reserve memory for the copies that replication makes, and for the rows. If either is lacking, wait and be admitted again.
@@ -72,13 +72,13 @@ impl Service {
             Err(Stop::NeedsMemory) => {
                 // Release this first: a command that holds memory may be waiting for admission.
                 load_permit.leave();
-                Box::pin(memory.wait(&shard.org, &patience)).await?;
+                Box::pin(memory.wait(&shard.org, &memory_by)).await?;
                 load_permit = self
                     .load
-                    .enter(demand(shard, &keys, &transaction, timeout.map(|_| patience.for_replicas())))
+                    .enter(demand(shard, &keys, &transaction, timeout.map(|_| memory_by.for_replicas())))
                     .await?;
             }
-            Err(stop) => return Err(stop.error("the transaction", patience.within)),
+            Err(stop) => return Err(stop.error("the transaction", memory_by.within)),
         }
         let timeout =
             timeout.map_or_else(|| self.time_to_transact(keys.len(), load_permit.bytes()), |_| load_permit.timeout);

@@ -451,11 +451,11 @@ impl TransactionBuffer {
     /// The changes that belong in the [transaction](Self::transaction) besides those of the keys: the written pages of the remaining
     /// collections, and an anchor (a row that names the collection's key) for each collection that is new at its key.
     pub(super) fn page_changes(&self) -> Vec<(Key, Change)> {
-        let (mut changes, mut lives) = (Vec::new(), BTreeSet::new());
+        let (mut changes, mut generations) = (Vec::new(), BTreeSet::new());
         for (key, cell) in self.cells.iter().filter(|(_, cell)| cell.is_written) {
             // A mix of rows from before and after a `RENAME` can show one generation twice. The conditions refuse such a transaction.
             let life = cell.now.as_ref().and_then(|row| life_of(&row.value));
-            let Some(life) = life.filter(|life| lives.insert(*life)) else { continue };
+            let Some(life) = life.filter(|life| generations.insert(*life)) else { continue };
             // If the key was not read, its original row is only a guess.
             if !cell.is_read || cell.life != Some(life) {
                 changes.push((life.anchor_key(), Change::Put(key.as_str().as_bytes().to_vec().into())));

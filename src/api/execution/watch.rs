@@ -114,37 +114,37 @@ impl Watching {
 
     /// Waits for the next events, at least one. An error ends the watch, and `None` follows it.
     pub async fn next(&mut self) -> Option<Result<Vec<WatchEvent>, ApiError>> {
-        let told = match &mut self.stage {
+        let result = match &mut self.stage {
             WatchStage::Over => return None,
             WatchStage::Live => self.live().await,
             WatchStage::Snapshot { .. } => self.of_snapshot().await,
         };
-        if told.is_err() {
+        if result.is_err() {
             self.stage = WatchStage::Over;
         }
-        Some(told)
+        Some(result)
     }
 
     /// The next chunk of the snapshot. After its end, the watch goes on to live changes.
     async fn of_snapshot(&mut self) -> Result<Vec<WatchEvent>, ApiError> {
         let WatchStage::Snapshot { first, rest, began } = &mut self.stage else { return Ok(Vec::new()) };
         self.watch.check_open()?;
-        let (mut told, rows) = match (first.take(), rest.as_mut()) {
+        let (mut result, rows) = match (first.take(), rest.as_mut()) {
             (Some(rows), _) => (vec![WatchEvent::Snapshot], Some(rows).filter(|rows| !rows.is_empty())),
             (None, Some(rest)) => (Vec::new(), rest.next().await?),
             (None, None) => (Vec::new(), None),
         };
         match rows {
-            Some(rows) => told.extend(rows.into_iter().map(|item| {
+            Some(rows) => result.extend(rows.into_iter().map(|item| {
                 let value = item.value.unwrap_or_default();
                 WatchEvent::Put { key: item.key, value, upd: item.upd, id: None }
             })),
             None => {
-                told.push(WatchEvent::SnapshotEnd(*began.lock()));
+                result.push(WatchEvent::SnapshotEnd(*began.lock()));
                 self.stage = WatchStage::Live;
             }
         }
-        Ok(told)
+        Ok(result)
     }
 
     /// Waits for the next changes, or returns a heartbeat.
@@ -153,7 +153,7 @@ impl Watching {
             let is_idle = tokio::time::timeout(HEARTBEAT, self.watch.changed()).await.is_err();
             let taken = self.watch.take(PORTION_EVENTS_MAX, PORTION_BYTES_SOFT_MAX)?;
             if !taken.events.is_empty() {
-                return Ok(taken.events.into_iter().map(|event| self.tell(event)).collect());
+                return Ok(taken.events.into_iter().map(|event| self.to_event(event)).collect());
             }
             if is_idle && !taken.more {
                 return Ok(vec![WatchEvent::Idle(self.watch.event_id(taken.upto))]);
@@ -164,7 +164,7 @@ impl Watching {
     }
 
     /// Converts a change of the feed into the watcher's event.
-    fn tell(&self, event: Event) -> WatchEvent {
+    fn to_event(&self, event: Event) -> WatchEvent {
         let id = self.watch.event_id(event.number);
         match event.op {
             Op::Put(value) => WatchEvent::Put { key: event.key, value, upd: event.upd, id: Some(id) },

@@ -25,7 +25,7 @@ pub(super) fn check(headers: &HeaderMap, has_page: bool, is_tls: bool) -> Result
 
 /// Refuses a host name that somebody else may have pointed at this node: a page from that name would count as the node's own.
 pub(super) fn check_host(headers: &HeaderMap) -> Result<(), ApiError> {
-    if headers.get(HOST).is_some_and(|host| !is_beyond_dns(host.as_bytes())) {
+    if headers.get(HOST).is_some_and(|host| !is_literal_host(host.as_bytes())) {
         let why =
             "without a token, the TCP port takes only an IP address or localhost as Host: that keeps web pages out";
         return Err(ApiError::Forbidden(why.to_owned()));
@@ -42,7 +42,7 @@ fn is_same_origin(headers: &HeaderMap, is_tls: bool) -> bool {
 }
 
 /// Whether the host is an IP address or `localhost`, which no DNS record can redirect.
-fn is_beyond_dns(host: &[u8]) -> bool {
+fn is_literal_host(host: &[u8]) -> bool {
     Authority::try_from(host).is_ok_and(|authority| {
         let name = authority.host();
         name.eq_ignore_ascii_case("localhost") || name.trim_matches(['[', ']']).parse::<IpAddr>().is_ok()

@@ -80,20 +80,20 @@ impl<T: ListEntry> BodyChunks<T> {
         self.entries.as_slice().is_empty()
     }
 
-    fn next_piece(&mut self) -> io::Result<Vec<u8>> {
-        let mut piece = std::mem::take(&mut self.head);
-        while piece.len() < PIECE_BYTES_SOFT_MAX
+    fn next_chunk(&mut self) -> io::Result<Vec<u8>> {
+        let mut chunk = std::mem::take(&mut self.head);
+        while chunk.len() < PIECE_BYTES_SOFT_MAX
             && let Some(entry) = self.entries.next()
         {
-            self.format.write(&mut piece, &entry)?;
+            self.format.write(&mut chunk, &entry)?;
             if self.format == Format::Json && !self.is_done() {
-                piece.push(b',');
+                chunk.push(b',');
             }
         }
         if self.is_done() {
-            piece.append(&mut self.tail);
+            chunk.append(&mut self.tail);
         }
-        Ok(piece)
+        Ok(chunk)
     }
 
     /// The total size of the chunks after the first.
@@ -116,15 +116,15 @@ impl<T: ListEntry> BodyChunks<T> {
 
     fn into_response(mut self) -> io::Result<Response> {
         let kind = [(CONTENT_TYPE, self.format.media_type())];
-        let first = self.next_piece()?;
+        let first = self.next_chunk()?;
         if self.is_done() {
             return Ok((kind, first).into_response());
         }
         let length = [(CONTENT_LENGTH, first.len() + self.bytes_left()?)];
-        let rest = stream::unfold(Some(self), |pieces| async {
-            let mut pieces = pieces?;
+        let rest = stream::unfold(Some(self), |chunks| async {
+            let mut chunks = chunks?;
             tokio::task::yield_now().await;
-            Some((pieces.next_piece(), (!pieces.is_done()).then_some(pieces)))
+            Some((chunks.next_chunk(), (!chunks.is_done()).then_some(chunks)))
         });
         Ok((kind, length, Body::from_stream(stream::iter([Ok(first)]).chain(rest))).into_response())
     }
@@ -171,15 +171,15 @@ mod tests {
                 format.write(&mut whole, &Frame { is_good: true, entries: &entries }).unwrap();
 
                 let frame = Frame { is_good: true, entries: Placeholder::default() };
-                let mut pieces =
+                let mut chunks =
                     BodyChunks::new(format, &frame, entries, Pool::new(PoolSpec::new("answers", 0), None).share())
                         .unwrap();
-                let mut all = vec![pieces.next_piece().unwrap()];
-                assert_eq!(all[0].len() + pieces.bytes_left().unwrap(), whole.len(), "{format:?}, {count}");
-                while !pieces.is_done() {
-                    all.push(pieces.next_piece().unwrap());
+                let mut all = vec![chunks.next_chunk().unwrap()];
+                assert_eq!(all[0].len() + chunks.bytes_left().unwrap(), whole.len(), "{format:?}, {count}");
+                while !chunks.is_done() {
+                    all.push(chunks.next_chunk().unwrap());
                 }
-                assert!(all.iter().all(|piece| piece.len() < 2 * PIECE_BYTES_SOFT_MAX));
+                assert!(all.iter().all(|chunk| chunk.len() < 2 * PIECE_BYTES_SOFT_MAX));
                 assert!(all.concat() == whole, "{format:?}, {count}");
             }
         }

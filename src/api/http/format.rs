@@ -50,10 +50,10 @@ pub(super) fn content(text: Option<String>, value: Option<Blob>) -> Result<(&'st
 }
 
 /// Adds the location within the body to an error.
-pub(super) fn at(place: &str, error: ApiError) -> ApiError {
+pub(super) fn at(location: &str, error: ApiError) -> ApiError {
     match error {
-        ApiError::Invalid(why) => ApiError::Invalid(format!("{place}: {why}")),
-        ApiError::TooLarge(why) => ApiError::TooLarge(format!("{place}: {why}")),
+        ApiError::Invalid(why) => ApiError::Invalid(format!("{location}: {why}")),
+        ApiError::TooLarge(why) => ApiError::TooLarge(format!("{location}: {why}")),
         other => other,
     }
 }
@@ -100,13 +100,12 @@ impl Format {
                 let hinted = |why: String, line| bad(&(why + &text::hint(&json, line)));
                 let mut reader = serde_json::Deserializer::from_str(&json);
                 let read = serde_path_to_error::deserialize(&mut reader);
-                let read = read.map_err(|why| hinted(placed(&why), why.inner().line()))?;
+                let read = read.map_err(|why| hinted(with_location(&why), why.inner().line()))?;
                 reader.end().map_err(|why| hinted(why.to_string(), why.line()))?;
                 Ok(read)
             }
-            Self::MsgPack => {
-                serde_path_to_error::deserialize(&mut messagepack::reader(body)).map_err(|why| bad(&placed(&why)))
-            }
+            Self::MsgPack => serde_path_to_error::deserialize(&mut messagepack::reader(body))
+                .map_err(|why| bad(&with_location(&why))),
         }
     }
 
@@ -126,7 +125,7 @@ impl Format {
 }
 
 /// Formats an error with its location. Both are shortened, as either may echo megabytes of the body.
-fn placed(error: &serde_path_to_error::Error<impl fmt::Display>) -> String {
+fn with_location(error: &serde_path_to_error::Error<impl fmt::Display>) -> String {
     let why = shortened(error.inner(), ECHO_BYTES_MAX);
     if error.path().iter().all(|part| matches!(part, serde_path_to_error::Segment::Unknown)) {
         return why;

@@ -184,13 +184,13 @@ impl Received {
 pub(super) async fn body(caller: &Caller, mut body: Body, max: usize, what: &str) -> Result<Received, ApiError> {
     let mut share = caller.share();
     let late = || ApiError::SlowClient(format!("{what} did not arrive within {BODY_WITHIN:?}"));
-    let received = tokio::time::timeout(BODY_WITHIN, pieces(&mut share, &mut body, max, what)).await;
+    let received = tokio::time::timeout(BODY_WITHIN, read_chunks(&mut share, &mut body, max, what)).await;
     let bytes = received.unwrap_or_else(|_| Err(late()))?;
     Ok(Received { bytes, share })
 }
 
 /// Reads the body chunk by chunk, reserving its memory in `share`.
-async fn pieces(share: &mut Share, body: &mut Body, max: usize, what: &str) -> Result<Bytes, ApiError> {
+async fn read_chunks(share: &mut Share, body: &mut Body, max: usize, what: &str) -> Result<Bytes, ApiError> {
     let too_large = || ApiError::TooLarge(format!("{what} has more than the {max} bytes allowed"));
     let announced = usize::try_from(HttpBody::size_hint(body).lower()).unwrap_or(usize::MAX);
     if announced > max {

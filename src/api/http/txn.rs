@@ -182,7 +182,7 @@ pub(super) async fn handle(
     let gets = if transacted.succeeded { then } else { otherwise };
     let is_get: Vec<_> = gets.iter().map(Option::is_some).collect();
     // Build the response: complete the large collections, convert collections to JSON, and reserve memory for the values.
-    let (frame, mut results) = told(transacted, &is_get);
+    let (frame, mut results) = split_results(transacted, &is_get);
     let mut share = caller.answer_share(&shard.org);
     Box::pin(assemble(&caller, assembler, &gets, &mut results, &mut share)).await;
     JsonView::new(&caller, &shard.org).show_reads(&mut results, &is_get).await;
@@ -208,22 +208,22 @@ async fn assemble(
     let found =
         results.iter().zip(gets).filter_map(|(result, key)| key.as_ref().and(result.as_ref().ok()?.after.as_ref()));
     found.for_each(|row| assembler.keep(&row.value));
-    // `room` becomes an error once the response is too large, and all later collections fail with it.
-    let (deadline, mut bytes, mut room) = (caller.deadline(caller.config().timeout_max), 0, Ok(()));
+    // `capacity` becomes an error once the response is too large, and all later collections fail with it.
+    let (deadline, mut bytes, mut capacity) = (caller.deadline(caller.config().timeout_max), 0, Ok(()));
     for (result, key) in results.iter_mut().zip(gets) {
         let (Ok(Outcome { after: Some(row), .. }), Some(key)) = (&mut *result, key) else { continue };
         if !row.value.is_paged() {
             continue;
         }
-        let whole = match room.clone() {
+        let whole = match capacity.clone() {
             Ok(()) => assembler.assemble(key, row, &deadline).await,
             Err(why) => Err(why),
         };
         if let Ok(value) = &whole {
             bytes += value.as_bytes().len();
-            room = check_read(bytes).and_then(|()| share.resize(bytes));
+            capacity = check_read(bytes).and_then(|()| share.resize(bytes));
         }
-        match room.clone().and(whole) {
+        match capacity.clone().and(whole) {
             Ok(value) => row.value = value,
             Err(why) => *result = Err(why),
         }
@@ -231,7 +231,7 @@ async fn assemble(
 }
 
 /// Splits a finished transaction into the response's envelope and its results. Gets beyond the size limit of a response become errors.
-fn told(
+fn split_results(
     Transacted { succeeded, outcomes }: Transacted,
     is_get: &[bool],
 ) -> (TransactedBody, Vec<Result<Outcome, ApiError>>) {
@@ -265,38 +265,38 @@ impl TxnParser<'_> {
         Ok(Transaction { when, then: self.branch("then", then)?, otherwise: self.branch("else", otherwise)? })
     }
 
-    fn condition(&mut self, place: &str, body: IfBody) -> Result<(Key, Condition), ApiError> {
+    fn condition(&mut self, location: &str, body: IfBody) -> Result<(Key, Condition), ApiError> {
         let condition = match (body.upd, body.text, body.value) {
             (Some(UpdIs::Absent), None, None) => Condition::Absent,
             (Some(UpdIs::Present), None, None) => Condition::Present,
             (Some(UpdIs::Version(upd)), None, None) => Condition::UpdIs(upd),
             (None, Some(text), None) => Condition::ValueIs(Value::from(text.into_bytes())),
             (None, None, Some(value)) => Condition::ValueIs(Value::from(value.0)),
-            _ => return Err(ApiError::Invalid(format!("{place}: want one of upd, text and value"))),
+            _ => return Err(ApiError::Invalid(format!("{location}: want one of upd, text and value"))),
         };
-        Ok((self.key(place, &body.key)?, condition))
+        Ok((self.key(location, &body.key)?, condition))
     }
 
     fn branch(&mut self, name: &str, ops: Vec<OpBody>) -> Result<Vec<(Key, Change)>, ApiError> {
         let mut written = BTreeSet::new();
         let mut parsed = Vec::with_capacity(ops.len());
         for (n, op) in ops.into_iter().enumerate() {
-            let (place, key, change) = match op {
+            let (location, key, change) = match op {
                 OpBody::Get(get) => (format!("{name}[{n}].get"), get.key, Change::Read),
                 OpBody::Del(del) => (format!("{name}[{n}].del"), del.key, Change::Del),
                 OpBody::Put(put) => {
-                    let place = format!("{name}[{n}].put");
-                    let (field, bytes) = content(put.text, put.value).map_err(|why| at(&place, why))?;
+                    let location = format!("{name}[{n}].put");
+                    let (field, bytes) = content(put.text, put.value).map_err(|why| at(&location, why))?;
                     let value = typed::parse(put.kind, bytes, self.caller.config().value_bytes_max);
-                    let value = value.map_err(|why| at(&format!("{place}.{field}"), why))?;
+                    let value = value.map_err(|why| at(&format!("{location}.{field}"), why))?;
                     let lifetime = Lifetime { ttl: put.ttl, keep_ttl: put.keep_ttl };
-                    let expires = lifetime.expires(self.caller).map_err(|why| at(&format!("{place}.ttl"), why))?;
-                    (place, put.key, lifetime.put(value, expires))
+                    let expires = lifetime.expires(self.caller).map_err(|why| at(&format!("{location}.ttl"), why))?;
+                    (location, put.key, lifetime.put(value, expires))
                 }
             };
-            let key = self.key(&place, &key)?;
+            let key = self.key(&location, &key)?;
             if change != Change::Read && !written.insert(key.clone()) {
-                let why = format!("{place}.key: {key:?} is written before; a transaction writes a key once at most");
+                let why = format!("{location}.key: {key:?} is written before; a transaction writes a key once at most");
                 return Err(ApiError::Invalid(why));
             }
             parsed.push((key, change));
@@ -304,14 +304,15 @@ impl TxnParser<'_> {
         Ok(parsed)
     }
 
-    /// The key in the object at `place`.
-    fn key(&mut self, place: &str, key: &str) -> Result<Key, ApiError> {
-        let place = format!("{place}.key");
+    /// The key in the object at `location`.
+    fn key(&mut self, location: &str, key: &str) -> Result<Key, ApiError> {
+        let location = format!("{location}.key");
         let key = Key::parse_bytes(key.as_bytes(), self.caller.config().key_bytes_max);
-        let key = key.map_err(|why| at(&place, why.into()))?;
+        let key = key.map_err(|why| at(&location, why.into()))?;
         self.keys.insert(key.clone());
         if self.keys.len() > TRANSACTION_KEYS_MAX {
-            let why = format!("{place}: a transaction has at most {TRANSACTION_KEYS_MAX} keys, and this is one more");
+            let why =
+                format!("{location}: a transaction has at most {TRANSACTION_KEYS_MAX} keys, and this is one more");
             return Err(ApiError::Invalid(why));
         }
         Ok(key)
@@ -334,9 +335,9 @@ mod tests {
         let write = Outcome { verdict: Verdict::Written, before: None, after: row(1) };
         let outcomes = vec![read(&large), write, read(&large), read(&row(1)), read(&None)];
         let is_get = [true, false, true, true, true];
-        let (told, results) = told(Transacted { succeeded: true, outcomes }, &is_get);
+        let (split_results, results) = split_results(Transacted { succeeded: true, outcomes }, &is_get);
         let results = result_bodies(results, &is_get, ClockOffset::NONE);
         let statuses: Vec<_> = results.iter().map(|result| result.status).collect();
-        assert_eq!((told.upd, statuses), (Some(Ballot(7)), vec![200, 204, 200, 413, 404]));
+        assert_eq!((split_results.upd, statuses), (Some(Ballot(7)), vec![200, 204, 200, 413, 404]));
     }
 }

@@ -31,13 +31,13 @@ pub(super) async fn discard(request: Request, next: Next) -> Response {
     if request.body().is_end_stream() {
         return next.run(request).await;
     }
-    let (home, returned) = oneshot::channel();
+    let (give_back, returned) = oneshot::channel();
     let is_waiting = request.headers().contains_key(EXPECT);
-    let lend = |body| Body::new(Lent { body: Some(body), home: Some(home), is_waiting });
+    let lend = |body| Body::new(Lent { body: Some(body), give_back: Some(give_back), is_waiting });
     let mut response = next.run(request.map(lend)).await;
     // The channel closes without a message if the handler has read the whole body.
     let has_ended = match returned.await {
-        Ok(Some(body)) => tokio::time::timeout(DISCARD_WITHIN, read_on(body)).await.unwrap_or(false),
+        Ok(Some(body)) => tokio::time::timeout(DISCARD_WITHIN, drain(body)).await.unwrap_or(false),
         Ok(None) => false,
         Err(_) => true,
     };
@@ -48,7 +48,7 @@ pub(super) async fn discard(request: Request, next: Next) -> Response {
 }
 
 /// Reads and discards the body. Returns true if its end was reached.
-async fn read_on(mut body: Body) -> bool {
+async fn drain(mut body: Body) -> bool {
     let mut discarded = 0;
     while discarded <= DISCARD_BYTES_MAX {
         match tokio::time::timeout(DISCARD_TIMEOUT, body.frame()).await {
@@ -63,7 +63,7 @@ async fn read_on(mut body: Body) -> bool {
 struct Lent {
     body: Option<Body>,
     /// The way back to the middleware. It carries `None` if the rest of the body cannot be read.
-    home: Option<oneshot::Sender<Option<Body>>>,
+    give_back: Option<oneshot::Sender<Option<Body>>>,
     /// The client is waiting for `100 Continue`, which the first poll of the body triggers. Until then it sends no body.
     is_waiting: bool,
 }
@@ -80,7 +80,7 @@ impl HttpBody for Lent {
         let Some(body) = &mut self.body else { return Poll::Ready(None) };
         let polled = Pin::new(body).poll_frame(context);
         match &polled {
-            Poll::Ready(None) => (self.body, self.home) = (None, None),
+            Poll::Ready(None) => (self.body, self.give_back) = (None, None),
             Poll::Ready(Some(Err(_))) => self.body = None,
             _ => {}
         }
@@ -98,9 +98,9 @@ impl HttpBody for Lent {
 
 impl Drop for Lent {
     fn drop(&mut self) {
-        if let Some(home) = self.home.take() {
+        if let Some(give_back) = self.give_back.take() {
             // There is no receiver if the request itself was cancelled.
-            let _ = home.send(self.body.take().filter(|_| !self.is_waiting));
+            let _ = give_back.send(self.body.take().filter(|_| !self.is_waiting));
         }
     }
 }

@@ -88,33 +88,33 @@ pub(super) async fn handle(caller: Caller, request: Request) -> Result<Response,
         None => begin.await?,
     };
     // Each step waits for the next events and encodes them. The stream ends if the client leaves, or after an `error` event.
-    let pieces = futures_util::stream::unfold(Some((watching, caller, shard)), |state| async {
+    let parts = futures_util::stream::unfold(Some((watching, caller, shard)), |state| async {
         let (mut watching, caller, shard) = state?;
-        let told = caller.presence().unless_left(watching.next()).await.ok()??;
-        Some(match shown(told, &caller, &shard).await {
-            Ok(told) => (written(told, caller.clock_offset()), Some((watching, caller, shard))),
-            Err(error) => (vec![WatchChunk::Text(last_words(&error))], None),
+        let events = caller.presence().unless_left(watching.next()).await.ok()??;
+        Some(match shown(events, &caller, &shard).await {
+            Ok(events) => (written(events, caller.clock_offset()), Some((watching, caller, shard))),
+            Err(error) => (vec![WatchChunk::Text(error_event(&error))], None),
         })
     });
-    let pieces = pieces.flat_map(futures_util::stream::iter).then(WatchChunk::encoded);
+    let parts = parts.flat_map(futures_util::stream::iter).then(WatchChunk::encoded);
     let headers = [(CONTENT_TYPE, EVENT_STREAM), (CACHE_CONTROL, "no-store")];
-    Ok((headers, Body::from_stream(pieces)).into_response())
+    Ok((headers, Body::from_stream(parts)).into_response())
 }
 
 /// The changes with their collections as JSON, if the client may still see them: its token may have been revoked meanwhile.
 async fn shown(
-    told: Result<Vec<WatchEvent>, ApiError>,
+    events: Result<Vec<WatchEvent>, ApiError>,
     caller: &Caller,
     shard: &ShardId,
 ) -> Result<Vec<WatchEvent>, ApiError> {
-    let (mut told, mut view) = (told?, JsonView::new(caller, &shard.org));
+    let (mut events, mut view) = (events?, JsonView::new(caller, &shard.org));
     caller.check(Want::Read(shard))?;
-    for change in &mut told {
+    for change in &mut events {
         if let WatchEvent::Put { value, .. } = change {
             view.show_unless_paged(value).await?;
         }
     }
-    Ok(told)
+    Ok(events)
 }
 
 fn event_id(name: &str, text: &str) -> Result<Option<EventId>, ApiError> {
@@ -152,10 +152,10 @@ impl WatchChunk {
 }
 
 /// Encodes events as Server-Sent Events. A large value becomes separate chunks, which are encoded only as the client reads them.
-fn written(told: Vec<WatchEvent>, clock_offset: ClockOffset) -> Vec<WatchChunk> {
-    let (mut out, mut pieces) = (BytesMut::new(), Vec::new());
-    for told in told {
-        match told {
+fn written(events: Vec<WatchEvent>, clock_offset: ClockOffset) -> Vec<WatchChunk> {
+    let (mut out, mut parts) = (BytesMut::new(), Vec::new());
+    for events in events {
+        match events {
             WatchEvent::Snapshot => out.put_slice(b"event: snapshot\nid:\ndata: {}\n\n"),
             WatchEvent::SnapshotEnd(id) => {
                 out.put_slice(format!("event: snapshot-end\nid: {id}\ndata: {{}}\n\n").as_bytes());
@@ -167,9 +167,9 @@ fn written(told: Vec<WatchEvent>, clock_offset: ClockOffset) -> Vec<WatchChunk> 
                 event(&mut out, "put", id, &item);
                 if let Some(large) = large {
                     // The value goes into the last empty string, as only numbers follow it.
-                    let place = memchr::memmem::rfind(&out, b"\"\"").unwrap_or_default() + 1;
-                    pieces.push(WatchChunk::Text(out.split_to(place).freeze()));
-                    pieces.extend(large.chunks(PIECE_BYTES).map(|piece| WatchChunk::Value(large.slice_ref(piece))));
+                    let offset = memchr::memmem::rfind(&out, b"\"\"").unwrap_or_default() + 1;
+                    parts.push(WatchChunk::Text(out.split_to(offset).freeze()));
+                    parts.extend(large.chunks(PIECE_BYTES).map(|piece| WatchChunk::Value(large.slice_ref(piece))));
                 }
             }
             WatchEvent::Del { key, upd, id, has_expired } => {
@@ -180,12 +180,12 @@ fn written(told: Vec<WatchEvent>, clock_offset: ClockOffset) -> Vec<WatchChunk> 
             WatchEvent::Idle(id) => out.put_slice(format!(":\nid: {id}\n\n").as_bytes()),
         }
     }
-    pieces.push(WatchChunk::Text(out.freeze()));
-    pieces
+    parts.push(WatchChunk::Text(out.freeze()));
+    parts
 }
 
 /// The `error` event that ends a stream.
-fn last_words(error: &ApiError) -> Bytes {
+fn error_event(error: &ApiError) -> Bytes {
     let mut out = BytesMut::new();
     event(&mut out, "error", None, &error.problem());
     out.freeze()

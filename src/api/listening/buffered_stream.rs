@@ -147,12 +147,12 @@ impl Incoming for GracefulStream {
                 return false;
             }
             // `FIONREAD` returns the number of unread bytes in the socket.
-            let look = || match rustix::io::ioctl_fionread(&self.socket) {
+            let check_unread = || match rustix::io::ioctl_fionread(&self.socket) {
                 Ok(1..) => Ok(()),
                 Ok(0) => Err(io::ErrorKind::WouldBlock.into()),
                 Err(error) => Err(io::Error::from(error)),
             };
-            if self.socket.try_io(Interest::READABLE, look).is_ok() {
+            if self.socket.try_io(Interest::READABLE, check_unread).is_ok() {
                 return true;
             }
         }
@@ -203,13 +203,13 @@ impl<S: AsyncRead + AsyncWrite + Incoming + Unpin> Guarded<S> {
         if self.is_broken {
             return Err(io::ErrorKind::BrokenPipe.into());
         }
-        while let Some(piece) = self.queue.front_mut() {
-            match Pin::new(&mut self.inner).poll_write(context, piece) {
+        while let Some(chunk) = self.queue.front_mut() {
+            match Pin::new(&mut self.inner).poll_write(context, chunk) {
                 Poll::Ready(Ok(count @ 1..)) => {
                     (self.silence, self.unread) = (None, None);
-                    piece.advance(count);
+                    chunk.advance(count);
                     self.backlog.take(count);
-                    if piece.is_empty() {
+                    if chunk.is_empty() {
                         self.queue.pop_front();
                     }
                     if self.queue.is_empty() {
@@ -355,11 +355,11 @@ impl<S: AsyncRead + AsyncWrite + Incoming + Unpin> AsyncWrite for Guarded<S> {
                 return Poll::Pending;
             }
             let mut scratch = [MaybeUninit::uninit(); DISCARD_PIECE_BYTES];
-            let mut piece = ReadBuf::uninit(&mut scratch);
-            match Pin::new(&mut self.inner).poll_read(context, &mut piece) {
+            let mut chunk = ReadBuf::uninit(&mut scratch);
+            match Pin::new(&mut self.inner).poll_read(context, &mut chunk) {
                 Poll::Pending => return Poll::Pending,
-                Poll::Ready(Ok(())) if !piece.filled().is_empty() => {
-                    self.discarded += piece.filled().len();
+                Poll::Ready(Ok(())) if !chunk.filled().is_empty() => {
+                    self.discarded += chunk.filled().len();
                     self.silence = None;
                 }
                 // There is no more to come.
@@ -401,15 +401,15 @@ mod tests {
         let slow = tokio::spawn(async move {
             for _ in 0..512 {
                 tokio::time::sleep(Duration::from_secs(20)).await;
-                let mut piece = [0; 1024];
-                theirs.read_exact(&mut piece).await.unwrap();
+                let mut chunk = [0; 1024];
+                theirs.read_exact(&mut chunk).await.unwrap();
             }
             theirs
         });
         // Data is buffered up to the allowance. Then the writer waits.
-        let piece = vec![b'x'; ALLOWANCE_BYTES / 2];
+        let chunk = vec![b'x'; ALLOWANCE_BYTES / 2];
         for _ in 0..4 {
-            guarded.write_all(&piece).await.unwrap();
+            guarded.write_all(&chunk).await.unwrap();
             assert!(backlog.queued() <= 2 * ALLOWANCE_BYTES);
         }
         guarded.shutdown().await.unwrap();

@@ -251,13 +251,13 @@ impl AcceptContext {
         mut listener: UnixListener,
         blocked: watch::Sender<Option<String>>,
     ) {
-        let mut looks = tokio::time::interval(CHECK_INTERVAL);
-        looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut checks = tokio::time::interval(CHECK_INTERVAL);
+        checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             let accepted = tokio::select! {
                 biased;
-                _ = looks.tick() => {
-                    if let Some(anew) = look_after(&mut socket_file, &blocked).await {
+                _ = checks.tick() => {
+                    if let Some(anew) = check_socket_file(&mut socket_file, &blocked).await {
                         self.retire(std::mem::replace(&mut listener, anew));
                     }
                     continue;
@@ -428,7 +428,7 @@ impl AcceptContext {
         };
         // Pending replies are sent first.
         if guarded.shutdown().await.is_ok() && has_unread {
-            let _ = tokio::time::timeout(REFUSAL_TIMEOUT, part(&mut guarded)).await;
+            let _ = tokio::time::timeout(REFUSAL_TIMEOUT, linger(&mut guarded)).await;
         }
     }
 }
@@ -456,7 +456,10 @@ async fn listen(stream: &mut (impl AsyncRead + Unpin), first: &mut BytesMut) -> 
 }
 
 /// Checks that the socket file is still ours. If it is not, reports that, and listens again if possible.
-async fn look_after(socket_file: &mut SocketFile, blocked: &watch::Sender<Option<String>>) -> Option<UnixListener> {
+async fn check_socket_file(
+    socket_file: &mut SocketFile,
+    blocked: &watch::Sender<Option<String>>,
+) -> Option<UnixListener> {
     let path = socket_file.path().display().to_string();
     if socket_file.is_ours() {
         if blocked.send_replace(None).is_some() {
@@ -510,12 +513,12 @@ async fn refuse(mut stream: ClientStream, dialect: Dialect, why: ApiError) -> io
         Dialect::Http => http::raw_answer(&why, None),
     };
     stream.write_all(&answer).await?;
-    part(&mut stream).await
+    linger(&mut stream).await
 }
 
 /// Shuts down the sending side and keeps reading briefly. Closing with unread input would reset the connection before the client has read
 /// the last reply.
-async fn part(stream: &mut (impl AsyncReadExt + AsyncWriteExt + Unpin)) -> io::Result<()> {
+async fn linger(stream: &mut (impl AsyncReadExt + AsyncWriteExt + Unpin)) -> io::Result<()> {
     stream.shutdown().await?;
     let (mut discarded, mut piece) = (0, [0_u8; 4 * 1024]);
     while discarded < REFUSAL_DISCARD_BYTES_MAX {

@@ -33,12 +33,12 @@ pub(in crate::api) struct SocketFile {
 impl SocketFile {
     /// Listens at `path`. A stale socket file is replaced, but one on which another process answers is an error.
     pub(in crate::api) async fn take(path: PathBuf, mode: u32) -> Result<(Self, UnixListener), Error> {
-        let mut place = Self { path, mode, ours: None, stale: None };
-        if place.find().await?.is_some() {
-            place.clear()?;
+        let mut this = Self { path, mode, ours: None, stale: None };
+        if this.find().await?.is_some() {
+            this.clear()?;
         }
-        let listener = place.listen()?;
-        Ok((place, listener))
+        let listener = this.listen()?;
+        Ok((this, listener))
     }
 
     pub(in crate::api) fn path(&self) -> &Path {

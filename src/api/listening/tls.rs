@@ -40,7 +40,7 @@ impl PortTls {
 
     /// Rereads the certificate files regularly. If they become invalid, the previous certificate stays in use.
     async fn follow(self: Arc<Self>, files: PortIdentity, mut used: PortPem) {
-        let (outdated, mut complaint) = (metrics::gauge!(telemetry::PORT_CERTIFICATE_OUTDATED), None);
+        let (outdated, mut last_error) = (metrics::gauge!(telemetry::PORT_CERTIFICATE_OUTDATED), None);
         loop {
             tokio::time::sleep(REREAD_EVERY).await;
             let files = files.clone();
@@ -54,11 +54,11 @@ impl PortTls {
                 Ok(())
             });
             let why = renewed.err().map(|why| why.to_string());
-            if let Some(why) = why.as_ref().filter(|_| why != complaint) {
+            if let Some(why) = why.as_ref().filter(|_| why != last_error) {
                 tracing::error!(why, "the files of [socket] tls have changed and cannot be used: the former ones are");
             }
             outdated.set(f64::from(u8::from(why.is_some())));
-            complaint = why;
+            last_error = why;
         }
     }
 }
@@ -124,13 +124,13 @@ impl AsyncRead for ClientStream {
         match self.get_mut() {
             Self::Plain(stream) => Pin::new(stream).poll_read(context, buf),
             Self::Tls { stream, .. } => {
-                let room = buf.remaining();
+                let space = buf.remaining();
                 match ready!(Pin::new(&mut *stream).poll_read(context, buf)) {
                     // Most clients close without a close_notify, and a stopping node ends the input itself. Both dialects detect a
                     // truncated request on their own.
                     Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {}
                     // Other clients send a close_notify and keep the connection open. They must not be handed a job from a queue either.
-                    Ok(()) if room > 0 && buf.remaining() == room => stream.get_ref().0.note_end_of_input(),
+                    Ok(()) if space > 0 && buf.remaining() == space => stream.get_ref().0.note_end_of_input(),
                     read => read?,
                 }
                 Poll::Ready(Ok(()))

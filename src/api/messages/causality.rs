@@ -99,7 +99,7 @@ impl RecentCommits {
     pub(super) fn list(&self, org: &Org, listed: &mut u64, time: i64) -> Vec<KeyVersion> {
         let CommitRing { versions, count, pushed_out } = &*self.ring.lock();
         // If the org's latest dropped commit was never sent, send it too. It stands for all earlier ones, which the peer got before it.
-        let older = pushed_out.get(org).filter(|(place, _)| *place >= *listed).map(|(_, version)| version);
+        let older = pushed_out.get(org).filter(|(position, _)| *position >= *listed).map(|(_, version)| version);
         // The number of commits, of all orgs, since the previous call.
         let new = usize::try_from(count - std::mem::replace(listed, *count)).unwrap_or(usize::MAX);
         let is_due = |KeyVersion(shard, _, version): &&KeyVersion| {

@@ -64,15 +64,15 @@ impl DuplicateFilter {
         self.sweep(now);
         let MessageSource { delivered, at, paths } = self.sources.entry((id.origin, org.clone())).or_default();
         // Take out this peer's previous entry, so that `paths` holds only the other paths.
-        let before = paths.iter().position(|path| path.peer == *peer).map(|place| paths.swap_remove(place));
+        let before = paths.iter().position(|path| path.peer == *peer).map(|index| paths.swap_remove(index));
         // A path is in sync if it has brought nothing beyond what was delivered, so that its next message leaves no gap.
-        let is_in_step = |path: &MessagePath| path.last <= *delivered;
+        let is_in_sync = |path: &MessagePath| path.last <= *delivered;
         // A new path lacks the earlier messages, which may still be in transit on another path. The direct path never waits for them: it
         // starts when either end becomes a voter, and the voters then stop forwarding.
         // So drop the copy if it was forwarded, does not continue an in-sync path, and another in-sync path was active recently.
         let leaves_gap = id.call != 0
-            && !before.is_some_and(|path| path.call == id.call && is_in_step(&path))
-            && paths.iter().any(|other| is_in_step(other) && now < other.at + WORKS_FOR);
+            && !before.is_some_and(|path| path.call == id.call && is_in_sync(&path))
+            && paths.iter().any(|other| is_in_sync(other) && now < other.at + WORKS_FOR);
         paths.push(MessagePath { peer: peer.clone(), call: id.call, last: id.number, at: now });
         let is_new = id.number > *delivered && !leaves_gap;
         (*delivered, *at) = (if is_new { id.number } else { *delivered }, now);

@@ -68,15 +68,15 @@ async fn answer_calls(service: Arc<Service>, mut calls: mpsc::Receiver<Call>, ot
 /// between.
 async fn stream(hub: &Hub, peer: &NodeId, send_queue: &Arc<PeerQueue>, answers: &mpsc::Sender<Bytes>) -> Option<()> {
     // Where the next page of subscriptions to announce starts. `None` once all are announced.
-    let mut unintroduced = Some(Bound::Unbounded);
+    let mut unannounced = Some(Bound::Unbounded);
     loop {
         if !send_queue.is_congested() {
-            unintroduced = unintroduced.and_then(|from| hub.introduce(peer, send_queue, from.as_ref()));
+            unannounced = unannounced.and_then(|from| hub.introduce(peer, send_queue, from.as_ref()));
         }
         let batch = send_queue.take()?;
         if !batch.is_empty() {
             answers.send(rmp_serde::to_vec(&batch).ok()?.into()).await.ok()?;
-        } else if unintroduced.is_some() {
+        } else if unannounced.is_some() {
             tokio::task::yield_now().await;
         } else {
             send_queue.notifier.notified().await;

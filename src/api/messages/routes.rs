@@ -54,11 +54,11 @@ impl Routes {
 
     /// Sets the voters. Returns false if they are unchanged. Otherwise every topic must be [announced again](Self::notify_observers).
     pub(super) fn set_voters(&mut self, me: &NodeId, voters: Vec<NodeId>) -> bool {
-        let is_news = self.voters != voters;
+        let has_changed = self.voters != voters;
         (self.is_voter, self.voters) = (voters.contains(me), voters);
-        self.tell_overflow();
+        self.announce_overflow();
         self.share_bounds();
-        is_news
+        has_changed
     }
 
     /// The send queues of all observers together get the limit of one queue.
@@ -146,7 +146,7 @@ impl Routes {
         self.remote.set(&mut self.table, peer, of, topic, count);
         if of == CountOf::Peer && self.forwards_for(peer) {
             self.notify_observers(topic, self.observers().filter(|(other, _)| *other != peer));
-            self.tell_overflow();
+            self.announce_overflow();
         }
     }
 
@@ -154,11 +154,11 @@ impl Routes {
     pub(super) fn notify_observers<'a>(
         &self,
         topic: &Topic,
-        told: impl Iterator<Item = (&'a NodeId, &'a Arc<PeerQueue>)>,
+        recipients: impl Iterator<Item = (&'a NodeId, &'a Arc<PeerQueue>)>,
     ) {
         let audience = self.table.get(topic);
         let all = audience.map_or(0, |audience| self.on_observers(audience));
-        for (peer, send_queue) in told {
+        for (peer, send_queue) in recipients {
             // The subscribers on all observers but the peer itself. Zero if this node does not forward for the peer.
             let others = audience.filter(|_| self.forwards_for(peer)).map_or(0, |audience| all - audience.at(peer));
             send_queue.put(RelayItem::OtherObservers(topic.clone(), u32::try_from(others).unwrap_or(u32::MAX)));
@@ -192,11 +192,11 @@ impl Routes {
     }
 
     /// Announces to the peers that this node has begun or ceased to overflow, if it has.
-    fn tell_overflow(&mut self) {
+    fn announce_overflow(&mut self) {
         let is_so = self.remote.wanting_all().any(|peer| self.forwards_for(peer));
         if std::mem::replace(&mut self.is_overflowing, is_so) != is_so {
-            let told = self.send_queues.values().filter(|send_queue| send_queue.is_current());
-            told.for_each(|send_queue| send_queue.put(RelayItem::Overflow(is_so)));
+            let recipients = self.send_queues.values().filter(|send_queue| send_queue.is_current());
+            recipients.for_each(|send_queue| send_queue.put(RelayItem::Overflow(is_so)));
         }
     }
 
@@ -209,6 +209,6 @@ impl Routes {
     pub(super) fn forget(&mut self, peer: &NodeId) {
         self.remote.forget_unlisted(peer);
         self.overflowing.remove(peer);
-        self.tell_overflow();
+        self.announce_overflow();
     }
 }

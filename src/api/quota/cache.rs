@@ -97,7 +97,7 @@ impl CacheTask {
             }
             // Whether tombstones can be expected to go soon. Only then do they count against the writers' credit.
             let is_collected =
-                self.meets_all_replicas() && collection_due.is_none_or(|due| now < due + COLLECTION_TIMEOUT);
+                self.reaches_replicas() && collection_due.is_none_or(|due| now < due + COLLECTION_TIMEOUT);
             let EvictionPlan { credit, evict_to } = pressure.relief(bound, found, is_collected, self.is_home(), now);
             // While evictions free nothing, waiting would not help writers, so they get ample credit. That ends once no eviction is needed.
             stuck_until.take_if(|_| evict_to.is_none());
@@ -131,7 +131,7 @@ impl CacheTask {
     }
 
     /// Whether this node is a replica and reaches all others. Only then can tombstones be garbage-collected promptly.
-    fn meets_all_replicas(&self) -> bool {
+    fn reaches_replicas(&self) -> bool {
         self.service.peers.get().is_none_or(|peers| {
             peers.is_replica(&self.shard)
                 && peers.other_replicas(&self.shard).iter().all(|node| peers.round_trip(node).is_some())

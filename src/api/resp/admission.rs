@@ -67,7 +67,7 @@ impl Admission {
     }
 
     /// Parses a command into a request, if the command may run in the connection's current state.
-    pub(super) fn understand(&mut self, args: Args<'_>, is_subscribed: bool, limits: Limits<'_>) -> Parsed {
+    pub(super) fn parse_request(&mut self, args: Args<'_>, is_subscribed: bool, limits: Limits<'_>) -> Parsed {
         let allowed = if is_subscribed { check_while_subscribed(args) } else { Ok(()) };
         let parsed = allowed.and_then(|()| self.admit(args, limits));
         if parsed.is_err() && self.queue.is_none() && is_login(args) {

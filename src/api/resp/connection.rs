@@ -122,7 +122,7 @@ pub(super) struct Connection {
     /// The share of the memory budget for the largest reply, held until the client has read all replies. The backlog bounds the others.
     answer_share: Option<Share>,
     /// Why the command being read is discarded, if the reason is not its size.
-    turned_away: Option<ApiError>,
+    discard_reason: Option<ApiError>,
     /// The keys that have a command of this connection in flight.
     pub(super) busy_keys: HashSet<Address, Seeded>,
     /// The number of edits (read-modify-write commands) in flight on each busy key that has only edits in flight.
@@ -190,7 +190,7 @@ impl Connection {
             running: FuturesUnordered::new(),
             share,
             answer_share: None,
-            turned_away: None,
+            discard_reason: None,
             busy_keys: HashSet::default(),
             queued_edits: KeyMap::default(),
             subscriptions: None,
@@ -306,11 +306,11 @@ impl Connection {
         }
         if let Err(busy) = resized
             && self.is_midway()
-            && self.turned_away.is_none()
+            && self.discard_reason.is_none()
         {
             // The memory budget does not cover the rest of this command, so the rest is discarded.
             self.parser.skip();
-            self.turned_away = Some(busy);
+            self.discard_reason = Some(busy);
             self.begin_all();
             // Releases the memory that the command had reserved.
             let _ = self.reserve_memory();
@@ -369,7 +369,7 @@ impl Connection {
                     continue;
                 }
                 Ok(Step::TooLarge(bytes)) => {
-                    let why = self.turned_away.take().unwrap_or_else(|| self.too_large());
+                    let why = self.discard_reason.take().unwrap_or_else(|| self.too_large());
                     self.consume(bytes);
                     self.admission.spoil();
                     self.session.commands += 1;
@@ -402,7 +402,7 @@ impl Connection {
             let (key_bytes_max, value_bytes_max) = (self.key_bytes_max, self.value_bytes_max);
             let limits =
                 Limits { key_bytes_max, value_bytes_max, clock: &|| (self.caller.time(), self.caller.clock_offset()) };
-            let parsed = self.admission.understand(args, is_subscribed, limits);
+            let parsed = self.admission.parse_request(args, is_subscribed, limits);
             let weight = bytes + args.len() * ARG_BYTES;
             if weight <= FORWARDED_BYTES_MAX && parsed.as_ref().is_ok_and(|(_, request)| self.may_be_forwarded(request))
             {
@@ -475,7 +475,7 @@ impl Connection {
     }
 
     /// The size estimate of a command on one key whose reply may be the value.
-    pub(super) fn weigh_with_reply(&self, at: &Address, input_bytes: usize) -> CommandCost {
+    pub(super) fn cost_with_reply(&self, at: &Address, input_bytes: usize) -> CommandCost {
         CommandCost::of_row(input_bytes, self.caller.value_bytes(at), Some(self.value_bytes_max))
     }
 

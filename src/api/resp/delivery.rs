@@ -14,7 +14,7 @@ impl Connection {
 
     /// Subscribes or unsubscribes. If the change has to pause, for the client or for other tasks, the rest comes back as `NotYet`.
     pub(super) fn pubsub(&mut self, mut change: Pubsub) -> Begun {
-        while self.subscriptions.as_mut().is_some_and(|subscriptions| subscriptions.owes_before(&mut change)) {
+        while self.subscriptions.as_mut().is_some_and(|subscriptions| subscriptions.must_deliver_before(&mut change)) {
             if self.is_full() {
                 return Begun::NotYet(Request::Pubsub(change));
             }
@@ -58,13 +58,13 @@ impl Connection {
             self.client.tracking.lock().iter().for_each(Tracking::catch_up);
         }
         if self.takes_invalidations()
-            && let Some(untold) = self.client.invalidations.take()
+            && let Some(pending) = self.client.invalidations.take()
         {
             let version = self.session.version;
             if version == Version::Resp3
                 || self.subscriptions.as_ref().is_some_and(|some| some.has_channel(tracking::CHANNEL))
             {
-                self.answer(|reply| untold.write(version, reply));
+                self.answer(|reply| pending.write(version, reply));
             }
         }
         while self.subscriptions.as_ref().is_some_and(|some| some.is_notified)

@@ -105,7 +105,7 @@ impl Connection {
             Single::Read(view) => self.begin_read(at, view, bytes),
             Single::Write(..) if self.has_to_queue(&at) => self.begin_edit(at, single, bytes),
             Single::Write(update, answer) if answer.needs == Needs::ValueBefore => {
-                let weight = self.weigh_with_reply(&at, bytes);
+                let weight = self.cost_with_reply(&at, bytes);
                 let job = self.context().exchange(at.clone(), update, answer);
                 self.start(Order::Key(at), Class::Write, weight, job);
             }
@@ -250,7 +250,7 @@ impl Connection {
             }
             Several::Atomic(..) | Several::PutEach(_) => {
                 let (order, batch) = (order_of(sequence.as_deref()), CommandBatch::of(several));
-                let job = at_length(bytes, || context.atomically(batch, Watched::default(), sequence));
+                let job = run_sized(bytes, || context.atomically(batch, Watched::default(), sequence));
                 self.start(order, Class::Write, bytes, job);
             }
             Several::Query(keys, program) => self.start_read(Class::Read, bytes, context.query(keys, program)),
@@ -273,7 +273,7 @@ impl Connection {
     fn begin_script(&mut self, context: Context, call: ScriptCall, bytes: usize, sequence: Option<Arc<SequenceTag>>) {
         let order = order_of(sequence.as_deref());
         let (may_write, batch) = (call.may_write(), CommandBatch::of(BatchItem::Script(call)));
-        let job = at_length(bytes, || context.atomically(batch, Watched::default(), sequence));
+        let job = run_sized(bytes, || context.atomically(batch, Watched::default(), sequence));
         if may_write {
             return self.start(order, Class::Write, bytes, job);
         }
@@ -289,7 +289,7 @@ impl Connection {
         }
         let (order, bytes, session) = (order_of(sequence.as_deref()), bytes + queue.bytes, self.session.clone());
         self.slice.spend(queue.bytes);
-        let job = at_length(bytes, || context.exec(queue, watched, session, &self.client, sequence));
+        let job = run_sized(bytes, || context.exec(queue, watched, session, &self.client, sequence));
         self.start(order, Class::Write, bytes, job);
     }
 
@@ -311,6 +311,6 @@ fn order_of(sequence: Option<&SequenceTag>) -> Order {
 }
 
 /// Runs work whose duration is proportional to the length of a command. During a long one, another thread serves other connections.
-fn at_length<T>(bytes: usize, work: impl FnOnce() -> T) -> T {
+fn run_sized<T>(bytes: usize, work: impl FnOnce() -> T) -> T {
     if bytes >= LONG_COMMAND_BYTES { crate::blocking::in_place(work) } else { work() }
 }

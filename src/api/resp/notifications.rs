@@ -39,7 +39,7 @@ use crate::types::{Causes, ShardId};
 /// The most channels and patterns of one connection that can match keyspace notifications.
 const SUBSCRIPTIONS_MAX: usize = 256;
 /// The most messages that one chunk of changes expands to before they are sent. A change may be reported once for each subscription.
-const PORTION_MESSAGES_SOFT_MAX: usize = 512;
+const CHUNK_MESSAGES_SOFT_MAX: usize = 512;
 /// The store filters changes by a key prefix of at most this length, because all of a connection's prefixes are registered again when
 /// one of them changes.
 const PREFIX_BYTES_MAX: usize = 256;
@@ -188,7 +188,7 @@ impl Notifications {
         while !slice.is_overdrawn()
             && let Some(mut notice) = self.notices.pop_front()
         {
-            notice.after = self.tell(&notice, slice, reply)?;
+            notice.after = self.write_notice(&notice, slice, reply)?;
             if notice.after.is_some() {
                 self.notices.push_front(notice);
             }
@@ -200,7 +200,7 @@ impl Notifications {
     fn take(&mut self, caller: &Caller, slice: &mut Slice) -> Result<bool, ApiError> {
         let mut has_more = false;
         // A change makes two notifications, by key and by event. Each may go to its channel and to every pattern.
-        let events_max = (PORTION_MESSAGES_SOFT_MAX / (2 * (self.watches.len() + self.patterns.len()).max(1))).max(1);
+        let events_max = (CHUNK_MESSAGES_SOFT_MAX / (2 * (self.watches.len() + self.patterns.len()).max(1))).max(1);
         slice.spend(self.len() * ITEM_STEPS);
         for (origin, watch) in &self.watches {
             // The token may have been revoked in the meantime.
@@ -215,7 +215,12 @@ impl Notifications {
     }
 
     /// Writes a notification for each subscription that matches. If the time slice ends first, returns the last pattern that was tried.
-    fn tell(&self, notice: &Notice, slice: &mut Slice, reply: &mut Reply<'_>) -> Result<Option<Bytes>, ApiError> {
+    fn write_notice(
+        &self,
+        notice: &Notice,
+        slice: &mut Slice,
+        reply: &mut Reply<'_>,
+    ) -> Result<Option<Bytes>, ApiError> {
         let (name, message) = (&*notice.channel, &*notice.message);
         slice.spend(ITEM_STEPS + name.len());
         if notice.after.is_none() && self.channels.get(name).is_some_and(|source| source.origin == notice.origin) {

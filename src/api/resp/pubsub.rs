@@ -59,13 +59,13 @@ impl Pubsub {
     }
 
     /// Whether the change unsubscribes.
-    fn ends_some(&self) -> bool {
+    fn is_unsubscribe(&self) -> bool {
         matches!(self.step, PubsubStep::Drain | PubsubStep::Unsubscribe)
     }
 
     /// The first element of the confirmation that the client gets for each name.
     fn word(&self) -> &'static [u8] {
-        match (self.by, self.ends_some()) {
+        match (self.by, self.is_unsubscribe()) {
             (By::Channel, false) => b"subscribe",
             (By::Pattern, false) => b"psubscribe",
             (By::ShardChannel, false) => b"ssubscribe",
@@ -163,7 +163,7 @@ impl Subscriptions {
     }
 
     /// True while there are undelivered messages that arrived before an unsubscribing `change`.
-    pub(super) fn owes_before(&mut self, change: &mut Pubsub) -> bool {
+    pub(super) fn must_deliver_before(&mut self, change: &mut Pubsub) -> bool {
         if change.step == PubsubStep::Drain {
             (change.step, self.owed) = (PubsubStep::Unsubscribe, self.mailbox.waiting());
         }
@@ -195,7 +195,7 @@ impl Subscriptions {
             && let Some(name) = change.names.pop_front()
         {
             slice.spend(ITEM_STEPS);
-            if change.ends_some() {
+            if change.is_unsubscribe() {
                 self.remove(by, &name, slice);
             } else {
                 outcome = self.add(Topic::new(scope.clone(), by, name.clone()), caller, slice);
@@ -208,7 +208,7 @@ impl Subscriptions {
             }
         }
         // End the keyspace notifications of names that were removed, or that an error has kept from being added.
-        if outcome.is_err() || change.ends_some() {
+        if outcome.is_err() || change.is_unsubscribe() {
             let is_kept = |by, name: &Bytes| self.scopes.get(&by).is_some_and(|names| names.contains_key(name));
             self.notifications.retain(is_kept, caller, &self.mailbox.notifier);
             // The share only shrinks, so this cannot fail.

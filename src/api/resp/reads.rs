@@ -40,7 +40,7 @@ impl Connection {
         // This read has to wait for a quorum or a file. It may be a later read of the run, with another key.
         if let Some(PendingRead { key, view, bytes }) = next {
             let at = Address { shard, key };
-            let (weight, job) = (self.weigh_with_reply(&at, bytes), self.context().read(at.clone(), view));
+            let (weight, job) = (self.cost_with_reply(&at, bytes), self.context().read(at.clone(), view));
             self.start(Order::Key(at), Class::Read, weight, job);
         }
     }
@@ -116,7 +116,7 @@ impl Connection {
         }
         if length > self.caller.service().pools.answers.allowance()
             && view.sends_value()
-            && !self.finds_memory(shard, length)
+            && !self.try_reserve_reply(shard, length)
         {
             return Some(Deferred::NoMemory(length));
         }
@@ -143,7 +143,7 @@ impl Connection {
     }
 
     /// Reserves memory for a reply of this size. Returns false if there is not enough.
-    fn finds_memory(&mut self, shard: &ShardId, bytes: usize) -> bool {
+    fn try_reserve_reply(&mut self, shard: &ShardId, bytes: usize) -> bool {
         let mut share = self.caller.answer_share(&shard.org);
         share.resize(bytes).map(|()| self.keep_memory(share)).is_ok()
     }

@@ -15,13 +15,13 @@ use crate::types::ShardId;
 impl Context {
     pub(super) async fn get_at(&self, at: Address) -> Result<Option<Row>, ApiError> {
         let (wait, consistency) = (self.outage_wait(&at.shard), self.consistency);
-        self.outlast(wait, at, |at, timeout| self.shared.get(&self.caller, Get { at, consistency, timeout })).await
+        self.with_retry(wait, at, |at, timeout| self.shared.get(&self.caller, Get { at, consistency, timeout })).await
     }
 
     /// Like `get_at`, and also reserves the memory for a reply that contains the value.
     pub(super) async fn get_to_send(&self, at: Address) -> Result<(Option<Row>, Share), ApiError> {
         let (wait, consistency) = (self.outage_wait(&at.shard), self.consistency);
-        self.outlast(wait, at, |at, timeout| self.shared.get_to_send(&self.caller, Get { at, consistency, timeout }))
+        self.with_retry(wait, at, |at, timeout| self.shared.get_to_send(&self.caller, Get { at, consistency, timeout }))
             .await
     }
 
@@ -33,7 +33,7 @@ impl Context {
         }
         self.caller.check(Want::Read(shard))?;
         self.caller.prepay(shard, 1)?;
-        self.outlast(self.outage_wait(shard), (), |(), _| self.caller.service().catch_up_to_list(shard)).await
+        self.with_retry(self.outage_wait(shard), (), |(), _| self.caller.service().catch_up_to_list(shard)).await
     }
 
     /// `found` is the size of the key's value, if it is known.
@@ -41,7 +41,7 @@ impl Context {
         let (wait, consistency) = (self.outage_wait(&at.shard), self.writes);
         let write =
             |(at, update), timeout| self.caller.write_weighed(Write { at, update, consistency, timeout }, found);
-        self.outlast(wait, (at, update), write).await
+        self.with_retry(wait, (at, update), write).await
     }
 
     /// True if the key had a value.
@@ -52,11 +52,11 @@ impl Context {
         let (wait, consistency) = (self.outage_wait(&at.shard), self.writes);
         let update = || Update { condition: Condition::Present, change: Change::Del };
         let write = |at, timeout| self.shared.write(&self.caller, Write { at, update: update(), consistency, timeout });
-        Ok(Box::pin(self.outlast(wait, at, write)).await?.verdict == Verdict::Written)
+        Ok(Box::pin(self.with_retry(wait, at, write)).await?.verdict == Verdict::Written)
     }
 
     /// Retries `attempt` during an outage, for up to `wait`. `attempt` gets the request, and a timeout if the usual one does not apply.
-    async fn outlast<R: Clone, T, F: Future<Output = Result<T, ApiError>>>(
+    async fn with_retry<R: Clone, T, F: Future<Output = Result<T, ApiError>>>(
         &self,
         wait: Option<Duration>,
         request: R,

@@ -43,11 +43,11 @@ pub(in crate::api) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
     let connection = Connection::new(caller, shared, input, Arc::clone(&backlog));
     let killed = Cancellation::of(connection.client.killed().clone());
     // A kill ends the connection whatever it is waiting for, and whether or not its client reads.
-    killed.or(pin!(converse(stream, connection, &backlog))).await.unwrap_or(Ended::Killed)
+    killed.or(pin!(run_loop(stream, connection, &backlog))).await.unwrap_or(Ended::Killed)
 }
 
 /// Repeats three steps until the connection is finished: do all the work that needs no waiting, set the timers, wait for one event.
-async fn converse<S: AsyncRead + AsyncWrite + Unpin>(
+async fn run_loop<S: AsyncRead + AsyncWrite + Unpin>(
     stream: &mut S,
     mut connection: Connection,
     backlog: &Arc<Backlog>,

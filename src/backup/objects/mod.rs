@@ -16,7 +16,7 @@ use bytes::Bytes;
 use self::bucket::CloudBucket;
 use self::clouds::CloudSettings;
 pub use self::retries::StoreRetries;
-use super::error::{BackupError, elsewhere};
+use super::error::{BackupError, run_blocking};
 use super::location::Location;
 
 /// The most names of one page.
@@ -139,7 +139,7 @@ async fn on_disk<T: Send + 'static>(
     work: impl FnOnce(&Path, &str) -> Result<T, BackupError> + Send + 'static,
 ) -> Result<T, BackupError> {
     let (root, name) = (root.to_owned(), name.to_owned());
-    elsewhere(move || work(&root, &name)).await
+    run_blocking(move || work(&root, &name)).await
 }
 
 /// A listing in progress.

@@ -16,7 +16,7 @@ use super::parts::{FAILING_MAX, SchedulerParts, with_progress};
 use crate::api::command::{Address, Consistency, Get, Write};
 use crate::api::{ApiError, Destination, Upload, is_lock};
 use crate::backup::choice::{RestorePlan, RestoreTarget};
-use crate::backup::error::{BackupError, elsewhere};
+use crate::backup::error::{BackupError, run_blocking};
 use crate::backup::format::{BackupId, show_date};
 use crate::backup::objects::StoreRetries;
 use crate::backup::point::RestorePoint;
@@ -40,7 +40,8 @@ const STORE_AWAY_MAX: Duration = Duration::from_secs(60 * 60);
 /// Whether this node has the file of any client shard, even one that is empty by now.
 pub(super) async fn has_shards(parts: &SchedulerParts) -> Result<bool, BackupError> {
     let store = Arc::clone(&parts.store);
-    elsewhere(move || Ok(store.all_shards().map_err(BackupError::failed)?.iter().any(|shard| !shard.is_system()))).await
+    run_blocking(move || Ok(store.all_shards().map_err(BackupError::failed)?.iter().any(|shard| !shard.is_system())))
+        .await
 }
 
 /// For a node that starts without `restore_if_new`: once the node has caught up, permanently ends any fill in progress.
@@ -165,7 +166,7 @@ async fn fill(
 ) -> Result<(), BackupError> {
     tracing::info!(from = %parts.config.to, backup = %plan.base.name, "this new cluster fills itself");
     let (read, written, rows) = (AtomicU64::new(0), AtomicU64::new(0), AtomicU64::new(1));
-    let tell = || {
+    let report_progress = || {
         // Reading counts as a tenth of the work.
         let [read, written, rows] = [&read, &written, &rows].map(|count| count.load(Ordering::Relaxed));
         let percent = read / 10 + 90 * written / rows.max(1);
@@ -181,7 +182,7 @@ async fn fill(
         }
         Ok::<_, BackupError>(staged)
     };
-    let staged = with_progress(PROGRESS_EVERY, tell, Box::pin(work)).await?;
+    let staged = with_progress(PROGRESS_EVERY, report_progress, Box::pin(work)).await?;
     staged.lacks.iter().for_each(|lack| tracing::warn!("in the restored backup, {lack}"));
     let (shards, rows, moment) = (staged.shards.len(), rows.into_inner(), show_date(staged.moment));
     tracing::info!(shards, rows, moment, "the cluster is filled");
@@ -197,7 +198,7 @@ async fn write_shard(
     let mut after = None;
     loop {
         let (from, of) = (Arc::clone(staged), shard.clone());
-        let page = elsewhere(move || from.page(&of, after.as_ref())).await?;
+        let page = run_blocking(move || from.page(&of, after.as_ref())).await?;
         let Some((last, _)) = page.last() else { return Ok(()) };
         after = Some(last.clone());
         let rows = page.len() as u64;
@@ -224,7 +225,7 @@ fn refused(shard: &ShardId, why: &dyn std::fmt::Display) -> BackupError {
 }
 
 /// Retries a step, for a limited time, while the cluster is busy or has no quorum.
-async fn persist<T, F: Future<Output = Result<T, ApiError>>>(
+async fn with_retry<T, F: Future<Output = Result<T, ApiError>>>(
     parts: &SchedulerParts,
     step: impl Fn() -> F,
 ) -> Result<T, ApiError> {
@@ -249,7 +250,7 @@ async fn write_row(parts: &SchedulerParts, shard: &ShardId, key: Key, value: Val
         consistency: Consistency::Quorum,
         timeout: None,
     };
-    match persist(parts, || parts.service.write(write.clone())).await {
+    match with_retry(parts, || parts.service.write(write.clone())).await {
         Ok(outcome) if outcome.after.is_some() || expires.is_some() => Ok(()),
         Ok(outcome) => Err(refused(shard, &format!("it was not written: {:?}", outcome.verdict))),
         Err(why) => Err(refused(shard, &why)),
@@ -268,14 +269,14 @@ async fn write_tree(
     let (expires, tree) = (head.expires(), staged.tree(shard, head));
     let first = tree.clone();
     // A collection that fits into one value is written as one row. If it is damaged, the upload below reports that.
-    if let Ok((whole, None)) = elsewhere(move || first.portion(0)).await
+    if let Ok((whole, None)) = run_blocking(move || first.portion(0)).await
         && whole.as_bytes().len() <= service.config().value_bytes_max
     {
         return write_row(parts, shard, key, whole.expiring(expires)).await;
     }
     let at = Address { shard: shard.clone(), key: key.clone() };
     let get = Get { at, consistency: Consistency::Quorum, timeout: None };
-    if persist(parts, || service.get(get.clone())).await.map_err(failed)?.is_some() {
+    if with_retry(parts, || service.get(get.clone())).await.map_err(failed)?.is_some() {
         return Ok(());
     }
     let to = Destination { key, condition: Condition::Absent, expires, keeps_expiry: false };
@@ -283,14 +284,14 @@ async fn write_tree(
     let length = match send_chunks(parts, &upload, &tree).await {
         Err(error @ BackupError::Damaged { .. }) => {
             tracing::error!(%shard, key = ?to.key, %error, "a key is not restored; all others are");
-            return persist(parts, || service.discard_upload(&upload)).await.map_err(failed);
+            return with_retry(parts, || service.discard_upload(&upload)).await.map_err(failed);
         }
         sent => sent?,
     };
-    match persist(parts, || service.finish_upload(&upload, length, &to)).await {
+    match with_retry(parts, || service.finish_upload(&upload, length, &to)).await {
         // An earlier attempt, whose response was lost, may have finished the upload.
         Err(why @ ApiError::NotFound(_)) => {
-            let found = persist(parts, || service.get(get.clone())).await.map_err(failed)?;
+            let found = with_retry(parts, || service.get(get.clone())).await.map_err(failed)?;
             found.map(drop).ok_or_else(|| failed(why))
         }
         finished => finished.map(drop).map_err(failed),
@@ -302,9 +303,9 @@ async fn send_chunks(parts: &SchedulerParts, upload: &Upload, tree: &SavedTree) 
     let (mut next, mut length) = (Some(0), 0);
     while let Some(start) = next {
         let tree = tree.clone();
-        let (portion, behind) = elsewhere(move || tree.portion(start)).await?;
-        let added = persist(parts, || parts.service.add_portion(upload, length, &portion)).await;
-        (next, length) = (behind, added.map_err(|why| refused(&upload.shard, &why))?);
+        let (portion, next_start) = run_blocking(move || tree.portion(start)).await?;
+        let added = with_retry(parts, || parts.service.add_portion(upload, length, &portion)).await;
+        (next, length) = (next_start, added.map_err(|why| refused(&upload.shard, &why))?);
     }
     Ok(length)
 }

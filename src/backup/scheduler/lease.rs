@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::parts::{SchedulerParts, millis};
-use crate::backup::error::{BackupError, elsewhere};
+use crate::backup::error::{BackupError, run_blocking};
 use crate::backup::format::BackupId;
 use crate::clock::Clock;
 use crate::replication::{Decision, Proposal, Replicator};
@@ -78,7 +78,7 @@ impl Ledger {
             return Ok((Self::default(), None));
         };
         let key = key()?;
-        let stored = elsewhere(move || shard.stored(&key).map_err(BackupError::failed)).await?;
+        let stored = run_blocking(move || shard.stored(&key).map_err(BackupError::failed)).await?;
         let Some(row) = stored.and_then(|stored| stored.into_row()) else { return Ok((Self::default(), None)) };
         Ok((Self::of(&row)?, Some(row.upd)))
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use crate::api::Service;
-use crate::backup::error::{BackupError, elsewhere};
+use crate::backup::error::{BackupError, run_blocking};
 use crate::backup::format::BackupId;
 use crate::backup::lineage::Maker;
 use crate::backup::location::BackupConfig;
@@ -59,7 +59,8 @@ impl SchedulerParts {
 
     pub(super) async fn open_repository(&self) -> Result<Arc<Repository>, BackupError> {
         let config = self.config.clone();
-        elsewhere(move || Repository::open(&config.to, config.key_file.as_deref(), config.instance_credentials)).await
+        run_blocking(move || Repository::open(&config.to, config.key_file.as_deref(), config.instance_credentials))
+            .await
     }
 
     /// Describes this cluster for a new backup. `follows` has the storage ids of the clusters that it restored itself from.

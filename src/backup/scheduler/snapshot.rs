@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 use super::change_feed::BackupFeed;
 use super::parts::SchedulerParts;
 use crate::api::command::Consistency;
-use crate::backup::error::{BackupError, elsewhere};
+use crate::backup::error::{BackupError, run_blocking};
 use crate::backup::format::SavedRow;
 use crate::backup::lineage::Maker;
 use crate::backup::packer::ChunkPacker;
@@ -54,7 +54,7 @@ impl<'a> ShardSaver<'a> {
         let run = BackupRun::begin(Arc::clone(repository), maker, parts.scratch(), now).await?;
         let shards = parts.service.shards_to_copy(None, consistency).await.map_err(BackupError::failed)?;
         let (store, position, key_id) = (Arc::clone(&parts.store), change_feed.position(), repository.keys.id());
-        let summaries = elsewhere(move || store.summaries().map_err(BackupError::failed)).await?;
+        let summaries = run_blocking(move || store.summaries().map_err(BackupError::failed)).await?;
         Ok(Self {
             run,
             shards,
@@ -101,15 +101,15 @@ impl<'a> ShardSaver<'a> {
             replicator.catch_up(&id).await.map_err(|why| of_shard(&why))?;
         }
         // Read one shard at a time, and not while its copy may hold only part of a transaction.
-        let turn = self.reading.acquire().await.map_err(BackupError::failed)?;
+        let permit = self.reading.acquire().await.map_err(BackupError::failed)?;
         store.wait_for_repair(&id, REPAIR_TIMEOUT).await.map_err(|why| of_shard(&why))?;
         let Some(shard) = store.find(&id).await.map_err(|why| of_shard(&why))? else { return Ok(()) };
-        let (packer, change_feed, wanted) = (run.packer(&id), Arc::clone(self.change_feed), CancellationToken::new());
+        let (packer, change_feed, cancel) = (run.packer(&id), Arc::clone(self.change_feed), CancellationToken::new());
         // If this future is dropped, the guard cancels the token, which stops the blocking read.
-        let _ends_with_this = wanted.clone().drop_guard();
-        let read = elsewhere(move || pack(&shard, packer, &change_feed, clock_offset, &wanted)).await;
+        let _cancel_on_drop = cancel.clone().drop_guard();
+        let read = run_blocking(move || pack(&shard, packer, &change_feed, clock_offset, &cancel)).await;
         let (packer, sum, position) = read.map_err(|why| of_shard(&why))?;
-        drop(turn);
+        drop(permit);
         run.save_as_of(id, packer, Some(self.marked(sum, clock_offset)), position).await
     }
 }
@@ -120,12 +120,12 @@ fn pack(
     mut packer: ChunkPacker,
     change_feed: &BackupFeed,
     clock_offset: ClockOffset,
-    wanted: &CancellationToken,
+    cancel: &CancellationToken,
 ) -> Result<(ChunkPacker, Sum, u64), BackupError> {
     let (mut position, mut sum, mut packed) = (0, Sum::default(), Ok(()));
     let walked = shard.walk_all_as_of(&mut || position = change_feed.position(), |item| {
         sum = sum.plus(Sum::of(item.key.as_str(), item.upd, true));
-        packed = match wanted.is_cancelled() {
+        packed = match cancel.is_cancelled() {
             true => Err(BackupError::failed("the backup was broken off")),
             false => packer.add(SavedRow::new(item.key, Some(item.value.unwrap_or_default()), clock_offset)),
         };

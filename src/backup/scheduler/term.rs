@@ -35,7 +35,7 @@ const PROGRESS_EVERY: Duration = Duration::from_secs(10);
 /// How often the voters are asked for new shards, if this node does not replicate every shard.
 const ASK_EVERY: Duration = Duration::from_secs(2);
 /// How long a holder that replicates every shard tries to catch up with the other nodes before it answers a flush request.
-const LEVELLING_MAX: Duration = Duration::from_secs(3);
+const CATCH_UP_MAX: Duration = Duration::from_secs(3);
 
 pub(super) struct Term<'a> {
     parts: &'a SchedulerParts,
@@ -86,7 +86,7 @@ impl<'a> Term<'a> {
             () = Box::pin(self.free_up_space()) => {}
             () = stop.cancelled() => {}
         }
-        self.persist(|| self.flush()).await
+        self.with_retry(|| self.flush()).await
     }
 
     /// Whether the term's backups and its log together cover every change so far.
@@ -114,9 +114,9 @@ impl<'a> Term<'a> {
             // A replica of every shard is sent every commit, so catching up only makes up for lost ones, and may time out.
             let holds_all = self.parts.replicator.holds_every_shard();
             // Catch up, then ship. The request is answered only if both worked; otherwise it is tried again after a pause.
-            let levelled =
-                tokio::time::timeout(if holds_all { LEVELLING_MAX } else { FAILING_MAX }, self.level()).await;
-            match levelled.map_or(holds_all, |levelled| levelled.is_ok()) && self.flush().await.unwrap_or(false) {
+            let caught_up =
+                tokio::time::timeout(if holds_all { CATCH_UP_MAX } else { FAILING_MAX }, self.catch_up_all()).await;
+            match caught_up.map_or(holds_all, |caught_up| caught_up.is_ok()) && self.flush().await.unwrap_or(false) {
                 true => self.lease.ledger.lock().answered = request,
                 false => tokio::time::sleep(5 * CHECK_EVERY).await,
             }
@@ -126,31 +126,31 @@ impl<'a> Term<'a> {
     }
 
     /// Catches up on every shard, and so fetches all that any node has acknowledged.
-    async fn level(&self) -> Result<(), BackupError> {
+    async fn catch_up_all(&self) -> Result<(), BackupError> {
         let SchedulerParts { service, replicator, .. } = self.parts;
         let shards = service.shards_to_copy(None, Consistency::Quorum).await.map_err(BackupError::failed)?;
-        let levelled = stream::iter(shards).map(|shard| async move {
+        let caught_up = stream::iter(shards).map(|shard| async move {
             if !replicator.has_copy(&shard) {
                 replicator.fetch_copy(&shard).await?;
             }
             replicator.catch_up(&shard).await
         });
-        levelled.buffer_unordered(SHARDS_AT_ONCE).try_collect().await.map_err(BackupError::failed)
+        caught_up.buffer_unordered(SHARDS_AT_ONCE).try_collect().await.map_err(BackupError::failed)
     }
 
     /// Tries a step until it succeeds, or has been failing for too long.
-    async fn persist<T, F: Future<Output = Result<T, BackupError>>>(
+    async fn with_retry<T, F: Future<Output = Result<T, BackupError>>>(
         &self,
         step: impl Fn() -> F,
     ) -> Result<T, BackupError> {
         let mut failing_since = None;
         loop {
-            let tell = || {
+            let report_progress = || {
                 if let Some(why) = self.repository.waits_for() {
                     self.lease.ledger.lock().failure = Some(why);
                 }
             };
-            let error = match with_progress(RETRY_AFTER, tell, Box::pin(step())).await {
+            let error = match with_progress(RETRY_AFTER, report_progress, Box::pin(step())).await {
                 Ok(done) => return Ok(done),
                 Err(error) => error,
             };
@@ -228,8 +228,9 @@ impl<'a> Term<'a> {
     /// Reads back the latest state, which begins with the backup `name`.
     async fn verify(&self, name: BackupName) -> Result<(), BackupError> {
         let objects = AtomicU64::new(0);
-        let tell = || tracing::info!(objects = objects.load(Ordering::Relaxed), "the backups are being verified");
-        let verified = with_progress(PROGRESS_EVERY, tell, async {
+        let report_progress =
+            || tracing::info!(objects = objects.load(Ordering::Relaxed), "the backups are being verified");
+        let verified = with_progress(PROGRESS_EVERY, report_progress, async {
             // A new cluster cannot name a history, so check that a restore can choose one by itself.
             if self.parts.config.restore_if_new && *self.restorable_until.lock() == Some(u64::MAX) {
                 self.repository.choose(RestoreTarget::default()).await?;
@@ -274,20 +275,21 @@ impl<'a> Term<'a> {
         // Note where the log stands before any shard is read: a restore replays it from there.
         let (parts, first_segment, began) = (self.parts, self.shipper.next_segment(), self.parts.monotonic());
         let position = self.change_feed.position();
-        let saver = &self.persist(|| self.prepare(is_thorough)).await?;
+        let saver = &self.with_retry(|| self.prepare(is_thorough)).await?;
         let (run, of) = (&saver.run, saver.shards.len());
         // Upload the shards, several at a time, and then the manifest.
         let saved = stream::iter(saver.shards.clone()).map(|shard| async move {
-            self.persist(|| saver.save(shard.clone())).await?;
+            self.with_retry(|| saver.save(shard.clone())).await?;
             self.followed.lock().insert(shard);
             Ok::<_, BackupError>(())
         });
-        let tell = || {
+        let report_progress = || {
             let RunFigures { shards, keys, uploaded_bytes, .. } = run.figures();
             tracing::info!(shards, of, keys, uploaded_bytes, "a backup is under way");
         };
-        with_progress(PROGRESS_EVERY, tell, saved.buffer_unordered(SHARDS_AT_ONCE).try_collect::<()>()).await?;
-        let name = self.persist(|| self.finish(run, first_segment)).await?;
+        with_progress(PROGRESS_EVERY, report_progress, saved.buffer_unordered(SHARDS_AT_ONCE).try_collect::<()>())
+            .await?;
+        let name = self.with_retry(|| self.finish(run, first_segment)).await?;
         let (RunFigures { shards, keys, bytes, uploaded_bytes }, seconds) =
             (run.figures(), parts.since(began).as_secs_f64());
         tracing::info!(to = %parts.config.to, %name, shards, keys, bytes, uploaded_bytes, seconds, "backup made");
@@ -309,7 +311,7 @@ impl<'a> Term<'a> {
                 ledger.filling = Filling::Over;
             }
         }
-        if let Err(error) = self.clear_away(name.history, self.lease.running_time(name.run.millis() + 2)).await {
+        if let Err(error) = self.delete_expired(name.history, self.lease.running_time(name.run.millis() + 2)).await {
             self.lease.ledger.lock().failure = Some(format!("clearing away: {error}"));
         }
         Ok(name)
@@ -326,16 +328,16 @@ impl<'a> Term<'a> {
             tokio::time::sleep(CHECK_EVERY).await;
             if let Some((history, run)) = last_if_failing() {
                 // `status` goes on showing why the backup failed.
-                let _ = self.clear_away(history, run.millis()).await;
+                let _ = self.delete_expired(history, run.millis()).await;
                 return std::future::pending().await;
             }
         }
     }
 
     /// Deletes expired backups. `now` is in the cluster's running time, a clock that is never set.
-    async fn clear_away(&self, history: BackupId, now: i64) -> Result<(), BackupError> {
+    async fn delete_expired(&self, history: BackupId, now: i64) -> Result<(), BackupError> {
         let ancestors = self.maker.lock().manifest.ancestors.clone();
-        let cleared = self.repository.clear_away(history, &ancestors, now, millis(self.parts.config.keep)).await;
+        let cleared = self.repository.delete_expired(history, &ancestors, now, millis(self.parts.config.keep)).await;
         match &cleared {
             Ok(0) => {}
             Ok(objects) => tracing::info!(objects, "old backups were cleared away"),

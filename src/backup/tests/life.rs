@@ -21,9 +21,9 @@ type State = BTreeMap<String, String>;
 /// One run of the test: a repository, a simulated cluster that backs up to it, and the expected states.
 struct Life {
     site: Site,
-    chance: StdRng,
+    rng: StdRng,
     /// The events so far, which are printed on a failure.
-    story: Vec<String>,
+    events: Vec<String>,
     /// The true date, and by how much the clocks are off.
     now: i64,
     skew: i64,
@@ -55,8 +55,8 @@ impl Life {
     async fn new(seed: u64) -> Self {
         let mut life = Self {
             site: Site::new(),
-            chance: StdRng::seed_from_u64(seed),
-            story: vec![format!("seed {seed}")],
+            rng: StdRng::seed_from_u64(seed),
+            events: vec![format!("seed {seed}")],
             now: 1_800_000_000_000,
             skew: 0,
             running_time: 0,
@@ -120,7 +120,7 @@ impl Life {
         let maker = Maker { running_time: Some(self.running_time), ..self.maker.clone() };
         let name = self.save(maker, None, Some(self.next)).await;
         let ancestors = &self.maker.manifest.ancestors;
-        self.site.repository.clear_away(name.history, ancestors, self.running_time, KEEP).await.unwrap();
+        self.site.repository.delete_expired(name.history, ancestors, self.running_time, KEEP).await.unwrap();
         self.ship("x").await;
     }
 
@@ -151,24 +151,20 @@ impl Life {
 
     /// Loses or spoils an object of the current history. The next backup has to make up for it.
     async fn damage(&mut self) {
-        let folder = ["rows", "changes", "backups"][self.chance.random_range(0..3)];
+        let folder = ["rows", "changes", "backups"][self.rng.random_range(0..3)];
         let names = self.site.names(&format!("{folder}/{}/", self.maker.history.unwrap())).await;
         let path = self.site.dir.path().join(names.last().unwrap());
         let mut bytes = std::fs::read(&path).unwrap();
         *bytes.last_mut().unwrap() ^= 1;
-        if folder != "backups" && self.chance.random() {
-            std::fs::remove_file(path)
-        } else {
-            std::fs::write(path, bytes)
-        }
-        .unwrap();
+        if folder != "backups" && self.rng.random() { std::fs::remove_file(path) } else { std::fs::write(path, bytes) }
+            .unwrap();
         self.moments.clear();
         self.back_up().await;
     }
 
-    /// Asserts that a restore to the date `at` (or the latest), of the namespace `only` (or all), yields the state `due`.
-    async fn check(&self, at: Option<i64>, only: Option<&str>, due: &State) {
-        let (repository, mut due) = (&self.site.repository, due.clone());
+    /// Asserts that a restore to the date `at` (or the latest), of the namespace `only` (or all), yields the state `expected`.
+    async fn check(&self, at: Option<i64>, only: Option<&str>, expected: &State) {
+        let (repository, mut expected) = (&self.site.repository, expected.clone());
         let target = RestoreTarget { at, only: only.map(|only| id(only).to_string()), ..Default::default() };
         let staged = async {
             Staged::read(repository, &repository.choose(target).await?, self.site.dir.path(), &0.into()).await
@@ -177,17 +173,17 @@ impl Life {
             let value = |shard| String::from_utf8_lossy(staged.page(shard, None).unwrap()[0].1.as_bytes()).into_owned();
             staged.shards.iter().map(|(shard, _)| (shard.namespace.to_string(), value(shard))).collect()
         });
-        due.retain(|namespace, _| only.is_none_or(|only| only == namespace));
-        assert_eq!(found, Ok(due), "at {at:?}, only {only:?}");
+        expected.retain(|namespace, _| only.is_none_or(|only| only == namespace));
+        assert_eq!(found, Ok(expected), "at {at:?}, only {only:?}");
     }
 
     async fn step(&mut self) {
         const EVENTS: [&str; 10] =
             ["write", "delete", "backup", "by hand", "restart", "install", "key", "drop keys", "clocks", "damage"];
-        let (event, namespace) = (EVENTS[self.chance.random_range(0..10)], NAMESPACES[self.chance.random_range(0..2)]);
-        let only = self.chance.random::<bool>().then_some(namespace);
+        let (event, namespace) = (EVENTS[self.rng.random_range(0..10)], NAMESPACES[self.rng.random_range(0..2)]);
+        let only = self.rng.random::<bool>().then_some(namespace);
         self.pass(MINUTE);
-        self.story.push(format!("{} (clocks {:+}): {event} {namespace} {only:?}", self.now, self.skew));
+        self.events.push(format!("{} (clocks {:+}): {event} {namespace} {only:?}", self.now, self.skew));
         match event {
             "write" | "by hand" => {
                 self.state.insert(namespace.to_owned(), self.now.to_string());
@@ -212,14 +208,14 @@ impl Life {
                 self.restart().await;
             }
             "clocks" => {
-                self.skew = if self.skew == 0 { [FAR, -FAR][self.chance.random_range(0..2)] } else { 0 };
+                self.skew = if self.skew == 0 { [FAR, -FAR][self.rng.random_range(0..2)] } else { 0 };
                 self.restart().await;
             }
             _ => self.damage().await,
         }
         self.check(None, only, &self.state).await;
         self.moments.retain(|(date, ..)| *date >= self.now - KEEP);
-        if let Some((date, state, _)) = self.moments.get(self.chance.random_range(0..self.moments.len().max(1))) {
+        if let Some((date, state, _)) = self.moments.get(self.rng.random_range(0..self.moments.len().max(1))) {
             self.check(Some(*date), only, state).await;
         }
     }
@@ -240,7 +236,7 @@ impl Life {
 impl Drop for Life {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            eprintln!("{}", self.story.join("\n"));
+            eprintln!("{}", self.events.join("\n"));
         }
     }
 }

@@ -144,10 +144,10 @@ async fn retention_keeps_the_last_backup_its_objects_and_a_backup_in_progress() 
     let under_way = site.begin(1, &[], &content(&[("k", "newest")]), 40).await;
 
     // The last two arguments are the current time and `keep`.
-    assert_eq!(site.repository.clear_away(history(1), &[], 19, 0).await.unwrap(), 1, "what the dead node left");
+    assert_eq!(site.repository.delete_expired(history(1), &[], 19, 0).await.unwrap(), 1, "what the dead node left");
     assert_eq!(site.restore(Some(19)).await.unwrap().0, old);
     assert_eq!(
-        site.repository.clear_away(history(1), &[], i64::MAX, 0).await.unwrap(),
+        site.repository.delete_expired(history(1), &[], i64::MAX, 0).await.unwrap(),
         4,
         "two manifests, a chunk, a segment"
     );

@@ -48,7 +48,7 @@ impl Watchdog {
         let Some((_, input)) = &self.0 else { return Ok(()) };
         let mut input = input.try_clone()?;
         let announce = move || {
-            tell(&mut input, getpid(), time);
+            send_deadline(&mut input, getpid(), time);
             Ok(())
         };
         // SAFETY: it makes two system calls, allocates nothing and takes no lock.
@@ -59,7 +59,7 @@ impl Watchdog {
     /// Lets `group` run for `time` from now on.
     pub(super) fn allow(&mut self, group: Pid, time: Duration) {
         if let Some((_, input)) = &mut self.0 {
-            tell(input, group, time);
+            send_deadline(input, group, time);
         }
     }
 
@@ -72,7 +72,7 @@ impl Watchdog {
 }
 
 /// Sends one line, in a single write and without allocating.
-fn tell(input: &mut UnixStream, group: Pid, time: Duration) {
+fn send_deadline(input: &mut UnixStream, group: Pid, time: Duration) {
     let mut line = io::Cursor::new([0; 64]);
     let _ = writeln!(line, "{} {}", group.as_raw_nonzero(), time.as_millis());
     // Without the watchdog this process still ends the command in time.

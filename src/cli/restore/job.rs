@@ -116,7 +116,7 @@ impl RestoreJob {
         for (row, found) in std::mem::take(rows).into_iter().zip(found) {
             match value_of(client, &row.key, found).await {
                 Ok(Some((kind, value, expires)))
-                    if kind == row.kind && value == row.value && is_alike(expires, row.expires) =>
+                    if kind == row.kind && value == row.value && is_same_expiry(expires, row.expires) =>
                 {
                     // The value is there. If an earlier write had an unknown outcome, that write counts as the cause.
                     let count = if row.tried { &self.counts.written } else { &self.counts.unchanged };
@@ -163,7 +163,7 @@ fn is_about_a_row(error: &client::Error) -> bool {
 }
 
 /// Whether both expire at the same time, within the error of passing an expiry as a time to live.
-fn is_alike(there: Option<Expiry>, here: Option<Expiry>) -> bool {
+fn is_same_expiry(there: Option<Expiry>, here: Option<Expiry>) -> bool {
     const NANOS_LOST_MAX: u64 = 1_000_000_000;
     match (there, here) {
         (Some(there), Some(here)) => there.0.abs_diff(here.0) <= NANOS_LOST_MAX,

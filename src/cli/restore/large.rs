@@ -35,7 +35,7 @@ impl From<Failure> for Unsent {
 
 /// Classifies an error: 404 means that the upload is gone, and 400, 409 and 413 that the node refuses this collection. Any other error
 /// is returned as `Ok`, for the caller to retry or fail on.
-fn sort_out(error: client::Error) -> Result<client::Error, Unsent> {
+fn classify(error: client::Error) -> Result<client::Error, Unsent> {
     match &error {
         client::Error::Problem(problem) if problem.status == 404 => Err(Unsent::Gone(error.to_string())),
         client::Error::Problem(problem) if matches!(problem.status, 400 | 409 | 413) => {
@@ -96,7 +96,7 @@ impl RestoreJob {
         loop {
             match client.describe(key).await {
                 Ok(found) => return Ok(found.is_some()),
-                Err(error) => backoff.wait(shard, sort_out(error)?).await?,
+                Err(error) => backoff.wait(shard, classify(error)?).await?,
             }
         }
     }
@@ -107,21 +107,21 @@ impl RestoreJob {
         while let Some(start) = next {
             let tree = tree.clone();
             let read = tokio::task::spawn_blocking(move || {
-                let (portion, behind) = tree.portion(start)?;
+                let (portion, next_start) = tree.portion(start)?;
                 let (kind, flat) = (portion.value_type(), portion.into_bytes());
-                Ok((Bytes::from(collections::to_json(kind, &flat)), collections::len(kind, &flat), behind))
+                Ok((Bytes::from(collections::to_json(kind, &flat)), collections::len(kind, &flat), next_start))
             });
-            let (json, elements, behind) = match read.await.map_err(Failure::other)? {
+            let (json, elements, next_start) = match read.await.map_err(Failure::other)? {
                 Ok(read) => read,
                 Err(damage @ BackupError::Damaged { .. }) => return Err(Unsent::LeftOut(damage.to_string())),
                 Err(error) => return Err(Failure::from(error).into()),
             };
             let mut backoff = self.backoff();
             while let Err(error) = upload.add(json.clone()).await {
-                backoff.wait(shard, sort_out(error)?).await?;
+                backoff.wait(shard, classify(error)?).await?;
             }
             self.counts.elements.fetch_add(elements as u64, Ordering::Relaxed);
-            next = behind;
+            next = next_start;
         }
         Ok(())
     }
@@ -141,7 +141,7 @@ impl RestoreJob {
                 Ok(ended) => return Ok(matches!(ended, Cas::Written(_))),
                 Err(error) => {
                     *is_tried |= may_have_happened(&error);
-                    backoff.wait(shard, sort_out(error)?).await?;
+                    backoff.wait(shard, classify(error)?).await?;
                 }
             }
         }

@@ -116,7 +116,7 @@ impl<'a> Checkpoints<'a> {
         for database in self.written.take() {
             link.database = database;
             if let Some(line) = link.ask(&[b"DEL", &name()]).await?.error() {
-                return Err(link.setback(line).into_failure());
+                return Err(link.step_failure(line).into_failure());
             }
         }
         Ok(())

@@ -131,7 +131,7 @@ impl<'a> Subscription<'a> {
         let listened = async {
             self.wire.commands.send(&ping(Duration::ZERO)).await?;
             loop {
-                match hear(&mut self.wire.replies).await? {
+                match next_event(&mut self.wire.replies).await? {
                     SourceEvent::Change { event, .. } => _ = missing.remove(event.as_str()),
                     SourceEvent::Pong(_) => return io::Result::Ok(()),
                     SourceEvent::Other => {}
@@ -153,7 +153,7 @@ impl<'a> Subscription<'a> {
             self.wire = loop {
                 match subscribe(ends).await {
                     Ok(wire) => break wire,
-                    Err(StepFailure::Passing(why)) => backoff.wait(&why).await?,
+                    Err(StepFailure::Transient(why)) => backoff.wait(&why).await?,
                     Err(other) => return Err(other.into_failure()),
                 }
             };
@@ -172,7 +172,7 @@ async fn subscribe(ends: &Ends) -> Result<Wire, StepFailure> {
         None => vec!["*".to_owned()],
     };
     let link = ends.source.link();
-    let broken = |why| StepFailure::Passing(format!("cannot subscribe to {}: {why}", ends.source.name()));
+    let broken = |why| StepFailure::Transient(format!("cannot subscribe to {}: {why}", ends.source.name()));
     let mut wire = link.dial().await?;
     for (place, database) in databases.iter().enumerate() {
         let command = Pipeline::of(&[b"PSUBSCRIBE", format!("__keyevent@{database}__:*").as_bytes()]);
@@ -187,7 +187,7 @@ async fn subscribe(ends: &Ends) -> Result<Wire, StepFailure> {
         match reply.error() {
             // A database that the caller may not read is not listed either.
             Some(line) if place > 0 && line.starts_with("NOPERM") => {}
-            Some(line) => return Err(link.setback(line)),
+            Some(line) => return Err(link.step_failure(line)),
             None => {}
         }
     }
@@ -207,7 +207,7 @@ async fn keep_pinging(ends: &Ends, commands: &mut PipelineWriter) -> io::Result<
 
 async fn note_changes(ends: &Ends, replies: &mut FrameReader, backlog: &RefCell<Backlog>) -> io::Result<Infallible> {
     loop {
-        let (heard, now) = (hear(replies).await?, ends.clock.monotonic());
+        let (heard, now) = (next_event(replies).await?, ends.clock.monotonic());
         match heard {
             SourceEvent::Change { key, .. } if key.starts_with(OWN_PREFIX.as_bytes()) => {}
             SourceEvent::Change { database, key, .. } => backlog.borrow_mut().note(database, key, now),
@@ -221,7 +221,7 @@ async fn next_frame(replies: &mut FrameReader) -> io::Result<Frame> {
     Ok(within(SILENCE_MAX, replies.read(1, MESSAGE_BYTES_MAX)).await?.pop().unwrap_or_default())
 }
 
-async fn hear(replies: &mut FrameReader) -> io::Result<SourceEvent> {
+async fn next_event(replies: &mut FrameReader) -> io::Result<SourceEvent> {
     let frame = next_frame(replies).await?;
     let heard = match frame.items() {
         // The reply to `PING`: "pong" and its argument.

@@ -61,8 +61,8 @@ impl<'a> Fetcher<'a> {
                 continue;
             }
             let found = match (replies.next().unwrap_or_default(), expiry(server, link, &mut replies)) {
-                (Frame::Error(line), _) => Err(link.setback(&line)),
-                (_, Err(setback)) => Err(setback),
+                (Frame::Error(line), _) => Err(link.step_failure(&line)),
+                (_, Err(step_failure)) => Err(step_failure),
                 (Frame::Nil, _) | (_, Ok(None)) => Ok(Fetched::Absent),
                 (Frame::Text(dump), Ok(Some(expires_at))) => Ok(Fetched::Dump { dump, expires_at }),
                 // The dump did not fit in the memory budget, and was dropped.

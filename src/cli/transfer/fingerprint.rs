@@ -138,7 +138,7 @@ async fn of_large(
             Ok(ending) => Ok(Fingerprint::of(&sum, ending.expires_at, ending.omission.as_ref())),
             Err(StepFailure::OfKey(_)) => Ok(Fingerprint::Unreadable),
             Err(StepFailure::Fatal(failure)) => Err(failure),
-            Err(StepFailure::Passing(why)) => {
+            Err(StepFailure::Transient(why)) => {
                 backoff.wait(&why).await?;
                 continue;
             }

@@ -74,7 +74,7 @@ pub(super) struct Follow<'a> {
     deletes: bool,
     setting: NotifySetting,
     phase: Cell<Phase>,
-    is_told_to_end: Cell<bool>,
+    is_ending: Cell<bool>,
     /// The workers copy the changes up to this time, and leave later ones to the last comparison.
     ends_at: Cell<Option<Duration>>,
 }
@@ -86,8 +86,8 @@ impl<'a> Follow<'a> {
         checkpoints: &'a Checkpoints<'a>,
         deletes: bool,
     ) -> Self {
-        let (setting, phase, is_told_to_end, ends_at) = Default::default();
-        Self { ends, backlog, checkpoints, deletes, setting, phase, is_told_to_end, ends_at }
+        let (setting, phase, is_ending, ends_at) = Default::default();
+        Self { ends, backlog, checkpoints, deletes, setting, phase, is_ending, ends_at }
     }
 
     /// The progress line. `first_pass` describes the progress of the first pass.
@@ -116,16 +116,16 @@ impl<'a> Follow<'a> {
         let ended = tokio::select! {
             ended = Box::pin(self.transfer()) => ended,
             Err(failure) = Box::pin(subscription.listen(self.backlog)) => Err(failure),
-            Err(failure) = self.obey(signals) => Err(failure),
+            Err(failure) = self.handle_signals(signals) => Err(failure),
         };
         self.setting.restore(&self.ends.source).await;
         ended
     }
 
     /// Handles signals: the first starts the last comparison, and the second aborts.
-    async fn obey(&self, mut signals: Signals) -> Result<Infallible, Failure> {
+    async fn handle_signals(&self, mut signals: Signals) -> Result<Infallible, Failure> {
         signals.next().await;
-        self.is_told_to_end.set(true);
+        self.is_ending.set(true);
         complain("ending: what is left is copied, then both sides are compared. Another signal stops at once");
         signals.next().await;
         Err(Failure::Other("stopped before both sides were compared".to_owned()))
@@ -144,8 +144,8 @@ impl<'a> Follow<'a> {
             self.ends.to.tally.begin_comparison();
             pass::run(self.ends, Task::Verify, None).await?;
             self.sweep(true).await?;
-            self.hear_all().await;
-            self.look(&mut link, &mut marks).await?;
+            self.await_notifications().await;
+            self.detect_gap(&mut link, &mut marks).await?;
             if self.backlog.borrow().gap.is_none() {
                 return Box::pin(self.list_late_changes()).await;
             }
@@ -185,8 +185,8 @@ impl<'a> Follow<'a> {
         self.phase.set(Phase::Following);
         complain(&format!("all keys are copied; {}", self.status(String::new)));
         complain("to end this, stop the source's writers, then press Ctrl-C or send SIGTERM");
-        while !self.is_told_to_end.get() {
-            self.look(link, marks).await?;
+        while !self.is_ending.get() {
+            self.detect_gap(link, marks).await?;
             let gap = self.backlog.borrow_mut().gap.take();
             if let Some((since, why)) = gap {
                 complain(&format!("{why}; comparing all keys"));
@@ -198,13 +198,13 @@ impl<'a> Follow<'a> {
             self.phase.set(Phase::Following);
             sleep(CHECK_EVERY).await;
         }
-        self.hear_all().await;
+        self.await_notifications().await;
         self.ends_at.set(Some(self.now()));
         Ok(())
     }
 
     /// Notes a gap if the source has done something that sends no notification. A node sends notifications for those things too.
-    async fn look(&self, link: &mut Link<'_>, marks: &mut Marks) -> Result<(), Failure> {
+    async fn detect_gap(&self, link: &mut Link<'_>, marks: &mut Marks) -> Result<(), Failure> {
         if self.ends.source.is_node {
             return Ok(());
         }
@@ -233,7 +233,7 @@ impl<'a> Follow<'a> {
     }
 
     /// Waits until every change up to now is in the backlog.
-    async fn hear_all(&self) {
+    async fn await_notifications(&self) {
         let now = self.now();
         while self.backlog.borrow().heard_until < now {
             sleep(REST).await;

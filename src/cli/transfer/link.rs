@@ -26,7 +26,7 @@ const PAUSES_MAX: Duration = Duration::from_secs(120);
 /// Why a step was not done.
 pub(super) enum StepFailure {
     /// A transient failure: another try may succeed. It is unknown whether this one had an effect.
-    Passing(String),
+    Transient(String),
     /// This key cannot be moved, and others can.
     OfKey(String),
     Fatal(Failure),
@@ -41,7 +41,7 @@ impl From<Failure> for StepFailure {
 impl StepFailure {
     pub(super) fn into_failure(self) -> Failure {
         match self {
-            Self::Passing(why) => Failure::Unavailable(why),
+            Self::Transient(why) => Failure::Unavailable(why),
             Self::OfKey(why) => Failure::Other(why),
             Self::Fatal(failure) => failure,
         }
@@ -53,7 +53,7 @@ fn first_word(line: &str) -> &str {
 }
 
 /// Whether an error reply is transient.
-fn is_passing(line: &str) -> bool {
+fn is_transient(line: &str) -> bool {
     matches!(first_word(line), "BUSY" | "NOQUORUM" | "TIMEOUT" | "LOADING" | "TRYAGAIN" | "MASTERDOWN")
 }
 
@@ -98,11 +98,11 @@ impl<'a> Link<'a> {
     }
 
     /// Classifies an error reply.
-    pub(super) fn setback(&self, line: &str) -> StepFailure {
+    pub(super) fn step_failure(&self, line: &str) -> StepFailure {
         let Address { name, login_advice, .. } = self.address;
         let said = format!("{name} answers: {line}");
         match first_word(line) {
-            _ if is_passing(line) => StepFailure::Passing(said),
+            _ if is_transient(line) => StepFailure::Transient(said),
             "ERR" | "WRONGTYPE" | "REJECTED" => StepFailure::OfKey(said),
             "NOAUTH" => Failure::Other(format!("{name} wants a login: {login_advice}")).into(),
             _ => Failure::Other(said).into(),
@@ -112,7 +112,7 @@ impl<'a> Link<'a> {
     /// For a reply that is not what `command` should get.
     pub(super) fn unexpected(&self, command: &str, reply: &Frame) -> StepFailure {
         match reply.error() {
-            Some(line) => self.setback(line),
+            Some(line) => self.step_failure(line),
             None => {
                 StepFailure::OfKey(format!("{} answers {command} in a form that Redis does not", self.address.name))
             }
@@ -120,7 +120,7 @@ impl<'a> Link<'a> {
     }
 
     fn broken(&self, why: &io::Error) -> StepFailure {
-        StepFailure::Passing(format!("cannot talk to {}: {why}", self.address.name))
+        StepFailure::Transient(format!("cannot talk to {}: {why}", self.address.name))
     }
 
     /// A connection that has logged in.
@@ -140,12 +140,12 @@ impl<'a> Link<'a> {
             // Only the first word is shown: the rest of the line may repeat the password.
             Some((0, line)) if !login.is_empty() => {
                 let said = format!("{} refuses the login ({})", self.address.name, first_word(line));
-                Err(match is_passing(line) || line.starts_with("ERR max number of clients") {
-                    true => StepFailure::Passing(said),
+                Err(match is_transient(line) || line.starts_with("ERR max number of clients") {
+                    true => StepFailure::Transient(said),
                     false => Failure::Other(format!("{said}: {}", self.address.login_advice)).into(),
                 })
             }
-            Some((_, line)) => Err(self.setback(line)),
+            Some((_, line)) => Err(self.step_failure(line)),
         }
     }
 
@@ -163,7 +163,7 @@ impl<'a> Link<'a> {
             let select = Pipeline::of(&[b"SELECT", &word(&self.database)]);
             let replies = within(EXCHANGE_TIMEOUT, wire.exchange(&select, 0)).await.map_err(|why| self.broken(&why))?;
             if let Some(line) = replies.iter().find_map(Frame::error) {
-                return Err(self.setback(&format!("{line} (SELECT {})", self.database)));
+                return Err(self.step_failure(&format!("{line} (SELECT {})", self.database)));
             }
         }
         let replies = within(EXCHANGE_TIMEOUT, wire.exchange(pipeline, bytes_max)).await;
@@ -180,7 +180,7 @@ impl<'a> Link<'a> {
         while !open.is_empty() {
             let answered = match Box::pin(self.exchange(again.as_ref().unwrap_or(pipeline), bytes_max)).await {
                 Ok(answered) => answered,
-                Err(StepFailure::Passing(why)) => {
+                Err(StepFailure::Transient(why)) => {
                     backoff.wait(&why).await?;
                     continue;
                 }
@@ -189,7 +189,7 @@ impl<'a> Link<'a> {
             let (asked, mut why) = (open.len(), None);
             for (place, reply) in std::mem::take(&mut open).into_iter().zip(answered) {
                 match (reply, replies.get_mut(place)) {
-                    (Frame::Error(line), _) if is_passing(&line) => {
+                    (Frame::Error(line), _) if is_transient(&line) => {
                         open.push(place);
                         why = Some(line);
                     }
@@ -224,9 +224,9 @@ impl<'a> Link<'a> {
             // `MULTI` was accepted and `EXEC` failed as a whole. Only a timeout leaves the outcome unknown.
             let is_undone =
                 matches!(&*replies, [Frame::Text(_), .., Frame::Error(end)] if first_word(end) != "TIMEOUT");
-            match self.setback(line) {
-                StepFailure::Passing(why) if is_undone => backoff.wait(&why).await?,
-                setback => return Err(setback),
+            match self.step_failure(line) {
+                StepFailure::Transient(why) if is_undone => backoff.wait(&why).await?,
+                step_failure => return Err(step_failure),
             }
         }
     }

@@ -52,13 +52,13 @@ pub(super) async fn read(
     // `EXEC` is not retried: whatever its reply, it ends the `WATCH`.
     let executed = Box::pin(link.exchange(&unchanged, 0)).await?.pop().unwrap_or_default();
     if let Some(line) = executed.error() {
-        return Err(link.setback(line));
+        return Err(link.step_failure(line));
     }
     // A reconnect loses the `WATCH`, so it counts as a change.
     let has_changed = executed == Frame::Nil || link.connections != connection;
     match read {
         // The change may have caused the error, for example by giving the key another type.
-        Err(StepFailure::OfKey(why)) if has_changed => return Err(StepFailure::Passing(why)),
+        Err(StepFailure::OfKey(why)) if has_changed => return Err(StepFailure::Transient(why)),
         read => read?,
     }
     let found = expiry(server, link, &mut replies.into_iter())?;
@@ -100,7 +100,7 @@ impl Pager<'_, '_> {
 
     async fn ask(&mut self, words: &[&[u8]]) -> Result<Frame, StepFailure> {
         match self.link.ask(words).await? {
-            Frame::Error(line) => Err(self.link.setback(&line)),
+            Frame::Error(line) => Err(self.link.step_failure(&line)),
             reply => Ok(reply),
         }
     }
@@ -116,7 +116,7 @@ impl Pager<'_, '_> {
                 Ok(_) => {
                     return Err(StepFailure::OfKey("it has an element that is larger than any setting allows".into()));
                 }
-                Err(setback) => return Err(setback),
+                Err(step_failure) => return Err(step_failure),
             }
         }
     }

@@ -57,7 +57,7 @@ impl Scanner<'_> {
             self.link.database = database;
             let reply = self.link.ask(&[b"SCAN", &word(&position), b"COUNT", &word(&SCAN_COUNT)]).await?;
             if let Some(line) = reply.error() {
-                return Err(self.link.setback(line).into_failure());
+                return Err(self.link.step_failure(line).into_failure());
             }
             let page = cursor_and_texts(reply).and_then(|(next, keys)| Frame::Text(next).number().zip(Some(keys)));
             let (next, mut keys): (u64, _) =

@@ -48,7 +48,7 @@ impl Staging {
         // `EXISTS` must find the key for every chunk but the first. Otherwise it has expired or was evicted.
         match link.transact(&commands).await?.items() {
             [Frame::Integer(found), ..] if *found == i64::from(was_begun) => Ok(()),
-            _ => Err(StepFailure::Passing(format!("{} has lost the chunks of a large value", link.address.name))),
+            _ => Err(StepFailure::Transient(format!("{} has lost the chunks of a large value", link.address.name))),
         }
     }
 

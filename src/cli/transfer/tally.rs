@@ -89,7 +89,7 @@ impl Tally {
 
     /// Judges an omission, which is something in a value that cannot be copied. Fails if the key must be left out, and warns if it is
     /// copied without that part.
-    pub(super) fn weigh(&self, database: u64, key: &[u8], omission: Option<&Omission>) -> Result<(), String> {
+    pub(super) fn check_omission(&self, database: u64, key: &[u8], omission: Option<&Omission>) -> Result<(), String> {
         let lost = match omission {
             None => return Ok(()),
             Some(Omission::ProducerIds) => "the ids by which it knows repeated messages (XADD IDMP)",

@@ -52,7 +52,7 @@ impl<'a> Writer<'a> {
 
     /// Checks that the target has the selected database, and accepts an element of `longest` bytes. With 0, only the database is checked.
     /// The error is a message for the user.
-    fn admit(&self, longest: usize) -> Result<(), String> {
+    fn check_limits(&self, longest: usize) -> Result<(), String> {
         let server = &self.to.server;
         if !server.has_database(self.link.database) {
             let way_out = if server.is_node { "MOVE the key to one of them" } else { "raise `databases` there" };
@@ -72,8 +72,10 @@ impl<'a> Writer<'a> {
         let (database, to) = (self.link.database, self.to);
         // Report and drop the records that have something that cannot be copied (an omission), or exceed the target's limits.
         records.retain(|record| {
-            let fits = to.tally.weigh(database, &record.key, record.omission.as_ref());
-            fits.and_then(|()| self.admit(record.longest)).inspect_err(|why| self.problem(&record.key, why)).is_ok()
+            let fits = to.tally.check_omission(database, &record.key, record.omission.as_ref());
+            fits.and_then(|()| self.check_limits(record.longest))
+                .inspect_err(|why| self.problem(&record.key, why))
+                .is_ok()
         });
         let mut commands = Pipeline::default();
         records.iter().for_each(|record| self.command(record, &mut commands));
@@ -82,7 +84,7 @@ impl<'a> Writer<'a> {
         drop(commands);
         for (record, reply) in records.into_iter().zip(replies) {
             // An error that concerns only this key is a refusal. Any other ends the transfer.
-            let refusal = match reply.error().map(|line| self.link.setback(line)) {
+            let refusal = match reply.error().map(|line| self.link.step_failure(line)) {
                 None => None,
                 Some(StepFailure::OfKey(why)) => Some(why),
                 Some(other) => return Err(other.into_failure()),
@@ -125,7 +127,7 @@ impl<'a> Writer<'a> {
 
     /// Deletes keys on the target. A database that the target lacks has none to delete.
     pub(super) async fn delete(&mut self, keys: &[&[u8]]) -> Result<(), Failure> {
-        if self.to.is_check || self.admit(0).is_err() {
+        if self.to.is_check || self.check_limits(0).is_err() {
             return Ok(());
         }
         // Try one `UNLINK` for all keys: a node deletes one command's keys concurrently, but runs a connection's commands in turn.
@@ -138,7 +140,7 @@ impl<'a> Writer<'a> {
         // There is only one key, or the target refused the batch. Deleting one by one shows which key is at fault.
         for key in keys {
             let reply = self.link.ask(&[b"UNLINK", key]).await?;
-            match reply.error().map(|line| self.link.setback(line)) {
+            match reply.error().map(|line| self.link.step_failure(line)) {
                 None => self.to.tally.deleted.add(reply.number().unwrap_or(0)),
                 Some(StepFailure::OfKey(why)) => self.problem(key, &why),
                 Some(other) => return Err(other.into_failure()),
@@ -161,7 +163,7 @@ impl<'a> Writer<'a> {
         key: &[u8],
         mut read: impl AsyncFnMut(Sender<Vec<ValuePart>>) -> Result<Ending, StepFailure>,
     ) -> Result<bool, Failure> {
-        if let Err(why) = self.admit(0) {
+        if let Err(why) = self.check_limits(0) {
             self.problem(key, &why);
             return Ok(false);
         }
@@ -175,7 +177,7 @@ impl<'a> Writer<'a> {
                 Ok((bytes, ending)) => {
                     self.finish(key, &mut staging, bytes, &ending).await.map(|()| ending.has_changed)
                 }
-                Err(setback) => Err(setback),
+                Err(step_failure) => Err(step_failure),
             };
             if let Err(StepFailure::Fatal(failure)) = ended {
                 return Err(failure);
@@ -183,7 +185,7 @@ impl<'a> Writer<'a> {
             // Delete the temporary key, unless it was renamed.
             staging.discard(&mut self.link).await?;
             match ended {
-                Err(StepFailure::Passing(why)) => backoff.wait(&why).await?,
+                Err(StepFailure::Transient(why)) => backoff.wait(&why).await?,
                 Err(StepFailure::OfKey(why)) => {
                     self.problem(key, &why);
                     return Ok(false);
@@ -204,12 +206,12 @@ impl<'a> Writer<'a> {
         while let Some(parts) = chunks.recv().await {
             bytes += parts.iter().flat_map(ValuePart::strings).map(<[u8]>::len).sum::<usize>();
             longest = parts.iter().map(ValuePart::element_bytes).fold(longest, usize::max);
-            if !self.to.is_check && self.admit(longest).is_ok() {
+            if !self.to.is_check && self.check_limits(longest).is_ok() {
                 staging.add(&mut self.link, &parts).await?;
                 self.to.tally.chunks.add(1);
             }
         }
-        self.admit(longest).map(|()| bytes).map_err(StepFailure::OfKey)
+        self.check_limits(longest).map(|()| bytes).map_err(StepFailure::OfKey)
     }
 
     /// Renames the staged value to `key`, or deletes `key` if the source had no value.
@@ -221,7 +223,7 @@ impl<'a> Writer<'a> {
         ending: &Ending,
     ) -> Result<(), StepFailure> {
         // Fails if the value has something without which it must not be copied.
-        self.to.tally.weigh(self.link.database, key, ending.omission.as_ref()).map_err(StepFailure::OfKey)?;
+        self.to.tally.check_omission(self.link.database, key, ending.omission.as_ref()).map_err(StepFailure::OfKey)?;
         // If no chunk was staged, the value was empty, which in Redis means absent. `--check` never stages any.
         if ending.is_absent || !(staging.is_begun || self.to.is_check) {
             return Ok(self.delete(&[key]).await?);
@@ -229,7 +231,7 @@ impl<'a> Writer<'a> {
         // `TYPE` shows whether the target accepts the key, and whether it already has it.
         let reply = self.link.ask(&[b"TYPE", key]).await?;
         if let Some(line) = reply.error() {
-            return Err(self.link.setback(line));
+            return Err(self.link.step_failure(line));
         }
         if !self.to.is_check {
             staging.commit(&mut self.link, key, ending.expires_at).await?;

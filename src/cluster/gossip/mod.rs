@@ -136,7 +136,7 @@ struct GossipState {
     /// Wakes the session to spread a change of this node's state.
     changed: Notify,
     peers: watch::Sender<Arc<Vec<Peer>>>,
-    beside_cards: Mutex<BTreeMap<NodeId, PeerDetails>>,
+    peer_details: Mutex<BTreeMap<NodeId, PeerDetails>>,
 }
 
 /// What a peer publishes beside its card, for display only.
@@ -196,7 +196,7 @@ impl Gossip {
             said: Mutex::new(said),
             changed: Notify::new(),
             peers: sender,
-            beside_cards: Mutex::default(),
+            peer_details: Mutex::default(),
             config,
         });
         let stop = CancellationToken::new();
@@ -238,14 +238,14 @@ impl Gossip {
 
     /// The program version of each of [`Gossip::peers`] that publishes it.
     pub(crate) fn versions(&self) -> BTreeMap<NodeId, String> {
-        let told = self.shared.beside_cards.lock();
+        let told = self.shared.peer_details.lock();
         told.iter().filter_map(|(node, told)| Some((node.clone(), told.version.clone()?))).collect()
     }
 
     /// The resource usage of each of [`Gossip::peers`] that publishes it.
     pub(crate) fn vitals(&self) -> BTreeMap<NodeId, Vitals> {
         let read = |told: &PeerDetails| serde_json::from_str::<Vitals>(told.vitals.as_deref()?).ok();
-        self.shared.beside_cards.lock().iter().filter_map(|(node, told)| Some((node.clone(), read(told)?))).collect()
+        self.shared.peer_details.lock().iter().filter_map(|(node, told)| Some((node.clone(), read(told)?))).collect()
     }
 
     /// Sets this node's resource usage, which is sent with the next gossip.
@@ -468,7 +468,7 @@ impl GossipSession {
                 let is_urgent = has_moved || (said.left && cause == ExchangeCause::OwnState);
                 self.gossip_in_star(&star, &view.peers, cause, is_urgent, &chitchat);
             }
-            None => self.gossip_to_the_unheard(&view.peers, cause == ExchangeCause::OwnState),
+            None => self.gossip_in_mesh(&view.peers, cause == ExchangeCause::OwnState),
         }
         drop(chitchat);
         // Wake the watchers of the peer list only if it has changed.
@@ -483,11 +483,11 @@ impl GossipSession {
 
     /// chitchat only picks peers that it knows to be live. This starts an exchange with the connected peers that it
     /// does not consider live, and with some live ones too if there is a change to spread `at_once`.
-    fn gossip_to_the_unheard(&mut self, peers: &[Peer], at_once: bool) {
+    fn gossip_in_mesh(&mut self, peers: &[Peer], at_once: bool) {
         let (heard, mut greeted): (Vec<_>, Vec<_>) =
-            self.shared.transport.links().into_iter().partition(|link| is_heard(link, peers));
+            self.shared.transport.links().into_iter().partition(|link| is_live_peer(link, peers));
         if at_once {
-            greeted.extend(in_turn(heard, ENTRIES_AT_ONCE_MAX / (peers.len() + 1), &mut self.turn));
+            greeted.extend(round_robin(heard, ENTRIES_AT_ONCE_MAX / (peers.len() + 1), &mut self.turn));
         }
         for link in greeted {
             // It fails only when the server has ended, which `run` notices.
@@ -509,7 +509,7 @@ impl GossipSession {
         // The voter, if any, that this node gossips with in this interval.
         let voter = star.voter_due(self.intervals, |voter| links.iter().any(|link| link.node == *voter));
         let is_due =
-            |link: &Link| star.is_among_voters(&link.node) || voter == Some(&link.node) || !is_heard(link, peers);
+            |link: &Link| star.is_among_voters(&link.node) || voter == Some(&link.node) || !is_live_peer(link, peers);
         for link in links.iter().filter(|link| is_urgent || (is_interval && is_due(link))) {
             self.shared.line.greet(link, star.scope(&link.node).as_deref(), chitchat);
         }
@@ -522,7 +522,7 @@ impl GossipSession {
         // Each node's best incarnation so far: whether it is live, its generation, and its state.
         let mut latest: BTreeMap<NodeId, (bool, u64, Peer)> = BTreeMap::new();
         let mut names = HashMap::new();
-        let mut beside_cards = self.shared.beside_cards.lock();
+        let mut peer_details = self.shared.peer_details.lock();
         // Live nodes first, so that dead ones do not push them over the limit.
         let mut states: Vec<_> =
             chitchat.node_states().iter().map(|(id, state)| (live.contains(id), id, state)).collect();
@@ -554,7 +554,7 @@ impl GossipSession {
             // A live incarnation outranks a silent one, whatever their generations: the clock may have been set back in between.
             let rank = (heard, id.generation_id);
             if latest.get(&node).is_none_or(|(heard, generation, _)| rank >= (*heard, *generation)) {
-                beside_cards.insert(node.clone(), PeerDetails::read(state));
+                peer_details.insert(node.clone(), PeerDetails::read(state));
                 let address = card.address;
                 latest.insert(node.clone(), (heard, rank.1, Peer { node, card, live: heard && !left, address }));
             }
@@ -565,19 +565,19 @@ impl GossipSession {
             let silent = || (false, 0, Peer { live: false, ..known.clone() });
             latest.entry(known.node.clone()).or_insert_with(silent);
         }
-        beside_cards.retain(|node, _| latest.contains_key(node));
+        peer_details.retain(|node, _| latest.contains_key(node));
         GossipView { peers: latest.into_values().map(|(_, _, peer)| peer).collect(), names }
     }
 }
 
 /// Whether gossip shows the node at the other end of `link` as live. `peers` is sorted by name.
-fn is_heard(link: &Link, peers: &[Peer]) -> bool {
+fn is_live_peer(link: &Link, peers: &[Peer]) -> bool {
     let found = peers.binary_search_by(|peer| peer.node.cmp(&link.node));
     found.is_ok_and(|at| peers.get(at).is_some_and(|peer| peer.live))
 }
 
 /// Round robin: up to `most` items of `all` (at least one), beginning at index `turn`, which is advanced past them.
-fn in_turn<T: Clone>(all: Vec<T>, most: usize, turn: &mut usize) -> Vec<T> {
+fn round_robin<T: Clone>(all: Vec<T>, most: usize, turn: &mut usize) -> Vec<T> {
     let told = all.len().min(most.max(1));
     let first = *turn % all.len().max(1);
     *turn = first + told;

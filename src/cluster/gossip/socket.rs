@@ -24,7 +24,7 @@ use crate::transport::{Link, Transport};
 use crate::types::NodeId;
 
 /// How many other clusters, and how many nodes over the limit, are named in the log.
-const TOLD_MAX: usize = 16;
+const LOGGED_MAX: usize = 16;
 
 /// Why something is ignored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -44,7 +44,7 @@ pub(super) struct GossipLine {
     /// None while every node hears of every other.
     star: Mutex<Option<Star>>,
     /// What is ignored, by the reason, to log each once.
-    told: Mutex<BTreeSet<(Ignored, String)>>,
+    logged: Mutex<BTreeSet<(Ignored, String)>>,
     malformed: AtomicU64,
     malformed_counter: Counter,
 }
@@ -61,7 +61,7 @@ impl GossipLine {
             inbox: tokio::sync::Mutex::new(inbox),
             names: Mutex::default(),
             star: Mutex::default(),
-            told: Mutex::default(),
+            logged: Mutex::default(),
             malformed: AtomicU64::new(0),
             malformed_counter: metrics::counter!(telemetry::MESSAGES_MALFORMED),
         }
@@ -114,14 +114,14 @@ impl GossipLine {
     /// Converts a received message into the form that `chitchat` is to see. `None` if it is to see nothing.
     fn read(&self, from: SocketAddr, bytes: &Bytes, chitchat: &Chitchat) -> Option<ChitchatMessage> {
         if bytes.len() > GOSSIP_BYTES_MAX {
-            if self.is_news(Ignored::TooLarge, &from.to_string()) {
+            if self.should_log(Ignored::TooLarge, &from.to_string()) {
                 tracing::warn!(%from, bytes = bytes.len(), "gossip larger than {GOSSIP_BYTES_MAX} bytes, ignored");
             }
             self.count_malformed();
             return None;
         }
         let read = if digest::is_digest_message(bytes) {
-            DigestMessage::read(bytes).and_then(|greeting| self.greeted(from, greeting, chitchat))
+            DigestMessage::read(bytes).and_then(|greeting| self.on_digest(from, greeting, chitchat))
         } else {
             ChitchatMessage::deserialize(&mut &bytes[..]).map(Some)
         };
@@ -134,7 +134,7 @@ impl GossipLine {
 
     /// Handles a peer's digest. A SYN is answered with this node's digest. Returns the message for `chitchat`, which then sends what the
     /// peer lacks, or `None` if the peer belongs to another cluster.
-    fn greeted(
+    fn on_digest(
         &self,
         from: SocketAddr,
         mut greeting: DigestMessage<'_>,
@@ -165,21 +165,21 @@ impl GossipLine {
     }
 
     /// Whether to log this: true the first time only, and for a limited number of cases.
-    fn is_news(&self, why: Ignored, what: &str) -> bool {
-        let mut told = self.told.lock();
-        told.iter().filter(|(reason, _)| *reason == why).count() < TOLD_MAX && told.insert((why, what.to_owned()))
+    fn should_log(&self, why: Ignored, what: &str) -> bool {
+        let mut logged = self.logged.lock();
+        logged.iter().filter(|(reason, _)| *reason == why).count() < LOGGED_MAX && logged.insert((why, what.to_owned()))
     }
 
     fn log_other_cluster(&self, from: SocketAddr, cluster: &str) {
         let theirs: String = cluster.chars().take(CLUSTER_ID_BYTES_MAX).collect();
-        if self.is_news(Ignored::OtherCluster, &theirs) {
+        if self.should_log(Ignored::OtherCluster, &theirs) {
             tracing::warn!(%from, theirs, ours = self.cluster_id, "gossip of another cluster, ignored; check [cluster] id");
         }
     }
 
     /// Logs a node that gossip leaves out because of the limit.
     pub(super) fn log_too_many(&self, node: &str) {
-        if self.is_news(Ignored::TooMany, node) {
+        if self.should_log(Ignored::TooMany, node) {
             tracing::warn!(
                 node,
                 "a node too many, which this one does not gossip of: a cluster has at most {PEERS_MAX} nodes beside it, and \
@@ -206,10 +206,10 @@ fn known<'a>(
 /// Opens a [`GossipLine`]'s socket for one run of chitchat.
 pub(super) struct SocketOpener {
     line: Arc<GossipLine>,
-    chitchat: Arc<SetOnce<LineState>>,
+    chitchat: Arc<SetOnce<SharedChitchat>>,
 }
 
-type LineState = Arc<tokio::sync::Mutex<Chitchat>>;
+type SharedChitchat = Arc<tokio::sync::Mutex<Chitchat>>;
 
 impl SocketOpener {
     pub(super) fn new(line: Arc<GossipLine>) -> Self {
@@ -217,7 +217,7 @@ impl SocketOpener {
     }
 
     /// Gives the socket the chitchat instance that it serves. The socket receives nothing until then.
-    pub(super) fn serve(&self, chitchat: LineState) {
+    pub(super) fn serve(&self, chitchat: SharedChitchat) {
         // This fails only if it was already set.
         let _ = self.chitchat.set(chitchat);
     }
@@ -232,7 +232,7 @@ impl chitchat::transport::Transport for SocketOpener {
 
 struct GossipSocket {
     line: Arc<GossipLine>,
-    chitchat: Arc<SetOnce<LineState>>,
+    chitchat: Arc<SetOnce<SharedChitchat>>,
     /// A received message that is not decoded yet. It is kept here because chitchat may cancel its wait at any moment.
     received: Option<(SocketAddr, Bytes)>,
 }

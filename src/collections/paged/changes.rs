@@ -144,13 +144,13 @@ impl<M: Iterator<Item = ChangeMark>> ResultReader<M> {
                 return Some(Stretch { is_own: self.ahead.is_own, places: start + skipped..until });
             }
             self.at += end.saturating_sub(start);
-            self.ahead = self.following();
+            self.ahead = self.next_stretch();
         }
         None
     }
 
     /// The next stretch. Each mark gives two: the cells kept before it, then its own. After the last mark, all the rest is kept.
-    fn following(&mut self) -> Stretch {
+    fn next_stretch(&mut self) -> Stretch {
         if let Some(places) = self.own.take() {
             return Stretch { is_own: true, places };
         }
@@ -208,11 +208,13 @@ impl ChangesBuilder {
         }
     }
 
-    /// Records `gone` removed and `come` inserted cells. They extend the last mark if no cell was kept since.
-    fn note(&mut self, gone: usize, come: usize) {
+    /// Records `removed_count` removed and `inserted_count` inserted cells. They extend the last mark if no cell was kept since.
+    fn note(&mut self, removed_count: usize, inserted_count: usize) {
         match self.marks.last_mut() {
-            Some([_, removed, own]) if self.kept == 0 => (*removed, *own) = (*removed + gone, *own + come),
-            _ => self.marks.push([std::mem::take(&mut self.kept), gone, come]),
+            Some([_, removed, own]) if self.kept == 0 => {
+                (*removed, *own) = (*removed + removed_count, *own + inserted_count)
+            }
+            _ => self.marks.push([std::mem::take(&mut self.kept), removed_count, inserted_count]),
         }
     }
 

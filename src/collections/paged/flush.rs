@@ -7,7 +7,7 @@
 //! A node's *floor* is its separator key: in a sorted tree, no cell of the node is less. The *top* is the node above the root, which is
 //! stored in the row of the collection's own key.
 //!
-//! A flush works from the root down. It loads a node and adds its parent's changes (`take`), and rebalances it (`settle`), which does the
+//! A flush works from the root down. It loads a node and adds its parent's changes (`take`), and rebalances it (`rebalance`), which does the
 //! same to the children whose changes move down. Then it encodes the resulting nodes (`write`). Nothing is stored here: the caller writes
 //! all pages in one transaction.
 
@@ -70,21 +70,21 @@ impl Flush<'_> {
     pub(super) fn tree(&mut self, root: u64, top: Option<&TreeNode>, changes: &Changes) -> Vec<u8> {
         // Load the root, which is the top's only child, and add the changes to it. A new tree begins as an empty leaf.
         let old = top.map(|top| self.read(top.pointer(0), top.height.saturating_sub(1))).unwrap_or_default();
-        let mut level = self.settle(DraftNode { changes: old.changes.then(changes), ..old });
+        let mut level = self.rebalance(DraftNode { changes: old.changes.then(changes), ..old });
         // Until one node is left as the root: a node with a single child gives way to that child, and several nodes get a new parent.
         let root_node = loop {
             level = match <[DraftNode; 1]>::try_from(level) {
                 Ok([DraftNode { height: height @ 1.., children, changes, .. }]) if children.len() == 1 => {
                     let only = children.into_iter().next().unwrap_or_default();
                     let child = self.take(ChildSlot { floor: only.0, pointer: only.1, changes }, height - 1);
-                    self.settle(child)
+                    self.rebalance(child)
                 }
                 Ok([only]) => break only,
                 Err(none) if none.is_empty() => break DraftNode::default(),
                 Err(many) => {
                     let height = many.first().map_or(0, |first| first.height) + 1;
                     let children = many.into_iter().map(|node| self.write(node, None)).collect();
-                    self.settle(DraftNode { height, children, ..DraftNode::default() })
+                    self.rebalance(DraftNode { height, children, ..DraftNode::default() })
                 }
             };
         };
@@ -145,14 +145,14 @@ impl Flush<'_> {
 
     /// Writes the nodes that result from rebalancing a node.
     fn put(&mut self, node: DraftNode, slots: &mut Vec<ChildSlot>) {
-        for node in self.settle(node) {
+        for node in self.rebalance(node) {
             let (floor, pointer) = self.write(node, None);
             slots.push(ChildSlot { floor, pointer, changes: Changes::default() });
         }
     }
 
     /// Rebalances a node. Returns nodes of the same height that are within the limits and hold the same cells. None of them is empty.
-    fn settle(&mut self, node: DraftNode) -> Vec<DraftNode> {
+    fn rebalance(&mut self, node: DraftNode) -> Vec<DraftNode> {
         // A leaf can only be split. In any other node, first move changes down into the children, which may split or vanish.
         let Some(below) = node.height.checked_sub(1) else { return self.split_leaf(node) };
         let (floor, mut flushed, mut slots) = (node.floor.clone(), Vec::new(), Vec::<ChildSlot>::new());
@@ -171,9 +171,9 @@ impl Flush<'_> {
         }
         // Merge neighbours that have become small.
         for slot in flushed {
-            match slots.pop_if(|left| self.fit_together(left, &slot)) {
+            match slots.pop_if(|left| self.should_merge(left, &slot)) {
                 Some(left) => {
-                    let both = joined(self.take(left, below), self.take(slot, below));
+                    let both = merge_nodes(self.take(left, below), self.take(slot, below));
                     self.put(both, &mut slots);
                 }
                 None => slots.push(slot),
@@ -244,7 +244,7 @@ impl Flush<'_> {
     }
 
     /// Whether two neighbours should be merged: one is nearly empty, and they would not be split again soon.
-    fn fit_together(&self, left: &ChildSlot, right: &ChildSlot) -> bool {
+    fn should_merge(&self, left: &ChildSlot, right: &ChildSlot) -> bool {
         let is_leaf = left.pointer.children == 0;
         let [left, right] = [left, right].map(|ChildSlot { pointer, changes, .. }| match is_leaf {
             true => (pointer.bytes as usize).saturating_add(changes.bytes()),
@@ -279,10 +279,10 @@ impl Flush<'_> {
             return (cells.len() > 0).then_some(leaf).into_iter().collect();
         }
         // The target size of a part. `starts` collects the index of each part's first cell.
-        let aim = cells.bytes().len().div_ceil(cells.bytes().len().div_ceil(3 * max / 4));
+        let target_bytes = cells.bytes().len().div_ceil(cells.bytes().len().div_ceil(3 * max / 4));
         let (mut starts, mut bytes) = (vec![0], 0);
         for (place, more) in cells.iter().map(|cell| cell.len() + CELL_OVERHEAD_BYTES).enumerate() {
-            if bytes > 0 && (bytes >= aim || bytes + more > max) {
+            if bytes > 0 && (bytes >= target_bytes || bytes + more > max) {
                 starts.push(place);
                 bytes = 0;
             }
@@ -314,7 +314,7 @@ fn len_of(children: &[TreeChild]) -> usize {
 }
 
 /// Merges two neighbouring nodes of the same height.
-fn joined(mut left: DraftNode, mut right: DraftNode) -> DraftNode {
+fn merge_nodes(mut left: DraftNode, mut right: DraftNode) -> DraftNode {
     let mut changes = ChangesBuilder::default();
     changes.append(0, &left.changes);
     changes.append(len_of(&left.children), &right.changes);

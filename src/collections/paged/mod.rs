@@ -207,15 +207,16 @@ impl Paged {
         self.with_tree(self.tree.changed(&changes.finish()))
     }
 
-    /// Whether the head's changes have to be flushed. `patience` multiplies the usual limits; it is above 1 for a contended key.
-    pub(super) fn is_head_full(&self, patience: usize) -> bool {
+    /// Whether the head's changes have to be flushed. `limit_factor` multiplies the usual limits; it is above 1 for a contended key.
+    pub(super) fn is_head_full(&self, limit_factor: usize) -> bool {
         let is_full = |Tree { top, .. }: &Tree| {
-            top.changes.bytes() > patience * HEAD_CHANGES_BYTES_MAX
-                || top.changes.removed() > patience * HEAD_REMOVED_MAX
+            top.changes.bytes() > limit_factor * HEAD_CHANGES_BYTES_MAX
+                || top.changes.removed() > limit_factor * HEAD_REMOVED_MAX
                 || frees_much(&top.changes, top.pointer(0))
         };
         // `carried` adds up the buffer's size over all writes, so it grows with the square of that size.
-        self.carried > patience * patience * CARRIED_BYTES_MAX * self.trees().count() || self.trees().any(is_full)
+        self.carried > limit_factor * limit_factor * CARRIED_BYTES_MAX * self.trees().count()
+            || self.trees().any(is_full)
     }
 
     /// Encodes the head with its buffered changes, and leaves the pages as they are. `is_carried` is true for only one change of each

@@ -55,10 +55,10 @@ impl Paged {
         }
         cells.sort_unstable();
         let mut changes = ChangesBuilder::default();
-        for (cell, comes) in cells {
+        for (cell, is_inserted) in cells {
             let place = self.tree.rank(&cell);
-            changes.remove(place..place + usize::from(!comes));
-            if comes {
+            changes.remove(place..place + usize::from(!is_inserted));
+            if is_inserted {
                 changes.push(&cell);
             }
         }

@@ -83,7 +83,10 @@ fn elements_of(collection: &impl Collection, is_reverse: bool) -> Vec<(Vec<u8>, 
 ///
 /// `change` gets the collection, whether to add or remove, some names and a random generator. `compare` gets the flat collection, the paged
 /// one and a name to look up.
-fn beside_flat<C: Collection>(change: impl Fn(&C, bool, &[&[u8]], &mut StdRng) -> C, compare: impl Fn(&C, &C, &[u8])) {
+fn compare_with_flat<C: Collection>(
+    change: impl Fn(&C, bool, &[&[u8]], &mut StdRng) -> C,
+    compare: impl Fn(&C, &C, &[u8]),
+) {
     for seed in 0..2 {
         let (shelf, mut random) = (Rc::new(PageShelf::default()), StdRng::seed_from_u64(seed));
         let (mut flat, mut paged, mut height) = (C::default(), C::default(), 0);
@@ -133,7 +136,7 @@ fn beside_flat<C: Collection>(change: impl Fn(&C, bool, &[&[u8]], &mut StdRng) -
 
 #[test]
 fn a_paged_hash_behaves_like_a_flat_one() {
-    beside_flat(
+    compare_with_flat(
         |hash: &Hash, adds, names, _| match adds {
             true => hash.with(names.iter().copied().zip(names.iter().copied().rev())),
             false => hash.without(names.iter().copied()),
@@ -144,7 +147,7 @@ fn a_paged_hash_behaves_like_a_flat_one() {
 
 #[test]
 fn a_paged_set_behaves_like_a_flat_one() {
-    beside_flat(
+    compare_with_flat(
         |set: &Set, adds, names, _| {
             if adds { set.with(names.iter().copied()) } else { set.without(names.iter().copied()) }
         },
@@ -154,7 +157,7 @@ fn a_paged_set_behaves_like_a_flat_one() {
 
 #[test]
 fn a_paged_list_behaves_like_a_flat_one() {
-    beside_flat(
+    compare_with_flat(
         |list: &List, adds, names, random| {
             let (len, anywhere) = (list.len(), random.random_range(0..=list.len()));
             let start = [0, len, anywhere][random.random_range(0..3)];
@@ -205,7 +208,7 @@ fn a_paged_stream_behaves_like_a_flat_one() {
         }
         edit.finish()
     };
-    beside_flat(change, |flat: &Stream, paged, name| {
+    compare_with_flat(change, |flat: &Stream, paged, name| {
         let id = StreamId::parse(name, 0).unwrap();
         assert_eq!((paged.entries_after(id), paged.groups()), (flat.entries_after(id), flat.groups()));
         assert_eq!(paged.pending(b"g\0", Some(&name[..1])), flat.pending(b"g\0", Some(&name[..1])));
@@ -216,7 +219,7 @@ fn a_paged_stream_behaves_like_a_flat_one() {
 #[test]
 fn a_paged_sorted_set_behaves_like_a_flat_one() {
     const SCORES: [f64; 8] = [f64::NEG_INFINITY, -2.5, -0.0, 0.0, 1e-300, 1.0, 7.0, f64::INFINITY];
-    beside_flat(
+    compare_with_flat(
         |set: &SortedSet, adds, names, random| {
             let start = random.random_range(0..=set.len());
             match random.random_range(0..4) {

@@ -14,17 +14,17 @@ impl Stream {
     pub(in crate::collections) fn portion(&self, start: usize, bytes: usize) -> (Self, usize) {
         // Stop before the last section, `Owned`. It indexes the pending entries by consumer, and copying those rebuilds it.
         let (none, end) = (Self::default(), self.rank(&CellKey::of(Section::Owned)));
-        let (mut portion, mut behind, mut is_sound) = (none.edit(), start, true);
+        let (mut portion, mut next_index, mut is_sound) = (none.edit(), start, true);
         // The chunk has the stream's header, but counts only its own entries.
         portion.header = self.header();
         portion.header.length = 0;
         self.walk(start..end, false, |cell| {
-            behind += 1;
+            next_index += 1;
             is_sound &= StreamRecord::read(cell.name).map(|record| self.copy(record, &mut portion)).is_some();
             if portion.bytes() > bytes { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         });
         let portion = if is_sound { portion.finish() } else { Self::default() };
-        (portion, if behind < end && behind > start { behind } else { self.len() })
+        (portion, if next_index < end && next_index > start { next_index } else { self.len() })
     }
 
     /// Copies one record, together with the records that it depends on.

@@ -39,13 +39,13 @@ impl WantedVoters<'_> {
         // A node without a vote asks only for its own, and waits for no other node.
         if !self.membership.is_voter(me.replica()) {
             let add = VoterChange::Add(me.node.clone());
-            return (self.wants(&me.node) && self.can_end(&add)).then_some((add, 0));
+            return (self.wants(&me.node) && self.can_finish(&add)).then_some((add, 0));
         }
         // Any voter may request a removal. Wanted voters come first, then lower slots (member numbers), so that they do not all ask at
         // once.
         let precedence = |voter: &Member| (!self.wants(&voter.node), voter.slot);
         let before =
-            self.membership.voters().filter(|voter| self.is_there(voter) && precedence(voter) < precedence(me));
+            self.membership.voters().filter(|voter| self.is_connected(voter) && precedence(voter) < precedence(me));
         Some((self.next_removal()?, before.count()))
     }
 
@@ -79,13 +79,15 @@ impl WantedVoters<'_> {
     fn next_removal(&self) -> Option<VoterChange> {
         let number = |voter: &Member| ordinal(self.set, voter.node.as_str());
         // A node from outside the set is not about to stop, so it keeps its copy until all pods have theirs.
-        let is_due = |voter: &&Member| !self.is_there(voter) || number(voter).is_some() || self.missing().is_empty();
-        let first = self.surplus().filter(is_due).min_by_key(|voter| (self.is_there(voter), Reverse(number(voter))))?;
-        Some(VoterChange::Remove(first.node.clone())).filter(|removal| self.can_end(removal))
+        let is_due =
+            |voter: &&Member| !self.is_connected(voter) || number(voter).is_some() || self.missing().is_empty();
+        let first =
+            self.surplus().filter(is_due).min_by_key(|voter| (self.is_connected(voter), Reverse(number(voter))))?;
+        Some(VoterChange::Remove(first.node.clone())).filter(|removal| self.can_finish(removal))
     }
 
     /// Whether the change is possible, and enough voters are connected to finish it.
-    fn can_end(&self, change: &VoterChange) -> bool {
+    fn can_finish(&self, change: &VoterChange) -> bool {
         // During a change the configuration is *joint*: each decision needs a majority of both the old and the new voters.
         let joint = self.membership.begin(change).ok().flatten();
         joint.is_some_and(|joint| joint.cannot_decide(|slot| self.connected.contains(&slot)).is_none())
@@ -107,7 +109,7 @@ impl WantedVoters<'_> {
         ordinal(self.set, node.as_str()).is_some_and(|number| number < self.replicas)
     }
 
-    fn is_there(&self, member: &Member) -> bool {
+    fn is_connected(&self, member: &Member) -> bool {
         self.connected.contains(&member.replica())
     }
 }
@@ -138,14 +140,14 @@ mod tests {
         let stays = |slot: &usize| !(replicas..5).contains(slot) || before.must_stay(member(slot));
         let connected = &running.iter().copied().filter(stays).collect();
         let wanted = WantedVoters { connected, ..before };
-        let is_there = |slot| connected.contains(&slot);
+        let is_connected = |slot| connected.contains(&slot);
         let goal = (0..replicas).collect();
         assert_eq!(wanted.mismatch().is_none(), *voters == goal);
         let mut found = BTreeSet::new();
         let changes = connected.iter().filter_map(|slot| wanted.next_change(member(slot)));
         for (change, _) in changes.filter(|(_, precedence)| *precedence == 0) {
             let joint = membership.begin(&change).unwrap().unwrap();
-            assert_eq!(joint.cannot_decide(is_there), None);
+            assert_eq!(joint.cannot_decide(is_connected), None);
             let next = joint.new_voters();
             assert!((next ^ &goal).len() < (voters ^ &goal).len(), "{change} leads away");
             found.extend(ends(next, connected, replicas));

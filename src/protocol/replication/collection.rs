@@ -88,10 +88,10 @@ impl Schedule {
     }
 
     /// Takes the summaries of the shards that have tombstones, and drops all other shards. Returns some whose tombstones need counting.
-    pub fn keep(&mut self, remembering: &BTreeMap<ShardId, Summary>) -> Vec<ShardId> {
-        self.shards.retain(|shard, _| remembering.contains_key(shard));
+    pub fn keep(&mut self, summaries: &BTreeMap<ShardId, Summary>) -> Vec<ShardId> {
+        self.shards.retain(|shard, _| summaries.contains_key(shard));
         let is_known = |shard: &ShardId, sum: u64| self.shards.get(shard).is_some_and(|known| known.sum == sum);
-        let changed = remembering.iter().filter(|(shard, summary)| !is_known(shard, summary.sum.dead));
+        let changed = summaries.iter().filter(|(shard, summary)| !is_known(shard, summary.sum.dead));
         changed.map(|(shard, _)| shard.clone()).take(COUNTED_AT_ONCE_MAX).collect()
     }
 
@@ -169,7 +169,7 @@ mod tests {
     }
 
     /// Summaries of shards, each given by its name and the checksum of its tombstones.
-    fn remembering(shards: &[(&str, u64)]) -> BTreeMap<ShardId, Summary> {
+    fn summaries(shards: &[(&str, u64)]) -> BTreeMap<ShardId, Summary> {
         let summary = |dead| Summary { sum: Sum { live: 0, dead }, floor: Ballot::ZERO };
         shards.iter().map(|(name, dead)| (shard(name), summary(*dead))).collect()
     }
@@ -186,7 +186,7 @@ mod tests {
     #[test]
     fn a_tombstone_is_kept_for_one_to_two_grace_periods() {
         let mut schedule = Schedule::new(Duration::from_secs(100));
-        assert_eq!(schedule.keep(&remembering(&[("a", 1)])), [shard("a")]);
+        assert_eq!(schedule.keep(&summaries(&[("a", 1)])), [shard("a")]);
         schedule.count(shard("a"), 1, Tombstones { count: 2, oldest: Some(Ballot(at(1_000).wall)) });
         assert_eq!((schedule.total(), schedule.age(at(1_050)).as_secs()), (2, 50));
         assert_eq!(schedule.due(at(1_190)).0, []);
@@ -225,13 +225,13 @@ mod tests {
     fn deletions_are_counted_again_once_they_have_changed() {
         let mut schedule = Schedule::new(Duration::from_secs(100));
         schedule.count(shard("a"), 1, Tombstones { count: 2, oldest: Some(Ballot(7)) });
-        assert_eq!(schedule.keep(&remembering(&[("a", 1)])), []);
-        assert_eq!(schedule.keep(&remembering(&[("a", 2), ("b", 5)])), [shard("a"), shard("b")]);
-        assert_eq!(schedule.keep(&remembering(&[("b", 5)])), [shard("b")]);
+        assert_eq!(schedule.keep(&summaries(&[("a", 1)])), []);
+        assert_eq!(schedule.keep(&summaries(&[("a", 2), ("b", 5)])), [shard("a"), shard("b")]);
+        assert_eq!(schedule.keep(&summaries(&[("b", 5)])), [shard("b")]);
         assert_eq!(schedule.total(), 0, "all of the other are forgotten");
         let many: Vec<String> = (0..200).map(|n| format!("s{n}")).collect();
         let many: Vec<_> = many.iter().map(|name| (name.as_str(), 1)).collect();
-        assert_eq!(schedule.keep(&remembering(&many)).len(), COUNTED_AT_ONCE_MAX);
+        assert_eq!(schedule.keep(&summaries(&many)).len(), COUNTED_AT_ONCE_MAX);
     }
 
     /// Rows that are replaced on one replica after another are never all equal at once.

@@ -180,7 +180,7 @@ impl Outbox {
     pub fn restore(&mut self, address: &Address, write: LocalWrite) {
         let upd = write.upd;
         self.insert(address.clone(), write, true, Ballot::ZERO);
-        self.put_off(address, upd, Duration::ZERO);
+        self.schedule(address, upd, Duration::ZERO);
     }
 
     fn insert(&mut self, address: Address, write: LocalWrite, is_durable: bool, chosen: Ballot) {
@@ -205,7 +205,7 @@ impl Outbox {
         }
         if waiting.write.upd == upd {
             waiting.is_durable = true;
-            self.put_off(address, upd, Duration::ZERO);
+            self.schedule(address, upd, Duration::ZERO);
         }
         true
     }
@@ -225,8 +225,8 @@ impl Outbox {
     /// The oldest writes that are due, as many as may be proposed now. Each is to be followed by [`Outbox::propose`].
     #[must_use]
     pub fn next(&self, now: Duration) -> Vec<(Address, LocalWrite)> {
-        let room = DRAINED_AT_ONCE.saturating_sub(self.proposed.len());
-        let due = self.due.iter().take_while(|((due, _), _)| *due <= now).take(room);
+        let capacity = DRAINED_AT_ONCE.saturating_sub(self.proposed.len());
+        let due = self.due.iter().take_while(|((due, _), _)| *due <= now).take(capacity);
         let mut bytes = self.proposed_bytes;
         let has_capacity = |(_, write): &(Address, LocalWrite)| {
             let has_capacity = bytes < DRAINED_BYTES_MAX;
@@ -264,7 +264,7 @@ impl Outbox {
             self.end(&address, false);
             return Some(Overtaken { address, upd });
         }
-        self.put_off(&address, mine, if is_over { Duration::ZERO } else { now + RETRY_AFTER });
+        self.schedule(&address, mine, if is_over { Duration::ZERO } else { now + RETRY_AFTER });
         None
     }
 
@@ -275,7 +275,7 @@ impl Outbox {
     }
 
     /// Queues the key's write to be proposed at `until`, unless it is not durable yet, in flight or queued already.
-    fn put_off(&mut self, address: &Address, upd: Ballot, until: Duration) {
+    fn schedule(&mut self, address: &Address, upd: Ballot, until: Duration) {
         let Some(waiting) = self.waiting.get_mut(address) else { return };
         if waiting.is_durable && waiting.proposed.is_none() && waiting.due.is_none() {
             waiting.due = Some(until);

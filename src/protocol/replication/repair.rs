@@ -45,7 +45,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(60);
 #[derive(Debug, Default)]
 pub struct Comparison {
     /// How many passes have ended.
-    looks: u32,
+    passes: u32,
     /// The buckets that have differed in every pass so far.
     differing: BTreeMap<ShardId, Buckets>,
     /// The buckets that differ in this pass.
@@ -85,13 +85,13 @@ impl Comparison {
     /// Whether this is the first pass, which alone fetches rows. Later writes are announced like every chosen record.
     #[must_use]
     pub fn is_first_look(&self) -> bool {
-        self.looks == 0
+        self.passes == 0
     }
 
     /// The buckets of `shard` whose keys to ask for, by the digests of both sides.
     pub fn buckets(&mut self, shard: &ShardId, mine: &Digest, theirs: &Digest) -> Buckets {
         let mut buckets = mine.differing(theirs);
-        if self.looks > 0 {
+        if self.passes > 0 {
             buckets = self.differing.get(shard).map_or_else(Buckets::default, |before| buckets.and(before));
         }
         if !buckets.is_empty() {
@@ -112,10 +112,10 @@ impl Comparison {
     /// Ends a pass, after all shards were compared and the peer's newer rows were fetched.
     pub fn end_look(&mut self) -> Next {
         self.differing = std::mem::take(&mut self.found);
-        self.looks += 1;
+        self.passes += 1;
         match self.differing.is_empty() {
             true => Next::Same,
-            false if self.looks < LOOKS_MAX => Next::Again,
+            false if self.passes < LOOKS_MAX => Next::Again,
             false => Next::Different,
         }
     }

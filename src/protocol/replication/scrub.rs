@@ -51,25 +51,26 @@ pub enum Verdict {
 #[must_use]
 pub fn judge(floor: Ballot, mine: Option<Seen>, others: &[ReplicaReport], replicas: usize, votes: bool) -> Verdict {
     // Only a contradiction needs a verdict. This node's row is then right if a majority shares it, and wrong if one shares another.
-    let is_odd = |told: &&ReplicaReport| is_at_odds(floor, mine, **told);
-    if !others.iter().any(|told| is_odd(&told)) {
+    let conflicts = |report: &&ReplicaReport| is_at_odds(floor, mine, **report);
+    if !others.iter().any(|report| conflicts(&report)) {
         return Verdict::Stays;
     }
     // How many of the others hold exactly this, under the same GC floor.
-    let holds = |seen: Option<Seen>| others.iter().filter(|told| told.seen == seen && told.floor == floor).count();
+    let holds =
+        |seen: Option<Seen>| others.iter().filter(|report| report.seen == seen && report.floor == floor).count();
     let enough = majority(replicas);
     if holds(mine) + usize::from(votes) >= enough {
         return Verdict::Stays;
     }
-    let winner = others.iter().filter(is_odd).find(|told| holds(told.seen) >= enough);
+    let winner = others.iter().filter(conflicts).find(|report| holds(report.seen) >= enough);
     match winner {
-        Some(told) => Verdict::Mend(told.seen),
+        Some(report) => Verdict::Mend(report.seen),
         // Some replica has not answered, and may yet make a majority.
         None if others.len() + usize::from(votes) < replicas => Verdict::Stays,
         // A replica has another GC floor. The lower floor will be raised to match.
-        None if others.iter().any(|told| told.floor != floor) => Verdict::Stays,
+        None if others.iter().any(|report| report.floor != floor) => Verdict::Stays,
         // Newer versions will be fetched too. A key that is being written may have a different version on each replica.
-        None if others.iter().filter(is_odd).all(|told| is_newer(told.seen, mine)) => Verdict::Stays,
+        None if others.iter().filter(conflicts).all(|report| is_newer(report.seen, mine)) => Verdict::Stays,
         None => Verdict::Unclear,
     }
 }
@@ -144,13 +145,13 @@ mod tests {
         Some(Seen { upd: Ballot(upd), print: None })
     }
 
-    fn told(seen: Option<Seen>) -> ReplicaReport {
+    fn report(seen: Option<Seen>) -> ReplicaReport {
         ReplicaReport { floor: FLOOR, seen }
     }
 
     /// The verdict of one of three replicas, all with the same GC floor, on its own row.
     fn of_three(mine: Option<Seen>, others: [Option<Seen>; 2]) -> Verdict {
-        judge(FLOOR, mine, &others.map(told), 3, true)
+        judge(FLOOR, mine, &others.map(report), 3, true)
     }
 
     #[test]
@@ -159,9 +160,9 @@ mod tests {
         assert_eq!(of_three(bad, [good, good]), Verdict::Mend(good));
         assert_eq!(of_three(good, [bad, good]), Verdict::Stays, "that node mends its own");
         assert_eq!(of_three(bad, [good, live(200, "worse")]), Verdict::Unclear);
-        assert_eq!(judge(FLOOR, bad, &[told(good)], 2, true), Verdict::Unclear);
-        assert_eq!(judge(FLOOR, bad, &[told(good)], 3, true), Verdict::Stays, "the third may yet tell");
-        assert_eq!(judge(FLOOR, bad, &[told(good), told(good)], 3, false), Verdict::Mend(good), "a copy");
+        assert_eq!(judge(FLOOR, bad, &[report(good)], 2, true), Verdict::Unclear);
+        assert_eq!(judge(FLOOR, bad, &[report(good)], 3, true), Verdict::Stays, "the third may yet tell");
+        assert_eq!(judge(FLOOR, bad, &[report(good), report(good)], 3, false), Verdict::Mend(good), "a copy");
         assert_eq!(of_three(dead(200), [good, good]), Verdict::Mend(good), "a row made a deletion");
     }
 
@@ -171,7 +172,7 @@ mod tests {
         assert_eq!(of_three(None, [old, old]), Verdict::Mend(old), "deleted behind our back");
         assert_eq!(of_three(old, [None, None]), Verdict::Mend(None), "added behind our back");
         assert_eq!(of_three(old, [None, old]), Verdict::Stays);
-        assert_eq!(judge(FLOOR, old, &[told(None)], 2, true), Verdict::Unclear);
+        assert_eq!(judge(FLOOR, old, &[report(None)], 2, true), Verdict::Unclear);
         let behind = ReplicaReport { floor: Ballot(10), seen: None };
         assert_eq!(judge(FLOOR, old, &[behind, behind], 3, true), Verdict::Stays, "floors come first");
     }
@@ -205,7 +206,7 @@ mod tests {
         /// Whatever the replicas hold, a row is only repaired to what a majority of all of them holds, and never to an older version.
         #[test]
         fn a_row_is_repaired_only_to_what_a_majority_holds(rows in prop::collection::vec(seen(), 1..6)) {
-            let others: Vec<_> = rows[1..].iter().copied().map(told).collect();
+            let others: Vec<_> = rows[1..].iter().copied().map(report).collect();
             if let Verdict::Mend(to) = judge(FLOOR, rows[0], &others, rows.len(), true) {
                 let alike = rows.iter().filter(|row| **row == to).count();
                 prop_assert!(alike > rows.len() / 2);

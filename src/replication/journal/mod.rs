@@ -235,7 +235,7 @@ impl Journal {
         replay: Replay,
     ) -> Result<(Self, Recovered), JournalError> {
         tracing::error!(why, given_up = %was.storage_id(), "this disk must not vote: it starts over as another one");
-        give_up(&*config.disk, &directory, was.storage_id())?;
+        move_aside(&*config.disk, &directory, was.storage_id())?;
         let mut header = Header::create(&*config.disk, &directory, fresh_storage_id, Some(why))?;
         header.begin_boot(Ballot::ZERO, 0, None)?;
         let Recovered { chosen, outbox, .. } = replay.finish(Ballot::ZERO);
@@ -370,7 +370,7 @@ pub(crate) fn is_gone(disk: &dyn Disk, data_dir: &Path, has_batches: bool) -> bo
 }
 
 /// Moves the header and segments of the old disk identity aside, for an operator to inspect.
-fn give_up(disk: &dyn Disk, directory: &Path, was: StorageId) -> Result<(), JournalError> {
+fn move_aside(disk: &dyn Disk, directory: &Path, was: StorageId) -> Result<(), JournalError> {
     let aside = directory.join(format!("given-up-{was}"));
     disk::create_directory(disk, &aside).map_err(io("create", &aside))?;
     for (_, path) in segment::find(disk, directory)? {

@@ -30,7 +30,7 @@ const NUMBER_MAX: u64 = u64::MAX / 2;
 /// How far ahead of a small batch zeros are written. ext4 and XFS mark reserved blocks as unwritten. The first write to each block
 /// clears that flag, so its sync also has to write file system metadata, and takes about twice as long. Writing zeros ahead clears the
 /// flags of many blocks in one sync.
-const READIED_BYTES: u64 = 256 * 1024;
+const ZEROED_BYTES: u64 = 256 * 1024;
 /// For a larger batch, writing its blocks twice costs more than the zeros save.
 const SMALL_BATCH_BYTES_MAX: usize = 32 * 1024;
 /// A larger batch goes through the page cache, so that no second copy of it stays in memory.
@@ -53,8 +53,8 @@ pub(super) struct Segment {
     first: u64,
     /// The offset at which the next batch is written.
     end: u64,
-    /// The offset up to which zeros were written ahead; see `READIED_BYTES`.
-    readied: u64,
+    /// The offset up to which zeros were written ahead; see `ZEROED_BYTES`.
+    zeroed: u64,
     /// `None` once the file has refused writes that bypass the page cache.
     last_block: Option<LastBlock>,
     capacity: u64,
@@ -73,7 +73,7 @@ impl Segment {
             return Err(full_or_io("reserve room in", &path)(error));
         }
         disk.sync_directory(directory).map_err(io("sync", directory))?;
-        Ok(Self { path, file, first, end: 0, readied: 0, last_block: Some(LastBlock::default()), capacity })
+        Ok(Self { path, file, first, end: 0, zeroed: 0, last_block: Some(LastBlock::default()), capacity })
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -124,11 +124,11 @@ impl Segment {
         let (end, end_max) = (self.end + batch.len() as u64, block_start(self.capacity));
         let fits = batch.len() <= UNCACHED_BYTES_MAX && end <= end_max;
         let Some(last) = self.last_block.as_mut().filter(|_| fits) else { return Ok(false) };
-        // If a small batch passes the zeroed region, zero the next stretch in the same write; see `READIED_BYTES`.
+        // If a small batch passes the zeroed region, zero the next stretch in the same write; see `ZEROED_BYTES`.
         let mut zeros = 0;
-        if end > self.readied && batch.len() <= SMALL_BATCH_BYTES_MAX {
-            self.readied = (end + 1).next_multiple_of(READIED_BYTES).min(end_max);
-            zeros = usize::try_from(self.readied - end).unwrap_or_default();
+        if end > self.zeroed && batch.len() <= SMALL_BATCH_BYTES_MAX {
+            self.zeroed = (end + 1).next_multiple_of(ZEROED_BYTES).min(end_max);
+            zeros = usize::try_from(self.zeroed - end).unwrap_or_default();
         }
         let is_written = self.file.write_blocks(last.with(batch, zeros), block_start(self.end))?;
         // The file does not support such writes: do not try again.
@@ -179,7 +179,7 @@ pub(super) struct Scanned {
     pub(super) batches: Vec<Vec<Entry>>,
     pub(super) damage: Option<String>,
     /// The highest number of a good batch that follows the damage. 0 if there is none.
-    highest_behind: u64,
+    highest_after_damage: u64,
     bytes: u64,
 }
 
@@ -191,7 +191,7 @@ impl Scanned {
 
     /// A number above that of every batch in the segment.
     pub(super) fn unused_number(&self) -> u64 {
-        self.next_number().max(self.highest_behind.saturating_add(1))
+        self.next_number().max(self.highest_after_damage.saturating_add(1))
     }
 
     pub(super) fn close(self) -> Closed {
@@ -252,8 +252,8 @@ fn scan(path: PathBuf, first: u64, bytes: &[u8]) -> Result<Scanned, JournalError
             format!("{path}: batch {expected} at byte {at} is damaged, yet batch {nearest} follows it")
         });
     }
-    let highest_behind = later.map_or(0, |(_, highest)| highest);
-    Ok(Scanned { path, first, batches, damage, highest_behind, bytes: bytes.len() as u64 })
+    let highest_after_damage = later.map_or(0, |(_, highest)| highest);
+    Ok(Scanned { path, first, batches, damage, highest_after_damage, bytes: bytes.len() as u64 })
 }
 
 /// A batch whose checksum is right.

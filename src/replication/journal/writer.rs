@@ -117,7 +117,7 @@ impl WriterThread {
             self.bytes.set(self.journal.bytes() as f64);
             match done {
                 Ok(None) => {}
-                Ok(Some(event)) => self.tell(event),
+                Ok(Some(event)) => self.report(event),
                 Err(error) => {
                     // A new process would read the page cache, which may hold data that the disk does not, so it must not vote either. If
                     // even this write fails, the new process will probably run into the same failure.
@@ -126,7 +126,7 @@ impl WriterThread {
                     {
                         tracing::error!(%also, "the failure of the journal could not be written down");
                     }
-                    return self.tell(WriterEvent::Failed(error));
+                    return self.report(WriterEvent::Failed(error));
                 }
             }
         }
@@ -143,7 +143,7 @@ impl WriterThread {
             match blocking::timed(|| self.carry_out(submission)).await {
                 Err(error @ JournalError::Full { .. }) => {
                     if !was_full {
-                        self.tell(WriterEvent::Full(error));
+                        self.report(WriterEvent::Full(error));
                     }
                     was_full = true;
                     if self.events.is_closed() {
@@ -155,7 +155,7 @@ impl WriterThread {
             }
         };
         if was_full {
-            self.tell(WriterEvent::RoomAgain);
+            self.report(WriterEvent::RoomAgain);
         }
         if let (Submission::Append { entries, .. }, Ok(_)) = (submission, &done) {
             self.sync_seconds.record((self.clock.monotonic() - started).as_secs_f64());
@@ -187,7 +187,7 @@ impl WriterThread {
         Ok(WriterEvent::Durable { durable, position, rotated_at, closed_segments })
     }
 
-    fn tell(&self, event: WriterEvent) {
+    fn report(&self, event: WriterEvent) {
         // The receiver is gone only while the node stops.
         let _ = self.events.send(event);
     }

@@ -19,7 +19,7 @@ const KEPT_BYTES_MAX: usize = 8 << 20;
 /// For how many of the driver's slow ticks (its periodic maintenance timer) a message is kept.
 const KEPT_TICKS: u64 = 20;
 /// For how many ticks a peer that lacked a base gets full messages. Each patch may build on the last, so it would lack the next base too.
-const WHOLE_TICKS: u64 = 2;
+const PAUSE_TICKS: u64 = 2;
 
 #[derive(Debug, Default)]
 pub(in crate::replication) struct PatchLink {
@@ -28,7 +28,7 @@ pub(in crate::replication) struct PatchLink {
     /// The number of slow ticks so far.
     tick: u64,
     /// Until this tick, messages are sent in full.
-    whole_until: u64,
+    paused_until: u64,
     /// The patches for the next batch, each with its index among the messages of its kind.
     due: Vec<(usize, Arc<PatchedMessage>)>,
     /// The last ones that were sent, each with its tick.
@@ -52,7 +52,7 @@ impl PatchLink {
     }
 
     pub(in crate::replication) fn takes_patches(&self) -> bool {
-        self.is_agreed && self.tick >= self.whole_until
+        self.is_agreed && self.tick >= self.paused_until
     }
 
     /// Marks the message at index `place` of the next batch to be sent as a patch, if it has one and the peer takes patches.
@@ -79,7 +79,7 @@ impl PatchLink {
 
     /// Handles the peer's report of patches that it could not restore. Pauses patching, and returns the messages to send again in full.
     pub(in crate::replication) fn on_lacked(&mut self, numbers: &[u64]) -> Vec<AnyMessage> {
-        self.whole_until = self.tick + WHOLE_TICKS;
+        self.paused_until = self.tick + PAUSE_TICKS;
         let first = self.first_kept();
         let kept = |number: &u64| self.kept.get(usize::try_from(number.checked_sub(first)?).ok()?);
         self.has_missed |= numbers.iter().any(|number| *number < self.settled_gone_below);
@@ -120,11 +120,11 @@ impl PatchLink {
         self.next_number += 1;
         self.kept_bytes += patched.whole.weight();
         self.kept.push_back((self.tick, patched));
-        self.let_go_while(|link, _| link.kept_bytes > KEPT_BYTES_MAX);
+        self.evict_while(|link, _| link.kept_bytes > KEPT_BYTES_MAX);
     }
 
     /// Drops the oldest messages as long as `is_due` holds for the tick at which they were sent.
-    fn let_go_while(&mut self, is_due: impl Fn(&Self, u64) -> bool) {
+    fn evict_while(&mut self, is_due: impl Fn(&Self, u64) -> bool) {
         while self.kept.front().is_some_and(|(tick, _)| is_due(self, *tick))
             && let Some((_, patched)) = self.kept.pop_front()
         {
@@ -143,14 +143,14 @@ impl PatchLink {
 
     pub(in crate::replication) fn on_slow_tick(&mut self) {
         self.tick += 1;
-        self.let_go_while(|link, tick| tick + KEPT_TICKS <= link.tick);
+        self.evict_while(|link, tick| tick + KEPT_TICKS <= link.tick);
         self.kept.shrink_to(2 * self.kept.len());
     }
 
     /// Handles a new epoch: queued messages go in full, and no vote of the old epoch is sent again.
     pub(in crate::replication) fn forget_votes(&mut self) {
         self.due.clear();
-        self.let_go_while(|_, _| true);
+        self.evict_while(|_, _| true);
     }
 }
 

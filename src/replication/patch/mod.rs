@@ -199,11 +199,11 @@ impl Patcher {
         let mut proposed = ProposedValues::default();
         batch.messages.iter().for_each(|message| proposed.add_message(message));
         batch.bundles.iter().for_each(|message| proposed.add_bundle(message));
-        let (mut messages, mut bundles, mut lacked, mut room) =
+        let (mut messages, mut bundles, mut lacked, mut budget) =
             (Vec::new(), Vec::new(), Vec::new(), RESTORED_BYTES_MAX);
         for (count, (place, patch)) in (0..).zip(&enclosure.patches) {
             let base = |address: Address, upd| held(&address, upd).or_else(|| proposed.0.get(&(address, upd)).cloned());
-            match self.restore_one(patch, &mut room, base) {
+            match self.restore_one(patch, &mut budget, base) {
                 Some(AnyMessage::OfKey(message)) => {
                     proposed.add_message(&message);
                     messages.push((*place, message));
@@ -222,16 +222,16 @@ impl Patcher {
         lacked
     }
 
-    /// Restores one message, and takes its size and its bases' from the byte budget `room`. `None` if a base is missing, the budget is used
+    /// Restores one message, and takes its size and its bases' from the byte budget `budget`. `None` if a base is missing, the budget is used
     /// up, or the result is not the original.
     fn restore_one(
         &mut self,
         patch: &Patch,
-        room: &mut usize,
+        budget: &mut usize,
         base: impl Fn(Address, Ballot) -> Option<Value>,
     ) -> Option<AnyMessage> {
         // Takes bytes from the budget; `None` if too few are left.
-        let mut take = |bytes: usize| room.checked_sub(bytes).map(|left| *room = left);
+        let mut take = |bytes: usize| budget.checked_sub(bytes).map(|left| *budget = left);
         let mut values = Vec::with_capacity(patch.bases.len());
         for (key, upd) in &patch.bases {
             let value = base(Address { shard: patch.shard.clone(), key: key.clone() }, *upd)?;

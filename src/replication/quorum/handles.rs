@@ -111,7 +111,7 @@ impl Handles {
     }
 
     /// A clone with its own fetch lock, so that a fetch that a reader waits for does not queue behind full comparisons.
-    pub(super) fn with_own_turn(&self) -> Self {
+    pub(super) fn with_own_fetch_lock(&self) -> Self {
         Self { fetching: Arc::default(), ..self.clone() }
     }
 
@@ -172,7 +172,7 @@ pub(super) enum HelperError {
     #[error("the peer names more than {SHARDS_MAX} shards")]
     TooManyShards,
     #[error("what was fetched could not be taken in just now")]
-    NotTakenIn,
+    NotInstalled,
     #[error("it may have promised ballots as far ahead as {0}: is one of the two clocks wrong?")]
     Ahead(Ballot),
     #[error("this node is stopping")]

@@ -58,7 +58,7 @@ const FIRST_AFTER: Duration = Duration::from_secs(10 * 60);
 const CHECK_EVERY_MIN: Duration = Duration::from_secs(1);
 const CHECK_EVERY_MAX: Duration = Duration::from_secs(10 * 60);
 /// How many times per scrub period due shards are checked for and failed scrubs are retried.
-const TRIES_PER_TIME: u32 = 8;
+const CHECKS_PER_PERIOD: u32 = 8;
 /// The longest single sleep of the rate limit.
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 
@@ -116,12 +116,12 @@ pub(super) async fn run(
             () = &mut paused => {
                 if let Some(every) = every {
                     scrubber.find_due(every).await;
-                    pause = (every / TRIES_PER_TIME).clamp(CHECK_EVERY_MIN, CHECK_EVERY_MAX);
+                    pause = (every / CHECKS_PER_PERIOD).clamp(CHECK_EVERY_MIN, CHECK_EVERY_MAX);
                 }
             }
         }
         while let Some(shard) = scrubber.next() {
-            scrubber.see_to(&shard).await;
+            scrubber.scrub_and_record(&shard).await;
             while let Ok(order) = orders.try_recv() {
                 scrubber.take(order).await;
             }
@@ -187,7 +187,7 @@ impl Scrubber {
         }
     }
 
-    fn show(&self, change: impl FnOnce(&mut ScrubStatus)) {
+    fn update_status(&self, change: impl FnOnce(&mut ScrubStatus)) {
         self.shown.send_modify(change);
     }
 
@@ -248,7 +248,7 @@ impl Scrubber {
     /// Updates the progress in the status after shards were queued.
     fn begin(&self) {
         let left = (self.wanted.len() + self.due.len()) as u64;
-        self.show(|status| {
+        self.update_status(|status| {
             if !status.running {
                 status.done = 0;
             }
@@ -269,7 +269,7 @@ impl Scrubber {
         let held = self.held().await;
         let oldest = held.iter().map(|shard| self.scrubbed.get(shard).copied().unwrap_or(0)).min().unwrap_or(0);
         gauge!(telemetry::SCRUB_PASS).set(oldest as f64);
-        self.show(|status| {
+        self.update_status(|status| {
             status.running = false;
             status.last_pass = Some(oldest).filter(|oldest| *oldest > 0);
         });
@@ -281,7 +281,7 @@ impl Scrubber {
     }
 
     /// Scrubs one shard and records the result, or postpones the shard if that fails.
-    async fn see_to(&mut self, shard: &ShardId) {
+    async fn scrub_and_record(&mut self, shard: &ShardId) {
         let scrubbed = self.scrub(shard).await;
         match scrubbed {
             Ok(Some(Findings { wrong, mended })) => {
@@ -298,16 +298,16 @@ impl Scrubber {
                 self.wrong.remove(shard);
             }
             Err(error) => {
-                self.show(|status| status.failed += 1);
+                self.update_status(|status| status.failed += 1);
                 // Postpone the shard, so that the local checks are not repeated for as long as a replica is
                 // unreachable.
-                let after = self.every / TRIES_PER_TIME;
+                let after = self.every / CHECKS_PER_PERIOD;
                 self.put_off.insert(shard.clone(), self.now() + i64::try_from(after.as_secs()).unwrap_or(i64::MAX / 2));
                 tracing::warn!(%shard, %error, "scrubbing broke off; it is tried again");
             }
         }
-        self.show_wrong();
-        self.show(|status| status.done += 1);
+        self.publish_problems();
+        self.update_status(|status| status.done += 1);
     }
 
     /// Stops counting unclear rows that were rewritten: all replicas take the new version.
@@ -321,15 +321,15 @@ impl Scrubber {
             wrong.unclear -= (wrong.rows.len() - left.len()) as u64;
             wrong.rows = left;
         }
-        self.show_wrong();
+        self.publish_problems();
     }
 
-    fn show_wrong(&self) {
+    fn publish_problems(&self) {
         let damaged = self.wrong.values().filter(|wrong| wrong.is_damaged).count() as u64;
         let unclear: u64 = self.wrong.values().map(|wrong| wrong.unclear).sum();
         gauge!(telemetry::SCRUB_DAMAGED).set(damaged as f64);
         gauge!(telemetry::SCRUB_UNCLEAR).set(unclear as f64);
-        self.show(|status| (status.damaged, status.unclear) = (damaged, unclear));
+        self.update_status(|status| (status.damaged, status.unclear) = (damaged, unclear));
     }
 
     /// Scrubs one shard. Returns `None` if the shard is no longer on this node.
@@ -403,7 +403,7 @@ impl Scrubber {
             .await?;
             self.rows.increment(page.rows.len() as u64);
             self.bytes.increment(page.bytes);
-            self.show(|status| {
+            self.update_status(|status| {
                 status.rows += page.rows.len() as u64;
                 status.bytes += page.bytes;
             });
@@ -412,7 +412,7 @@ impl Scrubber {
             let ask = other_replicas
                 .peers
                 .iter()
-                .map(async |peer| PeerComparison::new(peer, &self.handles).prints(shard, range, sum).await);
+                .map(async |peer| PeerComparison::new(peer, &self.handles).fingerprints(shard, range, sum).await);
             let answers = other_replicas.peers.iter().cloned().zip(join_all(ask).await);
             let heard: Vec<(NodeId, ReplicaAnswer)> =
                 answers.filter_map(|(peer, heard)| Some((peer, heard.ok()?))).collect();
@@ -489,7 +489,7 @@ impl Scrubber {
         if mended > 0 {
             counter!(telemetry::SCRUB_FOUND, "kind" => "row").increment(mended);
             counter!(telemetry::SCRUB_MENDED).increment(mended);
-            self.show(|status| status.mended += mended);
+            self.update_status(|status| status.mended += mended);
             tracing::error!(
                 %shard, rows = mended,
                 "rows of this shard were changed in its file by another program, or the disk; they are again what a majority of \

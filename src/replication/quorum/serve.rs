@@ -63,7 +63,7 @@ pub(super) async fn serve(mut calls: mpsc::Receiver<Call>, handles: Handles, reg
                 Err(error) => Answer::Failed(error.to_string()),
             };
             // A peer that has gone needs no final answer.
-            let _ = say(&call, &last).await;
+            let _ = send_part(&call, &last).await;
         });
     }
 }
@@ -102,7 +102,7 @@ async fn answer(
             let manager = manager.clone();
             let shards: Vec<_> = blocking(move || manager.summaries()).await?.into_iter().collect();
             for some in shards.chunks(SHARDS_PER_ANSWER_MAX) {
-                say(call, &Answer::Shards(some.to_vec())).await?;
+                send_part(call, &Answer::Shards(some.to_vec())).await?;
             }
             Ok(())
         }
@@ -115,13 +115,13 @@ async fn answer(
         // that this node may have promised.
         Request::Inherited { epoch, slot } => {
             settle_inherited(handles, epoch, slot).await?;
-            say(call, &Answer::Ceiling(handles.handshake.figures().ceiling)).await
+            send_part(call, &Answer::Ceiling(handles.handshake.figures().ceiling)).await
         }
         Request::Raised(shard) => raised(call, manager, &shard).await,
         // During a change of voters: with which old voters this node has compared its rows.
         Request::Scanned => {
             let CaughtUpWith { epoch, with } = handles.caught_up_with.lock().clone();
-            say(call, &Answer::Scanned(epoch, with)).await
+            send_part(call, &Answer::Scanned(epoch, with)).await
         }
         // Before a change of voters: fetch the shards that the next configuration assigns to this node.
         Request::Level(next) => {
@@ -134,18 +134,20 @@ async fn answer(
             meet(call, handles).await
         }
         // One hash over all shards that both nodes hold.
-        Request::Root => say(call, &Answer::Root(roots::shared(handles, &call.node).await?.0)).await,
+        Request::Root => send_part(call, &Answer::Root(roots::shared(handles, &call.node).await?.0)).await,
         // The peer asks to become a member with this disk.
         Request::Register(disk) => changes::register(handles, registrar, &call.node, disk)
             .await
             .map_err(|why| HelperError::Change(why.to_string())),
-        Request::DiskOf(node) => say(call, &Answer::Disk(handles.handshake.connected(&node))).await,
+        Request::DiskOf(node) => send_part(call, &Answer::Disk(handles.handshake.connected(&node))).await,
         // The three steps of collecting tombstones (`garbage/floors.rs`): refuse ballots up to the new GC floor, report the
         // digest of the old rows, and raise the floor.
-        Request::Refuse(collection) => say(call, &Answer::Refused(floors::refuse(handles, &collection).await?)).await,
+        Request::Refuse(collection) => {
+            send_part(call, &Answer::Refused(floors::refuse(handles, &collection).await?)).await
+        }
         Request::Old(collection, above) => {
-            let digest = floors::old(handles, &collection, above).await?;
-            say(call, &Answer::Digest(digest)).await
+            let digest = floors::old_rows_digest(handles, &collection, above).await?;
+            send_part(call, &Answer::Digest(digest)).await
         }
         Request::Forget(collection, storage_id) => floors::forget(handles, &collection, storage_id).await,
         // A scrub compares the values in a key range.
@@ -164,7 +166,7 @@ async fn answer_later_kinds(
 ) -> Result<(), HelperError> {
     match wire::decode(&call.request) {
         // The peer asks which members are connected to this node.
-        Ok(MemberRequest::Present) => return say(call, &connected(handles).await).await,
+        Ok(MemberRequest::Present) => return send_part(call, &connected(handles).await).await,
         Ok(MemberRequest::Leave(disk)) => {
             let left = registrar::order(registrar, MemberChange::Leave(call.node.clone(), disk)).await;
             return left.map_err(|why| HelperError::Change(why.to_string()));
@@ -177,7 +179,7 @@ async fn answer_later_kinds(
     }
     // Before the protocol level is raised: which version each member spoke last.
     if let Ok(SurveyRequest::HellosSeen) = wire::decode(&call.request) {
-        return say(call, &HellosSeen::here(handles)).await;
+        return send_part(call, &HellosSeen::here(handles)).await;
     }
     // During `cluster recover`: the operator has declared some voters lost.
     wire::decode::<GivenUp>(&call.request).or(Err(malformed))?.note(handles).await
@@ -191,7 +193,7 @@ async fn chunk(call: &Call, handles: &Handles, chunk: MessageChunk) -> Result<()
         Ok(Some(Input::Chunked { from, batch: wire::decode(&whole)? }))
     };
     match crate::blocking::spawn(add).await.map_err(|_| HelperError::Stopping)?? {
-        Some(parcel) => handles.inputs.send(parcel).await.map_err(|_| HelperError::Stopping),
+        Some(input) => handles.inputs.send(input).await.map_err(|_| HelperError::Stopping),
         None => Ok(()),
     }
 }
@@ -210,20 +212,20 @@ async fn meet(call: &Call, handles: &Handles) -> Result<(), HelperError> {
 /// listed and compared for nothing. This cannot deadlock: none of the requests that a fetch makes waits for a fetch.
 async fn digest(call: &Call, handles: &Handles, shard: &ShardId) -> Result<(), HelperError> {
     fetches_ended(handles, None).await;
-    say(call, &Answer::Digest(own_digest(handles, shard).await?)).await
+    send_part(call, &Answer::Digest(own_digest(handles, shard).await?)).await
 }
 
 /// Sends the key and version (a *pair*) of every row in these buckets of the shard's digest, tombstones included.
 async fn pairs(call: &Call, manager: &Store, shard: &ShardId, buckets: Buckets) -> Result<(), HelperError> {
     let Some(open) = manager.find(shard).await? else { return Ok(()) };
-    let mut place = ScanPosition::Start;
-    while place != ScanPosition::End {
+    let mut position = ScanPosition::Start;
+    while position != ScanPosition::End {
         let (shard, buckets) = (open.clone(), buckets.clone());
-        let list = move || Ok((shard.next_pairs(&buckets, &mut place, PAIRS_PER_SCAN_MAX)?, place));
+        let list = move || Ok((shard.next_pairs(&buckets, &mut position, PAIRS_PER_SCAN_MAX)?, position));
         let (pairs, next) = blocking(list).await?;
-        place = next;
+        position = next;
         for some in pairs.chunks(PAIRS_PER_ANSWER_MAX) {
-            say(call, &Answer::Pairs(some.to_vec())).await?;
+            send_part(call, &Answer::Pairs(some.to_vec())).await?;
         }
     }
     Ok(())
@@ -239,7 +241,7 @@ async fn raised(call: &Call, manager: &Store, shard: &ShardId) -> Result<(), Hel
         let pairs = blocking(move || shard.raised(from.as_ref(), PAIRS_PER_ANSWER_MAX)).await?;
         let Some((last, _)) = pairs.last() else { return Ok(()) };
         after = Some(last.clone());
-        say(call, &Answer::Pairs(pairs)).await?;
+        send_part(call, &Answer::Pairs(pairs)).await?;
     }
 }
 
@@ -266,7 +268,7 @@ async fn rows(call: &Call, handles: &Handles, shard: &ShardId, keys: Vec<Key>) -
         keys = rest;
         // The driver adds each row's lineage, the earlier records that it builds on, so that the caller can detect gaps.
         let rows = handles.ask(|reply| Input::Records { shard: shard.clone(), rows, reply }).await?;
-        say(call, &Answer::Rows(rows.ok_or(HelperError::Stopping)?)).await?;
+        send_part(call, &Answer::Rows(rows.ok_or(HelperError::Stopping)?)).await?;
     }
     Ok(())
 }
@@ -281,7 +283,7 @@ async fn prints(
     sum: Fingerprint,
 ) -> Result<(), HelperError> {
     let Some(open) = manager.find(shard).await? else {
-        return say(call, &Answer::Prints(Ballot::ZERO, Vec::new())).await;
+        return send_part(call, &Answer::Prints(Ballot::ZERO, Vec::new())).await;
     };
     let floor = open.gc_floor();
     let (mut pages, mut rows, mut from) = (Vec::new(), 0, after.clone());
@@ -299,7 +301,7 @@ async fn prints(
         }
     }
     if pages.iter().fold(Fingerprint::default(), |all, page| all.plus(page.sum())) == sum {
-        return say(call, &Answer::SamePrints(floor)).await;
+        return send_part(call, &Answer::SamePrints(floor)).await;
     }
     from = after;
     for page in pages {
@@ -309,7 +311,7 @@ async fn prints(
         let told: Vec<_> = live.chain(deleted.into_iter().map(|(key, upd)| (key, upd, None))).collect();
         // These entries are larger than pairs, so only half as many go into a message.
         for some in told.chunks(PAIRS_PER_ANSWER_MAX / 2) {
-            say(call, &Answer::Prints(floor, some.to_vec())).await?;
+            send_part(call, &Answer::Prints(floor, some.to_vec())).await?;
         }
         from = page.next;
     }
@@ -317,7 +319,7 @@ async fn prints(
 }
 
 /// Sends the caller one part of the answer.
-async fn say(call: &Call, answer: &impl serde::Serialize) -> Result<(), HelperError> {
+async fn send_part(call: &Call, answer: &impl serde::Serialize) -> Result<(), HelperError> {
     let broken = |_| CallError::Broken(call.node.clone(), "it stopped listening".to_owned());
     Ok(call.answers.send(wire::encode(answer)?).await.map_err(broken)?)
 }

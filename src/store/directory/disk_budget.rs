@@ -200,9 +200,9 @@ impl DiskBudget {
         self.free_space.store(free_space as u8, Ordering::Relaxed);
         if free_space == FreeSpace::Exhausted {
             // Release the reserve file only after several such checks in a row; see `RESERVE_KEPT_CHECKS`.
-            let looks = self.exhausted_checks.fetch_add(1, Ordering::Relaxed);
-            let is_wanted = looks >= RESERVE_KEPT_CHECKS_MIN && self.is_waited_for.swap(false, Ordering::Relaxed);
-            if is_wanted || looks == RESERVE_KEPT_CHECKS {
+            let checks = self.exhausted_checks.fetch_add(1, Ordering::Relaxed);
+            let is_wanted = checks >= RESERVE_KEPT_CHECKS_MIN && self.is_waited_for.swap(false, Ordering::Relaxed);
+            if is_wanted || checks == RESERVE_KEPT_CHECKS {
                 self.has_reserve.store(false, Ordering::Relaxed);
                 reserve::release(&*self.disk, &self.root);
             }

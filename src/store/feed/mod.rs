@@ -191,8 +191,8 @@ impl Feed {
     }
 
     /// Whether [`Feed::push`] needs the key's previous version for this frame.
-    pub(super) fn has_to_be_told(&self, frame: &Frame) -> bool {
-        self.is_recording.load(Ordering::Acquire) && self.ring.lock().has_to_be_told(frame)
+    pub(super) fn needs_previous(&self, frame: &Frame) -> bool {
+        self.is_recording.load(Ordering::Acquire) && self.ring.lock().needs_previous(frame)
     }
 
     /// Returns a function that records frames that were committed together. Call it under the lock of their shard's overlay.

@@ -249,7 +249,7 @@ impl<B: Clone> Ring<B> {
     }
 
     /// Whether [`Ring::push`] needs the key's previous version for this frame.
-    pub(super) fn has_to_be_told(&self, frame: &Frame) -> bool {
+    pub(super) fn needs_previous(&self, frame: &Frame) -> bool {
         self.channels.get(&frame.shard).is_some_and(|channel| !channel.latest.contains_key(&frame.key))
     }
 
@@ -342,7 +342,7 @@ impl<B: Clone> Ring<B> {
     /// Handles a possible, unknown change of a key: its watchers start over, and so do those with unread events in this
     /// shard.
     pub(super) fn lose_track(&mut self, shard: &ShardId, key: &Key) -> Vec<B> {
-        self.forget_story(shard);
+        self.drop_history(shard);
         let Some(channel) = self.channels.get(shard) else { return Vec::new() };
         let ids: Vec<_> = channel.index.of(key.as_str()).collect();
         self.lose(ids).into_iter().chain(self.key_watches.of_key(shard, key)).collect()
@@ -350,14 +350,14 @@ impl<B: Clone> Ring<B> {
 
     /// Any key of the shard may have changed: all its watchers begin again.
     pub(super) fn lose_shard(&mut self, shard: &ShardId) -> Vec<B> {
-        self.forget_story(shard);
+        self.drop_history(shard);
         let of_shard = self.watchers.iter().filter(|(_, watcher)| watcher.shard == *shard);
         let ids: Vec<_> = of_shard.map(|(id, _)| *id).collect();
         self.lose(ids).into_iter().chain(self.key_watches.of_shard(shard)).collect()
     }
 
     /// Drops a shard's events because its history is incomplete. No watcher can resume from an earlier position.
-    fn forget_story(&mut self, shard: &ShardId) {
+    fn drop_history(&mut self, shard: &ShardId) {
         self.last += 1;
         self.forget_events(shard);
         if let Some(channel) = self.channels.get_mut(shard) {

@@ -45,7 +45,7 @@ impl Store {
 
     /// The shards that are open, and those with frames on their way into a file.
     fn in_memory(&self) -> Vec<ShardId> {
-        let is_stored = |shard: &&Shard| shard.is_owed() || shard.is_open();
+        let is_stored = |shard: &&Shard| shard.has_unwritten() || shard.is_open();
         self.residents().iter().filter(is_stored).map(|shard| shard.id().clone()).collect()
     }
 

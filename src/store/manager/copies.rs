@@ -51,13 +51,14 @@ impl Store {
             return Ok(false);
         }
         // Take the shard off the roster (the list of files that must exist) before removing its file, or that would count as a lost file.
-        // `spoil` marks the shard as failed if an error is fatal.
+        // `poison_if_fatal` marks the shard as failed if an error is fatal.
         if self.has_file(id) {
             shard.empty_log()?;
-            self.context.roster.remove(id).inspect_err(|error| shard.spoil(error))?;
+            self.context.roster.remove(id).inspect_err(|error| shard.poison_if_fatal(error))?;
             shard.state.discards.fetch_add(1, Ordering::SeqCst);
             shard.state.overlay.file_changed();
-            files::remove(&*self.context.config.disk, shard.path()).inspect_err(|error| shard.spoil(error))?;
+            files::remove(&*self.context.config.disk, shard.path())
+                .inspect_err(|error| shard.poison_if_fatal(error))?;
             shard.file_gone();
         }
         self.context.summaries.forget(id);
@@ -105,6 +106,6 @@ impl Store {
             None if self.has_file(id) => shard.at_closed(work),
             None => return Ok(None),
         };
-        done.map(Some).inspect_err(|error| shard.spoil(error))
+        done.map(Some).inspect_err(|error| shard.poison_if_fatal(error))
     }
 }

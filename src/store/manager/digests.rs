@@ -50,7 +50,7 @@ impl Store {
         self.apply_inline();
         let mut summaries = BTreeMap::new();
         for id in shards {
-            self.leave_to_applier(&id);
+            self.wait_until_applied(&id);
             if !self.exists(&id) {
                 // The shard was discarded after it was listed. Opening it would recreate it empty.
                 continue;
@@ -58,7 +58,9 @@ impl Store {
             match self.summarize(&id) {
                 Ok(summary) => drop(summaries.insert(id, summary)),
                 // A lasting error: leave the shard out, and mark it as failed if the error is fatal.
-                Err(error) if !self.is_passing(&error) && !self.context.is_closed() => self.shard(&id).spoil(&error),
+                Err(error) if !self.is_passing(&error) && !self.context.is_closed() => {
+                    self.shard(&id).poison_if_fatal(&error)
+                }
                 // The file is locked, or this user may not read it. It is not empty, so report a summary that matches
                 // no other.
                 Err(Error::Sqlite { .. }) => {
@@ -74,7 +76,7 @@ impl Store {
 
     /// Waits until the frames of a closed shard are in its file, as after a start. If the shard were opened earlier, it
     /// could not be closed again, and after about a hundred such shards no more could be opened.
-    fn leave_to_applier(&self, id: &ShardId) {
+    fn wait_until_applied(&self, id: &ShardId) {
         let Some(shard) = self.resident(id).filter(|_| !self.context.open.has(id)) else { return };
         let give_up = || shard.check_applies().and_then(|()| self.context.check_open());
         // If the frames cannot be applied, opening the shard reports why.

@@ -80,7 +80,7 @@ impl Store {
                 // Another program has moved the log into the file and removed it, so sync the file itself.
                 Err(error) if error.is_not_found() => shard.sync_without_log()?,
                 synced => {
-                    synced.inspect_err(|error| shard.spoil(error))?;
+                    synced.inspect_err(|error| shard.poison_if_fatal(error))?;
                     *shard.state.log.lock() = LeftLog::Synced(batch);
                     left.push(shard.handle());
                 }

@@ -16,7 +16,7 @@ use crate::store::sqlite::writer::LeftLog;
 const CLOSED_SHARDS_KNOWN_MAX: usize = 32_768;
 
 /// How many logs of closed shards one eviction pass checkpoints.
-const LOGS_BROUGHT_IN_AT_ONCE: usize = 32;
+const CHECKPOINTS_PER_PASS: usize = 32;
 
 /// The evictor runs ten times per `idle_evict_after`, with an interval within these bounds.
 const EVICT_EVERY_MIN: Duration = Duration::from_millis(10);
@@ -65,7 +65,7 @@ fn evict_idle(context: &StoreContext, residents: &Residents) {
     if shards.iter().all(|shard| shard.id().is_system() || is_unused(shard)) {
         context.cache.clear();
     }
-    let mut logs_left = LOGS_BROUGHT_IN_AT_ONCE;
+    let mut logs_left = CHECKPOINTS_PER_PASS;
     for shard in &shards {
         if is_unused(shard) {
             let _changing = shard.state.changing.lock();
@@ -74,7 +74,7 @@ fn evict_idle(context: &StoreContext, residents: &Residents) {
             }
             if logs_left > 0 && !shard.is_open() && *shard.state.log.lock() != LeftLog::None {
                 logs_left -= 1;
-                shard.bring_in_left_log();
+                shard.checkpoint_left_log();
             }
         }
     }
@@ -84,12 +84,12 @@ fn evict_idle(context: &StoreContext, residents: &Residents) {
     // Keeping a closed shard's state saves reads of its file. It must stay unless it `is_idle`, that is, holds nothing that would be
     // lost. An idle one is dropped if there are too many, or if it is unused. But while disk space is short, an unused one stays if it
     // records free pages in its file, because writes can still use those.
-    let is_worth_it = |shard: &Shard| {
-        let has_space =
+    let should_keep = |shard: &Shard| {
+        let has_needed_pages =
             context.budget.free_space() != FreeSpace::Plenty && shard.state.reusable_bytes.load(Ordering::Relaxed) > 0;
-        !shard.is_idle() || !(are_many || (is_unused(shard) && !has_space))
+        !shard.is_idle() || !(are_many || (is_unused(shard) && !has_needed_pages))
     };
-    residents.write().retain(|_, shard| Arc::strong_count(&shard.state) > 1 || is_worth_it(shard));
+    residents.write().retain(|_, shard| Arc::strong_count(&shard.state) > 1 || should_keep(shard));
 }
 
 #[cfg(test)]

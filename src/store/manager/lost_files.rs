@@ -94,7 +94,7 @@ impl Store {
         // The shard's watchers start over once all rows are restored.
         self.context.feed.lose_shard(id);
         // Clear the failure. The frames that are still in memory go into the new file.
-        shard.begin_anew();
+        shard.clear_failure();
         if !shard.state.overlay.is_empty() {
             self.context.queue.push(&shard, || self.context.gathered_at());
         }

@@ -159,7 +159,7 @@ impl Store {
     #[must_use]
     pub fn exists(&self, id: &ShardId) -> bool {
         // If in doubt, the shard exists: opening it then reports the problem, whereas "absent" could be wrong.
-        self.context.open.has(id) || self.resident(id).is_some_and(|shard| shard.is_owed()) || self.has_file(id)
+        self.context.open.has(id) || self.resident(id).is_some_and(|shard| shard.has_unwritten()) || self.has_file(id)
     }
 
     /// Whether the shard has a file, or ought to have one.

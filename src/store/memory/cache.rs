@@ -111,7 +111,7 @@ pub(crate) struct RowCache {
     bytes_max: usize,
     parts: usize,
     /// The next unused generation.
-    editions: AtomicU64,
+    next_generation: AtomicU64,
     enlarged_until: Mutex<Option<Duration>>,
 }
 
@@ -125,7 +125,7 @@ impl RowCache {
             rows: RwLock::new(empty(bytes_max, parts)),
             bytes_max,
             parts,
-            editions: AtomicU64::new(0),
+            next_generation: AtomicU64::new(0),
             enlarged_until: Mutex::default(),
         }
     }
@@ -143,7 +143,7 @@ impl RowCache {
 
     /// Returns an unused generation.
     pub(crate) fn new_generation(&self) -> CacheGeneration {
-        CacheGeneration(self.editions.fetch_add(1, Ordering::Relaxed))
+        CacheGeneration(self.next_generation.fetch_add(1, Ordering::Relaxed))
     }
 
     /// What the file of this generation holds of the key.
@@ -155,7 +155,7 @@ impl RowCache {
     }
 
     pub(crate) fn insert(&self, generation: CacheGeneration, key: &Key, row: Option<StoredRow>) {
-        self.rows.read().insert(CacheKey(generation, key.clone()), row.map(on_its_own));
+        self.rows.read().insert(CacheKey(generation, key.clone()), row.map(detached));
     }
 
     pub(crate) fn remove(&self, generation: CacheGeneration, key: &Key) {
@@ -194,7 +194,7 @@ fn empty(bytes_max: usize, parts: usize) -> Entries {
 
 /// Copies the row's value. A value that came over a socket may be a slice of the read buffer, and would keep all of
 /// that alive.
-fn on_its_own(row: StoredRow) -> StoredRow {
+fn detached(row: StoredRow) -> StoredRow {
     match row.op {
         Op::Put(value) => {
             let alone = Value::from(copy(value.as_bytes())).of_kind(value.value_type()).expiring(value.expires());

@@ -67,9 +67,9 @@ impl Applier {
             };
             let began = context.clock.monotonic();
             // `next` is `None` when a retry is due or the store stops. With no failed shard left to retry, that is the end.
-            let is_first = failed.is_empty();
+            let had_no_failures = failed.is_empty();
             let is_retry = next.is_none();
-            if is_first && is_retry {
+            if had_no_failures && is_retry {
                 return;
             }
             for shard in next.map_or_else(|| std::mem::take(&mut failed), |shard| vec![shard]) {
@@ -79,11 +79,11 @@ impl Applier {
                     AfterBatch::MoreAtOnce => context.queue.push_again(shard, context.clock.monotonic()),
                     AfterBatch::Later => failed.push(shard),
                 }
-                context.show_backlog();
+                context.report_backlog();
             }
             // Schedule the next retry. The back-off starts at its minimum if no shard had failed before, and doubles with each retry.
-            if is_first || is_retry {
-                retry_after = if is_first { RETRY_AFTER_MIN } else { (retry_after * 2).min(RETRY_AFTER_MAX) };
+            if had_no_failures || is_retry {
+                retry_after = if had_no_failures { RETRY_AFTER_MIN } else { (retry_after * 2).min(RETRY_AFTER_MAX) };
                 // Opening a locked file takes seconds, so leave at least half of the time to other shards.
                 let now = context.clock.monotonic();
                 retry_at = now + retry_after.max(now.saturating_sub(began));

@@ -26,7 +26,7 @@ use crate::store::directory::files;
 use crate::store::memory::overlay::Visibility;
 use crate::store::sqlite::queries::{self, KeyRange, Snapshot};
 use crate::store::sqlite::schema;
-use crate::store::sqlite::upserts::lay_over;
+use crate::store::sqlite::upserts::apply_overlay;
 use crate::store::{Error, Rejection};
 
 /// A copy is not begun if it would leave less than this free on the disk, in bytes: the shards need space to grow.
@@ -188,7 +188,7 @@ fn fill(
         }
     }
     drop(backup);
-    lay_over(&mut conn, overlay, gc_floor).map_err(failed())?;
+    apply_overlay(&mut conn, overlay, gc_floor).map_err(failed())?;
     convert_expiry_to_dates(&conn, clock_offset).map_err(failed())?;
     let format = queries::format_of_rows(&conn).map_err(failed())?;
     // The "complete" mark applied to this node's copy. A node that restores the backup has to compare rows again.

@@ -44,11 +44,11 @@ impl Shard {
     }
 
     /// Checkpoints the log of a closed file. The caller holds the `changing` lock.
-    pub(in crate::store) fn bring_in_left_log(&self) {
+    pub(in crate::store) fn checkpoint_left_log(&self) {
         if let Err(error) = self.at_closed(|_| Ok(())) {
             tracing::debug!(shard = %self.id(), %error, "the log of a closed shard stays beside its file for now");
             // A fatal error marks the shard as failed.
-            self.spoil(&error);
+            self.poison_if_fatal(&error);
         }
     }
 
@@ -56,10 +56,10 @@ impl Shard {
     pub(in crate::store) fn sync_without_log(&self) -> Result<(), Error> {
         let synced = self.at_closed(|writer| {
             // The other program may not have synced, so count the file as unsynced.
-            writer.distrust();
+            writer.mark_unsynced();
             Ok(())
         });
-        synced.inspect_err(|error| self.spoil(error))
+        synced.inspect_err(|error| self.poison_if_fatal(error))
     }
 
     /// Checkpoints a log that a crash or another program left, so that the closed file is complete by itself.

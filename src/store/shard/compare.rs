@@ -149,7 +149,8 @@ impl Shard {
             ScanPosition::Row(table, from) => {
                 let _one = self.file()?.comparing.lock();
                 let table = *table;
-                let (pairs, next) = self.query("listing", |conn| queries::lying(conn, table, *from, buckets, limit))?;
+                let (pairs, next) =
+                    self.query("listing", |conn| queries::pairs_by_rowid(conn, table, *from, buckets, limit))?;
                 *place = match (next, table) {
                     (Some(row), _) => ScanPosition::Row(table, row),
                     (None, Table::Live) => ScanPosition::Row(Table::Dead, i64::MIN),
@@ -233,7 +234,7 @@ impl Shard {
         let excerpt = KeyRange::new("", None).of(Visibility::Protocol, &self.state.overlay, usize::MAX, || ());
         let digest = writer.digest_above(&excerpt, self.state.overlay.in_file_under_writer());
         drop(writer);
-        self.noticed(digest)
+        self.check_fatal(digest)
     }
 
     /// Builds the digest from the rows, one builder at a time. The writer is locked only while a snapshot is taken. It then tracks its
@@ -260,6 +261,6 @@ impl Shard {
             self.file()?.writer()?.digest().complete(built);
             Ok(())
         });
-        self.noticed(built)
+        self.check_fatal(built)
     }
 }

@@ -147,7 +147,7 @@ impl StoreContext {
     }
 
     /// Updates the metric of waiting frames.
-    pub(super) fn show_backlog(&self) {
+    pub(super) fn report_backlog(&self) {
         let frames = self.backlog.frames.load(Ordering::Relaxed);
         self.backlog_gauge.set(u32::try_from(frames).unwrap_or(u32::MAX));
     }

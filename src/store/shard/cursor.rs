@@ -95,7 +95,7 @@ impl Shard {
         let mut walked =
             if place < older { self.walk_keys(cursor(place.cast_signed() + 1), SAMPLE_KEYS)? } else { newest };
         // Try the sample's keys from a random one on, then walk on until a key has a value.
-        let mut is_again = false;
+        let mut has_wrapped = false;
         loop {
             let from = usize::try_from(random >> 32).unwrap_or_default() % walked.keys.len().max(1);
             let (before, after) = walked.keys.split_at(from);
@@ -105,7 +105,7 @@ impl Shard {
                 }
             }
             // None of these keys has a value any more. Wrap around only once.
-            if walked.cursor == 0 && std::mem::replace(&mut is_again, true) {
+            if walked.cursor == 0 && std::mem::replace(&mut has_wrapped, true) {
                 return Ok(None);
             }
             walked = self.walk_keys(walked.cursor, SEARCH_KEYS)?;

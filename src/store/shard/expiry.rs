@@ -50,9 +50,9 @@ impl Shard {
         // Read the overlay first: a frame that leaves it meanwhile is in the file by then.
         let waiting = self.state.overlay.excerpt(Visibility::Protocol, "", None, usize::MAX, || ()).frames;
         // Whether the file has any expired row, even one that a waiting frame replaces.
-        let mut has_filed = false;
+        let mut has_expired_row = false;
         let is_unchanged = |key: &str| {
-            has_filed = true;
+            has_expired_row = true;
             waiting.binary_search_by(|(changed, _)| changed.as_str().cmp(key)).is_err()
         };
         let (mut expired, mut next) = self.query("looking for expired values in", |conn| {
@@ -62,23 +62,23 @@ impl Shard {
             ))
         })?;
         // Moves the next check forward to `then`, if that is earlier.
-        let mut look_at = |then: Expiry| next = Some(next.map_or(then, |next| next.min(then)));
+        let mut check_by = |then: Expiry| next = Some(next.map_or(then, |next| next.min(then)));
         for (key, pending) in waiting {
             let Some(value) = pending.op.value() else { continue };
             match value.expires() {
                 Some(expires) if expires.is_past(time) => {
                     expired.push(Expired { bytes: key.as_str().len() + value.as_bytes().len(), key, expires });
                 }
-                Some(expires) => look_at(expires),
+                Some(expires) => check_by(expires),
                 None => {}
             }
         }
         // At the limit there may be more, so the shard is due again at once.
         if expired.len() >= limit {
-            look_at(Expiry(time));
-        } else if has_filed || !expired.is_empty() {
+            check_by(Expiry(time));
+        } else if has_expired_row || !expired.is_empty() {
             // Check again later: another node may delete them, or no node can at the moment.
-            look_at(again(time));
+            check_by(again(time));
         }
         expired.sort_by_key(|value| value.expires);
         expired.truncate(limit);

@@ -1,6 +1,6 @@
 //! The SQLite connections to one open shard file: one writer and a pool of readers.
 //!
-//! Also the `Shard` methods that use them: queries, work with the writer, syncs and checkpoints. They pass results through `noticed`,
+//! Also the `Shard` methods that use them: queries, work with the writer, syncs and checkpoints. They pass results through `check_fatal`,
 //! which *poisons* the shard after a fatal error: it is marked as failed, and its file is not used again.
 
 use std::sync::{Arc, OnceLock};
@@ -121,8 +121,8 @@ impl Shard {
         doing: &'static str,
         read: impl FnOnce(&rusqlite::Connection) -> rusqlite::Result<T>,
     ) -> Result<T, Error> {
-        let reader = self.noticed(self.file()?.reader())?;
-        self.noticed(reader.run(|conn| read(conn).map_err(Error::sqlite(doing, self.path()))))
+        let reader = self.check_fatal(self.file()?.reader())?;
+        self.check_fatal(reader.run(|conn| read(conn).map_err(Error::sqlite(doing, self.path()))))
     }
 
     /// The bytes of the file's pages in use, not counting free pages. Blocking, but cheap.
@@ -150,7 +150,7 @@ impl Shard {
     /// Makes every applied frame durable; a failure poisons the shard.
     pub(in crate::store) fn sync(&self) -> Result<(), Error> {
         // A file that was closed meanwhile was synced then.
-        self.noticed(self.file()?.writer().map_or(Ok(()), |mut writer| writer.sync()))
+        self.check_fatal(self.file()?.writer().map_or(Ok(()), |mut writer| writer.sync()))
     }
 
     /// Empties the write-ahead log into the file, with everything committed before the call.
@@ -160,7 +160,7 @@ impl Shard {
             shard.check()?;
             shard.flush()?;
             let done = shard.with_writer(Writer::checkpoint_truncate)?;
-            if shard.noticed(done)? {
+            if shard.check_fatal(done)? {
                 return Ok(());
             }
             Err(Rejection::Busy(format!("{}: a reader holds on to the log; try again", shard.path().display())).into())

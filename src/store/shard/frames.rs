@@ -72,7 +72,7 @@ impl Shard {
         }
         // Schedule a search for pages whose collection these frames may have removed, and update the backlog metrics.
         self.may_have_orphans();
-        context.show_backlog();
+        context.report_backlog();
     }
 
     /// The previous versions that the feed needs, by frame index. They are read first, because the overlay is locked
@@ -81,7 +81,7 @@ impl Shard {
         let watched = frames
             .iter()
             .enumerate()
-            .filter(|(_, frame)| !frame.key.is_internal() && self.context().feed.has_to_be_told(frame));
+            .filter(|(_, frame)| !frame.key.is_internal() && self.context().feed.needs_previous(frame));
         watched.map(|(index, frame)| (index, self.shown_version(&frame.key))).collect()
     }
 
@@ -105,7 +105,7 @@ impl Shard {
     pub(super) fn apply(&self, write: impl FnOnce(&FrameBatch) -> Result<(), Error>) -> AfterBatch {
         // Nothing is written to a file that has failed.
         if self.poisoned().is_err() {
-            return self.leave();
+            return self.dequeue();
         }
         // Take all frames if space is short, as deletions that free it may be queued behind any number of values. Also without a
         // journal, where a batch must not end within a transaction.
@@ -115,7 +115,7 @@ impl Shard {
             (APPLY_BATCH_FRAMES_MAX, APPLY_BATCH_BYTES_SOFT_MAX)
         };
         let Some(batch) = self.state.overlay.take(frames_max, bytes_max) else {
-            return self.leave();
+            return self.dequeue();
         };
         let Err(error) = write(&batch) else {
             self.set_stuck(None);
@@ -127,7 +127,7 @@ impl Shard {
         let fault = FileFault::of(&*self.config().disk, &error);
         if fault == FileFault::Fatal {
             self.poison(&error);
-            return self.leave();
+            return self.dequeue();
         }
         let is_full = fault == FileFault::Full;
         if is_full {
@@ -144,7 +144,7 @@ impl Shard {
     }
 
     /// Takes the shard out of the apply queue, as there is nothing to write now.
-    fn leave(&self) -> AfterBatch {
+    fn dequeue(&self) -> AfterBatch {
         self.state.is_queued.store(false, Ordering::Release);
         // Check again: a frame or a new file that came just before the flag was cleared did not queue the shard.
         if !self.state.overlay.is_empty() && self.poisoned().is_ok() {

@@ -54,7 +54,7 @@ impl ListQuery {
 /// A list under way: all of its rows are as they were when it began. Dropping it ends it.
 #[derive(Debug)]
 pub struct Rows {
-    portions: mpsc::Receiver<Vec<Item>>,
+    chunks: mpsc::Receiver<Vec<Item>>,
     walk: Option<JoinHandle<Result<(), Error>>>,
 }
 
@@ -66,24 +66,24 @@ impl Rows {
         walk: impl FnOnce(&mut dyn FnMut(Vec<Item>) -> Result<(), Error>) -> Result<(), Error> + Send + 'static,
     ) -> Self {
         // A simulation has no thread that could wait, so its channel holds the whole list.
-        let (sender, portions) = mpsc::channel(if blocking::is_inline() { INLINE_CHUNKS_MAX } else { 1 });
+        let (sender, chunks) = mpsc::channel(if blocking::is_inline() { INLINE_CHUNKS_MAX } else { 1 });
         let runtime = tokio::runtime::Handle::current();
         let walk = blocking::spawn(move || {
-            let mut portions = ChunkOutput { sender, clock, left: LIST_WAIT_MAX };
-            walk(&mut |portion| match portions.sender.try_send(portion) {
+            let mut chunks = ChunkOutput { sender, clock, left: LIST_WAIT_MAX };
+            walk(&mut |chunk| match chunks.sender.try_send(chunk) {
                 Ok(()) => Ok(()),
                 Err(TrySendError::Closed(_)) => Err(Error::Closed),
-                Err(TrySendError::Full(portion)) => runtime.block_on(portions.send(portion)),
+                Err(TrySendError::Full(chunk)) => runtime.block_on(chunks.send(chunk)),
             })
         });
-        Self { portions, walk: Some(walk) }
+        Self { chunks, walk: Some(walk) }
     }
 
     /// The next rows in key order, at least one; none at the end. After an error the list is over, and incomplete:
     /// [`Error::Stalled`] if the rows so far were not taken in time.
     pub async fn next(&mut self) -> Result<Option<Vec<Item>>, Error> {
-        if let Some(portion) = self.portions.recv().await {
-            return Ok(Some(portion));
+        if let Some(chunk) = self.chunks.recv().await {
+            return Ok(Some(chunk));
         }
         match self.walk.take() {
             Some(walk) => walk.await.unwrap_or(Err(Error::Closed)).map(|()| None),
@@ -101,11 +101,11 @@ struct ChunkOutput {
 }
 
 impl ChunkOutput {
-    /// Waits until the receiver can take `portion`, within the time limits.
-    async fn send(&mut self, portion: Vec<Item>) -> Result<(), Error> {
+    /// Waits until the receiver can take `chunk`, within the time limits.
+    async fn send(&mut self, chunk: Vec<Item>) -> Result<(), Error> {
         let began = self.clock.monotonic();
         let within = LIST_STALL_MAX.min(self.left);
-        let sent = tokio::time::timeout(within, self.sender.send(portion)).await;
+        let sent = tokio::time::timeout(within, self.sender.send(chunk)).await;
         let waited = self.clock.monotonic().saturating_sub(began);
         self.left = self.left.saturating_sub(waited);
         match sent {
@@ -123,15 +123,15 @@ mod tests {
     use crate::types::Ballot;
 
     /// Lists as many chunks of one row as `walk` sends, numbered.
-    fn begin(portions: i64) -> Rows {
+    fn begin(chunks: i64) -> Rows {
         Rows::begin(OsClock::shared(), move |send| {
             let item = |n| Item { key: Key::parse("k").unwrap(), value: None, upd: Ballot(n) };
-            (0..portions).try_for_each(|n| send(vec![item(n)]))
+            (0..chunks).try_for_each(|n| send(vec![item(n)]))
         })
     }
 
     async fn number(rows: &mut Rows) -> Option<i64> {
-        rows.next().await.unwrap().map(|portion| portion[0].upd.0)
+        rows.next().await.unwrap().map(|chunk| chunk[0].upd.0)
     }
 
     /// Lets `by` pass again and again until the walk has ended.
@@ -159,7 +159,7 @@ mod tests {
             tokio::time::advance(LIST_STALL_MAX / 6).await;
             tokio::task::yield_now().await;
             match rows.next().await {
-                Ok(portion) => assert!(portion.unwrap()[0].upd.0 < 100_000),
+                Ok(chunk) => assert!(chunk.unwrap()[0].upd.0 < 100_000),
                 Err(error) => break error,
             }
         };

@@ -82,17 +82,17 @@ impl OpenFiles {
     fn try_reserve(&self, max: usize) -> bool {
         let one_more = |open: usize| (open < max).then_some(open + 1);
         let reserved = self.count.fetch_update(Ordering::AcqRel, Ordering::Acquire, one_more);
-        self.show_open();
+        self.update_gauge();
         reserved.is_ok()
     }
 
     fn release(&self) {
         self.count.fetch_sub(1, Ordering::AcqRel);
-        self.show_open();
+        self.update_gauge();
     }
 
     /// Updates the metric of open files.
-    fn show_open(&self) {
+    fn update_gauge(&self) {
         self.gauge.set(u32::try_from(self.count()).unwrap_or(u32::MAX));
     }
 
@@ -261,7 +261,7 @@ impl Shard {
         may: impl Fn(&Arc<Self>) -> bool,
     ) -> Result<(), Error> {
         let Some(file) = self.take_file(may) else { return Ok(()) };
-        let closed = self.noticed(file.close(may_leave_log)).map(|log| *self.state.log.lock() = log);
+        let closed = self.check_fatal(file.close(may_leave_log)).map(|log| *self.state.log.lock() = log);
         self.context().open.release();
         closed
     }

@@ -21,7 +21,7 @@ use crate::store::{Item, StoredRow};
 use crate::types::{Key, Value};
 
 /// The most requests per shard for which replaced pages are kept.
-const KEEPERS_MAX: usize = 64;
+const LONG_READS_MAX: usize = 64;
 
 /// The most versions kept of one page. A reader's head dates from about its start, so later versions are of no use to
 /// it.
@@ -34,7 +34,7 @@ pub(in crate::store) struct PageState {
     /// The shard has changed since its anchors were last scanned.
     is_due: AtomicBool,
     /// One entry for each long read in progress, which collects the pages that are replaced meanwhile.
-    keepers: Mutex<Vec<Weak<ReplacedRows>>>,
+    long_reads: Mutex<Vec<Weak<ReplacedRows>>>,
     /// The deletions committed since the shard was loaded: of clients' keys, and of pages.
     deletions: [AtomicU64; 2],
 }
@@ -58,7 +58,7 @@ pub(crate) struct ReplacedRows(Mutex<KeptPages>);
 #[derive(Debug, Default)]
 struct KeptPages {
     /// The generations whose pages are kept.
-    lives: BTreeSet<Generation>,
+    generations: BTreeSet<Generation>,
     rows: BTreeMap<Key, Vec<Bytes>>,
     bytes: usize,
 }
@@ -69,7 +69,7 @@ impl ReplacedRows {
 
     /// Keeps the replaced pages of this generation from now on.
     pub(crate) fn cover(&self, life: Generation) {
-        self.0.lock().lives.insert(life);
+        self.0.lock().generations.insert(life);
     }
 
     /// Drops the pages kept so far, and continues for the same generations.
@@ -85,8 +85,8 @@ impl ReplacedRows {
 
     /// Saves the value that `before` reads, if the reader needs this generation and the limits allow it.
     fn keep(&self, life: Generation, key: &Key, before: impl FnOnce() -> Option<Bytes>) {
-        let KeptPages { lives, rows, bytes } = &mut *self.0.lock();
-        if lives.contains(&life)
+        let KeptPages { generations, rows, bytes } = &mut *self.0.lock();
+        if generations.contains(&life)
             && *bytes < Self::BYTES_MAX
             && rows.get(key).is_none_or(|versions| versions.len() < VERSIONS_MAX)
             && let Some(before) = before()
@@ -100,10 +100,10 @@ impl ReplacedRows {
 impl Shard {
     /// Keeps replaced pages for as long as the result is held. `None` if too many readers do so already.
     pub(crate) fn keep_replaced(&self) -> Option<Arc<ReplacedRows>> {
-        let mut keepers = self.state.pages.keepers.lock();
-        keepers.retain(|keeper| keeper.strong_count() > 0);
-        let rows = (keepers.len() < KEEPERS_MAX).then(Arc::<ReplacedRows>::default)?;
-        keepers.push(Arc::downgrade(&rows));
+        let mut long_reads = self.state.pages.long_reads.lock();
+        long_reads.retain(|long_read| long_read.strong_count() > 0);
+        let rows = (long_reads.len() < LONG_READS_MAX).then(Arc::<ReplacedRows>::default)?;
+        long_reads.push(Arc::downgrade(&rows));
         Some(rows)
     }
 
@@ -123,11 +123,11 @@ impl Shard {
             return;
         }
         self.state.pages.has_pages.store(true, Ordering::Relaxed);
-        let keepers: Vec<_> = self.state.pages.keepers.lock().iter().filter_map(Weak::upgrade).collect();
+        let long_reads: Vec<_> = self.state.pages.long_reads.lock().iter().filter_map(Weak::upgrade).collect();
         for (life, key) in keys.filter_map(|key| Some((Generation::of_page(key)?, key))) {
             let before = || self.known_at_once(key).ok()??.row.and_then(StoredRow::into_row);
-            for keeper in &keepers {
-                keeper.keep(life, key, || before().map(|row| row.value.into_bytes()));
+            for long_read in &long_reads {
+                long_read.keep(life, key, || before().map(|row| row.value.into_bytes()));
             }
         }
     }

@@ -22,7 +22,7 @@ struct DueShards {
     /// Ordered by due time, then by arrival.
     by_due: BTreeMap<(Duration, u64), Shard>,
     /// Counts arrivals, to break ties.
-    came: u64,
+    arrivals: u64,
     /// The store is gone. A shard in its queue would keep both alive.
     is_cleared: bool,
 }
@@ -50,8 +50,8 @@ impl ApplyQueue {
         if waiting.is_cleared {
             return;
         }
-        waiting.came += 1;
-        let place = (due, waiting.came);
+        waiting.arrivals += 1;
+        let place = (due, waiting.arrivals);
         waiting.by_due.insert(place, shard);
         drop(waiting);
         self.changed.notify_one();

@@ -194,7 +194,7 @@ impl<'a> Reads<'a> {
         let (read_latency, path) = (&self.shard.context().read_latency, self.shard.path());
         let read = read_latency.read(|| reader.run(|conn| read(conn).map_err(Error::sqlite("reading", path))));
         self.reader = Some(reader);
-        let (began, row) = self.shard.noticed(read)?;
+        let (began, row) = self.shard.check_fatal(read)?;
         self.began = began;
         Ok(row)
     }

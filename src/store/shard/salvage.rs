@@ -23,7 +23,7 @@ use crate::disk::Disk;
 use crate::store::Error;
 use crate::store::directory::files;
 use crate::store::memory::overlay::{PendingFrame, Visibility};
-use crate::store::sqlite::upserts::{PlacedFrame, apply_one, lay_over};
+use crate::store::sqlite::upserts::{PlacedFrame, apply_one, apply_overlay};
 use crate::store::sqlite::writer::FileFault;
 use crate::store::sqlite::{queries, schema};
 use crate::store::update::Op;
@@ -108,7 +108,7 @@ impl Shard {
                 TABLES.iter().try_for_each(|table| copy_table(&from, table, &to, is_wanted))?;
             }
             to.execute_batch("COMMIT")?;
-            lay_over(&mut to, &overlay, Ballot::ZERO)?;
+            apply_overlay(&mut to, &overlay, Ballot::ZERO)?;
             convert_expiry_to_dates(&to, self.context().clock_offset())?;
             let format = queries::format_of_rows(&to)?;
             to.close().map(|()| format).map_err(|(_, error)| error)

@@ -63,8 +63,8 @@ impl Shard {
         mut f: impl FnMut(&str, &Row) -> Result<(), E>,
     ) -> Result<(), Error> {
         let mut rows = self.rows(ListQuery::prefix(prefix)).await?;
-        while let Some(portion) = rows.next().await? {
-            for item in portion {
+        while let Some(chunk) = rows.next().await? {
+            for item in chunk {
                 let row = Row { value: item.value.unwrap_or_default(), upd: item.upd };
                 f(item.key.as_str(), &row).map_err(|error| Error::Callback(error.to_string()))?;
             }
@@ -133,9 +133,9 @@ impl Shard {
         let context = self.check()?;
         // The protocol sees what has expired: it is there until its deletion is agreed on.
         let time = if visibility == Visibility::Client { context.time() } else { i64::MIN };
-        let reader = self.noticed(self.file()?.scanner())?;
+        let reader = self.check_fatal(self.file()?.scanner())?;
         let excerpt = || range.of(visibility, &self.state.overlay, frames_max, &mut *mark);
-        self.noticed(reader.run(|conn| read(&Snapshot::open(conn, self.path(), time, excerpt)?)))
+        self.check_fatal(reader.run(|conn| read(&Snapshot::open(conn, self.path(), time, excerpt)?)))
     }
 
     /// Passes the rows of `range` to `emit` in key order. At most `frames_max` frames of the overlay are copied for that. If it has more,
@@ -208,18 +208,18 @@ impl Shard {
         mark: &mut dyn FnMut(),
         send: &mut dyn FnMut(Vec<Item>) -> Result<(), Error>,
     ) -> Result<(), Error> {
-        let (mut portion, mut bytes, mut sent) = (Vec::new(), 0, Ok(()));
+        let (mut chunk, mut bytes, mut sent) = (Vec::new(), 0, Ok(()));
         self.walk_as_of(query, mark, |item| {
             bytes += item.bytes();
-            portion.push(item);
-            if bytes < LIST_CHUNK_BYTES && portion.len() < LIST_CHUNK_ITEMS {
+            chunk.push(item);
+            if bytes < LIST_CHUNK_BYTES && chunk.len() < LIST_CHUNK_ITEMS {
                 return ControlFlow::Continue(());
             }
             bytes = 0;
-            sent = send(std::mem::take(&mut portion));
+            sent = send(std::mem::take(&mut chunk));
             if sent.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         })?;
         sent?;
-        if portion.is_empty() { Ok(()) } else { send(portion) }
+        if chunk.is_empty() { Ok(()) } else { send(chunk) }
     }
 }

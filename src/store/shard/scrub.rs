@@ -152,7 +152,7 @@ impl Shard {
                 mended
             }
         });
-        let mended = self.noticed(mended?)?;
+        let mended = self.check_fatal(mended?)?;
         if mended {
             context.feed.lose_shard(self.id());
         }
@@ -199,6 +199,6 @@ impl Shard {
             }
             Ok(wrong)
         });
-        self.noticed(wrong)
+        self.check_fatal(wrong)
     }
 }

@@ -233,7 +233,7 @@ impl Shard {
     }
 
     /// Poisons the shard if the error leaves the contents of the disk unknown.
-    pub(in crate::store) fn spoil(&self, error: &Error) {
+    pub(in crate::store) fn poison_if_fatal(&self, error: &Error) {
         if FileFault::of(&*self.config().disk, error) == FileFault::Fatal {
             self.poison(error);
         }
@@ -241,15 +241,15 @@ impl Shard {
 
     /// Passes on the result of an operation on the file. A fatal error poisons the shard, so that the file is not used
     /// again.
-    pub(super) fn noticed<T>(&self, result: Result<T, Error>) -> Result<T, Error> {
+    pub(super) fn check_fatal<T>(&self, result: Result<T, Error>) -> Result<T, Error> {
         if let Err(error @ (Error::Sqlite { .. } | Error::Io { .. })) = &result {
-            self.spoil(error);
+            self.poison_if_fatal(error);
         }
         result
     }
 
     /// A new file takes the place of the one that failed. The caller holds `changing`.
-    pub(in crate::store) fn begin_anew(&self) {
+    pub(in crate::store) fn clear_failure(&self) {
         *self.state.poison.lock() = None;
         self.state.is_poisoned.store(false, Ordering::Release);
         self.set_stuck(None);
@@ -349,13 +349,13 @@ impl Shard {
     }
 
     /// Whether memory holds rows that the file does not.
-    pub(in crate::store) fn is_owed(&self) -> bool {
+    pub(in crate::store) fn has_unwritten(&self) -> bool {
         !self.state.overlay.is_empty() || self.state.overlay.has_own()
     }
 
     /// Whether memory holds a row that the file does not, or a key is unsettled.
     pub(in crate::store) fn has_pending(&self) -> bool {
-        self.is_owed() || self.state.unsettled_count.load(Ordering::Acquire) > 0
+        self.has_unwritten() || self.state.unsettled_count.load(Ordering::Acquire) > 0
     }
 
     /// Whether this state of a closed shard can be dropped without losing anything.

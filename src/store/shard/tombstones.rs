@@ -56,7 +56,7 @@ impl Shard {
         self.flush()?;
         // The first transaction stores the floor, removes the `forgotten` rows and drops the first tombstones.
         let raised = self.with_writer(|writer| self.raise(writer, floor, forgotten))?;
-        let Some(mut dropped) = self.noticed(raised)? else { return Ok(0) };
+        let Some(mut dropped) = self.check_fatal(raised)? else { return Ok(0) };
         // Those rows vanished without an event, so the shard's watchers have to start over.
         if !forgotten.is_empty() {
             context.feed.lose_shard(self.id());
@@ -67,13 +67,13 @@ impl Shard {
         while let Some(after) = dropped.upto.take() {
             let more = self.with_writer(|writer| writer.drop_tombstones(&after))?;
             self.state.overlay.file_changed();
-            dropped = self.noticed(more)?;
+            dropped = self.check_fatal(more)?;
             rows += dropped.rows;
         }
         // Give the freed pages back to the disk.
         context.may_shrink(self.id());
         let shrunk = self.with_writer(Writer::shrink_if_empty)?;
-        self.noticed(shrunk)?;
+        self.check_fatal(shrunk)?;
         Ok(rows)
     }
 

@@ -99,7 +99,7 @@ impl Shard {
         self.check()?;
         let choose =
             |conn: &Connection| choose(conn, bytes_max, is_exempt).map_err(Error::sqlite("evicting from", self.path()));
-        self.noticed(self.noticed(self.file()?.scanner())?.run(choose))
+        self.check_fatal(self.check_fatal(self.file()?.scanner())?.run(choose))
     }
 }
 

@@ -196,7 +196,7 @@ pub(crate) fn keys_with_intents(conn: &Connection, from: i64, limit: usize) -> r
 type Pairs = Vec<(Key, Ballot)>;
 
 /// The pairs of these buckets among `limit` rows in file order, from rowid `from` on, and the rowid to continue at.
-pub(crate) fn lying(
+pub(crate) fn pairs_by_rowid(
     conn: &Connection,
     table: Table,
     from: i64,

@@ -21,7 +21,7 @@ const UPDATE: &str = "UPDATE kv SET value = ?2, upd = ?3 WHERE rowid = ?1 AND ke
 pub(crate) const UPSERT: &str = "INSERT INTO kv(key, value, upd) VALUES(?1, ?2, ?3) \
     ON CONFLICT(key) DO UPDATE SET value = excluded.value, upd = excluded.upd";
 /// Writes a tombstone.
-pub(crate) const BURY: &str = "INSERT OR REPLACE INTO tombstone(key, upd) VALUES(?1, ?2)";
+pub(crate) const INSERT_TOMBSTONE: &str = "INSERT OR REPLACE INTO tombstone(key, upd) VALUES(?1, ?2)";
 const EXPIRE: &str = "INSERT OR REPLACE INTO outrigger_expiry(key, upd, expires) VALUES(?1, ?2, ?3)";
 pub(crate) const DROP_EXPIRY: &str = "DELETE FROM outrigger_expiry WHERE key = ?1";
 const SET_TYPE: &str = "INSERT OR REPLACE INTO outrigger_type(key, upd, type) VALUES(?1, ?2, ?3)";
@@ -57,7 +57,7 @@ pub(crate) fn in_file_order<'a>(
 }
 
 /// Applies an excerpt of the overlay to a backup copy.
-pub(crate) fn lay_over(conn: &mut Connection, overlay: &Excerpt, gc_floor: Ballot) -> rusqlite::Result<()> {
+pub(crate) fn apply_overlay(conn: &mut Connection, overlay: &Excerpt, gc_floor: Ballot) -> rusqlite::Result<()> {
     if overlay.frames.is_empty() {
         return Ok(());
     }
@@ -102,7 +102,7 @@ pub(crate) fn apply_one(
                 // Another program may have left a deletion beside the row.
                 change = change.minus(queries::tombstone(conn, key, gc_floor)?);
             }
-            conn.prepare_cached(BURY)?.execute((key.as_str(), pending.upd.0))?;
+            conn.prepare_cached(INSERT_TOMBSTONE)?.execute((key.as_str(), pending.upd.0))?;
             run("DELETE FROM kv WHERE key = ?1")?;
         }
     }

@@ -82,7 +82,7 @@ enum Kept {
 }
 
 /// The earlier image, with the surviving blocks of the later one applied.
-fn laid(before: &Image, after: &Image, blocks: &[(PathBuf, usize)], kept: impl Fn(usize) -> Kept) -> Image {
+fn crash_image(before: &Image, after: &Image, blocks: &[(PathBuf, usize)], kept: impl Fn(usize) -> Kept) -> Image {
     let mut image = before.clone();
     for (n, (path, at)) in blocks.iter().enumerate() {
         let now = &after[path];
@@ -102,7 +102,7 @@ fn laid(before: &Image, after: &Image, blocks: &[(PathBuf, usize)], kept: impl F
 fn images(before: &Image, after: &Image, rng: &mut StdRng) -> Vec<Image> {
     let blocks = blocks(before, after);
     assert!(!blocks.is_empty());
-    let make = |kept: &dyn Fn(usize) -> Kept| laid(before, after, &blocks, kept);
+    let make = |kept: &dyn Fn(usize) -> Kept| crash_image(before, after, &blocks, kept);
     let when = |is: bool| if is { Kept::Whole } else { Kept::Lost };
     let mut images = vec![make(&|_| Kept::Lost), make(&|_| Kept::Whole)];
     for one in 0..blocks.len() {

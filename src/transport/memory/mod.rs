@@ -251,20 +251,24 @@ impl NetworkState {
         // A paused peer does not answer.
         let answer = peer.handle.spawn(Arc::clone(&peer).answer(Arc::clone(&self), to_peer.clone()));
         let Ok((theirs, to_us)) = answer.await else { return DialOutcome::Failed };
-        let ours = self.judge(&peer, &to_us);
+        let ours = self.accepts_hello(&peer, &to_us);
         if !(ours && theirs) {
             return DialOutcome::Refused;
         }
-        if peer.node < self.node { meet(&peer, to_peer, &self, to_us) } else { meet(&self, to_us, &peer, to_peer) }
+        if peer.node < self.node {
+            connect_pair(&peer, to_peer, &self, to_us)
+        } else {
+            connect_pair(&self, to_us, &peer, to_peer)
+        }
     }
 
     /// Whether this node accepts the hello of a dialling node, and its own hello in reply.
     async fn answer(self: Arc<Self>, dialer: Arc<Self>, hello: Bytes) -> (bool, Bytes) {
-        (self.judge(&dialer, &hello), self.hello(&dialer.node))
+        (self.accepts_hello(&dialer, &hello), self.hello(&dialer.node))
     }
 
     /// Whether this node accepts the peer's hello. A refusal is noted at both ends.
-    fn judge(&self, peer: &Self, hello: &[u8]) -> bool {
+    fn accepts_hello(&self, peer: &Self, hello: &[u8]) -> bool {
         let verdict = if peer.node == self.node {
             Err(format!("two nodes are called {}", self.node))
         } else if hello.len() > HELLO_BYTES_MAX {
@@ -284,7 +288,12 @@ impl NetworkState {
 
 /// Connects two nodes that have accepted each other's hellos, and hands each the other's hello. The node with the `smaller` name decides
 /// whether the link is kept (`registry.rs`).
-fn meet(smaller: &Arc<NetworkState>, to_smaller: Bytes, larger: &Arc<NetworkState>, to_larger: Bytes) -> DialOutcome {
+fn connect_pair(
+    smaller: &Arc<NetworkState>,
+    to_smaller: Bytes,
+    larger: &Arc<NetworkState>,
+    to_larger: Bytes,
+) -> DialOutcome {
     let wire = Arc::new(Wire::default());
     let token = rand::random_range(1..=u64::MAX);
     // The two ends of the link: `down` belongs to the smaller node, and `up` to the larger.

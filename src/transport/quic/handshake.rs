@@ -37,7 +37,7 @@ const SERVER_NAME: &str = "node.outrigger";
 /// The size of the run id before each hello: a random number that identifies the process.
 const RUN_BYTES: usize = 8;
 /// The larger node's report on its former connection: the last token it learnt (8 bytes), and whether that is still open (1).
-const VERDICT_BYTES: usize = 9;
+const REPORT_BYTES: usize = 9;
 const TOKEN_BYTES: usize = 8;
 
 /// The accept loop: takes incoming connections until the endpoint closes.
@@ -46,9 +46,9 @@ pub(super) async fn accept(shared: Arc<QuicState>) {
     while let Some(incoming) = shared.endpoint.accept().await {
         let from = canonical(incoming.remote_address()).ip();
         // Bound the handshakes in progress. A client that may not be asked to retry has already validated its address.
-        let visit = match limiter.enter(from, !incoming.may_retry()) {
-            HandshakeVerdict::Comes(visit) => visit,
-            HandshakeVerdict::MustProve => {
+        let permit = match limiter.enter(from, !incoming.may_retry()) {
+            HandshakeVerdict::Admitted(permit) => permit,
+            HandshakeVerdict::MustValidate => {
                 // Fails only if the connection may not be asked to retry again.
                 let _ = incoming.retry();
                 continue;
@@ -61,7 +61,7 @@ pub(super) async fn accept(shared: Arc<QuicState>) {
         let shared = Arc::clone(&shared);
         tokio::spawn(async move {
             shared.answer(incoming).await;
-            drop(visit);
+            drop(permit);
         });
     }
 }
@@ -238,7 +238,7 @@ impl QuicState {
         run: u64,
         hello: Bytes,
     ) -> Result<(), HandshakeStop> {
-        let mut verdict = talk.hear(VERDICT_BYTES).await?;
+        let mut verdict = talk.hear(REPORT_BYTES).await?;
         let (Ok(learnt), Ok(stands)) = (verdict.try_get_u64(), verdict.try_get_u8()) else {
             return Err(HandshakeStop::Malformed("a verdict that is cut short".to_owned()));
         };
@@ -252,7 +252,7 @@ impl QuicState {
     /// Asks the peer whether to keep the connection. Runs on the node with the larger name.
     async fn ask(self: &Arc<Self>, mut talk: HandshakeStream<'_>, run: u64, hello: Bytes) -> Result<(), HandshakeStop> {
         let known = self.registry.knowledge(&talk.node);
-        let mut verdict = BytesMut::with_capacity(VERDICT_BYTES);
+        let mut verdict = BytesMut::with_capacity(REPORT_BYTES);
         verdict.put_u64(known.learnt);
         verdict.put_u8(u8::from(known.stands));
         talk.say(&verdict).await?;

@@ -31,9 +31,9 @@ struct HandshakeCounts {
 #[derive(Debug)]
 pub(super) enum HandshakeVerdict {
     /// Admitted. It counts against the limits until this is dropped.
-    Comes(HandshakePermit),
+    Admitted(HandshakePermit),
     /// Must show first that it receives at the address that it sends from.
-    MustProve,
+    MustValidate,
     /// Not now.
     Ignored,
 }
@@ -54,11 +54,11 @@ impl HandshakeLimiter {
             return HandshakeVerdict::Ignored;
         }
         if !is_proven && (counts.all >= HANDSHAKES_MAX / 2 || here >= HANDSHAKES_PER_HOST_MAX / 2) {
-            return HandshakeVerdict::MustProve;
+            return HandshakeVerdict::MustValidate;
         }
         counts.all += 1;
         *counts.by_host.entry(host).or_default() += 1;
-        HandshakeVerdict::Comes(HandshakePermit { limiter: Arc::clone(self), host })
+        HandshakeVerdict::Admitted(HandshakePermit { limiter: Arc::clone(self), host })
     }
 }
 
@@ -89,8 +89,8 @@ mod tests {
 
     fn come(limiter: &Arc<HandshakeLimiter>, from: &str, is_proven: bool) -> Option<HandshakePermit> {
         match limiter.enter(from.parse().unwrap(), is_proven) {
-            HandshakeVerdict::Comes(visit) => Some(visit),
-            HandshakeVerdict::MustProve | HandshakeVerdict::Ignored => None,
+            HandshakeVerdict::Admitted(visit) => Some(visit),
+            HandshakeVerdict::MustValidate | HandshakeVerdict::Ignored => None,
         }
     }
 
@@ -102,7 +102,7 @@ mod tests {
         };
         let forged = crowd("10.0.0.1", false);
         assert_eq!(forged.len(), HANDSHAKES_PER_HOST_MAX / 2);
-        assert!(matches!(limiter.enter([10, 0, 0, 1].into(), false), HandshakeVerdict::MustProve));
+        assert!(matches!(limiter.enter([10, 0, 0, 1].into(), false), HandshakeVerdict::MustValidate));
         let proven = crowd("10.0.0.1", true);
         assert_eq!(forged.len() + proven.len(), HANDSHAKES_PER_HOST_MAX);
         assert!(matches!(limiter.enter([10, 0, 0, 1].into(), true), HandshakeVerdict::Ignored));
@@ -111,7 +111,7 @@ mod tests {
         assert_eq!(six.len(), HANDSHAKES_PER_HOST_MAX);
         assert!(come(&limiter, "fd00::ffff:2", true).is_none());
         // Half of the limit is in use, so new connections from any host must validate their address.
-        assert!(matches!(limiter.enter([10, 0, 0, 2].into(), false), HandshakeVerdict::MustProve));
+        assert!(matches!(limiter.enter([10, 0, 0, 2].into(), false), HandshakeVerdict::MustValidate));
         let others = ["10.0.0.3", "fd00:0:0:1::1", "10.0.0.4"].map(|from| crowd(from, true));
         assert_eq!(others.each_ref().map(Vec::len), [HANDSHAKES_PER_HOST_MAX, HANDSHAKES_PER_HOST_MAX, 0]);
         drop(proven);

@@ -297,11 +297,11 @@ impl Caller {
         })?;
         let ended = service.upload_whole(upload, whole, to).await;
         // Without a quorum, discarding would only time out again. A leftover upload expires.
-        let is_left = match &ended {
+        let is_leftover = match &ended {
             Ok(outcome) => outcome.verdict != Verdict::Written,
             Err(why) => !matches!(why, ApiError::NoQuorum(_) | ApiError::Timeout(_)),
         };
-        if is_left && let Err(error) = service.discard_upload(upload).await {
+        if is_leftover && let Err(error) = service.discard_upload(upload).await {
             tracing::debug!(%error, "an upload is left to expire");
         }
         ended

@@ -21,7 +21,7 @@ type PageRows = BTreeMap<Key, Option<Bytes>>;
 #[derive(Debug, Clone, Default)]
 pub(in crate::api) struct WrittenPages {
     /// The pages of each generation. `None` until the first is written.
-    by_life: Option<Arc<BTreeMap<Generation, PageRows>>>,
+    by_generation: Option<Arc<BTreeMap<Generation, PageRows>>>,
     rows: usize,
     bytes: usize,
 }
@@ -36,15 +36,15 @@ impl WrittenPages {
     }
 
     pub(super) fn get(&self, life: Generation, key: &Key) -> Option<&Bytes> {
-        self.by_life.as_ref()?.get(&life)?.get(key)?.as_ref()
+        self.by_generation.as_ref()?.get(&life)?.get(key)?.as_ref()
     }
 
     pub(in crate::api) fn add(&mut self, PageWrites { life, rows }: PageWrites) -> Result<(), ApiError> {
-        let of_life = Arc::make_mut(self.by_life.get_or_insert_default()).entry(life).or_default();
+        let of_generation = Arc::make_mut(self.by_generation.get_or_insert_default()).entry(life).or_default();
         let weight = |page: &Option<Bytes>| page.as_ref().map_or(0, Bytes::len);
         for (key, page) in rows {
             self.bytes += weight(&page);
-            match of_life.insert(key, page) {
+            match of_generation.insert(key, page) {
                 Some(before) => self.bytes -= weight(&before),
                 None => self.rows += 1,
             }
@@ -61,7 +61,7 @@ impl WrittenPages {
     /// The writes and deletions of one generation's pages.
     pub(in crate::api) fn changes_of(&self, life: Generation) -> impl Iterator<Item = (Key, Change)> {
         let change = |page: &Option<Bytes>| page.clone().map_or(Change::Del, |page| Change::Put(page.into()));
-        let rows = self.by_life.as_ref().and_then(|by_life| by_life.get(&life));
+        let rows = self.by_generation.as_ref().and_then(|by_generation| by_generation.get(&life));
         rows.into_iter().flatten().map(move |(key, page)| (key.clone(), change(page)))
     }
 }

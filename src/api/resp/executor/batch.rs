@@ -55,11 +55,11 @@ pub(super) async fn run(batch: &mut RunningBatch) -> BatchEnd {
     loop {
         let began = service.monotonic();
         // Step 1: execute. If the first command stops for something it lacks (such as pages, memory or time), provide that and restart.
-        let execution = match BatchEvaluator::new(batch, &attempts).work_out().await {
+        let execution = match BatchEvaluator::new(batch, &attempts).evaluate().await {
             Ok(execution) => execution,
             Err(stop) => match Box::pin(attempts.provide(first.name(), stop)).await {
                 Ok(()) => continue,
-                Err(why) if outage::holds(batch, &why) => {
+                Err(why) if outage::should_hold(batch, &why) => {
                     outage::hold(batch, &why).await;
                     return BatchEnd::Over;
                 }
@@ -125,11 +125,11 @@ async fn agree(
         // The round lost to the higher ballots of other nodes.
         Ok(Settled::Outbid) => {
             let keys: Vec<_> = execution.buffer.keys().filter(|key| !key.is_internal()).cloned().collect();
-            Box::pin(note_fight(batch, &keys)).await;
+            Box::pin(note_outbid(batch, &keys)).await;
             return Some(keys);
         }
         // Nothing was written, for lack of a majority or of capacity. The entries stay queued, and run again after a pause.
-        Err(why) if outage::holds_execution(batch, attempts, &why) => {
+        Err(why) if outage::should_hold_write(batch, attempts, &why) => {
             drop(execution);
             outage::hold(batch, &why).await;
             return None;
@@ -178,7 +178,7 @@ fn split_off(batch: &mut RunningBatch, overtaken: &[(Key, RowVersion)]) {
 fn fail_first(batch: &mut RunningBatch, why: ApiError) -> BatchEnd {
     match batch.take_first().map(|entry| entry.source) {
         Some(EntrySource::Client(_, answer)) => drop(answer.send(Err(why))),
-        Some(EntrySource::Origin(_, answer)) if is_of_a_command(&why) => {
+        Some(EntrySource::Origin(_, answer)) if may_blame_command(&why) => {
             drop(answer.send(Err(ForwardError::Failed(why))));
         }
         // This is not the home's fault. If it were reported as a failed batch, the origin would avoid this home.
@@ -192,13 +192,13 @@ fn fail_first(batch: &mut RunningBatch, why: ApiError) -> BatchEnd {
 }
 
 /// Whether nothing was written, for a reason that may apply to one command of the batch and not to the next.
-fn is_of_a_command(why: &ApiError) -> bool {
+fn may_blame_command(why: &ApiError) -> bool {
     matches!(why, ApiError::Rejected(_) | ApiError::TooLarge(_) | ApiError::Invalid(_) | ApiError::DiskFull(_))
 }
 
 /// Handles an attempt whose write has failed.
 fn fail(batch: &mut RunningBatch, BatchExecution { ends, served, .. }: BatchExecution, why: &ApiError) {
-    if is_of_a_command(why) && ends.len() + served.len() > 1 {
+    if may_blame_command(why) && ends.len() + served.len() > 1 {
         // One command may be to blame, so each entry runs again by itself. The waiters are retried by the tasks that watch their keys.
         let entries = batch.latched.entries.iter_mut().take(ends.len());
         return entries.for_each(|ticketed| ticketed.entry.is_alone = true);
@@ -225,11 +225,11 @@ fn note_origins(batch: &RunningBatch, execution: &BatchExecution) {
 
 /// Handles a round that other nodes' rounds have outbid on some of these keys. Marks the keys as hot, and announces that to the
 /// replicas and to the nodes that wrote the keys last.
-async fn note_fight(batch: &mut RunningBatch, keys: &[Key]) {
+async fn note_outbid(batch: &mut RunningBatch, keys: &[Key]) {
     let RunningBatch { service, shard, shared, .. } = &*batch;
     let (Some(peers), mut hot) = (service.peers.get(), Vec::new()) else { return };
     let replicas = peers.other_replicas(shard);
-    shared.executor.heat(service, shard, keys);
+    shared.executor.mark_hot(service, shard, keys);
     for key in keys {
         // A row's version is the ballot that wrote it, and a ballot identifies its node.
         let version = service.row_at_hand_elsewhere(shard, key).await.map(|row| row.upd);

@@ -75,7 +75,7 @@ pub(super) struct BatchEvaluator<'a, 'b> {
     attempts: &'a Attempts<'b>,
     execution: BatchExecution,
     /// The index of the entry that is being executed.
-    place: usize,
+    index: usize,
     /// Whether the command of any entry has succeeded in this attempt.
     has_done_any: bool,
     /// No further command joins this attempt.
@@ -96,7 +96,7 @@ impl<'a, 'b> BatchEvaluator<'a, 'b> {
             batch,
             attempts,
             execution,
-            place: 0,
+            index: 0,
             has_done_any: false,
             is_closed: false,
             reply_bytes: 0,
@@ -106,30 +106,30 @@ impl<'a, 'b> BatchEvaluator<'a, 'b> {
     }
 
     /// Executes the entries. An error says what the first command needs before it can run.
-    pub(super) async fn work_out(mut self) -> Result<BatchExecution, Stop> {
+    pub(super) async fn evaluate(mut self) -> Result<BatchExecution, Stop> {
         // An entry that `is_alone` shares its attempt with no other: it runs only as the first, and closes the attempt.
         while !self.is_closed
-            && let Some(entry) = self.batch.latched.entries.get(self.place).map(|ticketed| &ticketed.entry)
-            && (self.place == 0 || !entry.is_alone)
+            && let Some(entry) = self.batch.latched.entries.get(self.index).map(|ticketed| &ticketed.entry)
+            && (self.index == 0 || !entry.is_alone)
         {
             let is_alone = entry.is_alone;
             let end = match &entry.source {
                 _ if entry.is_abandoned() => Some(EntryEnd::Client(Err(client_left()))),
-                EntrySource::Client(command, _) => self.of_client(&Arc::clone(command)).await?,
-                EntrySource::Origin(..) => Box::pin(self.of_origin()).await?,
+                EntrySource::Client(command, _) => self.run_client_entry(&Arc::clone(command)).await?,
+                EntrySource::Origin(..) => Box::pin(self.run_forwarded_entry()).await?,
             };
             self.is_closed |= is_alone || end.is_none();
             self.execution.ends.extend(end);
-            self.place += 1;
+            self.index += 1;
         }
         Ok(self.execution)
     }
 
     /// Runs the command of a local client. `None` if it is left to a later batch.
-    async fn of_client(&mut self, command: &Arc<QueuedCommand>) -> Result<Option<EntryEnd>, Stop> {
+    async fn run_client_entry(&mut self, command: &Arc<QueuedCommand>) -> Result<Option<EntryEnd>, Stop> {
         // Serve blocked clients first, because they came first: the key may hold an element that another node has pushed. The exception
         // is a blocked client's own try. It is ahead of all clients that still wait for its key, and so are the tries queued after it.
-        let source = command.keys.first().filter(|_| command.is_of_waiter());
+        let source = command.keys.first().filter(|_| command.is_waiter_try());
         if self.has_waiters()
             && source.is_none()
             && !command.is_charged_by_effect()
@@ -153,9 +153,9 @@ impl<'a, 'b> BatchEvaluator<'a, 'b> {
 
     /// Runs a prefix of the commands of a forwarded batch, and writes their receipt (rule 18 of `docs/protocol.md`). `None` if the whole
     /// entry is left to a later batch.
-    async fn of_origin(&mut self) -> Result<Option<EntryEnd>, Stop> {
+    async fn run_forwarded_entry(&mut self) -> Result<Option<EntryEnd>, Stop> {
         let Some(EntrySource::Origin(forwarded_batch, _)) =
-            self.batch.entries().nth(self.place).map(|entry| &entry.source)
+            self.batch.entries().nth(self.index).map(|entry| &entry.source)
         else {
             return Ok(None);
         };
@@ -167,7 +167,7 @@ impl<'a, 'b> BatchEvaluator<'a, 'b> {
             return Ok(None);
         }
         if let Err(why) = self.attempts.load(std::slice::from_ref(&key), &mut self.execution.buffer).await {
-            return if self.place == 0 { Err(why) } else { Ok(None) };
+            return if self.index == 0 { Err(why) } else { Ok(None) };
         }
         self.execution.buffer.begin_command();
         // Reading the receipt makes its version a condition of the write. So the commands take effect only if the origin has not
@@ -193,7 +193,7 @@ impl<'a, 'b> BatchEvaluator<'a, 'b> {
             let left = bytes_left.map(|left| left.checked_sub(reply.growth.unwrap_or(0)));
             let is_forbidden = !command.may_write && (effect.writes || !reply.messages.is_empty());
             // Return the command to its origin, which can refuse it properly, or run it without putting the reply into a row.
-            if is_forbidden || left == Some(None) || weight_of(&reply) > RECORDED_BYTES_MAX {
+            if is_forbidden || left == Some(None) || recorded_bytes(&reply) > RECORDED_BYTES_MAX {
                 self.execution.buffer.undo_command();
                 refusal = Some(ForwardError::Returned);
                 break;
@@ -273,7 +273,7 @@ impl<'a, 'b> BatchEvaluator<'a, 'b> {
     /// of its latches yet.
     async fn try_command(&mut self, command: &Arc<QueuedCommand>, is_extra: bool) -> CommandRun {
         // True for the first command of the attempt. No other reply waits for it, so it may take long and write much.
-        let is_first = self.place == 0 && !self.has_done_any;
+        let is_first = self.index == 0 && !self.has_done_any;
         let rows_before = if is_first { 0 } else { self.execution.buffer.rows() };
         self.execution.buffer.begin_command();
         let ran = match self.compute(command, is_first).await {
@@ -319,16 +319,20 @@ impl<'a, 'b> BatchEvaluator<'a, 'b> {
             return ran;
         }
         buffer.undo_command();
-        Box::pin(self.compute_beside(command, is_first)).await
+        Box::pin(self.compute_on_thread(command, is_first)).await
     }
 
     /// Runs the command on another thread, on a copy of the buffer. The first command of the attempt (`is_first`) has until the
     /// batch's deadline, any other only `FOLLOWER_TIME`.
-    async fn compute_beside(&mut self, command: &Arc<QueuedCommand>, is_first: bool) -> Result<Option<Answered>, Stop> {
+    async fn compute_on_thread(
+        &mut self,
+        command: &Arc<QueuedCommand>,
+        is_first: bool,
+    ) -> Result<Option<Answered>, Stop> {
         let (service, org) = (Arc::clone(&self.batch.service), self.batch.shard.org.clone());
         let deadline = if is_first { self.attempts.deadline.clone() } else { service.deadline(FOLLOWER_TIME) };
         // `since` is when the entry began to wait in the queue. Time up to the last wait for a majority does not count.
-        let since = self.batch.entries().nth(self.place).map_or(Duration::ZERO, QueueEntry::waits_since);
+        let since = self.batch.entries().nth(self.index).map_or(Duration::ZERO, QueueEntry::waits_since);
         let since = since.max(*self.batch.executor().last_outage.lock());
         // Refuse a script that has already waited a whole timeout in the queue. Otherwise each of a queue of endless scripts would hold
         // the key for its full timeout. A batch that is large, or has had to wait or retry, is late for other reasons and is exempt.
@@ -345,7 +349,7 @@ impl<'a, 'b> BatchEvaluator<'a, 'b> {
         let (command, mut buffer) = (Arc::clone(command), self.execution.buffer.clone());
         let (copy, pages) = (self.attempts.local_copy().clone(), Arc::clone(self.attempts.pages()));
         let work = move |budget: &Budget| Ok((command.run(&mut buffer, &copy, &pages, budget)?, buffer));
-        let Some(entry) = self.batch.entry_mut(self.place) else { return Err(Stop::Waited) };
+        let Some(entry) = self.batch.entry_mut(self.index) else { return Err(Stop::Waited) };
         let (answered, buffer) = tokio::select! {
             biased;
             () = entry.abandoned(), if is_first => return Err(client_left().into()),
@@ -369,7 +373,7 @@ impl<'a, 'b> BatchEvaluator<'a, 'b> {
         }
         let taken = shared.executor.schedule.lock().latch(latched, further.map(|key| LatchName::of(shard, key)));
         // `taken` has the latches that other batches hold. `named` is `None` for a waiter's pop, which has no entry to queue again.
-        match latched.entries.get_mut(self.place).filter(|_| named.is_some()) {
+        match latched.entries.get_mut(self.index).filter(|_| named.is_some()) {
             _ if taken.is_empty() => true,
             Some(ticketed) if ticketed.entry.requeues >= REQUEUES_MAX => true,
             Some(ticketed) => {
@@ -397,7 +401,7 @@ fn recorded(
 }
 
 /// The approximate size of a reply in a receipt, in bytes.
-fn weight_of(reply: &RecordedReply) -> usize {
+fn recorded_bytes(reply: &RecordedReply) -> usize {
     reply.out.as_ref().map_or(0, bytes::Bytes::len)
         + reply.transaction.as_ref().map_or(0, |evaluated| evaluated.weight())
         + reply.messages.iter().map(Publication::weight).sum::<usize>()

@@ -35,7 +35,7 @@ impl EvaluatedTransaction {
         // Gets run first, so that they see the rows as they were before the transaction.
         let (gets, writes): (Vec<_>, Vec<_>) = branch.iter().enumerate().partition(|(_, (_, change))| is_get(change));
         let (mut outcomes, mut sealed) = (Vec::with_capacity(branch.len()), Vec::new());
-        for (place, (key, change)) in gets.into_iter().chain(writes) {
+        for (index, (key, change)) in gets.into_iter().chain(writes) {
             // The transaction buffer keeps no expired value, so this value would get no version.
             if matches!(change, Change::Put(value) if value.has_expired(buffer.time())) {
                 return Err(ApiError::from(crowded_out()).into());
@@ -46,22 +46,22 @@ impl EvaluatedTransaction {
             }
             if after.is_some() && buffer.is_written(key) {
                 buffer.seal(key);
-                sealed.push(place);
+                sealed.push(index);
             }
             if !is_get(change) {
                 after = after.map(|row| Row { value: Value::default(), ..row });
             }
-            outcomes.push((place, Outcome { verdict, before: None, after }));
+            outcomes.push((index, Outcome { verdict, before: None, after }));
         }
-        outcomes.sort_unstable_by_key(|(place, _)| *place);
+        outcomes.sort_unstable_by_key(|(index, _)| *index);
         let outcomes = outcomes.into_iter().map(|(_, outcome)| outcome).collect();
         Ok(Self { transacted: Transacted { succeeded, outcomes }, sealed })
     }
 
     /// Fills in the version of the sealed rows, once the batch is agreed on.
     pub(super) fn set_version(&mut self, version: Ballot) {
-        for place in self.sealed.drain(..) {
-            if let Some(Outcome { after: Some(row), .. }) = self.transacted.outcomes.get_mut(place) {
+        for index in self.sealed.drain(..) {
+            if let Some(Outcome { after: Some(row), .. }) = self.transacted.outcomes.get_mut(index) {
                 row.upd = version;
             }
         }
@@ -166,23 +166,23 @@ mod tests {
             // `rows` is written by batches. `plain` is the reference, written by one transaction at a time.
             let (mut rows, mut plain, mut waiting) = (BTreeMap::new(), BTreeMap::new(), &transactions[..]);
             for version in (1..).map(Ballot) {
-                let (before, told) = (rows.clone(), batch(&mut rows, waiting, version));
-                prop_assert_eq!(told.is_empty(), waiting.is_empty());
-                for (transaction, told) in waiting.iter().zip(&told) {
+                let (before, results) = (rows.clone(), batch(&mut rows, waiting, version));
+                prop_assert_eq!(results.is_empty(), waiting.is_empty());
+                for (transaction, results) in waiting.iter().zip(&results) {
                     // Nobody can know the version of a row before it is written.
                     let hidden = |(key, row): (&Key, &Row)| {
                         let upd = if row.upd == version { Ballot::ZERO } else { row.upd };
                         (key.clone(), (Some(Row { upd, ..row.clone() }), upd))
                     };
                     let expected = transaction.evaluate(&plain.iter().map(hidden).collect(), version, 100);
-                    prop_assert_eq!(told.succeeded, expected.succeeded);
-                    let branch = if told.succeeded { &transaction.then } else { &transaction.otherwise };
-                    for (((key, change), told), expected) in branch.iter().zip(&told.outcomes).zip(&expected.outcomes) {
-                        prop_assert_eq!(told.after.is_some(), expected.after.is_some());
-                        let (Some(told), Some(expected)) = (&told.after, &expected.after) else { continue };
-                        let stored = if told.upd == version { rows.get(key) } else { before.get(key) };
-                        prop_assert_eq!(stored, Some(&Row { upd: told.upd, value: expected.value.clone() }));
-                        prop_assert!(!is_get(change) || told.value == expected.value);
+                    prop_assert_eq!(results.succeeded, expected.succeeded);
+                    let branch = if results.succeeded { &transaction.then } else { &transaction.otherwise };
+                    for (((key, change), results), expected) in branch.iter().zip(&results.outcomes).zip(&expected.outcomes) {
+                        prop_assert_eq!(results.after.is_some(), expected.after.is_some());
+                        let (Some(results), Some(expected)) = (&results.after, &expected.after) else { continue };
+                        let stored = if results.upd == version { rows.get(key) } else { before.get(key) };
+                        prop_assert_eq!(stored, Some(&Row { upd: results.upd, value: expected.value.clone() }));
+                        prop_assert!(!is_get(change) || results.value == expected.value);
                     }
                     for (key, op) in transaction.writes(&expected) {
                         match op.value() {
@@ -192,7 +192,7 @@ mod tests {
                     }
                 }
                 prop_assert_eq!(&rows, &plain);
-                waiting = &waiting[told.len()..];
+                waiting = &waiting[results.len()..];
                 if waiting.is_empty() {
                     break;
                 }

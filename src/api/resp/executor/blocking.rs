@@ -74,7 +74,7 @@ impl Context {
         }
         // Step 3: join the queue of each key. Dropping the guard that `block` returns leaves the queues.
         let watch = |at: &Address, notifier| spawn_unless_stopped(self.clone().watch_key(at.clone(), notifier));
-        let (place, mut answer) = table.block(self, &pop, sources, begun.ticket, watch)?;
+        let (guard, mut answer) = table.block(self, &pop, sources, begun.ticket, watch)?;
         let time_over = async {
             match pop.wait.timeout {
                 Some(timeout) => {
@@ -92,7 +92,7 @@ impl Context {
                 () = table.dismissed() => Ok(Some(no_answer())),
                 answered = begun.unblocker.unblocked(self) => Ok(answered),
             };
-            place.waiter.withdraw(ended).await;
+            guard.waiter.withdraw(ended).await;
         };
         let ended = tokio::select! {
             ended = &mut answer => ended,
@@ -215,7 +215,7 @@ impl Context {
     /// rights of its own waiter.
     async fn watch_key(self, at: Address, notifier: Arc<Notify>) {
         let mut fruitless = 0;
-        while let Some(waiters) = self.shared.executor.blocked.line_or_close(&at) {
+        while let Some(waiters) = self.shared.executor.blocked.waiters_or_close(&at) {
             if self.caller.is_draining() {
                 self.shared.executor.blocked.dismiss();
             }

@@ -126,7 +126,7 @@ impl QueuedCommand {
     }
 
     /// Whether this is a try on behalf of a blocked client.
-    pub(super) fn is_of_waiter(&self) -> bool {
+    pub(super) fn is_waiter_try(&self) -> bool {
         matches!(self.work, CommandWork::Pop { has_blocked: true, .. })
     }
 
@@ -177,14 +177,14 @@ impl QueuedCommand {
             // Whether it writes is known only after it has run. `admit_effect` checks and charges that.
             CommandWork::Atomic { .. } => caller.check(Want::Read(&self.shard)),
             _ => {
-                self.check_taker()?;
+                self.check_pop_client()?;
                 self.charge(Want::Write(&self.shard), 1, self.growth().map(|bytes| bytes as u64)).await
             }
         }
     }
 
     /// Refuses a blocking pop whose client is no longer there to receive the element.
-    pub(super) fn check_taker(&self) -> Result<(), ApiError> {
+    pub(super) fn check_pop_client(&self) -> Result<(), ApiError> {
         let presence = self.context.caller.presence();
         match &self.work {
             CommandWork::Pop { has_blocked: true, .. } if presence.has_hung_up() => Err(client_hung_up()),
@@ -302,7 +302,7 @@ pub(super) struct QueueEntry {
     /// The entry is proposed by itself, because a batch that contained it was refused, possibly because of it.
     pub(super) is_alone: bool,
     /// The entry cannot be forwarded.
-    pub(super) stays: bool,
+    pub(super) is_local_only: bool,
     /// How often the entry was queued again to wait for a key that it had not named.
     pub(super) requeues: u8,
 }
@@ -340,7 +340,16 @@ pub(super) enum ForwardError {
 
 impl QueueEntry {
     pub(super) fn new(source: EntrySource, since: Duration) -> Self {
-        Self { source, since, sequence: None, found: None, waiting: None, is_alone: false, stays: false, requeues: 0 }
+        Self {
+            source,
+            since,
+            sequence: None,
+            found: None,
+            waiting: None,
+            is_alone: false,
+            is_local_only: false,
+            requeues: 0,
+        }
     }
 
     pub(super) fn commands(&self) -> &[Arc<QueuedCommand>] {

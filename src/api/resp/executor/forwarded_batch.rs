@@ -197,7 +197,7 @@ impl ForwardedCommand {
     }
 
     /// Whether the command's reply is encoded in RESP. A transaction's result is not.
-    pub(super) fn is_of_redis(&self) -> bool {
+    pub(super) fn has_resp_reply(&self) -> bool {
         !matches!(self.work, ForwardedWork::Transaction(_))
     }
 

@@ -84,7 +84,7 @@ impl Forwarder {
             && !service.is_draining()
             && service.recent_refusal_of_pages().is_none();
         let (peers, now) = (service.peers.get().filter(|_| is_ready)?, service.monotonic());
-        peers.home(shard, |node| !shared.executor.outbound.is_passed_over(node, now))
+        peers.home(shard, |node| !shared.executor.outbound.is_avoided(node, now))
     }
 
     /// The task to spawn when [`Outbound::push`](super::outbound::Outbound::push) asks for one.
@@ -177,7 +177,7 @@ impl Forwarder {
         let (outbound, now) = (&self.shared.executor.outbound, self.service.monotonic());
         match end {
             CallEnd::Lost | CallEnd::Answered(HomeAnswer::Unfit | HomeAnswer::Closed) => {
-                outbound.pass_over(&home.node, now);
+                outbound.avoid(&home.node, now);
             }
             _ => outbound.on_served(&home.node, now),
         }
@@ -187,7 +187,9 @@ impl Forwarder {
             // The outcome is not known here. Cancelling the batch either succeeds, or finds the home's receipt.
             CallEnd::Lost | CallEnd::Answered(HomeAnswer::SeeReceipt | HomeAnswer::Working | HomeAnswer::Granted) => {
                 counter!(telemetry::SHIPMENTS_TAKEN_BACK).increment(1);
-                self.outlast(|| self.take_back(key, number)).await.map_err(|_| ApiError::Timeout(Written::Unknown))?
+                self.with_outage_retry(|| self.cancel(key, number))
+                    .await
+                    .map_err(|_| ApiError::Timeout(Written::Unknown))?
             }
             CallEnd::Answered(HomeAnswer::Failed(reply)) => {
                 return Ok(SentBatch { results: vec![self.deliver(first, reply).await], is_returned: false });
@@ -209,7 +211,7 @@ impl Forwarder {
     }
 
     /// Retries `attempt` during an outage, if the shard has workers. Only for idempotent steps that find out the outcome of commands.
-    async fn outlast<T, F: Future<Output = Result<T, ApiError>>>(
+    async fn with_outage_retry<T, F: Future<Output = Result<T, ApiError>>>(
         &self,
         attempt: impl Fn() -> F,
     ) -> Result<T, ApiError> {
@@ -224,7 +226,8 @@ impl Forwarder {
         if self.service.replicator.protocol_level() < ProtocolLevel::PAGED_VALUES {
             return Ok(None);
         }
-        let (key, value) = (Receipt::key(rand::random()), Receipt::of_nothing(0).value(self.service.store().time()));
+        let (key, value) =
+            (Receipt::key(rand::random()), Receipt::without_replies(0).value(self.service.store().time()));
         match self.service.write_own(self.address(&key), Update::put(value)).await {
             Ok(_) => Ok(Some(OwnReceipt { key, number: 0, written: self.service.monotonic() })),
             // None of the commands has left this node.
@@ -242,10 +245,10 @@ impl Forwarder {
         key: &Key,
         number: u64,
     ) -> CallEnd {
-        let (listening, patience) =
+        let (listening, silence_max) =
             (self.shared.executor.outbound.notifiers.listen(key), SILENCE_MAX + 2 * home.round_trip);
         let Some(peers) = self.service.peers.get() else { return CallEnd::Lost };
-        let Ok(Ok(mut answers)) = tokio::time::timeout(patience, peers.call(&home.node, request)).await else {
+        let Ok(Ok(mut answers)) = tokio::time::timeout(silence_max, peers.call(&home.node, request)).await else {
             return CallEnd::Lost;
         };
         // The home keeps sending heartbeats for as long as it has the batch, so the wait needs a deadline of its own.
@@ -262,21 +265,21 @@ impl Forwarder {
                 }
                 answer = answers.recv(), if !is_ended => {
                     match answer.and_then(|answer| messagepack::decode(&answer.ok()?).ok()) {
-                        Some(HomeAnswer::Working) if commands.iter().all(|one| one.check_taker().is_ok()) => {}
+                        Some(HomeAnswer::Working) if commands.iter().all(|one| one.check_pop_client().is_ok()) => {}
                         // The receipt is on its way to this node's copy.
                         Some(HomeAnswer::SeeReceipt) => is_ended = true,
                         Some(answer) => return CallEnd::Answered(answer),
                         None => break,
                     }
                 }
-                () = tokio::time::sleep(patience) => break,
+                () = tokio::time::sleep(silence_max) => break,
             }
         }
         if is_ended { CallEnd::Answered(HomeAnswer::SeeReceipt) } else { CallEnd::Lost }
     }
 
     /// Cancels a forwarded batch, unless the home has already ended it. The resulting receipt lists exactly what took effect.
-    async fn take_back(&self, key: &Key, number: u64) -> Result<(Receipt, Ballot), ApiError> {
+    async fn cancel(&self, key: &Key, number: u64) -> Result<(Receipt, Ballot), ApiError> {
         let mut row = self.local_row(key).await;
         // Whether `row` comes from a majority, and not just from the local copy.
         let mut is_proved = false;
@@ -286,7 +289,7 @@ impl Forwarder {
             let change = match (Receipt::fate(row.as_ref().map(|row| &row.value), number), &row) {
                 (ForwardOutcome::Ended(receipt), Some(row)) => return Ok((receipt, row.upd)),
                 (ForwardOutcome::Open, _) => {
-                    Change::Put(Receipt::of_nothing(number).value(self.service.store().time()))
+                    Change::Put(Receipt::without_replies(number).value(self.service.store().time()))
                 }
                 _ if is_proved => return Err(ApiError::Timeout(Written::Unknown)),
                 _ => Change::Read,
@@ -316,15 +319,15 @@ impl Forwarder {
             |key| self.service.get(Get { at: self.address(key), consistency: Consistency::Quorum, timeout: None });
         let reads = || try_join_all(keys.iter().filter(is_behind).map(read).collect::<Vec<_>>());
         // If the local copy cannot be brought up to date, a client could miss its own write. So the outcome is reported as unknown.
-        let is_shown = self.outlast(reads).await.is_ok();
+        let is_visible = self.with_outage_retry(reads).await.is_ok();
         // `shared` has the keys that the home still sees other nodes use. They stay hot here.
-        self.shared.executor.heat(&self.service, &self.shard, &shared);
+        self.shared.executor.mark_hot(&self.service, &self.shard, &shared);
         counter!(telemetry::SHIPPED_COMMANDS).increment(replies.len() as u64);
         let mut results = Vec::with_capacity(replies.len());
         for (command, mut reply) in commands.iter().zip(replies) {
             reply.transaction.iter_mut().for_each(|evaluated| evaluated.set_version(version));
             let result = self.deliver(command, reply).await;
-            results.push(if is_shown { result } else { Err(ApiError::Timeout(Written::Unknown)) });
+            results.push(if is_visible { result } else { Err(ApiError::Timeout(Written::Unknown)) });
         }
         SentBatch { results, is_returned: false }
     }

@@ -47,22 +47,22 @@ async fn answer(context: Context, Call { node, request, answers }: Call) -> Opti
     // Requests other than a batch to run are handled in full here.
     let forwarded_batch = match messagepack::decode(&request).ok()? {
         PeerRequest::Run(forwarded_batch) => forwarded_batch,
-        PeerRequest::Lease(shard, keys, period) if is_fit(context.caller.service(), &shard) => {
+        PeerRequest::Lease(shard, keys, period) if can_be_home(context.caller.service(), &shard) => {
             return grant_lease(context, &node, shard, keys, period, &answers).await;
         }
-        PeerRequest::Lease(..) => return tell(&answers, HomeAnswer::Unfit).await,
-        PeerRequest::Ping => return tell(&answers, HomeAnswer::Working).await,
+        PeerRequest::Lease(..) => return send_answer(&answers, HomeAnswer::Unfit).await,
+        PeerRequest::Ping => return send_answer(&answers, HomeAnswer::Working).await,
         PeerRequest::Hot(shard, keys) => {
-            context.shared.executor.heat(context.caller.service(), &shard, &keys);
+            context.shared.executor.mark_hot(context.caller.service(), &shard, &keys);
             return Some(());
         }
     };
     // The home can format an error reply only for a Redis command.
-    let is_of_redis = forwarded_batch.commands.first().is_some_and(ForwardedCommand::is_of_redis);
+    let has_resp_reply = forwarded_batch.commands.first().is_some_and(ForwardedCommand::has_resp_reply);
     // Queue the batch, and send heartbeats until it has run. Then translate its result into the call's last answer.
-    let ended = match take_in(&context, &node, forwarded_batch) {
+    let ended = match queue_forwarded(&context, &node, forwarded_batch) {
         Ok(ended) => with_heartbeat(&context.shared.executor, &answers, ended).await?.ok()?,
-        Err(answer) => return tell(&answers, answer).await,
+        Err(answer) => return send_answer(&answers, answer).await,
     };
     // Send the commit at once, because the origin waits to see the receipt in its copy.
     context.caller.service().replicator.flush_to(&node);
@@ -71,7 +71,7 @@ async fn answer(context: Context, Call { node, request, answers }: Call) -> Opti
         Err(ForwardError::Closed) => HomeAnswer::Closed,
         // The cause is local to this node, and may not apply at the origin.
         Err(ForwardError::Returned | ForwardError::Failed(ApiError::Busy(_))) => HomeAnswer::Returned,
-        Err(ForwardError::Failed(_)) if !is_of_redis => HomeAnswer::Returned,
+        Err(ForwardError::Failed(_)) if !has_resp_reply => HomeAnswer::Returned,
         Err(ForwardError::Failed(why)) => {
             let answered = context.answer(|reply| reply.failure(&why));
             let (out, error) = (Some(answered.out.freeze()), answered.error.map(str::to_owned));
@@ -81,7 +81,7 @@ async fn answer(context: Context, Call { node, request, answers }: Call) -> Opti
         // Without an answer, the origin cancels the forwarded batch and turns to another home.
         Err(ForwardError::Batch(_)) => return None,
     };
-    tell(&answers, answer).await
+    send_answer(&answers, answer).await
 }
 
 /// Holds the latches of these keys for the origin.
@@ -103,7 +103,7 @@ async fn grant_lease(
     let command = QueuedCommand::new(context, shard, keys, CommandWork::Lease { granted: Arc::clone(&granted) });
     let mut entry = QueueEntry::new(EntrySource::Client(command, answer), service.monotonic());
     // It shares no batch with commands, and is never forwarded.
-    (entry.is_alone, entry.stays) = (true, true);
+    (entry.is_alone, entry.is_local_only) = (true, true);
     enqueue(&shared.executor, latches, entry);
     tokio::select! {
         biased;
@@ -113,7 +113,7 @@ async fn grant_lease(
     // Send the latest commits first, so that the origin runs its batch on current rows. Then hold the latches until the origin ends
     // the call, the period is over, or the origin falls silent.
     service.replicator.flush_to(origin);
-    tell(answers, HomeAnswer::Granted).await?;
+    send_answer(answers, HomeAnswer::Granted).await?;
     tokio::select! {
         () = answers.closed() => {}
         () = tokio::time::sleep(service.timeout(Some(period))) => {}
@@ -133,7 +133,7 @@ async fn until_silent(service: &Service, origin: &NodeId) -> Option<()> {
 }
 
 /// Sends an answer. `None` if the origin has ended the call.
-async fn tell(answers: &mpsc::Sender<Bytes>, answer: HomeAnswer) -> Option<()> {
+async fn send_answer(answers: &mpsc::Sender<Bytes>, answer: HomeAnswer) -> Option<()> {
     answers.send(rmp_serde::to_vec(&answer).ok()?.into()).await.ok()
 }
 
@@ -149,26 +149,26 @@ async fn with_heartbeat<T>(
         match tokio::time::timeout(HEARTBEAT, &mut work).await {
             Ok(ended) => return Some(ended),
             Err(_) if executor.has_overdue_batches() => return None,
-            Err(_) => tell(answers, HomeAnswer::Working).await?,
+            Err(_) => send_answer(answers, HomeAnswer::Working).await?,
         }
     }
 }
 
 /// Whether this node can serve as the shard's home now: it is a replica with a copy, and is neither stopping nor still fetching its data.
-fn is_fit(service: &Service, shard: &ShardId) -> bool {
+fn can_be_home(service: &Service, shard: &ShardId) -> bool {
     let is_replica = service.peers.get().is_some_and(|peers| peers.is_replica(shard));
     is_replica && !service.is_draining() && !service.is_filling() && service.replicator.has_copy(shard)
 }
 
 /// Parses a forwarded batch, up to the first command that is refused, and queues it. Returns the channel for its result, or the answer with
 /// which to turn it down.
-fn take_in(
+fn queue_forwarded(
     context: &Context,
     origin: &NodeId,
     ForwardedBatch { shard, receipt, number, hot, bytes_left, scripts, commands }: ForwardedBatch,
 ) -> Result<oneshot::Receiver<Result<(), ForwardError>>, HomeAnswer> {
     let (service, executor) = (context.caller.service(), &context.shared.executor);
-    if !is_fit(service, &shard) {
+    if !can_be_home(service, &shard) {
         return Err(HomeAnswer::Unfit);
     }
     for text in scripts {

@@ -40,15 +40,15 @@ impl HotKeys {
         self.marks.get(at).is_some_and(|mark| now < mark.hot_until)
     }
 
-    pub(super) fn heat(&mut self, at: Address, now: Duration) {
-        self.heat_if(at, now, |_| true);
+    pub(super) fn mark_hot(&mut self, at: Address, now: Duration) {
+        self.mark_hot_if(at, now, |_| true);
     }
 
     /// Records a conflict: another node wrote the key between this node's read and its write. A single conflict may be due to a lagging
     /// copy, so it takes two to make the key hot. The `losses` of one batch add up, however long its attempts take. Returns whether the
     /// key is hot.
     pub(super) fn on_lost(&mut self, at: Address, losses: usize, now: Duration) -> bool {
-        self.heat_if(at, now, |mark| std::mem::replace(&mut mark.has_lost, true) || losses > 1)
+        self.mark_hot_if(at, now, |mark| std::mem::replace(&mut mark.has_lost, true) || losses > 1)
     }
 
     /// Records that a command from `origin` (`None` for this node) runs here. Returns whether the key is hot, in which case the origin
@@ -57,11 +57,13 @@ impl HotKeys {
         if origin.is_none() && self.marks.get(&at).is_none_or(|mark| mark.kept_until <= now) {
             return false;
         }
-        self.heat_if(at, now, |mark| mark.origin.replace(origin.cloned()).is_some_and(|last| last.as_ref() != origin))
+        self.mark_hot_if(at, now, |mark| {
+            mark.origin.replace(origin.cloned()).is_some_and(|last| last.as_ref() != origin)
+        })
     }
 
     /// Renews the key's mark, and makes the key hot if `is_shared` says that another node uses it. Returns whether the key is hot.
-    fn heat_if(&mut self, at: Address, now: Duration, is_shared: impl FnOnce(&mut HotMark) -> bool) -> bool {
+    fn mark_hot_if(&mut self, at: Address, now: Duration, is_shared: impl FnOnce(&mut HotMark) -> bool) -> bool {
         if self.marks.len() >= KEYS_MAX && self.clear_from <= now {
             self.marks.retain(|_, mark| now < mark.kept_until);
             self.clear_from = now + HOT_FOR;
@@ -118,9 +120,9 @@ mod tests {
     #[test]
     fn a_full_table_evicts_expired_marks() {
         let mut keys = HotKeys::default();
-        (0..2 * KEYS_MAX).for_each(|n| keys.heat(at(n), Duration::ZERO));
+        (0..2 * KEYS_MAX).for_each(|n| keys.mark_hot(at(n), Duration::ZERO));
         assert_eq!(keys.marks.len(), KEYS_MAX);
-        keys.heat(at(0), HOT_FOR);
+        keys.mark_hot(at(0), HOT_FOR);
         assert_eq!(keys.marks.len(), 1);
     }
 }

@@ -32,14 +32,14 @@ impl HomeLease {
     pub(super) async fn take(batch: &RunningBatch, mut keys: Vec<Key>, attempt: Duration) -> Option<Self> {
         let RunningBatch { service, shard, .. } = batch;
         let (peers, outbound) = (service.peers.get()?, &batch.executor().outbound);
-        let home = peers.home(shard, |node| !outbound.is_passed_over(node, service.monotonic()))?;
-        let patience = SILENCE_MAX + 2 * home.round_trip;
+        let home = peers.home(shard, |node| !outbound.is_avoided(node, service.monotonic()))?;
+        let silence_max = SILENCE_MAX + 2 * home.round_trip;
         keys.truncate(KEYS_MAX);
-        let request = PeerRequest::Lease(shard.clone(), keys, patience + ATTEMPTS * attempt);
+        let request = PeerRequest::Lease(shard.clone(), keys, silence_max + ATTEMPTS * attempt);
         let granted = async {
-            let mut call = tokio::time::timeout(patience, peers.call(&home.node, &request)).await.ok()?.ok()?;
+            let mut call = tokio::time::timeout(silence_max, peers.call(&home.node, &request)).await.ok()?.ok()?;
             loop {
-                let answer = tokio::time::timeout(patience, call.recv()).await.ok()??.ok()?;
+                let answer = tokio::time::timeout(silence_max, call.recv()).await.ok()??.ok()?;
                 match messagepack::decode(&answer).ok()? {
                     HomeAnswer::Working => {}
                     HomeAnswer::Granted => return Some(Self { call }),
@@ -49,7 +49,7 @@ impl HomeLease {
         };
         let granted = granted.await;
         if granted.is_none() {
-            outbound.pass_over(&home.node, service.monotonic());
+            outbound.avoid(&home.node, service.monotonic());
         }
         granted
     }

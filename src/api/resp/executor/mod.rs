@@ -46,7 +46,7 @@ pub(super) use self::batched_transaction::EvaluatedTransaction;
 use self::command::{CommandWork, QueuedCommand};
 pub(super) use self::forwarded_batch::FORWARDED_BYTES_MAX;
 pub(super) use self::home::serve_origins;
-use self::runner::{submit, submit_weighed};
+use self::runner::{submit, submit_with_size};
 pub(super) use self::state::Executor;
 use super::atomic::CommandBatch;
 use super::context::{Answered, Context};
@@ -69,7 +69,7 @@ impl Context {
     ) -> impl Future<Output = Result<Answered, ApiError>> + use<> {
         let queued = self.check_edit(&at).map(|()| {
             let work = CommandWork::Edit { growth: single.growth(), single };
-            submit_weighed(&QueuedCommand::new(self, at.shard, vec![at.key], work), None, found)
+            submit_with_size(&QueuedCommand::new(self, at.shard, vec![at.key], work), None, found)
         });
         // Only a pop can end without a reply.
         async move { Ok(queued?.await?.unwrap_or_default()) }

@@ -22,7 +22,7 @@ const ANNOUNCED_KEYS_MAX: usize = 128;
 /// The entry's command and its size, if it can be forwarded. A home never forwards a command a second time.
 fn forwardable(entry: &QueueEntry) -> Option<(&Arc<QueuedCommand>, usize)> {
     let EntrySource::Client(command, _) = &entry.source else { return None };
-    (!entry.stays && !entry.is_abandoned()).then_some(command).zip(command.forwarded_bytes())
+    (!entry.is_local_only && !entry.is_abandoned()).then_some(command).zip(command.forwarded_bytes())
 }
 
 /// Whether the batch's first entry can be forwarded, and another node is there to take it.
@@ -71,7 +71,7 @@ pub(super) async fn forward(batch: &mut RunningBatch, hot: Vec<Key>) {
     }
     // If the home has returned the next command, it has to run on this node.
     if let Some(next) = batch.entry_mut(0) {
-        next.stays |= forwarded.is_returned;
+        next.is_local_only |= forwarded.is_returned;
     }
 }
 

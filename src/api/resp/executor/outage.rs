@@ -18,7 +18,7 @@ use crate::api::listening::presence::client_left;
 use crate::api::resp::workers::{OUTAGE_BACK_OFF, is_outage};
 
 /// The longest that the batch's commands may wait for an outage to end. `None` if they have to fail at once, as without workers.
-fn wait_of(batch: &RunningBatch) -> Option<Duration> {
+fn wait_max(batch: &RunningBatch) -> Option<Duration> {
     batch.shared.outage_wait(&batch.shard, &batch.service)
 }
 
@@ -26,7 +26,7 @@ fn wait_of(batch: &RunningBatch) -> Option<Duration> {
 pub(super) fn timeout_extension(batch: &RunningBatch) -> Option<TimeoutExtension> {
     // A batch that uses the extra time holds a reference to `overdue`, which is how the executor counts such batches.
     let users = || Arc::downgrade(&batch.executor().overdue);
-    wait_of(batch).map(|wait| TimeoutExtension {
+    wait_max(batch).map(|wait| TimeoutExtension {
         deadline: batch.service.deadline(wait),
         users: users(),
         is_used: false,
@@ -34,20 +34,20 @@ pub(super) fn timeout_extension(batch: &RunningBatch) -> Option<TimeoutExtension
 }
 
 /// Whether a batch that could not be executed, because of this error, should be [held](hold).
-pub(super) fn holds(batch: &RunningBatch, why: &ApiError) -> bool {
-    is_outage(why) && wait_of(batch).is_some()
+pub(super) fn should_hold(batch: &RunningBatch, why: &ApiError) -> bool {
+    is_outage(why) && wait_max(batch).is_some()
 }
 
 /// Whether a batch that was executed, but whose write was not agreed on, should be [held](hold). After `BUSY` only a light batch is: a
 /// heavy one would run out of time again, and meanwhile keep the workers from its keys.
-pub(super) fn holds_execution(batch: &RunningBatch, attempts: &Attempts<'_>, why: &ApiError) -> bool {
+pub(super) fn should_hold_write(batch: &RunningBatch, attempts: &Attempts<'_>, why: &ApiError) -> bool {
     let is_overload = matches!(why, ApiError::Busy(_)) && attempts.is_light();
-    (is_outage(why) || is_overload) && wait_of(batch).is_some()
+    (is_outage(why) || is_overload) && wait_max(batch).is_some()
 }
 
 /// Fails with `why` the entries that may wait no longer, and pauses. The other entries stay in the batch, and run again afterwards.
 pub(super) async fn hold(batch: &mut RunningBatch, why: &ApiError) {
-    let (now, wait) = (batch.service.monotonic(), wait_of(batch).unwrap_or_default());
+    let (now, wait) = (batch.service.monotonic(), wait_max(batch).unwrap_or_default());
     note_wait(batch);
     end_if(batch, why, |entry| !may_wait(entry) || now >= entry.since + wait);
     if !batch.latched.entries.is_empty() {

@@ -17,15 +17,15 @@ const FORWARDS_MAX: usize = 3;
 /// A receipt that has not been written for this long is no longer used, and left to expire.
 const RECEIPT_IDLE_MAX: Duration = Duration::from_secs(60);
 /// How long a home is avoided after it has failed. The time doubles with each failure, until the home has served a batch again.
-const PASSED_OVER_MIN: Duration = Duration::from_secs(1);
-const PASSED_OVER_MAX: Duration = Duration::from_secs(16);
+const AVOIDED_MIN: Duration = Duration::from_secs(1);
+const AVOIDED_MAX: Duration = Duration::from_secs(16);
 
 /// The forwarding state of all shards. Times are by the monotonic clock.
 #[derive(Default)]
 pub(super) struct Outbound {
     by_shard: Mutex<HashMap<ShardId, ShardOutbound>>,
     /// For each home that is avoided: until when, and the length of that back-off.
-    passed_over: Mutex<HashMap<NodeId, (Duration, Duration)>>,
+    avoided: Mutex<HashMap<NodeId, (Duration, Duration)>>,
     pub(super) notifiers: Arc<ReceiptWatches>,
 }
 
@@ -120,26 +120,26 @@ impl Outbound {
         drop(waiting);
     }
 
-    pub(super) fn is_passed_over(&self, home: &NodeId, now: Duration) -> bool {
-        self.passed_over.lock().get(home).is_some_and(|(until, _)| now < *until)
+    pub(super) fn is_avoided(&self, home: &NodeId, now: Duration) -> bool {
+        self.avoided.lock().get(home).is_some_and(|(until, _)| now < *until)
     }
 
     /// Avoids this home for a while, because it has failed.
-    pub(super) fn pass_over(&self, home: &NodeId, now: Duration) {
-        let mut passed_over = self.passed_over.lock();
-        passed_over.retain(|_, (until, _)| now < *until + PASSED_OVER_MAX);
-        let period = match passed_over.get(home) {
+    pub(super) fn avoid(&self, home: &NodeId, now: Duration) {
+        let mut avoided = self.avoided.lock();
+        avoided.retain(|_, (until, _)| now < *until + AVOIDED_MAX);
+        let period = match avoided.get(home) {
             // Forwarded batches that fail together count as one failure.
             Some((until, _)) if now < *until => return,
-            Some((_, period)) => (*period * 2).min(PASSED_OVER_MAX),
-            None => PASSED_OVER_MIN,
+            Some((_, period)) => (*period * 2).min(AVOIDED_MAX),
+            None => AVOIDED_MIN,
         };
-        passed_over.insert(home.clone(), (now + period, period));
+        avoided.insert(home.clone(), (now + period, period));
     }
 
     /// Resets the back-off of a home that has served a batch, unless it is still being avoided.
     pub(super) fn on_served(&self, home: &NodeId, now: Duration) {
-        self.passed_over.lock().retain(|node, (until, _)| node != home || now < *until);
+        self.avoided.lock().retain(|node, (until, _)| node != home || now < *until);
     }
 }
 
@@ -185,11 +185,11 @@ mod tests {
     fn a_home_that_keeps_failing_is_passed_over_for_longer_and_longer() {
         let (outbound, home, mut now) = (Outbound::default(), NodeId::parse("b").unwrap(), Duration::ZERO);
         for (seconds, serves) in [(1, false), (2, false), (4, false), (8, false), (16, false), (16, true), (1, false)] {
-            outbound.pass_over(&home, now);
-            outbound.pass_over(&home, now);
+            outbound.avoid(&home, now);
+            outbound.avoid(&home, now);
             now += Duration::from_secs(seconds);
-            assert!(outbound.is_passed_over(&home, now - Duration::from_millis(1)), "{seconds}");
-            assert!(!outbound.is_passed_over(&home, now), "{seconds}");
+            assert!(outbound.is_avoided(&home, now - Duration::from_millis(1)), "{seconds}");
+            assert!(!outbound.is_avoided(&home, now), "{seconds}");
             if serves {
                 outbound.on_served(&home, now);
             }

@@ -60,7 +60,7 @@ impl Receipt {
     }
 
     /// A receipt without replies. The origin writes one to create the row, and later to cancel a forwarded batch.
-    pub(super) fn of_nothing(number: u64) -> Self {
+    pub(super) fn without_replies(number: u64) -> Self {
         Self { number, ..Self::default() }
     }
 
@@ -149,15 +149,18 @@ mod tests {
             self.row = Some((self.writes, receipt.value(0)));
         }
 
-        fn step_of_home(&mut self, place: usize, omitted: Option<Omission>) {
-            let number = place as u64 + 1;
+        fn step_of_home(&mut self, index: usize, omitted: Option<Omission>) {
+            let number = index as u64 + 1;
             let creates = self.row.is_none() && omitted == Some(Omission::HomeNeverCreates);
-            self.homes[place] = match self.homes[place].clone() {
+            self.homes[index] = match self.homes[index].clone() {
                 HomeStep::Sent if creates || fate(&self.row, number) == ForwardOutcome::Open => {
                     HomeStep::Read(self.row.clone())
                 }
                 HomeStep::Read(row) if row == self.row || omitted == Some(Omission::HomeCondition) => {
-                    self.write(&Receipt { replies: vec![RecordedReply::default()], ..Receipt::of_nothing(number) });
+                    self.write(&Receipt {
+                        replies: vec![RecordedReply::default()],
+                        ..Receipt::without_replies(number)
+                    });
                     self.runs += 1;
                     HomeStep::Over
                 }
@@ -184,7 +187,7 @@ mod tests {
                 },
                 OriginStep::Read(row) => {
                     if row == self.row || omitted == Some(Omission::OriginCondition) {
-                        self.write(&Receipt::of_nothing(number));
+                        self.write(&Receipt::without_replies(number));
                     }
                     OriginStep::Waiting
                 }
@@ -205,7 +208,7 @@ mod tests {
     /// The number of reachable states. `None` if any of them is wrong.
     fn states(omitted: Option<Omission>) -> Option<usize> {
         let mut first = ReceiptWorld { row: None, writes: 0, homes: Vec::new(), origin: OriginStep::Free, runs: 0 };
-        first.write(&Receipt::of_nothing(0));
+        first.write(&Receipt::without_replies(0));
         let (mut seen, mut open) = (HashSet::new(), vec![first]);
         while let Some(world) = open.pop() {
             if !world.is_right() {

@@ -22,11 +22,11 @@ pub(super) fn submit(
     command: &Arc<QueuedCommand>,
     sequence: Option<Arc<SequenceTag>>,
 ) -> impl Future<Output = CommandResult> + use<> {
-    submit_weighed(command, sequence, None)
+    submit_with_size(command, sequence, None)
 }
 
 /// Like [`submit`], for a caller that may already have `found` how many bytes the command's keys hold.
-pub(super) fn submit_weighed(
+pub(super) fn submit_with_size(
     command: &Arc<QueuedCommand>,
     sequence: Option<Arc<SequenceTag>>,
     found: Option<usize>,
@@ -147,9 +147,9 @@ async fn serve_lease(batch: &mut RunningBatch) -> bool {
 
 /// Fails the entries at the front of the batch that have waited longer than the longest timeout.
 fn refuse_overdue(batch: &mut RunningBatch) {
-    let (now, patience) = (batch.service.monotonic(), batch.service.config().timeout_max);
-    while let Some(first) = batch.latched.entries.pop_front_if(|first| now >= first.entry.waits_since() + patience) {
-        first.entry.fail(Stop::Waited.error("the command", patience));
+    let (now, wait_max) = (batch.service.monotonic(), batch.service.config().timeout_max);
+    while let Some(first) = batch.latched.entries.pop_front_if(|first| now >= first.entry.waits_since() + wait_max) {
+        first.entry.fail(Stop::Waited.error("the command", wait_max));
     }
 }
 

@@ -18,7 +18,7 @@ const LATCHES_MAX: usize = 256;
 /// `L` is the name of a latch, and `E` an entry: something that waits to run.
 pub(super) struct LatchTable<L, E> {
     /// The queue of each latch that is held or waited for.
-    lines: KeyMap<L, LatchQueue>,
+    queues: KeyMap<L, LatchQueue>,
     /// The entries that wait, by ticket.
     waiting: KeyMap<u64, Ticketed<L, E>>,
     /// The last number given to an entry or a batch.
@@ -55,13 +55,13 @@ impl<L, E> Default for LatchedBatch<L, E> {
 
 impl<L, E> Default for LatchTable<L, E> {
     fn default() -> Self {
-        Self { lines: KeyMap::default(), waiting: KeyMap::default(), counter: 0 }
+        Self { queues: KeyMap::default(), waiting: KeyMap::default(), counter: 0 }
     }
 }
 
 impl<L: Clone + Eq + Hash, E> LatchTable<L, E> {
     pub(super) fn is_in_use(&self, latch: &L) -> bool {
-        !self.lines.is_empty() && self.lines.contains_key(latch)
+        !self.queues.is_empty() && self.queues.contains_key(latch)
     }
 
     /// Adds an entry. Returns it as a batch if it need not wait.
@@ -69,7 +69,7 @@ impl<L: Clone + Eq + Hash, E> LatchTable<L, E> {
         self.counter += 1;
         let entry = Ticketed { ticket: self.counter, latches, entry };
         if entry.latches.iter().any(|latch| self.is_in_use(latch)) {
-            self.line_up(entry);
+            self.enqueue(entry);
             return None;
         }
         let mut batch = self.empty_batch();
@@ -90,10 +90,10 @@ impl<L: Clone + Eq + Hash, E> LatchTable<L, E> {
     pub(super) fn latch(&mut self, batch: &mut LatchedBatch<L, E>, latches: impl IntoIterator<Item = L>) -> Vec<L> {
         let mut taken = Vec::new();
         for latch in latches {
-            let line = self.lines.entry(latch.clone()).or_default();
-            match line.holder {
+            let queue = self.queues.entry(latch.clone()).or_default();
+            match queue.holder {
                 None => {
-                    line.holder = Some(batch.number);
+                    queue.holder = Some(batch.number);
                     batch.held.push(latch);
                 }
                 Some(holder) if holder != batch.number => taken.push(latch),
@@ -107,14 +107,14 @@ impl<L: Clone + Eq + Hash, E> LatchTable<L, E> {
     /// run now.
     pub(super) fn finish(&mut self, batch: LatchedBatch<L, E>) -> Vec<LatchedBatch<L, E>> {
         let mut firsts: Vec<_> = batch.entries.iter().map(|entry| entry.ticket).collect();
-        batch.entries.into_iter().rev().for_each(|entry| self.line_up(entry));
+        batch.entries.into_iter().rev().for_each(|entry| self.enqueue(entry));
         for latch in batch.held {
-            match self.lines.get_mut(&latch) {
-                Some(line) if !line.tickets.is_empty() => {
-                    line.holder = None;
-                    firsts.extend(line.tickets.front());
+            match self.queues.get_mut(&latch) {
+                Some(queue) if !queue.tickets.is_empty() => {
+                    queue.holder = None;
+                    firsts.extend(queue.tickets.front());
                 }
-                _ => drop(self.lines.remove(&latch)),
+                _ => drop(self.queues.remove(&latch)),
             }
         }
         firsts.sort_unstable();
@@ -142,13 +142,13 @@ impl<L: Clone + Eq + Hash, E> LatchTable<L, E> {
 
     /// The ticket of the first entry that waits for this latch.
     fn first_at(&self, latch: &L) -> Option<u64> {
-        self.lines.get(latch)?.tickets.front().copied()
+        self.queues.get(latch)?.tickets.front().copied()
     }
 
     /// Puts an entry into the queue of each of its latches, at the position of its ticket.
-    fn line_up(&mut self, entry: Ticketed<L, E>) {
+    fn enqueue(&mut self, entry: Ticketed<L, E>) {
         for latch in &entry.latches {
-            let tickets = &mut self.lines.entry(latch.clone()).or_default().tickets;
+            let tickets = &mut self.queues.entry(latch.clone()).or_default().tickets;
             tickets.insert(tickets.partition_point(|ticket| *ticket < entry.ticket), entry.ticket);
         }
         self.waiting.insert(entry.ticket, entry);
@@ -167,10 +167,10 @@ impl<L: Clone + Eq + Hash, E> LatchTable<L, E> {
             // `is_held`: another batch holds one of the entry's latches. `needs_more`: this batch would have to take a further latch.
             // `ahead`: the ticket of an entry that is before it in one of the queues.
             let (mut is_held, mut needs_more, mut ahead) = (false, false, None);
-            for line in entry.latches.iter().filter_map(|latch| self.lines.get(latch)) {
-                is_held |= line.holder.is_some_and(|holder| holder != batch.number);
-                needs_more |= line.holder.is_none();
-                ahead = ahead.or(line.tickets.front().copied().filter(|first| *first != ticket));
+            for queue in entry.latches.iter().filter_map(|latch| self.queues.get(latch)) {
+                is_held |= queue.holder.is_some_and(|holder| holder != batch.number);
+                needs_more |= queue.holder.is_none();
+                ahead = ahead.or(queue.tickets.front().copied().filter(|first| *first != ticket));
             }
             if is_held || (needs_more && batch.held.len() >= LATCHES_MAX) {
                 continue;
@@ -182,12 +182,12 @@ impl<L: Clone + Eq + Hash, E> LatchTable<L, E> {
             }
             let Some(entry) = self.waiting.remove(&ticket) else { continue };
             for latch in &entry.latches {
-                let Some(line) = self.lines.get_mut(latch) else { continue };
-                if line.holder.replace(batch.number).is_none() {
+                let Some(queue) = self.queues.get_mut(latch) else { continue };
+                if queue.holder.replace(batch.number).is_none() {
                     batch.held.push(latch.clone());
                 }
-                line.tickets.pop_front();
-                candidates.extend(line.tickets.front().copied().map(Reverse));
+                queue.tickets.pop_front();
+                candidates.extend(queue.tickets.front().copied().map(Reverse));
             }
             batch.entries.push_back(entry);
         }
@@ -281,7 +281,7 @@ mod tests {
                     running.extend(schedule.finish(batch));
                 }
             }
-            prop_assert_eq!((ran, running.len(), schedule.lines.len()), (pushed, 0, 0));
+            prop_assert_eq!((ran, running.len(), schedule.queues.len()), (pushed, 0, 0));
         }
     }
 }

@@ -59,9 +59,9 @@ impl Executor {
     }
 
     /// Marks keys as hot, because other nodes are known to write them too.
-    pub(super) fn heat<'a>(&self, service: &Service, shard: &ShardId, keys: impl IntoIterator<Item = &'a Key>) {
+    pub(super) fn mark_hot<'a>(&self, service: &Service, shard: &ShardId, keys: impl IntoIterator<Item = &'a Key>) {
         let (now, mut hot) = (service.monotonic(), self.hot.lock());
-        keys.into_iter().for_each(|key| hot.heat(Address { shard: shard.clone(), key: key.clone() }, now));
+        keys.into_iter().for_each(|key| hot.mark_hot(Address { shard: shard.clone(), key: key.clone() }, now));
     }
 
     /// Those of the keys that are hot, sorted and without duplicates.
@@ -106,8 +106,8 @@ impl RunningBatch {
         self.latched.entries.iter().map(|ticketed| &ticketed.entry)
     }
 
-    pub(super) fn entry_mut(&mut self, place: usize) -> Option<&mut QueueEntry> {
-        self.latched.entries.get_mut(place).map(|ticketed| &mut ticketed.entry)
+    pub(super) fn entry_mut(&mut self, index: usize) -> Option<&mut QueueEntry> {
+        self.latched.entries.get_mut(index).map(|ticketed| &mut ticketed.entry)
     }
 
     pub(super) fn take_first(&mut self) -> Option<QueueEntry> {

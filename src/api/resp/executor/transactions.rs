@@ -49,7 +49,7 @@ impl Shared {
             if !is_lost(&ended) {
                 return ended;
             }
-            self.executor.heat(service, shard, &keys);
+            self.executor.mark_hot(service, shard, &keys);
         }
         // Second way: join a batch, unless a long-running command in the shard could hold the queue up.
         if !self.executor.long_commands.has_any_in(shard) {

@@ -283,7 +283,7 @@ impl BlockedClients {
     }
 
     /// The waiters of a key, oldest first. If there are none, removes the key and returns `None`: the task that watches it has to end.
-    pub(super) fn line_or_close(&self, at: &Address) -> Option<Vec<Arc<Waiter>>> {
+    pub(super) fn waiters_or_close(&self, at: &Address) -> Option<Vec<Arc<Waiter>>> {
         let mut by_key = self.by_key.lock();
         let waiters: Vec<_> = by_key.get(at)?.waiters.values().cloned().collect();
         if waiters.is_empty() {

@@ -8,7 +8,7 @@ use mlua::{Function, Lua, LuaString, Table};
 use super::meter::Meter;
 
 /// How much text the compiler gets between two checks of the time. Compile time can be quadratic in the length, as in `a or a or …`.
-const PIECE_BYTES: usize = 2 * 1024;
+const CHUNK_BYTES: usize = 2 * 1024;
 /// Lua treats input that begins with this byte as compiled code.
 const COMPILED: u8 = 0x1b;
 /// How many instructions are charged for compiling one byte of a short text.
@@ -22,7 +22,7 @@ pub(super) fn metered(
     globals: Table,
     meter: &Meter,
 ) -> mlua::Result<Result<Function, String>> {
-    meter.charge(source.len().min(PIECE_BYTES) * BYTE_INSTRUCTIONS)?;
+    meter.charge(source.len().min(CHUNK_BYTES) * BYTE_INSTRUCTIONS)?;
     text(lua, source, name, globals, &|| meter.has_time())
 }
 
@@ -35,14 +35,14 @@ pub(super) fn text(
     globals: Table,
     has_time: &dyn Fn() -> bool,
 ) -> mlua::Result<Result<Function, String>> {
-    if text.len() <= PIECE_BYTES || text.first() == Some(&COMPILED) {
+    if text.len() <= CHUNK_BYTES || text.first() == Some(&COMPILED) {
         return match lua.load(text).set_name(name).set_mode(ChunkMode::Text).set_environment(globals).into_function() {
             Err(mlua::Error::SyntaxError { message, .. }) => Ok(Err(message)),
             compiled => compiled.map(Ok),
         };
     }
     let load: Function = lua.globals().raw_get("load")?;
-    let mut pieces = text.chunks(PIECE_BYTES).take_while(|_| has_time());
+    let mut pieces = text.chunks(CHUNK_BYTES).take_while(|_| has_time());
     let (function, why): (Option<Function>, Option<LuaString>) = lua.scope(|scope| {
         let read =
             scope.create_function_mut(|lua, ()| pieces.next().map(|piece| lua.create_string(piece)).transpose())?;

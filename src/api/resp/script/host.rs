@@ -32,14 +32,14 @@ const KEPT_BYTES_MAX: usize = 32 * 1024;
 pub(super) struct CallBuffers {
     words: Vec<u8>,
     /// The range of each argument in `words`.
-    places: Vec<Range<usize>>,
+    ranges: Vec<Range<usize>>,
     pub(super) reply: BytesMut,
 }
 
 impl CallBuffers {
     pub(super) fn shrink(&mut self) {
-        let places = self.places.capacity() * size_of::<Range<usize>>();
-        if self.words.capacity() + places + self.reply.capacity() > KEPT_BYTES_MAX {
+        let ranges = self.ranges.capacity() * size_of::<Range<usize>>();
+        if self.words.capacity() + ranges + self.reply.capacity() > KEPT_BYTES_MAX {
             *self = Self::default();
         }
     }
@@ -74,7 +74,7 @@ impl ScriptHost<'_> {
         // Reserve memory for two copies of the arguments, and charge the budget for copying them.
         self.supply.memory.hold(MemoryUse::Copies, 2 * bytes)?;
         budget.pay(ITEM_STEPS + arguments.len() * ARGUMENT_STEPS + bytes)?;
-        let request = self.understand(arguments, buffers);
+        let request = self.parse_call(arguments, buffers);
         buffers.reply.clear();
         let mut reply = Reply::new(&mut buffers.reply, version);
         // A command's own error goes into the reply, which the script may catch. An `Err` ends the whole run.
@@ -102,21 +102,21 @@ impl ScriptHost<'_> {
     }
 
     /// Parses the arguments of `redis.call` as a command.
-    fn understand(&self, arguments: &MultiValue, buffers: &mut CallBuffers) -> Result<Request, Refusal> {
+    fn parse_call(&self, arguments: &MultiValue, buffers: &mut CallBuffers) -> Result<Request, Refusal> {
         if arguments.is_empty() {
             return Err(Refusal::new("ERR Please specify at least one argument for this redis lib call"));
         }
-        let CallBuffers { words, places, .. } = buffers;
+        let CallBuffers { words, ranges, .. } = buffers;
         words.clear();
-        places.clear();
+        ranges.clear();
         for argument in arguments {
             let start = words.len();
             if !values::add_argument(argument, words) {
                 return Err(Refusal::new("ERR Lua redis lib command arguments must be strings or integers"));
             }
-            places.push(start..words.len());
+            ranges.push(start..words.len());
         }
-        let args = Args::new(words, places);
+        let args = Args::new(words, ranges);
         let spec = self.check(args)?;
         let (key_bytes_max, value_bytes_max) = (self.caller.config().key_bytes_max, self.buffer.value_bytes_max());
         let clock = || (self.buffer.time(), self.buffer.clock_offset());

@@ -133,7 +133,7 @@ fn perform(
     match (is_done, &value) {
         (true, value) => values::write(value, version.get(), meter, &host.supply.memory, reply),
         (false, Value::Table(why)) => {
-            reply.error(&told(why, &String::from_utf8_lossy(&call.digest_text()))?);
+            reply.error(&error_line(why, &String::from_utf8_lossy(&call.digest_text()))?);
             Ok(())
         }
         // There was not even enough memory to describe the error.
@@ -142,7 +142,7 @@ fn perform(
 }
 
 /// Formats an error that a script did not catch, as Redis does.
-fn told(why: &Table, script: &str) -> mlua::Result<String> {
+fn error_line(why: &Table, script: &str) -> mlua::Result<String> {
     let text = values::line(why, "err")?.unwrap_or_else(|| "ERR unknown error".to_owned());
     let line = why.raw_get::<Value>("line")?.as_integer();
     Ok(match line {

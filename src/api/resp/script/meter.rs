@@ -65,7 +65,7 @@ pub(super) struct Meter {
     pub(super) has_all_memory: Cell<bool>,
     pub(super) wants_all_memory: Cell<bool>,
     /// Why the run has to stop.
-    met: RefCell<Option<Stop>>,
+    stop_reason: RefCell<Option<Stop>>,
 }
 
 impl Meter {
@@ -85,11 +85,11 @@ impl Meter {
 
     /// Charges the remaining steps, and returns why the run was stopped, if it was.
     pub(super) fn end(&self, budget: &Budget) -> Option<Stop> {
-        self.look();
+        self.check_limits();
         self.settle(budget);
         self.watch.take();
         self.timed.take();
-        self.met.take()
+        self.stop_reason.take()
     }
 
     /// The number of the current run.
@@ -102,7 +102,7 @@ impl Meter {
     }
 
     pub(super) fn is_stopped(&self) -> bool {
-        self.met.borrow().is_some()
+        self.stop_reason.borrow().is_some()
     }
 
     /// How long the script has been running.
@@ -114,7 +114,7 @@ impl Meter {
     pub(super) fn pay(&self, instructions: usize) -> bool {
         self.counted.set(self.counted.get().saturating_add(instructions));
         if self.counted.get() >= self.checked_at.get() {
-            self.look();
+            self.check_limits();
         }
         !self.is_stopped()
     }
@@ -157,7 +157,7 @@ impl Meter {
 
     /// Ends the script, whether or not it catches the error that this returns.
     pub(super) fn stop(&self, why: Stop) -> mlua::Error {
-        self.met.borrow_mut().get_or_insert(why);
+        self.stop_reason.borrow_mut().get_or_insert(why);
         stopped()
     }
 
@@ -177,7 +177,7 @@ impl Meter {
     }
 
     /// Checks the limits, and stops the run if it has exceeded one.
-    fn look(&self) {
+    fn check_limits(&self) {
         if self.is_on_steps() {
             // Slow instructions count for more: raise the count to what the elapsed time stands for.
             let by_time = usize::try_from(self.time().as_nanos() / STEP_NANOSECONDS_MAX).unwrap_or(usize::MAX);
@@ -213,7 +213,7 @@ impl Meter {
         let (every, now) = (self.every.get(), self.time());
         let is_slow = now.saturating_sub(self.hooked_at.replace(now)) > QUICK_MAX;
         if is_slow {
-            self.look();
+            self.check_limits();
         }
         let paid = self.charge(every as usize);
         let next = match paid {

@@ -75,7 +75,7 @@ pub(super) fn all(lua: &Lua, meter: &Rc<Meter>, chosen: &Rc<Cell<Version>>) -> m
     library.add("find", find_in)?;
     library.add("match", match_in)?;
     library.add("search", search_in)?;
-    chance(&library)?;
+    add_random(&library)?;
     Ok(library.table)
 }
 
@@ -145,7 +145,7 @@ fn version(lua: &Lua, arguments: &[Value]) -> mlua::Result<Version> {
 fn find_in(given: CallArguments<'_>) -> mlua::Result<MultiValue> {
     let is_plain = given.at(4).is_some_and(|plain| *plain != Value::Boolean(false));
     let (text, found) = search(given, if is_plain { SearchMode::Plain } else { SearchMode::Either })?;
-    finished(given, places(given.lua, &text.as_bytes(), found)?)
+    finished(given, positions(given.lua, &text.as_bytes(), found)?)
 }
 
 /// `string.match`
@@ -172,7 +172,7 @@ fn search_in(given: CallArguments<'_>) -> mlua::Result<MultiValue> {
         _ => SearchMode::Free,
     };
     let (text, found) = search(given, how)?;
-    places(given.lua, &text.as_bytes(), found)
+    positions(given.lua, &text.as_bytes(), found)
 }
 
 /// What to search for.
@@ -212,7 +212,7 @@ fn number(number: usize) -> Value {
 }
 
 /// The first and the last position of the match, and the captures.
-fn places(lua: &Lua, text: &[u8], found: Option<Found>) -> mlua::Result<MultiValue> {
+fn positions(lua: &Lua, text: &[u8], found: Option<Found>) -> mlua::Result<MultiValue> {
     let Some(found) = found else { return Ok(MultiValue::from_vec(vec![Value::Nil])) };
     let mut values = captured(lua, text, &found)?;
     values.push_front(number(found.end));
@@ -230,7 +230,7 @@ fn captured(lua: &Lua, text: &[u8], found: &Found) -> mlua::Result<MultiValue> {
 }
 
 /// `math.random` and its seed. The same seed gives the same numbers as in Redis. Without a seed, they differ in each run.
-fn chance(library: &Library<'_>) -> mlua::Result<()> {
+fn add_random(library: &Library<'_>) -> mlua::Result<()> {
     let state = PerRun::new();
     let seeding = Rc::clone(&state);
     library.add("seed", move |given| given.integer(1).map(|seed| seeding.set(given, seeded(seed))))?;

@@ -33,7 +33,7 @@ impl Interests {
     }
 
     /// How many prefixes the other connections track.
-    pub(super) fn prefixes_beside(&self, id: i64) -> usize {
+    pub(super) fn prefixes_of_others(&self, id: i64) -> usize {
         self.prefixes.iter().filter(|(_, of)| *of != id).count()
     }
 

@@ -18,7 +18,7 @@ const BYTES_MAX: usize = 128 * 1024;
 
 #[derive(Debug, Default)]
 pub(in crate::api::resp) struct Invalidations {
-    untold: Mutex<PendingInvalidations>,
+    pending: Mutex<PendingInvalidations>,
     /// Every connection checks these two fields after every command, so they take no lock.
     has_news: AtomicBool,
     waker: AtomicWaker,
@@ -36,21 +36,21 @@ pub(in crate::api::resp) struct PendingInvalidations {
 impl Invalidations {
     /// Queues the invalidation of one key, or with `None` of all keys.
     pub(super) fn put(&self, key: Option<&Key>) {
-        self.change(|untold| match key {
-            Some(key) if !untold.is_everything && untold.bytes < BYTES_MAX => {
-                untold.bytes += size_of::<Key>() + key.as_str().len();
-                untold.keys.push(key.clone());
+        self.change(|pending| match key {
+            Some(key) if !pending.is_everything && pending.bytes < BYTES_MAX => {
+                pending.bytes += size_of::<Key>() + key.as_str().len();
+                pending.keys.push(key.clone());
             }
-            _ => (untold.keys, untold.is_everything) = (Vec::new(), true),
+            _ => (pending.keys, pending.is_everything) = (Vec::new(), true),
         });
     }
 
     pub(super) fn put_broken_redirect(&self, id: i64) {
-        self.change(|untold| untold.broken_redirect = Some(id));
+        self.change(|pending| pending.broken_redirect = Some(id));
     }
 
     fn change(&self, change: impl FnOnce(&mut PendingInvalidations)) {
-        change(&mut self.untold.lock());
+        change(&mut self.pending.lock());
         self.has_news.store(true, Ordering::Release);
         self.waker.wake();
     }
@@ -66,7 +66,7 @@ impl Invalidations {
 
     pub(in crate::api::resp) fn take(&self) -> Option<PendingInvalidations> {
         let has_news = self.has_news.load(Ordering::Acquire) && self.has_news.swap(false, Ordering::AcqRel);
-        has_news.then(|| std::mem::take(&mut *self.untold.lock()))
+        has_news.then(|| std::mem::take(&mut *self.pending.lock()))
     }
 }
 

@@ -115,13 +115,13 @@ impl Tracking {
         };
         if is_wanted && keys.len() > KEYS_MAX {
             // Too many to record: invalidate the client's whole cache instead.
-            return self.follower.tell(None);
+            return self.follower.invalidate(None);
         }
         let id = self.id;
         for key in keys.iter().filter(|_| is_wanted) {
             match keyspace.shard_of(key.as_str()).and_then(|shard| self.follow(trackers, &shard)) {
                 Ok((tracker, _)) => tracker.remember(id, key),
-                Err(_) => self.follower.tell(Some(key)),
+                Err(_) => self.follower.invalidate(Some(key)),
             }
         }
     }

@@ -20,7 +20,7 @@ use crate::types::{Key, ShardId};
 /// The most prefixes of all connections to a shard. Each prefix is compared with each change.
 const PREFIXES_MAX: usize = 4096;
 /// How many changes are processed before other tasks run.
-const PORTION_EVENTS: usize = 64;
+const CHUNK_EVENTS: usize = 64;
 
 /// A connection that has tracking on.
 #[derive(Clone)]
@@ -33,7 +33,7 @@ pub(super) struct Follower {
 
 impl Follower {
     /// Sends the invalidation of one key, or with `None` of all keys.
-    pub(super) fn tell(&self, key: Option<&Key>) {
+    pub(super) fn invalidate(&self, key: Option<&Key>) {
         match self.redirect.as_ref().map(|(id, other)| other.upgrade().ok_or(*id)) {
             // No redirect; a redirect to a live connection; a redirect to one that has closed.
             None => self.own.put(key),
@@ -98,10 +98,10 @@ struct TrackerState {
 }
 
 impl TrackerState {
-    fn tell(&self, id: i64, key: &Key) {
+    fn invalidate(&self, id: i64, key: &Key) {
         if let Some(follower) = self.followers.get(&id) {
             // The token may have been revoked in the meantime. Its holder must not learn any more key names.
-            follower.tell(follower.caller.may(Want::Read(&self.shard)).then_some(key));
+            follower.invalidate(follower.caller.may(Want::Read(&self.shard)).then_some(key));
         }
     }
 }
@@ -110,7 +110,7 @@ impl Tracker {
     /// Adds a follower, or replaces the entry with the same id.
     pub(super) fn enter(&self, id: i64, follower: Follower, prefixes: Vec<Bytes>) -> Result<(), ApiError> {
         let mut state = self.state.lock();
-        if state.interests.prefixes_beside(id) + prefixes.len() > PREFIXES_MAX {
+        if state.interests.prefixes_of_others(id) + prefixes.len() > PREFIXES_MAX {
             let why = format!("the connections to a namespace may track {PREFIXES_MAX} prefixes together; use fewer");
             return Err(ApiError::Busy(why));
         }
@@ -132,12 +132,12 @@ impl Tracker {
         state.interests.add_read(key, id);
         // The watch reports no changes at the moment, so the key must not be cached.
         if self.watch.check_open().is_err() {
-            state.tell(id, key);
+            state.invalidate(id, key);
         }
         while state.share.resize(state.interests.bytes()).is_err()
             && let Some((key, id)) = state.interests.evict()
         {
-            state.tell(id, &key);
+            state.invalidate(id, &key);
         }
     }
 
@@ -152,15 +152,15 @@ impl Tracker {
     fn send_changes(&self) -> bool {
         let state = &mut *self.state.lock();
         // If the watch was cut off, changes were missed, so every follower has to drop its whole cache.
-        let taken = self.watch.take(PORTION_EVENTS, usize::MAX).inspect_err(|cut| {
+        let taken = self.watch.take(CHUNK_EVENTS, usize::MAX).inspect_err(|cut| {
             if *cut != Cut::Stopping {
                 self.watch.begin_now();
             }
-            state.followers.values().for_each(|follower| follower.tell(None));
+            state.followers.values().for_each(|follower| follower.invalidate(None));
         });
         let Ok(taken) = taken else { return false };
         for event in &taken.events {
-            state.interests.changed(&event.key).into_iter().for_each(|id| state.tell(id, &event.key));
+            state.interests.changed(&event.key).into_iter().for_each(|id| state.invalidate(id, &event.key));
         }
         // The share only shrinks, so this cannot fail.
         let _ = state.share.resize(state.interests.bytes());

@@ -305,9 +305,9 @@ async fn gossip_to_an_advertised_address_takes_the_connection_that_its_node_has(
 #[test]
 fn round_robin_reaches_every_node_once() {
     let mut turn = 0;
-    assert!(in_turn(Vec::<usize>::new(), 10, &mut turn).is_empty());
+    assert!(round_robin(Vec::<usize>::new(), 10, &mut turn).is_empty());
     for (most, turns) in [(100, 1), (10, 7), (1, 70), (0, 70)] {
-        let mut told: Vec<_> = (0..turns).flat_map(|_| in_turn((0..70).collect(), most, &mut turn)).collect();
+        let mut told: Vec<_> = (0..turns).flat_map(|_| round_robin((0..70).collect(), most, &mut turn)).collect();
         told.sort_unstable();
         assert!(told.into_iter().eq(0..70), "{most} at once");
     }

@@ -148,11 +148,11 @@ impl Timekeeper {
     /// Whether this node has not found the cluster's time yet, and is so far ahead of the reachable voters that no majority admits
     /// its ballots. Issuing them would only push its own disk into the future.
     pub fn is_too_far_ahead(&self, date: Now, seen: &TimeEvidence) -> bool {
-        // `taking` are the voters whose time is at most `max_skew` behind this node's, so that they would admit its ballots.
+        // `admitting` are the voters whose time is at most `max_skew` behind this node's, so that they would admit its ballots.
         let earliest = self.clock_offset.time_at(date.wall).saturating_sub(self.max_skew);
-        let (all, taking) =
+        let (all, admitting) =
             (self.voters(date, seen).count(), self.voters(date, seen).filter(|one| one.time >= earliest));
-        !self.is_agreed && !seen.has_older && all >= seen.majority && taking.count() < seen.majority
+        !self.is_agreed && !seen.has_older && all >= seen.majority && admitting.count() < seen.majority
     }
 
     /// A starting node takes the time of the running nodes, whatever its own clock shows.

@@ -31,8 +31,8 @@ impl Proposer {
             return None;
         }
         // Take the first ballot after the record's that is of the kind for single-key rounds.
-        let mut following = std::iter::successors(held.ballot.adjacent(), |ballot| ballot.adjacent());
-        let next = following.find(|ballot| ballot.kind() == RoundKind::Single)?;
+        let mut successive = std::iter::successors(held.ballot.adjacent(), |ballot| ballot.adjacent());
+        let next = successive.find(|ballot| ballot.kind() == RoundKind::Single)?;
         // A round's ballot must be above every version that it may write, and a local write brings a version of its own.
         let kept = updates.iter().filter_map(|pending| pending.update.kept_version()).max();
         // The ballot carries about the time of the last write, so limit its age. Another limit applies while a replica is unreachable.

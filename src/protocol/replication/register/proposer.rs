@@ -251,7 +251,7 @@ impl Proposer {
         // A round that settles one replica's open vote needs that replica's answer, in addition to a majority.
         let required = round.updates.iter().find_map(|pending| pending.settles);
         // False if the round is over. Answers to an earlier ballot or phase are ignored.
-        let going_on = match body {
+        let continues = match body {
             Body::Promised { ballot, vote } if ballot == round.ballot => match &mut round.phase {
                 Phase::Preparing(tally) => {
                     tally.add(voter, vote);
@@ -277,7 +277,7 @@ impl Proposer {
             }
             _ => true,
         };
-        if going_on {
+        if continues {
             self.put_back(&address, round);
         } else {
             self.finish(&address);
@@ -503,7 +503,7 @@ impl Proposer {
     fn on_refused(&mut self, now: Now, address: &Address, round: &mut Round, voter: usize, why: Refusal) -> bool {
         let refused = match &mut round.phase {
             Phase::Preparing(tally) | Phase::Reading(tally) => &mut tally.refused,
-            Phase::Accepting(ballotting) => &mut ballotting.refused,
+            Phase::Accepting(in_vote) => &mut in_vote.refused,
             Phase::BackingOff => return true,
         };
         refused.insert(voter, why);
@@ -566,14 +566,14 @@ impl Proposer {
         });
         let Some(queue) = self.keys.get_mut(address) else { return };
         let late = queue.waiting.iter().filter(|pending| pending.deadline <= now.monotonic).map(|pending| pending.id);
-        let mut nothing: Vec<OpId> = late.collect();
+        let mut unsent: Vec<OpId> = late.collect();
         queue.waiting.retain(|pending| pending.deadline > now.monotonic);
         if let Some(round) = &mut queue.round {
             let (unknown, unwritten) = round.expire(now.monotonic);
             self.actions.extend(unknown.into_iter().map(|id| Action::Decide(id, Decision::Timeout)));
-            nothing.extend(unwritten);
+            unsent.extend(unwritten);
         }
-        self.actions.extend(nothing.into_iter().map(|id| Action::Decide(id, why.clone())));
+        self.actions.extend(unsent.into_iter().map(|id| Action::Decide(id, why.clone())));
         let is_over = queue.round.as_deref().map_or(queue.waiting.is_empty(), Round::is_idle);
         if is_over {
             queue.round = None;

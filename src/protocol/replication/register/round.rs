@@ -393,15 +393,15 @@ impl Round {
 
     /// Takes a replica's vote for its record; true once that is chosen.
     pub(super) fn count_vote(&mut self, voter: usize) -> bool {
-        let Phase::Accepting(ballotting) = &mut self.phase else { return false };
-        ballotting.votes.insert(voter);
-        self.electors.quorums.is_met(|voter| ballotting.votes.contains(&voter))
+        let Phase::Accepting(in_vote) = &mut self.phase else { return false };
+        in_vote.votes.insert(voter);
+        self.electors.quorums.is_met(|voter| in_vote.votes.contains(&voter))
     }
 
     /// Abandons the current Accept, so that a new ballot can be tried. The record that was sent may still be chosen.
     pub(super) fn recall(&mut self) {
-        let Phase::Accepting(ballotting) = std::mem::replace(&mut self.phase, Phase::BackingOff) else { return };
-        match ballotting.carried {
+        let Phase::Accepting(in_vote) = std::mem::replace(&mut self.phase, Phase::BackingOff) else { return };
+        match in_vote.carried {
             Carried::Write(attempt, _) => self.attempt = Some(attempt),
             Carried::Answers(outcomes) => self.updates.extend(outcomes.into_iter().map(|(pending, _)| pending)),
         }
@@ -437,12 +437,12 @@ impl Round {
     pub(super) fn is_outvoted(&self) -> bool {
         let refused = match &self.phase {
             Phase::Preparing(tally) | Phase::Reading(tally) => &tally.refused,
-            Phase::Accepting(ballotting) => &ballotting.refused,
+            Phase::Accepting(in_vote) => &in_vote.refused,
             Phase::BackingOff => return false,
         };
         let has_agreed = |voter| match &self.phase {
             Phase::Preparing(tally) | Phase::Reading(tally) => tally.votes.contains_key(&voter),
-            Phase::Accepting(ballotting) => ballotting.votes.contains(&voter),
+            Phase::Accepting(in_vote) => in_vote.votes.contains(&voter),
             Phase::BackingOff => false,
         };
         !refused.is_empty()
@@ -465,19 +465,18 @@ impl Round {
     /// Removes the clients whose deadline has passed. Returns those whose write may have been sent, then those that wrote nothing.
     pub(super) fn expire(&mut self, now: Duration) -> (Vec<OpId>, Vec<OpId>) {
         let late = |pending: &Pending| pending.deadline <= now;
-        let mut nothing: Vec<OpId> =
+        let mut unsent: Vec<OpId> =
             self.updates.extract_if(.., |pending| late(pending)).map(|pending| pending.id).collect();
         let mut unknown = self.attempt.as_mut().map(|attempt| attempt.expire(late)).unwrap_or_default();
         if let Phase::Accepting(RecordInVote { carried, .. }) = &mut self.phase {
             match carried {
                 Carried::Write(attempt, _) => unknown.extend(attempt.expire(late)),
                 Carried::Answers(outcomes) => {
-                    nothing
-                        .extend(outcomes.extract_if(.., |(pending, _)| late(pending)).map(|(pending, _)| pending.id));
+                    unsent.extend(outcomes.extract_if(.., |(pending, _)| late(pending)).map(|(pending, _)| pending.id));
                 }
             }
         }
-        (unknown, nothing)
+        (unknown, unsent)
     }
 
     /// Whether no client waits for the round any more.

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-use super::recorder::{Did, recorded};
+use super::recorder::{DiskOperation, recorded};
 use super::*;
 use crate::cluster::memory::{Figures, PeerMemory};
 use crate::types::{NodeId, StorageId};
@@ -52,9 +52,9 @@ struct Disk {
 
 impl Disk {
     /// Replays one recorded operation on the model.
-    fn take(&mut self, did: &Did) {
+    fn take(&mut self, did: &DiskOperation) {
         match did {
-            Did::Create(path) => match self.seen.get(path) {
+            DiskOperation::Create(path) => match self.seen.get(path) {
                 Some(inode) => self.pending.push(Atom::Size { inode: *inode, bytes: 0 }),
                 None => {
                     let inode = self.inodes.len();
@@ -63,21 +63,21 @@ impl Disk {
                     self.pending.push(Atom::Link { name: path.clone(), inode });
                 }
             },
-            Did::Resize(path, bytes) => {
+            DiskOperation::Resize(path, bytes) => {
                 let bytes = usize::try_from(*bytes).unwrap();
                 self.pending.push(Atom::Size { inode: self.seen[path], bytes });
             }
-            Did::Write(path, at, bytes) => self.write(self.seen[path], usize::try_from(*at).unwrap(), bytes),
-            Did::Sync(path) => {
+            DiskOperation::Write(path, at, bytes) => self.write(self.seen[path], usize::try_from(*at).unwrap(), bytes),
+            DiskOperation::Sync(path) => {
                 let inode = self.seen[path];
                 self.settle(|atom| atom.is_of_file(inode));
             }
-            Did::SyncDirectory(_) => self.settle(Atom::is_of_directory),
-            Did::Remove(path) => {
+            DiskOperation::SyncDirectory(_) => self.settle(Atom::is_of_directory),
+            DiskOperation::Remove(path) => {
                 self.seen.remove(path);
                 self.pending.push(Atom::Unlink { name: path.clone() });
             }
-            Did::Rename(from, to) => {
+            DiskOperation::Rename(from, to) => {
                 let inode = self.seen.remove(from).unwrap();
                 self.seen.insert(to.clone(), inode);
                 self.pending.push(Atom::Rename { from: from.clone(), to: to.clone() });
@@ -241,7 +241,7 @@ struct Run {
     dir: tempfile::TempDir,
     journal: Option<Journal>,
     state: State,
-    steps: Vec<(Vec<Did>, State)>,
+    steps: Vec<(Vec<DiskOperation>, State)>,
 }
 
 impl Run {
@@ -515,7 +515,7 @@ fn what_opening_relies_on_is_synced() {
     // Everything but the last sync.
     let mut killed: Vec<_> = run.steps.iter().flat_map(|(dids, _)| dids.clone()).collect();
     let mut disk = Disk::default();
-    assert!(matches!(killed.pop(), Some(Did::Sync(_))));
+    assert!(matches!(killed.pop(), Some(DiskOperation::Sync(_))));
     killed.iter().for_each(|did| disk.take(did));
     assert!(!disk.pending.is_empty());
     run.open();
@@ -535,7 +535,7 @@ fn every_directory_on_the_path_to_the_journal_is_synced() {
     let data = dir.path().join("var").join("data");
     drop(open(&data));
     let done = recorded();
-    let synced = |path: &Path| done.iter().any(|did| matches!(did, Did::SyncDirectory(of) if of == path));
+    let synced = |path: &Path| done.iter().any(|did| matches!(did, DiskOperation::SyncDirectory(of) if of == path));
     for path in [dir.path(), &dir.path().join("var"), &data] {
         assert!(synced(path), "{}: {done:?}", path.display());
     }

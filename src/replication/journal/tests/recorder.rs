@@ -9,7 +9,7 @@ use crate::disk::{Disk, File, Kind, Lock, OsDisk};
 
 /// One recorded operation.
 #[derive(Debug, Clone)]
-pub(super) enum Did {
+pub(super) enum DiskOperation {
     Create(PathBuf),
     Resize(PathBuf, u64),
     Write(PathBuf, u64, Vec<u8>),
@@ -20,17 +20,17 @@ pub(super) enum Did {
 }
 
 thread_local! {
-    static DONE: RefCell<Option<Vec<Did>>> = const { RefCell::new(None) };
+    static DONE: RefCell<Option<Vec<DiskOperation>>> = const { RefCell::new(None) };
     /// The current name of each renamed file, by the name under which it was opened.
     static RENAMED: RefCell<BTreeMap<PathBuf, PathBuf>> = const { RefCell::new(BTreeMap::new()) };
 }
 
 /// Records this thread's operations from now on. Returns those since the last call.
-pub(super) fn recorded() -> Vec<Did> {
+pub(super) fn recorded() -> Vec<DiskOperation> {
     DONE.with_borrow_mut(|done| done.replace(Vec::new())).unwrap_or_default()
 }
 
-fn note(did: impl FnOnce() -> Did) {
+fn note(did: impl FnOnce() -> DiskOperation) {
     DONE.with_borrow_mut(|done| {
         if let Some(done) = done {
             done.push(did());
@@ -63,7 +63,7 @@ impl Disk for Recorder {
     fn create(&self, path: &Path) -> io::Result<Box<dyn File>> {
         let file = OsDisk.create(path)?;
         RENAMED.with_borrow_mut(|renamed| renamed.remove(path));
-        note(|| Did::Create(path.to_owned()));
+        note(|| DiskOperation::Create(path.to_owned()));
         Ok(Self::watch(path, file))
     }
     fn open(&self, path: &Path) -> io::Result<Box<dyn File>> {
@@ -83,18 +83,18 @@ impl Disk for Recorder {
     }
     fn sync_directory(&self, path: &Path) -> io::Result<()> {
         OsDisk.sync_directory(path)?;
-        note(|| Did::SyncDirectory(path.to_owned()));
+        note(|| DiskOperation::SyncDirectory(path.to_owned()));
         Ok(())
     }
     fn remove(&self, path: &Path) -> io::Result<()> {
         OsDisk.remove(path)?;
-        note(|| Did::Remove(path.to_owned()));
+        note(|| DiskOperation::Remove(path.to_owned()));
         Ok(())
     }
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         OsDisk.rename(from, to)?;
         RENAMED.with_borrow_mut(|renamed| renamed.insert(from.to_owned(), to.to_owned()));
-        note(|| Did::Rename(from.to_owned(), to.to_owned()));
+        note(|| DiskOperation::Rename(from.to_owned(), to.to_owned()));
         Ok(())
     }
     fn lock(&self, path: &Path) -> io::Result<Option<Lock>> {
@@ -117,7 +117,7 @@ impl File for Recorded {
     }
     fn write_at(&self, bytes: &[u8], at: u64) -> io::Result<()> {
         self.file.write_at(bytes, at)?;
-        note(|| Did::Write(self.name(), at, bytes.to_owned()));
+        note(|| DiskOperation::Write(self.name(), at, bytes.to_owned()));
         Ok(())
     }
     /// As on ext4, wherever the test runs. The simulated world has disks that refuse.
@@ -126,12 +126,12 @@ impl File for Recorded {
     }
     fn reserve(&self, bytes: u64) -> io::Result<()> {
         self.file.reserve(bytes)?;
-        note(|| Did::Resize(self.name(), bytes));
+        note(|| DiskOperation::Resize(self.name(), bytes));
         Ok(())
     }
     fn sync(&self) -> io::Result<()> {
         self.file.sync()?;
-        note(|| Did::Sync(self.name()));
+        note(|| DiskOperation::Sync(self.name()));
         Ok(())
     }
     fn forget_cached(&self) {

@@ -24,7 +24,7 @@ pub(in crate::replication::quorum) async fn repair(shard: ShardId, handles: Hand
         // This node gets no commits for the shard. The copy is about to be dropped, or to be replicated here.
         return tell(if handles.manager.exists(&shard) { RepairProgress::Failed } else { RepairProgress::Done }).await;
     }
-    let peers = match on_demand::rows(&shard, &handles.with_own_turn()).await {
+    let peers = match on_demand::rows(&shard, &handles.with_own_fetch_lock()).await {
         Ok(peers) => peers,
         Err(why) => {
             tracing::debug!(%shard, %why, "an inconsistent copy is repaired later");

@@ -77,7 +77,7 @@ async fn regain(shard: &ShardId, handles: &Handles) -> Result<(), HelperError> {
 /// Fetches the peer's rows, including records that it had accepted but not yet committed.
 async fn fetch(peer: &crate::types::NodeId, shard: &ShardId, handles: &Handles) -> Result<(), HelperError> {
     let mut with = PeerComparison::new(peer, handles);
-    with.level(shard).await?;
+    with.catch_up_shard(shard).await?;
     // A record that was chosen again keeps its version, but its higher ballot outranks the votes in between.
     with.fetch_raised(shard).await
 }

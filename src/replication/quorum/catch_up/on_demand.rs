@@ -63,11 +63,11 @@ pub(in crate::replication::quorum) async fn serve(mut wanted: mpsc::Receiver<Cat
     // `busy` has the orgs with a running request. `None` in it stands for a request for shard names.
     let (mut waiting, mut busy, mut running) = (VecDeque::new(), BTreeSet::new(), FuturesUnordered::new());
     loop {
-        let room = WANTED_MAX - waiting.len();
-        waiting.extend(std::iter::from_fn(|| wanted.try_recv().ok()).take(room));
+        let capacity = WANTED_MAX - waiting.len();
+        waiting.extend(std::iter::from_fn(|| wanted.try_recv().ok()).take(capacity));
         while running.len() < AT_ONCE_MAX
-            && let Some(place) = waiting.iter().position(|order: &CatchUpOrder| !busy.contains(&order.org()))
-            && let Some(order) = waiting.remove(place)
+            && let Some(index) = waiting.iter().position(|order: &CatchUpOrder| !busy.contains(&order.org()))
+            && let Some(order) = waiting.remove(index)
         {
             let (org, mut replies) = (order.org(), Vec::new());
             // Take along the other waiting requests for the same shard, and put the rest back in order.
@@ -98,7 +98,7 @@ async fn carry_out(order: CatchUpOrder, mut replies: Vec<CatchUpReply<()>>, hand
     match order {
         CatchUpOrder::Rows(shard, first) => {
             replies.push(first);
-            let handles = &handles.with_own_turn();
+            let handles = &handles.with_own_fetch_lock();
             let done = tokio::select! {
                 biased;
                 // Callers that have gone need no answer.
@@ -117,7 +117,7 @@ pub(super) async fn rows(shard: &ShardId, handles: &Handles) -> Result<Vec<NodeI
     settle(handles, shard.clone()).await.map_err(|error| Rejection::NoQuorum(error.to_string()))?;
     let fetch = |peer: NodeId| {
         let (handles, shard) = (handles.clone(), shard.clone());
-        async move { PeerComparison::new(&peer, &handles).level(&shard).await.map(|()| peer.clone()) }.boxed()
+        async move { PeerComparison::new(&peer, &handles).catch_up_shard(&shard).await.map(|()| peer.clone()) }.boxed()
     };
     of_majority(handles, Some(shard), fetch).await
 }

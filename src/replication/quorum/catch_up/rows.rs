@@ -39,9 +39,9 @@ const RETRY: Duration = Duration::from_secs(1);
 /// Pause between two passes of one comparison, so that commits in flight can arrive.
 const RECHECK_PAUSE: Duration = Duration::from_millis(300);
 /// Timeout for the fetch lock, which keeps comparisons with different peers from fetching the same rows.
-const TIME_SLICE_MAX: Duration = Duration::from_secs(30);
+const FETCH_LOCK_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a caught-up node lets a newly connected peer compare first, since that peer's rows are probably the older ones.
-const NEWCOMER_FIRST: Duration = Duration::from_millis(300);
+const NEW_PEER_HEAD_START: Duration = Duration::from_millis(300);
 /// Poll interval while fetching is paused because many committed rows wait to be applied. Clients' writes have priority.
 const APPLY_BACKLOG_POLL: Duration = Duration::from_millis(5);
 /// What the version of one row takes in memory during a comparison.
@@ -57,11 +57,11 @@ const INSTALLS_MAX: usize = 4;
 pub(in crate::replication::quorum) async fn catch_up(peer: usize, node: NodeId, handles: Handles, is_caught_up: bool) {
     let task = tokio::task::id();
     if is_caught_up {
-        tokio::time::sleep(NEWCOMER_FIRST).await;
+        tokio::time::sleep(NEW_PEER_HEAD_START).await;
     }
     // An observer seldom has anything new. It gets a separate fetch lock, so that a fleet of them cannot delay comparisons with voters.
     let is_observer = !handles.membership.borrow().has_vote(&node);
-    let handles = if is_observer { handles.with_own_turn() } else { handles };
+    let handles = if is_observer { handles.with_own_fetch_lock() } else { handles };
     let ended = |outcome| metrics::counter!(telemetry::COMPARISONS, "outcome" => outcome).increment(1);
     loop {
         let permit = if is_observer { handles.observer_comparisons.acquire().await.ok() } else { None };
@@ -119,12 +119,12 @@ impl<'a> PeerComparison<'a> {
             let holding = self.handles.holding();
             self.differing_shards(|shard| holding.is_mine(shard) && holding.is_of(self.node, shard)).await?
         };
-        let mut next = self.look(&mut comparison, differing).await?;
+        let mut next = self.run_pass(&mut comparison, differing).await?;
         on_caught_up(self.rows).await;
         while next == Next::Again {
             tokio::time::sleep(RECHECK_PAUSE).await;
             let shards = comparison.shards();
-            next = self.look(&mut comparison, shards).await?;
+            next = self.run_pass(&mut comparison, shards).await?;
         }
         if next == Next::Different {
             suspect(self.handles, comparison.shards()).await;
@@ -133,7 +133,7 @@ impl<'a> PeerComparison<'a> {
     }
 
     /// For the scrub: the peer's row fingerprints in a key range (start exclusive, end inclusive), unless its live rows add up to `sum`.
-    pub(in crate::replication::quorum) async fn prints(
+    pub(in crate::replication::quorum) async fn fingerprints(
         &self,
         shard: &ShardId,
         (after, upto): (Option<&Key>, Option<&Key>),
@@ -141,23 +141,23 @@ impl<'a> PeerComparison<'a> {
     ) -> Result<ReplicaAnswer, HelperError> {
         let (after, upto) = (after.cloned(), upto.cloned());
         let mut answers = self.ask(&Request::Prints { shard: shard.clone(), after, upto, sum }).await?;
-        let mut heard = ReplicaAnswer::default();
+        let mut reported = ReplicaAnswer::default();
         while let Some(answer) = answers.next().await? {
             match answer {
-                Answer::SamePrints(floor) => heard = ReplicaAnswer { floor, rows: None },
-                Answer::Prints(floor, told) => {
-                    let rows = heard.rows.get_or_insert_default();
-                    rows.extend(told.into_iter().map(|(key, upd, print)| (key, Seen { upd, print })));
+                Answer::SamePrints(floor) => reported = ReplicaAnswer { floor, rows: None },
+                Answer::Prints(floor, listed_rows) => {
+                    let rows = reported.rows.get_or_insert_default();
+                    rows.extend(listed_rows.into_iter().map(|(key, upd, print)| (key, Seen { upd, print })));
                     // The bound allows as many tombstones as live rows.
                     if rows.len() > 2 * PRINTS_MAX {
                         return Err(HelperError::TooManyRows);
                     }
-                    heard.floor = floor;
+                    reported.floor = floor;
                 }
                 _ => return Err(HelperError::Incomplete),
             }
         }
-        Ok(heard)
+        Ok(reported)
     }
 
     /// The peer's rows of these keys, as far as it has them.
@@ -175,9 +175,9 @@ impl<'a> PeerComparison<'a> {
     }
 
     /// Fetches all rows of `shard` that are newer on the peer. The peer first settles its open votes, so that those are included.
-    pub(super) async fn level(&mut self, shard: &ShardId) -> Result<(), HelperError> {
-        self.tell(&Request::Settle(shard.clone())).await?;
-        let _turn = self.turn().await;
+    pub(super) async fn catch_up_shard(&mut self, shard: &ShardId) -> Result<(), HelperError> {
+        self.send_acked(&Request::Settle(shard.clone())).await?;
+        let _lock = self.lock_fetches().await;
         self.fetch_newer(&mut Comparison::default(), shard).await
     }
 
@@ -187,20 +187,20 @@ impl<'a> PeerComparison<'a> {
         &mut self,
         epoch: u64,
         slot: usize,
-        is_meant: impl Fn(&ShardId) -> bool,
+        is_selected: impl Fn(&ShardId) -> bool,
     ) -> Result<Ballot, HelperError> {
-        self.inherited(epoch, slot).await?;
-        self.fetch_all(&is_meant).await?;
+        self.await_old_votes(epoch, slot).await?;
+        self.fetch_all(&is_selected).await?;
         // Fetch higher ballots of equal versions too: else an undecided vote here, between the two ballots, would outrank the chosen row.
-        for shard in self.shards().await?.into_keys().filter(is_meant) {
+        for shard in self.shards().await?.into_keys().filter(is_selected) {
             self.fetch_raised(&shard).await?;
         }
         // Check that the peer still has the same disk: a replacement would have had nothing to send.
-        self.inherited(epoch, slot).await
+        self.await_old_votes(epoch, slot).await
     }
 
     /// Waits until the peer's votes from before the joint epoch are decided. Returns the highest ballot that it may have promised.
-    async fn inherited(&self, epoch: u64, slot: usize) -> Result<Ballot, HelperError> {
+    async fn await_old_votes(&self, epoch: u64, slot: usize) -> Result<Ballot, HelperError> {
         match self.ask_once(&Request::Inherited { epoch, slot }).await? {
             Answer::Ceiling(ceiling) => Ok(ceiling),
             _ => Err(HelperError::Incomplete),
@@ -232,10 +232,10 @@ impl<'a> PeerComparison<'a> {
     /// Fetches all rows of the selected shards that are newer on the peer.
     pub(in crate::replication::quorum) async fn fetch_all(
         &mut self,
-        is_meant: impl Fn(&ShardId) -> bool,
+        is_selected: impl Fn(&ShardId) -> bool,
     ) -> Result<(), HelperError> {
-        let shards = self.differing_shards(is_meant).await?;
-        self.look(&mut Comparison::default(), shards).await.map(drop)
+        let shards = self.differing_shards(is_selected).await?;
+        self.run_pass(&mut Comparison::default(), shards).await.map(drop)
     }
 
     /// The voters with which the peer has compared its rows in a joint epoch.
@@ -249,9 +249,9 @@ impl<'a> PeerComparison<'a> {
     /// Asks the peer to announce commits in these shards from now on. With `anew`, they replace the shards followed before.
     pub(super) async fn follow(&self, shards: &[ShardId], anew: bool) -> Result<(), HelperError> {
         let (first, rest) = shards.split_at(shards.len().min(SHARDS_PER_ANSWER_MAX));
-        self.tell(&Request::Follow { shards: first.to_vec(), anew }).await?;
+        self.send_acked(&Request::Follow { shards: first.to_vec(), anew }).await?;
         for shards in rest.chunks(SHARDS_PER_ANSWER_MAX).map(<[ShardId]>::to_vec) {
-            self.tell(&Request::Follow { shards, anew: false }).await?;
+            self.send_acked(&Request::Follow { shards, anew: false }).await?;
         }
         Ok(())
     }
@@ -266,12 +266,12 @@ impl<'a> PeerComparison<'a> {
 
     /// Waits until the peer has caught up with a majority on the shards that it replicates under `next`.
     pub(in crate::replication::quorum) async fn wait_caught_up(&self, next: &Membership) -> Result<(), HelperError> {
-        self.tell(&Request::Level(Value::from(next.encode()))).await
+        self.send_acked(&Request::Level(Value::from(next.encode()))).await
     }
 
     /// Asks the peer to enter this node, with this disk, into the configuration as a member.
     pub(in crate::replication::quorum) async fn register(&self, disk: StorageId) -> Result<(), HelperError> {
-        self.tell(&Request::Register(disk)).await
+        self.send_acked(&Request::Register(disk)).await
     }
 
     /// The disk with which `node` is connected to the peer.
@@ -308,7 +308,7 @@ impl<'a> PeerComparison<'a> {
     }
 
     /// Step 2: the digest of the peer's rows up to the new GC floor, without the tombstones up to `above`, which some replica has dropped.
-    pub(in crate::replication::quorum) async fn old(
+    pub(in crate::replication::quorum) async fn old_rows_digest(
         &self,
         collection: &Collection,
         above: Ballot,
@@ -322,27 +322,27 @@ impl<'a> PeerComparison<'a> {
         collection: &Collection,
         storage_id: StorageId,
     ) -> Result<(), HelperError> {
-        self.tell(&Request::Forget(collection.clone(), storage_id)).await
+        self.send_acked(&Request::Forget(collection.clone(), storage_id)).await
     }
 
     /// The selected shards whose summaries differ between the two nodes, or whose GC floor is higher on the peer.
-    async fn differing_shards(&self, is_meant: impl Fn(&ShardId) -> bool) -> Result<Vec<ShardId>, HelperError> {
+    async fn differing_shards(&self, is_selected: impl Fn(&ShardId) -> bool) -> Result<Vec<ShardId>, HelperError> {
         let mut theirs = self.shards().await?;
         let manager = self.handles.manager.clone();
         let mut mine = blocking(move || manager.summaries()).await?;
-        theirs.retain(|shard, _| is_meant(shard));
-        mine.retain(|shard, _| is_meant(shard));
+        theirs.retain(|shard, _| is_selected(shard));
+        mine.retain(|shard, _| is_selected(shard));
         Ok(Comparison::begin(&mine, &theirs))
     }
 
     /// Runs one pass of the comparison over these shards. Returns whether the nodes are the same, differ, or need another pass.
-    async fn look(&mut self, comparison: &mut Comparison, shards: Vec<ShardId>) -> Result<Next, HelperError> {
+    async fn run_pass(&mut self, comparison: &mut Comparison, shards: Vec<ShardId>) -> Result<Next, HelperError> {
         let mut looked = Ok(());
         for shard in shards {
-            let _turn = self.turn().await;
+            let _lock = self.lock_fetches().await;
             match self.fetch_newer(comparison, &shard).await {
                 // A problem with one file, on either node, must not keep other shards from catching up.
-                Err(error @ (HelperError::Store(_) | HelperError::Peer(_) | HelperError::NotTakenIn)) => {
+                Err(error @ (HelperError::Store(_) | HelperError::Peer(_) | HelperError::NotInstalled)) => {
                     self.installing.clear();
                     looked = looked.and(Err(error));
                 }
@@ -365,8 +365,8 @@ impl<'a> PeerComparison<'a> {
             return Ok(());
         }
         // The peer has a higher GC floor: it has dropped tombstones, so some deletions cannot be fetched as rows.
-        let is_behind = theirs.floor() > mine.floor();
-        if buckets.is_empty() && !is_behind {
+        let has_lower_floor = theirs.floor() > mine.floor();
+        if buckets.is_empty() && !has_lower_floor {
             return Ok(());
         }
         // Some fetches do not share the fetch lock. Wait for those of this shard, so that the same rows are not fetched twice.
@@ -379,7 +379,7 @@ impl<'a> PeerComparison<'a> {
         }
         // Wait until every fetched chunk is durable. Only then may the floor be adopted.
         self.wait_installed(0).await?;
-        if is_behind {
+        if has_lower_floor {
             self.adopt_floor(open, theirs.floor(), buckets).await?;
         }
         Ok(())
@@ -413,8 +413,8 @@ impl<'a> PeerComparison<'a> {
     }
 
     /// Takes the fetch lock, because other comparisons may be fetching the same rows. `None` after a timeout: the caller goes on without.
-    async fn turn(&self) -> Option<OwnedMutexGuard<()>> {
-        tokio::time::timeout(TIME_SLICE_MAX, self.handles.fetching.clone().lock_owned()).await.ok()
+    async fn lock_fetches(&self) -> Option<OwnedMutexGuard<()>> {
+        tokio::time::timeout(FETCH_LOCK_TIMEOUT, self.handles.fetching.clone().lock_owned()).await.ok()
     }
 
     /// Lists the peer's keys and versions in these buckets, and fetches the rows that are newer there.
@@ -430,9 +430,9 @@ impl<'a> PeerComparison<'a> {
             wanted.extend(blocking(move || missed(&open, &versions, pairs)).await?);
             // Fetch the full chunks now, to bound memory. The last chunk goes on filling.
             if wanted.len() > KEYS_PER_REQUEST_MAX {
-                let mut whole = portions(wanted);
-                wanted = whole.pop().unwrap_or_default();
-                for keys in whole {
+                let mut full_chunks = portions(wanted);
+                wanted = full_chunks.pop().unwrap_or_default();
+                for keys in full_chunks {
                     self.fetch(shard, keys).await?;
                 }
             }
@@ -477,7 +477,7 @@ impl<'a> PeerComparison<'a> {
         while self.installing.len() > parts_max
             && let Some(durable) = self.installing.pop_front()
         {
-            durable.await.map_err(|_| HelperError::NotTakenIn)?;
+            durable.await.map_err(|_| HelperError::NotInstalled)?;
         }
         Ok(())
     }
@@ -490,7 +490,7 @@ impl<'a> PeerComparison<'a> {
     }
 
     /// Sends a request whose only answer is an acknowledgement.
-    pub(in crate::replication::quorum) async fn tell(&self, news: &impl Serialize) -> Result<(), HelperError> {
+    pub(in crate::replication::quorum) async fn send_acked(&self, news: &impl Serialize) -> Result<(), HelperError> {
         self.ask(news).await?.end().await
     }
 
@@ -536,9 +536,9 @@ fn missed(open: &Shard, versions: &Versions, pairs: Vec<(Key, Ballot)>) -> Resul
 
 /// The live local keys, in the buckets that `theirs` covers, that the peer has since deleted and garbage-collected.
 fn deleted_since(open: &Shard, theirs: &Versions, floor: Ballot) -> Result<Vec<Key>, store::Error> {
-    let (mut place, mut deleted) = (ScanPosition::Start, Vec::new());
-    while place != ScanPosition::End {
-        for (key, _) in open.next_pairs(&theirs.buckets, &mut place, PAIRS_PER_SCAN_MAX)? {
+    let (mut position, mut deleted) = (ScanPosition::Start, Vec::new());
+    while position != ScanPosition::End {
+        for (key, _) in open.next_pairs(&theirs.buckets, &mut position, PAIRS_PER_SCAN_MAX)? {
             let Some(theirs) = theirs.of(&key) else { continue };
             let live = open.stored(&key)?.filter(|row| row.op != Op::Del);
             if live.is_some_and(|row| is_forgotten(row.ballot, theirs, floor)) {
@@ -553,7 +553,7 @@ fn deleted_since(open: &Shard, theirs: &Versions, floor: Ballot) -> Result<Vec<K
 pub(in crate::replication::quorum) async fn fetches_ended(handles: &Handles, of: Option<&ShardId>) {
     let mut fetches = handles.fetches.subscribe();
     let have_ended = |shards: &Vec<ShardId>| of.map_or(shards.is_empty(), |of| !shards.contains(of));
-    let _ = tokio::time::timeout(TIME_SLICE_MAX, fetches.wait_for(have_ended)).await;
+    let _ = tokio::time::timeout(FETCH_LOCK_TIMEOUT, fetches.wait_for(have_ended)).await;
 }
 
 /// A guard that marks a shard as being fetched.

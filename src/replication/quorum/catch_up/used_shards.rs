@@ -209,7 +209,7 @@ async fn make_complete(shard: &ShardId, handles: &Handles) -> Result<(), Rejecti
     let _held = handles.manager.find(shard).await.map_err(|error| no_copy(error.to_string()))?;
     let is_caught_up = is_alone || (replicates && handles.copies.is_caught_up.load(Ordering::Relaxed));
     if !is_caught_up {
-        on_demand::rows(shard, &handles.with_own_turn()).await.map_err(|why| match why {
+        on_demand::rows(shard, &handles.with_own_fetch_lock()).await.map_err(|why| match why {
             Rejection::NoQuorum(why) => no_copy(why),
             other => other,
         })?;

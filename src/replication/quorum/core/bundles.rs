@@ -47,7 +47,7 @@ impl Core {
         if self.rounds.defer_to_claim(now, message) {
             return;
         }
-        let (epoch, by_name) = (self.members.epoch(), self.learn_by_name(message));
+        let (epoch, by_name) = (self.members.epoch(), self.learn_by_id(message));
         let patched = self.patch_bundle(by_name.as_ref().unwrap_or(message));
         for &to in &self.rounds.proposer().electors(&message.shard).replicas {
             let message = by_name.as_ref().filter(|_| self.members.me() != Some(to)).unwrap_or(message);
@@ -59,7 +59,7 @@ impl Core {
     }
 
     /// A large `Learn` without its records: a majority has just accepted them.
-    fn learn_by_name(&self, message: &BundleMessage) -> Option<BundleMessage> {
+    fn learn_by_id(&self, message: &BundleMessage) -> Option<BundleMessage> {
         let BundleBody::Learn(bundle) = &message.body else { return None };
         let is_known = self.handles.handshake.protocol_level() >= ProtocolLevel::LARGE_TRANSACTIONS;
         (is_known && message.weight() >= LEARN_BY_NAME_BYTES_MIN).then(|| {
@@ -70,7 +70,7 @@ impl Core {
 
     /// Handles a `Learn` without records like a full one if this acceptor holds that round's bundle, and refuses it
     /// otherwise.
-    fn on_learn_by_name(&mut self, now: Now, from: usize, name: &Bundle) {
+    fn on_learn_by_id(&mut self, now: Now, from: usize, name: &Bundle) {
         let (shard, ballot) = (name.shard.clone(), name.ballot);
         if let Some(bundle) = self.rounds.acceptor().lying(&shard, name.id).filter(|lying| lying.ballot == ballot) {
             let body = BundleBody::Learn(bundle.clone());
@@ -130,7 +130,7 @@ impl Core {
         if let BundleBody::Learn(name) = &message.body
             && name.records.is_empty()
         {
-            return self.on_learn_by_name(now, from, name);
+            return self.on_learn_by_id(now, from, name);
         }
         if !message.is_sound() {
             return;
@@ -140,11 +140,11 @@ impl Core {
         let key = match body {
             BundleBody::Read { keys, .. } | BundleBody::Prepare { keys, .. } => keys.first(),
             BundleBody::Accept(bundle) | BundleBody::Learn(bundle) => bundle.keys().next(),
-            BundleBody::Chosen(bundle) => return self.told_of_bundle(now, from, bundle.clone()),
+            BundleBody::Chosen(bundle) => return self.on_bundle_announced(now, from, bundle.clone()),
             BundleBody::Settled(id) => {
                 // A node that no longer has the bundle has something newer, or gets the rows in the next comparison.
                 let Some(bundle) = self.rounds.acceptor().lying(shard, *id).cloned() else { return };
-                return self.told_of_bundle(now, from, bundle);
+                return self.on_bundle_announced(now, from, bundle);
             }
             _ => return self.on_bundle_answer(now, from, message),
         };
@@ -173,7 +173,7 @@ impl Core {
     }
 
     /// Handles another node's report that a majority has noted the bundle as chosen.
-    fn told_of_bundle(&mut self, now: Now, from: usize, bundle: Bundle) {
+    fn on_bundle_announced(&mut self, now: Now, from: usize, bundle: Bundle) {
         self.members.pass_on_bundle(now, from, &bundle);
         let ended = self.rounds.on_settled_elsewhere(now, &bundle);
         self.traced.on_chosen(|id| ended.as_ref().is_some_and(|(chosen, _)| *chosen == id));

@@ -49,7 +49,7 @@ impl Core {
                     if is_empty && enclosure.is_none() {
                         match messagepack::decode_second(&message).zip(self.members.slot_of(&node)) {
                             Some((relayed, from)) => self.members.relay(now, from, relayed),
-                            None => self.members.hear_reading(&node, &message, &mut self.rounds),
+                            None => self.members.on_reading(&node, &message, &mut self.rounds),
                         }
                     }
                 }
@@ -174,7 +174,7 @@ impl Core {
             }
             Body::Chosen { .. } if !self.wants(&message.address) => {}
             Body::Chosen { record } => {
-                if !self.is_told_of(&message.address.shard) {
+                if !self.gets_all_commits(&message.address.shard) {
                     // A copy may get the record without an earlier Commit, so observe its ballot here.
                     self.rounds.observe(now, record.ballot);
                 }
@@ -192,7 +192,7 @@ impl Core {
             // withheld until the record of `ballot` is visible.
             Body::Decided { id, decision, ballot } => {
                 let (id, address, is_visible) = (OpId(id), message.address, stored.ballot() >= ballot);
-                if !is_visible && !self.is_told_of(&address.shard) {
+                if !is_visible && !self.gets_all_commits(&address.shard) {
                     // The home may not know yet that this node follows the shard.
                     self.members.send(now, from, Message { address: address.clone(), body: Body::Pull { ballot } });
                 }
@@ -268,11 +268,11 @@ impl Core {
         if self.requests.is_leaving() && self.members.is_configuration(address) {
             return self.rounds.is_replica(self.members.me(), &address.shard);
         }
-        self.is_told_of(&address.shard) || self.handles.copies.is_used(&address.shard)
+        self.gets_all_commits(&address.shard) || self.handles.copies.is_used(&address.shard)
     }
 
     /// Whether this node gets all commits of the shard, whether or not it is used here.
-    fn is_told_of(&self, shard: &ShardId) -> bool {
+    fn gets_all_commits(&self, shard: &ShardId) -> bool {
         shard.is_system() || self.rounds.is_replica(self.members.me(), shard)
     }
 }

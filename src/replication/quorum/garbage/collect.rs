@@ -39,7 +39,7 @@ const CHECKS_PER_GRACE: u32 = 8;
 const CHECK_EVERY_MIN: Duration = Duration::from_millis(100);
 const CHECK_EVERY_MAX: Duration = Duration::from_secs(30);
 /// For how many checks a shard is skipped after an attempt to collect it.
-const PUT_OFF_CHECKS: u32 = 4;
+const SKIPPED_CHECKS: u32 = 4;
 /// Pause between two comparisons of old rows, so that commits in flight can arrive.
 const RECHECK_PAUSE: Duration = Duration::from_millis(300);
 /// How long one shard may take.
@@ -65,7 +65,7 @@ pub(in crate::replication::quorum) async fn collect(handles: Handles, grace: Dur
         handles,
     };
     // A restart brings back step 1's refusals from the journal. Those that a shard's GC floor covers by now are not needed.
-    if let Err(error) = floors::let_go_of_refusals(&collector.handles).await {
+    if let Err(error) = floors::drop_covered_refusals(&collector.handles).await {
         tracing::debug!(%error, "refusals that may not be needed any more are kept");
     }
     loop {
@@ -77,9 +77,9 @@ pub(in crate::replication::quorum) async fn collect(handles: Handles, grace: Dur
         collector.schedule.note(now, collector.handles.handshake.figures().ceiling);
         let (due, floor) = collector.schedule.due(now);
         for shard in due {
-            see_to(&collector.handles, &shard, floor).await;
+            collect_shard(&collector.handles, &shard, floor).await;
             // Whatever the outcome, skip the shard for a few checks: an attempt makes every replica read all its rows.
-            let until = collector.handles.clock.monotonic() + every * PUT_OFF_CHECKS;
+            let until = collector.handles.clock.monotonic() + every * SKIPPED_CHECKS;
             collector.schedule.put_off(&shard, until);
         }
     }
@@ -111,7 +111,7 @@ pub(in crate::replication::quorum) async fn collect_early(handles: Handles, orde
             // A ballot is a timestamp, so this is the ballot of `grace` ago. `overwritten` turns it into one that no round can have, so
             // that no proposer mistakes the floor for its own write.
             let floor = Ballot(handles.clock.now().wall.saturating_sub(nanos(grace))).overwritten();
-            see_to(&handles, &shard, floor).await;
+            collect_shard(&handles, &shard, floor).await;
         }
     }
 }
@@ -152,7 +152,7 @@ impl Collector {
 }
 
 /// Collects one shard up to this GC floor if that is this node's job, and records the outcome in the metrics and the log.
-async fn see_to(handles: &Handles, shard: &ShardId, floor: Ballot) {
+async fn collect_shard(handles: &Handles, shard: &ShardId, floor: Ballot) {
     let collected = match floors::replicas(handles, shard).await {
         Ok(Some(Replicas { peers, epoch })) => {
             let collection = Collection { shard: shard.clone(), floor, epoch };
@@ -191,14 +191,14 @@ async fn forget(handles: &Handles, collection: &Collection, peers: &[NodeId]) ->
     // Step 2: compare digests. New writes replace old rows at a different moment on each replica, so all buckets seldom agree at once.
     // `agreement` remembers the buckets that have agreed in any pass, and returns true once that is all of them.
     let mut agreement = Agreement::default();
-    let mut looks = 0;
+    let mut passes = 0;
     while {
-        let mut digests = try_join_all(with().map(async |with| with.old(collection, above).await)).await?;
-        digests.push(floors::old(handles, collection, above).await?);
+        let mut digests = try_join_all(with().map(async |with| with.old_rows_digest(collection, above).await)).await?;
+        digests.push(floors::old_rows_digest(handles, collection, above).await?);
         !agreement.look(&digests)
     } {
-        looks += 1;
-        if looks == LOOKS_MAX {
+        passes += 1;
+        if passes == LOOKS_MAX {
             return Ok(Collected::Different);
         }
         tokio::time::sleep(RECHECK_PAUSE).await;

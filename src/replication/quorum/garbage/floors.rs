@@ -31,7 +31,7 @@ async fn refuse_upto(handles: &Handles, shard: &ShardId, floor: Ballot, epoch: O
 }
 
 /// The digest of the local rows up to the floor, without the tombstones up to `above`.
-pub(in crate::replication::quorum) async fn old(
+pub(in crate::replication::quorum) async fn old_rows_digest(
     handles: &Handles,
     collection: &Collection,
     above: Ballot,
@@ -92,7 +92,7 @@ async fn raise(handles: &Handles, open: Arc<Shard>, floor: Ballot, forgotten: Ve
 }
 
 /// After a restart, drops the journal's refusals that a GC floor already covers.
-pub(super) async fn let_go_of_refusals(handles: &Handles) -> Result<(), HelperError> {
+pub(super) async fn drop_covered_refusals(handles: &Handles) -> Result<(), HelperError> {
     let refusals = handles.ask(|reply| Input::Floors(Floors::Refusals { reply })).await?;
     for shard in refusals.ok_or(HelperError::Stopping)? {
         if let Some(open) = handles.manager.find(&shard).await? {

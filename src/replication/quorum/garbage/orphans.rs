@@ -32,8 +32,8 @@ use crate::types::{Ballot, Key, ShardId, Value};
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 /// Before it scans the next shard, the task sleeps this many times as long as the last scan took, unless there is a
 /// backlog or little disk space.
-const NODE_REST: u32 = 20;
-const NODE_REST_MAX: Duration = Duration::from_secs(10);
+const SCAN_PAUSE_FACTOR: u32 = 20;
+const SCAN_PAUSE_MAX: Duration = Duration::from_secs(10);
 /// When to recheck work that was left to another node, or that failed.
 const RECHECK_AFTER: Duration = Duration::from_secs(10);
 /// How many anchors one scan returns, and how many are swept at once.
@@ -81,7 +81,7 @@ pub(in crate::replication::quorum) async fn sweep_orphans(handles: Handles) {
         });
         plan.end(now(), shard, turn);
         if !turn.has_left_some() && handles.manager.free_space() == FreeSpace::Plenty {
-            tokio::time::sleep((turn.scan_took * NODE_REST).min(NODE_REST_MAX)).await;
+            tokio::time::sleep((turn.scan_took * SCAN_PAUSE_FACTOR).min(SCAN_PAUSE_MAX)).await;
         }
     }
 }
@@ -171,21 +171,24 @@ impl Sweep<'_> {
         let (anchor, version) = self.anchor.clone();
         match Generation::of_anchor(&anchor) {
             // A note about a trimmed subtree. Its value is the version of the subtree's top page.
-            Some((life, Some(page))) => self.pages(life, page, u8::MAX, Some(value.as_bytes().to_vec())).await?,
+            Some((generation, Some(page))) => {
+                self.pages(generation, page, u8::MAX, Some(value.as_bytes().to_vec())).await?
+            }
             // The anchor of a whole generation.
-            Some((life, None)) => {
+            Some((generation, None)) => {
                 let Some(owner) = owner_in(&value) else { return Ok(()) };
                 // The order matters: the anchor must name this owner both before and after the owner is read. A
                 // `RENAME` rewrites the anchor.
-                let is_owned = self.read(owner.clone()).await?.is_some_and(|row| life_of(&row.value) == Some(life));
+                let is_owned =
+                    self.read(owner.clone()).await?.is_some_and(|row| life_of(&row.value) == Some(generation));
                 if is_owned || self.read(anchor.clone()).await?.is_none_or(|row| row.upd != version) {
                     return Ok(());
                 }
                 self.owner = Some(owner);
                 for root in ROOT_PAGES {
-                    self.pages(life, root, u8::MAX, None).await?;
+                    self.pages(generation, root, u8::MAX, None).await?;
                 }
-                self.rest_of(life).await?;
+                self.delete_remaining(generation).await?;
             }
             None => return Ok(()),
         }
@@ -196,40 +199,41 @@ impl Sweep<'_> {
     /// still live, and has reused that page. `height_max` bounds the height of the children; `u8::MAX` at the top means no bound.
     fn pages(
         &mut self,
-        life: Generation,
+        generation: Generation,
         page: u64,
         height_max: u8,
         stamp: Option<Vec<u8>>,
     ) -> BoxFuture<'_, Result<(), SweepError>> {
         Box::pin(async move {
-            let found = self.read(life.page_key(page)).await?.map(|row| row.value.into_bytes());
+            let found = self.read(generation.page_key(page)).await?.map(|row| row.value.into_bytes());
             let Some(found) = found.filter(|found| stamp.as_ref().is_none_or(|stamp| found.starts_with(stamp))) else {
                 return Ok(());
             };
             let (mut group, mut bytes) = (Vec::new(), 0_u64);
             for child in children_of(&found, height_max) {
                 if child.height > 0 {
-                    self.pages(life, child.page, child.height, stamp.as_ref().map(|_| child.stamp.to_vec())).await?;
+                    self.pages(generation, child.page, child.height, stamp.as_ref().map(|_| child.stamp.to_vec()))
+                        .await?;
                     continue;
                 }
-                group.push(life.page_key(child.page));
+                group.push(generation.page_key(child.page));
                 bytes = bytes.saturating_add(child.bytes);
                 if bytes >= GROUP_BYTES {
                     bytes = 0;
                     self.delete(std::mem::take(&mut group)).await?;
                 }
             }
-            group.push(life.page_key(page));
+            group.push(generation.page_key(page));
             self.delete(group).await
         })
     }
 
     /// Deletes the remaining pages of an ended generation, which no other page points to, as in a tree that has lost a
     /// page.
-    async fn rest_of(&mut self, life: Generation) -> Result<(), SweepError> {
+    async fn delete_remaining(&mut self, generation: Generation) -> Result<(), SweepError> {
         loop {
             let copy = Arc::clone(self.open);
-            let pages = blocking(move || copy.some_pages_of(life)).await?;
+            let pages = blocking(move || copy.some_pages_of(generation)).await?;
             if pages.is_empty() {
                 return Ok(());
             }

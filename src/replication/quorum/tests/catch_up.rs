@@ -6,12 +6,12 @@ use super::*;
 
 /// Limits how many more protocol messages from `a` reach each peer. A negative number means no limit.
 #[derive(Debug)]
-struct Hoarse {
+struct MessageLimit {
     to_b: AtomicI32,
     to_c: AtomicI32,
 }
 
-impl NetworkModel for Hoarse {
+impl NetworkModel for MessageLimit {
     fn message(&self, from: &NodeId, to: &NodeId, lane: Lane, _: usize) -> Fate {
         let left = if to.as_str() == "b" { &self.to_b } else { &self.to_c };
         if lane != Lane::Protocol || from.as_str() != "a" || left.load(Ordering::Relaxed) < 0 {
@@ -23,8 +23,8 @@ impl NetworkModel for Hoarse {
 }
 
 /// A cluster whose messages from `a` can be limited, and the limits, which are off at first.
-async fn hoarse() -> (Cluster, Arc<Hoarse>) {
-    let weather = Arc::new(Hoarse { to_b: AtomicI32::new(-1), to_c: AtomicI32::new(-1) });
+async fn limited_cluster() -> (Cluster, Arc<MessageLimit>) {
+    let weather = Arc::new(MessageLimit { to_b: AtomicI32::new(-1), to_c: AtomicI32::new(-1) });
     let cluster = Cluster::start_on(Network::under(weather.clone())).await;
     cluster.written("before", "v").await;
     (cluster, weather)
@@ -32,7 +32,7 @@ async fn hoarse() -> (Cluster, Arc<Hoarse>) {
 
 #[tokio::test(start_paused = true)]
 async fn catching_up_fetches_rows_that_peers_have_committed() {
-    let (cluster, weather) = hoarse().await;
+    let (cluster, weather) = limited_cluster().await;
     weather.to_c.store(0, Ordering::Relaxed);
     cluster.nodes[0].accepted("k", put("v")).await;
     let elsewhere = ShardId::parse("acme", "elsewhere").unwrap();
@@ -51,7 +51,7 @@ async fn catching_up_fetches_rows_that_peers_have_committed() {
 /// b has accepted a record but never learns that it was chosen, and its proposer a is gone. c must still get it by catching up.
 #[tokio::test(start_paused = true)]
 async fn catching_up_fetches_a_record_that_a_peer_had_only_accepted() {
-    let (cluster, weather) = hoarse().await;
+    let (cluster, weather) = limited_cluster().await;
     weather.to_c.store(0, Ordering::Relaxed);
     // One prepare and one accept.
     weather.to_b.store(2, Ordering::Relaxed);
@@ -59,10 +59,10 @@ async fn catching_up_fetches_a_record_that_a_peer_had_only_accepted() {
     cluster.isolate(0);
     let (holder, unaware) = (&cluster.nodes[1], &cluster.nodes[2]);
     assert!(holder.local("k").await.is_none() && unaware.local("k").await.is_none());
-    unaware.reaches(2).await;
+    unaware.wait_reachable(2).await;
     unaware.replicator.catch_up(&shard()).await.unwrap();
     assert!(unaware.local("k").await.is_some());
     cluster.isolate(1);
-    unaware.reaches(1).await;
+    unaware.wait_reachable(1).await;
     assert!(matches!(unaware.replicator.catch_up(&shard()).await, Err(Rejection::NoQuorum(_))));
 }

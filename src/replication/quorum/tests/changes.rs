@@ -45,13 +45,13 @@ impl Load {
     }
 
     /// Waits until more has been acknowledged.
-    async fn goes_on(&self) {
+    async fn wait_for_progress(&self) {
         let before = self.acknowledged.load(Ordering::Relaxed);
         until("writes go on", async || self.acknowledged.load(Ordering::Relaxed) > before + 10).await;
     }
 
     /// Stops; every acknowledged write must be on this node.
-    async fn ends_on(self, node: &Node) {
+    async fn stop_and_verify(self, node: &Node) {
         self.stop.store(true, Ordering::Relaxed);
         for name in self.task.await.unwrap() {
             node.has(&name, &name).await;
@@ -63,16 +63,16 @@ impl Node {
     /// Waits until exactly these nodes are the voters, and no change is under way.
     pub(super) async fn voters_are(&self, names: &[&str]) {
         let voters: Vec<_> = names.iter().map(|name| node(name)).collect();
-        self.goes_by(|membership| !membership.is_joint() && membership.voter_names().iter().eq(&voters)).await;
+        self.wait_for_config(|membership| !membership.is_joint() && membership.voter_names().iter().eq(&voters)).await;
     }
 
     /// Waits until the node reports that it is no member, for a reason that contains `why`.
-    async fn is_no_member_as(&self, why: &str) {
-        self.status_is(why, |status| status.not_joined.as_ref().is_some_and(|told| told.contains(why))).await;
+    async fn wait_not_member(&self, why: &str) {
+        self.wait_for_status(why, |status| status.not_joined.as_ref().is_some_and(|told| told.contains(why))).await;
     }
 
     pub(super) async fn is_member(&self) {
-        self.status_is("a member", |status| status.not_joined.is_none()).await;
+        self.wait_for_status("a member", |status| status.not_joined.is_none()).await;
     }
 }
 
@@ -117,12 +117,12 @@ async fn a_node_joins_gets_a_vote_and_is_removed_again_under_load() {
     let load = Load::on(&cluster.nodes[0]);
     let d = cluster.join("d", &NAMES).await;
     cluster.nodes[d].is_member().await;
-    load.goes_on().await;
+    load.wait_for_progress().await;
     cluster.nodes[1].replicator.change(add("d")).await.unwrap();
     for node in &cluster.nodes {
         node.voters_are(&["a", "b", "c", "d"]).await;
     }
-    load.goes_on().await;
+    load.wait_for_progress().await;
     let refused = cluster.nodes[2].replicator.change(add("x")).await.unwrap_err().to_string();
     assert!(refused.contains("cannot add x: x is no member"), "{refused}");
     cluster.nodes[2].replicator.change(VoterChange::Remove(node("c"))).await.unwrap();
@@ -130,15 +130,15 @@ async fn a_node_joins_gets_a_vote_and_is_removed_again_under_load() {
         node.voters_are(&["a", "b", "d"]).await;
     }
     cluster.nodes[2].is_member().await;
-    load.goes_on().await;
+    load.wait_for_progress().await;
     // d's vote counts: a and d decide.
     cluster.cut("a", "b");
     cluster.cut("a", "c");
     cluster.nodes[0].accepted("late", put("v")).await;
-    load.goes_on().await;
+    load.wait_for_progress().await;
     cluster.heal("a", "b");
     cluster.heal("a", "c");
-    load.ends_on(&cluster.nodes[d]).await;
+    load.stop_and_verify(&cluster.nodes[d]).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -184,13 +184,13 @@ async fn a_lost_disk_is_replaced_automatically_each_time() {
             node.has_changed_to(before + 2).await;
         }
         cluster.nodes[2].ready().await;
-        load.goes_on().await;
+        load.wait_for_progress().await;
     }
     // Its vote counts again.
     cluster.cut("a", "b");
-    load.goes_on().await;
+    load.wait_for_progress().await;
     cluster.heal("a", "b");
-    load.ends_on(&cluster.nodes[2]).await;
+    load.stop_and_verify(&cluster.nodes[2]).await;
 }
 
 /// Regression: a voter on an empty disk served local reads as soon as it was given a vote, before it had the rows.
@@ -268,11 +268,11 @@ async fn a_duplicate_node_gets_no_slot_from_a_voter_that_has_not_met_the_origina
     a.dial([&b, &c]);
     // Which disk is c's is written down once one node has seen all.
     let disk_of_c = |membership: &Membership| membership.newest_disk(&node("c"));
-    let disk = async |node: &Node| disk_of_c(&node.goes_by(|membership| disk_of_c(membership).is_some()).await);
+    let disk = async |node: &Node| disk_of_c(&node.wait_for_config(|membership| disk_of_c(membership).is_some()).await);
     let first = disk(&b).await;
     let twin = start(3, "c").await;
     twin.dial([&b]);
-    twin.is_no_member_as("a node called c is connected to a already").await;
+    twin.wait_not_member("a node called c is connected to a already").await;
     assert_eq!(disk(&a).await, first);
 
     c.stop().await;
@@ -306,7 +306,7 @@ async fn a_node_is_not_ready_before_its_new_disk_has_its_vote() {
 async fn a_voter_is_not_removed_if_the_rest_would_have_no_reachable_majority() {
     let cluster = Cluster::start().await;
     cluster.isolate(1);
-    cluster.nodes[0].reaches(2).await;
+    cluster.nodes[0].wait_reachable(2).await;
     let refused = cluster.nodes[0].replicator.change(VoterChange::Remove(node("c"))).await.unwrap_err().to_string();
     assert!(refused.contains("1 of 2 voters, 2 needed"), "{refused}");
     cluster.nodes[0].accepted("k", put("v")).await;
@@ -331,7 +331,7 @@ pub(super) fn copy(from: &Path, to: &Path) {
 
 /// A cluster whose third node runs on yesterday's copy of its data directory. That has `k`, but lacks the later
 /// promises for the key `since`.
-async fn went_back(since: &str) -> Cluster {
+async fn with_rolled_back_disk(since: &str) -> Cluster {
     let mut cluster = Cluster::start().await;
     cluster.nodes[0].accepted("k", put("old")).await;
     cluster.nodes[2].has("k", "old").await;
@@ -344,13 +344,13 @@ async fn went_back(since: &str) -> Cluster {
     }
     // There is no gossip here, so the others learn its journal position only when it reconnects.
     cluster.isolate(2);
-    cluster.nodes[2].reaches(1).await;
+    cluster.nodes[2].wait_reachable(1).await;
     cluster.rejoin(2);
-    cluster.nodes[2].reaches(3).await;
+    cluster.nodes[2].wait_reachable(3).await;
     let lost = std::mem::replace(&mut cluster.dirs[2], yesterday);
     cluster.restart(2).await;
     drop(lost);
-    cluster.nodes[2].status_is("barred", |status| status.barred.is_some()).await;
+    cluster.nodes[2].wait_for_status("barred", |status| status.barred.is_some()).await;
     cluster
 }
 
@@ -364,18 +364,18 @@ async fn a_rolled_back_disk_is_detected_after_its_peer_has_restarted() {
     copy(cluster.dirs[2].path(), yesterday.path());
     tokio::time::sleep(Duration::from_secs(2)).await;
     cluster.isolate(1);
-    cluster.nodes[0].reaches(2).await;
+    cluster.nodes[0].wait_reachable(2).await;
     cluster.nodes[0].accepted("k", put("new")).await;
     cluster.stop(2).await;
     cluster.restart(0).await;
     cluster.dirs[2] = yesterday;
-    cluster.start_off(2, 0).await;
-    cluster.nodes[2].status_is("barred", |status| status.barred.is_some()).await;
+    cluster.start_with_skew(2, 0).await;
+    cluster.nodes[2].wait_for_status("barred", |status| status.barred.is_some()).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_rolled_back_disk_does_not_vote_and_restarts_with_a_new_id() {
-    let mut cluster = went_back("k").await;
+    let mut cluster = with_rolled_back_disk("k").await;
     let back = &cluster.nodes[2];
     let decision = back.update("k", put("x")).await;
     assert!(matches!(&decision, Decision::Reject(Rejection::NoQuorum(why)) if why.contains("vote")), "{decision:?}");
@@ -383,9 +383,9 @@ async fn a_rolled_back_disk_does_not_vote_and_restarts_with_a_new_id() {
     until("written", async || matches!(cluster.nodes[0].update("k", put("new")).await, Decision::Accept(_))).await;
     // Its vote counts for nobody: with b gone as well, a is alone.
     cluster.cut("a", "b");
-    cluster.nodes[0].reaches(1).await;
+    cluster.nodes[0].wait_reachable(1).await;
     cluster.heal("a", "b");
-    cluster.nodes[0].reaches(2).await;
+    cluster.nodes[0].wait_reachable(2).await;
     cluster.restart(2).await;
     cluster.nodes[2].has_changed_to(3).await;
     cluster.nodes[2].has("k", "new").await;
@@ -404,10 +404,10 @@ async fn with_two_of_three_disks_lost_the_last_one_decides_alone_when_it_is_told
     cluster.wipe(2).await;
     cluster.rejoin(0);
     cluster.nodes[0]
-        .status_is("alone", |status| status.no_quorum.as_ref().is_some_and(|why| why.contains("recover")))
+        .wait_for_status("alone", |status| status.no_quorum.as_ref().is_some_and(|why| why.contains("recover")))
         .await;
-    cluster.nodes[1].status_is("no member", |status| status.not_joined.is_some()).await;
-    cluster.nodes[2].status_is("no member", |status| status.not_joined.is_some()).await;
+    cluster.nodes[1].wait_for_status("no member", |status| status.not_joined.is_some()).await;
+    cluster.nodes[2].wait_for_status("no member", |status| status.not_joined.is_some()).await;
     cluster.heal("b", "c");
     assert!(matches!(cluster.nodes[0].update("k", put("w")).await, Decision::Reject(_)));
     cluster.nodes[0].replicator.recover().await.unwrap();
@@ -426,11 +426,11 @@ async fn with_two_of_three_disks_lost_the_last_one_decides_alone_when_it_is_told
 /// vote.
 #[tokio::test(start_paused = true)]
 async fn a_fenced_disk_can_recover_alone_only_after_a_restart_with_a_new_id() {
-    let mut cluster = went_back("other").await;
+    let mut cluster = with_rolled_back_disk("other").await;
     // It also has no quorum before it has connected to them.
-    cluster.nodes[2].status_is("in reach", |status| status.no_quorum.is_none()).await;
+    cluster.nodes[2].wait_for_status("in reach", |status| status.no_quorum.is_none()).await;
     cluster.isolate(2);
-    cluster.nodes[2].status_is("nobody there", |status| status.no_quorum.is_some()).await;
+    cluster.nodes[2].wait_for_status("nobody there", |status| status.no_quorum.is_some()).await;
 
     let refused = cluster.nodes[2].replicator.recover().await.unwrap_err().to_string();
     assert!(refused.contains("restart the node"), "{refused}");
@@ -449,7 +449,7 @@ async fn a_change_whose_driver_is_gone_is_ended_by_another() {
     let d = cluster.join("d", &NAMES).await;
     cluster.nodes[d].is_member().await;
     cluster.nodes[0].replicator.change(add("d")).await.unwrap();
-    cluster.nodes[1].goes_by(|membership| membership.epoch() > 1).await;
+    cluster.nodes[1].wait_for_config(|membership| membership.epoch() > 1).await;
     cluster.isolate(0);
     cluster.cut("a", "d");
     for n in [1, 2, d] {
@@ -472,10 +472,10 @@ async fn a_majority_with_empty_disks_founds_no_cluster_while_a_voter_is_away() {
         cluster.dirs[n] = tempfile::tempdir().unwrap();
     }
     for n in [0, 1] {
-        cluster.start_off(n, 0).await;
+        cluster.start_with_skew(n, 0).await;
     }
     for n in [0, 1] {
-        cluster.nodes[n].is_no_member_as(": waiting for c, or").await;
+        cluster.nodes[n].wait_not_member(": waiting for c, or").await;
         assert!(matches!(cluster.nodes[n].update("k", put("w")).await, Decision::Reject(Rejection::NoQuorum(_))));
         assert!(!cluster.nodes[n].replicator.has_copy(&shard()), "it would answer that there is no such key");
     }
@@ -483,7 +483,7 @@ async fn a_majority_with_empty_disks_founds_no_cluster_while_a_voter_is_away() {
     cluster.rejoin(2);
     for n in [0, 1] {
         // It is not a member of the existing cluster.
-        cluster.nodes[n].is_no_member_as("registers").await;
+        cluster.nodes[n].wait_not_member("registers").await;
     }
     cluster.nodes[2].replicator.recover().await.unwrap();
     for node in &cluster.nodes {
@@ -498,11 +498,11 @@ async fn a_cluster_is_founded_once_all_initial_voters_connect_even_on_replaced_d
     let (network, dirs) = (Network::new(), [(); 4].map(|()| tempfile::tempdir().unwrap()));
     let start = async |n: usize, name| Node::start(&network, dirs[n].path(), name, &NAMES).await;
     let (a, b) = (start(0, "a").await, start(1, "b").await);
-    a.is_no_member_as(": waiting for b, c, or").await;
+    a.wait_not_member(": waiting for b, c, or").await;
     a.dial([&b]);
-    a.is_no_member_as(": waiting for c, or").await;
+    a.wait_not_member(": waiting for c, or").await;
     b.stop().await;
-    a.is_no_member_as(": waiting for b, c, or").await;
+    a.wait_not_member(": waiting for b, c, or").await;
     let (b, c) = (start(3, "b").await, start(2, "c").await);
     a.dial([&b, &c]);
     // The last two have not met, and hear of it from the first.
@@ -519,7 +519,7 @@ async fn a_cluster_is_founded_once_all_initial_voters_connect_even_on_replaced_d
     c.stop().await;
     let (b, c) = (start(3, "b").await, start(2, "c").await);
     b.dial([&c]);
-    b.reaches(2).await;
+    b.wait_reachable(2).await;
     b.accepted("k", put("w")).await;
     c.has("k", "w").await;
 }
@@ -530,7 +530,7 @@ async fn a_new_cluster_begins_without_a_first_voter_when_it_is_told_to() {
     let start = async |n: usize, name| Node::start(&network, dirs[n].path(), name, &NAMES).await;
     let (a, b) = (start(0, "a").await, start(1, "b").await);
     a.dial([&b]);
-    b.is_no_member_as(": waiting for c, or").await;
+    b.wait_not_member(": waiting for c, or").await;
     b.replicator.recover().await.unwrap();
     b.ready().await;
     a.is_member().await;

@@ -79,7 +79,7 @@ async fn a_quiet_shard_waits_for_no_backlog() {
 async fn an_expired_value_is_not_seen_again_by_a_clock_that_is_behind() {
     let mut cluster = Cluster::start().await;
     cluster.nodes[0].accepted("lock", put_for(&cluster.nodes[0], "theirs", Duration::from_secs(3))).await;
-    cluster.restart_off(1, 5).await;
+    cluster.restart_with_skew(1, 5).await;
     let (behind, ahead) = (&cluster.nodes[0], &cluster.nodes[1]);
     ahead.ready().await;
     let seen = ahead.accepted("lock", Update::read()).await;
@@ -99,8 +99,8 @@ async fn a_lock_is_not_free_to_a_clock_that_is_an_hour_ahead() {
         let taken = cluster.nodes[1].accepted("lock", take(&cluster.nodes[1], "theirs")).await;
         assert_eq!(taken.verdict, Verdict::Written);
         if restarts {
-            cluster.restart_off(0, 3_600).await;
-            cluster.nodes[0].status_is("in reach of others", |status| status.reachable > 1).await;
+            cluster.restart_with_skew(0, 3_600).await;
+            cluster.nodes[0].wait_for_status("in reach of others", |status| status.reachable > 1).await;
         } else {
             cluster.nodes[0].clock.set_off(3_600);
         }

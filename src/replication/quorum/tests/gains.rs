@@ -10,27 +10,27 @@ use std::collections::BTreeSet;
 use parking_lot::Mutex;
 
 use super::changes::add;
-use super::placement::{FIVE, how};
+use super::placement::{FIVE, opts};
 use super::*;
 use crate::replication::wire::Request;
 use crate::transport::memory::Words;
 
 /// How many times a test checks that a state does not change.
-const LOOKS: usize = 30;
+const CHECKS: usize = 30;
 const CHECK_EVERY: Duration = Duration::from_millis(20);
 
 /// A network that keeps the named nodes from catching up: it garbles their requests to compare rows, and passes all else.
 #[derive(Debug, Default)]
-struct Deaf(Mutex<BTreeSet<NodeId>>);
+struct CatchUpBlocker(Mutex<BTreeSet<NodeId>>);
 
-impl Deaf {
+impl CatchUpBlocker {
     /// Replaces the set of nodes that cannot compare rows.
     fn are(&self, names: &[&str]) {
         *self.0.lock() = names.iter().map(|name| node(name)).collect();
     }
 }
 
-impl NetworkModel for Deaf {
+impl NetworkModel for CatchUpBlocker {
     fn said(&self, by: &NodeId, words: Words, bytes: Bytes) -> Bytes {
         let compares = |bytes: &Bytes| {
             matches!(wire::decode(bytes), Ok(Request::Shards | Request::Digest(_) | Request::Settle(_)))
@@ -41,8 +41,8 @@ impl NetworkModel for Deaf {
 }
 
 /// Three nodes that all have `k`, and the switch that keeps some from comparing rows.
-async fn three() -> (Cluster, Arc<Deaf>) {
-    let deaf = Arc::<Deaf>::default();
+async fn three() -> (Cluster, Arc<CatchUpBlocker>) {
+    let deaf = Arc::<CatchUpBlocker>::default();
     let cluster = Cluster::start_on(Network::under(deaf.clone())).await;
     cluster.written("k", "v").await;
     (cluster, deaf)
@@ -56,8 +56,8 @@ async fn a_new_voter_waits_for_its_rows_after_a_restart_too() {
     cluster.wipe(2).await;
     for restarts in 0..3 {
         let waiting = &cluster.nodes[2];
-        waiting.goes_by(|membership| membership.epoch() == 3 && !membership.is_joint()).await;
-        waiting.reaches(3).await;
+        waiting.wait_for_config(|membership| membership.epoch() == 3 && !membership.is_joint()).await;
+        waiting.wait_reachable(3).await;
         assert!(!waiting.replicator.has_copy(&shard()) && !waiting.replicator.holds_every_shard(), "{restarts}");
         assert!(waiting.replicator.status().ready().is_err(), "{restarts}");
         cluster.restart(2).await;
@@ -117,10 +117,10 @@ async fn a_caught_up_voter_serves_local_reads_after_a_restart_without_peers() {
 /// application's earlier write if that voter had missed it.
 #[tokio::test(start_paused = true)]
 async fn a_new_disk_is_caught_up_once_it_has_compared_with_a_majority() {
-    let deaf = Arc::<Deaf>::default();
-    let mut cluster = Cluster::placed(Network::under(deaf.clone()), How { factor: None, ..how() }).await;
+    let deaf = Arc::<CatchUpBlocker>::default();
+    let mut cluster = Cluster::start_five(Network::under(deaf.clone()), NodeOptions { factor: None, ..opts() }).await;
     cluster.isolate(0);
-    cluster.nodes[4].reaches(4).await;
+    cluster.nodes[4].wait_reachable(4).await;
     cluster.nodes[4].accepted("k", put("v")).await;
     for n in 1..5 {
         // An undecided vote on any node would be completed, and the row would reach a that way.
@@ -135,8 +135,8 @@ async fn a_new_disk_is_caught_up_once_it_has_compared_with_a_majority() {
     let new = &cluster.nodes[4];
     new.has_changed_to(3).await;
     let compared = |status: &QuorumStatus| status.peers.iter().filter(|peer| peer.caught_up).count() == 1;
-    new.status_is("compared with a", compared).await;
-    for _ in 0..LOOKS {
+    new.wait_for_status("compared with a", compared).await;
+    for _ in 0..CHECKS {
         assert!(new.replicator.status().ready().is_err());
         assert!(!new.replicator.has_copy(&shard()) && !new.replicator.holds_every_shard());
         tokio::time::sleep(CHECK_EVERY).await;
@@ -158,11 +158,11 @@ async fn a_new_voter_is_ready_when_its_reads_do_not_wait() {
     deaf.are(&["a", "b"]);
     cluster.wipe(2).await;
     let waiting = &cluster.nodes[2];
-    waiting.goes_by(|membership| membership.epoch() == 2).await;
+    waiting.wait_for_config(|membership| membership.epoch() == 2).await;
     until("level", async || !waiting.replicator.copies.awaits_catch_up()).await;
     deaf.are(&["c"]);
-    waiting.goes_by(|membership| membership.epoch() == 3).await;
-    for _ in 0..LOOKS {
+    waiting.wait_for_config(|membership| membership.epoch() == 3).await;
+    for _ in 0..CHECKS {
         assert!(waiting.replicator.status().ready().is_err() && !waiting.replicator.holds_every_shard());
         tokio::time::sleep(CHECK_EVERY).await;
     }
@@ -176,7 +176,7 @@ async fn a_new_voter_is_ready_when_its_reads_do_not_wait() {
 /// lost writes that its application had seen acknowledged.
 #[tokio::test(start_paused = true)]
 async fn a_copy_is_fetched_anew_on_another_disk() {
-    let mut cluster = Cluster::placed(Network::new(), how()).await;
+    let mut cluster = Cluster::start_five(Network::new(), opts()).await;
     let (replicas, others) = cluster.split();
     let n = others[0];
     cluster.nodes[replicas[0]].accepted("k", put("old")).await;
@@ -187,12 +187,12 @@ async fn a_copy_is_fetched_anew_on_another_disk() {
     cluster.nodes[n].accepted("k", put("new")).await;
     // There is no gossip here, so the others learn its journal position only when it reconnects.
     cluster.isolate(n);
-    cluster.nodes[n].reaches(1).await;
+    cluster.nodes[n].wait_reachable(1).await;
     cluster.rejoin(n);
-    cluster.nodes[n].reaches(5).await;
+    cluster.nodes[n].wait_reachable(5).await;
     // The peers notice that the disk went back, and the node is fenced. At its next start it takes a new disk ID.
     cluster.restart_on(n, Some(yesterday)).await;
-    cluster.nodes[n].status_is("barred", |status| status.barred.is_some()).await;
+    cluster.nodes[n].wait_for_status("barred", |status| status.barred.is_some()).await;
 
     cluster.isolate(n);
     cluster.restart_on(n, None).await;

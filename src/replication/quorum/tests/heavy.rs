@@ -18,7 +18,7 @@ fn large_keys(count: usize) -> impl Iterator<Item = Key> {
 impl Cluster {
     /// A cluster whose node `a` is gone. Before that, the nodes with the indexes `accepted_by` accepted its transaction, which read
     /// this many keys of one megabyte each and set `written` to 1.
-    async fn left_with_a_bundle(network: Arc<Network>, megabytes: usize, accepted_by: &[usize]) -> Self {
+    async fn with_abandoned_bundle(network: Arc<Network>, megabytes: usize, accepted_by: &[usize]) -> Self {
         let mut cluster = Self::start_on(network).await;
         cluster.stop_all().await;
         // Write the journals of b and c by hand: the large rows as chosen one tick earlier, and the bundle as an undecided vote.
@@ -33,7 +33,7 @@ impl Cluster {
             let vote = accepted_by.contains(&n).then(|| Entry::Bundled(bundle.clone()));
             let entries: Vec<_> = rows.chain(vote).chain([Entry::Ceiling(ballot)]).collect();
             journal_at(cluster.dirs[n].path()).append(&entries, Lsn(1)).unwrap();
-            cluster.start_off(n, 0).await;
+            cluster.start_with_skew(n, 0).await;
         }
         cluster
     }
@@ -57,7 +57,7 @@ impl Cluster {
 #[tokio::test(start_paused = true)]
 #[ignore = "long"]
 async fn a_bundle_is_completed_though_no_message_holds_its_promise() {
-    Cluster::left_with_a_bundle(Network::new(), 40, &[1, 2]).await.frees_its_keys().await;
+    Cluster::with_abandoned_bundle(Network::new(), 40, &[1, 2]).await.frees_its_keys().await;
 }
 
 /// At 4 MB/s each step takes longer than a round's usual timeout, while waiting clients compete with higher ballots.
@@ -70,7 +70,7 @@ async fn a_heavy_bundle_is_completed_on_a_slow_link() {
             Fate::Arrives(Duration::from_secs_f64(bytes as f64 / 4e6))
         }
     }
-    Cluster::left_with_a_bundle(Network::under(Arc::new(Slow)), 4, &[2]).await.frees_its_keys().await;
+    Cluster::with_abandoned_bundle(Network::under(Arc::new(Slow)), 4, &[2]).await.frees_its_keys().await;
 }
 
 /// The network turns every large request (a chunk) into one of an unknown kind, as a node without chunking would see it.
@@ -83,7 +83,7 @@ async fn a_node_that_refuses_chunks_gets_large_messages_in_one_piece() {
             if words == Words::Request && bytes.len() > 1 << 19 { Bytes::from_static(b"\xa7Unknown") } else { bytes }
         }
     }
-    Cluster::left_with_a_bundle(Network::under(Arc::new(Unknown)), 9, &[1, 2]).await.frees_its_keys().await;
+    Cluster::with_abandoned_bundle(Network::under(Arc::new(Unknown)), 9, &[1, 2]).await.frees_its_keys().await;
 }
 
 #[tokio::test(start_paused = true)]

@@ -98,7 +98,7 @@ async fn a_node_without_a_majority_notices_within_twenty_seconds_and_then_refuse
     for (is_deaf, is_mute) in [(true, true), (true, false), (false, true)] {
         let (partition, cluster) = Partition::of("a").await;
         partition.begin(is_deaf, is_mute);
-        let noticed = timeout(Duration::from_secs(20), cluster.nodes[0].reaches(1)).await;
+        let noticed = timeout(Duration::from_secs(20), cluster.nodes[0].wait_reachable(1)).await;
         let refused = timeout(AT_ONCE, cluster.nodes[0].update("k", put("v"))).await;
         let is_refused = matches!(refused, Ok(Decision::Reject(Rejection::NoQuorum(_))));
         assert!(noticed.is_ok() && is_refused, "deaf: {is_deaf}, mute: {is_mute}: {refused:?}");
@@ -109,7 +109,7 @@ async fn a_node_without_a_majority_notices_within_twenty_seconds_and_then_refuse
 async fn a_clock_that_is_set_is_noticed_within_five_seconds() {
     let cluster = Cluster::start().await;
     cluster.nodes[0].clock.set_off(300);
-    let corrected = cluster.nodes[0].status_is("corrected", |status| status.clock_correction_us != 0);
+    let corrected = cluster.nodes[0].wait_for_status("corrected", |status| status.clock_correction_us != 0);
     timeout(Duration::from_secs(5), corrected).await.expect("noticed in time");
 }
 
@@ -135,8 +135,8 @@ async fn all_go_on_within_ten_seconds_on_links_that_lose_packets_flap_or_are_slo
 #[tokio::test(start_paused = true)]
 async fn three_of_five_go_on_within_ten_seconds() {
     let partition = Arc::new(Partition { node: node("a"), is_deaf: false.into(), is_mute: false.into() });
-    let how = How { voters: &["a", "b", "c", "d", "e"], ..How::default() };
-    let cluster = Cluster::start_apart(Network::under(partition.clone()), how).await.connected().await;
+    let opts = NodeOptions { voters: &["a", "b", "c", "d", "e"], ..NodeOptions::default() };
+    let cluster = Cluster::start_unconnected(Network::under(partition.clone()), opts).await.connected().await;
     join_all(cluster.nodes.iter().map(ten_writes)).await;
     partition.begin(true, true);
     cluster.isolate(1);
@@ -154,7 +154,7 @@ async fn a_majority_goes_on_with_a_contended_key_within_ten_seconds_of_a_partiti
             let went_on = timeout(PROGRESS_WITHIN, join_all(cluster.all_but(n).map(ten_writes))).await;
             assert!(went_on.is_ok(), "{name} deaf: {is_deaf}, mute: {is_mute}");
             partition.begin(false, false);
-            join_all(cluster.nodes.iter().map(|node| node.reaches(NAMES.len()))).await;
+            join_all(cluster.nodes.iter().map(|node| node.wait_reachable(NAMES.len()))).await;
         }
     }
 }

@@ -35,7 +35,7 @@ async fn a_broken_file_costs_its_shard_alone_and_comes_back_from_the_others() {
     for n in [1, 2] {
         cluster.restart_after(n, |dir| std::fs::write(dir.join("acme/orders.db"), vec![0x5a; 40_000]).unwrap()).await;
         let node = &cluster.nodes[n];
-        node.reaches(NAMES.len()).await;
+        node.wait_reachable(NAMES.len()).await;
         // A client that asks for a key of it finds out.
         let read = node.accepted("k7", Update::read()).await.after.unwrap();
         assert_eq!(read.value, Value::from("v"));
@@ -54,7 +54,7 @@ async fn a_broken_file_costs_its_shard_alone_and_comes_back_from_the_others() {
     }
     // They vote again: they form a quorum without the node that never lost its file.
     cluster.isolate(0);
-    cluster.nodes[1].reaches(2).await;
+    cluster.nodes[1].wait_reachable(2).await;
     assert_eq!(cluster.nodes[1].accepted("k7", Update::read()).await.after.unwrap().value, Value::from("v"));
     cluster.nodes[2].accepted("k7", put("w")).await;
 }
@@ -64,7 +64,7 @@ async fn a_broken_file_costs_its_shard_alone_and_comes_back_from_the_others() {
 async fn a_node_that_lost_a_file_does_not_vote_on_the_shard_until_it_is_restored() {
     let mut cluster = Cluster::start().await;
     cluster.isolate(2);
-    cluster.nodes[0].reaches(2).await;
+    cluster.nodes[0].wait_reachable(2).await;
     cluster.nodes[0].accepted("k", put("only here and on the next")).await;
     cluster.nodes[1].has("k", "only here and on the next").await;
     cluster.nodes[1].manager.sync_all().unwrap();
@@ -77,7 +77,7 @@ async fn a_node_that_lost_a_file_does_not_vote_on_the_shard_until_it_is_restored
         let asked = cluster.nodes[n].update("k", Update::read()).await;
         assert!(!matches!(&asked, Decision::Accept(outcome) if outcome.after.is_none()), "{asked:?}");
     }
-    cluster.start_off(0, 0).await;
+    cluster.start_with_skew(0, 0).await;
     let value = Value::from("only here and on the next");
     until("all vote again", async || {
         matches!(cluster.nodes[2].update("k", Update::read()).await,
@@ -128,19 +128,19 @@ async fn deleted_files_are_detected_and_recover_keeps_the_remaining_rows() {
     std::fs::remove_file(cluster.dirs[1].path().join("acme/orders.db")).unwrap();
     std::fs::write(cluster.dirs[2].path().join("acme/orders.db"), "").unwrap();
     for n in [1, 2] {
-        cluster.start_off(n, 0).await;
+        cluster.start_with_skew(n, 0).await;
         until("it is missed", async || cluster.nodes[n].replicator.lost.borrow().len() == 1).await;
     }
     let node = &cluster.nodes[1];
-    node.reaches(2).await;
+    node.wait_reachable(2).await;
     assert!(matches!(node.update("k", Update::read()).await, Decision::Reject(_)));
     assert!(matches!(node.update_in(other_shard(), "k", put("w")).await, Decision::Accept(_)));
     assert!(node.replicator.recover().await.is_err(), "the third may have it");
-    cluster.start_off(0, 0).await;
+    cluster.start_with_skew(0, 0).await;
     until("recovered", async || cluster.nodes[1].replicator.recover().await.is_ok()).await;
     for node in &cluster.nodes {
         until("none is lost", async || node.replicator.lost_note().is_none()).await;
-        node.reaches(3).await;
+        node.wait_reachable(3).await;
         assert_eq!(node.accepted("k", Update::read()).await.after.unwrap().value, Value::from("v"));
     }
 }

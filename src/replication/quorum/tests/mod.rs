@@ -151,7 +151,7 @@ impl NetworkModel for Bandwidth {
 
 /// The options with which a node is started.
 #[derive(Clone, Copy)]
-struct How<'a> {
+struct NodeOptions<'a> {
     /// The voters of epoch 1. Empty for a node that has to learn them from its peers.
     voters: &'a [&'a str],
     /// The replication factor. `None` puts every shard on all voters.
@@ -169,7 +169,7 @@ struct How<'a> {
     memory: MemoryBounds,
 }
 
-impl Default for How<'_> {
+impl Default for NodeOptions<'_> {
     fn default() -> Self {
         Self {
             voters: &NAMES,
@@ -193,7 +193,7 @@ struct Node {
 
 impl Node {
     async fn start(network: &Arc<Network>, dir: &Path, name: &str, voters: &[&str]) -> Self {
-        Self::start_as(network, dir, name, How { voters, ..How::default() }).await
+        Self::start_as(network, dir, name, NodeOptions { voters, ..NodeOptions::default() }).await
     }
 
     /// The only voter, which need not be ready yet.
@@ -207,19 +207,19 @@ impl Node {
         only
     }
 
-    async fn start_as(network: &Arc<Network>, dir: &Path, name: &str, how: How<'_>) -> Self {
-        Self::start_behind(network, dir, name, how, |events| events).await
+    async fn start_as(network: &Arc<Network>, dir: &Path, name: &str, opts: NodeOptions<'_>) -> Self {
+        Self::start_intercepted(network, dir, name, opts, |events| events).await
     }
 
     /// Starts a node whose transport events pass through `events`.
-    async fn start_behind(
+    async fn start_intercepted(
         network: &Arc<Network>,
         dir: &Path,
         name: &str,
-        how: How<'_>,
+        opts: NodeOptions<'_>,
         events: impl FnOnce(mpsc::Receiver<Event>) -> mpsc::Receiver<Event>,
     ) -> Self {
-        let How { voters, factor, grace, unused_drop_after, seconds, disk, versions, memory } = how;
+        let NodeOptions { voters, factor, grace, unused_drop_after, seconds, disk, versions, memory } = opts;
         let clock = Arc::new(SettableClock { os: paused::clock(), off: AtomicI64::new(0) });
         clock.set_off(seconds);
         // Open the journal, with small segments so that tests see them rotate, and the store.
@@ -278,7 +278,7 @@ impl Node {
     async fn close(&self) -> Result<(), crate::store::Error> {
         self.replicator.close().await;
         self.transport.close().await;
-        paused::workers_end().await;
+        paused::wait_for_writer().await;
         self.manager.close().await
     }
 
@@ -325,28 +325,28 @@ impl Node {
     }
 
     /// Waits for a matching status. `what` describes it if the wait times out.
-    async fn status_is(&self, what: &str, is: impl Fn(&QuorumStatus) -> bool) {
+    async fn wait_for_status(&self, what: &str, is: impl Fn(&QuorumStatus) -> bool) {
         let mut status = self.replicator.watch();
         let seen = tokio::time::timeout(TEST_TIMEOUT, status.wait_for(is)).await;
         assert!(matches!(seen, Ok(Ok(_))), "never {what}: {:?}", self.replicator.status());
     }
 
     async fn ready(&self) {
-        self.status_is("ready", |status| status.ready().is_ok()).await;
+        self.wait_for_status("ready", |status| status.ready().is_ok()).await;
     }
 
     /// Waits until exactly this many voters are connected, counting this node.
-    async fn reaches(&self, voters: usize) {
-        self.status_is(&format!("{voters} in reach"), |status| status.reachable == voters).await;
+    async fn wait_reachable(&self, voters: usize) {
+        self.wait_for_status(&format!("{voters} in reach"), |status| status.reachable == voters).await;
     }
 
     /// Waits until the node has found the same rows on every peer.
     async fn in_step(&self) {
-        self.status_is("in step", is_in_step).await;
+        self.wait_for_status("in step", is_in_step).await;
     }
 
     /// Waits until the node has installed a matching configuration.
-    async fn goes_by(&self, is: impl Fn(&Membership) -> bool) -> Membership {
+    async fn wait_for_config(&self, is: impl Fn(&Membership) -> bool) -> Membership {
         let mut membership = self.replicator.membership();
         if let Ok(Ok(seen)) = tokio::time::timeout(TEST_TIMEOUT, membership.wait_for(is)).await {
             return seen.clone();
@@ -357,7 +357,7 @@ impl Node {
 
     /// Waits for a configuration of this epoch or a later one in which no change is under way.
     async fn has_changed_to(&self, epoch: u64) {
-        self.goes_by(|membership| membership.epoch() >= epoch && !membership.is_joint()).await;
+        self.wait_for_config(|membership| membership.epoch() >= epoch && !membership.is_joint()).await;
     }
 
     async fn open(&self) -> Arc<Shard> {
@@ -385,7 +385,7 @@ async fn until(what: &str, mut is: impl AsyncFnMut() -> bool) {
 
 struct Cluster {
     network: Arc<Network>,
-    how: How<'static>,
+    opts: NodeOptions<'static>,
     dirs: Vec<TempDir>,
     nodes: Vec<Node>,
 }
@@ -396,7 +396,7 @@ impl Cluster {
     }
 
     async fn start_on(network: Arc<Network>) -> Self {
-        Self::start_apart(network, How::default()).await.connected().await
+        Self::start_unconnected(network, NodeOptions::default()).await.connected().await
     }
 
     /// Starts a cluster whose steps are far enough apart for a test to act between them.
@@ -405,18 +405,18 @@ impl Cluster {
     }
 
     /// Starts a cluster that garbage-collects tombstones after `grace`.
-    async fn start_forgetting(grace: Duration) -> Self {
-        Self::start_apart(Network::new(), How { grace, ..How::default() }).await.connected().await
+    async fn start_with_grace(grace: Duration) -> Self {
+        Self::start_unconnected(Network::new(), NodeOptions { grace, ..NodeOptions::default() }).await.connected().await
     }
 
     /// Starts the initial voters without connecting them.
-    async fn start_apart(network: Arc<Network>, how: How<'static>) -> Self {
-        let dirs: Vec<_> = how.voters.iter().map(|_| tempfile::tempdir().unwrap()).collect();
+    async fn start_unconnected(network: Arc<Network>, opts: NodeOptions<'static>) -> Self {
+        let dirs: Vec<_> = opts.voters.iter().map(|_| tempfile::tempdir().unwrap()).collect();
         let mut nodes = Vec::new();
-        for (name, dir) in how.voters.iter().zip(&dirs) {
-            nodes.push(Node::start_as(&network, dir.path(), name, how).await);
+        for (name, dir) in opts.voters.iter().zip(&dirs) {
+            nodes.push(Node::start_as(&network, dir.path(), name, opts).await);
         }
-        Self { network, how, dirs, nodes }
+        Self { network, opts, dirs, nodes }
     }
 
     async fn connected(self) -> Self {
@@ -424,14 +424,14 @@ impl Cluster {
         for node in &self.nodes {
             node.ready().await;
             // Two nodes are enough to be ready, but a connection must exist before a test cuts it.
-            node.reaches(self.nodes.len()).await;
+            node.wait_reachable(self.nodes.len()).await;
         }
         self
     }
 
     /// Each of the first voters dials every other node.
     fn dial(&self) {
-        (0..self.how.voters.len()).for_each(|n| self.nodes[n].dial(self.all_but(n)));
+        (0..self.opts.voters.len()).for_each(|n| self.nodes[n].dial(self.all_but(n)));
     }
 
     fn all_but(&self, n: usize) -> impl Iterator<Item = &Node> {
@@ -448,13 +448,13 @@ impl Cluster {
 
     /// Cuts the links between the initial voter with this index and the other initial voters.
     fn isolate(&self, n: usize) {
-        let name = self.how.voters[n];
-        self.how.voters.iter().filter(|other| **other != name).for_each(|other| self.cut(name, other));
+        let name = self.opts.voters[n];
+        self.opts.voters.iter().filter(|other| **other != name).for_each(|other| self.cut(name, other));
     }
 
     fn rejoin(&self, n: usize) {
-        let name = self.how.voters[n];
-        self.how.voters.iter().filter(|other| **other != name).for_each(|other| self.heal(name, other));
+        let name = self.opts.voters[n];
+        self.opts.voters.iter().filter(|other| **other != name).for_each(|other| self.heal(name, other));
     }
 
     async fn has_everywhere(&self, name: &str, value: &str) {
@@ -471,50 +471,50 @@ impl Cluster {
     }
 
     async fn restart(&mut self, n: usize) {
-        self.restart_off(n, 0).await;
+        self.restart_with_skew(n, 0).await;
     }
 
     /// Restarts node `n` with its clock this many seconds ahead.
-    async fn restart_off(&mut self, n: usize, seconds: i64) {
+    async fn restart_with_skew(&mut self, n: usize, seconds: i64) {
         self.stop(n).await;
-        self.start_off(n, seconds).await;
+        self.start_with_skew(n, seconds).await;
     }
 
     /// Restarts a node once something was done to its directory.
     async fn restart_after(&mut self, n: usize, meanwhile: impl FnOnce(&Path)) {
         self.stop(n).await;
         meanwhile(self.dirs[n].path());
-        self.start_off(n, 0).await;
+        self.start_with_skew(n, 0).await;
     }
 
     /// Stops all nodes, and starts them with clocks that were set meanwhile.
     async fn restart_all(&mut self, seconds: i64) {
         self.stop_all().await;
         for n in 0..NAMES.len() {
-            self.start_off(n, seconds).await;
+            self.start_with_skew(n, seconds).await;
         }
         for node in &self.nodes {
-            node.reaches(NAMES.len()).await;
+            node.wait_reachable(NAMES.len()).await;
         }
     }
 
     async fn stop_all(&mut self) {
-        for n in 0..self.how.voters.len() {
+        for n in 0..self.opts.voters.len() {
             self.stop(n).await;
         }
     }
 
     /// Stops node `n`. An unconnected placeholder takes its index, so that the other nodes keep theirs.
     async fn stop(&mut self, n: usize) {
-        let (placeholder, name) = (tempfile::tempdir().unwrap(), self.how.voters[n]);
+        let (placeholder, name) = (tempfile::tempdir().unwrap(), self.opts.voters[n]);
         let spare = Node::start(&Network::new(), placeholder.path(), name, &[name]).await;
         std::mem::replace(&mut self.nodes[n], spare).stop().await;
     }
 
     /// Starts the stopped node `n` with its clock this many seconds ahead.
-    async fn start_off(&mut self, n: usize, seconds: i64) {
-        let how = How { seconds, ..self.how };
-        self.nodes[n] = Node::start_as(&self.network, self.dirs[n].path(), how.voters[n], how).await;
+    async fn start_with_skew(&mut self, n: usize, seconds: i64) {
+        let opts = NodeOptions { seconds, ..self.opts };
+        self.nodes[n] = Node::start_as(&self.network, self.dirs[n].path(), opts.voters[n], opts).await;
         self.dial();
     }
 }
@@ -617,7 +617,7 @@ async fn without_a_majority_a_write_is_rejected_at_once() {
     let cluster = Cluster::start().await;
     cluster.isolate(0);
     let alone = &cluster.nodes[0];
-    alone.reaches(1).await;
+    alone.wait_reachable(1).await;
     let decision = alone.update("k", put("lost")).await;
     assert!(matches!(decision, Decision::Reject(Rejection::NoQuorum(_))), "{decision:?}");
     assert!(alone.replicator.status().health().unwrap_err().contains("1 of 3"));
@@ -633,7 +633,7 @@ async fn a_node_that_was_cut_off_fetches_the_writes_it_missed() {
     let cluster = Cluster::start().await;
     cluster.nodes[0].accepted("deleted", put("v")).await;
     cluster.isolate(2);
-    cluster.nodes[0].reaches(2).await;
+    cluster.nodes[0].wait_reachable(2).await;
     for n in 0..50 {
         cluster.nodes[n % 2].accepted(&format!("k{n:02}"), put("v")).await;
     }

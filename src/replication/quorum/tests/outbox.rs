@@ -35,7 +35,7 @@ impl Node {
 
     /// Waits until the outbox is empty.
     async fn is_drained(&self) {
-        self.status_is("drained", |status| status.outbox.entries == 0).await;
+        self.wait_for_status("drained", |status| status.outbox.entries == 0).await;
     }
 }
 
@@ -43,7 +43,7 @@ impl Cluster {
     /// Cuts the first node off, and waits until it knows.
     async fn leave_alone(&self) {
         self.isolate(0);
-        self.nodes[0].reaches(1).await;
+        self.nodes[0].wait_reachable(1).await;
     }
 
     /// Waits until every node shows this.
@@ -71,7 +71,7 @@ async fn a_local_write_needs_no_peer_and_is_proposed_once_there_is_a_quorum() {
     assert_eq!((cluster.nodes[0].local("new").await, cluster.nodes[0].value("old").await), (row, None));
     let later = cluster.nodes[0].own("new", Some("later")).await.unwrap();
     assert!(later > upd);
-    cluster.nodes[0].status_is("two keys", |status| status.outbox.entries == 2).await;
+    cluster.nodes[0].wait_for_status("two keys", |status| status.outbox.entries == 2).await;
 
     cluster.rejoin(0);
     cluster.nodes[0].is_drained().await;
@@ -126,7 +126,7 @@ async fn the_later_of_a_local_write_and_a_quorum_write_wins() {
     cluster.all_show("wins", Some("newer")).await;
     // The published status lags, so a single check could see an earlier state.
     let counts = |status: &QuorumStatus| (status.outbox.counts.drained, status.outbox.counts.superseded);
-    alone.status_is("counted", |status| counts(status) == (1, 2)).await;
+    alone.wait_for_status("counted", |status| counts(status) == (1, 2)).await;
 }
 
 /// A deletion of a key that nobody had would have left nothing behind, and an older write of another node come after it.
@@ -171,7 +171,7 @@ async fn a_full_outbox_is_busy_and_a_key_in_it_can_be_written_again() {
     assert!(matches!(refused, Err(Error::Rejected(Rejection::Busy(_)))), "{refused:?}");
     alone.own("k7", Some("again")).await.unwrap();
     // What is shown is up to a tick old: it must have been full before it can be seen to be empty.
-    alone.status_is("full", |status| status.outbox.entries == OUTBOX.entries_max).await;
+    alone.wait_for_status("full", |status| status.outbox.entries == OUTBOX.entries_max).await;
     cluster.rejoin(0);
     alone.is_drained().await;
     alone.own("one-more", Some("v")).await.unwrap();
@@ -210,10 +210,10 @@ async fn a_stopping_node_proposes_its_local_writes_if_it_has_a_quorum() {
     }
     // There is no peer to propose to, so retiring does not wait for the outbox.
     tokio::time::timeout(TEST_TIMEOUT, leaving.replicator.retire()).await.unwrap();
-    leaving.status_is("still there", |status| status.outbox.entries == 50).await;
+    leaving.wait_for_status("still there", |status| status.outbox.entries == 50).await;
     assert!(matches!(leaving.own("late", Some("v")).await, Err(Error::Rejected(Rejection::Busy(_)))));
     cluster.rejoin(0);
-    leaving.status_is("not alone", |status| status.reachable > 1).await;
+    leaving.wait_for_status("not alone", |status| status.reachable > 1).await;
     tokio::time::timeout(TEST_TIMEOUT, leaving.replicator.retire()).await.unwrap();
     for n in 0..50 {
         assert!(leaving.stored(&format!("k{n}")).await.is_some());
@@ -234,7 +234,7 @@ async fn a_local_write_numbered_ahead_of_time_waits_until_a_round_can_be_above_i
             journal.header_mut().bar("it starts over as another disk").unwrap();
         })
         .await;
-    cluster.nodes[0].status_is("whole", |status| status.reachable == 3 && status.outbox.entries == 1).await;
+    cluster.nodes[0].wait_for_status("whole", |status| status.reachable == 3 && status.outbox.entries == 1).await;
     // By the second of these the first would have been overtaken.
     for value in ["1", "2"] {
         let written = cluster.nodes[1].written("k", value).await;

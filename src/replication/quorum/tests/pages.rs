@@ -8,8 +8,8 @@ use crate::types::{Expiry, ValueType};
 /// The rows of a paged list of generation `life`: its head at `owner`, its anchor (the row that names the owner), and its pages.
 fn rows_of(life: Generation, owner: &Key, expires: Option<Expiry>) -> Vec<(Key, Value)> {
     let list = List::default().spliced(0..0, std::iter::repeat_n(&[0; 100][..], 200));
-    let how = Storing { value_bytes_max: 1 << 20, is_first_change: true, is_contended: false };
-    let (head, writes) = list.form().stored(ValueType::List, how, || life.0);
+    let opts = Storing { value_bytes_max: 1 << 20, is_first_change: true, is_contended: false };
+    let (head, writes) = list.form().stored(ValueType::List, opts, || life.0);
     let pages = writes.unwrap().rows.into_iter().map(|(key, page)| (key, page.unwrap().into()));
     let head = (owner.clone(), Value::from(head).of_kind(ValueType::List).expiring(expires));
     [head, (life.anchor_key(), owner.as_str().as_bytes().to_vec().into())].into_iter().chain(pages).collect()

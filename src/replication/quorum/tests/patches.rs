@@ -52,8 +52,8 @@ async fn write(nodes: &[Node], number: usize, is_bundle: bool) {
 /// How many times its own size a write takes on the wire.
 async fn times_sent(versions: Versions, is_bundle: bool) -> f64 {
     let meter = Arc::<ByteMeter>::default();
-    let how = How { versions, ..How::default() };
-    let cluster = Cluster::start_apart(Network::under(meter.clone()), how).await.connected().await;
+    let opts = NodeOptions { versions, ..NodeOptions::default() };
+    let cluster = Cluster::start_unconnected(Network::under(meter.clone()), opts).await.connected().await;
     write(&cluster.nodes, 0, is_bundle).await;
     meter.0.store(0, Ordering::Relaxed);
     for number in 1..=WRITES {
@@ -75,7 +75,8 @@ async fn current_peers_get_patches_and_older_ones_full_values() {
 /// The write needs the vote of a replica whose row has the right version and other bytes, as another program may leave it.
 #[tokio::test(start_paused = true)]
 async fn a_peer_with_another_base_gets_the_whole_value() {
-    let cluster = Cluster::start_apart(Network::new(), How { voters: &NAMES[..2], ..How::default() }).await;
+    let cluster =
+        Cluster::start_unconnected(Network::new(), NodeOptions { voters: &NAMES[..2], ..NodeOptions::default() }).await;
     let cluster = cluster.connected().await;
     let upd = Ballot(1 << 12);
     for (node, seed) in cluster.nodes.iter().zip([1, 9]) {

@@ -47,7 +47,7 @@ pub(crate) fn disk() -> Arc<dyn Disk> {
 
 /// Waits for the journal's writer to end and release the directory's lock. On the paused clock the writer is a task, which a stopping node
 /// does not wait for.
-pub(super) async fn workers_end() {
+pub(super) async fn wait_for_writer() {
     if is_paused() {
         tokio::time::sleep(10 * SYNC).await;
     }

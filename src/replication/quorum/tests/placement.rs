@@ -4,7 +4,7 @@
 //! have no file for it until their application uses it. Then they fetch a *copy*, follow its changes, and drop it once it goes unused.
 //!
 //! Helpers from `mod.rs`: `accepted` runs an update through a quorum. `local` is a local read, which fetches a copy if needed and counts as
-//! a use; `has` repeats it until it returns a value. `stored` reads the node's store without fetching. `reaches(n)` waits until the node is
+//! a use; `has` repeats it until it returns a value. `stored` reads the node's store without fetching. `wait_reachable(n)` waits until the node is
 //! connected to `n` voters, counting itself. `until(label, condition)` polls.
 
 use super::*;
@@ -12,19 +12,19 @@ use super::*;
 pub(super) const FIVE: [&str; 5] = ["a", "b", "c", "d", "e"];
 
 /// The usual options of these tests: five voters, each shard on three of them.
-pub(super) fn how() -> How<'static> {
-    How { voters: &FIVE, factor: Some(3), ..How::default() }
+pub(super) fn opts() -> NodeOptions<'static> {
+    NodeOptions { voters: &FIVE, factor: Some(3), ..NodeOptions::default() }
 }
 
 impl Cluster {
     /// Starts and connects five voters. Of each two nodes, only one dials the other.
-    pub(super) async fn placed(network: Arc<Network>, how: How<'static>) -> Self {
-        let cluster = Self::start_apart(network, how).await;
+    pub(super) async fn start_five(network: Arc<Network>, opts: NodeOptions<'static>) -> Self {
+        let cluster = Self::start_unconnected(network, opts).await;
         for (from, node) in cluster.nodes.iter().enumerate() {
             node.dial(&cluster.nodes[from + 1..]);
         }
         for node in &cluster.nodes {
-            node.status_is("whole", |status| status.ready().is_ok() && status.reachable == FIVE.len()).await;
+            node.wait_for_status("whole", |status| status.ready().is_ok() && status.reachable == FIVE.len()).await;
         }
         cluster
     }
@@ -40,7 +40,7 @@ impl Cluster {
         if let Some(dir) = dir {
             self.dirs[n] = dir;
         }
-        self.nodes[n] = Node::start_as(&self.network, self.dirs[n].path(), FIVE[n], self.how).await;
+        self.nodes[n] = Node::start_as(&self.network, self.dirs[n].path(), FIVE[n], self.opts).await;
         for other in self.all_but(n) {
             self.nodes[n].dial([other]);
             other.dial([&self.nodes[n]]);
@@ -55,9 +55,9 @@ impl Cluster {
     }
 
     /// Waits until every node has a configuration that matches and is not *joint*, that is, not halfway between two sets of replicas.
-    async fn all_go_by(&self, is: impl Fn(&Membership) -> bool) {
+    async fn wait_for_all_configs(&self, is: impl Fn(&Membership) -> bool) {
         for node in &self.nodes {
-            node.goes_by(|now| !now.is_joint() && is(now)).await;
+            node.wait_for_config(|now| !now.is_joint() && is(now)).await;
         }
     }
 }
@@ -71,7 +71,7 @@ impl Node {
 
 #[tokio::test(start_paused = true)]
 async fn a_shard_is_on_its_replicas_alone_until_others_use_it() {
-    let cluster = Cluster::placed(Network::new(), how()).await;
+    let cluster = Cluster::start_five(Network::new(), opts()).await;
     let (replicas, others) = cluster.split();
     assert_eq!((replicas.len(), others.len()), (3, 2));
     cluster.nodes[replicas[0]].accepted("k", put("v")).await;
@@ -97,20 +97,20 @@ async fn a_shard_is_on_its_replicas_alone_until_others_use_it() {
 /// Regression: a copy was fetched from a single replica, so a write that only the two others had was read as absent.
 #[tokio::test(start_paused = true)]
 async fn a_first_copy_needs_a_majority_of_the_replicas() {
-    let cluster = Cluster::placed(Network::new(), how()).await;
+    let cluster = Cluster::start_five(Network::new(), opts()).await;
     let (replicas, others) = cluster.split();
     let reader = &cluster.nodes[others[0]];
     // Cut the reader off from two of the three replicas. It still reaches itself, the other non-replica and one replica.
     for away in &replicas[1..] {
         cluster.cut(FIVE[others[0]], FIVE[*away]);
     }
-    reader.reaches(3).await;
+    reader.wait_reachable(3).await;
     let refused = tokio::time::timeout(AT_ONCE, reader.replicator.fetch_copy(&shard())).await.expect("refused at once");
     assert!(matches!(refused, Err(Rejection::NoQuorum(_))), "{refused:?}");
     assert!(!reader.replicator.has_copy(&shard()));
     // With a second replica in reach, the fetch succeeds.
     cluster.heal(FIVE[others[0]], FIVE[replicas[1]]);
-    reader.reaches(4).await;
+    reader.wait_reachable(4).await;
     reader.replicator.fetch_copy(&shard()).await.unwrap();
     assert!(reader.replicator.has_copy(&shard()));
 }
@@ -118,7 +118,7 @@ async fn a_first_copy_needs_a_majority_of_the_replicas() {
 /// A write needs two of the shard's three replicas. Voters that do not replicate the shard do not count.
 #[tokio::test(start_paused = true)]
 async fn a_majority_of_the_replicas_decides_and_nobody_else() {
-    let cluster = Cluster::placed(Network::new(), how()).await;
+    let cluster = Cluster::start_five(Network::new(), opts()).await;
     let (replicas, others) = cluster.split();
     let writer = &cluster.nodes[others[0]];
     writer.accepted("k", put("v")).await;
@@ -129,10 +129,10 @@ async fn a_majority_of_the_replicas_decides_and_nobody_else() {
     writer.accepted("k", put("w")).await;
     // Cut off a second replica, and bring the non-replica back. The writer then reaches three of five voters, but only one replica.
     cluster.isolate(replicas[1]);
-    writer.reaches(2).await;
+    writer.wait_reachable(2).await;
     cluster.heal(FIVE[others[0]], FIVE[others[1]]);
     cluster.heal(FIVE[others[1]], FIVE[replicas[2]]);
-    writer.reaches(3).await;
+    writer.wait_reachable(3).await;
     match tokio::time::timeout(AT_ONCE, writer.update("k", put("x"))).await.expect("refused at once") {
         Decision::Reject(Rejection::NoQuorum(why)) => {
             assert!(why.contains("1 of 3 replicas of acme/orders, 2 needed; away: "), "{why}");
@@ -150,7 +150,7 @@ async fn a_majority_of_the_replicas_decides_and_nobody_else() {
 
 #[tokio::test(start_paused = true)]
 async fn a_moved_shard_reaches_its_new_replicas_and_leaves_the_old_ones() {
-    let cluster = Cluster::placed(Network::new(), how()).await;
+    let cluster = Cluster::start_five(Network::new(), opts()).await;
     let (replicas, others) = cluster.split();
     for n in 0..200 {
         cluster.nodes[replicas[0]].accepted(&format!("k{n}"), put("v")).await;
@@ -158,7 +158,7 @@ async fn a_moved_shard_reaches_its_new_replicas_and_leaves_the_old_ones() {
     // Pin the shard to the two non-replicas. The factor stays three, so two of the former replicas lose the shard.
     let to = others.iter().map(|n| node(FIVE[*n])).collect();
     cluster.nodes[replicas[0]].replicator.change(VoterChange::Move { shard: shard(), to }).await.unwrap();
-    cluster.all_go_by(|now| others.iter().all(|other| now.old_replicas(&shard()).contains(other))).await;
+    cluster.wait_for_all_configs(|now| others.iter().all(|other| now.old_replicas(&shard()).contains(other))).await;
     let after = cluster.membership().old_replicas(&shard());
     assert_eq!(after.len(), 3);
     let left: Vec<usize> = replicas.iter().copied().filter(|n| !after.contains(n)).collect();
@@ -183,14 +183,14 @@ async fn a_moved_shard_reaches_its_new_replicas_and_leaves_the_old_ones() {
 
 #[tokio::test(start_paused = true)]
 async fn the_factor_changes_and_nothing_is_lost() {
-    let cluster = Cluster::placed(Network::new(), How { factor: None, ..how() }).await;
+    let cluster = Cluster::start_five(Network::new(), NodeOptions { factor: None, ..opts() }).await;
     for n in 0..100 {
         cluster.nodes[n % 5].accepted(&format!("k{n}"), put("v")).await;
     }
     // `None` means that all voters replicate every shard.
     for factor in [Some(3), Some(1), None] {
         cluster.nodes[2].replicator.change(VoterChange::Factor(factor)).await.unwrap();
-        cluster.all_go_by(|now| now.placement().replication_factor == factor).await;
+        cluster.wait_for_all_configs(|now| now.placement().replication_factor == factor).await;
         let name = format!("with {factor:?}");
         cluster.nodes[1].accepted(&name, put("w")).await;
         for node in &cluster.nodes {
@@ -206,23 +206,24 @@ async fn the_factor_changes_and_nothing_is_lost() {
 
 #[tokio::test(start_paused = true)]
 async fn a_copy_that_missed_commits_is_repaired() {
-    let cluster = Cluster::placed(Network::new(), how()).await;
+    let cluster = Cluster::start_five(Network::new(), opts()).await;
     let (replicas, others) = cluster.split();
     let follower = &cluster.nodes[others[0]];
     cluster.nodes[replicas[0]].accepted("k", put("v")).await;
     follower.has("k", "v").await;
     cluster.isolate(others[0]);
-    follower.reaches(1).await;
+    follower.wait_reachable(1).await;
     cluster.nodes[replicas[0]].accepted("k", put("w")).await;
     assert_eq!(follower.local("k").await.unwrap().value, Value::from("v"), "its copy is read all the same");
     cluster.rejoin(others[0]);
     follower.has("k", "w").await;
-    cluster.all_in_step().await;
+    cluster.all_in_sync().await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_copy_that_nobody_uses_is_given_up() {
-    let cluster = Cluster::placed(Network::new(), How { unused_drop_after: Duration::from_secs(1), ..how() }).await;
+    let cluster =
+        Cluster::start_five(Network::new(), NodeOptions { unused_drop_after: Duration::from_secs(1), ..opts() }).await;
     let (replicas, others) = cluster.split();
     cluster.nodes[replicas[0]].accepted("k", put("v")).await;
     let follower = &cluster.nodes[others[0]];
@@ -236,7 +237,7 @@ async fn a_copy_that_nobody_uses_is_given_up() {
 /// Regression: a copy that was marked as unused, but not yet dropped, missed writes, and was then read without fetching them.
 #[tokio::test(start_paused = true)]
 async fn a_copy_that_was_unused_for_long_is_compared_before_it_is_read_again() {
-    let cluster = Cluster::placed(Network::new(), how()).await;
+    let cluster = Cluster::start_five(Network::new(), opts()).await;
     let (replicas, others) = cluster.split();
     cluster.nodes[replicas[0]].accepted("k", put("v")).await;
     let follower = &cluster.nodes[others[0]];
@@ -256,7 +257,8 @@ async fn a_copy_that_was_unused_for_long_is_compared_before_it_is_read_again() {
 /// had restarted.
 #[tokio::test(start_paused = true)]
 async fn to_watch_a_shard_is_to_use_it() {
-    let cluster = Cluster::placed(Network::new(), How { unused_drop_after: Duration::from_secs(1), ..how() }).await;
+    let cluster =
+        Cluster::start_five(Network::new(), NodeOptions { unused_drop_after: Duration::from_secs(1), ..opts() }).await;
     let (replicas, others) = cluster.split();
     cluster.nodes[replicas[0]].accepted("k", put("v")).await;
     let follower = &cluster.nodes[others[0]];

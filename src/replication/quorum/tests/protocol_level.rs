@@ -7,8 +7,8 @@ const LEVEL: ProtocolLevel = ProtocolLevel::LARGE_TRANSACTIONS;
 impl Cluster {
     /// Starts a node whose hello claims version 3.
     async fn start_older(&self, dir: &Path, name: &str) -> Node {
-        let how = How { versions: Versions { min: 1, max: 3 }, ..How::default() };
-        let older = Node::start_as(&self.network, dir, name, how).await;
+        let opts = NodeOptions { versions: Versions { min: 1, max: 3 }, ..NodeOptions::default() };
+        let older = Node::start_as(&self.network, dir, name, opts).await;
         older.dial(&self.nodes);
         older
     }
@@ -29,7 +29,7 @@ impl Node {
     /// Waits until this node reports the peer as connected if `live`, and as disconnected otherwise.
     async fn sees(&self, name: &str, live: bool) {
         let is_so = |peer: &PeerStatus| peer.node == node(name) && peer.live == live;
-        self.status_is(name, |status| status.peers.iter().any(is_so)).await;
+        self.wait_for_status(name, |status| status.peers.iter().any(is_so)).await;
     }
 
     async fn refuses_for_the_level(&self) {
@@ -51,7 +51,7 @@ async fn a_stopped_voters_version_is_learned_from_peers_even_after_their_restart
     cluster.nodes[d].ready().await;
     assert_eq!(cluster.nodes[d].replicator.protocol_level(), ProtocolLevel::BASE, "not before it is needed");
     cluster.nodes[d].replicator.raise_protocol(LEVEL).await.unwrap();
-    cluster.start_off(2, 0).await;
+    cluster.start_with_skew(2, 0).await;
     for node in &cluster.nodes {
         node.is_raised().await;
         assert_eq!(node.replicator.membership().borrow().epoch(), 1);

@@ -27,7 +27,7 @@ impl Cluster {
         until("all agree", async || self.nodes.iter().all(|node| node.root() == self.nodes[0].root())).await;
     }
 
-    pub(super) async fn all_in_step(&self) {
+    pub(super) async fn all_in_sync(&self) {
         for node in &self.nodes {
             node.in_step().await;
         }
@@ -39,7 +39,7 @@ impl Cluster {
 async fn a_missed_commit_is_found_by_comparing_root_digests() {
     let cluster = Cluster::start().await;
     cluster.written("k", "old").await;
-    cluster.all_in_step().await;
+    cluster.all_in_sync().await;
     // Chosen, and known to two of three.
     let upd = Ballot(cluster.nodes[0].clock.now().wall);
     for node in &cluster.nodes[..2] {
@@ -63,7 +63,7 @@ async fn a_missed_commit_is_found_by_comparing_root_digests() {
 #[tokio::test(start_paused = true)]
 async fn a_peer_that_lacks_a_row_is_not_called_in_step() {
     let cluster = Cluster::start().await;
-    cluster.all_in_step().await;
+    cluster.all_in_sync().await;
     let upd = Ballot(cluster.nodes[0].clock.now().wall);
     cluster.nodes[0].manager.on_commit(&frame("k", Op::Put(Value::from("here alone")), upd));
     // Only this node checks the roots, so only it compares.
@@ -88,7 +88,7 @@ async fn a_peer_that_lacks_a_row_is_not_called_in_step() {
 #[tokio::test(start_paused = true)]
 async fn rows_are_served_while_listings_wait_for_their_readers() {
     let cluster = Cluster::start().await;
-    cluster.all_in_step().await;
+    cluster.all_in_sync().await;
     let (server, upd) = (node("a"), Ballot(cluster.nodes[0].clock.now().wall));
     // More than the channels of a call hold.
     for n in 0..(3 * CALL_ANSWERS_MAX + 4) * wire::PAIRS_PER_ANSWER_MAX {

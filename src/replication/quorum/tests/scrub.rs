@@ -108,7 +108,7 @@ async fn rows_that_were_deleted_added_or_given_other_versions_are_found() {
 /// nodes differed forever, and tombstones were never collected again.
 #[tokio::test(start_paused = true)]
 async fn rows_that_differ_below_the_gc_floor_are_repaired_and_collection_resumes() {
-    let cluster = Cluster::start_forgetting(Duration::from_millis(200)).await;
+    let cluster = Cluster::start_with_grace(Duration::from_millis(200)).await;
     let kept = cluster.written("kept", "v").await;
     cluster.nodes[0].accepted("k", put("v")).await;
     cluster.nodes[0].accepted("k", Update::del()).await;

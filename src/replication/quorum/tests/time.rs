@@ -5,7 +5,7 @@
 //! ballots that it may have promised, so a clock that was ahead leaves its disk "ahead" even after it is set right. The status calls that
 //! `overshoot` for one disk, and `ahead_of_time` if the whole cluster runs on from such a time.
 //!
-//! `clock.set_off(seconds)` puts a running node's wall clock that far ahead of the true time, and `restart_off` does so across a restart.
+//! `clock.set_off(seconds)` puts a running node's wall clock that far ahead of the true time, and `restart_with_skew` does so across a restart.
 
 use super::*;
 use crate::replication::register::Bundle;
@@ -34,7 +34,7 @@ async fn a_clock_that_jumps_does_no_harm() {
         }
     }
     let corrected = |status: &QuorumStatus| status.clock_correction_us < -80_000_000_000;
-    cluster.nodes[0].status_is("corrected", corrected).await;
+    cluster.nodes[0].wait_for_status("corrected", corrected).await;
     cluster.restart(0).await;
     cluster.nodes[0].ready().await;
     cluster.nodes[0].accepted("k", put("1")).await;
@@ -46,20 +46,20 @@ async fn of_two_nodes_whose_clocks_disagree_the_one_ahead_is_refused() {
     let mut cluster = Cluster::start().await;
     cluster.isolate(2);
     restart_two(&mut cluster, 600).await;
-    cluster.nodes[0].reaches(2).await;
+    cluster.nodes[0].wait_reachable(2).await;
     let decision = cluster.nodes[0].update("k", put("v")).await;
     assert!(matches!(&decision, Decision::Reject(Rejection::Refused(why)) if why.contains("max_skew")), "{decision:?}");
     cluster.nodes[0].clock.set_off(0);
     cluster.rejoin(2);
-    cluster.nodes[1].reaches(3).await;
+    cluster.nodes[1].wait_reachable(3).await;
     cluster.nodes[1].accepted("k", put("w")).await;
 }
 
 /// Restarts the first two nodes so that neither learns the time from a running one. The first one's clock is off.
 async fn restart_two(cluster: &mut Cluster, seconds: i64) {
     cluster.stop(1).await;
-    cluster.restart_off(0, seconds).await;
-    cluster.start_off(1, 0).await;
+    cluster.restart_with_skew(0, seconds).await;
+    cluster.start_with_skew(1, 0).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -67,7 +67,7 @@ async fn a_node_that_starts_with_a_wrong_clock_takes_the_time_of_one_that_runs()
     let mut cluster = Cluster::start().await;
     cluster.isolate(2);
     for seconds in [600, -HOUR] {
-        cluster.restart_off(0, seconds).await;
+        cluster.restart_with_skew(0, seconds).await;
         cluster.nodes[0].ready().await;
         assert!(seconds_ahead(cluster.nodes[0].accepted("k", put("v")).await.after.unwrap().upd).abs() < 60);
     }
@@ -79,7 +79,7 @@ async fn a_node_that_starts_with_a_wrong_clock_takes_the_time_of_one_that_runs()
 async fn a_clock_that_jumps_with_one_peer_in_reach_does_no_harm() {
     let cluster = Cluster::start().await;
     cluster.isolate(2);
-    cluster.nodes[0].reaches(2).await;
+    cluster.nodes[0].wait_reachable(2).await;
     for seconds in [600, -3600, 0] {
         cluster.nodes[0].clock.set_off(seconds);
         cluster.nodes[0].accepted("k", put("v")).await;
@@ -93,7 +93,7 @@ async fn a_clock_set_right_is_believed_once_one_peer_agrees() {
     let mut cluster = Cluster::start().await;
     cluster.isolate(2);
     restart_two(&mut cluster, -600).await;
-    cluster.nodes[1].reaches(2).await;
+    cluster.nodes[1].wait_reachable(2).await;
     let refused = cluster.nodes[1].update("k", put("v")).await;
     assert!(matches!(&refused, Decision::Reject(Rejection::Refused(why)) if why.contains("max_skew")), "{refused:?}");
     cluster.nodes[0].clock.set_off(0);
@@ -102,7 +102,7 @@ async fn a_clock_set_right_is_believed_once_one_peer_agrees() {
     })
     .await;
     cluster.nodes[0].accepted("k", put("w")).await;
-    cluster.nodes[0].status_is("uncorrected", |status| status.clock_correction_us == 0).await;
+    cluster.nodes[0].wait_for_status("uncorrected", |status| status.clock_correction_us == 0).await;
 }
 
 /// Regression: three nodes whose clocks were an hour ahead, all stopped and started with clocks that were right, refused every write until
@@ -122,7 +122,7 @@ async fn a_cluster_whose_clocks_were_ahead_goes_on_from_there() {
             assert!(seconds_ahead(upd) < seconds + 60, "and no faster than they must");
             node.accepted(&format!("new {n}"), put("2")).await;
             node.accepted("k", Update::read()).await;
-            node.status_is("ahead of time", |status| {
+            node.wait_for_status("ahead of time", |status| {
                 status.ahead_of_time.is_some_and(|ahead| ahead.as_secs().abs_diff(seconds.unsigned_abs()) < 60)
             })
             .await;
@@ -140,14 +140,14 @@ async fn clocks_set_right_one_by_one_are_believed_once_most_are() {
     let mut cluster = Cluster::start().await;
     cluster.restart_all(HOUR).await;
     for n in [1, 2, 0] {
-        cluster.restart_off(n, 0).await;
+        cluster.restart_with_skew(n, 0).await;
         cluster.nodes[n].ready().await;
         for node in &cluster.nodes {
             node.accepted("k", put("v")).await;
         }
     }
     for node in &cluster.nodes {
-        node.status_is("uncorrected", |status| status.clock_correction_us == 0).await;
+        node.wait_for_status("uncorrected", |status| status.clock_correction_us == 0).await;
     }
     // And while they run: a majority that is set together is believed at once.
     for node in &cluster.nodes {
@@ -155,7 +155,7 @@ async fn clocks_set_right_one_by_one_are_believed_once_most_are() {
     }
     for node in &cluster.nodes {
         node.accepted("k", put("w")).await;
-        node.status_is("uncorrected", |status| status.clock_correction_us == 0).await;
+        node.wait_for_status("uncorrected", |status| status.clock_correction_us == 0).await;
     }
 }
 
@@ -194,7 +194,7 @@ async fn the_votes_on_a_disk_that_is_ahead_are_completed_by_the_others() {
         Entry::Bundled(Bundle { shard: shard(), id: several, ballot: several, records }),
     ];
     restart_ahead(&mut cluster, votes).await;
-    cluster.nodes[0].status_is("settled", |status| status.unsettled == 0 && status.pending == 0).await;
+    cluster.nodes[0].wait_for_status("settled", |status| status.unsettled == 0 && status.pending == 0).await;
     cluster.isolate(0);
     for (name, value) in
         [("written", "voted"), ("absent", "voted"), ("passed", "newer"), ("x", "voted"), ("y", "voted")]
@@ -211,12 +211,12 @@ async fn a_clock_that_is_in_doubt_does_not_put_its_disk_ahead() {
     let mut cluster = Cluster::start().await;
     cluster.isolate(2);
     restart_two(&mut cluster, 600).await;
-    cluster.nodes[0].reaches(2).await;
-    cluster.nodes[1].reaches(2).await;
+    cluster.nodes[0].wait_reachable(2).await;
+    cluster.nodes[1].wait_reachable(2).await;
     assert!(matches!(cluster.nodes[0].update("k", put("v")).await, Decision::Reject(Rejection::Refused(_))));
     tokio::time::sleep(Duration::from_secs(1)).await;
     cluster.nodes[1].accepted("k", put("w")).await;
-    cluster.restart_off(0, 0).await;
+    cluster.restart_with_skew(0, 0).await;
     assert!(seconds_ahead(cluster.nodes[0].replicator.status().ceiling) < 60);
 }
 
@@ -229,8 +229,8 @@ async fn restart_ahead(cluster: &mut Cluster, mut entries: Vec<Entry>) {
             journal_at(dir).append(&entries, Lsn(entries.len() as u64)).unwrap();
         })
         .await;
-    cluster.nodes[0].reaches(3).await;
-    cluster.nodes[0].status_is("ahead", |status| status.overshoot.is_some()).await;
+    cluster.nodes[0].wait_reachable(3).await;
+    cluster.nodes[0].wait_for_status("ahead", |status| status.overshoot.is_some()).await;
 }
 
 /// Regression: a peer's clock was known only from its last message, and an idle cluster sends none. A host that had started with a wrong
@@ -267,14 +267,14 @@ async fn a_clock_is_corrected_once_however_many_say_that_it_is_wrong() {
         }));
         heard
     };
-    let one = Node::start_behind(&network, dirs[0].path(), "a", How::default(), through).await;
+    let one = Node::start_intercepted(&network, dirs[0].path(), "a", NodeOptions::default(), through).await;
     let mut others = Vec::new();
     for (dir, name) in dirs[1..].iter().zip(&NAMES[1..]) {
         let other = Node::start(&network, dir.path(), name, &NAMES).await;
         other.dial([&one]);
         others.push(other);
     }
-    one.reaches(3).await;
+    one.wait_reachable(3).await;
     // Stop the real events, and queue twenty messages whose senders' clocks are 70 s ahead.
     hears_others.unwrap().abort();
     let wall = now() + 70_000_000_000;
@@ -282,7 +282,7 @@ async fn a_clock_is_corrected_once_however_many_say_that_it_is_wrong() {
     for name in NAMES[1..].iter().cycle().take(20) {
         say.try_send(Event::Message { node: node(name), message: message.clone() }).unwrap();
     }
-    one.status_is("corrected", |status| status.clock_correction_us != 0).await;
+    one.wait_for_status("corrected", |status| status.clock_correction_us != 0).await;
     let seconds = one.replicator.status().clock_correction_us / 1_000_000;
     assert!((60..80).contains(&seconds), "by {seconds} s");
 }

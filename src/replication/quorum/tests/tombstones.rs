@@ -46,7 +46,7 @@ fn put_if_absent(value: &str) -> Update {
 
 #[tokio::test(start_paused = true)]
 async fn deletions_are_forgotten_everywhere_and_what_was_deleted_stays_so() {
-    let mut cluster = Cluster::start_forgetting(SHORT).await;
+    let mut cluster = Cluster::start_with_grace(SHORT).await;
     let watch = cluster.nodes[1].watch("");
     for n in 0..20 {
         cluster.nodes[n % 3].accepted(&format!("k{n}"), put("v")).await;
@@ -84,11 +84,11 @@ async fn deletions_are_forgotten_everywhere_and_what_was_deleted_stays_so() {
 /// One node holds the row and hears nothing of the deletion: it must find it when it comes back, however late.
 #[tokio::test(start_paused = true)]
 async fn a_deletion_is_remembered_for_as_long_as_a_replica_is_away() {
-    let mut cluster = Cluster::start_forgetting(SHORT).await;
+    let mut cluster = Cluster::start_with_grace(SHORT).await;
     cluster.written("k", "old").await;
     cluster.isolate(2);
     for node in &cluster.nodes[..2] {
-        node.reaches(2).await;
+        node.wait_reachable(2).await;
     }
     cluster.nodes[0].accepted("k", Update::del()).await;
     let deleted = cluster.nodes[0].clock.now().wall;
@@ -117,7 +117,7 @@ async fn a_replica_that_missed_a_collection_adopts_the_gc_floor() {
     cluster.nodes[0].accepted("k", Update::del()).await;
     cluster.deleted_everywhere("k").await;
     cluster.has_everywhere("kept", "v").await;
-    cluster.all_in_step().await;
+    cluster.all_in_sync().await;
     let floor = floor_above(&cluster.nodes[0], "k").await;
     for node in &cluster.nodes[..2] {
         node.open().await.raise_floor(floor, &[]).unwrap();
@@ -138,7 +138,7 @@ async fn a_replica_that_missed_a_collection_adopts_the_gc_floor() {
 async fn a_stale_row_below_the_peers_gc_floor_is_removed() {
     let cluster = Cluster::start().await;
     cluster.written("kept", "v").await;
-    cluster.all_in_step().await;
+    cluster.all_in_sync().await;
     // Give the third node alone a row that is older than "kept". Then raise the other nodes' floor above both.
     let upd = Ballot(cluster.nodes[0].stored("kept").await.unwrap().upd.0 - 4096);
     let stale = &cluster.nodes[2];
@@ -167,8 +167,8 @@ async fn a_stale_row_below_the_peers_gc_floor_is_removed() {
 #[tokio::test(start_paused = true)]
 async fn a_single_node_collects_its_tombstones() {
     let dir = tempfile::tempdir().unwrap();
-    let how = How { voters: &["a"], grace: SHORT, ..How::default() };
-    let only = Node::start_as(&Network::new(), dir.path(), "a", how).await;
+    let opts = NodeOptions { voters: &["a"], grace: SHORT, ..NodeOptions::default() };
+    let only = Node::start_as(&Network::new(), dir.path(), "a", opts).await;
     only.accepted("k", put("v")).await;
     only.accepted("k", Update::del()).await;
     only.has_forgotten("k").await;

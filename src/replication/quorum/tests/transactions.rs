@@ -76,7 +76,7 @@ async fn a_transaction_whose_proposer_is_cut_off_is_all_or_nothing() {
         assert_eq!(found[0], found[1], "round {round}: a half of it");
         assert!(is_made.is_none_or(|made| made == found[0].is_some()), "round {round}: {is_made:?}, and {found:?}");
         cluster.rejoin(0);
-        cluster.nodes[0].reaches(NAMES.len()).await;
+        cluster.nodes[0].wait_reachable(NAMES.len()).await;
         assert_eq!(cluster.nodes[0].reads_both(names).await, found, "round {round}: it came or went afterwards");
     }
     assert!((1..24).contains(&half_way), "{half_way} of them were cut half way");

@@ -20,7 +20,7 @@ async fn what_the_shard_file_holds_is_not_pending_after_a_restart() {
     }
     manager.close().await.unwrap();
     let node = Node::ready_alone(dir.path()).await;
-    node.status_is("nothing pending", |status| status.pending == 0).await;
+    node.wait_for_status("nothing pending", |status| status.pending == 0).await;
     node.has("k599", "v").await;
     node.stop().await;
 }
@@ -81,7 +81,7 @@ async fn a_shard_file_locked_by_another_program_is_waited_for() {
 
 /// Checks that the node is not ready, says why, and refuses writes that it could not keep.
 async fn gives_up(node: &Node, why: &str) {
-    node.status_is("given up", |status| status.barred.is_some()).await;
+    node.wait_for_status("given up", |status| status.barred.is_some()).await;
     let told = node.replicator.status().ready().unwrap_err();
     assert!(told.contains("must not vote") && told.contains(why), "{told}");
     let refused = node.update("late", put("v")).await;
@@ -150,7 +150,7 @@ async fn a_full_disk_neither_fills_the_memory_nor_holds_up_the_end() {
     for (name, path) in NAMES.iter().zip(paths) {
         nodes.push(Node::start(&network, path, name, &NAMES).await);
     }
-    let cluster = Cluster { network, how: How::default(), dirs, nodes };
+    let cluster = Cluster { network, opts: NodeOptions::default(), dirs, nodes };
     cluster.dial();
     let [first, _, small] = &cluster.nodes[..] else { panic!("three nodes") };
     first.ready().await;
@@ -163,13 +163,13 @@ async fn a_full_disk_neither_fills_the_memory_nor_holds_up_the_end() {
     for n in 0..150 {
         first.accepted(&format!("k{n}"), big.clone()).await;
     }
-    small.status_is("full", |status| status.full.is_some()).await;
+    small.wait_for_status("full", |status| status.full.is_some()).await;
     let held = small.replicator.status().pending;
     assert!(held < 30, "{held} records wait in memory for a full disk");
     assert!(matches!(small.update("k", Update::read()).await, Decision::Accept(_)), "reads go on");
     // With free space again, it catches up.
     std::fs::remove_file(&ballast).unwrap();
-    small.status_is("room", |status| status.full.is_none()).await;
+    small.wait_for_status("room", |status| status.full.is_none()).await;
     small.ready().await;
     for n in 0..150 {
         let name = format!("k{n}");
@@ -193,7 +193,7 @@ async fn a_full_disk_neither_fills_the_memory_nor_holds_up_the_end() {
 async fn long_keys_are_fetched_in_parts() {
     let cluster = Cluster::start().await;
     cluster.isolate(2);
-    cluster.nodes[0].reaches(2).await;
+    cluster.nodes[0].wait_reachable(2).await;
     let long = |n: usize| format!("{n:02}{}", "k".repeat(crate::types::KEY_BYTES_LIMIT - 2));
     for n in 0..20 {
         cluster.nodes[0].accepted(&long(n), put("v")).await;
@@ -226,16 +226,16 @@ async fn a_comparison_waits_until_the_peer_has_noticed_the_connection() {
         });
         forwarded
     };
-    let slow = Node::start_behind(&network, dirs[0].path(), "a", How::default(), late).await;
+    let slow = Node::start_intercepted(&network, dirs[0].path(), "a", NodeOptions::default(), late).await;
     let quick = Node::start(&network, dirs[1].path(), "b", &NAMES).await;
     quick.dial([&slow]);
-    quick.status_is("connected", |status| status.peers[0].live).await;
+    quick.wait_for_status("connected", |status| status.peers[0].live).await;
     let third = Node::start(&network, dirs[2].path(), "c", &NAMES).await;
     third.dial([&quick]);
-    quick.status_is("in step with c", |status| status.peers[1].in_step).await;
+    quick.wait_for_status("in step with c", |status| status.peers[1].in_step).await;
     assert!(!quick.replicator.status().peers[0].in_step, "a does not know b");
     notice.send(()).unwrap();
-    quick.status_is("in step with a", |status| status.peers[0].in_step).await;
+    quick.wait_for_status("in step with a", |status| status.peers[0].in_step).await;
 }
 
 /// Regression: a clock that was set back by an hour made a node that is the only voter refuse its own ballots for that hour.
@@ -255,8 +255,8 @@ async fn one_node_alone_follows_its_own_clock() {
 /// Regression: two replicas at their bound of undecided values refused the very rounds that decide them, for good.
 #[tokio::test(start_paused = true)]
 async fn replicas_with_too_many_open_votes_complete_them() {
-    let how = How { memory: MemoryBounds::of(Some(64 << 20)), ..How::default() };
-    let mut cluster = Cluster::start_apart(Network::new(), how).await.connected().await;
+    let opts = NodeOptions { memory: MemoryBounds::of(Some(64 << 20)), ..NodeOptions::default() };
+    let mut cluster = Cluster::start_unconnected(Network::new(), opts).await.connected().await;
     cluster.nodes[0].accepted("k", put("before")).await;
     cluster.stop_all().await;
     // Give a and b eleven large undecided votes each, more than their memory bound allows. c stays down, so both are needed.
@@ -269,10 +269,10 @@ async fn replicas_with_too_many_open_votes_complete_them() {
         (1..=11).for_each(|key| _ = journal.append(&[vote(key)], Lsn(key)).unwrap());
     }
     for n in 0..2 {
-        cluster.start_off(n, 0).await;
+        cluster.start_with_skew(n, 0).await;
     }
     for node in &cluster.nodes[..2] {
-        node.status_is("settled", |status| status.unsettled == 0 && status.pending == 0).await;
+        node.wait_for_status("settled", |status| status.unsettled == 0 && status.pending == 0).await;
     }
     cluster.nodes[0].accepted("k", put("after")).await;
 }

@@ -58,8 +58,8 @@ pub(in crate::replication::quorum) enum VoterOrder {
 
 /// Serves requests, and does the work that is due without one. Ends with the driver.
 pub(in crate::replication::quorum) async fn serve(mut orders: mpsc::Receiver<VoterOrder>, handles: Handles) {
-    let mut look = tokio::time::interval(POLL_INTERVAL);
-    look.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut poll = tokio::time::interval(POLL_INTERVAL);
+    poll.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut due = Due::default();
     // The task that runs steps 1 and 2 of a requested change. At most one runs, and at most one recovery.
     let mut begun: Option<tokio::task::JoinHandle<()>> = None;
@@ -73,7 +73,7 @@ pub(in crate::replication::quorum) async fn serve(mut orders: mpsc::Receiver<Vot
             _ = installed.changed(), if is_observer => {}
             Some(ended) = recovering.join_next() => if let Ok((reply, recovered)) = ended {
                 if Result::is_ok(&recovered) {
-                    look.reset_after(RECOVERY_SHOWN);
+                    poll.reset_after(RECOVERY_SHOWN);
                 }
                 // A caller that has gone needs no answer.
                 let _ = reply.send(recovered);
@@ -103,7 +103,7 @@ pub(in crate::replication::quorum) async fn serve(mut orders: mpsc::Receiver<Vot
                     Err(why) => drop(reply.send(Err(why))),
                 },
             },
-            _ = look.tick(), if recovering.is_empty() && !is_observer => due.look(&handles).await,
+            _ = poll.tick(), if recovering.is_empty() && !is_observer => due.poll(&handles).await,
         }
     }
 }
@@ -126,7 +126,7 @@ enum MaintenanceTask {
 impl Due {
     /// Founds or joins the cluster if this node is no member. Otherwise runs the maintenance task that is due, after a delay that
     /// grows with the number of connected voters in lower slots, so that usually only one voter does it.
-    async fn look(&mut self, handles: &Handles) {
+    async fn poll(&mut self, handles: &Handles) {
         let membership = handles.membership.borrow().clone();
         let Some(me) = handles.me() else {
             self.0 = None;
@@ -138,7 +138,7 @@ impl Due {
                     }
                     found(handles, &membership).await;
                 }
-                None => have_registered(handles, &membership).await,
+                None => request_slot(handles, &membership).await,
             };
         };
         let connected = connected(handles).await;
@@ -237,7 +237,7 @@ fn known_voters(handles: &Handles, membership: &Membership) -> Vec<NodeId> {
 }
 
 /// Asks one voter after the other for a slot.
-async fn have_registered(handles: &Handles, membership: &Membership) {
+async fn request_slot(handles: &Handles, membership: &Membership) {
     let disk = handles.handshake.figures().storage_id;
     for peer in known_voters(handles, membership) {
         let why = match tokio::time::timeout(REGISTER_TIMEOUT, PeerComparison::new(&peer, handles).register(disk)).await
@@ -290,19 +290,19 @@ pub(in crate::replication::quorum) async fn register(
 async fn check(handles: &Handles, change: &VoterChange) -> Result<bool, ChangeError> {
     let Registered { membership, .. } = read(handles).await?;
     if let Some(next) = membership.begin(change).map_err(refused(change))? {
-        return decides(handles, &next).await.map(|()| true);
+        return check_can_decide(handles, &next).await.map(|()| true);
     }
     // A voter that came back with another disk gets its vote automatically, if that is possible.
     if let VoterChange::Add(node) = change
         && let Ok(Some(next)) = membership.begin(&VoterChange::Replace { node: node.clone(), with: None })
     {
-        decides(handles, &next).await?;
+        check_can_decide(handles, &next).await?;
     }
     Ok(false)
 }
 
 /// Checks that the voters needed to decide under the next configuration are connected. A joint epoch cannot be undone.
-async fn decides(handles: &Handles, next: &Membership) -> Result<(), ChangeError> {
+async fn check_can_decide(handles: &Handles, next: &Membership) -> Result<(), ChangeError> {
     let connected = connected(handles).await;
     let Some(told) = next.cannot_decide(|slot| connected.contains(&slot)) else { return Ok(()) };
     Err(unavailable(format!(
@@ -343,7 +343,7 @@ async fn prepare(
     if !gaining.is_empty() {
         say(format!("copying what a majority has, on {}", names(gaining.iter().copied())), false);
     }
-    let fetches = gaining.iter().map(async |node| (*node, level(handles, next, node).await));
+    let fetches = gaining.iter().map(async |node| (*node, catch_up_node(handles, next, node).await));
     for (node, fetched) in futures_util::future::join_all(fetches).await {
         match fetched {
             Err(error) if change.needs(node) => {
@@ -354,11 +354,11 @@ async fn prepare(
             Ok(()) => {}
         }
     }
-    decides(handles, next).await.map_err(|why| why.to_string())
+    check_can_decide(handles, next).await.map_err(|why| why.to_string())
 }
 
 /// Waits until a node has caught up with a majority on the shards that it gains.
-async fn level(handles: &Handles, next: &Membership, node: &NodeId) -> Result<(), String> {
+async fn catch_up_node(handles: &Handles, next: &Membership, node: &NodeId) -> Result<(), String> {
     if handles.handshake.node() == *node {
         return catch_up::on_demand::all(handles, next).await.map_err(|why| why.to_string());
     }

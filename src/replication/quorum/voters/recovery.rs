@@ -257,10 +257,10 @@ impl Recovery<'_> {
             self.take_as_is(&now).await?;
             // In each round: a peer may not have installed the epoch yet, or may have restarted.
             given_up.clone().note(handles).await.map_err(unavailable)?;
-            let tell = async |peer| {
-                tokio::time::timeout(ASK_TIMEOUT, PeerComparison::new(peer, handles).tell(&given_up)).await
+            let send_acked = async |peer| {
+                tokio::time::timeout(ASK_TIMEOUT, PeerComparison::new(peer, handles).send_acked(&given_up)).await
             };
-            join_all(now.peers.iter().map(|(_, peer)| tell(peer))).await;
+            join_all(now.peers.iter().map(|(_, peer)| send_acked(peer))).await;
             let caught_up_with = scan::ask_all(handles, joint).await;
             let left = joint.not_compared(lost, |new, old| scan::has_compared(&caught_up_with, epoch, new, old));
             if left.is_empty() {

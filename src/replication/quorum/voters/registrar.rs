@@ -131,7 +131,7 @@ pub(in crate::replication::quorum) async fn leave(mut ends: mpsc::Receiver<onesh
     let request = MemberRequest::Leave(handles.handshake.figures().storage_id);
     for voter in membership.voter_names() {
         if let Ok(Ok(())) =
-            tokio::time::timeout(ASK_TIMEOUT, PeerComparison::new(&voter, &handles).tell(&request)).await
+            tokio::time::timeout(ASK_TIMEOUT, PeerComparison::new(&voter, &handles).send_acked(&request)).await
         {
             return tracing::info!("this observer has left the list of members");
         }

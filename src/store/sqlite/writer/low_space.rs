@@ -164,7 +164,7 @@ impl Writer {
         if self.log_file_bytes() == 0 {
             return Ok(true);
         }
-        self.mind_other_checkpoints()?;
+        self.force_full_sync()?;
         let emptied = self.within(Duration::ZERO, Self::checkpoint_truncate);
         if matches!(emptied, Ok(true)) {
             self.logged = 0;

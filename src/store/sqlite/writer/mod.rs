@@ -20,7 +20,9 @@ pub(crate) use self::low_space::Shrunk;
 use super::deletions::{self, Dropped};
 use super::queries;
 use super::schema::{self, FileMeta};
-use super::upserts::{self, BURY, DROP_EXPIRY, DROP_TYPE, PlacedFrame, RAISE, UPSERT, apply_one, set_attributes};
+use super::upserts::{
+    self, DROP_EXPIRY, DROP_TYPE, INSERT_TOMBSTONE, PlacedFrame, RAISE, UPSERT, apply_one, set_attributes,
+};
 use crate::disk::Disk;
 use crate::store::digest::{Digest, Sum, Summary, bucket_of};
 use crate::store::directory::files;
@@ -69,13 +71,13 @@ pub(crate) struct Writer {
     disk: Arc<dyn Disk>,
     path: PathBuf,
     /// The busy timeout: how long to wait for another program's lock.
-    patience: Duration,
+    lock_timeout: Duration,
     /// Whether the connection is set to sync each commit (`synchronous = FULL`).
     syncs_commits: bool,
     /// Something was written since the last [`Writer::sync`].
     is_unsynced: bool,
     /// The directory entries of the file and its log are durable.
-    is_entered: bool,
+    is_directory_synced: bool,
     /// Log written since the last checkpoint, in bytes, roughly.
     logged: u64,
     gc_floor: Ballot,
@@ -96,12 +98,12 @@ impl Writer {
             conn,
             disk,
             path,
-            patience: schema::BUSY_TIMEOUT,
+            lock_timeout: schema::BUSY_TIMEOUT,
             syncs_commits: false,
             // A log that an earlier process left may never have been synced. If there is none, skip the sync, which would make
             // each use of a shard cost as much as a write.
             is_unsynced: !meta.is_synced,
-            is_entered: false,
+            is_directory_synced: false,
             logged: meta.log_bytes,
             gc_floor: meta.gc_floor,
             batch: meta.batch,
@@ -139,7 +141,7 @@ impl Writer {
         (self.is_digest_saved, self.may_hold_digest) = (is_digest_saved, is_digest_saved);
         self.batch = batch;
         if durable {
-            self.enter()?;
+            self.sync_directories()?;
         }
         self.note_logged(frames)
     }
@@ -230,13 +232,13 @@ impl Writer {
     /// Runs `work` with this busy timeout for other programs' locks.
     pub(crate) fn within<T>(
         &mut self,
-        patience: Duration,
+        lock_timeout: Duration,
         work: impl FnOnce(&mut Self) -> Result<T, Error>,
     ) -> Result<T, Error> {
-        self.conn.busy_timeout(patience).map_err(Error::sqlite("writing", &self.path))?;
-        let before = std::mem::replace(&mut self.patience, patience);
+        self.conn.busy_timeout(lock_timeout).map_err(Error::sqlite("writing", &self.path))?;
+        let before = std::mem::replace(&mut self.lock_timeout, lock_timeout);
         let done = work(self);
-        self.patience = before;
+        self.lock_timeout = before;
         self.conn.busy_timeout(before).map_err(Error::sqlite("writing", &self.path))?;
         done
     }
@@ -251,7 +253,7 @@ impl Writer {
     }
 
     /// Records that another program has checkpointed the log, possibly without syncing.
-    pub(crate) fn distrust(&mut self) {
+    pub(crate) fn mark_unsynced(&mut self) {
         (self.is_unsynced, self.logged) = (true, self.logged.max(1));
     }
 
@@ -358,7 +360,7 @@ impl Writer {
                 run("DELETE FROM tombstone WHERE key = ?1")?;
             }
             Some((Op::Del, upd)) => {
-                tx.prepare_cached(BURY)?.execute((key.as_str(), upd.0))?;
+                tx.prepare_cached(INSERT_TOMBSTONE)?.execute((key.as_str(), upd.0))?;
                 run("DELETE FROM kv WHERE key = ?1")?;
             }
             None => {
@@ -468,17 +470,17 @@ impl Writer {
             return Ok(());
         }
         self.save_digest()?;
-        self.mind_other_checkpoints()?;
+        self.force_full_sync()?;
         self.checkpoint_passive()?;
         files::sync_wal(&*self.disk, &self.path)?;
-        self.enter()?;
+        self.sync_directories()?;
         self.is_unsynced = false;
         Ok(())
     }
 
     /// Another program's checkpoint may have synced nothing (`PRAGMA synchronous = OFF`). If it left nothing to copy, this writes one
     /// more row, so that our next checkpoint syncs the whole file.
-    fn mind_other_checkpoints(&self) -> Result<(), Error> {
+    fn force_full_sync(&self) -> Result<(), Error> {
         let to_copy = self.log_bytes().map_err(Error::sqlite("checkpointing", &self.path))?;
         if self.logged > 0 && to_copy == 0 {
             schema::set_meta(&self.conn, BROUGHT_IN, 1).map_err(Error::sqlite("writing", &self.path))?;
@@ -506,12 +508,12 @@ impl Writer {
 
     /// Syncs the directory entries of the file and its log, once. A crashed process may have created them without
     /// syncing.
-    fn enter(&mut self) -> Result<(), Error> {
-        if !self.is_entered {
+    fn sync_directories(&mut self) -> Result<(), Error> {
+        if !self.is_directory_synced {
             for directory in self.path.ancestors().skip(1).take(2) {
                 files::sync_directory(&*self.disk, directory)?;
             }
-            self.is_entered = true;
+            self.is_directory_synced = true;
         }
         Ok(())
     }

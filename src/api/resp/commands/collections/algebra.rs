@@ -105,13 +105,13 @@ impl SetOperand {
         }
     }
 
-    /// The members at the indexes `places`, each with the score 0. Charges only for these members.
-    fn members_at(&self, places: Range<usize>, work: &Workspace<'_>) -> Ran<ScoredMembers<'_>> {
-        work.check_collection(places.len() * HELD_ELEMENT_BYTES)?;
-        work.pay_each(places.len())?;
+    /// The members at the indexes `indexes`, each with the score 0. Charges only for these members.
+    fn members_at(&self, indexes: Range<usize>, work: &Workspace<'_>) -> Ran<ScoredMembers<'_>> {
+        work.check_collection(indexes.len() * HELD_ELEMENT_BYTES)?;
+        work.pay_each(indexes.len())?;
         Ok(match self {
-            Self::Plain(set) => places.map(|place| (0.0, set.name(place))).collect(),
-            Self::Sorted(set) => places.map(|place| (0.0, set.name(place))).collect(),
+            Self::Plain(set) => indexes.map(|index| (0.0, set.name(index))).collect(),
+            Self::Sorted(set) => indexes.map(|index| (0.0, set.name(index))).collect(),
         })
     }
 

@@ -76,7 +76,7 @@ trait Poppable: Collection {
     /// The command that adds at that end.
     fn adder(end: CollectionEnd) -> &'static str;
     /// The collection without the elements at these indexes.
-    fn cut(&self, places: Range<usize>) -> Self;
+    fn cut(&self, indexes: Range<usize>) -> Self;
     fn answer(element: Element<'_>, reply: &mut Reply<'_>);
 }
 
@@ -92,8 +92,8 @@ impl Poppable for List {
         if end == First { "LPUSH" } else { "RPUSH" }
     }
 
-    fn cut(&self, places: Range<usize>) -> Self {
-        self.spliced(places, [])
+    fn cut(&self, indexes: Range<usize>) -> Self {
+        self.spliced(indexes, [])
     }
 
     fn answer(element: Element<'_>, reply: &mut Reply<'_>) {
@@ -113,8 +113,8 @@ impl Poppable for SortedSet {
         "ZADD NX"
     }
 
-    fn cut(&self, places: Range<usize>) -> Self {
-        self.without_ranks(places)
+    fn cut(&self, indexes: Range<usize>) -> Self {
+        self.without_ranks(indexes)
     }
 
     fn answer(member: Element<'_>, reply: &mut Reply<'_>) {
@@ -123,8 +123,8 @@ impl Poppable for SortedSet {
     }
 }
 
-fn end_at<C: Poppable>(args: Args<'_>, place: usize) -> Result<CollectionEnd, Refusal> {
-    C::ENDS.iter().zip([First, Last]).find_map(|(name, end)| args.is(place, name).then_some(end)).ok_or_else(syntax)
+fn end_at<C: Poppable>(args: Args<'_>, index: usize) -> Result<CollectionEnd, Refusal> {
+    C::ENDS.iter().zip([First, Last]).find_map(|(name, end)| args.is(index, name).then_some(end)).ok_or_else(syntax)
 }
 
 /// The ends that `LMOVE` takes from and adds to.
@@ -135,12 +135,12 @@ fn ends(args: Args<'_>) -> Result<(CollectionEnd, CollectionEnd), Refusal> {
 /// Removes up to `count` elements from `from` and saves the result. Returns their indexes, and whether to list them in reverse, so that
 /// the outermost comes first.
 fn take<C: Poppable>(from: &C, key: &Key, end: CollectionEnd, count: usize, work: &mut Workspace<'_>) -> Ran<Listed> {
-    let places = outermost(from.len(), end, count);
-    if !places.is_empty() {
-        work.pay_each(places.len())?;
-        work.save(key, &from.cut(places.clone()), C::event(end))?;
+    let indexes = outermost(from.len(), end, count);
+    if !indexes.is_empty() {
+        work.pay_each(indexes.len())?;
+        work.save(key, &from.cut(indexes.clone()), C::event(end))?;
     }
-    Ok((places, end == Last))
+    Ok((indexes, end == Last))
 }
 
 fn pop_list(args: Args<'_>, limits: Limits<'_>, end: CollectionEnd) -> Result<Request, Refusal> {
@@ -179,7 +179,7 @@ fn timeout(word: &[u8], limits: Limits<'_>) -> Result<Option<Duration>, Refusal>
 
 /// A command that pops from one of `keys`, and blocks if it has `seconds`. A move adds the element to `target`. `pop` returns false if it
 /// has found nothing.
-fn taking<C: Poppable>(
+fn pop_request<C: Poppable>(
     keys: Vec<Key>,
     end: CollectionEnd,
     target: Option<Key>,
@@ -188,7 +188,7 @@ fn taking<C: Poppable>(
     pop: impl Fn(&mut Workspace<'_>, &mut Reply<'_>) -> Ran<bool> + Send + Sync + 'static,
 ) -> Result<Request, Refusal> {
     let run = move |work: &mut Workspace<'_>, reply: &mut Reply<'_>| {
-        pop(work, reply).or_else(|halt| halt.tell(reply).map(|()| true))
+        pop(work, reply).or_else(|halt| halt.write_reply(reply).map(|()| true))
     };
     Ok(match seconds {
         Some(seconds) => {
@@ -241,7 +241,7 @@ fn take_first<C: Poppable>(
 /// `BLPOP`, `BRPOP`, `BZPOPMIN` and `BZPOPMAX`.
 fn wait_for_one<C: Poppable>(args: Args<'_>, limits: Limits<'_>, end: CollectionEnd) -> Result<Request, Refusal> {
     let (keys, seconds) = (limits.keys(args.from(1).take(args.len() - 2))?, args.from(1).next_back());
-    taking::<C>(keys.clone(), end, None, seconds, limits, move |work, reply| {
+    pop_request::<C>(keys.clone(), end, None, seconds, limits, move |work, reply| {
         take_first::<C>(&keys, end, None, work, reply)
     })
 }
@@ -258,7 +258,7 @@ fn pop_first<C: Poppable>(args: Args<'_>, limits: Limits<'_>, seconds: Option<&[
         return Err(syntax());
     }
     let keys = limits.keys(args.from(first).take(past - first))?;
-    taking::<C>(keys.clone(), end, None, seconds, limits, move |work, reply| {
+    pop_request::<C>(keys.clone(), end, None, seconds, limits, move |work, reply| {
         take_first::<C>(&keys, end, Some(count), work, reply)
     })
 }
@@ -271,14 +271,14 @@ fn move_one(
     seconds: Option<&[u8]>,
 ) -> Result<Request, Refusal> {
     let (from, to) = (limits.key(args.at(1))?, limits.key(args.at(2))?);
-    taking::<List>(vec![from.clone()], from_end, Some(to.clone()), seconds, limits, move |work, reply| {
+    pop_request::<List>(vec![from.clone()], from_end, Some(to.clone()), seconds, limits, move |work, reply| {
         let source: List = work.open_to_change(&from)?;
         if source.is_empty() {
             reply.nil();
             return Ok(false);
         }
-        let (target, places) = (work.open_to_change(&to)?, outermost(source.len(), from_end, 1));
-        let (element, rest) = (source.name(places.start), source.cut(places));
+        let (target, indexes) = (work.open_to_change(&to)?, outermost(source.len(), from_end, 1));
+        let (element, rest) = (source.name(indexes.start), source.cut(indexes));
         let (after, event) = pushed(if from == to { &rest } else { &target }, to_end, [element].into_iter());
         work.save(&to, &after, event)?;
         // A list that is rotated is never empty in between, and so keeps its expiry.

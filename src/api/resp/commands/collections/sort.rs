@@ -89,14 +89,14 @@ impl SortOptions {
     /// Sorts `from`, applies `LIMIT`, resolves each `GET` pattern for each element, and replies with the results or stores them.
     fn run(&self, from: &impl Collection, work: &mut Workspace<'_>, reply: &mut Reply<'_>) -> Ran {
         work.pay_all(from)?;
-        let places = if self.keeps_order {
+        let indexes = if self.keeps_order {
             directed(0..from.len(), self.is_descending).collect()
         } else {
             self.order(from, work)?
         };
-        let places = places.into_iter().skip(self.skipped).take(self.count.unwrap_or(usize::MAX));
-        let count = places.len().saturating_mul(self.gets.len());
-        let mut wanted = places.flat_map(|place| self.gets.iter().map(move |pattern| (pattern, from.name(place))));
+        let indexes = indexes.into_iter().skip(self.skipped).take(self.count.unwrap_or(usize::MAX));
+        let count = indexes.len().saturating_mul(self.gets.len());
+        let mut wanted = indexes.flat_map(|index| self.gets.iter().map(move |pattern| (pattern, from.name(index))));
         let Some(target) = &self.target else {
             reply.array(count);
             return wanted.try_for_each(|(pattern, element)| {
@@ -122,7 +122,7 @@ impl SortOptions {
     /// The indexes of the elements, in sorted order.
     fn order(&self, from: &impl Collection, work: &mut Workspace<'_>) -> Ran<Vec<usize>> {
         let (mut rows, mut bytes) = (Vec::with_capacity(from.len()), 0);
-        for (place, element) in from.names().enumerate() {
+        for (index, element) in from.names().enumerate() {
             let weight = look_up(self.by.as_deref().unwrap_or(b"#"), element, work)?;
             // Many elements may name one long value, and sorting cannot be stopped once it has begun.
             let length = weight.as_ref().map_or(0, Bytes::len);
@@ -135,7 +135,7 @@ impl SortOptions {
             }
             work.budget.pay(4 * length)?;
             let number = weight.as_deref().filter(|_| !self.is_alpha).map_or(Ok(0.0), number_of)?;
-            rows.push((number, weight, place));
+            rows.push((number, weight, index));
         }
         // A row is the number, the text it came from, and the element's index. With `ALPHA` all numbers are 0, so the texts decide.
         // Otherwise equal numbers are ordered by the elements themselves.
@@ -144,7 +144,7 @@ impl SortOptions {
             let texts = || if self.is_alpha { one.1.cmp(&other.1) } else { from.name(one.2).cmp(from.name(other.2)) };
             one.0.total_cmp(&other.0).then_with(texts)
         });
-        Ok(rows.into_iter().map(|(.., place)| place).collect())
+        Ok(rows.into_iter().map(|(.., index)| index).collect())
     }
 }
 

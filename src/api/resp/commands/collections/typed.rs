@@ -62,7 +62,7 @@ impl From<ApiError> for Halt {
 
 impl Halt {
     /// Writes a refusal as the reply, and passes a stop on.
-    pub(super) fn tell(self, reply: &mut Reply<'_>) -> Result<(), Stop> {
+    pub(super) fn write_reply(self, reply: &mut Reply<'_>) -> Result<(), Stop> {
         match self {
             Self::Refused(refusal) => reply.refusal(&refusal),
             Self::Stopped(stop) => return Err(stop),
@@ -190,7 +190,7 @@ struct TypedView<C, F> {
 
 impl<C: Collection, F: Fn(&C, Args<'_>, &mut Reply<'_>)> TypedView<C, F> {
     /// Writes the reply from the opened collection, or the error if it could not be opened.
-    fn tell(&self, opened: Result<C, Refusal>, reply: &mut Reply<'_>) {
+    fn write_reply(&self, opened: Result<C, Refusal>, reply: &mut Reply<'_>) {
         match opened {
             Ok(collection) => (self.answer)(&collection, self.words.args(), reply),
             Err(refusal) => reply.refusal(&refusal),
@@ -206,14 +206,14 @@ impl<C: Collection, F: Fn(&C, Args<'_>, &mut Reply<'_>)> PagedView for TypedView
     }
 
     fn answer_paged(&self, head: &Value, work: &Workspace<'_>, reply: &mut Reply<'_>) -> Result<(), Stop> {
-        self.tell(work.opened(Some(head)), reply);
+        self.write_reply(work.opened(Some(head)), reply);
         Ok(check_listed(reply)?)
     }
 }
 
 impl<C: Collection, F: Fn(&C, Args<'_>, &mut Reply<'_>) + Send + Sync> View for TypedView<C, F> {
     fn answer(&self, value: Option<&Value>, reply: &mut Reply<'_>) {
-        self.tell(opened(value, Form::flat), reply);
+        self.write_reply(opened(value, Form::flat), reply);
     }
 
     fn of_pages(&self) -> Option<&dyn PagedView> {
@@ -301,7 +301,7 @@ pub(super) fn program<F: Fn(Args<'_>, &mut Workspace<'_>, &mut Reply<'_>) -> Ran
     let words = LineWords::copy(args);
     move |work, reply| {
         work.budget.pay(argument_steps(&words))?;
-        run(words.args(), work, reply).or_else(|halt| halt.tell(reply))
+        run(words.args(), work, reply).or_else(|halt| halt.write_reply(reply))
     }
 }
 
@@ -375,6 +375,6 @@ pub(super) fn edit_at<C: Collection>(
         work.budget.pay(argument_steps(&words))?;
         let before = work.open_to_change(key);
         let ran = before.and_then(|before| change(&before, &mut Editor { args: words.args(), work, key }, reply));
-        ran.or_else(|halt| halt.tell(reply))
+        ran.or_else(|halt| halt.write_reply(reply))
     }))
 }

@@ -283,7 +283,7 @@ impl Acceptor {
     pub fn extend_ceiling(&mut self, now: Now) {
         let last = self.ceilings_appended.back().map_or(self.ceiling, |(ceiling, _)| *ceiling);
         if last.0 < now.wall.saturating_add(nanos(self.config.ceiling_lead) / 2) {
-            self.append_ceiling(self.led(now));
+            self.append_ceiling(self.usual_ceiling(now));
         }
     }
 
@@ -593,16 +593,17 @@ impl Acceptor {
             return Lsn(0);
         }
         let appended = self.ceilings_appended.iter().find(|(ceiling, _)| ballot <= *ceiling).map(|(_, lsn)| *lsn);
-        // The new ceiling is usually `led`, ahead of the clock. If the ballot is beyond that, or the clock is in doubt, it is `counting`,
+        // The new ceiling is usually `usual_ceiling`, ahead of the clock. If the ballot is beyond that, or the clock is in doubt, it is `counting`,
         // only just above the ballot.
         let counting = Ballot(ballot.0.saturating_add(nanos(COUNTING_LEAD.min(self.config.ceiling_lead))));
-        let led = self.led(now);
-        appended
-            .unwrap_or_else(|| self.append_ceiling(if ballot > led || self.is_time_in_doubt { counting } else { led }))
+        let usual_ceiling = self.usual_ceiling(now);
+        appended.unwrap_or_else(|| {
+            self.append_ceiling(if ballot > usual_ceiling || self.is_time_in_doubt { counting } else { usual_ceiling })
+        })
     }
 
     /// The usual new ceiling: the clock plus `ceiling_lead`.
-    fn led(&self, now: Now) -> Ballot {
+    fn usual_ceiling(&self, now: Now) -> Ballot {
         Ballot(now.wall.saturating_add(nanos(self.config.ceiling_lead)))
     }
 

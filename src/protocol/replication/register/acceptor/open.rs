@@ -11,10 +11,10 @@ impl Acceptor {
     /// were still here when this node becomes a replica again, it might outrank what was chosen meanwhile. Returns the keys and
     /// ballots of the dropped votes. Records that are known to be chosen stay until they are applied.
     pub fn let_go(&mut self, decides: impl Fn(&ShardId) -> bool) -> Vec<(Address, Ballot)> {
-        let is_vain = |address: &Address, pending: &PendingVote| !pending.chosen && !decides(&address.shard);
-        let mut gone = self.let_bundles_go(&decides);
+        let is_obsolete = |address: &Address, pending: &PendingVote| !pending.chosen && !decides(&address.shard);
+        let mut gone = self.drop_bundles(&decides);
         for (address, state) in &mut self.keys {
-            let Some(pending) = state.pending.take_if(|pending| is_vain(address, pending)) else { continue };
+            let Some(pending) = state.pending.take_if(|pending| is_obsolete(address, pending)) else { continue };
             self.pending -= 1;
             self.pending_bytes = self.pending_bytes.saturating_sub(pending.record.op.weight());
             gone.push((address.clone(), pending.record.ballot));

@@ -49,10 +49,10 @@ impl Acceptor {
     /// Drops the older half of the promises if there are too many.
     fn bound_promises(&mut self) {
         let usual = self.config.promises_max;
-        let room = self
+        let capacity = self
             .wide_until
             .map_or(usual, |_| usual.saturating_mul(WIDE_TIMES).saturating_add(self.bundles.covered_keys()));
-        if self.keys.len() - self.pending > room {
+        if self.keys.len() - self.pending > capacity {
             // The median of the promises that can be dropped. With very many pending votes, the median of all keys might drop
             // nothing, and every call would scan all keys again.
             let idle = self.keys.values().filter(|state| state.pending.is_none());

@@ -114,14 +114,14 @@ impl Acceptor {
         // `cover` raises the ceiling on disk to at least the ballot, so that the promise survives a restart. `after` is the journal
         // position that the answer waits for: that of the ceiling, and of every vote and intent that it reports.
         let mut after = self.cover(ballot, now);
-        let (mut votes, mut bundles, mut told) = (Vec::with_capacity(keys.len()), Vec::new(), BTreeSet::new());
+        let (mut votes, mut bundles, mut reported) = (Vec::with_capacity(keys.len()), Vec::new(), BTreeSet::new());
         for (address, stored) in addresses.iter().zip(stored) {
             let (vote, on_disk) = self.vote(address, None, stored);
             votes.push(vote);
             after = after.max(on_disk);
             if let Some(lying) = self.bundles.intents_on(address) {
                 after = after.max(lying.lsn).max(lying.noted.unwrap_or_default());
-                if told.insert(lying.bundle.id) {
+                if reported.insert(lying.bundle.id) {
                     bundles.push((lying.bundle.clone(), lying.noted.is_some()));
                 }
             }
@@ -156,7 +156,7 @@ impl Acceptor {
         if ballot <= barriers.accepted.max(barriers.refused) || ballot < barriers.promised {
             return Ok(refuse(ballot, Refusal::Outbid, barriers.top()));
         }
-        let lsn = self.lay(now, &bundle, known.and_then(|known| known.noted))?;
+        let lsn = self.journal_bundle(now, &bundle, known.and_then(|known| known.noted))?;
         Ok(Sealed::new(lsn, BundleBody::Accepted(ballot)))
     }
 
@@ -174,7 +174,7 @@ impl Acceptor {
         let mut after = known.map_or(Lsn(0), |known| known.lsn);
         let noted = known.and_then(|known| known.noted);
         if known.is_none() {
-            after = self.lay(now, bundle, None)?;
+            after = self.journal_bundle(now, bundle, None)?;
         }
         let noted = noted.unwrap_or_else(|| self.append(Entry::Noted(shard.clone(), id)));
         if let Some(lying) = self.bundles.by_id.get_mut(&(shard, id)) {
@@ -185,7 +185,7 @@ impl Acceptor {
 
     /// Journals the bundle, promises its ballot and leaves its write intents. Returns its journal position. `noted` is the position of the
     /// note that it is chosen, if there is one.
-    fn lay(&mut self, now: Now, bundle: &Bundle, noted: Option<Lsn>) -> Result<Lsn, BrokenRule> {
+    fn journal_bundle(&mut self, now: Now, bundle: &Bundle, noted: Option<Lsn>) -> Result<Lsn, BrokenRule> {
         self.cover(bundle.ballot, now);
         let lsn = self.append(Entry::Bundled(bundle.clone()));
         let addresses: Vec<Address> = bundle.keys().map(|key| address(&bundle.shard, key)).collect();
@@ -264,12 +264,12 @@ impl Acceptor {
     }
 
     /// Drops all unsettled bundles of the shards that this node no longer decides on. Returns their keys and ballots.
-    pub(in crate::replication::register) fn let_bundles_go(
+    pub(in crate::replication::register) fn drop_bundles(
         &mut self,
         decides: impl Fn(&ShardId) -> bool,
     ) -> Vec<(Address, Ballot)> {
-        let vain = self.bundles.by_id.keys().filter(|(shard, _)| !decides(shard)).cloned().collect::<Vec<_>>();
-        let gone = vain.into_iter().filter_map(|(shard, id)| self.bundles.remove(&shard, id));
+        let obsolete = self.bundles.by_id.keys().filter(|(shard, _)| !decides(shard)).cloned().collect::<Vec<_>>();
+        let gone = obsolete.into_iter().filter_map(|(shard, id)| self.bundles.remove(&shard, id));
         gone.flat_map(|WriteIntent { bundle: Bundle { shard, ballot, records, .. }, .. }| {
             records.into_iter().map(move |(key, _)| (Address { shard: shard.clone(), key }, ballot))
         })

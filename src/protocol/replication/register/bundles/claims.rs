@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use super::heavy::{handling, journey, longest_journey};
+use super::heavy::{processing_time, slowest_transfer, transfer_time};
 use crate::types::{Ballot, Key, RoundKind, ShardId};
 
 /// The most claims at a time. Further rounds run without a claim.
@@ -68,8 +68,10 @@ impl Claims {
         // The acceptor has agreed to this round, so its claim replaces all earlier ones that share a key with it.
         self.held.retain(|_, claim| !claim.has_any(shard, &keys));
         if self.held.len() < CLAIMS_MAX {
-            let (active_until, until) =
-                (now + journey(bytes) + handling(keys.len(), bytes) + ACTIVE_FOR, now + longest_journey(bytes));
+            let (active_until, until) = (
+                now + transfer_time(bytes) + processing_time(keys.len(), bytes) + ACTIVE_FOR,
+                now + slowest_transfer(bytes),
+            );
             self.held.insert(ballot, Claim { shard: shard.clone(), keys, active_until, until });
         }
     }

@@ -20,23 +20,23 @@ const USUAL_BYTES_PER_SECOND: f64 = (16 << 20) as f64;
 const SLOWEST_BYTES_PER_SECOND: f64 = (1 << 20) as f64;
 
 /// The extra time for a step that carries this many bytes.
-pub(super) fn journey(bytes: usize) -> Duration {
+pub(super) fn transfer_time(bytes: usize) -> Duration {
     if bytes < HEAVY_BYTES { Duration::ZERO } else { Duration::from_secs_f64(bytes as f64 / USUAL_BYTES_PER_SECOND) }
 }
 
 /// The extra time for a step over this many keys and bytes, for nodes that are short of processor time. A step that is retried too early
 /// adds to the queue that made it late, and rounds on the same keys then never end.
-pub(super) fn handling(keys: usize, bytes: usize) -> Duration {
+pub(super) fn processing_time(keys: usize, bytes: usize) -> Duration {
     const KEYS_PER_SECOND: f64 = 2_048.0;
     if keys <= SMALL_KEYS_MAX {
         Duration::ZERO
     } else {
-        Duration::from_secs_f64(0.5 + keys as f64 / KEYS_PER_SECOND) + 3 * journey(bytes)
+        Duration::from_secs_f64(0.5 + keys as f64 / KEYS_PER_SECOND) + 3 * transfer_time(bytes)
     }
 }
 
 /// The time until the next step on the slowest link. It allows for that step to also carry the writes of a small transaction.
-pub(super) fn longest_journey(bytes: usize) -> Duration {
+pub(super) fn slowest_transfer(bytes: usize) -> Duration {
     Duration::from_secs_f64((bytes + SMALL_BYTES_MAX) as f64 / SLOWEST_BYTES_PER_SECOND)
 }
 

@@ -5,7 +5,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use super::heavy::{handling, journey};
+use super::heavy::{processing_time, transfer_time};
 use super::{Bundle, address};
 use crate::replication::register::message::Address;
 use crate::replication::register::sealed::Lsn;
@@ -28,7 +28,7 @@ pub(super) struct WriteIntent {
 
 impl WriteIntent {
     pub(super) fn new(bundle: Bundle, lsn: Lsn, noted: Option<Lsn>, since: Duration) -> Self {
-        let grace = journey(bundle.cost()) + handling(bundle.records.len(), 0) / 2;
+        let grace = transfer_time(bundle.cost()) + processing_time(bundle.records.len(), 0) / 2;
         Self { bundle, lsn, noted, since, grace, covers: 0 }
     }
 }
@@ -47,10 +47,10 @@ pub(in crate::replication::register) struct Bundles {
 impl std::hash::Hash for Bundles {
     /// Hashes the state that decides future behaviour. The age of the bundles is left out.
     fn hash<H: std::hash::Hasher>(&self, into: &mut H) {
-        let of = |lying: &WriteIntent| (lying.bundle.clone(), lying.noted.is_some());
-        let lying: std::collections::BTreeMap<_, _> = self.by_id.iter().map(|(id, lying)| (id, of(lying))).collect();
+        let of = |intent: &WriteIntent| (intent.bundle.clone(), intent.noted.is_some());
+        let intent: std::collections::BTreeMap<_, _> = self.by_id.iter().map(|(id, intent)| (id, of(intent))).collect();
         let on_key: std::collections::BTreeMap<_, _> = self.on_key.iter().map(|(on, id)| (&on.key, id)).collect();
-        (lying, on_key).hash(into);
+        (intent, on_key).hash(into);
     }
 }
 
@@ -73,36 +73,36 @@ impl Bundles {
 
     /// The ballot of the key's intent, or zero if it has none.
     pub(in crate::replication::register) fn ballot_on(&self, address: &Address) -> Ballot {
-        self.intents_on(address).map_or(Ballot::ZERO, |lying| lying.bundle.ballot)
+        self.intents_on(address).map_or(Ballot::ZERO, |intent| intent.bundle.ballot)
     }
 
     /// Adds the bundle, with an intent on each of its keys that has no newer intent.
-    pub(super) fn put(&mut self, mut lying: WriteIntent) {
-        let (shard, id, ballot) = (lying.bundle.shard.clone(), lying.bundle.id, lying.bundle.ballot);
-        for key in lying.bundle.keys() {
+    pub(super) fn put(&mut self, mut intent: WriteIntent) {
+        let (shard, id, ballot) = (intent.bundle.shard.clone(), intent.bundle.id, intent.bundle.ballot);
+        for key in intent.bundle.keys() {
             let address = address(&shard, key);
             let beneath = self.on_key.get(&address).copied().filter(|beneath| *beneath != id);
             if beneath.is_some() && self.ballot_on(&address) > ballot {
                 continue;
             }
             self.on_key.insert(address, id);
-            lying.covers += 1;
+            intent.covers += 1;
             if let Some(beneath) = beneath {
                 self.uncover(&shard, beneath);
             }
         }
         // A restart may find a bundle whose keys all have newer intents.
-        if lying.covers > 0 {
-            self.by_id.insert((shard, id), lying);
+        if intent.covers > 0 {
+            self.by_id.insert((shard, id), intent);
         }
     }
 
     /// The keys needed to settle the bundle: those that still have its intent, and one of the others, which shows that the bundle was
     /// superseded. The remaining keys are left out, because their values may be of any size by now.
     pub(super) fn keys_to_settle(&self, bundle: &Bundle) -> Vec<Key> {
-        let lies = |key: &Key| self.on_key.get(&address(&bundle.shard, key)) == Some(&bundle.id);
-        let passed = bundle.keys().find(|key| !lies(key));
-        bundle.keys().filter(|key| Some(*key) == passed || lies(key)).cloned().collect()
+        let has_intent = |key: &Key| self.on_key.get(&address(&bundle.shard, key)) == Some(&bundle.id);
+        let superseded = bundle.keys().find(|key| !has_intent(key));
+        bundle.keys().filter(|key| Some(*key) == superseded || has_intent(key)).cloned().collect()
     }
 
     pub(in crate::replication::register) fn covered_keys(&self) -> usize {
@@ -111,7 +111,7 @@ impl Bundles {
 
     /// Removes the key's intent, unless it is above `ballot`.
     pub(super) fn lift(&mut self, address: &Address, ballot: Ballot) {
-        if self.intents_on(address).is_some_and(|lying| lying.bundle.ballot <= ballot)
+        if self.intents_on(address).is_some_and(|intent| intent.bundle.ballot <= ballot)
             && let Some(id) = self.on_key.remove(address)
         {
             self.uncover(&address.shard, id);
@@ -121,21 +121,21 @@ impl Bundles {
     /// Counts one intent fewer for the bundle, and drops the bundle with its last intent.
     fn uncover(&mut self, shard: &ShardId, id: Ballot) {
         let of = (shard.clone(), id);
-        let Some(lying) = self.by_id.get_mut(&of) else { return };
-        lying.covers -= 1;
-        if lying.covers == 0 {
+        let Some(intent) = self.by_id.get_mut(&of) else { return };
+        intent.covers -= 1;
+        if intent.covers == 0 {
             self.by_id.remove(&of);
         }
     }
 
     pub(super) fn remove(&mut self, shard: &ShardId, id: Ballot) -> Option<WriteIntent> {
-        let lying = self.by_id.remove(&(shard.clone(), id))?;
-        for key in lying.bundle.keys() {
+        let intent = self.by_id.remove(&(shard.clone(), id))?;
+        for key in intent.bundle.keys() {
             let address = address(shard, key);
             if self.on_key.get(&address) == Some(&id) {
                 self.on_key.remove(&address);
             }
         }
-        Some(lying)
+        Some(intent)
     }
 }

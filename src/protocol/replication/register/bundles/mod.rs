@@ -88,8 +88,8 @@ impl Bundle {
     }
 
     pub fn record(&self, key: &Key) -> Option<&Record> {
-        let place = self.records.binary_search_by_key(&key, |(key, _)| key).ok()?;
-        self.records.get(place).map(|(_, record)| record)
+        let position = self.records.binary_search_by_key(&key, |(key, _)| key).ok()?;
+        self.records.get(position).map(|(_, record)| record)
     }
 
     pub fn keys(&self) -> impl Iterator<Item = &Key> {

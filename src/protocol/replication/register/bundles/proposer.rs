@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::heavy::{BUNDLE_BYTES_MAX, longest_journey, too_heavy};
+use super::heavy::{BUNDLE_BYTES_MAX, slowest_transfer, too_heavy};
 use super::resolve::{BaseState, Promise, Resolved, resolve, snapshot};
 use super::round::{
     BundleAttempt, BundleOutcome, BundlePhase, BundleRound, Payload, PendingTransaction, Purpose, Transactions, Voting,
@@ -114,14 +114,14 @@ impl Proposer {
     /// Starts the waiting transactions whose keys are all free. If two share a key, the older goes first.
     fn begin_waiting(&mut self, now: Now) {
         let mut reserved = Reserved::default();
-        let mut place = 0;
+        let mut position = 0;
         loop {
             let Transactions { waiting, busy, .. } = &mut self.transactions;
-            let Some(wanted) = waiting.get_mut(place) else { break };
+            let Some(wanted) = waiting.get_mut(position) else { break };
             if reserved.holds_up(wanted, busy) {
                 reserved.add(wanted);
-                place += 1;
-            } else if let Some(wanted) = self.transactions.waiting.remove(place) {
+                position += 1;
+            } else if let Some(wanted) = self.transactions.waiting.remove(position) {
                 self.begin(now, wanted);
             }
         }
@@ -397,8 +397,9 @@ impl Proposer {
     /// may still have their intents.
     fn adopt_base_state(&mut self, round: &BundleRound, base_state: BaseState) -> BTreeMap<Key, Base> {
         let BaseState { mut bases, took, .. } = base_state;
-        let told = took.into_iter().map(|bundle| Action::Settled { bundle, noted: BTreeSet::new(), ended: None });
-        self.actions.extend(told);
+        let announcements =
+            took.into_iter().map(|bundle| Action::Settled { bundle, noted: BTreeSet::new(), ended: None });
+        self.actions.extend(announcements);
         // Leave out the other keys. If every round wrote them again, their lineages would soon be too short to show the fate of any try.
         bases.retain(|key, _| round.wanted.has(key));
         bases
@@ -575,7 +576,7 @@ impl Proposer {
             round.wanted.transaction = Transaction::read(round.wanted.keys.to_vec());
         }
         round.load.is_prolonged = true;
-        round.wanted.deadline = now.monotonic + longest_journey(round.load.bytes) * PROLONGED_STEPS;
+        round.wanted.deadline = now.monotonic + slowest_transfer(round.load.bytes) * PROLONGED_STEPS;
         self.transactions.running.insert(ballot, round);
     }
 

@@ -32,13 +32,14 @@ pub(super) fn snapshot(
     quorums: &Quorums,
 ) -> Option<BTreeMap<Key, Base>> {
     // Keep the replicas that have no open vote on any key, then look for a list of records that a quorum of them shares.
-    let told = |votes: &[Vote]| votes.iter().map(chosen).collect::<Option<Vec<_>>>();
-    let told: BTreeMap<usize, _> = held.iter().filter_map(|(voter, votes)| Some((*voter, told(votes)?))).collect();
-    let agreed = told.values().find(|one| quorums.is_met(|voter| told.get(&voter) == Some(one)))?;
-    let agrees = |voter: &usize| told.get(voter) == Some(agreed);
-    let base = |(place, key): (usize, &Key)| {
+    let reported = |votes: &[Vote]| votes.iter().map(chosen).collect::<Option<Vec<_>>>();
+    let reported: BTreeMap<usize, _> =
+        held.iter().filter_map(|(voter, votes)| Some((*voter, reported(votes)?))).collect();
+    let agreed = reported.values().find(|one| quorums.is_met(|voter| reported.get(&voter) == Some(one)))?;
+    let agrees = |voter: &usize| reported.get(voter) == Some(agreed);
+    let base = |(index, key): (usize, &Key)| {
         let votes = held.iter().filter(|(voter, _)| agrees(voter));
-        let votes = votes.filter_map(|(voter, votes)| Some((*voter, votes.get(place)?.clone()))).collect();
+        let votes = votes.filter_map(|(voter, votes)| Some((*voter, votes.get(index)?.clone()))).collect();
         Some((key.clone(), VoteTally { votes, refused: BTreeMap::new() }.base(quorums, None, None)?))
     };
     keys.iter().enumerate().map(base).collect()
@@ -58,16 +59,16 @@ fn chosen(vote: &Vote) -> Option<(Ballot, bool)> {
 /// and the keys may never have held the combined state: other nodes may have written one key and then the other, with ballots in the
 /// opposite order.
 fn is_of_one_moment(keys: &[Key], promises: &BTreeMap<usize, Promise>) -> bool {
-    let told = |promise: &Promise| -> Option<Vec<(Ballot, bool)>> {
+    let reported = |promise: &Promise| -> Option<Vec<(Ballot, bool)>> {
         // What one replica knew to be chosen on each key: a bundle noted as chosen, if that is newer, or else the key's own record.
         let known = latest_on(promise.bundles.iter().filter(|(_, is_known)| *is_known).map(|(bundle, _)| bundle));
-        let told = |(key, vote): (&Key, &Vote)| {
+        let reported = |(key, vote): (&Key, &Vote)| {
             let known = known.get(key).copied().filter(|ballot| *ballot > vote.ballot());
             known.map_or_else(|| chosen(vote), |ballot| Some((ballot, true)))
         };
-        keys.iter().zip(&promise.votes).map(told).collect()
+        keys.iter().zip(&promise.votes).map(reported).collect()
     };
-    let mut all = promises.values().map(told);
+    let mut all = promises.values().map(reported);
     let first = all.next().flatten();
     first.is_some() && all.all(|other| other == first)
 }
@@ -124,23 +125,23 @@ struct Reports<'a> {
 pub(super) fn resolve(keys: &[Key], promises: &BTreeMap<usize, Promise>, quorums: &Quorums) -> Option<Resolved> {
     // Step 1: find each key's base, leaving intents aside.
     let mut bases = BTreeMap::new();
-    for (place, key) in keys.iter().enumerate() {
-        let votes = promises.iter().filter_map(|(voter, promise)| Some((*voter, promise.votes.get(place)?.clone())));
+    for (index, key) in keys.iter().enumerate() {
+        let votes = promises.iter().filter_map(|(voter, promise)| Some((*voter, promise.votes.get(index)?.clone())));
         let tally = VoteTally { votes: votes.collect(), refused: BTreeMap::new() };
         bases.insert(key.clone(), tally.base(quorums, None, None)?);
     }
     // Step 2: find the bundles that may still be open. To complete one, the round needs promises on all of that bundle's keys.
-    let told = told(promises);
+    let reported = reported(promises);
     // A bundle that is not above the record of any of its keys was settled or superseded long ago.
     let is_above = |bundle: &Bundle| bundle.keys().any(|key| bases.get(key).is_some_and(|b| b.ballot < bundle.ballot));
-    let latest = latest_on(told.iter().map(|told| told.bundle));
+    let latest = latest_on(reported.iter().map(|reported| reported.bundle));
     let newest = |key: &Key| latest.get(key).copied().max(bases.get(key).map(|base| base.ballot));
     // Superseded: one of its keys has a newer record or a newer intent.
-    let is_passed = |bundle: &Bundle| bundle.keys().any(|key| newest(key) > Some(bundle.ballot));
+    let is_superseded = |bundle: &Bundle| bundle.keys().any(|key| newest(key) > Some(bundle.ballot));
     // Once a bundle is superseded on one key, its other keys cannot change that verdict. So the latest bundle needs only its own keys,
     // however many bundles overlap.
-    let may_be_open = |bundle: &&Bundle| is_above(bundle) && !is_passed(bundle);
-    let open_ones = || told.iter().map(|told| told.bundle).filter(may_be_open);
+    let may_be_open = |bundle: &&Bundle| is_above(bundle) && !is_superseded(bundle);
+    let open_ones = || reported.iter().map(|reported| reported.bundle).filter(may_be_open);
     if let Some(wider) = open_ones().find(|bundle| !bundle.keys().all(|key| bases.contains_key(key))) {
         let all = keys.iter().chain(open_ones().flat_map(Bundle::keys)).cloned().collect();
         return Some(Resolved::Wider { all, latest: wider.clone() });
@@ -149,8 +150,8 @@ pub(super) fn resolve(keys: &[Key], promises: &BTreeMap<usize, Promise>, quorums
     // Step 3: classify each bundle, latest first. `open`: the latest that has to be completed. `took`: those that took effect.
     // `overwritten`: keys whose newer row a replica lacks. `has_dead`: an intent remains that only a new write removes.
     let (mut open, mut took, mut overwritten, mut has_dead) = (None, Vec::new(), Vec::new(), false);
-    for Reports { bundle, is_known } in &told {
-        match (is_above(bundle), is_passed(bundle), is_known) {
+    for Reports { bundle, is_known } in &reported {
+        match (is_above(bundle), is_superseded(bundle), is_known) {
             // Newer than a base, and not superseded: it may be chosen.
             (true, false, _) => open = open.or(Some(*bundle)),
             // Something was built on the bundle, or its records are rows on some replica. So a majority has noted it.
@@ -193,16 +194,16 @@ pub(super) fn resolve(keys: &[Key], promises: &BTreeMap<usize, Promise>, quorums
 }
 
 /// Every bundle that any replica reported, the latest round first.
-fn told(promises: &BTreeMap<usize, Promise>) -> Vec<Reports<'_>> {
-    let mut told: BTreeMap<Ballot, Reports<'_>> = BTreeMap::new();
+fn reported(promises: &BTreeMap<usize, Promise>) -> Vec<Reports<'_>> {
+    let mut reported: BTreeMap<Ballot, Reports<'_>> = BTreeMap::new();
     for (bundle, is_known) in promises.values().flat_map(|promise| &promise.bundles) {
-        let one = told.entry(bundle.id).or_insert(Reports { bundle, is_known: false });
+        let one = reported.entry(bundle.id).or_insert(Reports { bundle, is_known: false });
         one.is_known |= is_known;
         if bundle.ballot > one.bundle.ballot {
             one.bundle = bundle;
         }
     }
-    let mut told: Vec<_> = told.into_values().collect();
-    told.sort_by_key(|told| std::cmp::Reverse(told.bundle.ballot));
-    told
+    let mut reported: Vec<_> = reported.into_values().collect();
+    reported.sort_by_key(|reported| std::cmp::Reverse(reported.bundle.ballot));
+    reported
 }

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::heavy::{HEAVY_BYTES, handling, journey};
+use super::heavy::{HEAVY_BYTES, processing_time, transfer_time};
 use super::resolve::Promise;
 use super::{BUNDLE_KEYS_MAX, Bundle, NARROW_KEYS_MAX, address};
 use crate::cluster::placement::Electors;
@@ -66,7 +66,7 @@ impl Transactions {
             let chosen = Base::chosen(record);
             if one.descent(&chosen) == Descent::Descends {
                 one.took_effect = Some(true);
-            } else if one.is_passed_by(&chosen) {
+            } else if one.is_superseded_by(&chosen) {
                 one.took_effect.get_or_insert(false);
             }
         }
@@ -119,7 +119,7 @@ impl PendingTransaction {
 
     /// The work of settling the bundles with intents on these keys. It takes the form of a read without a client.
     pub(super) fn settling(shard: &ShardId, keys: Vec<Key>, must_hear: Option<usize>, deadline: Duration) -> Self {
-        let deadline = deadline + handling(keys.len(), 0);
+        let deadline = deadline + processing_time(keys.len(), 0);
         Self::new(shard.clone(), Transaction::read(keys), Purpose::Settle { must_hear }, deadline)
     }
 
@@ -198,8 +198,8 @@ impl Payload {
     }
 
     /// How much longer than usual a step may take: the transfer time of its bytes, doubled for each timeout so far, up to 64 times.
-    pub(super) fn patience(&self) -> Duration {
-        journey(self.bytes) * (1 << self.timeouts.min(6))
+    pub(super) fn extra_timeout(&self) -> Duration {
+        transfer_time(self.bytes) * (1 << self.timeouts.min(6))
     }
 }
 
@@ -248,7 +248,7 @@ pub(super) enum BundleOutcome {
 
 impl BundleAttempt {
     /// Whether the try can never take effect, because this chosen record is above it and was not built on it.
-    fn is_passed_by(&self, chosen: &Base) -> bool {
+    fn is_superseded_by(&self, chosen: &Base) -> bool {
         self.ballots.iter().all(|ballot| *ballot < chosen.ballot) && self.descent(chosen) == Descent::Bypassed
     }
 
@@ -268,9 +268,9 @@ impl BundleAttempt {
         }
         // Otherwise look in the lineage for each ballot of the try. One match proves descent; "bypassed" needs that verdict for all.
         let before = self.ballots.iter().filter(|ballot| **ballot <= base.ballot);
-        let told: Vec<_> = before.map(|ballot| base.lineage.descent(base.ballot, *ballot)).collect();
-        let tells = |descent| told.contains(&descent).then_some(descent);
-        tells(Descent::Descends).or(tells(Descent::Unknown)).unwrap_or(Descent::Bypassed)
+        let descents: Vec<_> = before.map(|ballot| base.lineage.descent(base.ballot, *ballot)).collect();
+        let if_any = |descent| descents.contains(&descent).then_some(descent);
+        if_any(Descent::Descends).or(if_any(Descent::Unknown)).unwrap_or(Descent::Bypassed)
     }
 }
 
@@ -316,13 +316,13 @@ impl BundleRound {
     pub(super) fn fate(&self, bases: &BTreeMap<Key, Base>) -> BundleOutcome {
         let mut fate = BundleOutcome::Passed;
         for (index, one) in self.tries.iter().enumerate() {
-            let told: Vec<_> = bases.values().map(|base| one.descent(base)).collect();
-            if told.contains(&Descent::Descends) {
+            let descents: Vec<_> = bases.values().map(|base| one.descent(base)).collect();
+            if descents.contains(&Descent::Descends) {
                 return BundleOutcome::TookEffect(index);
             }
             // No base descends from the try. One that bypasses it proves that it failed; otherwise use what was noted earlier, if anything.
             match one.took_effect {
-                _ if told.contains(&Descent::Bypassed) => {}
+                _ if descents.contains(&Descent::Bypassed) => {}
                 Some(true) => return BundleOutcome::TookEffect(index),
                 Some(false) => {}
                 None => fate = BundleOutcome::Unknown,
@@ -341,7 +341,7 @@ impl BundleRound {
         {
             return Some(one.transacted.clone());
         }
-        self.tries.retain(|one| !chosen().any(|base| one.is_passed_by(base)));
+        self.tries.retain(|one| !chosen().any(|base| one.is_superseded_by(base)));
         None
     }
 }

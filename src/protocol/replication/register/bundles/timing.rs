@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use super::heavy::{handling, journey};
+use super::heavy::{processing_time, transfer_time};
 use super::round::{BundlePhase, BundleRound};
 use super::{BundleBody, BundleMessage, NARROW_KEYS_MAX};
 use crate::clock::Now;
@@ -21,7 +21,7 @@ impl Proposer {
     pub(super) fn time_step(&self, now: Now, round: &mut BundleRound) {
         let usual = self.config.step_timeout * (1 << round.retries.min(4));
         round.step_deadline =
-            now.monotonic + usual + round.load.patience() + handling(round.keys.len(), round.load.bytes);
+            now.monotonic + usual + round.load.extra_timeout() + processing_time(round.keys.len(), round.load.bytes);
     }
 
     pub(super) fn release_claim(&mut self, round: &mut BundleRound) {
@@ -51,7 +51,7 @@ impl Proposer {
             OnLoss::Return => (step_time.transaction(), step_time.transaction().max(least)),
             OnLoss::Retry => (Duration::ZERO, step_time.back_off(least, round.retries)),
         };
-        let longest = longest + journey(round.key_cost()) / WIDE_BACK_OFF_PART;
+        let longest = longest + transfer_time(round.key_cost()) / WIDE_BACK_OFF_PART;
         if round.keys.len() > NARROW_KEYS_MAX {
             // Drop the extra keys: the bundle that this round found may be settled by then, and many rounds may have found it.
             round.keys = round.wanted.keys.to_vec();

@@ -32,8 +32,8 @@ impl Reserved {
                 || self.of_small.contains(&address)
                 || self.of_large.iter().any(|(shard, keys)| *shard == wanted.shard && keys.binary_search(key).is_ok())
         };
-        let mut places = (wanted.held_at..wanted.keys.len()).chain(0..wanted.held_at);
-        let held_at = places.find(|place| wanted.keys.get(*place).is_some_and(is_held));
+        let mut indices = (wanted.held_at..wanted.keys.len()).chain(0..wanted.held_at);
+        let held_at = indices.find(|index| wanted.keys.get(*index).is_some_and(is_held));
         wanted.held_at = held_at.unwrap_or(0);
         held_at.is_some()
     }

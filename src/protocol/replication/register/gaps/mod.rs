@@ -36,8 +36,8 @@ impl Gap {
         Self { named: BTreeSet::new(), has_unknown: true }
     }
 
-    /// The gap that a chosen record leaves if it replaces `stored`. `whole` has the ballots of the rounds whose records all arrive with it.
-    pub fn left_by(record: &Record, stored: &Stored, whole: &[Ballot]) -> Self {
+    /// The gap that a chosen record leaves if it replaces `stored`. `complete` has the ballots of the rounds whose records all arrive with it.
+    pub fn left_by(record: &Record, stored: &Stored, complete: &[Ballot]) -> Self {
         let mut gap = Self::default();
         if stored.row.as_ref().is_some_and(|row| row.upd == record.upd) {
             // Chosen again, or only read.
@@ -50,7 +50,7 @@ impl Gap {
             if ballot <= here {
                 return gap;
             }
-            if ballot.kind() != RoundKind::Single && !whole.contains(&ballot) {
+            if ballot.kind() != RoundKind::Single && !complete.contains(&ballot) {
                 gap.named.insert(ballot);
             }
         }
@@ -94,8 +94,8 @@ impl Gaps {
     }
 
     /// Closes the gaps of the rounds with these ballots: all their records, or later ones, are in the copy.
-    pub fn close(&mut self, whole: &[Ballot]) {
-        for ballot in whole {
+    pub fn close(&mut self, complete: &[Ballot]) {
+        for ballot in complete {
             self.fetched_for.named.remove(ballot);
             self.since.named.remove(ballot);
         }

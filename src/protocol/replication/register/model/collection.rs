@@ -42,7 +42,7 @@ pub(super) fn is_floor(ballot: Ballot) -> bool {
     floor_at(ballot) == ballot
 }
 
-fn old(node: &Node, floor: Ballot) -> Old {
+fn row_up_to(node: &Node, floor: Ballot) -> Old {
     node.row().filter(|row| row.upd <= floor).map(|row| (row.upd, row.op != Op::Del))
 }
 
@@ -142,7 +142,7 @@ impl World {
             }
             Driver::Looking(floor, mut seen) => {
                 let n = seen.len();
-                seen.push(old(&self.nodes[n], floor));
+                seen.push(row_up_to(&self.nodes[n], floor));
                 let alike = seen.windows(2).all(|pair| pair[0] == pair[1]);
                 self.driver = match seen.len() < nodes {
                     _ if !alike => Driver::Looking(floor, Vec::new()),

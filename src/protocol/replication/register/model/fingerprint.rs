@@ -214,9 +214,9 @@ fn hash_round(round: &Round, into: &mut Fingerprint) {
         Phase::BackingOff => 0_u8.hash(into),
         Phase::Reading(tally) => hash_tally(1, tally, into),
         Phase::Preparing(tally) => hash_tally(2, tally, into),
-        Phase::Accepting(ballotting) => {
-            (3_u8, &ballotting.record, &ballotting.votes, &ballotting.refused).hash(into);
-            match &ballotting.carried {
+        Phase::Accepting(in_vote) => {
+            (3_u8, &in_vote.record, &in_vote.votes, &in_vote.refused).hash(into);
+            match &in_vote.carried {
                 Carried::Write(attempt, index) => {
                     index.hash(into);
                     hash_attempt(attempt, into);

@@ -16,7 +16,7 @@ pub(super) struct Lost {
     /// The highest ballot at which it may have voted.
     upto: Ballot,
     /// The replicas that have sent it their rows, as bits.
-    told: u8,
+    senders: u8,
 }
 
 impl World {
@@ -28,8 +28,8 @@ impl World {
         }
         for (n, lost) in self.lost.iter().enumerate() {
             let Some(lost) = lost else { continue };
-            let can_tell = |from: &usize| *from != n && lost.told & 1 << from == 0 && self.can_tell_all(*from);
-            steps.extend(nodes().filter(can_tell).map(|from| Step::Regain(from, n)));
+            let can_send = |from: &usize| *from != n && lost.senders & 1 << from == 0 && self.has_all_as_rows(*from);
+            steps.extend(nodes().filter(can_send).map(|from| Step::Regain(from, n)));
             if self.may_vote_again(n, lost) {
                 steps.push(Step::Resume(n));
             }
@@ -37,7 +37,7 @@ impl World {
     }
 
     /// Whether all that was chosen with this replica's vote is a row there.
-    fn can_tell_all(&self, n: usize) -> bool {
+    fn has_all_as_rows(&self, n: usize) -> bool {
         let is_settled = self.nodes[n].acceptor.pending_of(&address().shard).next().is_none();
         self.lost[n].is_none() && (is_settled || self.scenario.fault == Some(Fault::RegainedUnsettled))
     }
@@ -53,14 +53,14 @@ impl World {
         node.disk.chosen.clear();
         if !goes_on {
             node.acceptor.lose(&address().shard);
-            self.lost[n] = Some(Lost { upto, told: 0 });
+            self.lost[n] = Some(Lost { upto, senders: 0 });
         }
     }
 
     /// A restart detects the lost file again, whether or not the journal has noted it, and starts the restore over.
     pub(super) fn find_lost(&mut self, n: usize) {
         if let Some(lost) = &mut self.lost[n] {
-            lost.told = 0;
+            lost.senders = 0;
             self.node(n).acceptor.lose(&address().shard);
         }
     }
@@ -70,7 +70,7 @@ impl World {
             self.receive(from, to, chosen(&row));
         }
         if let Some(lost) = &mut self.lost[to] {
-            lost.told |= 1 << from;
+            lost.senders |= 1 << from;
         }
     }
 
@@ -81,7 +81,7 @@ impl World {
         let itself = if fault == Some(Fault::RegainedFromOne) { 1 << n } else { 0 };
         let quorums = change::quorums(&self.scenario, self.nodes[n].installed.epoch);
         let is_durable = self.nodes[n].unsynced.is_empty() || fault == Some(Fault::RegainedUnsynced);
-        is_durable && quorums.is_met(|slot| (lost.told | itself) & 1 << slot != 0)
+        is_durable && quorums.is_met(|slot| (lost.senders | itself) & 1 << slot != 0)
     }
 
     pub(super) fn vote_again(&mut self, n: usize) {

@@ -88,7 +88,7 @@ pub(super) fn explore(scenario: Scenario, order: Order, states_max: usize) -> Re
             report.is_served |= after.has_called_all() && after.oracle.is_all_done();
             let index = u32::try_from(origins.len() - 1).unwrap();
             if let Some(what) = is_violated {
-                report.found = Some(Found { what, steps: story(&scenario, &origins, index) });
+                report.found = Some(Found { what, steps: describe_path(&scenario, &origins, index) });
                 break 'search;
             }
             if visited.len() >= states_max {
@@ -105,7 +105,7 @@ pub(super) fn explore(scenario: Scenario, order: Order, states_max: usize) -> Re
 }
 
 /// Describes the steps from the first state to the state at index `at` of `origins`.
-fn story(scenario: &Rc<Scenario>, origins: &[(u32, u16, Step)], mut at: u32) -> Vec<String> {
+fn describe_path(scenario: &Rc<Scenario>, origins: &[(u32, u16, Step)], mut at: u32) -> Vec<String> {
     let mut steps = Vec::new();
     while let Some((before, _, step)) = origins.get(at as usize) {
         steps.push(*step);

@@ -249,11 +249,11 @@ impl World {
             }
             Step::Tick(n) => {
                 self.left.ticks -= 1;
-                self.let_pass(n, TICK);
+                self.advance_time(n, TICK);
             }
             Step::Expire(n) => {
                 self.left.expiries -= 1;
-                self.let_pass(n, CLIENT_TIMEOUT + TICK);
+                self.advance_time(n, CLIENT_TIMEOUT + TICK);
             }
             Step::Settle(n) => {
                 self.left.settles -= 1;
@@ -359,7 +359,7 @@ impl World {
         n
     }
 
-    fn let_pass(&mut self, n: usize, time: Duration) {
+    fn advance_time(&mut self, n: usize, time: Duration) {
         let fault = self.scenario.fault;
         let node = self.node(n);
         node.monotonic += time;

@@ -42,24 +42,32 @@ pub(super) struct Configuration {
     /// Batches of later epochs, with their senders.
     early: Vec<(NodeId, Batch)>,
     /// For each node, the ballot of the configuration row last sent to it (zero if it was asked for its own), and when.
-    told: BTreeMap<NodeId, (Ballot, Duration)>,
+    last_sent: BTreeMap<NodeId, (Ballot, Duration)>,
     /// The queue of observers that have yet to be sent the configuration, and the row's ballot when the queue was
     /// filled.
-    untold: (VecDeque<NodeId>, Option<Ballot>),
+    unsent: (VecDeque<NodeId>, Option<Ballot>),
 }
 
 impl Configuration {
     pub(super) fn new(membership: Membership, row: Option<StoredRow>) -> Self {
-        let untold = (VecDeque::new(), row.as_ref().map(|row| row.ballot));
-        Self { address: configuration_address(), membership, row, early: Vec::new(), told: BTreeMap::new(), untold }
+        let unsent = (VecDeque::new(), row.as_ref().map(|row| row.ballot));
+        Self {
+            address: configuration_address(),
+            membership,
+            row,
+            early: Vec::new(),
+            last_sent: BTreeMap::new(),
+            unsent,
+        }
     }
 
     /// Whether to send `node` the configuration of ballot `what` now; if so, records that. The rate is limited because a node that
     /// cannot install a configuration, as its disk is full, answers every message with its old epoch.
-    fn is_time(&mut self, now: Duration, node: &NodeId, what: Ballot) -> bool {
-        let is_due = self.told.get(node).is_none_or(|(told, when)| *told != what || *when + RESEND_AFTER <= now);
+    fn should_send(&mut self, now: Duration, node: &NodeId, what: Ballot) -> bool {
+        let is_due =
+            self.last_sent.get(node).is_none_or(|(last_sent, when)| *last_sent != what || *when + RESEND_AFTER <= now);
         if is_due {
-            self.told.insert(node.clone(), (what, now));
+            self.last_sent.insert(node.clone(), (what, now));
         }
         is_due
     }
@@ -75,7 +83,7 @@ impl Configuration {
 
     /// Forgets what the node was sent: it may not have arrived over the old connection.
     pub(super) fn reconnected(&mut self, node: &NodeId) {
-        self.told.remove(node);
+        self.last_sent.remove(node);
     }
 }
 
@@ -189,11 +197,14 @@ impl Members {
         }
         self.update_reachable(rounds);
         // Do this before any helper learns of the new vote and relies on it for reads.
-        let came =
-            if is_new_epoch || former.was_new { self.see_what_came(&former.membership, former.was_new) } else { None };
+        let gained = if is_new_epoch || former.was_new {
+            self.note_gained_shards(&former.membership, former.was_new)
+        } else {
+            None
+        };
         self.handles.membership.send_replace(self.membership().clone());
-        if let Some(came) = came {
-            self.compare_what_came(came, files);
+        if let Some(gained) = gained {
+            self.compare_after_gain(gained, files);
         } else if self.me.is_some() && self.me != former_slot {
             // Commits are announced only to members, so a node that has just become one may have missed some.
             self.compare_anew(files);
@@ -205,7 +216,7 @@ impl Members {
 
     /// What this node gains with the installed configuration. Its local reads wait until it has those rows. A node that
     /// `was_new` did not vote before, whatever its configuration file says.
-    fn see_what_came(&mut self, former: &Membership, was_new: bool) -> Option<GainedShards> {
+    fn note_gained_shards(&mut self, former: &Membership, was_new: bool) -> Option<GainedShards> {
         let me = self.me.filter(|me| self.membership().is_voter(*me))?;
         let is_new = was_new || !former.is_voter(me);
         // A node that missed the start of a change cannot know what it gained.
@@ -225,8 +236,8 @@ impl Members {
 
     /// Compares rows with the peers after this node has gained shards. Peers announce only future commits, and this node may
     /// not have been among those whose comparison the change waited for.
-    fn compare_what_came(&mut self, came: GainedShards, files: &Files) {
-        if came == GainedShards::Vote {
+    fn compare_after_gain(&mut self, gained: GainedShards, files: &Files) {
+        if gained == GainedShards::Vote {
             self.compare_anew(files);
         } else {
             for (index, node) in self.peers.iter().map(|(slot, peer)| (*slot, peer.node.clone())).collect::<Vec<_>>() {
@@ -267,7 +278,7 @@ impl Members {
         let ours = self.membership().epoch();
         if theirs < ours {
             self.send_configuration(now, node);
-        } else if theirs > ours && self.configuration.is_time(now.monotonic, node, Ballot::ZERO) {
+        } else if theirs > ours && self.configuration.should_send(now.monotonic, node, Ballot::ZERO) {
             self.say(node, &self.batch_header(now).batch(Vec::new()));
         }
     }
@@ -297,14 +308,15 @@ impl Members {
             return;
         };
         let (ballot, most) = (row.ballot, UNCONCERNED_BYTES_MAX.div_ceil(row.op.weight().max(1)));
-        let Configuration { told, untold: (untold, begun_with), .. } = &mut self.configuration;
+        let Configuration { last_sent, unsent: (unsent, begun_with), .. } = &mut self.configuration;
         // Refill the queue once it is empty, if the configuration has changed since it was last filled.
-        if untold.is_empty() && begun_with.replace(ballot) != Some(ballot) {
-            untold.extend(self.connected.keys().cloned());
+        if unsent.is_empty() && begun_with.replace(ballot) != Some(ballot) {
+            unsent.extend(self.connected.keys().cloned());
         }
-        let is_due =
-            |node: &NodeId| self.connected.contains_key(node) && told.get(node).is_none_or(|(told, _)| *told != ballot);
-        for node in std::iter::from_fn(|| untold.pop_front()).filter(is_due).take(most).collect::<Vec<_>>() {
+        let is_due = |node: &NodeId| {
+            self.connected.contains_key(node) && last_sent.get(node).is_none_or(|(last_sent, _)| *last_sent != ballot)
+        };
+        for node in std::iter::from_fn(|| unsent.pop_front()).filter(is_due).take(most).collect::<Vec<_>>() {
             self.send_configuration(now, &node);
         }
     }
@@ -312,7 +324,7 @@ impl Members {
     /// Sends the configuration's row as a chosen record, unless the node was sent the same one a moment ago.
     pub(super) fn send_configuration(&mut self, now: Now, node: &NodeId) {
         let Some(StoredRow { op, upd, ballot }) = self.configuration.row.clone() else { return };
-        if !self.configuration.is_time(now.monotonic, node, ballot) {
+        if !self.configuration.should_send(now.monotonic, node, ballot) {
             return;
         }
         let record = Record { ballot, upd, op, lineage: Lineage::default() };
@@ -341,11 +353,15 @@ mod tests {
     fn the_same_configuration_is_not_resent_at_once() {
         let mut configuration = Configuration::new(Membership::unknown(), None);
         let (b, at) = (NodeId::parse("b").unwrap(), Duration::from_millis);
-        assert!(configuration.is_time(at(0), &b, Ballot(5)));
-        assert!(!configuration.is_time(at(199), &b, Ballot(5)) && configuration.is_time(at(199), &b, Ballot(6)));
-        assert!(configuration.is_time(at(399), &b, Ballot(6)) && !configuration.is_time(at(400), &b, Ballot(6)));
+        assert!(configuration.should_send(at(0), &b, Ballot(5)));
+        assert!(
+            !configuration.should_send(at(199), &b, Ballot(5)) && configuration.should_send(at(199), &b, Ballot(6))
+        );
+        assert!(
+            configuration.should_send(at(399), &b, Ballot(6)) && !configuration.should_send(at(400), &b, Ballot(6))
+        );
         configuration.reconnected(&b);
-        assert!(configuration.is_time(at(400), &b, Ballot(6)));
+        assert!(configuration.should_send(at(400), &b, Ballot(6)));
     }
 
     #[test]

@@ -39,7 +39,7 @@ impl Members {
         self.enforce_protocol_level(files);
         rounds.on_peer_up(node, hello.versions);
         self.time.meet(node, hello.versions);
-        self.hear_reading(node, said, rounds);
+        self.on_reading(node, said, rounds);
         let now = self.now(rounds);
         self.configuration.reconnected(node);
         self.see_epoch(now, node, hello.epoch);

@@ -41,9 +41,9 @@ pub(in crate::replication::quorum) struct Time {
     /// The connected nodes of older versions, which use the plain date.
     older: BTreeSet<NodeId>,
     /// The reading that was last sent to peers, and when.
-    told: Option<(Reading, Duration)>,
+    last_sent: Option<(Reading, Duration)>,
     /// When a reading was last sent to all peers, observers included.
-    told_all: Duration,
+    last_broadcast: Duration,
     /// The clock offset, for the task that saves it.
     clock_offset: watch::Sender<ClockOffset>,
     ahead_of_date: Option<Duration>,
@@ -68,8 +68,8 @@ impl Time {
             horizon,
             heard,
             older,
-            told: None,
-            told_all: Duration::ZERO,
+            last_sent: None,
+            last_broadcast: Duration::ZERO,
             clock_offset,
             ahead_of_date: None,
             is_too_far_ahead: false,
@@ -105,11 +105,11 @@ impl Members {
     }
 
     /// Takes the reading that follows a hello or an empty batch.
-    pub(crate) fn hear_reading(&mut self, node: &NodeId, said: &[u8], rounds: &mut Rounds) {
+    pub(crate) fn on_reading(&mut self, node: &NodeId, said: &[u8], rounds: &mut Rounds) {
         let Some(reading) = messagepack::decode_second::<Reading>(said) else { return };
         // Read the clock after the message has arrived. With an earlier reading, the sender would seem ahead.
         let before = self.time.heard.insert(node.clone(), (reading, self.time.date.now().monotonic));
-        if before.is_none_or(|(before, _)| is_news(before, reading)) {
+        if before.is_none_or(|(before, _)| has_changed(before, reading)) {
             self.keep_time(rounds);
         }
     }
@@ -143,15 +143,15 @@ impl Members {
         // ahead that peers refuse them, other nodes propose for it, so the horizon counts instead. The 0 means no clock correction.
         let is_ahead = rounds.proposer().overshoot(now).is_some();
         self.handles.manager.set_time(0, if is_ahead { Ballot(seen.horizon) } else { rounds.proposer().reached() });
-        self.show_clock_offset(reading.clock_offset, seen.horizon.saturating_sub(date.wall));
+        self.publish_clock_offset(reading.clock_offset, seen.horizon.saturating_sub(date.wall));
         // A changed reading goes to all peers at once. An unchanged one is repeated, more often between voters.
-        let is_due = self.time.told.is_some_and(|(_, at)| now.monotonic >= at + ANNOUNCE_EVERY);
-        if self.time.told.is_none_or(|(told, _)| is_news(told, reading))
-            || (is_due && now.monotonic >= self.time.told_all + ANNOUNCE_TO_OBSERVERS_EVERY)
+        let is_due = self.time.last_sent.is_some_and(|(_, at)| now.monotonic >= at + ANNOUNCE_EVERY);
+        if self.time.last_sent.is_none_or(|(last_sent, _)| has_changed(last_sent, reading))
+            || (is_due && now.monotonic >= self.time.last_broadcast + ANNOUNCE_TO_OBSERVERS_EVERY)
         {
             self.announce_time();
         } else if is_due && self.membership().has_vote(&self.config.node) {
-            self.time.told = Some((reading, now.monotonic));
+            self.time.last_sent = Some((reading, now.monotonic));
             self.announce_time_to(self.connected.keys().filter(|node| self.membership().has_vote(node)));
         }
     }
@@ -182,8 +182,8 @@ impl Members {
     /// Sends this node's reading to all connected nodes, observers included.
     pub(super) fn announce_time(&mut self) {
         let date = self.time.date.now();
-        self.time.told = Some((self.time.keeper.reading(date), date.monotonic));
-        self.time.told_all = date.monotonic;
+        self.time.last_sent = Some((self.time.keeper.reading(date), date.monotonic));
+        self.time.last_broadcast = date.monotonic;
         self.announce_time_to(self.connected.keys());
     }
 
@@ -224,7 +224,7 @@ impl Members {
 
     /// Publishes the offset of the cluster's time from the date. The voters' disks are `disks_ahead` of the date, in
     /// nanoseconds.
-    fn show_clock_offset(&mut self, clock_offset: ClockOffset, disks_ahead: i64) {
+    fn publish_clock_offset(&mut self, clock_offset: ClockOffset, disks_ahead: i64) {
         if self.time.clock_offset.send_if_modified(|known| std::mem::replace(known, clock_offset) != clock_offset) {
             tracing::warn!(
                 lead_seconds = clock_offset.seconds(),
@@ -241,6 +241,6 @@ impl Members {
 }
 
 /// Whether two readings of a node differ in more than the time that has passed.
-fn is_news(before: Reading, now: Reading) -> bool {
+fn has_changed(before: Reading, now: Reading) -> bool {
     (before.clock_offset, before.is_agreed) != (now.clock_offset, now.is_agreed)
 }

@@ -27,7 +27,7 @@ use crate::store::{InconsistencyFlag, Stored};
 use crate::types::{Ballot, NodeId, ShardId};
 
 /// How long to wait for a gap's missing bundles to arrive by themselves before fetching.
-const COMES_WITHIN: Duration = Duration::from_millis(200);
+const ARRIVAL_WAIT: Duration = Duration::from_millis(200);
 /// How long after a failed fetch the next one begins, at first and at most.
 const RETRY_MIN: Duration = Duration::from_millis(100);
 const RETRY_MAX: Duration = Duration::from_secs(3);
@@ -78,7 +78,7 @@ impl InconsistentCopy {
         if self.gaps.has_unknown() && !had_unknown {
             self.fetch_after = now.monotonic;
         } else if !was_inconsistent {
-            self.fetch_after = now.monotonic + COMES_WITHIN;
+            self.fetch_after = now.monotonic + ARRIVAL_WAIT;
         }
         self.notify_store();
     }
@@ -109,7 +109,7 @@ impl Rounds {
 
     /// Whether gaps are tracked for the shard. The cluster's own shard has no transactions, and with an older node
     /// connected, copies would look inconsistent all the time.
-    fn minds_gaps(&self, shard: &ShardId) -> bool {
+    fn tracks_gaps(&self, shard: &ShardId) -> bool {
         !shard.is_system() && self.inconsistent.older.is_empty()
     }
 
@@ -117,7 +117,7 @@ impl Rounds {
     pub(crate) fn seal_commit(&mut self, commit: Sealed<Commit>, stored: &Stored, files: &Files) -> Sealed<Effect> {
         let mut inconsistent = None;
         let effect = commit.map(|commit| {
-            if Gap::left_by(&commit.record, stored, &[]).is_empty() || !self.minds_gaps(&commit.address.shard) {
+            if Gap::left_by(&commit.record, stored, &[]).is_empty() || !self.tracks_gaps(&commit.address.shard) {
                 return Effect::Commit(commit);
             }
             let shard = inconsistent.insert(commit.address.shard.clone()).clone();
@@ -141,7 +141,7 @@ impl Rounds {
         let again = self.acceptor.lying(&shard, bundle.id).filter(|lying| lying.ballot > bundle.ballot);
         let whole: Vec<Ballot> = again.into_iter().chain([&bundle]).flat_map(Bundle::rounds).collect();
         let mut parts = bundle.records.iter().zip(stored);
-        let may_leave_gap = self.minds_gaps(&shard)
+        let may_leave_gap = self.tracks_gaps(&shard)
             && parts.any(|((_, record), stored)| !Gap::left_by(record, stored, &whole).is_empty());
         let commits = match self.acceptor.settle(now, bundle, stored) {
             Some(commits) => commits,
@@ -224,7 +224,7 @@ impl Rounds {
         copy.fetch_after = match step {
             RepairProgress::Failed => now.monotonic + copy.retry,
             _ if copy.gaps.has_unknown() => now.monotonic,
-            _ => now.monotonic + COMES_WITHIN,
+            _ => now.monotonic + ARRIVAL_WAIT,
         };
         self.inconsistent.fetching -= 1;
         self.begin_fetches(now, FETCHES_MAX, |_| true, reachable, handles);
@@ -255,7 +255,7 @@ impl Rounds {
         &mut self,
         now: Now,
         fetches_max: usize,
-        is_meant: impl Fn(&InconsistencyFlag) -> bool,
+        is_selected: impl Fn(&InconsistencyFlag) -> bool,
         reachable: &BTreeSet<usize>,
         handles: &Handles,
     ) {
@@ -264,7 +264,7 @@ impl Rounds {
         let has_quorum = |shard| self.proposer.electors(shard).quorums.is_met(|slot| reachable.contains(&slot));
         let due = by_shard
             .iter_mut()
-            .filter(|(shard, copy)| copy.is_due(now) && is_meant(&copy.inconsistency_flag) && has_quorum(*shard));
+            .filter(|(shard, copy)| copy.is_due(now) && is_selected(&copy.inconsistency_flag) && has_quorum(*shard));
         for (shard, copy) in
             due.take(fetches_max.saturating_sub(*fetching).min(TASKS_MAX.saturating_sub(fetches.len())))
         {

@@ -22,18 +22,19 @@ async fn an_old_voter_confirms_its_votes_only_once_they_are_settled() {
     for is_restarted in [false, true] {
         let mut open = record(Ballot(2 << 20), "open");
         let entries = vec![Entry::Ceiling(open.ballot), Entry::Accepted(at("k"), open.clone())];
-        let real = if is_restarted { Real::start(second(), entries) } else { Real::start(first(), Vec::new()) }.await;
+        let real =
+            if is_restarted { RealNode::start(second(), entries) } else { RealNode::start(first(), Vec::new()) }.await;
         let mut b = ScriptedPeer::join(&real, 1).await;
         let inherited = |epoch| Request::Inherited { epoch, slot: 0 };
         if !is_restarted {
-            open = b.has_accepted("k", "open").await;
+            open = b.obtain_vote("k", "open").await;
             assert!(b.asks(inherited(1)).await.is_err() && b.asks(inherited(2)).await.is_err(), "it is not there yet");
-            b.tells(&real, &second()).await;
+            b.install_config(&real, &second()).await;
         }
         // An older chosen record of the key does not settle the vote.
-        b.says(at("k"), Body::Chosen { record: record(Ballot(1 << 20), "older") });
+        b.sends(at("k"), Body::Chosen { record: record(Ballot(1 << 20), "older") });
         until("the older one is here", async || real.node.stored("k").await.is_some()).await;
-        b.sees_time_pass().await;
+        b.let_node_run().await;
         let is_chosen = AtomicBool::new(false);
         // The node lists itself (index 0) as done only once its own votes are settled.
         let has_compared_with_itself = async || {
@@ -41,10 +42,10 @@ async fn an_old_voter_confirms_its_votes_only_once_they_are_settled() {
             matches!(&answers[..], [Answer::Scanned(2, with)] if with.contains(&0))
         };
         let settles = async {
-            b.sees_time_pass().await;
+            b.let_node_run().await;
             assert!(!has_compared_with_itself().await, "its own votes are open; restarted: {is_restarted}");
             is_chosen.store(true, Ordering::SeqCst);
-            b.says(at("k"), Body::Commit { ballot: open.ballot });
+            b.sends(at("k"), Body::Commit { ballot: open.ballot });
             until("it has compared with itself", has_compared_with_itself).await;
         };
         let asks = async {
@@ -61,13 +62,17 @@ async fn an_old_voter_confirms_its_votes_only_once_they_are_settled() {
 #[tokio::test(start_paused = true)]
 async fn a_new_voter_outbids_what_the_old_ones_may_have_voted_for() {
     let [old, again] = [1, 2].map(|n| Ballot(n << 20));
-    let real = Real::start(second(), vec![Entry::Chosen(at("k"), record(old, "v"))]).await;
+    let real = RealNode::start(second(), vec![Entry::Chosen(at("k"), record(old, "v"))]).await;
     let ceiling = Ballot(now() + 5_000_000_000);
     let raised = Record { ballot: again, ..record(old, "v") };
-    let mut b =
-        ScriptedPeer::join_as(&real, 1, Role { ceiling, rows: vec![(key("k"), raised)], ..Role::default() }).await;
+    let mut b = ScriptedPeer::join_as(
+        &real,
+        1,
+        PeerScript { ceiling, rows: vec![(key("k"), raised)], ..PeerScript::default() },
+    )
+    .await;
     // c reports a ceiling years ahead. The node must not adopt it, or it would refuse every ballot until then.
-    let far = Role { ceiling: Ballot(i64::MAX / 2), ..Role::default() };
+    let far = PeerScript { ceiling: Ballot(i64::MAX / 2), ..PeerScript::default() };
     let c = ScriptedPeer::join_as(&real, 2, far).await;
     let compared = async || match &b.asks(Request::Scanned).await.unwrap()[..] {
         [Answer::Scanned(2, with)] => with.clone(),
@@ -75,28 +80,28 @@ async fn a_new_voter_outbids_what_the_old_ones_may_have_voted_for() {
     };
     until("compared with b", async || compared().await.contains(&1)).await;
     let is_inherited = |request: &Request| matches!(request, Request::Inherited { .. });
-    until("c was asked twice over", async || c.manner.was_asked(is_inherited) > 2).await;
+    until("c was asked twice over", async || c.behavior.count_requests(is_inherited) > 2).await;
     assert!(!compared().await.contains(&2));
     assert_eq!(real.node.stored("k").await.unwrap().ballot, again, "the same version, voted for again");
     {
-        let asked = b.manner.asked.lock();
+        let asked = b.behavior.asked.lock();
         let fetches = asked.iter().position(|request| matches!(request, Request::Raised(_)));
         assert!(asked.iter().position(is_inherited) < fetches, "what is settled first is among the rows");
     }
     // The node has adopted b's ceiling: it refuses ballots below it, and promises those above.
     b.prepares("below");
-    assert!(matches!(b.is_answered().await.1, Body::Refused { why: Refusal::Outbid, .. }));
-    b.says(at("above"), Body::Prepare { ballot: Ballot::at(ceiling.0 + 1_000_000_000, b.slot), holds: None });
-    assert!(matches!(b.is_answered().await.1, Body::Promised { .. }));
+    assert!(matches!(b.next_answer().await.1, Body::Refused { why: Refusal::Outbid, .. }));
+    b.sends(at("above"), Body::Prepare { ballot: Ballot::at(ceiling.0 + 1_000_000_000, b.slot), holds: None });
+    assert!(matches!(b.next_answer().await.1, Body::Promised { .. }));
 }
 
 /// Regression: the new voters decided alone before they knew what the old ones had chosen.
 #[tokio::test(start_paused = true)]
 async fn a_change_is_not_ended_before_the_new_voters_have_compared() {
-    let real = Real::start(second(), Vec::new()).await;
+    let real = RealNode::start(second(), Vec::new()).await;
     let mut b = ScriptedPeer::join(&real, 1).await;
     let _c = ScriptedPeer::join(&real, 2).await;
-    let is_asked = || b.manner.was_asked(|request| matches!(request, Request::Scanned));
+    let is_asked = || b.behavior.count_requests(|request| matches!(request, Request::Scanned));
     until("b is asked how far it is, and says that it has compared with nobody", async || is_asked() > 3).await;
     b.prepares("k");
     // Ending the change would begin with a round on the configuration. So b must hear the answer about `k`, and no request before it.
@@ -104,21 +109,21 @@ async fn a_change_is_not_ended_before_the_new_voters_have_compared() {
         let asks = matches!(said.body, Body::Read { .. } | Body::Prepare { .. } | Body::Accept { .. });
         (asks || said.address == at("k")).then(|| said.address.clone())
     };
-    assert_eq!(b.hears("anything", first).await, at("k"));
+    assert_eq!(b.receive("anything", first).await, at("k"));
 }
 
 /// Regression: tombstones were collected although one replica had missed a deletion, or a local write that was still in the outbox was
 /// taken for older than the floor.
 #[tokio::test(start_paused = true)]
 async fn a_gc_floor_is_raised_only_after_older_ballots_are_refused_and_settled() {
-    let real = Real::start(first(), vec![Entry::Chosen(at("old"), record(Ballot(1 << 20), "v"))]).await;
+    let real = RealNode::start(first(), vec![Entry::Chosen(at("old"), record(Ballot(1 << 20), "v"))]).await;
     let mut b = ScriptedPeer::join(&real, 1).await;
     let collection = |floor, epoch| Collection { shard: shard(), floor, epoch };
     // `overwritten()` rounds a ballot to the form that a floor has. A floor of another epoch, or in the future, is rejected.
     let to_come = Ballot(now() + 60_000_000_000).overwritten();
     assert!(b.asks(Request::Refuse(collection(Ballot(9).overwritten(), 2))).await.is_err(), "another epoch");
     assert!(b.asks(Request::Refuse(collection(to_come, 1))).await.is_err(), "nobody could write until then");
-    let open = b.has_accepted("k", "v").await;
+    let open = b.obtain_vote("k", "v").await;
     // Put the floor just above the open vote. The later steps fail as long as `Refuse` has not succeeded.
     let floor = Ballot(open.ballot.0 + 4096).overwritten();
     until("that is past", async || now() > floor.nanos()).await;
@@ -132,10 +137,10 @@ async fn a_gc_floor_is_raised_only_after_older_ballots_are_refused_and_settled()
         assert!(is_chosen.load(Ordering::SeqCst), "something up to the floor was open");
     };
     let settles = async {
-        b.sees_time_pass().await;
+        b.let_node_run().await;
         assert!(old(1).await.is_err() && forget(1).await.is_err(), "something is open");
         is_chosen.store(true, Ordering::SeqCst);
-        b.says(at("k"), Body::Commit { ballot: open.ballot });
+        b.sends(at("k"), Body::Commit { ballot: open.ballot });
     };
     // `Refuse` is answered only after the open vote is committed.
     tokio::join!(refuses, settles);
@@ -161,16 +166,16 @@ async fn a_gc_floor_is_raised_only_after_older_ballots_are_refused_and_settled()
 async fn a_floor_is_adopted_once_the_votes_below_it_are_settled() {
     let [open, newer] = [(1, "open"), (3, "newer")].map(|(n, value)| record(Ballot(n << 20), value));
     let floor = Ballot(2 << 20).overwritten();
-    let real = Real::start(first(), vec![Entry::Accepted(at("k"), open.clone())]).await;
-    let role = Role { floor, rows: vec![(key("newer"), newer)], ..Role::default() };
+    let real = RealNode::start(first(), vec![Entry::Accepted(at("k"), open.clone())]).await;
+    let role = PeerScript { floor, rows: vec![(key("newer"), newer)], ..PeerScript::default() };
     let b = ScriptedPeer::join_as(&real, 1, role).await;
     until("what is newer there is here", async || real.node.stored("newer").await.is_some()).await;
     for _ in 0..20 {
-        b.sees_time_pass().await;
+        b.let_node_run().await;
     }
     let own = real.node.open().await;
     assert_eq!(own.gc_floor(), Ballot::ZERO);
-    b.says(at("k"), Body::Commit { ballot: open.ballot });
+    b.sends(at("k"), Body::Commit { ballot: open.ballot });
     until("it is adopted", async || own.gc_floor() == floor).await;
 }
 
@@ -178,38 +183,40 @@ async fn a_floor_is_adopted_once_the_votes_below_it_are_settled() {
 #[tokio::test(start_paused = true)]
 async fn tombstones_are_not_collected_while_a_replica_differs() {
     // Find a shard whose garbage collection the real node coordinates. It has a tombstone there that b and c lack.
-    let is_seen_to =
+    let is_coordinated_here =
         |of: &ShardId| first().home(of, &key("tombstones"), |_| true).is_some_and(|home| home.replica() == 0);
-    let mine = (0..).map(|n| ShardId::parse("acme", &format!("s{n}")).unwrap()).find(is_seen_to).unwrap();
+    let mine = (0..).map(|n| ShardId::parse("acme", &format!("s{n}")).unwrap()).find(is_coordinated_here).unwrap();
     let deleted = Record { op: Op::Del, ..record(Ballot(1 << 20), "") };
     let deleted = Entry::Chosen(Address { shard: mine, key: key("k") }, deleted);
-    let how = How { grace: Duration::from_millis(200), ..How::default() };
-    let real = Real::start_as(first(), vec![deleted], PeerMemory::default(), how).await;
+    let opts = NodeOptions { grace: Duration::from_millis(200), ..NodeOptions::default() };
+    let real = RealNode::start_as(first(), vec![deleted], PeerMemory::default(), opts).await;
     let b = ScriptedPeer::join(&real, 1).await;
     let _c = ScriptedPeer::join(&real, 2).await;
     let looks = |request: &Request| matches!(request, Request::Old(..));
     let forgets = |request: &Request| matches!(request, Request::Forget(..));
-    until("b was looked at again and again", async || b.manner.was_asked(looks) > 3 || b.manner.was_asked(forgets) > 0)
-        .await;
-    assert_eq!(b.manner.was_asked(forgets), 0, "b has not heard of it");
+    until("b was looked at again and again", async || {
+        b.behavior.count_requests(looks) > 3 || b.behavior.count_requests(forgets) > 0
+    })
+    .await;
+    assert_eq!(b.behavior.count_requests(forgets), 0, "b has not heard of it");
 }
 
 /// Regression: a node copied a shard without a record that it had accepted itself, and that another node had already acknowledged to a
 /// client.
 #[tokio::test(start_paused = true)]
 async fn catching_up_waits_for_this_nodes_own_undecided_votes() {
-    let real = Real::start(first(), Vec::new()).await;
+    let real = RealNode::start(first(), Vec::new()).await;
     let mut b = ScriptedPeer::join(&real, 1).await;
-    real.node.reaches(2).await;
-    let open = b.has_accepted("k", "v").await;
+    real.node.wait_reachable(2).await;
+    let open = b.obtain_vote("k", "v").await;
     let levels = async {
         real.node.replicator.catch_up(&shard()).await.unwrap();
         assert_eq!(real.node.stored("k").await.map(|row| row.upd), Some(open.upd));
-        assert!(b.manner.was_asked(|asked| matches!(asked, Request::Settle(_))) > 0, "b has settled, too");
+        assert!(b.behavior.count_requests(|asked| matches!(asked, Request::Settle(_))) > 0, "b has settled, too");
     };
     let settles = async {
-        b.sees_time_pass().await;
-        b.says(at("k"), Body::Commit { ballot: open.ballot });
+        b.let_node_run().await;
+        b.sends(at("k"), Body::Commit { ballot: open.ballot });
     };
     tokio::join!(levels, settles);
 }
@@ -217,20 +224,20 @@ async fn catching_up_waits_for_this_nodes_own_undecided_votes() {
 /// Regression: a list of all shards lacked those that no node that was asked replicates.
 #[tokio::test(start_paused = true)]
 async fn listing_all_shards_needs_a_majority_of_every_shards_replicas() {
-    let real = Real::start(first().with_replication_factor(Some(2)).unwrap(), Vec::new()).await;
+    let real = RealNode::start(first().with_replication_factor(Some(2)).unwrap(), Vec::new()).await;
     let _b = ScriptedPeer::join(&real, 1).await;
-    real.node.reaches(2).await;
+    real.node.wait_reachable(2).await;
     let listed = real.node.replicator.shards().await;
     assert!(matches!(listed, Err(Rejection::NoQuorum(_))), "{listed:?}");
     let _c = ScriptedPeer::join(&real, 2).await;
-    real.node.reaches(3).await;
+    real.node.wait_reachable(3).await;
     real.node.replicator.shards().await.unwrap();
 }
 
 /// Regression: a shard counted as scrubbed although no peer had reported its rows, or while its set of replicas was changing.
 #[tokio::test(start_paused = true)]
 async fn a_scrub_without_a_majority_is_not_done() {
-    let real = Real::start(first(), vec![Entry::Chosen(at("k"), record(Ballot(1 << 20), "v"))]).await;
+    let real = RealNode::start(first(), vec![Entry::Chosen(at("k"), record(Ballot(1 << 20), "v"))]).await;
     let is_done = async || {
         let mut status = real.node.replicator.scrub_status();
         let before = *status.borrow_and_update();
@@ -241,11 +248,11 @@ async fn a_scrub_without_a_majority_is_not_done() {
     };
     assert!(!is_done().await, "nobody is there");
     let mut b = ScriptedPeer::join(&real, 1).await;
-    real.node.reaches(2).await;
+    real.node.wait_reachable(2).await;
     assert!(is_done().await);
     let _c = ScriptedPeer::join(&real, 2).await;
-    real.node.reaches(3).await;
-    b.tells(&real, &second()).await;
+    real.node.wait_reachable(3).await;
+    b.install_config(&real, &second()).await;
     assert!(!is_done().await, "a change is under way");
 }
 
@@ -254,19 +261,21 @@ async fn a_scrub_without_a_majority_is_not_done() {
 #[tokio::test(start_paused = true)]
 async fn a_cluster_is_founded_only_after_every_voter_reports_no_configuration() {
     let epoch_one = Membership::epoch_one(NAMES.map(node).to_vec()).unwrap();
-    let real = Real::start_on(tempfile::tempdir().unwrap(), epoch_one, How::default()).await;
+    let real = RealNode::start_on(tempfile::tempdir().unwrap(), epoch_one, NodeOptions::default()).await;
     let lists = |request: &Request| matches!(request, Request::Shards);
-    let new = |is_mute, is_slow| Role { is_new: true, is_mute, is_slow, ..Role::default() };
+    let new = |is_mute, is_slow| PeerScript { is_new: true, is_mute, is_slow, ..PeerScript::default() };
     // b delays its answer. Meanwhile c connects, and fails every call. The cluster must not be founded until c answers too.
     let b = ScriptedPeer::join_as(&real, 1, new(false, true)).await;
-    until("b is asked", async || b.manner.was_asked(lists) > 0).await;
+    until("b is asked", async || b.behavior.count_requests(lists) > 0).await;
     let c = ScriptedPeer::join_as(&real, 2, new(true, false)).await;
-    real.node.status_is("all there", |status| status.peers.iter().all(|peer| peer.live)).await;
-    b.manner.is_slow.store(false, Ordering::SeqCst);
+    real.node.wait_for_status("all there", |status| status.peers.iter().all(|peer| peer.live)).await;
+    b.behavior.is_slow.store(false, Ordering::SeqCst);
     let mut membership = real.node.replicator.membership();
-    until("c is asked again and again", async || c.manner.was_asked(lists) > 3 || membership.borrow().is_written())
-        .await;
+    until("c is asked again and again", async || {
+        c.behavior.count_requests(lists) > 3 || membership.borrow().is_written()
+    })
+    .await;
     assert!(!membership.borrow().is_written());
-    c.manner.is_mute.store(false, Ordering::SeqCst);
+    c.behavior.is_mute.store(false, Ordering::SeqCst);
     tokio::time::timeout(TEST_TIMEOUT, membership.wait_for(Membership::is_written)).await.unwrap().unwrap();
 }

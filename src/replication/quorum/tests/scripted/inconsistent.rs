@@ -24,19 +24,19 @@ fn two_transactions() -> [Bundle; 2] {
 
 impl ScriptedPeer {
     /// Connects as `b`, which fails every call, so that the real node cannot repair its copy from it.
-    async fn join_mute(real: &Real) -> Self {
-        Self::join_as(real, 1, Role { is_mute: true, ..Role::default() }).await
+    async fn join_mute(real: &RealNode) -> Self {
+        Self::join_as(real, 1, PeerScript { is_mute: true, ..PeerScript::default() }).await
     }
 
     /// Announces the bundle to the real node as chosen.
-    fn tells_of(&self, bundle: &Bundle) {
+    fn announce(&self, bundle: &Bundle) {
         let bundles = vec![BundleMessage { shard: shard(), body: BundleBody::Chosen(bundle.clone()) }];
         let batch = Batch { bundles, ..empty_batch(self.epoch, now()) };
         self.transport.send(&node("a"), wire::encode(&batch).unwrap()).unwrap();
     }
 }
 
-impl Real {
+impl RealNode {
     /// The listed keys, or `None` if the copy is inconsistent.
     async fn listed(&self) -> Option<String> {
         match self.node.open().await.page(&PageQuery::prefix("")) {
@@ -48,24 +48,24 @@ impl Real {
 
     async fn restart(self) -> Self {
         self.node.stop().await;
-        Self::start_on(self.dir, self.membership, How::default()).await
+        Self::start_on(self.dir, self.membership, NodeOptions::default()).await
     }
 }
 
 /// Regression: a node that had been paused took in the later transaction first, and its lists showed half of the earlier one.
 #[tokio::test(start_paused = true)]
 async fn no_list_backup_or_watch_shows_a_transaction_before_the_one_it_builds_on() {
-    let (real, [one, two]) = (Real::start(first(), Vec::new()).await, two_transactions());
+    let (real, [one, two]) = (RealNode::start(first(), Vec::new()).await, two_transactions());
     let watch = real.node.watch("");
     let b = ScriptedPeer::join_mute(&real).await;
     // With only the second transaction, lists and backups (`copy`) fail, a salvage reports the gap, and watches get nothing.
-    b.tells_of(&two);
+    b.announce(&two);
     real.node.has("m", "v").await;
     assert_eq!(real.listed().await, None);
     assert!(real.node.open().await.copy(&|| true).is_err());
     assert_eq!(real.node.manager.shard(&shard()).salvage(false, &|| true).unwrap().1, Some(Flaw::Torn));
     assert_eq!(watch.take(9, 999).unwrap().events, []);
-    b.tells_of(&one);
+    b.announce(&one);
     tokio::time::timeout(TEST_TIMEOUT, watch.changed()).await.unwrap();
     assert_eq!(watch.take(9, 999).unwrap().events.len(), 3);
     assert_eq!(real.listed().await.unwrap(), "klm");
@@ -74,13 +74,13 @@ async fn no_list_backup_or_watch_shows_a_transaction_before_the_one_it_builds_on
 
 #[tokio::test(start_paused = true)]
 async fn a_copy_stays_inconsistent_across_a_restart_until_fetched_from_a_majority() {
-    let (real, [one, _]) = (Real::start(first(), Vec::new()).await, two_transactions());
+    let (real, [one, _]) = (RealNode::start(first(), Vec::new()).await, two_transactions());
     let b = ScriptedPeer::join_mute(&real).await;
-    b.says(at("k"), Body::Chosen { record: record(one.ballot, "v") });
+    b.sends(at("k"), Body::Chosen { record: record(one.ballot, "v") });
     real.node.has("k", "v").await;
     let real = real.restart().await;
     assert_eq!(real.listed().await, None);
-    let _c = ScriptedPeer::join_as(&real, 2, Role { rows: one.records, ..Role::default() }).await;
+    let _c = ScriptedPeer::join_as(&real, 2, PeerScript { rows: one.records, ..PeerScript::default() }).await;
     real.node.manager.wait_for_repair(&shard(), TEST_TIMEOUT).await.unwrap();
     assert_eq!(real.listed().await.unwrap(), "kl");
 }
@@ -88,10 +88,10 @@ async fn a_copy_stays_inconsistent_across_a_restart_until_fetched_from_a_majorit
 /// Regression: the part whose key had a later vote here was left out.
 #[tokio::test(start_paused = true)]
 async fn a_later_vote_hides_no_part_of_a_transaction() {
-    let ([one, _], real) = (two_transactions(), Real::start(first(), Vec::new()).await);
+    let ([one, _], real) = (two_transactions(), RealNode::start(first(), Vec::new()).await);
     let mut b = ScriptedPeer::join_mute(&real).await;
-    b.has_accepted("l", "later").await;
-    b.tells_of(&one);
+    b.obtain_vote("l", "later").await;
+    b.announce(&one);
     real.node.has("k", "v").await;
     assert_eq!(real.listed().await.unwrap(), "kl");
 }
@@ -100,16 +100,17 @@ async fn a_later_vote_hides_no_part_of_a_transaction() {
 async fn a_part_that_a_crash_left_in_the_file_is_in_no_backup() {
     let [one, _] = two_transactions();
     let part = Entry::Chosen(at("k"), one.records[0].1.clone());
-    let real = Real::start(first(), vec![Entry::Bundled(one), part]).await;
+    let real = RealNode::start(first(), vec![Entry::Bundled(one), part]).await;
     assert!(real.node.open().await.copy(&|| true).is_err());
 }
 
 /// A node of version 1 does not mark transactions in its ballots, so its single write must not be taken for part of one.
 #[tokio::test(start_paused = true)]
 async fn lists_go_on_beside_a_node_of_protocol_version_1() {
-    let (real, [one, _]) = (Real::start(first(), Vec::new()).await, two_transactions());
-    let b = ScriptedPeer::join_as(&real, 1, Role { is_mute: true, is_older: true, ..Role::default() }).await;
-    b.says(at("k"), Body::Chosen { record: record(one.ballot, "v") });
+    let (real, [one, _]) = (RealNode::start(first(), Vec::new()).await, two_transactions());
+    let b =
+        ScriptedPeer::join_as(&real, 1, PeerScript { is_mute: true, is_older: true, ..PeerScript::default() }).await;
+    b.sends(at("k"), Body::Chosen { record: record(one.ballot, "v") });
     real.node.has("k", "v").await;
     assert_eq!(real.listed().await.unwrap(), "k");
 }

@@ -1,8 +1,8 @@
-//! The harness for tests of one real node, `a` (`Real`), whose peers `b` and `c` are scripted by the test, message by message
+//! The harness for tests of one real node, `a` (`RealNode`), whose peers `b` and `c` are scripted by the test, message by message
 //! (`ScriptedPeer`). The tests check what the node sends to whom, and how it handles what it receives.
 //!
 //! Peers talk in two ways. *Messages* are one-way and carry Paxos; the test sends and awaits each one itself. *Calls* are requests with
-//! answers, used to compare rows and collect tombstones; a scripted peer answers them automatically, from the data in its `Role`.
+//! answers, used to compare rows and collect tombstones; a scripted peer answers them automatically, from the data in its `PeerScript`.
 //!
 //! Whole clusters rarely reach the states that these tests cover, and hide many faults: another node has the data, or a retry succeeds. To
 //! check that something has not happened *yet*, a test waits for the answer to a later message, not for some time.
@@ -42,16 +42,16 @@ fn second() -> Membership {
 }
 
 /// The real node, `a`.
-struct Real {
+struct RealNode {
     dir: TempDir,
     network: Arc<Network>,
     node: Node,
     membership: Membership,
 }
 
-impl Real {
+impl RealNode {
     /// Starts on a disk that holds this configuration and these entries, and remembers this of its peers.
-    async fn start_as(membership: Membership, entries: Vec<Entry>, peers: PeerMemory, how: How<'_>) -> Self {
+    async fn start_as(membership: Membership, entries: Vec<Entry>, peers: PeerMemory, opts: NodeOptions<'_>) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let config = JournalConfig { segment_bytes: 64 * 1024, ..JournalConfig::at(dir.path()) };
         let (mut journal, _) = Journal::open(config, 1).unwrap();
@@ -61,31 +61,31 @@ impl Real {
         let known = Entry::Chosen(configuration_address(), record(Ballot(1 << 12), membership.encode()));
         journal.append(&std::iter::once(known).chain(entries).collect::<Vec<_>>(), Lsn(1)).unwrap();
         drop(journal);
-        Self::start_on(dir, membership, how).await
+        Self::start_on(dir, membership, opts).await
     }
 
-    async fn start_on(dir: TempDir, membership: Membership, how: How<'_>) -> Self {
+    async fn start_on(dir: TempDir, membership: Membership, opts: NodeOptions<'_>) -> Self {
         let network = Network::new();
-        let node = Node::start_as(&network, dir.path(), "a", how).await;
+        let node = Node::start_as(&network, dir.path(), "a", opts).await;
         Self { dir, network, node, membership }
     }
 
     async fn start(membership: Membership, entries: Vec<Entry>) -> Self {
-        Self::start_as(membership, entries, PeerMemory::default(), How::default()).await
+        Self::start_as(membership, entries, PeerMemory::default(), NodeOptions::default()).await
     }
 
     /// In the first configuration, on a disk that the test can hold up.
     async fn start_with_disk(entries: Vec<Entry>) -> (Self, PausedDisk) {
         let disk = PausedDisk::default();
         let shared: Arc<dyn Disk> = Arc::new(disk.clone());
-        let how = How { disk: Some(&shared), ..How::default() };
-        (Self::start_as(first(), entries, PeerMemory::default(), how).await, disk)
+        let opts = NodeOptions { disk: Some(&shared), ..NodeOptions::default() };
+        (Self::start_as(first(), entries, PeerMemory::default(), opts).await, disk)
     }
 }
 
 /// What a scripted peer reports when it connects, and the data that it serves.
 #[derive(Clone, Default)]
-struct Role {
+struct PeerScript {
     /// Its hello says that its disk is new.
     is_new: bool,
     /// It speaks protocol version 1 alone.
@@ -113,14 +113,14 @@ struct ScriptedPeer {
     events: mpsc::Receiver<Event>,
     /// Messages that have arrived from the real node, and that the test has not read yet.
     heard: VecDeque<Message>,
-    manner: Arc<Manner>,
+    behavior: Arc<PeerBehavior>,
     /// The real node's hello.
-    greeted: Arc<Mutex<Option<Hello>>>,
+    node_hello: Arc<Mutex<Option<Hello>>>,
 }
 
 /// How a scripted peer answers the real node's calls, and which calls it got. A test can change it at any time.
 #[derive(Default)]
-struct Manner {
+struct PeerBehavior {
     /// What it was asked for.
     asked: Mutex<Vec<Request>>,
     /// It fails every call until this is cleared.
@@ -129,8 +129,8 @@ struct Manner {
     is_slow: AtomicBool,
 }
 
-impl Manner {
-    async fn answer(self: Arc<Self>, call: Call, role: Arc<Role>) {
+impl PeerBehavior {
+    async fn answer(self: Arc<Self>, call: Call, role: Arc<PeerScript>) {
         let request: Request = wire::decode(&call.request).unwrap();
         let answer = role.answer(&request);
         self.asked.lock().push(request);
@@ -146,15 +146,15 @@ impl Manner {
     }
 
     /// How many matching requests have arrived.
-    fn was_asked(&self, is: impl Fn(&Request) -> bool) -> usize {
+    fn count_requests(&self, is: impl Fn(&Request) -> bool) -> usize {
         self.asked.lock().iter().filter(|request| is(request)).count()
     }
 }
 
 /// A handshake that sends this hello, accepts any peer, and keeps the hello that it received.
-struct Says(Hello, Arc<Mutex<Option<Hello>>>);
+struct FixedHello(Hello, Arc<Mutex<Option<Hello>>>);
 
-impl crate::transport::Handshake for Says {
+impl crate::transport::Handshake for FixedHello {
     fn hello(&self, _: &NodeId) -> Bytes {
         Hello { wall: now(), ..self.0.clone() }.encode()
     }
@@ -165,7 +165,7 @@ impl crate::transport::Handshake for Says {
     }
 }
 
-impl Role {
+impl PeerScript {
     fn digest(&self) -> Digest {
         let mut digest = Digest::new(self.floor);
         for (key, record) in &self.rows {
@@ -198,14 +198,14 @@ impl Role {
 
 impl ScriptedPeer {
     /// Connects as the voter with index `n`: 1 is `b`, and 2 is `c`.
-    async fn join(real: &Real, n: usize) -> Self {
-        Self::join_as(real, n, Role::default()).await
+    async fn join(real: &RealNode, n: usize) -> Self {
+        Self::join_as(real, n, PeerScript::default()).await
     }
 
-    async fn join_as(real: &Real, n: usize, role: Role) -> Self {
+    async fn join_as(real: &RealNode, n: usize, role: PeerScript) -> Self {
         let slot = Slot::new(u16::try_from(n).unwrap()).unwrap();
         let epoch = real.membership.epoch();
-        let greeted = Arc::<Mutex<Option<Hello>>>::default();
+        let node_hello = Arc::<Mutex<Option<Hello>>>::default();
         let hello = Hello {
             versions: if role.is_older { Versions { min: 1, max: 1 } } else { PROTOCOL_VERSIONS },
             cluster: "test".to_owned(),
@@ -223,14 +223,14 @@ impl ScriptedPeer {
             is_new: role.is_new,
             remembered: role.remembers,
         };
-        let (transport, mut inbox) = real.network.join(node(NAMES[n]), Arc::new(Says(hello, greeted.clone())));
-        let manner = Arc::new(Manner {
+        let (transport, mut inbox) = real.network.join(node(NAMES[n]), Arc::new(FixedHello(hello, node_hello.clone())));
+        let behavior = Arc::new(PeerBehavior {
             is_mute: AtomicBool::new(role.is_mute),
             is_slow: AtomicBool::new(role.is_slow),
-            ..Manner::default()
+            ..PeerBehavior::default()
         });
         // Answer the real node's calls in the background.
-        let (role, shown) = (Arc::new(role), manner.clone());
+        let (role, shown) = (Arc::new(role), behavior.clone());
         tokio::spawn(async move {
             while let Some(call) = inbox.calls.recv().await {
                 tokio::spawn(shown.clone().answer(call, role.clone()));
@@ -238,7 +238,7 @@ impl ScriptedPeer {
         });
         transport.dial(real.node.transport.local_addr());
         let (events, heard) = (inbox.events, VecDeque::new());
-        let peer = Self { slot, epoch, last_ballot: Cell::default(), transport, events, heard, manner, greeted };
+        let peer = Self { slot, epoch, last_ballot: Cell::default(), transport, events, heard, behavior, node_hello };
         until("it is connected", async || !peer.transport.links().is_empty()).await;
         peer
     }
@@ -250,22 +250,22 @@ impl ScriptedPeer {
     }
 
     /// Sends the real node one message.
-    fn says(&self, address: Address, body: Body) {
-        self.says_as_of(self.epoch, address, body);
+    fn sends(&self, address: Address, body: Body) {
+        self.sends_in_epoch(self.epoch, address, body);
     }
 
-    fn says_as_of(&self, epoch: u64, address: Address, body: Body) {
+    fn sends_in_epoch(&self, epoch: u64, address: Address, body: Body) {
         let batch = Batch { messages: vec![Message { address, body }], ..empty_batch(epoch, now()) };
         self.transport.send(&node("a"), wire::encode(&batch).unwrap()).unwrap();
     }
 
     /// Asks for a promise.
     fn prepares(&self, name: &str) {
-        self.says(at(name), Body::Prepare { ballot: self.ballot(), holds: None });
+        self.sends(at(name), Body::Prepare { ballot: self.ballot(), holds: None });
     }
 
     /// Skips the real node's messages until `is` returns a value for one. `what` describes it if the wait times out.
-    async fn hears<T>(&mut self, what: &str, is: impl Fn(&Message) -> Option<T>) -> T {
+    async fn receive<T>(&mut self, what: &str, is: impl Fn(&Message) -> Option<T>) -> T {
         let heard = tokio::time::timeout(TEST_TIMEOUT, async {
             loop {
                 while let Some(message) = self.heard.pop_front() {
@@ -282,7 +282,7 @@ impl ScriptedPeer {
     }
 
     /// The next answer to a Prepare, an Accept or a Read.
-    async fn is_answered(&mut self) -> (Key, Body) {
+    async fn next_answer(&mut self) -> (Key, Body) {
         let is = |message: &Message| {
             let is_answer = matches!(
                 message.body,
@@ -290,28 +290,28 @@ impl ScriptedPeer {
             );
             is_answer.then(|| (message.address.key.clone(), message.body.clone()))
         };
-        self.hears("an answer", is).await
+        self.receive("an answer", is).await
     }
 
     /// Makes the real node vote for this value. Returns the record, which stays undecided until the test commits it.
-    async fn has_accepted(&mut self, name: &str, value: &str) -> Record {
+    async fn obtain_vote(&mut self, name: &str, value: &str) -> Record {
         let record = record(self.ballot(), value.as_bytes().to_vec());
-        self.says(at(name), Body::Accept { record: record.clone(), next: None });
-        let answer = self.is_answered().await;
+        self.sends(at(name), Body::Accept { record: record.clone(), next: None });
+        let answer = self.next_answer().await;
         assert!(matches!(answer.1, Body::Accepted { .. }), "{answer:?}");
         record
     }
 
     /// Switches to this configuration, and sends it to the real node.
-    async fn tells(&mut self, real: &Real, membership: &Membership) {
+    async fn install_config(&mut self, real: &RealNode, membership: &Membership) {
         self.epoch = membership.epoch();
         let record = record(self.ballot(), membership.encode());
-        self.says(configuration_address(), Body::Chosen { record });
-        real.node.goes_by(|installed| installed == membership).await;
+        self.sends(configuration_address(), Body::Chosen { record });
+        real.node.wait_for_config(|installed| installed == membership).await;
     }
 
     /// Waits for the answer to an unrelated request, so that all earlier requests have had time to be handled.
-    async fn sees_time_pass(&self) {
+    async fn let_node_run(&self) {
         // Longer than a sync, and over only once all tasks have done what they can.
         tokio::time::sleep(Duration::from_millis(10)).await;
         for _ in 0..3 {

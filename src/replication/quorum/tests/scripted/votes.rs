@@ -17,17 +17,17 @@ use crate::store;
 /// known that it must not.
 #[tokio::test(start_paused = true)]
 async fn a_node_that_learns_its_disk_lost_promises_is_fenced_durably() {
-    let real = Real::start(second(), Vec::new()).await;
+    let real = RealNode::start(second(), Vec::new()).await;
     // b claims to have seen a far higher ballot on a's disk than that disk has now.
     let more = Remembered { storage_id: StorageId(1), ceiling: Ballot(i64::MAX / 2), position: 0 };
-    let mut b = ScriptedPeer::join_as(&real, 1, Role { remembers: Some(more), ..Role::default() }).await;
-    real.node.status_is("barred", |status| status.barred.is_some()).await;
-    b.says(at("read"), Body::Read { round: b.ballot(), holds: None });
+    let mut b = ScriptedPeer::join_as(&real, 1, PeerScript { remembers: Some(more), ..PeerScript::default() }).await;
+    real.node.wait_for_status("barred", |status| status.barred.is_some()).await;
+    b.sends(at("read"), Body::Read { round: b.ballot(), holds: None });
     b.prepares("k");
-    let (name, answer) = b.is_answered().await;
+    let (name, answer) = b.next_answer().await;
     assert!(matches!(answer, Body::Refused { why: Refusal::Barred, .. }), "{name}: {answer:?}");
-    b.says(at("k"), Body::Accept { record: record(b.ballot(), "v"), next: None });
-    assert!(matches!(b.is_answered().await.1, Body::Refused { why: Refusal::Barred, .. }));
+    b.sends(at("k"), Body::Accept { record: record(b.ballot(), "v"), next: None });
+    assert!(matches!(b.next_answer().await.1, Body::Refused { why: Refusal::Barred, .. }));
     assert!(b.asks(Request::Inherited { epoch: 2, slot: 0 }).await.is_err());
     let own = real.node.open().await;
     assert!(own.write_local(&key("own"), put("v"), None).await.is_err());
@@ -44,23 +44,24 @@ async fn votes_of_a_disk_that_forgot_do_not_count() {
     // The node remembers ceiling and position 9 of c. A scripted peer's hello reports 1 for both, so c has lost data.
     let seen = Figures { storage_id: StorageId(3), run: 1, ceiling: Ballot(9), position: 9 };
     let _ = peers.observe(&node("c"), &seen);
-    let real = Real::start_as(first(), Vec::new(), peers, How::default()).await;
+    let real = RealNode::start_as(first(), Vec::new(), peers, NodeOptions::default()).await;
     let _silent = ScriptedPeer::join(&real, 1).await;
     let mut c = ScriptedPeer::join(&real, 2).await;
     let is_as_meant = |status: &QuorumStatus| status.reachable == 2 && status.peers.iter().any(|peer| peer.forgot);
-    real.node.status_is("b votes and c forgot", is_as_meant).await;
+    real.node.wait_for_status("b votes and c forgot", is_as_meant).await;
     let timeout = Some(Duration::from_millis(500));
     let proposal = Proposal { shard: shard(), key: key("k"), update: put("v"), timeout };
     // b stays silent, and c agrees to everything. That must not make a majority.
     let agrees = async {
         loop {
-            let (address, asked) = c.hears("a question", |said| Some((said.address.clone(), said.body.clone()))).await;
+            let (address, asked) =
+                c.receive("a question", |said| Some((said.address.clone(), said.body.clone()))).await;
             match asked {
                 Body::Prepare { ballot, .. } => {
-                    c.says(address, Body::Promised { ballot, vote: Vote::Absent(Ballot::ZERO) });
+                    c.sends(address, Body::Promised { ballot, vote: Vote::Absent(Ballot::ZERO) });
                 }
                 Body::Accept { record: Record { ballot, .. }, .. } => {
-                    c.says(address, Body::Accepted { ballot, granted: false });
+                    c.sends(address, Body::Accepted { ballot, granted: false });
                 }
                 _ => {}
             }
@@ -76,9 +77,9 @@ async fn votes_of_a_disk_that_forgot_do_not_count() {
 /// last vote.
 #[tokio::test(start_paused = true)]
 async fn a_peers_disk_and_highest_vote_are_remembered_and_sent_in_the_hello() {
-    let real = Real::start(first(), Vec::new()).await;
+    let real = RealNode::start(first(), Vec::new()).await;
     let mut b = ScriptedPeer::join(&real, 1).await;
-    real.node.reaches(2).await;
+    real.node.wait_reachable(2).await;
     // The write never completes, and stopping the node waits for this timeout.
     let timeout = Some(Duration::from_secs(10));
     let proposal = Proposal { shard: shard(), key: key("k"), update: put("v"), timeout };
@@ -88,9 +89,9 @@ async fn a_peers_disk_and_highest_vote_are_remembered_and_sent_in_the_hello() {
             Body::Prepare { ballot, .. } if said.address == at("k") => Some(ballot),
             _ => None,
         };
-        let ballot = b.hears("a question", asked).await;
-        b.says(at("k"), Body::Promised { ballot, vote: Vote::Absent(Ballot::ZERO) });
-        b.hears("the next", |said| matches!(said.body, Body::Accept { .. }).then_some(ballot)).await
+        let ballot = b.receive("a question", asked).await;
+        b.sends(at("k"), Body::Promised { ballot, vote: Vote::Absent(Ballot::ZERO) });
+        b.receive("the next", |said| matches!(said.body, Body::Accept { .. }).then_some(ballot)).await
     };
     let voted = tokio::select! {
         voted = votes => voted,
@@ -98,9 +99,9 @@ async fn a_peers_disk_and_highest_vote_are_remembered_and_sent_in_the_hello() {
     };
     // When b reconnects, the node's hello reports b's disk and the ballot that b promised.
     b.transport.close().await;
-    real.node.reaches(1).await;
+    real.node.wait_reachable(1).await;
     let again = ScriptedPeer::join(&real, 1).await;
-    let told = again.greeted.lock().clone().unwrap().remembered.unwrap();
+    let told = again.node_hello.lock().clone().unwrap().remembered.unwrap();
     assert!(told.storage_id == StorageId(2) && told.ceiling >= voted, "{told:?}, {voted}");
     real.node.stop().await;
     let (journal, _) = Journal::open(JournalConfig::at(real.dir.path()), 9).unwrap();
@@ -110,18 +111,18 @@ async fn a_peers_disk_and_highest_vote_are_remembered_and_sent_in_the_hello() {
 /// Regression: a vote that was requested under another epoch made a majority that had no node in common with the next one.
 #[tokio::test(start_paused = true)]
 async fn a_request_counts_only_in_its_epoch_but_a_cast_vote_survives_the_change() {
-    let real = Real::start(first(), Vec::new()).await;
+    let real = RealNode::start(first(), Vec::new()).await;
     let mut b = ScriptedPeer::join(&real, 1).await;
-    let voted = b.has_accepted("voted", "v").await;
+    let voted = b.obtain_vote("voted", "v").await;
     // It has the new configuration before this node.
     b.epoch = 2;
     b.prepares("early");
-    b.tells(&real, &second()).await;
-    assert_eq!(b.is_answered().await.0, key("early"), "it is answered once the configuration is here");
+    b.install_config(&real, &second()).await;
+    assert_eq!(b.next_answer().await.0, key("early"), "it is answered once the configuration is here");
     // A request of the old epoch is ignored, so the next answer is about `voted`, and reports the vote cast in epoch 1.
-    b.says_as_of(1, at("late"), Body::Prepare { ballot: b.ballot(), holds: None });
+    b.sends_in_epoch(1, at("late"), Body::Prepare { ballot: b.ballot(), holds: None });
     b.prepares("voted");
-    match b.is_answered().await {
+    match b.next_answer().await {
         (name, Body::Promised { vote: Vote::Record { ballot, .. }, .. }) => {
             assert_eq!((name, ballot), (key("voted"), voted.ballot));
         }
@@ -132,7 +133,7 @@ async fn a_request_counts_only_in_its_epoch_but_a_cast_vote_survives_the_change(
 /// Regression: what was asked while a shard's file was being opened was answered as of the epoch that had begun meanwhile.
 #[tokio::test(start_paused = true)]
 async fn a_request_that_waited_for_a_file_is_dropped_if_the_epoch_changed() {
-    let (real, disk) = Real::start_with_disk(vec![Entry::Chosen(at("k"), record(Ballot(1 << 20), "v"))]).await;
+    let (real, disk) = RealNode::start_with_disk(vec![Entry::Chosen(at("k"), record(Ballot(1 << 20), "v"))]).await;
     let mut b = ScriptedPeer::join(&real, 1).await;
     assert!(real.node.stored("k").await.is_some(), "its directory is there");
     let other = other_shard();
@@ -141,16 +142,16 @@ async fn a_request_that_waited_for_a_file_is_dropped_if_the_epoch_changed() {
     let held = disk.hold_opening(path);
     let asks = |b: &ScriptedPeer, name| {
         let address = Address { shard: other.clone(), key: key(name) };
-        b.says(address, Body::Prepare { ballot: b.ballot(), holds: None });
+        b.sends(address, Body::Prepare { ballot: b.ballot(), holds: None });
     };
     asks(&b, "before");
-    b.tells(&real, &second()).await;
+    b.install_config(&real, &second()).await;
     asks(&b, "after");
     drop(held);
-    assert_eq!(b.is_answered().await.0, key("after"));
+    assert_eq!(b.next_answer().await.0, key("after"));
     tokio::time::sleep(2 * paused::HELD_FOR).await;
     asks(&b, "last");
-    assert_eq!(b.is_answered().await.0, key("last"));
+    assert_eq!(b.next_answer().await.0, key("last"));
 }
 
 /// Regression: votes of a voter that does not replicate the shard were counted, and its votes from before it lost the shard kept it from
@@ -165,32 +166,32 @@ async fn only_replicas_vote_and_their_votes_leave_with_the_shard() {
     let elsewhere = shards.take(100).find(|shard| !alone.old_replicas(shard).contains(&0)).unwrap();
     let address = Address { shard: elsewhere, key: key("k") };
     let open = Entry::Accepted(address.clone(), record(Ballot(1 << 20), "v"));
-    let real = Real::start(everywhere, vec![open]).await;
+    let real = RealNode::start(everywhere, vec![open]).await;
     let mut b = ScriptedPeer::join(&real, 1).await;
-    real.node.status_is("open", |status| status.unsettled == 1 && status.pending == 1).await;
-    b.tells(&real, &alone).await;
-    b.says(address, Body::Prepare { ballot: b.ballot(), holds: None });
-    assert!(matches!(b.is_answered().await.1, Body::Refused { why: Refusal::Barred, .. }));
-    real.node.status_is("settled", |status| status.unsettled == 0 && status.pending == 0).await;
+    real.node.wait_for_status("open", |status| status.unsettled == 1 && status.pending == 1).await;
+    b.install_config(&real, &alone).await;
+    b.sends(address, Body::Prepare { ballot: b.ballot(), holds: None });
+    assert!(matches!(b.next_answer().await.1, Body::Refused { why: Refusal::Barred, .. }));
+    real.node.wait_for_status("settled", |status| status.unsettled == 0 && status.pending == 0).await;
 }
 
 /// Regression: a node that was asked for a record a moment before that was committed never answered: the peer that had asked had to compare
 /// all rows.
 #[tokio::test(start_paused = true)]
 async fn an_early_pull_is_answered_once_the_record_is_committed() {
-    let real = Real::start(first(), Vec::new()).await;
+    let real = RealNode::start(first(), Vec::new()).await;
     let mut b = ScriptedPeer::join(&real, 1).await;
-    let open = b.has_accepted("k", "v").await;
+    let open = b.obtain_vote("k", "v").await;
     // A pull asks for a chosen record. The answer to a later request shows that the pull has arrived before the commit.
-    b.says(at("k"), Body::Pull { ballot: open.ballot });
+    b.sends(at("k"), Body::Pull { ballot: open.ballot });
     b.prepares("later");
-    assert_eq!(b.is_answered().await.0, key("later"));
-    b.says(at("k"), Body::Commit { ballot: open.ballot });
+    assert_eq!(b.next_answer().await.0, key("later"));
+    b.sends(at("k"), Body::Commit { ballot: open.ballot });
     let handed = |said: &Message| match &said.body {
         Body::Chosen { record } if said.address == at("k") => Some(record.ballot),
         _ => None,
     };
-    assert_eq!(b.hears("the record", handed).await, open.ballot);
+    assert_eq!(b.receive("the record", handed).await, open.ballot);
 }
 
 /// The state after a power loss: only the journal has what was chosen, or accepted, a moment before.
@@ -204,18 +205,18 @@ async fn after_a_start_chosen_records_are_visible_and_undecided_keys_block_reads
         Entry::Accepted(at("own"), record(open, "v")),
         Entry::Local(at("own"), own),
     ];
-    let real = Real::start(first(), entries).await;
+    let real = RealNode::start(first(), entries).await;
     assert_eq!(real.node.stored("chosen").await.unwrap().upd, old);
     let mut b = ScriptedPeer::join(&real, 1).await;
     // Older than what may have been chosen since.
-    b.says(at("open"), Body::Chosen { record: record(older, "older") });
+    b.sends(at("open"), Body::Chosen { record: record(older, "older") });
     until("it is here", async || real.node.stored("open").await.is_some()).await;
     b.prepares("later");
-    assert_eq!(b.is_answered().await.0, key("later"));
+    assert_eq!(b.next_answer().await.0, key("later"));
     let shard = real.node.open().await;
     for name in ["open", "own"] {
         assert!(matches!(shard.read(&key(name)), Err(store::Error::Unsettled)), "{name}");
-        b.says(at(name), Body::Commit { ballot: open });
+        b.sends(at(name), Body::Commit { ballot: open });
         until("it is settled", async || shard.read(&key(name)).is_ok_and(|row| row.unwrap().upd == open)).await;
     }
 }
@@ -241,7 +242,7 @@ async fn a_local_write_is_not_shown_over_what_is_newer_in_the_file() {
 #[tokio::test(start_paused = true)]
 async fn a_local_write_is_newer_than_what_its_key_shows() {
     let ahead = Ballot(now() + 5_000_000_000);
-    let real = Real::start(first(), vec![Entry::Chosen(at("k"), record(ahead, "chosen"))]).await;
+    let real = RealNode::start(first(), vec![Entry::Chosen(at("k"), record(ahead, "chosen"))]).await;
     let own = real.node.open().await;
     let written = own.write_local(&key("k"), put("own"), None).await.unwrap().after.unwrap();
     assert!(written.upd > ahead, "{written:?}");
@@ -251,13 +252,13 @@ async fn a_local_write_is_newer_than_what_its_key_shows() {
 /// Regression: a node that was asked to leave went before its own client had heard what became of a write.
 #[tokio::test(start_paused = true)]
 async fn a_node_leaves_once_its_clients_are_answered() {
-    let real = Real::start(first(), Vec::new()).await;
+    let real = RealNode::start(first(), Vec::new()).await;
     let mut b = ScriptedPeer::join(&real, 1).await;
-    real.node.reaches(2).await;
+    real.node.wait_reachable(2).await;
     let timeout = Some(Duration::from_millis(500));
     let mut write = real.node.replicator.propose(Proposal { shard: shard(), key: key("k"), update: put("v"), timeout });
     let mut ended = write.as_mut().now_or_never();
-    b.hears("the question", |said| (said.address == at("k")).then_some(())).await;
+    b.receive("the question", |said| (said.address == at("k")).then_some(())).await;
     real.node.replicator.retire().await;
     ended = ended.or_else(|| write.now_or_never());
     assert!(!matches!(ended.expect("its client is answered"), Decision::Accept(_)), "no peer votes");

@@ -9,50 +9,50 @@ use crate::replication::register::Refusal;
 /// Regression: a peer's vote counted before its disk ID was saved, so after a crash a disk that had lost state passed for new.
 #[tokio::test(start_paused = true)]
 async fn a_peer_s_votes_count_once_its_disk_is_remembered() {
-    let (real, disk) = Real::start_with_disk(Vec::new()).await;
+    let (real, disk) = RealNode::start_with_disk(Vec::new()).await;
     let held = disk.hold_syncs();
     let _b = ScriptedPeer::join(&real, 1).await;
     // b is connected, but does not count as reachable until its disk ID is synced.
     let is_live = |status: &QuorumStatus| status.peers.iter().any(|peer| peer.live);
-    real.node.status_is("b is there", is_live).await;
+    real.node.wait_for_status("b is there", is_live).await;
     assert_eq!(real.node.replicator.status().reachable, 1);
     drop(held);
-    real.node.reaches(2).await;
+    real.node.wait_reachable(2).await;
 }
 
 /// Regression: a vote that had waited for the disk while the configuration changed left in the new epoch, whose voters had not asked for
 /// it.
 #[tokio::test(start_paused = true)]
 async fn a_vote_that_waited_for_the_disk_does_not_leave_in_the_next_epoch() {
-    let (real, disk) = Real::start_with_disk(Vec::new()).await;
+    let (real, disk) = RealNode::start_with_disk(Vec::new()).await;
     let mut b = ScriptedPeer::join(&real, 1).await;
-    real.node.reaches(2).await;
+    real.node.wait_reachable(2).await;
     let held = disk.hold_syncs();
-    b.says(configuration_address(), Body::Chosen { record: record(b.ballot(), second().encode()) });
-    real.node.status_is("the configuration waits for the disk", |status| status.pending == 1).await;
-    b.says(at("before"), Body::Accept { record: record(b.ballot(), "v"), next: None });
-    real.node.status_is("the vote waits, too", |status| status.pending == 2).await;
+    b.sends(configuration_address(), Body::Chosen { record: record(b.ballot(), second().encode()) });
+    real.node.wait_for_status("the configuration waits for the disk", |status| status.pending == 1).await;
+    b.sends(at("before"), Body::Accept { record: record(b.ballot(), "v"), next: None });
+    real.node.wait_for_status("the vote waits, too", |status| status.pending == 2).await;
     drop(held);
     b.epoch = 2;
     // This vote is journalled after "before". If that one were answered at all, its answer would come first.
-    b.says(at("after"), Body::Accept { record: record(b.ballot(), "v"), next: None });
-    assert_eq!(b.is_answered().await.0, key("after"));
+    b.sends(at("after"), Body::Accept { record: record(b.ballot(), "v"), next: None });
+    assert_eq!(b.next_answer().await.0, key("after"));
 }
 
 /// Regression: a node whose disk stalled kept every version of the same few keys in memory. A paused node expanded all patches at once.
 #[tokio::test(start_paused = true)]
 async fn a_stalled_journal_makes_the_node_refuse_patches_and_then_votes() {
-    let (real, disk) = Real::start_with_disk(Vec::new()).await;
+    let (real, disk) = RealNode::start_with_disk(Vec::new()).await;
     let mut b = ScriptedPeer::join(&real, 1).await;
-    let base = b.has_accepted("k", &"v".repeat(1_000)).await;
+    let base = b.obtain_vote("k", &"v".repeat(1_000)).await;
     let (_held, large) = (disk.hold_syncs(), Value::from(vec![0; 1 << 20]));
     // Sends up to `count` writes of 1 MiB to the stalled node. True once the node refuses because its backlog is full.
     let writes_until_refused = async |b: &mut ScriptedPeer, count: usize| {
         for _ in 0..count {
-            b.says(at("large"), Body::Accept { record: record(b.ballot(), large.clone()), next: None });
+            b.sends(at("large"), Body::Accept { record: record(b.ballot(), large.clone()), next: None });
             // A probe with a stale ballot. It is refused without waiting for the disk, and the reason shows whether the backlog is full.
-            b.says(at("k"), Body::Prepare { ballot: base.ballot, holds: None });
-            if let (_, Body::Refused { why: Refusal::Full, .. }) = b.is_answered().await {
+            b.sends(at("k"), Body::Prepare { ballot: base.ballot, holds: None });
+            if let (_, Body::Refused { why: Refusal::Full, .. }) = b.next_answer().await {
                 return true;
             }
         }

@@ -21,7 +21,7 @@ pub(in crate::api::resp::commands) static COMMANDS: &[Spec] = &[
         .about("stream", "5.0.0", O_LOG, "Acknowledges entries, so that they are pending no more"),
     Spec::new("xpending", -3, "readonly", ONE_KEY, pending)
         .about("stream", "5.0.0", O_ANSWERED, "The pending entries of a group"),
-    Spec::new("xclaim", -6, "write", ONE_KEY, |a, l| taking(a, l, claim))
+    Spec::new("xclaim", -6, "write", ONE_KEY, |a, l| claim_request(a, l, claim))
         .about("stream", "5.0.0", O_LOG, "Gives pending entries to another consumer"),
     Spec::new("xautoclaim", -6, "write", ONE_KEY, claim_idle)
         .about("stream", "6.2.0", O_ANSWERED, "Gives a consumer the entries that have been pending for long"),
@@ -61,12 +61,12 @@ fn pending(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     query(args, limits, move |stream: &Stream, args, work, reply| {
         let (group, consumer, now) = (named_group(stream, args)?.name, args.from(first + 3).next(), work.millis());
         let mut listed = Vec::new();
-        for place in stream.pending_in(&group, consumer, &ids) {
+        for index in stream.pending_in(&group, consumer, &ids) {
             if listed.len() == count {
                 break;
             }
             work.pay_each(1)?;
-            listed.extend(Some(stream.pending_at(place)).filter(|pending| is_idle(pending, idle_min, now)));
+            listed.extend(Some(stream.pending_at(index)).filter(|pending| is_idle(pending, idle_min, now)));
         }
         reply.array(listed.len());
         for PendingEntry { id, consumer, delivered_at, deliveries } in listed {
@@ -84,20 +84,20 @@ fn pending(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
 /// How many entries are pending, the first and the last, and how many each consumer has.
 fn summary(stream: &Stream, args: Args<'_>, work: &mut Workspace<'_>, reply: &mut Reply<'_>) -> Ran {
     let group = named_group(stream, args)?.name;
-    let (places, consumers) = (stream.pending(&group, None), stream.consumers(&group));
+    let (indexes, consumers) = (stream.pending(&group, None), stream.consumers(&group));
     work.pay_pending(consumers.len(), 0)?;
     reply.array(4);
-    reply.count(places.len());
-    if places.is_empty() {
+    reply.count(indexes.len());
+    if indexes.is_empty() {
         reply.nil();
         reply.nil();
         reply.nil_array();
         return Ok(());
     }
-    [places.start, places.end - 1].into_iter().for_each(|place| answer_id(stream.pending_at(place).id, reply));
+    [indexes.start, indexes.end - 1].into_iter().for_each(|index| answer_id(stream.pending_at(index).id, reply));
     let counted = |name: Vec<u8>| (stream.pending(&group, Some(&name)).len(), name);
     let owners: Vec<_> =
-        consumers.map(|place| counted(stream.consumer_at(place).name)).filter(|(count, _)| *count > 0).collect();
+        consumers.map(|index| counted(stream.consumer_at(index).name)).filter(|(count, _)| *count > 0).collect();
     reply.array(owners.len());
     for (count, name) in owners {
         reply.array(2);
@@ -117,7 +117,7 @@ fn integer_or(word: &[u8], otherwise: &str) -> Result<i64, Refusal> {
 
 /// Builds the request of a claim. It is an atomic command and not an edit: an edit's growth is estimated in advance, whereas here the quota
 /// counts the bytes that are actually added.
-fn taking(
+fn claim_request(
     args: Args<'_>,
     limits: Limits<'_>,
     claim: impl Fn(&Stream, &mut Editor<'_, '_>, &mut Reply<'_>) -> Ran + Send + Sync + 'static,
@@ -169,7 +169,7 @@ impl<'a> Claiming<'a> {
     /// Takes over one entry, if it has been idle for long enough. If the entry was deleted from the stream, it stops being pending.
     fn claim(&mut self, id: StreamId) {
         let ClaimOptions { idle_min, delivered_at, deliveries, is_forced, is_just_id } = self.options;
-        let Some(place) = self.stream.find_entry(id) else {
+        let Some(index) = self.stream.find_entry(id) else {
             return self.dropped.extend(self.edit.remove_pending(&self.group, id).then_some(id));
         };
         let now = self.asking.state.seen_at;
@@ -186,7 +186,7 @@ impl<'a> Claiming<'a> {
             deliveries: deliveries.unwrap_or(before.saturating_add(i64::from(!is_just_id))),
         };
         self.edit.set_pending(&self.group, pending);
-        self.claimed.push((id, place));
+        self.claimed.push((id, index));
     }
 
     /// Saves the stream, and replies with `head` and the entries. Returns the ids that were dropped.
@@ -203,11 +203,11 @@ impl<'a> Claiming<'a> {
         }
         head(reply);
         reply.array(self.claimed.len());
-        for (id, place) in self.claimed {
+        for (id, index) in self.claimed {
             if self.options.is_just_id {
                 answer_id(id, reply);
             } else {
-                answer_entry(self.stream.entry(place), reply);
+                answer_entry(self.stream.entry(index), reply);
             }
             check_listed(reply)?;
         }
@@ -268,20 +268,20 @@ fn claim_idle(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
             return Err(syntax());
         }
     }
-    taking(args, limits, move |stream, editor, reply| {
+    claim_request(args, limits, move |stream, editor, reply| {
         let group = named_group(stream, editor.args)?;
-        let mut places = stream.pending_in(&group.name, None, &(start..=StreamId::MAX));
-        let looks = count.saturating_mul(AUTOCLAIM_SCAN_FACTOR).min(places.len());
-        editor.work.pay_pending(count.min(looks), group.name.len() + editor.args.at(3).len())?;
+        let mut indexes = stream.pending_in(&group.name, None, &(start..=StreamId::MAX));
+        let scan_max = count.saturating_mul(AUTOCLAIM_SCAN_FACTOR).min(indexes.len());
+        editor.work.pay_pending(count.min(scan_max), group.name.len() + editor.args.at(3).len())?;
         let mut claiming = Claiming::new(stream, &group, options, editor)?;
-        for place in places.by_ref().take(looks) {
+        for index in indexes.by_ref().take(scan_max) {
             editor.work.pay_each(4)?;
-            claiming.claim(stream.pending_at(place).id);
+            claiming.claim(stream.pending_at(index).id);
             if claiming.claimed.len() + claiming.dropped.len() == count {
                 break;
             }
         }
-        let cursor = places.next().map_or(StreamId::ZERO, |place| stream.pending_at(place).id);
+        let cursor = indexes.next().map_or(StreamId::ZERO, |index| stream.pending_at(index).id);
         let dropped = claiming.finish(editor, reply, |reply| {
             reply.array(3);
             answer_id(cursor, reply);

@@ -56,8 +56,8 @@ pub(super) fn not_negative(count: i64) -> usize {
 }
 
 /// The first `count` indexes of a range.
-pub(super) fn first_of(places: Range<usize>, count: usize) -> Range<usize> {
-    places.start..places.end.min(places.start.saturating_add(count))
+pub(super) fn first_of(indexes: Range<usize>, count: usize) -> Range<usize> {
+    indexes.start..indexes.end.min(indexes.start.saturating_add(count))
 }
 
 pub(super) fn subcommand_syntax(args: Args<'_>) -> Refusal {
@@ -154,9 +154,9 @@ pub(super) fn answer_entry(entry: StreamEntry<'_>, reply: &mut Reply<'_>) {
 }
 
 /// Writes entries to the reply. Stops once the reply is too long, which the caller has to [check](super::super::typed::check_listed).
-pub(super) fn answer_entries(stream: &Stream, places: Range<usize>, is_reverse: bool, reply: &mut Reply<'_>) {
-    reply.array(places.len());
-    stream.walk_entries(places, is_reverse, |entry| {
+pub(super) fn answer_entries(stream: &Stream, indexes: Range<usize>, is_reverse: bool, reply: &mut Reply<'_>) {
+    reply.array(indexes.len());
+    stream.walk_entries(indexes, is_reverse, |entry| {
         answer_entry(entry, reply);
         if reply.bytes() > REPLY_BYTES_MAX { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     });

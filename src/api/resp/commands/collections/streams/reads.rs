@@ -119,7 +119,7 @@ impl StreamRead {
         let (keys, block) = (self.keys.clone(), self.block);
         let program = move |work: &mut Workspace<'_>, reply: &mut Reply<'_>| -> Result<bool, Stop> {
             work.budget.pay(argument_steps(&self.words))?;
-            run(&self, work, reply).or_else(|halt| halt.tell(reply).map(|()| true))
+            run(&self, work, reply).or_else(|halt| halt.write_reply(reply).map(|()| true))
         };
         match block {
             Some(timeout) => Request::blocking(Wait { keys, awaited, target: None, put_back: None, timeout }, program),
@@ -149,11 +149,11 @@ fn answer(found: &[(&Key, Stream, FoundEntries)], reply: &mut Reply<'_>) -> Ran<
         reply.pair_of_map();
         reply.bulk(&bytes_of(key));
         match found {
-            FoundEntries::New(places) => answer_entries(stream, places.clone(), false, reply),
+            FoundEntries::New(indexes) => answer_entries(stream, indexes.clone(), false, reply),
             FoundEntries::Pending(entries) => {
                 reply.array(entries.len());
-                for (id, place) in entries {
-                    answer_pending(stream, *id, *place, reply);
+                for (id, index) in entries {
+                    answer_pending(stream, *id, *index, reply);
                     check_listed(reply)?;
                 }
             }
@@ -163,9 +163,9 @@ fn answer(found: &[(&Key, Stream, FoundEntries)], reply: &mut Reply<'_>) -> Ran<
     Ok(true)
 }
 
-fn answer_pending(stream: &Stream, id: StreamId, place: Option<usize>, reply: &mut Reply<'_>) {
-    if let Some(place) = place {
-        return answer_entry(stream.entry(place), reply);
+fn answer_pending(stream: &Stream, id: StreamId, index: Option<usize>, reply: &mut Reply<'_>) {
+    if let Some(index) = index {
+        return answer_entry(stream.entry(index), reply);
     }
     reply.array(2);
     answer_id(id, reply);
@@ -196,11 +196,11 @@ fn read(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
                 }
                 _ => _ = strict_id(word, 0)?,
             }
-            let places = after.get().map_or(0..0, |after| first_of(stream.entries_after(*after), read.count));
-            if !places.is_empty() {
-                let bytes = (stream.form().weight() / stream.len()).saturating_mul(places.len());
-                work.budget.pay(places.len().saturating_mul(ELEMENT_STEPS).saturating_add(bytes))?;
-                found.push((key, stream, FoundEntries::New(places)));
+            let indexes = after.get().map_or(0..0, |after| first_of(stream.entries_after(*after), read.count));
+            if !indexes.is_empty() {
+                let bytes = (stream.form().weight() / stream.len()).saturating_mul(indexes.len());
+                work.budget.pay(indexes.len().saturating_mul(ELEMENT_STEPS).saturating_add(bytes))?;
+                found.push((key, stream, FoundEntries::New(indexes)));
             }
         }
         answer(&found, reply)
@@ -273,12 +273,12 @@ impl GroupDelivery<'_> {
     /// Delivers the entries that the group has not got yet. `None` if there are none.
     fn new_entries(&mut self, read: &StreamRead, work: &Workspace<'_>) -> Ran<Option<FoundEntries>> {
         let Self { stream, edit, group, consumer, now } = self;
-        let places = first_of(stream.entries_after(group.last_delivered_id), read.count);
-        if places.is_empty() {
+        let indexes = first_of(stream.entries_after(group.last_delivered_id), read.count);
+        if indexes.is_empty() {
             return Ok(None);
         }
-        work.pay_pending(places.len(), group.name.len() + consumer.len())?;
-        stream.walk_entries(places.clone(), false, |entry| {
+        work.pay_pending(indexes.len(), group.name.len() + consumer.len())?;
+        stream.walk_entries(indexes.clone(), false, |entry| {
             stream.advance(group, entry.id);
             if read.needs_ack {
                 let pending =
@@ -288,23 +288,23 @@ impl GroupDelivery<'_> {
             ControlFlow::Continue(())
         });
         edit.set_group(group.clone());
-        Ok(Some(FoundEntries::New(places)))
+        Ok(Some(FoundEntries::New(indexes)))
     }
 
     /// Delivers the consumer's own pending entries after this id once more.
     fn again(&mut self, after: StreamId, count: usize, work: &Workspace<'_>) -> Ran<FoundEntries> {
         let Self { stream, edit, group, consumer, now } = self;
         let ids = after.next().unwrap_or(StreamId::MAX)..=StreamId::MAX;
-        let places = first_of(stream.pending_in(&group.name, Some(consumer), &ids), count);
-        work.pay_pending(places.len(), group.name.len() + consumer.len())?;
+        let indexes = first_of(stream.pending_in(&group.name, Some(consumer), &ids), count);
+        work.pay_pending(indexes.len(), group.name.len() + consumer.len())?;
         let deliver = |pending: PendingEntry| {
-            let (id, place) = (pending.id, stream.find_entry(pending.id));
-            if place.is_some() {
+            let (id, index) = (pending.id, stream.find_entry(pending.id));
+            if index.is_some() {
                 let deliveries = pending.deliveries.saturating_add(1);
                 edit.set_pending(&group.name, PendingEntry { delivered_at: *now, deliveries, ..pending });
             }
-            (id, place)
+            (id, index)
         };
-        Ok(FoundEntries::Pending(places.map(|place| stream.pending_at(place)).map(deliver).collect()))
+        Ok(FoundEntries::Pending(indexes.map(|index| stream.pending_at(index)).map(deliver).collect()))
     }
 }

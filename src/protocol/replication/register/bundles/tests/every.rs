@@ -22,7 +22,7 @@ const VALUE_BYTES_MAX: usize = 1 << 20;
 
 /// A client's request: an update of one key, a transaction, or a local write.
 #[derive(Debug, Clone)]
-enum Wish {
+enum ClientRequest {
     One(&'static str, Update),
     Several(Transaction),
     /// A local write of a key and a value. It takes effect at any time after that, or never.
@@ -45,7 +45,7 @@ struct Budget {
 struct Scenario {
     name: &'static str,
     /// Which client asks what, of which node.
-    clients: Vec<(usize, Wish)>,
+    clients: Vec<(usize, ClientRequest)>,
     budget: Budget,
     fault: Option<Fault>,
     /// Whether a round may add the keys of bundles that it finds to its Prepare. If not, the third node receives nothing, since the extra
@@ -103,7 +103,7 @@ impl State {
             steps.push(Step::Tick);
         }
         for at in 0..self.world.network.len() {
-            if self.place(at) == 0 {
+            if self.queue_position(at) == 0 {
                 steps.push(Step::Deliver(at));
             } else if self.left.overtaking > 0 {
                 steps.push(Step::Overtake(at));
@@ -114,7 +114,7 @@ impl State {
     }
 
     /// How many messages are ahead of this one between the same two nodes.
-    fn place(&self, at: usize) -> usize {
+    fn queue_position(&self, at: usize) -> usize {
         let network = &self.world.network;
         network[..at].iter().filter(|other| (other.from, other.to) == (network[at].from, network[at].to)).count()
     }
@@ -180,11 +180,11 @@ impl State {
         self.calls[client] = Some(Call { after, answer: None });
         // The request's id is its client's index plus one, so that states do not differ merely by the order of the calls.
         self.world.next_op = client as u64;
-        let (n, wish) = scenario.clients[client].clone();
-        match wish {
-            Wish::One(name, update) => drop(self.world.propose(n, &key(name), update, TEST_TIMEOUT)),
-            Wish::Several(transaction) => drop(self.world.transact(n, transaction, TEST_TIMEOUT)),
-            Wish::Local(name, value) => self.world.write_locally(n, &key(name), |_| Op::Put(value.into())),
+        let (n, request) = scenario.clients[client].clone();
+        match request {
+            ClientRequest::One(name, update) => drop(self.world.propose(n, &key(name), update, TEST_TIMEOUT)),
+            ClientRequest::Several(transaction) => drop(self.world.transact(n, transaction, TEST_TIMEOUT)),
+            ClientRequest::Local(name, value) => self.world.write_locally(n, &key(name), |_| Op::Put(value.into())),
         }
     }
 
@@ -201,27 +201,29 @@ impl State {
                 let ballot = Ballot(i64::from(placed) + 1);
                 let mut after = rows.clone();
                 let fits = match (&scenario.clients[n].1, &call.answer) {
-                    (Wish::One(name, update), told) => {
+                    (ClientRequest::One(name, update), received) => {
                         let (row, version) = rows.get(&key(name)).cloned().unwrap_or_default();
                         let outcome = update.evaluate(row, version, ballot, VALUE_BYTES_MAX);
                         after.insert(key(name), (outcome.after.clone(), ballot));
-                        told.as_ref().is_none_or(|told| matches!(told, Answer::One(told) if is_same(told, &outcome)))
+                        received.as_ref().is_none_or(
+                            |received| matches!(received, Answer::One(received) if is_same(received, &outcome)),
+                        )
                     }
-                    (Wish::Local(name, value), _) => {
+                    (ClientRequest::Local(name, value), _) => {
                         let row = Row { value: (*value).into(), upd: ballot };
                         after.insert(key(name), (Some(row), ballot));
                         true
                     }
-                    (Wish::Several(transaction), told) => {
+                    (ClientRequest::Several(transaction), received) => {
                         let transacted = transaction.evaluate(rows, ballot, VALUE_BYTES_MAX);
                         for (key, op) in transaction.writes(&transacted) {
                             let row = StoredRow { op, upd: ballot, ballot }.into_row();
                             after.insert(key.clone(), (row, ballot));
                         }
-                        let is_same = |(told, outcome): (&Outcome, &Outcome)| is_same(told, outcome);
-                        told.as_ref().is_none_or(|told| {
-                            matches!(told, Answer::Several(told) if told.succeeded == transacted.succeeded
-                                && told.outcomes.iter().zip(&transacted.outcomes).all(is_same))
+                        let is_same = |(received, outcome): (&Outcome, &Outcome)| is_same(received, outcome);
+                        received.as_ref().is_none_or(|received| {
+                            matches!(received, Answer::Several(received) if received.succeeded == transacted.succeeded
+                                && received.outcomes.iter().zip(&transacted.outcomes).all(is_same))
                         })
                     }
                 };
@@ -242,8 +244,12 @@ impl State {
                 node.disk.print(&mut into);
             }
         }
-        let packets =
-            self.world.network.iter().enumerate().map(|(at, packet)| Fingerprint::of(&(self.place(at), packet)));
+        let packets = self
+            .world
+            .network
+            .iter()
+            .enumerate()
+            .map(|(at, packet)| Fingerprint::of(&(self.queue_position(at), packet)));
         let network = packets.fold(0_u128, u128::wrapping_add);
         let refused = self.world.told_busy.iter().fold(0_u8, |bits, OpId(id)| bits | 1 << id);
         (network, self.left, refused).hash(&mut into);
@@ -259,9 +265,9 @@ impl State {
     }
 }
 
-fn is_same(told: &Outcome, outcome: &Outcome) -> bool {
+fn is_same(received: &Outcome, outcome: &Outcome) -> bool {
     let value = |row: &Option<Row>| row.as_ref().map(|row| row.value.clone());
-    told.verdict == outcome.verdict && value(&told.before) == value(&outcome.before)
+    received.verdict == outcome.verdict && value(&received.before) == value(&outcome.before)
 }
 
 /// Visits every state once, up to `states_max`. Returns their number, and whether the search was complete.
@@ -283,20 +289,20 @@ fn explore(scenario: &Scenario, states_max: usize) -> Result<(usize, bool), Stri
     Ok((visited.len(), true))
 }
 
-fn adds(keys: &[&str]) -> Wish {
-    Wish::Several(super::adds_to(keys))
+fn adds(keys: &[&str]) -> ClientRequest {
+    ClientRequest::Several(super::adds_to(keys))
 }
 
-fn takes(name: &str, other: &str) -> Wish {
-    Wish::Several(super::takes(name, other))
+fn takes(name: &str, other: &str) -> ClientRequest {
+    ClientRequest::Several(super::takes(name, other))
 }
 
-fn reads(keys: &[&str]) -> Wish {
-    Wish::Several(Transaction::read(keys.iter().map(|name| key(name))))
+fn reads(keys: &[&str]) -> ClientRequest {
+    ClientRequest::Several(Transaction::read(keys.iter().map(|name| key(name))))
 }
 
 fn worlds() -> Vec<Scenario> {
-    let world = |name, clients: &[(usize, Wish)], budget| Scenario {
+    let world = |name, clients: &[(usize, ClientRequest)], budget| Scenario {
         name,
         clients: clients.to_vec(),
         budget,
@@ -306,7 +312,7 @@ fn worlds() -> Vec<Scenario> {
     };
     let (both, quiet) = (["x", "y"], Budget::default());
     let overtaking = Budget { overtaking: 1, ..quiet };
-    let add = Wish::One("x", Update::always(Change::Add(1)));
+    let add = ClientRequest::One("x", Update::always(Change::Add(1)));
     vec![
         world("a snapshot meanwhile", &[(0, adds(&both)), (1, reads(&both))], overtaking),
         world("a snapshot, and no patience", &[(0, adds(&both)), (1, reads(&both))], Budget { ticks: 1, ..quiet }),
@@ -315,7 +321,7 @@ fn worlds() -> Vec<Scenario> {
         world("two on the same keys", &[(0, adds(&both)), (1, adds(&both))], quiet),
         world("two with one key in common", &[(0, adds(&["x", "y"])), (1, adds(&["y", "z"]))], quiet),
         world("beside a single write", &[(0, adds(&both)), (1, add)], overtaking),
-        world("beside a local write", &[(0, adds(&both)), (1, Wish::Local("x", "7"))], overtaking),
+        world("beside a local write", &[(0, adds(&both)), (1, ClientRequest::Local("x", "7"))], overtaking),
         Scenario {
             may_widen: false,
             ..world("one that steps aside", &[(0, adds(&both)), (1, adds(&["y", "z"]))], overtaking)

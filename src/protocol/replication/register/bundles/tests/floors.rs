@@ -25,7 +25,7 @@ pub(super) struct Collecting {
     /// Decides from the digests whether the replicas have the same old rows.
     agreement: Agreement,
     /// How often all digests have been compared. The collection gives up at `LOOKS_MAX`.
-    looks: usize,
+    passes: usize,
     next: Next,
 }
 
@@ -54,7 +54,7 @@ impl World {
             replicas: nodes(voters.new).collect(),
             above: Ballot::ZERO,
             agreement: Agreement::default(),
-            looks: 0,
+            passes: 0,
             next: Next::Refuse(0),
         });
     }
@@ -72,8 +72,8 @@ impl World {
         let Collecting { floor, epoch, above, .. } = *collecting;
         let count = collecting.replicas.len();
         match &mut collecting.next {
-            Next::Refuse(place) => {
-                let n = collecting.replicas[*place];
+            Next::Refuse(index) => {
+                let n = collecting.replicas[*index];
                 let node = &mut self.nodes[n];
                 // A local write from before the floor has to be proposed first, or it would be taken for deleted.
                 let is_handed_on = node.outbox.oldest().is_none_or(|oldest| oldest > floor);
@@ -84,10 +84,10 @@ impl World {
                 collecting.above = above.max(node.table.floor);
                 self.pump(n);
                 // Move on only once this replica's old votes are decided. Until then, each step asks it again.
-                if self.vouches(n, floor, epoch) {
-                    *place += 1;
+                if self.confirms(n, floor, epoch) {
+                    *index += 1;
                 }
-                if *place == count {
+                if *index == count {
                     // This fault skips the comparison.
                     let is_unseen = self.fault == Some(Fault::FloorWhileIncomplete);
                     collecting.next = if is_unseen { Next::Raise(0) } else { Next::Look(Vec::new()) };
@@ -97,24 +97,24 @@ impl World {
             }
             Next::Look(seen) => {
                 let n = collecting.replicas[seen.len()];
-                if !self.vouches(n, floor, epoch) {
+                if !self.confirms(n, floor, epoch) {
                     return false;
                 }
                 seen.push(self.nodes[n].table.digest_of_old(above, floor));
                 if seen.len() == count {
-                    collecting.looks += 1;
+                    collecting.passes += 1;
                     let are_alike = collecting.agreement.look(seen);
                     collecting.next = if are_alike { Next::Raise(0) } else { Next::Look(Vec::new()) };
                 }
-                collecting.looks < LOOKS_MAX
+                collecting.passes < LOOKS_MAX
             }
-            Next::Raise(place) => {
-                let n = collecting.replicas[*place];
-                if !self.vouches(n, floor, epoch) {
+            Next::Raise(index) => {
+                let n = collecting.replicas[*index];
+                if !self.confirms(n, floor, epoch) {
                     return false;
                 }
-                *place += 1;
-                let is_last = *place == count;
+                *index += 1;
+                let is_last = *index == count;
                 self.raise_floor(n, floor, &[]);
                 !is_last
             }
@@ -122,7 +122,7 @@ impl World {
     }
 
     /// Syncs node `n`. Returns whether it is still in `epoch`, refuses all ballots up to `floor`, and has no pending vote up to there.
-    fn vouches(&mut self, n: usize, floor: Ballot, epoch: u8) -> bool {
+    fn confirms(&mut self, n: usize, floor: Ballot, epoch: u8) -> bool {
         self.sync(n);
         self.nodes[n].voters.epoch == epoch && self.nodes[n].acceptor.is_settled(&shard(), floor)
     }
