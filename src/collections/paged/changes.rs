@@ -212,7 +212,7 @@ impl ChangesBuilder {
     fn note(&mut self, removed_count: usize, inserted_count: usize) {
         match self.marks.last_mut() {
             Some([_, removed, own]) if self.kept == 0 => {
-                (*removed, *own) = (*removed + removed_count, *own + inserted_count)
+                (*removed, *own) = (*removed + removed_count, *own + inserted_count);
             }
             _ => self.marks.push([std::mem::take(&mut self.kept), removed_count, inserted_count]),
         }

@@ -59,7 +59,7 @@ impl Store {
                 Ok(summary) => drop(summaries.insert(id, summary)),
                 // A lasting error: leave the shard out, and mark it as failed if the error is fatal.
                 Err(error) if !self.is_passing(&error) && !self.context.is_closed() => {
-                    self.shard(&id).poison_if_fatal(&error)
+                    self.shard(&id).poison_if_fatal(&error);
                 }
                 // The file is locked, or this user may not read it. It is not empty, so report a summary that matches
                 // no other.

@@ -172,7 +172,7 @@ impl Sweep<'_> {
         match Generation::of_anchor(&anchor) {
             // A note about a trimmed subtree. Its value is the version of the subtree's top page.
             Some((generation, Some(page))) => {
-                self.pages(generation, page, u8::MAX, Some(value.as_bytes().to_vec())).await?
+                self.pages(generation, page, u8::MAX, Some(value.as_bytes().to_vec())).await?;
             }
             // The anchor of a whole generation.
             Some((generation, None)) => {
