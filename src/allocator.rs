@@ -3,6 +3,8 @@
 //!
 //! SQLite uses jemalloc too, see [`lend_to_sqlite`]. Only Lua stays with the system's allocator. One allocator for all would need
 //! jemalloc under the name `malloc`, and then a process under libfaketime never starts: each library waits for the other.
+//!
+//! Under a memory limit, `keep_within` makes jemalloc return freed memory to the system sooner.
 
 #![allow(unsafe_code, reason = "jemalloc and SQLite are told of each other in C")]
 
@@ -22,7 +24,7 @@ static ALLOCATOR: Jemalloc = Jemalloc;
 static OPTIONS: &[u8; 95] =
     b"narenas:4,dirty_decay_ms:1000,muzzy_decay_ms:0,background_thread:true,max_background_threads:1\0";
 
-/// As in [`OPTIONS`].
+/// How long jemalloc keeps freed memory before it returns it to the system: `dirty_decay_ms` in [`OPTIONS`].
 const DECAY: Duration = Duration::from_secs(1);
 /// The arenas of [`OPTIONS`], plus jemalloc's own for very large allocations.
 const ARENAS: usize = 5;
@@ -36,7 +38,7 @@ pub(crate) fn keep_within(limit: u64) {
     let watch = move || {
         let mut is_eager = false;
         loop {
-            // The check fails while the process has too many open files.
+            // Reading `/proc` fails while the process has too many open files. The setting then stays as it is.
             let (is_near, look_after) = anonymous_bytes().map_or((is_eager, DECAY), |held| pressure(held, limit));
             if std::mem::replace(&mut is_eager, is_near) != is_near {
                 set_decay(if is_near { Duration::ZERO } else { DECAY });
@@ -49,7 +51,8 @@ pub(crate) fn keep_within(limit: u64) {
     }
 }
 
-/// Whether the limit is near, and how long the next check can wait.
+/// Whether the process holds more than half of `limit`, and how long the next check can wait. Below half, that is the time which the
+/// fastest growth would take to get there.
 fn pressure(held: u64, limit: u64) -> (bool, Duration) {
     match (limit / 2).checked_sub(held) {
         Some(left) => (false, Duration::from_secs_f64(left as f64 / GROWTH_BYTES_PER_SECOND_MAX).max(CHECK_EVERY_MIN)),
@@ -64,7 +67,8 @@ fn anonymous_bytes() -> Option<u64> {
     Some(kib.parse::<u64>().ok()? * 1024)
 }
 
-/// Returns how many of the settings jemalloc took. It refuses those of an arena that is not in use yet, which gets the default.
+/// Sets how long freed memory is kept, as the default and for each arena. Returns how many of these settings jemalloc accepted.
+/// It refuses that of an arena that is not in use yet, which later gets the default.
 fn set_decay(decay: Duration) -> usize {
     let mut millis = isize::try_from(decay.as_millis()).unwrap_or(isize::MAX);
     let (value, size, none) = ((&raw mut millis).cast(), std::mem::size_of::<isize>(), std::ptr::null_mut());
@@ -131,9 +135,11 @@ mod tests {
 
     #[test]
     fn memory_is_checked_more_often_as_the_limit_nears() {
+        // The limit is 1 GiB, so it is near above 512 MiB. At 2 GB/s, the 500 MiB up to there take 262 ms, and 100 MiB take 52 ms.
         let at = |mib: u64| pressure(mib << 20, 1 << 30);
         assert_eq!([at(512), at(513)], [(false, CHECK_EVERY_MIN), (true, DECAY)]);
         assert_eq!((at(12).1.as_millis(), at(412).1.as_millis()), (262, 52));
+        // jemalloc accepts the setting as the default, and for at least one arena.
         assert!(set_decay(DECAY) >= 2, "the default, and an arena");
     }
 }

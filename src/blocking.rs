@@ -17,8 +17,8 @@ thread_local! {
     static OWED: Cell<Duration> = const { Cell::new(Duration::ZERO) };
 }
 
-/// From now on, work begun on this thread is done on this thread. For simulations only: nothing may wait for a thread
-/// that is not there.
+/// From now on, blocking work that is started from this thread runs on this thread. For simulations only. No code may then block to wait
+/// for such work, because there is no other thread to do it.
 pub fn run_inline() {
     IS_INLINE.set(true);
 }
@@ -39,6 +39,7 @@ pub fn owing<T>(work: impl FnOnce() -> T) -> (T, Duration) {
     let before = OWED.replace(Duration::ZERO);
     let done = work();
     let owed = OWED.get();
+    // Calls may nest. Leave the longer of the two delays for the enclosing call.
     owe(before);
     (done, owed)
 }
@@ -57,7 +58,7 @@ pub(crate) fn in_place<T>(work: impl FnOnce() -> T) -> T {
     }
 }
 
-/// Runs some work of a [`Worker`] on this thread. Returns once its simulated delay has passed.
+/// Runs blocking work on this thread, as a [`Worker`] may, and then sleeps for the delay that simulated disks asked for, if any.
 pub async fn timed<T>(work: impl FnOnce() -> T) -> T {
     let (done, owed) = owing(work);
     if !owed.is_zero() {
@@ -66,7 +67,7 @@ pub async fn timed<T>(work: impl FnOnce() -> T) -> T {
     done
 }
 
-/// Long-running work on a thread of its own: a future that may block, and that ends when told to.
+/// Long-running work on a thread of its own: a future that may block. Its owner must make it end, because dropping this waits for it.
 #[derive(Debug)]
 pub struct Worker(Option<std::thread::JoinHandle<()>>);
 
@@ -83,7 +84,7 @@ impl Worker {
 }
 
 impl Drop for Worker {
-    /// Waits for its end.
+    /// Waits for the thread to end.
     fn drop(&mut self) {
         if let Some(thread) = self.0.take() {
             // A panic in the thread was reported by its hook; there is nothing to add here.

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!   journal, store, node ──► Disk ──► OsDisk: the operating system's
-//!                                └──► a test's own; SQLite goes to the same through its VFS
+//!                                └──► a test's simulated disk, which SQLite reaches through a VFS (virtual file system)
 //! ```
 //!
 //! A write is durable once a later [`File::sync`] has returned, and a file name after [`Disk::sync_directory`].
@@ -89,6 +89,7 @@ pub trait Disk: Debug + Send + Sync + 'static {
 
 /// An open file.
 pub trait File: Debug + Send + Sync {
+    /// The file's length.
     fn bytes(&self) -> io::Result<u64>;
 
     /// Fills `buffer` from `at` on; [`io::ErrorKind::UnexpectedEof`] if the file ends before.
@@ -120,7 +121,7 @@ pub trait File: Debug + Send + Sync {
 pub struct OsDisk;
 
 impl OsDisk {
-    /// To be shared.
+    /// An `OsDisk` as a shared trait object.
     #[must_use]
     pub fn shared() -> Arc<dyn Disk> {
         Arc::new(Self)
@@ -259,21 +260,22 @@ impl File for OsFile {
         let reserved =
             rustix::io::retry_on_intr(|| rustix::fs::fallocate(&self.file, FallocateFlags::empty(), 0, bytes));
         match reserved.map_err(io::Error::from) {
-            // ext2, ext3, NFS before 4.2. Write zeros, since a hole would reserve no space, and NFS reports a full disk only at the sync.
+            // ext2, ext3 and NFS before 4.2 have no `fallocate`. Write zeros instead: a hole would reserve no space, and NFS reports
+            // a full disk only at the sync.
             Err(error) if error.kind() == io::ErrorKind::Unsupported => repeat(self, &ZEROS, self.bytes()?..bytes),
             done => done,
         }
     }
 
     fn write_blocks(&self, blocks: &[u8], at: u64) -> io::Result<bool> {
-        // For this write alone: other reads and writes of the file need not be aligned.
+        // Set `O_DIRECT` for this write alone, because other reads and writes of the file need not be aligned.
         if !self.writes_in_place() || fcntl_setfl(&self.file, OFlags::DIRECT).is_err() {
             return Ok(false);
         }
         let written = self.file.write_all_at(blocks, at);
         fcntl_setfl(&self.file, OFlags::empty())?;
         match written {
-            // The disk has larger sectors.
+            // `EINVAL` means that the disk's sectors are larger than `BLOCK_BYTES`.
             Err(error) if Errno::from_io_error(&error) == Some(Errno::INVAL) => Ok(false),
             written => written.map(|()| true),
         }
@@ -351,10 +353,13 @@ mod tests {
         let (parent, made) = (dir.path().join("lib"), dir.path().join("lib/data"));
         create_directory(&OsDisk, &made).unwrap();
         assert_eq!(mode(&made), 0o700);
+        // The parent gets the default mode, because other users may need paths below it.
         assert_ne!(mode(&parent), 0o700, "others may have to pass through it");
+        // A directory that exists keeps its mode.
         fs::set_permissions(&made, fs::Permissions::from_mode(0o750)).unwrap();
         create_directory(&OsDisk, &made).unwrap();
         assert_eq!(mode(&made), 0o750);
+        // A link to a directory is accepted in its place, and a file is not.
         symlink(&made, dir.path().join("link")).unwrap();
         create_directory(&OsDisk, &dir.path().join("link")).unwrap();
         fs::write(dir.path().join("file"), "").unwrap();

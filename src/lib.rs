@@ -89,7 +89,8 @@ pub use types::SENTINEL_ORG;
 #[doc(hidden)]
 pub use web::authorities;
 
-/// Public paths that span layers. The library itself imports each item from the module that defines it.
+/// Collects items of several layers under one public path: `store/mod.rs` re-exports `replicator` as `store::replicator`. The library
+/// itself imports each item from the module that defines it.
 mod released {
     /// Everything that a program needs to implement its own [`Replicator`](crate::Replicator).
     pub mod replicator {

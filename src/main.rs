@@ -27,6 +27,7 @@ fn main() -> ExitCode {
         watchdog::run();
         return ExitCode::SUCCESS;
     }
+    // Makes SQLite allocate from jemalloc too. This must come before any use of SQLite.
     allocator::lend_to_sqlite();
     let command_line = cli::parse();
     let outcome = match command_line.serve() {
@@ -44,6 +45,7 @@ fn main() -> ExitCode {
     status
 }
 
+/// Runs the future to its end on a new multi-threaded runtime.
 fn run(story: impl Future<Output = Result<(), Failure>>) -> Result<(), Failure> {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(workers()?).enable_all().build();
     let runtime = runtime.map_err(Failure::other)?;
@@ -92,6 +94,7 @@ async fn serve(
     stop: &mut Signals,
     exit_with_parent: bool,
 ) -> Result<StopCause, Failure> {
+    // With `exit_with_parent`, this future completes once the parent process has gone.
     let parent = cli::parent_gone(exit_with_parent);
 
     let (name, socket) = (config.node.name.clone(), config.socket.path.clone());
@@ -138,6 +141,7 @@ async fn serve(
     let is_told = ended == StopCause::Told && failed.is_none();
     let drain = async {
         if is_told {
+            // In a `StatefulSet` that is being scaled down, keep serving until the voters have changed.
             node.hand_over().await;
         }
         unshipped = node.finish_backups().await.err();

@@ -73,7 +73,7 @@ pub struct MemoryBounds {
     /// Scripts, transactions and other large commands under way.
     pub work: usize,
 
-    /// The most of that memory that one request takes. A request that needs more runs alone, except for small ones.
+    /// The most of `work` that one request reserves. A request that needs more runs with no others beside it, except for small ones.
     pub request_work: usize,
     /// The rows, or the elements of collections, that one command holds.
     pub held: usize,
@@ -107,11 +107,12 @@ impl MemoryBounds {
         };
         Self {
             limit,
-            // The process, these connections and the caches of these files have 7 parts.
+            // 7 parts are set aside for the process itself, the client connections and the page caches of the open shards.
             connections: least(part / (8 * 1024), 2_048),
             open_shards: least(part / (128 * 1024), 128),
             reader_cache: between(part / 128, 128 * 1024, MIB),
             reply_allowance: between(part / 1024, 16 * 1024, 256 * 1024),
+            // `parts(part, n, m)` is `n` parts, but at most `m` MiB.
             cache: parts(part, 2, 32),
             cache_extra: parts(part, 1, 96),
             feed: parts(part, 2, 64),
@@ -201,10 +202,12 @@ mod tests {
             let all = of_mib(mib);
             let store = all.cache + all.cache_extra + all.feed + all.overlay + all.outbox + all.backup_changes;
             let replication = all.undecided.max(all.journal) + all.peer_queue + all.peer_messages;
+            // The 7 parts are those of the process, its connections and the open shards.
             assert!(7 * mib * MIB / PARTS + store + replication + all.clients <= mib * MIB, "{all:?}");
         }
     }
 
+    /// Without a limit, the bounds equal the constants that the other modules export, and no setting changes them.
     #[test]
     fn without_a_limit_the_released_bounds_hold() {
         let all = MemoryBounds::UNLIMITED;
@@ -223,7 +226,9 @@ mod tests {
         assert_eq!(of_one(all), of_one(unlimited));
         let of_command = |all: MemoryBounds| [all.held, all.transaction, all.script, all.script_cache];
         assert_eq!(of_command(all), of_command(unlimited));
+        // The input of waiting requests must leave enough of the pool for the largest request to run.
         assert!(all.request_work + all.input <= all.clients, "those that wait must not keep out the first");
+        // The largest transaction fits into every buffer on its way: twice into the input, and with an eighth to spare into the last four.
         assert!(all.input > 2 * TRANSACTION_BYTES_MAX && all.org_answers > TRANSACTION_BYTES_MAX);
         assert!(
             all.undecided.min(all.journal).min(all.overlay).min(all.backup_changes) > TRANSACTION_BYTES_MAX / 8 * 9

@@ -1,7 +1,10 @@
 //! Every metric's name, kind, unit and meaning, in one table, so that docs, dashboards and code cannot disagree.
 //!
-//! Each module keeps the handles of its metrics (`metrics::counter!` and so on) in its own structs, because looking a
+//! On hot paths, a module keeps the handles of its metrics (`metrics::counter!` and so on) in its own structs, because looking a
 //! metric up by name costs more than the operation that it counts.
+//!
+//! In the table, a *direct* round is one that skips the Prepare. The *outbox* holds the local writes, and one is *drained* once the
+//! replicas have agreed on it. A *scrub* reads a shard's rows and compares them with the other replicas'.
 
 /// What a metric is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -23,6 +26,7 @@ pub struct Metric {
     pub help: &'static str,
 }
 
+/// Turns each row (constant, kind, name, help text) into a constant with the metric's name, and an entry of `METRICS`.
 macro_rules! metrics_table {
     ($($constant:ident, $kind:ident, $name:literal, $help:literal;)*) => {
         $(#[doc = $help] pub const $constant: &str = $name;)*

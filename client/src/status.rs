@@ -11,10 +11,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::types::{Ballot, Namespace, NodeId, Org, ShardId, StorageId};
 
-/// The prefix of the description of a change that moves a shard.
+/// How `ChangeStatus::change` begins if the change moves a shard to other replicas.
 #[doc(hidden)]
 pub const MOVE: &str = "move ";
-/// What a recovery is called if it is shown as a change. Its steps name shards.
+/// The value of `ChangeStatus::change` for a recovery (`cluster recover`). Its `step` text names shards.
 #[doc(hidden)]
 pub const RECOVER: &str = "recover";
 
@@ -92,11 +92,11 @@ pub struct OutboxFigures {
     pub bytes: u64,
     /// How long the oldest has waited, in milliseconds; absent if there is none.
     pub oldest_ms: Option<u64>,
-    /// Since the start: agreed on.
+    /// Local writes that have been agreed on since the node started.
     pub drained: u64,
-    /// Since the start: lost to a newer version that was agreed on.
+    /// Local writes that were dropped since the node started, because a newer version of the key had been agreed on.
     pub superseded: u64,
-    /// Since the start: lost to a later local write of the same key.
+    /// Local writes that were replaced by a later local write of the same key, since the node started.
     pub replaced: u64,
 }
 
@@ -202,7 +202,8 @@ pub struct ClusterStatus {
     /// Warnings about the answering node that do not keep it from serving, such as clocks that were wrong. Usually empty.
     #[serde(default)]
     pub notes: Vec<String>,
-    /// How far the voters' versions are ahead of the answering node's clock, in milliseconds. Absent if versions can be read as times.
+    /// A row's version is normally also the time of its write. This is how far the voters' versions are ahead of the answering node's
+    /// clock, in milliseconds. Absent if versions can be read as times.
     #[serde(default)]
     pub ahead_of_time_ms: Option<u64>,
     /// Connections that failed because one side refused the other. These need an administrator.

@@ -72,12 +72,12 @@ pub enum Stray {
 }
 
 impl Stray {
-    /// The first in `line`.
+    /// The first stray anywhere in `line`.
     pub fn within(line: &str) -> Option<Self> {
         if line.trim_start().starts_with("```") { Some(Self::Fence) } else { line.chars().find_map(Self::of) }
     }
 
-    /// The first in a line of JSON or TOML, outside its strings and its comment, where any character may be intended.
+    /// The first stray in a line of JSON or TOML, outside its strings and its comment, where any character may be intended.
     pub fn in_syntax(line: &str) -> Option<Self> {
         if line.trim_start().starts_with("```") {
             return Some(Self::Fence);
@@ -106,6 +106,7 @@ impl Stray {
         match c {
             '\r' => Some(Self::Return),
             '\u{2018}'..='\u{201f}' | '«' | '»' => Some(Self::Quote(c)),
+            // NUL, Ctrl-Z, the soft hyphen, zero-width characters, marks of text direction, the word joiner and the byte order mark.
             '\0'
             | '\u{1a}'
             | '\u{ad}'

@@ -130,7 +130,7 @@ pub fn read_keys(path: &Path) -> Result<Vec<Token>, Error> {
     Ok(read_lines(path, usize::MAX)?.into_iter().map(|line| line.token).collect())
 }
 
-/// The digests of all tokens that a node accepts by this file.
+/// The digests of all tokens that a node accepts by this file: each line's token, and the unstripped line if that is a valid token too.
 #[doc(hidden)]
 pub fn read_digests(path: &Path) -> Result<Vec<TokenDigest>, Error> {
     let spellings =
@@ -179,13 +179,15 @@ fn parse_file(bytes: &[u8], tokens_max: usize) -> Result<Vec<TokenLine>, String>
     }
 }
 
-/// An error describes what is wrong with the line, without revealing a secret.
+/// Extracts the token from a line. An error describes what is wrong with the line, without revealing a secret.
 fn parse_line(line: &str) -> Result<TokenLine, String> {
     let bare = bare(line);
     let mut parts = bare.split([',', ';', ' ', '\t']).filter(|part| !part.is_empty());
     if parts.clone().count() > 1 && parts.all(|part| generated(part).is_some()) {
         return Err("several tokens".to_owned());
     }
+    // Prefer the stripped text, and fall back on the whole line. If neither is a token, say why. A `Stray` is a character or marker that
+    // was pasted from a web page or a word processor.
     match (Token::parse(bare), Token::parse(line)) {
         (Some(token), verbatim) => Ok(TokenLine { token, verbatim: verbatim.filter(|_| bare != line) }),
         (None, Some(token)) => Ok(TokenLine { token, verbatim: None }),

@@ -2,6 +2,8 @@
 //!
 //! It is read-only, and shows no key, org, namespace or value, except the orgs that `admin.org_metrics_max` enables. It has its own limits,
 //! so that a stuck scraper never takes resources from the node, and idle connections never keep a probe out.
+//!
+//! `install_metrics` sets up the process's Prometheus recorder, which `/metrics` renders.
 
 mod connection_limit;
 mod socket;
@@ -210,6 +212,7 @@ async fn serve(
     stop: CancellationToken,
 ) -> Result<(), hyper::Error> {
     let service = service_fn(move |request: Request<Incoming>| {
+        // A connection that has sent a request is evicted only after those that never have.
         permit.asks();
         let (admin_state, (head, _)) = (Arc::clone(&admin_state), request.into_parts());
         async move { Ok::<_, Infallible>(admin_state.answer(&head.method, &head.uri).await) }
@@ -448,11 +451,13 @@ mod tests {
         assert!(head.contains("content-security-policy: default-src 'none'"), "{head}");
         assert!(!page.contains("http:") && !page.contains("https:"), "nothing is loaded from elsewhere");
         for unsafe_way in ["innerHTML", "outerHTML", "insertAdjacentHTML", "document.write", "eval("] {
+            // The page must not insert data as HTML, since a name could contain a script.
             assert!(!page.contains(unsafe_way), "text goes in as text, never by {unsafe_way}");
         }
         let (status, head, json) = get(&admin, "/status.json").await;
         assert_eq!(status, 200);
         assert!(head.contains("content-type: application/json"), "{head}");
+        // The pin and the change in `Observed` name the org "a-secret-org". Both must be left out.
         assert!(!json.contains("secret"), "what names shards is not for visitors of this port: {json}");
         let json: serde_json::Value = serde_json::from_str(&json).unwrap();
         assert_eq!((&json["joint"], &json["change"]), (&true.into(), &serde_json::Value::Null));
@@ -465,6 +470,7 @@ mod tests {
     #[tokio::test]
     async fn the_client_api_is_not_served_on_the_admin_port() {
         let (admin, _) = start().await;
+        // Take the routes of the client API from its source, so that new ones are covered too.
         let socket = include_str!("../api/http/mod.rs");
         let paths: Vec<_> = socket.split(".route(\"").skip(1).map(|rest| rest.split('"').next().unwrap()).collect();
         assert!(paths.len() > 10 && paths.iter().all(|path| path.starts_with("/v1/")), "{paths:?}");

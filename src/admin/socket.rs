@@ -9,7 +9,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixStream;
 use tokio::sync::Mutex;
 
-/// Shorter than the timeout of the chart's probe.
+/// How long to wait for the socket's answer. It is shorter than the timeout of the liveness probe in the Helm chart.
 const WITHIN: Duration = Duration::from_secs(3);
 
 /// Probes the node's socket. Probes run one at a time, so the admin port uses at most one of the socket's connections.

@@ -2,7 +2,7 @@
 //!
 //! A row names the HTTP status, the stable problem type, whether something may have been written, the RESP error
 //! word, the exit code of the command-line client, and the label of the error's metric. Both dialects and the metrics
-//! read this table and nothing else.
+//! read this table and nothing else. The table is the `match` in `ApiError::row`. A *problem* is the JSON body of an HTTP error (RFC 9457).
 
 use std::fmt::{self, Write as _};
 use std::io::ErrorKind;
@@ -106,7 +106,7 @@ pub enum ApiError {
     /// This node's disk is full.
     #[error("{0}")]
     DiskFull(String),
-    /// Draining, or a queue is full.
+    /// This node is shutting down, or a queue is full.
     #[error("{0}")]
     Busy(String),
     /// The key has no value.
@@ -233,7 +233,7 @@ pub struct Row {
     pub exit: u8,
 }
 
-/// The table's rows with nothing written; the `written` of those that may have is set in [`ApiError::row`].
+/// Builds a row with `Written::No`. [`ApiError::row`] overrides that for the errors after which something may have been written.
 const fn row(
     status: StatusCode,
     label: &'static str,

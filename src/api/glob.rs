@@ -47,6 +47,7 @@ impl Glob {
     }
 
     /// Whether the pattern matches all of `text`. It backtracks only to the last `*`, so the worst case is quadratic in the text's length.
+    /// The work is charged to `budget`, in units of processor time called steps. Fails once that is spent.
     pub(super) fn matches(&self, text: &[u8], budget: &Budget) -> Result<bool, Stop> {
         budget.pay(ITEM_STEPS + text.len())?;
         // The positions in the pattern and in the text.
@@ -111,7 +112,7 @@ impl ByteSet {
     }
 }
 
-/// What every match begins with.
+/// The bytes that every match begins with: the pattern up to its first wildcard, unescaped.
 pub(super) fn literal_prefix(pattern: &[u8]) -> Vec<u8> {
     let mut prefix = Vec::new();
     let mut rest = pattern.iter();

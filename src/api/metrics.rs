@@ -38,7 +38,7 @@ impl DialectMetrics {
         }
     }
 
-    /// The time of one class of request.
+    /// The latency histogram of one class of request.
     pub(super) fn seconds(&self, class: Class) -> &Histogram {
         match class {
             Class::Read => &self.read_seconds,
@@ -47,7 +47,7 @@ impl DialectMetrics {
         }
     }
 
-    /// Counts an error by its row's label.
+    /// Counts an error under its label from the table of errors in `error.rs`. An unknown label is ignored.
     pub(super) fn count_error(&self, label: &str) {
         if let Some((_, counter)) = self.errors.iter().find(|(known, _)| *known == label) {
             counter.increment(1);

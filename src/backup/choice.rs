@@ -155,13 +155,14 @@ impl Repository {
                 (offer.keys, manifest.shards) = (manifest.size().0, Vec::new());
                 offer.point = Some(self.follow(name, manifest, at).await?);
             }
+            // Keep the candidate that reaches furthest.
             // If a date occurred twice because clocks were set back, the later occurrence wins.
             best = best.filter(|best| best.reach() > offer.reach().max(name.ended)).or(Some(offer));
         }
         Ok(best)
     }
 
-    /// The offer's restore point, with its shards. An earlier backup replaces a damaged one if its changes reach past the damaged one.
+    /// The candidate's restore point, with its shards. An earlier backup replaces a damaged one if its changes reach past the damaged one.
     async fn take(
         &self,
         offer: &mut RestoreCandidate,
@@ -240,10 +241,12 @@ fn misplaced(place: &str, name: &str) -> Option<String> {
 fn skip_unreadable(offer: RestoreCandidate, base: Option<&RestorePoint>) -> Result<Option<String>, BackupError> {
     let (name, Some(fault)) = (offer.name, offer.fault) else { return Ok(None) };
     let Some(base) = base else { return Err(fault) };
+    // The base's cluster descends from this history, and its manifest names this backup run or a later one.
     let is_ancestor = base.manifest.ancestors.iter().any(|it| it.history == name.history && name.run <= it.run);
     // The id of a successor's history is above all dates before it, even if clocks were wrong.
     let date = |history: BackupId, date: i64| if base.at.is_none() { date.max(history.millis()) } else { date };
     let reaches_target = base.at.is_none_or(|at| at == base.reach());
+    // The base's manifest lists the runs that already existed when it began, although their dates are later.
     let is_misdated = reaches_target && base.manifest.misdated.contains(&name.run);
     if is_ancestor && reaches_target {
         Ok(None)

@@ -14,7 +14,7 @@
 //! restores itself from the repository.
 //!
 //! No name is used twice and no object is modified. So an object that no backup needs is never needed again, and a paused node that deletes
-//! it late does no harm. Each object is MessagePack inside a [seal](super::seal).
+//! it late does no harm. Each object is MessagePack inside a [seal](super::seal), the envelope in which it is stored.
 
 use std::fmt;
 use std::time::{Duration, SystemTime};
@@ -194,14 +194,14 @@ pub(super) struct AncestorHistory {
     pub(super) run: BackupId,
     /// Its `backup.keep`, in milliseconds.
     pub(super) keep: Option<i64>,
-    /// It never had a key.
+    /// None of its backups ever contained a key.
     pub(super) is_blank: bool,
     /// The ancestor has another `cluster.id`, so this cluster may be only a copy of it. Its history is not deleted.
     #[serde(default)]
     pub(super) is_foreign: bool,
 }
 
-/// The manifest of one backup. The first version neither writes nor reads the fields that have a default here.
+/// The manifest of one backup. The program's first version neither writes nor reads the fields marked `serde(default)`.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct BackupManifest {
     pub cluster: String,
@@ -210,11 +210,11 @@ pub struct BackupManifest {
     pub version: String,
     /// The org or shard that it is limited to.
     pub only: Option<String>,
-    /// The storage ids that the cluster's members have had. A reinstalled cluster has the same `cluster`, but none of these ids.
+    /// The storage ids (disk ids) that the cluster's members have had. A reinstalled cluster has the same `cluster`, but none of these.
     pub(super) disks: Vec<u64>,
     /// The storage ids of the clusters that this one restored itself from.
     pub(super) follows: Vec<u64>,
-    /// The histories of those clusters, and earlier ones that never had a key. Sorted.
+    /// The histories of the clusters in `follows`, and earlier histories that never contained a key. Sorted.
     #[serde(default)]
     pub(super) ancestors: Vec<AncestorHistory>,
     /// The last runs of other histories that already existed when this backup began, although their dates are later.
@@ -270,7 +270,7 @@ pub(super) struct SavedShard {
     pub(super) shard: ShardId,
     /// A checksum of the keys and versions, if those were known. A shard that still has this sum need not be read again.
     pub(super) sum: Option<u64>,
-    /// The saved rows include the term's changes up to this position.
+    /// The saved rows include the term's changes up to this position in the change feed. A restore replays only the later ones.
     pub(super) position: u64,
     pub(super) chunks: Vec<SavedChunk>,
 }
@@ -338,7 +338,7 @@ impl SavedRow {
 /// The changes since the previous slice. A segment is a list of slices.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct ChangeSlice {
-    /// Nothing had changed up to this date.
+    /// All of the slice's changes happened after this date.
     pub(super) unchanged_until: i64,
     /// All of the slice's changes had happened by this date.
     pub(super) millis: i64,

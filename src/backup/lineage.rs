@@ -40,8 +40,8 @@ impl Maker {
         }
     }
 
-    /// Finds the history to continue: one of the same cluster, scope and kind (scheduled or manual), or else a new one. Fails if the
-    /// encryption key is wrong.
+    /// Finds the history to continue: one of the same cluster, scope (`only`) and kind (scheduled or manual), or else a new one. Fails if
+    /// the encryption key is wrong.
     pub(super) async fn locate(
         &mut self,
         repository: &Repository,
@@ -91,13 +91,15 @@ impl Maker {
         let Some(last) = own.or_else(|| ancestors.find_map(|ancestor| last_of(ancestor.history))) else {
             return Ok((None, None));
         };
+        // `point` is the latest state that can be restored from this backup and the changes after it.
         let reached = match repository.point(last, None).await {
-            // In backups of the first version, dates may jump within a term, so they give no running time.
+            // A manifest without `began` is of the first format version, whose dates may jump and so give no running time. For such a
+            // backup, or an unreadable one, fall back on the time in its `run` id.
             Ok(point) if point.manifest.began.is_some() => point.running_time(),
             Err(error) if !error.is_unreadable() => return Err(error),
             _ => last.run.millis(),
         };
-        // Leave one id free for the final backup of a stopping node.
+        // Ids are made from the running time. Adding 2 ms instead of 1 leaves an id free for the final backup of a stopping node.
         Ok((own, Some(reached.saturating_add(2))))
     }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 /// The longest prefix, in bytes. S3 takes names of 1024.
 const PREFIX_BYTES_MAX: usize = 768;
 
-/// `[backup]`
+/// The `[backup]` section of the configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct BackupConfig {
@@ -21,9 +21,9 @@ pub struct BackupConfig {
     pub key_file: Option<PathBuf>,
     /// Whether a cluster that has never held a key restores itself from the repository.
     pub restore_if_new: bool,
-    /// How often all of the latest state is read back.
+    /// How often the latest backup, and the changes after it, are read back to verify them.
     pub verify_every: Duration,
-    /// Whether the machine's metadata service is asked if no variable gives credentials.
+    /// Whether the machine's metadata service is asked for credentials if no environment variable gives any.
     pub instance_credentials: bool,
 }
 
@@ -80,6 +80,7 @@ impl Location {
         (!path.is_empty()).then(|| Self::Directory(path.into()))
     }
 
+    /// Splits `bucket/prefix`, and normalizes the prefix: no empty folder names, and a slash at its end. `None` if either part is invalid.
     fn in_bucket(text: &str) -> Option<(String, String)> {
         let (bucket, prefix) = text.split_once('/').unwrap_or((text, ""));
         let is_bucket = bucket.len() <= 255

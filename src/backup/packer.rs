@@ -3,6 +3,9 @@
 //! Chunking is content-defined: whether a chunk ends at a row depends on that row alone, so a change moves no other chunk's boundaries. New
 //! chunks are buffered until the shard is read to its end, because a slow object store must not hold a read transaction open, and with it
 //! the shard's WAL.
+//!
+//! To *seal* a chunk is to turn it into the object that is uploaded (`seal.rs`). A *run* makes one backup, and a *history* is all the
+//! backups of one cluster (`format.rs`).
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -32,7 +35,9 @@ pub(super) struct Packing {
     pub(super) keys: Arc<Keyring>,
     pub(super) history: BackupId,
     pub(super) run: BackupId,
+    /// The directory for buffer files.
     pub(super) scratch: PathBuf,
+    /// The number in the name of the run's next new chunk.
     pub(super) next_number: AtomicU64,
 }
 
@@ -61,6 +66,7 @@ pub struct ChunkPacker {
     packing: Arc<Packing>,
     /// The shard's chunks in the previous backup, by hash.
     known: HashMap<Bytes, SavedChunk>,
+    /// The rows of the chunk that is being filled.
     rows: ChunkRows,
     row_bytes: usize,
     /// All of the shard's chunks so far, whether reused or new.
@@ -78,7 +84,7 @@ impl ChunkPacker {
         Self { packing, known, rows, row_bytes: 0, chunks, new, memory_bytes: 0, file: None }
     }
 
-    /// Adds a row whose expiry is a date.
+    /// Adds a row whose expiry is already a wall-clock date, and not in the cluster's time, so that no clock offset applies.
     pub fn push(&mut self, key: Key, value: Value) -> Result<(), BackupError> {
         self.add(SavedRow::new(key, Some(value), ClockOffset::NONE))
     }
@@ -108,8 +114,10 @@ impl ChunkPacker {
             return Ok(());
         }
         let name = ChunkName { run: *run, number: next_number.fetch_add(1, Ordering::Relaxed) };
+        // The object gets the newest format version that any of its rows needs.
         let object =
             keys.seal(&name.within(*history), &content, rows.0.iter().map(SavedRow::format).fold(FORMAT, u8::max))?;
+        // Count the rows for the manifest. A `SavedRow` is (key, value, type, expiry).
         let internal = rows.0.iter().filter(|row| row.0.is_internal()).count() as u64;
         let (bytes, keys) = (object.len() as u64, rows.0.len() as u64 - internal);
         let streams = rows.0.iter().filter(|row| row.2 == ValueType::Stream).count() as u64;
@@ -119,6 +127,7 @@ impl ChunkPacker {
         Ok(())
     }
 
+    /// Buffers a sealed chunk: in memory while it fits, and otherwise at the end of the buffer file.
     fn spool(&mut self, object: Bytes) -> Result<Spooled, BackupError> {
         let (directory, bytes) = (&self.packing.scratch, object.len());
         if self.memory_bytes + bytes <= WAITING_IN_MEMORY_BYTES_MAX {

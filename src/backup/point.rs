@@ -1,7 +1,9 @@
 //! Restore points: one backup, and the *segments* that follow it. A segment is a numbered object with a few seconds of logged changes, and
 //! a folder holds a thousand of them. This file finds a point's segments, and looks for signs that later data was lost.
 //!
-//! A *history* is all backups of one cluster. *Running time* is that cluster's own clock, which unlike a date is never set.
+//! A *history* is all backups of one cluster. *Running time* is that cluster's own clock, which unlike a date is never set. A *run* is the
+//! making of one backup, and a *term* is one node's tenure of the backup lease. The id of each holds its start in running time. A segment's
+//! `place` is its term and its number in that term. A *chunk* is an object with a backup's rows.
 
 use super::error::BackupError;
 use super::format::{BackupManifest, BackupName, ChunkName, SegmentName, SegmentNumber, show_date};
@@ -52,7 +54,8 @@ impl Repository {
         manifest: BackupManifest,
         at: Option<i64>,
     ) -> Result<RestorePoint, BackupError> {
-        // `wanted` is the number of the segment that must come next. Each iteration lists the folder that would hold it.
+        // `manifest.changes` is the first segment after the backup, and `None` for a manual backup. `wanted` is the number of the segment
+        // that must come next. Each iteration lists the folder that would hold it.
         let mut next = manifest.changes;
         let mut point = RestorePoint { name, manifest, at, segments: Vec::new(), hole: None };
         while let Some(mut wanted) = next.take() {
@@ -84,12 +87,13 @@ impl Repository {
 
     /// For the latest point of a history: a warning if the objects show that there may have been a later one.
     pub(super) async fn sign_of_loss(&self, point: &RestorePoint) -> Option<String> {
-        // A stopping node's final backup has a lower id than the unfinished backups that it replaces, so their objects prove nothing.
+        // `NONE` marks a scheduled backup that no changes follow, such as a stopping node's final one. That has a lower id than the
+        // unfinished backups that it replaces, so their objects prove nothing.
         if point.manifest.changes == Some(SegmentNumber::NONE) {
             return None;
         }
         let BackupName { history, run, .. } = point.name;
-        // The running time at which the backup that wrote a chunk, or the log that has a segment, began.
+        // From an object's name: the running time at which a chunk's run began, or a segment's term.
         let run_of = |name: &str| Some(ChunkName::parse(name)?.run.millis());
         let term_of = |name: &str| Some(SegmentName::parse(name)?.place.term.millis());
         // A scheduled backup ships a segment before its manifest.
@@ -108,6 +112,7 @@ impl Repository {
 
     /// Whether `folder` has an object with a running time after `time`. Errors are ignored: a refused listing must not stop a restore.
     async fn has_later(&self, folder: String, time: i64, time_of: fn(&str) -> Option<i64>) -> bool {
+        // Names begin with the time in 13 digits, so the listing can start just after `time`.
         let page = self.objects.list_after(folder, &format!("{:013}", time.saturating_add(1))).page().await;
         page.ok().flatten().unwrap_or_default().iter().any(|object| time_of(&object.name) > Some(time))
     }

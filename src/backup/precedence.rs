@@ -17,7 +17,7 @@ pub(super) fn covers(outer: Option<&str>, inner: Option<&str>) -> bool {
 pub(super) struct OfferedState<'a> {
     pub(super) name: BackupName,
     pub(super) manifest: &'a BackupManifest,
-    /// Its date, in Unix milliseconds.
+    /// The date of the state, up to which the history can restore, in Unix milliseconds.
     pub(super) reach: i64,
 }
 
@@ -41,7 +41,8 @@ impl OfferedState<'_> {
     }
 
     /// Whether this state's cluster restored itself from `other`'s cluster, and that cluster has written nothing since: no change after
-    /// this history began, and no backup after the one noted for it. `follows` has the disks of the clusters that were restored from.
+    /// this history began, and no backup after the one that this manifest's `ancestors` lists for `other`'s history. `follows` has the
+    /// disks of the clusters that were restored from, and `run` identifies a backup and orders it within its history.
     fn succeeds(&self, other: &Self) -> bool {
         let noted = self.manifest.ancestors.iter().find(|ancestor| ancestor.history == other.name.history);
         other.has_disk_among(&self.manifest.follows)
@@ -96,7 +97,8 @@ pub(super) fn decide(
     Ok(precedence)
 }
 
-/// The indexes of one history's backups that a restore to `at` may start from. There are several if a clock was set back.
+/// The indexes of one history's backups that a restore to the date `at` may start from. There are several if a clock was set back.
+/// Without `at`, it is the last backup.
 pub(super) fn starts(names: &[BackupName], at: Option<i64>) -> Vec<usize> {
     let Some(at) = at else { return Vec::from_iter(names.len().checked_sub(1)) };
     // A backup that had ended by `at`, unless the next one ended between it and `at`.

@@ -1,4 +1,8 @@
 //! Typed access to a repository's objects: manifests, chunks and segments. Everything that is read is verified.
+//!
+//! A *manifest* lists the *chunks* of rows that make up one backup, and a *segment* holds later changes. A *history* is all backups of one
+//! cluster, and a *run* makes one backup. `format.rs` has the layout. Objects are *sealed* for storage (`seal.rs`), and the keyring's
+//! `open` undoes that.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -74,7 +78,9 @@ impl Repository {
         self.read(name.to_string()).await
     }
 
-    /// The last of `names` whose manifest is readable. If that is not the very last name, also returns that name's error.
+    /// The last of `names` whose manifest is readable, if any, and the error of the very last name if that one is not. The search goes
+    /// backwards. It skips damaged or archived manifests (`is_unsound`), and stops at one that is unreadable for another reason, such as a
+    /// wrong key.
     pub(super) async fn last_readable(
         &self,
         names: &[BackupName],
@@ -91,6 +97,7 @@ impl Repository {
         Ok((None, fault))
     }
 
+    /// Reads a chunk, and checks its number of rows against the manifest's entry, `chunk`.
     pub(super) async fn chunk(&self, history: BackupId, chunk: &SavedChunk) -> Result<ChunkRows, BackupError> {
         let name = chunk.name.within(history);
         let rows: ChunkRows = self.read(name.clone()).await?;
@@ -112,7 +119,7 @@ impl Repository {
         .await
     }
 
-    /// Seals `content`, and puts it under this name.
+    /// Seals `content`, marked with this `format` version, and stores it under this name.
     pub(super) async fn write(
         &self,
         name: String,

@@ -45,13 +45,15 @@ pub struct BackupRun {
 }
 
 impl BackupRun {
-    /// Starts a backup. `now` is the date in Unix milliseconds. Chunks that await upload are buffered in the directory `scratch`.
+    /// Starts a backup. `maker` describes the cluster and what the backup covers. `now` is the date in Unix milliseconds. Chunks that await
+    /// upload are buffered in the directory `scratch`.
     pub async fn begin(
         repository: Arc<Repository>,
         mut maker: Maker,
         scratch: PathBuf,
         now: i64,
     ) -> Result<Self, BackupError> {
+        // Unless the history is known, look for the one that this cluster's manual backups continue, or begin a new one.
         let history = match maker.history {
             Some(history) => history,
             None => maker.locate(&repository, false, now).await?,
@@ -114,6 +116,7 @@ impl BackupRun {
         sum: Option<u64>,
         position: u64,
     ) -> Result<(), BackupError> {
+        // `cut` ends the last chunk. `chunks` are all of the shard's chunks, and `new` those that have to be uploaded.
         let ChunkPacker { chunks, new, .. } = run_blocking(move || packer.cut().map(|()| packer)).await?;
         let uploads = stream::iter(new).map(|(name, spooled)| self.upload(name, spooled));
         uploads.buffer_unordered(REQUESTS_MAX).try_collect::<()>().await?;
@@ -138,7 +141,7 @@ impl BackupRun {
         self.before.len()
     }
 
-    /// Reuses the shard's chunks from the previous backup, if the shard had this sum there.
+    /// Reuses the shard's chunks from the parent backup, if the shard had the checksum `sum` there. Returns whether it did.
     pub(super) fn carry_over(&self, shard: &ShardId, sum: u64, position: u64) -> Result<bool, BackupError> {
         let Some(saved) = self.unchanged(shard, sum) else { return Ok(false) };
         self.note(SavedShard { position, ..saved.clone() }).map(|()| true)
@@ -168,7 +171,8 @@ impl BackupRun {
         self.finish_before(None, now).await
     }
 
-    /// Like `finish`. `changes` is the first segment to replay on top of this backup, or `None` for a manual backup.
+    /// Like `finish`. `changes` is the first segment of shipped changes that a restore replays on top of this backup, or `None` for a
+    /// manual backup.
     pub(super) async fn finish_before(
         &self,
         changes: Option<SegmentNumber>,

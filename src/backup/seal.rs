@@ -1,4 +1,5 @@
-//! The *seal*: the envelope of every object in a repository. The content is compressed, and then encrypted or hashed.
+//! The *seal*: the envelope of every object in a backup repository. The content is compressed, and then hashed (first line below) or
+//! encrypted (second line). The third line gives sizes in bytes.
 //!
 //! ```text
 //!   "OGBK"  format  0                   zstd                SHA-256 of the name and all before
@@ -23,6 +24,7 @@ use crate::token;
 const MAGIC: &[u8; 4] = b"OGBK";
 const HASHED: u8 = 0;
 const ENCRYPTED: u8 = 1;
+/// The magic, the format, and the byte that is `HASHED` or `ENCRYPTED`.
 const HEAD_BYTES: usize = 6;
 const ID_BYTES: usize = 8;
 const SALT_BYTES: usize = 32;
@@ -72,7 +74,8 @@ impl Keyring {
         self.0.first().map_or(0, |key| u64::from_le_bytes(key.id))
     }
 
-    /// The hash by which unchanged rows are recognized. It depends on the encryption key, so that no backup needs two keys.
+    /// The hash by which a backup recognizes unchanged rows, whose objects it can reuse. It depends on the encryption key, so after a
+    /// change of keys nothing is reused, and no backup needs two keys.
     pub(super) fn hash(&self, content: &[u8]) -> Bytes {
         match self.0.first() {
             Some(key) => Bytes::copy_from_slice(hmac::sign(&key.for_hashes, content).as_ref()),
@@ -80,9 +83,12 @@ impl Keyring {
         }
     }
 
+    /// Wraps `content` as the object `name`. `format` is the version that a reader must know, from `FORMAT` to `FORMAT_STREAMS`
+    /// (`format.rs`).
     pub(super) fn seal(&self, name: &str, content: &[u8], format: u8) -> Result<Bytes, BackupError> {
         let unsealed = |why: &str| BackupError::Failed(format!("cannot make {name}: {why}"));
         let mut body = zstd::bulk::compress(content, COMPRESSION_LEVEL).map_err(|why| unsealed(&why.to_string()))?;
+        // Two salts' worth of bytes covers the envelope in either form.
         if content.len().max(body.len() + 2 * SALT_BYTES) > OBJECT_BYTES_MAX {
             return Err(unsealed(&format!("it has more than the {OBJECT_BYTES_MAX} bytes that an object may have")));
         }
@@ -100,7 +106,7 @@ impl Keyring {
         Ok([head, body].concat().into())
     }
 
-    /// Verifies and unwraps the object `name`. `place` is for error messages.
+    /// Verifies and unwraps the object `name`. `place` is the repository's location, for error messages.
     pub(super) fn open(&self, place: &str, name: &str, mut object: Vec<u8>) -> Result<Vec<u8>, BackupError> {
         let damaged = |why: &str| BackupError::Damaged { object: format!("{place}/{name}"), why: why.to_owned() };
         let unfit = |why: &str| BackupError::Key(format!("{place}/{name} {why}"));

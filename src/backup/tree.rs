@@ -46,6 +46,7 @@ impl SavedTree {
             (self.value_type(), Rc::new(SavedPages { read: Arc::clone(&self.read), fault: RefCell::new(None) }));
         let form = Form::open(&self.head, || Rc::clone(&pages) as Rc<dyn PageSource>).map_err(damaged)?;
         let (portion, next_start) = form.next_portion(kind, start);
+        // A page that could not be read gives a wrong chunk and no error, so check whether `pages` has recorded one.
         pages.fault.take().map_or(Ok(()), Err)?;
         // This also refuses an empty chunk, so every call makes progress.
         collections::check(kind, portion.bytes()).map_err(damaged)?;

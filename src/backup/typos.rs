@@ -18,10 +18,12 @@ const CLOUD_DOMAINS: [&str; 7] = [
 /// If `text` looks like a mistake, a description of what is expected instead.
 #[must_use]
 pub fn location_typo(text: &str) -> Option<&'static str> {
+    // Text without a scheme is a local path. `first` is the bucket, or the first component of the path.
     let (scheme, rest) = text.split_once("://").unwrap_or(("file", text));
     let first = rest.split('/').next().unwrap_or_default().to_ascii_lowercase();
     let is_host = CLOUD_DOMAINS.iter().any(|domain| first.ends_with(domain));
     let is_variable = |part: &str| part.strip_prefix('$').is_some_and(|name| name.starts_with(char::is_alphabetic));
+    // A home directory, a variable or a template that nothing has expanded.
     if first.starts_with('~')
         || rest.split('/').any(is_variable)
         || ["${", "$(", "{{"].iter().any(|it| text.contains(it))
@@ -31,12 +33,14 @@ pub fn location_typo(text: &str) -> Option<&'static str> {
     if text.trim() != text || text.starts_with(['"', '\'']) {
         return Some("the place without spaces or quotes around it");
     }
+    // A bucket's URL must name neither the provider's host nor options.
     if scheme != "file" {
         let has_options = rest.split_once('?').is_some_and(|(_, query)| query.contains('='));
         return (is_host || has_options).then_some(
             "the bucket's name and a prefix alone, as in s3://bucket/prefix; variables such as AWS_ENDPOINT_URL and AWS_REGION name the store",
         );
     }
+    // What is left would be a local path. Look for a mistyped URL (`s3:/b`) or a remote share (`nas:/share`, `me@nas:share`, `\\nas\b`).
     let (word, behind) = rest.split_at(rest.find([':', ';', '/']).unwrap_or(rest.len()));
     let is_url = SCHEMES.contains(&word.to_ascii_lowercase().as_str())
         && [":", ";", "//"].iter().any(|it| behind.starts_with(it));

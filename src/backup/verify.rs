@@ -1,5 +1,8 @@
 //! Verifies backups by reading them back: the chunks that a new backup will reuse, or all that a restore would read. Neither needs disk
 //! space.
+//!
+//! A backup's *manifest* lists its *chunks*, the objects that hold its rows. *Segments* hold the changes after it. A *history* is all the
+//! backups of one cluster (`format.rs`). An object is *unsound* if it is damaged or in cold storage (archived).
 
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -101,6 +104,7 @@ impl Repository {
         end: SegmentNumber,
         objects: &AtomicU64,
     ) -> Result<(), BackupError> {
+        // The backup's manifest, and the consecutive segments after it up to the latest.
         let point = self.point(name, None).await?;
         // A segment is missing if there is a hole among them, or if they stop before `end`.
         let found_end = point.segments.last().map(|last| last.place.next()).or(point.manifest.changes);
@@ -120,9 +124,11 @@ impl Repository {
     }
 }
 
+/// Checks that the values of one object are well-formed for their types, and counts the object. Parts of paged collections are skipped.
 async fn check_rows(rows: Vec<SavedRow>, objects: &AtomicU64) -> Result<(), BackupError> {
     objects.fetch_add(1, Ordering::Relaxed);
     run_blocking(move || {
+        // `row.1` is the value, or `None` for a deletion, and `row.2` is its type.
         let mut values = rows.iter().filter(|row| !row.is_paged()).filter_map(|row| Some((row.2, row.1.as_ref()?)));
         let checked = values.try_for_each(|(kind, bytes)| collections::check(kind, bytes));
         checked.map_err(|why| {

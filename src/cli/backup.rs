@@ -1,4 +1,5 @@
 //! `outrigger backup` to a plain directory: this process fetches a copy of every shard over the socket, and writes it as its own user.
+//! If the destination is a repository instead, `repository.rs` does the work.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -94,6 +95,7 @@ impl Backup {
         if let Some(location) = repository::named(&self.dir)? {
             return Box::pin(self.repository.back_up(&location, usize::from(self.jobs), global)).await;
         }
+        // Options that apply only to a repository are an error with a plain directory.
         self.repository.refuse()?;
         self.copy_files(global).await
     }
@@ -114,6 +116,7 @@ impl Backup {
         manifest.began = rfc3339(began.wall);
 
         let (count, done) = (shards.len(), Done::default());
+        // `turns` limits the downloads to `--jobs`. Up to `FINISHING_MAX` more shards may be in the sync and check that follow.
         let turns = Semaphore::new(usize::from(self.jobs));
         let copy =
             async |shard: ShardId| (shard.clone(), fetch(&client, directory, shard, is_local, &done, &turns).await);
@@ -160,6 +163,7 @@ fn holds_all(now: &ClusterStatus) -> bool {
     votes && !now.joint && now.replication_factor.is_none_or(|factor| factor >= now.voters.len() as u64)
 }
 
+/// The failure to report, with a hint to try `--consistency local` if that could help.
 fn advise(why: Unsaved, is_local: bool) -> Failure {
     match why {
         Unsaved::Shard(failure) if !is_local => failure.with("; `--consistency local` saves what this node has"),
@@ -234,6 +238,7 @@ async fn fetch(
     turns: &Semaphore,
 ) -> Result<Entry, Unsaved> {
     let turn = turns.acquire().await.map_err(Failure::other)?;
+    // `salvage` takes whatever this node has, even from a damaged file. `flaw` then says what is wrong with the copy.
     let copy = if is_local { client.salvage(&shard).await? } else { client.copy(&shard).await? };
     let mut copy = copy.ok_or_else(|| Unsaved::Shard(Failure::other("it is gone")))?;
     let flaw = copy.flaw();

@@ -70,6 +70,7 @@ pub(super) async fn carry_out(client: &Client, change: &VoterChange, wait: &Wait
     }
 }
 
+/// Requests the change once and, unless `--no-wait` is given, waits until it is in force.
 async fn attempt(client: &Client, change: &VoterChange, wait: &Wait) -> Result<ClusterStatus, Failure> {
     let before = client.cluster().await?;
     let begun = match change {
@@ -146,7 +147,7 @@ fn obstacles(now: &ClusterStatus) -> String {
     }
 }
 
-/// Shows each step as it is taken.
+/// Polls the status until no change is under way and `is_done` holds. Shows each step of the change, and after a while what holds it up.
 async fn wait_done(
     client: &Client,
     begun: ClusterStatus,
@@ -217,11 +218,12 @@ mod tests {
             let to = names.iter().map(|name| NodeId::parse(name).unwrap()).collect();
             VoterChange::Move { shard: ShardId::parse(org, "pay").unwrap(), to }
         };
-        // Another change may have raised the epoch meanwhile.
+        // The epoch is 3, and was 1 before. That must not count for these changes, because another change may have raised it.
         let mut is = |change: &VoterChange, factor: Option<u64>| {
             now.replication_factor = factor;
             is_in_force(change, &now, 1)
         };
+        // A move is in force if the shard is pinned to exactly the named nodes, in any order. An empty list means no pin.
         assert!(is(&to("acme", &["c", "b"]), None) && is(&to("", &["a"]), None) && is(&to("beta", &[]), None));
         assert!(
             !is(&to("acme", &["b"]), None) && !is(&to("acme", &["b", "c", "a"]), None) && !is(&to("acme", &[]), None)

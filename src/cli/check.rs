@@ -52,6 +52,7 @@ impl Check {
         }
     }
 
+    /// One check: of each voter's own status if there is an admin port, of this node's status, and of a write, a read and a deletion.
     async fn attempt(&self, client: &Client) -> Result<ClusterReport, Failure> {
         let report = client.cluster_report().await?;
         let status = &report.status;

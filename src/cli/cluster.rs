@@ -1,4 +1,4 @@
-//! `outrigger cluster`: changes which nodes are voters, and how many of them replicate each shard.
+//! `outrigger cluster`: changes which nodes are voters and how many of them replicate each shard, checks the cluster, or recovers it.
 
 use clap::{Args, Subcommand};
 use outrigger::client::Client;
@@ -131,12 +131,14 @@ impl Cluster {
             }
             ClusterAction::ReplicationFactor { factor, wait } => carry_out(client, &factor, &wait).await?,
             ClusterAction::Check(check) => return check.run(global).await,
+            // The second client follows the progress, while the first waits for the result.
             ClusterAction::Recover { .. } => recover(client, &global.client()?.build()).await?,
         };
         if json {
             return output::print_json(&done);
         }
         let voters = done.voters.iter().map(NodeId::as_str).collect::<Vec<_>>().join(", ");
+        // Mention the replication factor only if this command set it, or the cluster has one.
         let is_told = is_factor || done.replication_factor.is_some();
         let spread = if is_told { format!("; {}", spread(&done)) } else { String::new() };
         Ok(output::print(&format!("epoch {}: voters {voters}{spread}{}\n", done.epoch, under_way(&done)))?)

@@ -219,12 +219,12 @@ impl List {
                 }
             };
             let Some((shape, item)) = item else { break };
-            // Only a large collection has a length, which it has instead of a value.
+            // A large collection is listed with its length instead of its value. Count those, for the note at the end.
             left_out += u64::from(json && shape.length.is_some());
             if json {
                 writeln!(out, "{}", shaped_line(shape, json_item(&item)))?;
             } else if self.keys_only {
-                // A program that reads them needs the keys as they are.
+                // Escape keys only for a terminal. A program that reads the output needs them unchanged.
                 writeln!(out, "{}", if is_terminal { one_line(&item.key) } else { item.key })?;
             } else {
                 if std::mem::take(&mut first) {
@@ -289,6 +289,7 @@ fn typed_line(kind: ValueType, mut object: serde_json::Value) -> String {
     json_line(&object)
 }
 
+/// Like `preview`, but a collection is preceded by its type, and a large one shows only its number of elements.
 pub(super) fn typed_preview(shape: Shape, value: &[u8]) -> String {
     let kind = shape.value_type();
     match shape.length {
@@ -307,7 +308,7 @@ fn value(given: Option<String>) -> Result<Vec<u8>, Failure> {
     let mut bytes = Vec::new();
     let stdin = io::stdin().lock().take(VALUE_BYTES_LIMIT as u64 + 1).read_to_end(&mut bytes);
     stdin.map_err(|error| Failure::Other(format!("cannot read the value from standard input: {error}")))?;
-    // As in `put key $UNSET` in a script.
+    // No argument and no input is probably a mistake, such as `put key $UNSET` in a script.
     if bytes.is_empty() && !is_asked_for {
         let why = "nothing written: there is no VALUE, and standard input is empty; for an empty value give '' or -";
         return Err(Failure::Usage(why.to_owned()));

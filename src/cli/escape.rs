@@ -2,7 +2,8 @@
 
 use std::fmt::{Display, Write as _};
 
-/// Control characters, line separators, and characters that change the direction of text (Unicode's `Bidi_Control`).
+/// Whether a terminal may act on the character instead of showing it: a control character, a line separator, or a character that changes
+/// the direction of text (Unicode's `Bidi_Control`).
 fn is_obeyed(c: char) -> bool {
     c.is_control()
         || matches!(c, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
@@ -13,7 +14,7 @@ pub(super) fn one_line(text: &str) -> String {
     escaped(text, |out, c| out.extend(c.escape_default()))
 }
 
-/// The same JSON, which has to be compact, with escapes such as `\u202e`.
+/// The JSON text, with such characters as JSON escapes like `\u202e`. It must be compact, or its own line breaks would be escaped too.
 pub(super) fn json_line(json: &impl Display) -> String {
     escaped(&json.to_string(), |out, c| {
         let _ = write!(out, "\\u{:04x}", u32::from(c));

@@ -43,6 +43,7 @@ pub(super) struct Health {
 }
 
 impl Health {
+    /// Runs the check. `path` is the address of the node's socket, and `socket` builds a client for it.
     pub(super) async fn run(self, path: &str, socket: client::Builder) -> Result<(), Failure> {
         let said = match (self.admin, self.live) {
             (None, false) => ask_socket(socket).await?,
@@ -91,6 +92,7 @@ async fn is_there(socket: &str) -> Result<String, Failure> {
     }
 }
 
+/// Asks the node over its socket whether it can serve quorum operations.
 async fn ask_socket(socket: client::Builder) -> Result<String, Failure> {
     match socket.answer_within(WITHIN).build().health().await {
         Ok(client::Health::Ready) => Ok("this node serves quorum operations".to_owned()),

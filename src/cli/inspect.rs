@@ -124,6 +124,7 @@ fn render_status(report @ ClusterReport { status, versions, .. }: &ClusterReport
     let mut out = render_heading(report, colours);
     let version = |node: &NodeStatus| if node.me { Some(&status.version) } else { versions.get(&node.node) };
     let rows: Vec<_> = status.nodes.iter().map(|node| node_row(node, version(node), &status.voters)).collect();
+    // A leading `>` aligns a column to the right.
     let heads = [
         "NODE",
         "LIVE",
@@ -161,6 +162,7 @@ fn render_scrub(scrub: &ScrubStatus) -> String {
     let last = scrub.last_pass.map_or_else(|| "not yet".to_owned(), |at| format!("all shards since {}", moment(at)));
     let progress =
         if scrub.running { format!("; {} of {} shards read now", scrub.done, scrub.shards) } else { String::new() };
+    // Describe the problems that remain. The 0 leaves out the shards that could not be compared.
     let wrong = super::scrub::wrong(scrub, 0).map_or_else(String::new, |wrong| format!("; {wrong}"));
     format!("scrubbed: {last}{progress}, {} rows set right{wrong}\n", scrub.mended)
 }

@@ -6,7 +6,8 @@
 //!   DIR/<org>/<namespace>.db     one SQLite database per shard
 //! ```
 //!
-//! The directory also holds one directory per org. So only names that no org can have are relied on: `_` followed by more characters.
+//! The directory also holds one directory per org, so an org could be named `manifest.json`. No org can be named `_manifest.json`, as no
+//! name but `_` itself begins with `_`. This file also has the helpers that verify and read the backup's shard files.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -38,7 +39,7 @@ const FORMAT_TYPED: u32 = 3;
 const FORMAT_PAGES: u32 = 4;
 /// The format in both manifests if the backup has a stream. A higher format is refused.
 const FORMAT_STREAMS: u32 = 5;
-/// The rows of internal keys, which begin with a NUL.
+/// The end of an SQL query, after `FROM`, that selects the rows of internal keys, which begin with a NUL.
 const INTERNAL_ROWS: &str = "kv WHERE key >= char(0) AND key < char(1)";
 /// The largest manifest, in bytes: a few hundred for each of a hundred thousand shards.
 const MANIFEST_BYTES_MAX: u64 = 64 * 1024 * 1024;
@@ -126,6 +127,7 @@ impl Manifest {
         for org in &orgs {
             OsDisk.sync_directory(org).map_err(|error| cannot("write", org, error))?;
         }
+        // Use the lowest format that covers the contents, so that as many older builds as possible can restore the backup.
         let format = if self.has_rows_in(directory, "outrigger_type", "type = 'stream'")? {
             FORMAT_STREAMS
         } else if self.has_any(directory, |file| file.prepare(&format!("SELECT 1 FROM {INTERNAL_ROWS}"))?.exists([]))? {
@@ -142,7 +144,7 @@ impl Manifest {
         Self::write_as(&manifest, directory, MANIFEST)
     }
 
-    /// The manifest in the form that readers of [`MANIFEST_BEFORE`] expect, with versions as numbers.
+    /// The manifest in the form that readers of [`MANIFEST_BEFORE`] expect, with each `last_upd` as a JSON number instead of a string.
     fn as_before(&self, directory: &Path) -> Result<serde_json::Value, Failure> {
         let format = if self.format == FORMAT && self.has_rows_in(directory, "outrigger_expiry", "true")? {
             FORMAT_EXPIRING
@@ -165,6 +167,7 @@ impl Manifest {
         self.has_any(directory, |file| Ok(has_table(file, table)? && file.prepare(&any)?.exists([])?))
     }
 
+    /// Whether `has` is true for any of the backup's shard files.
     fn has_any(&self, directory: &Path, has: impl Fn(&Connection) -> rusqlite::Result<bool>) -> Result<bool, Failure> {
         for path in self.shards.iter().map(|entry| entry.path(directory)) {
             let found = open(&path).and_then(|file| has(&file));

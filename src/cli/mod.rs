@@ -3,7 +3,7 @@
 //! ```text
 //!   serve             the flags of a node
 //!   dev               a local cluster
-//!   data              put, get, del, cas, list
+//!   data              put, get, ttl, del, cas, list
 //!   watch             prints changes as they happen
 //!   txn               a transaction over several keys
 //!   lock              runs a command while holding a lock
@@ -14,6 +14,7 @@
 //!   scrub             reads and compares shard files
 //!   cluster, migrate  change the voters, the replication factor and a shard's replicas; `change` carries that out
 //!   backup, restore   backups; `manifest` describes a plain backup directory
+//!   repository        backup and restore with a backup repository; `selection` picks the shards for both commands
 //!   move_keys         moves rows that Redis clients wrote before 0.1.0 into the clients' shard
 //!   transfer          imports keys from a Redis, and exports them back
 //!   bench             a load generator
@@ -22,6 +23,7 @@
 //!   global            the options of all commands
 //!   failure           error messages and exit statuses
 //!   output            tables, colours, closed pipes
+//!   escape            escapes keys and values for display
 //!   stderr            non-blocking standard error for a node's log
 //!   variables         warns about environment variables that have no effect
 //!   workers           the number of a node's worker threads
@@ -75,7 +77,7 @@ pub(crate) use signals::Signals;
 pub(crate) use stderr::flush_log;
 
 /// The ids of the client options that do not apply to the commands in [`NOT_CLIENTS`]. Each comes with a placeholder name that nobody
-/// types.
+/// types, which `command` puts in place of the real name so that the option is refused.
 const CLIENT_OPTIONS: [(&str, &str); 6] = [
     ("org", "no-such-option-org"),
     ("ns", "no-such-option-ns"),
@@ -264,9 +266,10 @@ pub(crate) fn run(command_line: CommandLine) -> Result<(), Failure> {
     match &command {
         // These commands handle signals themselves, to end their children first.
         Command::Dev(_) | Command::Lock(_) => {}
-        // These commands handle signals themselves, to finish with a comparison.
+        // These commands handle signals themselves, to end `--follow` with a comparison of both sides.
         Command::Import(import) if import.follows() => {}
         Command::Export(export) if export.follows() => {}
+        // As process 1 of a container, the program would otherwise ignore these signals.
         Command::Bench(_) => signals::exit_as_init(&[Signal::TERM])?,
         _ => signals::exit_as_init(&[Signal::TERM, Signal::INT])?,
     }

@@ -24,7 +24,7 @@ use super::{escape, output, progress};
 const JOBS: usize = 16;
 /// Rows that are moved one after the other, over the same connections.
 const GROUP_ROWS_MAX: usize = 64;
-/// The list of one run is kept in memory.
+/// The limit on the list of rows to move, which is kept in memory.
 const LIST_BYTES_MAX: usize = 256 << 20;
 /// How often a step is tried while the node is busy or has no quorum, and the pause in between.
 const TRIES_MAX: usize = 20;
@@ -81,6 +81,7 @@ struct MisplacedRow {
     stays: Option<&'static str>,
 }
 
+// The reasons why a row stays where it is. "A later version" is 0.1.0 or later, whose rows are not misplaced.
 const HAS_OTHER_VALUE: &str = "the key has another value in the clients' shard";
 const EXPIRES: &str = "it expires, so a later version wrote it";
 const IS_COLLECTION: &str = "it is no string, so a later version wrote it";
@@ -102,7 +103,7 @@ impl MoveKeys {
         let (builder, to) = (global.client()?.consistency(Consistency::Quorum), global.shard()?);
         let mover = Mover { options: &self, builder, to, json: global.client.json, list_bytes: Cell::new(0) };
         let mut rows = mover.find().await?;
-        // A reader that leaves early has not seen the list, and must not take the exit status for success.
+        // A closed pipe is an error unless this is a dry run: nothing gets moved, so the exit status must not report success.
         rows.iter().try_for_each(|row| mover.show(row)).map_err(|why| match self.dry_run {
             true => Failure::from(why),
             false => Failure::Other(format!("cannot list the rows, so nothing was moved: {why}")),
@@ -141,12 +142,14 @@ impl MoveKeys {
     }
 }
 
-/// One run.
+/// The state of one run of the command.
 struct Mover<'a> {
     options: &'a MoveKeys,
     builder: client::Builder,
+    /// The clients' shard, into which the rows go.
     to: ShardId,
     json: bool,
+    /// The memory that the listed rows take so far.
     list_bytes: Cell<usize>,
 }
 
@@ -156,7 +159,7 @@ impl Mover<'_> {
         self.builder.clone().shard(self.to.org.as_str(), namespace.as_str())
     }
 
-    /// The rows of all other shards of the org, also of those that this node does not replicate.
+    /// Finds the misplaced rows in all other shards of the org, including shards that this node does not replicate.
     async fn find(&self) -> Result<Vec<MisplacedRow>, Failure> {
         let mut shards = self.builder.clone().build().copyable(Some(&self.to.org)).await?.shards;
         shards.retain(|shard| *shard != self.to);
@@ -168,6 +171,7 @@ impl Mover<'_> {
         progress::show(|| format!("{} of {} shards listed", done.get(), shards.len()), all).await
     }
 
+    /// Finds the selected rows whose keys name the namespace `from`, and notes for each whether it has to stay.
     async fn find_in(&self, from: &Namespace) -> Result<Vec<MisplacedRow>, Failure> {
         let lister = self.at(from)?.consistency(Consistency::Local).build();
         let (source, target) = (self.at(from)?.build(), self.at(&self.to.namespace)?.build());
@@ -179,6 +183,7 @@ impl Mover<'_> {
         for start in starts.iter().filter(|start| self.options.wants_some_of(start)) {
             let mut after = None;
             loop {
+                // `true` asks for keys only. The values are then read through a quorum.
                 let page = retried(|| lister.page(start, after.as_deref(), client::PAGE_ITEMS_MAX, true)).await?;
                 for key in page.items.into_iter().map(|item| item.key).filter(is_wanted) {
                     let Some((kind, old)) = retried(|| read(&source, &key)).await? else { continue };
@@ -237,7 +242,7 @@ impl Mover<'_> {
         Ok(())
     }
 
-    /// Returns why the row stays, if it does.
+    /// Copies the row to `target`, and deletes it from `source` unless `--copy` is given. Returns why the row stays, if it does.
     async fn move_one(
         &self,
         source: &Client,
@@ -247,6 +252,7 @@ impl Mover<'_> {
         let Some(old) = retried(|| source.get(&row.key)).await?.filter(|old| old.upd == row.upd) else {
             return Ok(Some(HAS_CHANGED));
         };
+        // If the key has a value there already, go on only if it is the same one, as after an interrupted run.
         if let Cas::Mismatch(_) = retried(|| target.cas(&row.key, Expect::Absent, old.value.clone())).await? {
             let new = retried(|| read(target, &row.key)).await?;
             if let Some(why) = new.map_or(Some(HAS_CHANGED), |new| obstacle(&old, Some(&new))) {
@@ -261,7 +267,8 @@ impl Mover<'_> {
     }
 }
 
-/// A collection that is too large to be read comes without its value: only strings are compared and moved.
+/// Reads a key with its type. A collection that is too large to be read (status 413) is returned with an empty value, which is enough
+/// because only strings are compared and moved.
 async fn read(client: &Client, key: &str) -> Result<Option<(Kind, Versioned)>, client::Error> {
     match client.get_typed(key).await {
         Err(client::Error::Problem(problem)) if problem.status == 413 => match client.describe(key).await? {

@@ -12,8 +12,10 @@ pub(super) use super::failure::complain;
 pub(super) enum Tone {
     Plain,
     Good,
+    /// A warning, in yellow.
     Odd,
     Bad,
+    /// Bold.
     Strong,
 }
 

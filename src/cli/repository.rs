@@ -1,7 +1,7 @@
 //! `backup` and `restore` for a backup repository: a bucket, or a directory that was written through `[backup]` or a `file://` URL.
 //!
-//! A repository holds backups, and the changes that were recorded between them. They are grouped in *histories*, as several clusters may
-//! have written to it.
+//! A repository holds backups, and the changes that were recorded between them. They are grouped in *histories*, one for each cluster, as
+//! several clusters may have written to it.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -79,6 +79,7 @@ fn of_url(place: &Path) -> Result<Option<Location>, Failure> {
 
 /// Like `named`, but also recognizes a directory that holds a repository.
 pub(super) fn found(place: &Path) -> Result<Option<Location>, Failure> {
+    // A directory with the file `MANIFEST` is a plain backup, not a repository.
     let is_one = || !place.join(MANIFEST).exists() && Repository::is_at(place);
     // Skip the check for typos, so that backups that were once written to a misspelt location can be read.
     let url = if place.exists() {
@@ -123,7 +124,8 @@ fn date() -> i64 {
 }
 
 impl RepositoryOptions {
-    /// Refuses the options of a repository. A plain directory is never encrypted, so a key must not be silently ignored.
+    /// Fails if these options were given for a plain directory, which has one SQLite file per shard and is not a repository. It is never
+    /// encrypted, so a key must not be silently ignored.
     pub(super) fn refuse(&self) -> Result<(), Failure> {
         if self.key_file.is_none() && self.scratch.is_none() {
             return Ok(());
@@ -131,6 +133,8 @@ impl RepositoryOptions {
         Err(Failure::Usage("--key-file and --scratch are for a repository: name one with s3:// or file://".to_owned()))
     }
 
+    /// Opens the repository. Failed requests are retried for `retry_for`. Without that, they are retried only once the store has answered,
+    /// since a wrong address is the likelier cause before.
     pub(super) fn open(&self, location: &Location, retry_for: Option<Duration>) -> Result<Arc<Repository>, Failure> {
         let of_node =
             || std::env::var_os("OUTRIGGER__BACKUP__KEY_FILE").filter(|path| !path.is_empty()).map(PathBuf::from);
@@ -141,7 +145,8 @@ impl RepositoryOptions {
             .with_retries(retry_for.map_or_else(|| StoreRetries::once_answered(STORE_AWAY_MAX), StoreRetries::of)))
     }
 
-    /// The directory for scratch files. It falls back to the working directory: in a pod only volumes are writable, and that is one.
+    /// The directory for scratch files. It falls back to the working directory: in a pod only volumes are writable, and the working
+    /// directory is a volume.
     fn scratch(&self) -> PathBuf {
         let is_writable = |path: &PathBuf| rustix::fs::access(path, rustix::fs::Access::WRITE_OK).is_ok();
         self.scratch.clone().or_else(|| Some(std::env::temp_dir()).filter(is_writable)).unwrap_or_else(|| ".".into())
@@ -184,7 +189,7 @@ impl RepositoryOptions {
         output::print_line(&summary)
     }
 
-    /// Reads and checks the objects of `plan`.
+    /// Downloads and checks the objects of `plan`, and collects (*stages*) the rows to restore in a scratch file.
     pub(super) async fn stage(&self, repository: &Repository, plan: &RestorePlan) -> Result<Staged, Failure> {
         let (percent, scratch) = (AtomicU64::new(0), self.scratch());
         let line = || format!("restore: reading the backup, {}%", percent.load(Ordering::Relaxed));
@@ -315,6 +320,7 @@ pub(super) async fn list(repository: &Repository, history: Option<BackupId>, jso
         return Err(Failure::other("none of the backups can be read"));
     }
     if !json {
+        // `>` aligns a column to the right.
         let heads = ["HISTORY", "CLUSTER", "BACKUP", "CHANGES UNTIL", ">KEYS", ">SIZE"];
         output::print(&output::table(&heads, &rows, output::colours()))?;
     }

@@ -35,7 +35,9 @@ pub(super) struct Scrub {
 }
 
 impl Scrub {
+    /// Scrubs all of the node's shards if `everything` is set, and otherwise the client's shard.
     pub(super) async fn run(self, client: &Client, everything: bool, json: bool) -> Result<(), Failure> {
+        // The counts of rows, bytes, repairs and failures include earlier scrubs, so this run's are the differences from `before`.
         let before = client.scrubbing().await?;
         let mut now = client.scrub(everything).await?;
         let mut shown = None;

@@ -65,6 +65,7 @@ pub(crate) struct Serve {
 }
 
 impl Serve {
+    /// Loads the configuration from the file, the environment and these flags. `socket` is the socket path from the global options.
     pub(super) fn configuration(&self, socket: Option<String>) -> Result<Setup, ConfigError> {
         let flags = Overrides::default()
             .text("node.name", self.name.clone())
@@ -83,7 +84,8 @@ impl Serve {
     }
 }
 
-/// Returns when standard input ends. Never returns unless `watch` is set.
+/// Implements `--exit-with-parent`. Returns when standard input ends, as it does when the parent that holds the pipe dies. Never returns
+/// unless `watch` is set.
 pub(crate) async fn parent_gone(watch: bool) {
     if !watch {
         return std::future::pending().await;

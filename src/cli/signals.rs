@@ -1,4 +1,6 @@
-//! Signal handling: to shut down gracefully, or to forward signals to the command under a lock.
+//! Signal handling: to shut down gracefully, and to forward signals to the child command that `outrigger lock` runs.
+//!
+//! It also covers running as process 1 (*init*) of a container, which the kernel sends only the signals that it has a handler for.
 
 use std::future::poll_fn;
 use std::task::Poll;
@@ -24,6 +26,7 @@ const CAUGHT: [Signal; 12] = [
     Signal::CONT,
 ];
 
+/// A set of caught signals, each with the stream on which it arrives.
 pub(crate) struct Signals(Vec<(Signal, unix::Signal)>);
 
 impl Signals {
@@ -31,8 +34,8 @@ impl Signals {
         signals.iter().copied().map(catch).collect::<Result<_, _>>().map(Self).map_err(Failure::other)
     }
 
-    /// Catches [`CAUGHT`] before `start` starts the command, so that no signal ends this process without the command. Signals that this
-    /// process ignores, as under `nohup`, are caught only afterwards, so that the command inherits their being ignored.
+    /// Catches [`CAUGHT`] before `start` starts the child command, so that no signal ends this process and leaves the child running.
+    /// Signals that this process ignores, as under `nohup`, are caught only afterwards, so that the child ignores them too.
     pub(super) fn around<T>(start: impl FnOnce() -> Result<T, Failure>) -> Result<(T, Self), Failure> {
         let mask = ignored_mask().unwrap_or(0);
         let (ignored, fatal): (Vec<_>, _) =
@@ -57,7 +60,8 @@ fn catch(signal: Signal) -> std::io::Result<(Signal, unix::Signal)> {
     unix::signal(SignalKind::from_raw(signal.as_raw())).map(|stream| (signal, stream))
 }
 
-/// As process 1 of a container, waits for a signal that would end any other process by default: see pid_namespaces(7). Otherwise `None`.
+/// As process 1, waits for SIGTERM or SIGINT, which would otherwise be ignored: see pid_namespaces(7). Any other process gets `None`
+/// at once.
 pub(super) async fn end_of_init() -> Option<Signal> {
     let caught = getpid().is_init().then(|| [Signal::TERM, Signal::INT].into_iter().flat_map(catch).collect())?;
     Some(Signals(caught).next().await)
@@ -70,11 +74,13 @@ pub(super) fn exit_as_init(signals: &[Signal]) -> Result<(), Failure> {
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build().map_err(Failure::other)?;
     let mut caught = runtime.block_on(async { Signals::of(signals) })?;
+    // 128 plus the signal's number is the status that a shell reports for a process killed by it.
     let wait = move || std::process::exit(128 + runtime.block_on(caught.next()).as_raw());
     std::thread::Builder::new().name("signals".to_owned()).spawn(wait).map(drop).map_err(Failure::other)
 }
 
-/// Keeps the caught signals from ending or stopping this process. A tokio handler stays installed for the life of the process.
+/// Keeps the signals in `CAUGHT` from ending or stopping this process. Their streams can be dropped, because a tokio handler stays
+/// installed for the life of the process.
 pub(super) fn withstand() {
     if let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_io().build() {
         let _inside = runtime.enter();

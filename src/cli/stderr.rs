@@ -13,7 +13,7 @@ use rustix::fs::{FileType, fstat};
 
 /// The limit of the queue. As much again may be in the process of being written.
 const QUEUE_BYTES_MAX: usize = 1024 * 1024;
-/// How long an exiting process waits for the reader.
+/// How long an exiting process waits for the *reader*, the program or terminal that consumes standard error.
 const FLUSH_WITHIN: Duration = Duration::from_secs(2);
 
 static QUEUE: OnceLock<LogQueue> = OnceLock::new();
@@ -49,7 +49,7 @@ impl Write for Lines {
     }
 }
 
-/// From now on, [`Lines`] never blocks on the reader.
+/// Starts the writer thread, so that [`Lines`] never blocks from now on. Does nothing if standard error is a regular file.
 pub(super) fn detach() -> io::Result<()> {
     if fstat(io::stderr()).is_ok_and(|file| FileType::from_raw_mode(file.st_mode) == FileType::RegularFile) {
         return Ok(());
@@ -84,6 +84,7 @@ impl LogQueue {
         self.changed.notify_all();
     }
 
+    /// The writer thread's loop: takes all waiting lines, and writes them without holding the lock.
     fn write_out(&self) {
         loop {
             let mut state = self.state.lock();
@@ -104,7 +105,7 @@ impl LogQueue {
         }
     }
 
-    /// Returns false if the reader did not take everything in time.
+    /// Waits until all queued lines are written. Returns false if that takes longer than `FLUSH_WITHIN`.
     fn flush(&self) -> bool {
         let is_busy = |state: &mut State| state.is_writing || !state.waiting.is_empty();
         !self.changed.wait_while_for(&mut self.state.lock(), is_busy, FLUSH_WITHIN).timed_out()

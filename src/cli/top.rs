@@ -18,6 +18,7 @@ const REFRESH_EVERY: Duration = Duration::from_secs(2);
 /// A hung node must not leave its last figures on the screen.
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
 const CLEAR_SCREEN: &str = "\u{1b}[H\u{1b}[J";
+/// The column headings. A leading `>` aligns the column to the right.
 const HEADS: [&str; 13] = [
     "NODE", "STATE", ">UP", ">REQ/S", ">PROP/S", ">LATE/S", ">CONNS", ">CPU", ">MEMORY", ">KEYS", ">STORED", ">FREE",
     ">OUTBOX",
@@ -54,6 +55,7 @@ impl Top {
     pub(super) async fn run(self, client: &Client, json: bool) -> Result<(), Failure> {
         let count = self.count.map_or(u64::MAX, NonZeroU64::get);
         let redraws = !json && count > 1 && io::stdout().is_terminal();
+        // If the screen is redrawn and the keyboard is available, a key press can quit.
         let Some(mut keyboard) = redraws.then(Keyboard::take).flatten() else {
             return show(client, count, json, redraws).await;
         };
@@ -64,6 +66,7 @@ impl Top {
     }
 }
 
+/// Prints `count` reports, one per refresh. With `redraws`, each replaces the previous one on the screen.
 async fn show(client: &Client, count: u64, json: bool, redraws: bool) -> Result<(), Failure> {
     for turn in 1..=count {
         let text = match ask(client).await {
@@ -94,6 +97,7 @@ fn render(report @ ClusterReport { status, vitals, .. }: &ClusterReport, colours
 fn row(node: &NodeStatus, vitals: Option<&Vitals>) -> (Vec<String>, Tone) {
     let (state, tone) = match node.role {
         _ if !node.live => ("away", Tone::Bad),
+        // The node is fenced: it must not vote.
         Role::Barred => ("barred", Tone::Bad),
         Role::Observer => ("observer", Tone::Plain),
         Role::Voter => ("voter", Tone::Plain),

@@ -64,6 +64,7 @@ impl Txn {
     }
 }
 
+/// Reads the transaction's JSON from `file`, or from standard input if that is `None` or `-`.
 fn transaction(file: Option<&Path>) -> Result<Vec<u8>, Failure> {
     let file = file.filter(|file| *file != Path::new("-"));
     let place = file.map_or_else(|| "standard input".to_owned(), |file| file.display().to_string());

@@ -18,9 +18,10 @@ pub(super) fn warn_of_unknown(options: &ClientOptions) {
     }
 }
 
-/// Advice on the variable, or `None` if nothing is wrong with it.
+/// Advice on the variable with this `name`, given without the prefix. `None` if nothing is wrong with it.
 fn advice(name: &str, options: &ClientOptions) -> Option<String> {
-    // The configuration checks its own variables, and `lock` sets some for its command.
+    // These are in use. The configuration reads `OUTRIGGER_STATEFUL_SET`, and checks the `OUTRIGGER__*` variables itself. The `lock`
+    // subcommand sets `OUTRIGGER_LOCK_*` for the command that it runs.
     if READ.contains(&name)
         || name == "STATEFUL_SET"
         || name.starts_with('_')
@@ -30,7 +31,7 @@ fn advice(name: &str, options: &ClientOptions) -> Option<String> {
         return None;
     }
     match name {
-        // A script may keep a value in such a variable, and pass it as the flag.
+        // A script may keep a value in such a variable and pass it as the flag, so warn only if the flag is missing.
         "ORG" => options.org.is_none().then(|| "use --org".to_owned()),
         "NS" | "NAMESPACE" => options.ns.is_none().then(|| "use --ns".to_owned()),
         _ => Some(match key_like(name) {
@@ -47,7 +48,8 @@ fn key_like(name: &str) -> Option<String> {
     keys.find(|key| key.replace('_', "") == name.replace('_', "") || key.ends_with(&format!("__{name}")))
 }
 
-/// Kubernetes sets such variables for each Service whose name begins with `outrigger`.
+/// Whether Kubernetes has set this variable. For each Service it sets `<NAME>_SERVICE_HOST`, other `<NAME>_SERVICE_*` and `<NAME>_PORT*`.
+/// These have our prefix if the name of the Service begins with `outrigger`.
 fn is_service_link(name: &str) -> bool {
     std::env::vars_os().any(|(other, _)| {
         let service = other.to_str().and_then(|other| other.strip_prefix(PREFIX)?.strip_suffix("SERVICE_HOST"));

@@ -122,6 +122,8 @@ async fn resume(watch: &mut client::Watch) -> Result<(), Failure> {
     }
 }
 
+/// Prints one event, as text or as JSON. `shape` gives the value's type, `id` is the position to resume from with `--since`, and a change's
+/// `upd` is the row's version.
 fn write(out: &mut impl io::Write, shape: Shape, change: &Change, id: Option<&str>, json: bool) -> io::Result<()> {
     if json {
         let object = match change {

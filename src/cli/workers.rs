@@ -23,6 +23,7 @@ fn usual(cores: usize, allowed: usize) -> usize {
     cores.saturating_sub(1).min(allowed).max(1)
 }
 
+/// Parses the value of the environment variable.
 fn named(text: &OsStr) -> Result<usize, Failure> {
     let count = text.to_str().and_then(|text| text.trim().parse::<NonZeroUsize>().ok());
     let why = || format!("{VARIABLE} is {text:?}: give a number from 1 on, or leave it out");

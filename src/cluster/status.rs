@@ -15,7 +15,7 @@ pub trait Govern: Send + Sync + 'static {
     /// Begins a change of voters. Returns once it has begun, or at once if nothing needs to change.
     async fn change(&self, change: VoterChange) -> Result<(), ChangeError>;
 
-    /// Goes on without the disks and files that are lost for good.
+    /// The operator's declaration that lost disks and files will not come back, so that the cluster continues without them.
     async fn recover(&self) -> Result<(), ChangeError>;
 
     /// Requests a scrub of one shard, or of all shards of this node: their rows are read and compared. Returns once the request is noted.
@@ -24,7 +24,7 @@ pub trait Govern: Send + Sync + 'static {
 
 /// The source of the status that a node's listeners (socket, admin port) report.
 pub trait Observe: Send + Sync + 'static {
-    /// The whole picture, the names of shards included.
+    /// The cluster's full status as this node sees it, including the names of shards.
     fn cluster(&self) -> ClusterStatus;
 
     /// The program version of each node that publishes it.
@@ -37,7 +37,7 @@ pub trait Observe: Send + Sync + 'static {
         None
     }
 
-    /// All of the answer to `GET /v1/cluster`, around the `status` that its caller may see.
+    /// Builds the answer to `GET /v1/cluster` from `status`, the part of the status that the client may see.
     fn report(&self, status: ClusterStatus) -> ClusterReport {
         let mut report = ClusterReport::new(status, self.versions());
         report.protocol_level = self.protocol_level();
@@ -56,7 +56,8 @@ pub trait Observe: Send + Sync + 'static {
         BTreeMap::new()
     }
 
-    /// Metrics that the recorder cannot hold, in Prometheus' text format: it has no counters with a fraction, and drops no series.
+    /// Further metrics in Prometheus' text format. The `metrics` recorder cannot hold them, because it has no fractional counters and never
+    /// drops a series.
     fn measured_metrics(&self) -> String {
         String::new()
     }

@@ -26,6 +26,7 @@ pub(super) fn require(holds: bool, otherwise: &'static str) -> Result<(), Malfor
     if holds { Ok(()) } else { Err(Malformed(otherwise)) }
 }
 
+/// A view of the stored form. The default has no cells, and no bytes at all. In the methods, a `place` is a cell's index.
 #[derive(Debug, Clone, Default)]
 pub struct Cells {
     bytes: Bytes,
@@ -36,7 +37,7 @@ pub struct Cells {
 #[derive(Clone)]
 pub(super) struct Splice<'a> {
     pub(super) places: Range<usize>,
-    /// A score that precedes the bytes of the new cell.
+    /// A sorted set's score, written as the first eight bytes of the new cell.
     pub(super) score: Option<f64>,
     pub(super) cell: Option<&'a [u8]>,
 }
@@ -56,6 +57,7 @@ impl<'a> Splice<'a> {
 }
 
 impl Cells {
+    /// Checks the format and the total length, in constant time.
     pub(super) fn open(bytes: Bytes) -> Result<Self, Malformed> {
         let [FORMAT, a, b, c, d, ref rest @ ..] = *bytes else { return Err(Malformed("its format is unknown")) };
         let count = read([a, b, c, d]);
@@ -65,6 +67,7 @@ impl Cells {
         Ok(cells)
     }
 
+    /// Like `open`, but malformed bytes count as no cells.
     pub(super) fn or_empty(bytes: &Bytes) -> Self {
         Self::open(bytes.clone()).unwrap_or_default()
     }
@@ -170,6 +173,7 @@ impl CellsBuilder {
         self.push_joined(&[cell]);
     }
 
+    /// Adds one cell, the concatenation of `parts`.
     pub(super) fn push_joined(&mut self, parts: &[&[u8]]) {
         parts.iter().for_each(|part| self.data.extend_from_slice(part));
         self.ends.push(narrow(self.data.len()).to_be_bytes());
@@ -213,7 +217,7 @@ pub(super) fn read(number: [u8; 4]) -> usize {
     u32::from_be_bytes(number) as usize
 }
 
-/// The size limit of a value is far below what four bytes can hold.
+/// Converts a count or an offset to 32 bits. It never saturates, as the size limit of a value is far lower.
 pub(super) fn narrow(number: usize) -> u32 {
     u32::try_from(number).unwrap_or(u32::MAX)
 }

@@ -22,17 +22,19 @@ const FLAT_BYTES_MAX: usize = 16 * 1024;
 /// A collection with at most this many elements stays flat up to a larger size. Otherwise a queue of a few large jobs would change form
 /// all the time.
 const FEW_ELEMENTS: usize = 16;
+/// The size up to which a collection of few elements stays flat.
 const FEW_ELEMENTS_BYTES_MAX: usize = 128 * 1024;
 /// The most elements of a collection. Pages count them in four bytes.
 pub const ELEMENTS_MAX: usize = u32::MAX as usize;
 
-/// A flush takes three steps, whereas a write of the head takes one, so a flush tends to lose to other writers. On a contended key, the
-/// head may therefore hold this many times more changes before it is flushed.
+/// A flush is a transaction on several keys. It takes three protocol steps, whereas a write of the head takes one, so it tends to lose to
+/// other writers. On a contended key, the head may therefore hold this many times more changes before it is flushed.
 const CONTENDED_HEAD_FACTOR: usize = 4;
 
 /// The inputs that decide the form in which a changed collection is stored.
 #[derive(Debug, Clone, Copy)]
 pub struct Storing {
+    /// The limit on the size of one stored value.
     pub value_bytes_max: usize,
     /// Whether this is the first of the changes that go into one write.
     pub is_first_change: bool,
@@ -42,6 +44,7 @@ pub struct Storing {
 
 impl Form {
     /// The number of fields, elements, members or entries. Reads no page.
+    /// It differs from `len` only for a stream, where `len` also counts the records that are not entries.
     pub fn count(&self, kind: ValueType) -> usize {
         if kind == ValueType::Stream { Stream(self.clone()).header().length } else { self.len(kind) }
     }

@@ -26,6 +26,7 @@ impl Collection for Hash {
 }
 
 impl Hash {
+    /// The value of the field with this index.
     pub fn value(&self, place: usize) -> &[u8] {
         self.element(place).value
     }
@@ -54,6 +55,7 @@ impl Hash {
         let fields = fields.into_iter();
         Self(match &self.0 {
             Form::Flat(cells) => {
+                // The 2 is the number of cells of each field.
                 Form::Flat(cells.without(fields.filter_map(|field| find(cells, field).ok()).collect(), 2))
             }
             Form::Paged(paged) => paged.with_named(fields.map(|field| (field, None))).into_form(),
@@ -61,14 +63,17 @@ impl Hash {
     }
 }
 
+/// `Hash::with` for the flat form.
 fn with_pairs<'a>(cells: &Cells, pairs: impl Iterator<Item = (&'a [u8], &'a [u8])>) -> Cells {
     let mut pairs: Vec<_> = pairs.enumerate().collect();
     pairs.sort_by_key(|(_, (field, _))| *field);
     // A field that is given twice keeps its first position and its last value.
     pairs.dedup_by(|(_, later), (_, first)| (later.0 == first.0).then(|| *first = *later).is_some());
+    // A small hash appends new fields in the order in which they were given.
     if !is_sorted(cells) {
         pairs.sort_unstable_by_key(|(arrival, _)| *arrival);
     }
+    // A splice inserts or removes cells at an index of the old sequence. An existing field gets a new value, a new field two cells.
     let mut splices = Vec::with_capacity(2 * pairs.len());
     for (_, (field, value)) in pairs {
         splices.extend(match find(cells, field).map(|place| 2 * place + 1) {
@@ -82,6 +87,7 @@ fn with_pairs<'a>(cells: &Cells, pairs: impl Iterator<Item = (&'a [u8], &'a [u8]
     if is_sorted(&after) == is_sorted(cells) { after } else { sorted(&after) }
 }
 
+/// Whether the hash has so many fields that they are stored sorted. This does not check their order.
 fn is_sorted(cells: &Cells) -> bool {
     cells.len() / 2 > UNSORTED_MAX
 }
@@ -101,6 +107,7 @@ fn find(cells: &Cells, field: &[u8]) -> Result<usize, usize> {
     cells.iter().step_by(2).position(|name| name == field).ok_or(cells.len() / 2)
 }
 
+/// Checks that the cells are a valid hash in the flat form.
 pub(super) fn check(cells: &Cells) -> Result<(), Malformed> {
     require(cells.len().is_multiple_of(2), "a field has no value")?;
     require(!is_sorted(cells) || cells.iter().step_by(2).is_sorted(), "its fields are out of order")?;

@@ -45,6 +45,7 @@ impl List {
         self.without_all([0..places.start, places.end..self.len()].into_iter())
     }
 
+    /// A copy without the elements at the indexes `places`, which may be in any order.
     pub fn without(&self, mut places: Vec<usize>) -> Self {
         places.sort_unstable();
         self.without_all(places.iter().map(|place| *place..place + 1))

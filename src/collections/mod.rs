@@ -42,6 +42,7 @@ use crate::types::{Value, ValueType};
 
 /// What the collection types have in common. The default is the empty collection, which is never stored.
 pub trait Collection: Default + Clone + 'static {
+    /// The type tag of its stored value.
     const KIND: ValueType;
 
     fn of(form: Form) -> Self;

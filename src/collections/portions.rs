@@ -18,8 +18,8 @@ impl Form {
         self.portion(kind, start, if kind == ValueType::SortedSet { SCORED_CHUNK_BYTES } else { CHUNK_BYTES })
     }
 
-    /// All chunks of a flat collection. The chunks of a hash or a set follow the order of its pages. In the order of names, each chunk
-    /// would rewrite all pages.
+    /// All chunks of a flat collection. A hash or a set is split in the order of the CRC-32C of its names, which is the order of a paged
+    /// one. In the order of the names themselves, adding each chunk would rewrite all pages.
     pub fn portions(&self, kind: ValueType) -> Vec<Self> {
         let (mut portions, mut start) = (Vec::new(), 0);
         if !matches!(kind, ValueType::Hash | ValueType::Set) {

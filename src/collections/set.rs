@@ -55,7 +55,8 @@ impl Set {
         })
     }
 
-    /// The indexes of a small set of integers, in numeric order. Redis lists such a set in that order, and programs rely on it.
+    /// The members' indexes in numeric order, or `None` unless this is a small set of integers. Redis lists such a set in that order, and
+    /// programs rely on it.
     pub fn as_few_integers(&self) -> Option<Vec<usize>> {
         if self.len() > FEW_INTEGERS_MAX {
             return None;
@@ -67,6 +68,7 @@ impl Set {
     }
 }
 
+/// The index of `member`, or as `Err` the index at which it would be inserted.
 fn find(cells: &Cells, member: &[u8]) -> Result<usize, usize> {
     search(cells.len(), |place| cells.get(place), member)
 }

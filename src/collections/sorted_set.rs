@@ -1,7 +1,8 @@
 //! A Redis sorted set. In the flat form (a small one, stored as one sequence of byte strings, or *cells*) it has one cell for each member,
 //! sorted by score and then by name. `paged/` has the form of large ones.
 //!
-//! In that form, ranks and scores are found by binary search. Names are found by one linear scan, however many are looked for.
+//! A member's *rank* is its index in that order. In the flat form, ranks and scores are found by binary search. Names are found by a
+//! linear scan, and a single scan serves a long list of names.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -71,12 +72,13 @@ impl SortedSet {
     pub fn rank_of_name(&self, edge: &[u8], is_behind: bool) -> usize {
         match &self.0 {
             Form::Flat(cells) => rank_where(cells, |(_, name)| name < edge || is_behind && name == edge),
+            // `edge` followed by a zero byte is the lowest name above `edge`.
             Form::Paged(paged) if is_behind => paged.rank_of(self.score(0), &[edge, &[0]].concat()),
             Form::Paged(paged) => paged.rank_of(self.score(0), edge),
         }
     }
 
-    /// A copy with these scores. No member may appear twice, and no score may be NaN.
+    /// A copy in which these members are added, or have their scores replaced. No member may appear twice, and no score may be NaN.
     pub fn with<'a>(&self, entries: impl IntoIterator<Item = (f64, &'a [u8])>) -> Self {
         // Adding 0 turns -0 into 0.
         let entries = entries.into_iter().map(|(score, member)| (score + 0.0, member));
@@ -128,6 +130,7 @@ fn rank_where(cells: &Cells, is_before: impl Fn((f64, &[u8])) -> bool) -> usize 
     partition(cells.len(), |rank| is_before(flat_entry(cells.get(rank))))
 }
 
+/// The flat form of `SortedSet::with`: removes the members' old cells and inserts their new ones, in one pass.
 fn with_entries(cells: &Cells, mut entries: Vec<(f64, &[u8])>) -> Cells {
     entries.sort_unstable_by(|one, other| one.0.total_cmp(&other.0).then_with(|| one.1.cmp(other.1)));
     let old = ranks_in(cells, entries.iter().map(|(_, member)| *member)).into_iter().flatten();
@@ -140,6 +143,7 @@ fn with_entries(cells: &Cells, mut entries: Vec<(f64, &[u8])>) -> Cells {
     cells.spliced(splices.iter().cloned())
 }
 
+/// Checks that the cells are a valid flat sorted set.
 pub(super) fn check(cells: &Cells) -> Result<(), Malformed> {
     let entries = cells.iter().map(flat_entry);
     require(entries.clone().all(|(score, _)| !score.is_nan()), "a member has no score")?;

@@ -1,4 +1,5 @@
-//! Tests each type against a simple model, the stored form byte for byte, and invalid input.
+//! Tests hashes, lists, sets and sorted sets in their flat form, in which a collection is one value: each against a simple model, then
+//! the stored bytes, the reading of Redis' dump format (`rdb`), and invalid input.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,9 +14,11 @@ const KINDS: [ValueType; 4] = [ValueType::Hash, ValueType::List, ValueType::Set,
 /// Makes random changes with a few names each, and checks that the result survives JSON and a dump. `step` gets the collection, its model,
 /// whether to add, the names and a random generator. It changes both, compares them, and returns the new collection.
 ///
-/// Early steps mostly add and later ones mostly remove, so that a hash crosses the size at which it is sorted in both directions.
+/// Early steps mostly add and later ones mostly remove, so that a hash grows past 128 fields, from where it is kept sorted, and shrinks
+/// again.
 fn walk<C: Collection, M: Default>(step: impl Fn(&C, &mut M, bool, &[&[u8]], &mut StdRng) -> C) {
     let name = |number: u8| vec![number; usize::from(number % 17)];
+    // Names are drawn from `0..=highest`, so a low value makes them repeat often.
     for (seed, highest) in [(1, 3), (2, 20), (3, 255)] {
         let (mut random, mut collection, mut model) = (StdRng::seed_from_u64(seed), C::default(), M::default());
         for round in 0..250 {
@@ -25,6 +28,7 @@ fn walk<C: Collection, M: Default>(step: impl Fn(&C, &mut M, bool, &[&[u8]], &mu
             let adds = random.random_bool(if round < 125 { 0.85 } else { 0.2 });
             let bytes = step(&collection, &mut model, adds, &names, &mut random).bytes().clone();
             collection = C::of(Form::Flat(Cells::open(bytes.clone()).unwrap()));
+            // `check` validates stored bytes. It refuses an empty collection, which is never stored.
             assert_eq!(check(C::KIND, &bytes).is_ok(), !collection.is_empty(), "seed {seed}, round {round}");
             if !collection.is_empty() {
                 assert_eq!(from_json(C::KIND, &to_json(C::KIND, &bytes)).unwrap(), bytes);
@@ -47,6 +51,7 @@ fn a_hash_is_a_map_that_keeps_the_order_of_a_few_fields() {
             }
             assert_eq!(after.get(field).is_some(), adds);
         }
+        // A hash keeps its insertion order only up to 128 fields.
         if model.len() > 128 {
             model.sort();
         }
@@ -141,16 +146,20 @@ const OBJECTS: &[(&[u8], &str)] = &[
 
 #[test]
 fn packed_forms_are_read_within_the_limit() {
+    // The second argument of `rdb::read` limits the size of the result.
     for (object, expected) in OBJECTS {
         let (kind, bytes) = rdb::read(object, 1_000).unwrap();
         assert_eq!(json(kind, &bytes), *expected);
         assert!(matches!(rdb::read(object, bytes.len() - 1), Err(Unreadable::TooLarge { .. })));
     }
+    // A set with a duplicate, an empty list, a list with a huge length and no elements, and a sorted set with a NaN score.
     for object in [&b"\x02\x02\x01a\x01a"[..], b"\x01\x00", b"\x01\x80\xff\xff\xff\xff", b"\x03\x01\x01a\x03nan"] {
         assert_eq!(rdb::read(object, 1_000), Err(Unreadable::Malformed), "{object:?}");
     }
 }
 
+/// Overwrites one random byte of a dump, and one of a stored collection. A dump that is still accepted must give a valid collection.
+/// Damaged stored bytes must cause no panic, must give well-formed JSON, and if they pass `check`, must still do so after a change.
 #[test]
 fn garbage_is_refused_or_harmless() {
     let mut random = StdRng::seed_from_u64(1);

@@ -119,6 +119,7 @@ fn each<R: DeserializeOwned, T>(
     tables.iter().enumerate().map(read).collect()
 }
 
+/// Validates one table of `access.rules`.
 fn rule(table: RuleTable) -> Result<Rule, String> {
     let allow = match table.allow.as_deref() {
         None => None,
@@ -182,6 +183,7 @@ fn patterns(
     texts.iter().map(|text| parse(text).ok_or_else(|| wrong(text))).collect()
 }
 
+/// Validates one table of `limits.orgs`.
 fn limit(table: LimitTable) -> Result<OrgLimit, String> {
     if table.org.is_empty() {
         return Err("org is empty; the shared org is called _".to_owned());
@@ -198,6 +200,7 @@ fn limit(table: LimitTable) -> Result<OrgLimit, String> {
     Ok(OrgLimit { org, bytes_max, requests_per_second_max })
 }
 
+/// Validates one table of `limits.shards`. With `evict`, the shard is a cache.
 fn shard_limit(ShardLimitTable { shard, bytes_max: size, evict }: ShardLimitTable) -> Result<ShardLimit, String> {
     let pattern = ShardPattern::parse(&shard).filter(|_| !shard.starts_with('/') && !shard.ends_with('/'));
     let shard = pattern.ok_or_else(|| format!("shard = {shard:?}: want org/namespace, as in \"acme/cache*\""))?;

@@ -8,7 +8,8 @@ const UNLIMITED_BYTES_MIN: u64 = 1 << 60;
 
 /// The lowest limit of the process's group and its ancestors, in bytes. `root` is `/` except in tests.
 ///
-/// A container may see its own group as the top one, while `/proc` names it as the host does. The walk upward ends there too.
+/// In a container, the root of the mount may be the container's own group, while `/proc` gives the group's path on the host. That path
+/// does not exist then, but its last ancestor is the root of the mount, so the limit is still found.
 pub(super) fn memory_limit(root: &Path) -> Option<u64> {
     let groups = fs::read_to_string(root.join("proc/self/cgroup")).ok()?;
     let limit_of = |line: &str| {
@@ -49,6 +50,7 @@ mod tests {
         assert_eq!(limit("0::/", &[("memory.max", "max")]), None);
         let nested = [("a/b/c/memory.max", "max"), ("a/b/memory.max", "500"), ("a/memory.max", "300")];
         assert_eq!(limit("0::/a/b/c", &nested), Some(300));
+        // Version 1, in turn: a limit at the root of the mount, "unlimited", and a limit in the group of another controller.
         let first = "5:cpu,cpuacct:/other\n4:memory:/docker/f00\n0::/";
         assert_eq!(limit(first, &[("memory/memory.limit_in_bytes", "700")]), Some(700));
         assert_eq!(limit(first, &[("memory/docker/f00/memory.limit_in_bytes", "9223372036854771712")]), None);

@@ -1,5 +1,5 @@
-//! The layers of a configuration (file, environment, flags) as raw values by key, each with its origin. A later layer overrides an earlier
-//! one.
+//! The layers of a configuration (file, environment, flags) as raw values by key, each with its origin: the file, variable or flag that set
+//! it. A later layer overrides an earlier one.
 
 use std::collections::BTreeMap;
 use std::io::Read as _;
@@ -294,6 +294,7 @@ impl Layers {
         self.add_table(&format!("configuration file {name}"), "", &table)
     }
 
+    /// Adds the keys of a TOML table and of its subtables. `prefix` is the dotted path of the table, empty at the top.
     fn add_table(&mut self, origin: &str, prefix: &str, table: &Table) -> Result<(), ConfigError> {
         for (name, value) in table {
             let path = if prefix.is_empty() { name.clone() } else { format!("{prefix}.{name}") };
@@ -318,6 +319,7 @@ impl Layers {
         Ok(())
     }
 
+    /// Adds the `OUTRIGGER__` variables. `__` stands for a dot, so `OUTRIGGER__NODE__NAME` sets `node.name`.
     pub(super) fn add_environment(&mut self, environment: &Environment) -> Result<(), ConfigError> {
         for (variable, value) in &environment.variables {
             let Some(name) = variable.strip_prefix(ENVIRONMENT_PREFIX) else { continue };

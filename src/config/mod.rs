@@ -89,6 +89,8 @@ impl Config {
 }
 
 /// The complete configuration. Embedding programs build a [`Config`] field by field, so it cannot gain fields, and newer keys go here.
+///
+/// "For `Node::builder`" on a field means that it takes effect when this `Setup` is passed to that function.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Setup {
@@ -108,7 +110,7 @@ pub struct Setup {
     pub(crate) tls: Option<PortIdentity>,
     /// `node.memory_max` in bytes, or else the limit of the process's control group: for `Node::builder`.
     pub memory_max: Option<u64>,
-    /// What `OUTRIGGER_STATEFUL_SET` names.
+    /// The Kubernetes StatefulSet that the environment variable `OUTRIGGER_STATEFUL_SET` names.
     pub(crate) stateful_set: Option<StatefulSet>,
     /// `[traces]`, if tracing is enabled.
     pub(crate) traces: Option<TraceSettings>,

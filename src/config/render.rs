@@ -1,4 +1,6 @@
 //! Renders a [`Config`] as the TOML file that produces it.
+//!
+//! The helpers return TOML source: `text`, `path` and `duration` a quoted string, and `list` an array of those. `size` is not quoted.
 
 use std::fmt::Display;
 use std::path::Path;
@@ -9,6 +11,7 @@ use crate::api::access::{Grant, Rule};
 use crate::api::limits::{OrgLimit, ShardLimit};
 use crate::traces::{MILLION, TraceSettings};
 
+/// Renders a `Setup`: the `Config`, and the settings that are kept beside it. `stateful_set` is left out, as it comes from the environment.
 pub(super) fn to_toml(
     Setup {
         config,
@@ -126,6 +129,7 @@ fn store(config: &Config) -> Vec<(&'static str, String)> {
     ]
 }
 
+/// An array of inline tables, one on each line. Each of `lines` is what stands between the braces.
 fn tables(lines: impl Iterator<Item = String>) -> String {
     let lines: String = lines.map(|line| format!("    {{ {line} }},\n")).collect();
     format!("[\n{lines}]")
@@ -152,7 +156,7 @@ fn duration(value: Duration) -> String {
     }
 }
 
-/// Exact: in the largest unit that divides it.
+/// A size without rounding, in the largest unit that divides it.
 pub(super) fn size(bytes: usize) -> String {
     const UNITS: [(usize, &str); 6] =
         [(1 << 30, "GiB"), (1_000_000_000, "GB"), (1 << 20, "MiB"), (1_000_000, "MB"), (1 << 10, "KiB"), (1_000, "kB")];
@@ -160,7 +164,7 @@ pub(super) fn size(bytes: usize) -> String {
     format!("{}{name}", bytes / unit)
 }
 
-/// A rule as the inside of its table.
+/// An access rule as the fields of an inline table, without the braces.
 pub(super) fn show_rule(rule: &Rule) -> String {
     let mut parts = Vec::new();
     if rule.is_for_anyone() {
@@ -187,7 +191,7 @@ pub(super) fn show_rule(rule: &Rule) -> String {
     parts.join(", ")
 }
 
-/// A limit as the inside of its table.
+/// An org's limit as the fields of an inline table, without the braces.
 pub(super) fn show_limit(limit: &OrgLimit) -> String {
     let mut parts = vec![format!("org = {}", text(&limit.org))];
     parts.extend(limit.bytes_max.map(|bytes| format!("bytes_max = {}", large_size(bytes))));
@@ -199,6 +203,7 @@ fn show_shard_limit(ShardLimit { shard, bytes_max, evict }: &ShardLimit) -> Stri
     format!("shard = {}, bytes_max = {}, evict = {evict}", text(shard), large_size(*bytes_max))
 }
 
+/// `size` for a `u64`, and quoted.
 fn large_size(bytes: u64) -> String {
     text(usize::try_from(bytes).map_or_else(|_| format!("{bytes}B"), size))
 }

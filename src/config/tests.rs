@@ -1,3 +1,6 @@
+//! Tests of loading the configuration: defaults, the precedence of file, environment and flags, error messages, printing it back, access
+//! rules and limits, and the defaults that follow the memory limit.
+
 use std::io::Write as _;
 use std::time::Duration;
 
@@ -65,6 +68,7 @@ fn with_nothing_set_a_node_is_alone() {
 fn the_documented_file_is_the_defaults_and_names_every_key() {
     let text = include_str!("../../config/outrigger.toml");
     assert_eq!(load(text).unwrap(), default_config());
+    // Collect the keys that the file sets or shows in a comment, including those in the inline table `tls`. `KEYS` lists all there are.
     let mut section = "";
     let mut named = Vec::new();
     for line in text.lines() {
@@ -199,6 +203,7 @@ fn the_advertised_address_is_one_that_peers_can_dial() {
 fn a_socket_path_longer_than_the_system_takes_is_refused() {
     let at_limit = format!("[socket]\npath = \"{}\"", "s".repeat(SOCKET_PATH_BYTES_MAX));
     assert!(load(&at_limit).is_ok());
+    // One byte more than the limit of 107.
     let message = refusal(&at_limit.replacen("= \"s", "= \"ss", 1), &[]);
     assert!(message.contains("socket.path") && message.contains("107"), "{message}");
 }
@@ -212,6 +217,7 @@ fn what_is_printed_reads_back_the_same() {
     }
 }
 
+/// A value as TOML text: any string, something like a duration or size, a list with an address, a number, or a wrong type.
 fn any_value() -> impl Strategy<Value = String> {
     prop_oneof![
         any::<String>().prop_map(|text| toml::Value::String(text).to_string()),
@@ -237,6 +243,7 @@ proptest! {
         if let Err(error) = load(&format!("{section}.{name} = {value}")) {
             prop_assert!(!error.to_string().contains('\n'), "{error}");
         }
+        // The same through the environment: any value for the key's variable, and a variable of any name.
         let shouted = format!("OUTRIGGER__{}", KEYS[key].path.to_uppercase().replace('.', "__"));
         let environment = [(shouted, variable.clone()), (format!("OUTRIGGER__{variable}"), value)];
         for pair in environment {
@@ -278,6 +285,7 @@ fn rules_and_limits_are_lists_of_tables() {
     assert_eq!((&config.access[1].gids[..], &config.access[3].orgs[..]), (&[7, 8][..], &[][..]));
     assert_eq!(config.limits[0].bytes_max, Some(1024 * 1024 * 1024));
     assert_eq!(load(&config.to_toml()).unwrap(), config, "{}", config.to_toml());
+    // Helm writes whole numbers as floats.
     let by_helm = load("[[access.rules]]\nuid = 1000.0\ngid = [7.0]\nadmin = true").unwrap();
     assert_eq!((&by_helm.access[0].uids[..], &by_helm.access[0].gids[..]), (&[1000][..], &[7][..]));
     let environment = [("OUTRIGGER__ACCESS__RULES", "[{ uid = 5, orgs = [\"*\"], allow = \"read\" }]")];
@@ -285,7 +293,7 @@ fn rules_and_limits_are_lists_of_tables() {
     assert_eq!((config.access.len(), &config.access[0].uids[..]), (1, &[5][..]));
 }
 
-/// A rule that says too little must not be taken for one that says "all".
+/// An incomplete or malformed rule is refused: a missing field must not mean "all". Each case has a part of the expected error message.
 #[test]
 fn what_a_rule_leaves_out_never_widens_it() {
     for (rule, why) in [

@@ -8,9 +8,11 @@ use crate::traces::{CollectorHeaders, CollectorUrl, MILLION, TraceSettings, reso
 
 const SERVICE_NAME_BYTES_MAX: usize = 255;
 
+/// The settings for tracing, or `None` if it is off. A key overrides the variables. `want` is what an error says that a key expects.
 pub(super) fn settings(layers: &Layers, environment: &Environment) -> Result<Option<TraceSettings>, ConfigError> {
     let want = "the http:// or https:// URL of an OTLP/HTTP collector, as in \"http://localhost:4318\"";
     let named = layers.optional("traces.endpoint", want, CollectorUrl::parse)?;
+    // The variable for traces is a complete URL. The general one is a base URL, to which `below` appends `/v1/traces`.
     let collector = named.or_else(|| match environment.get("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT") {
         Some(url) => CollectorUrl::parse(url),
         None => CollectorUrl::below(environment.get("OTEL_EXPORTER_OTLP_ENDPOINT").unwrap_or("http://localhost:4318")),
@@ -22,6 +24,7 @@ pub(super) fn settings(layers: &Layers, environment: &Environment) -> Result<Opt
     let headers = CollectorHeaders::parse(of_exporter("HEADERS").unwrap_or_default());
     let authorities = of_exporter("CERTIFICATE").map(str::to_owned);
 
+    // The default service name is `OTEL_SERVICE_NAME`, or else the resource attribute `service.name`, or else "outrigger".
     let fits = |name: &&str| (1..=SERVICE_NAME_BYTES_MAX).contains(&name.len());
     let mut resource = environment.get("OTEL_RESOURCE_ATTRIBUTES").and_then(resource_attributes).unwrap_or_default();
     let of_resource = resource.remove("service.name");
@@ -69,6 +72,7 @@ mod tests {
     #[test]
     fn otel_variables_neither_enable_tracing_nor_fail_the_start() {
         assert_eq!(load(&[(BASE, "http://otel:4318"), ("OTEL_TRACES_EXPORTER", "otlp")]).unwrap().traces, None);
+        // An unusable URL leaves tracing without a collector, and a name that is too long is ignored. Neither is an error.
         for unusable in ["grpc://otel", "otel:4317", "http://me:secret@otel", "http://otel:99999", "\u{fffd}"] {
             assert_eq!(collector(&[ON, (BASE, unusable), ("OTEL_SERVICE_NAME", &"n".repeat(999))]), None, "{unusable}");
         }
@@ -101,6 +105,7 @@ mod tests {
             let refusal = load(&[(&format!("OUTRIGGER__TRACES__{name}"), value)]).unwrap_err().to_string();
             assert!(refusal.contains(&format!("traces.{}: got \"{value}\"", name.to_lowercase())), "{refusal}");
         }
+        // Valid settings survive being written to a file and loaded again.
         let setup = load(&[ON, ("OUTRIGGER__TRACES__RATIO", "0.000123"), ("OTEL_SERVICE_NAME", "shop")]).unwrap();
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&file, setup.to_toml()).unwrap();

@@ -1,5 +1,8 @@
 //! Validates the raw values from file, environment and flags, and builds a [`Config`] from them. The defaults and ranges are here.
 //! Throughout, `want` describes the valid values for an error message, and a `Layers` method's `path` is a key such as `node.name`.
+//!
+//! `Layers` holds the raw values. Its getters take a key, then the default, then the range or the maximum. An `origin` here is the place
+//! where a value was set. The `pub(super)` functions other than `validate` read the settings that are not part of `Config`.
 
 use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
@@ -32,6 +35,7 @@ const CACHE_BYTES_LIMIT: usize = 64 << 30;
 /// What `1year` is read as: 365.25 days.
 const YEAR: Duration = Duration::from_secs(31_557_600);
 
+/// `pod_ip` is the environment's `POD_IP`. `memory` supplies the defaults that depend on the memory limit.
 pub(super) fn validate(layers: &Layers, pod_ip: Option<&str>, memory: &MemoryBounds) -> Result<Config, ConfigError> {
     let want = "1 to 128 of A-Z a-z 0-9 . _ @ -, a letter or digit first";
     let node = NodeConfig {
@@ -96,6 +100,7 @@ pub(super) fn port(layers: &Layers, rules: &[Rule]) -> Result<Option<SocketAddr>
     Ok(address)
 }
 
+/// Whether the TCP port for clients also serves a page for web browsers.
 pub(super) fn browser(layers: &Layers, rules: &[Rule]) -> Result<bool, ConfigError> {
     let is_on = layers.switch("socket.browser")?;
     if is_on && port(layers, rules)?.is_none() {
@@ -157,6 +162,7 @@ pub(super) fn backup(layers: &Layers) -> Result<Option<BackupConfig>, ConfigErro
 /// Refuses a location that would hardly outlive this machine, or that looks like a typo.
 fn check_backup_location(layers: &Layers, to: &Location) -> Result<(), ConfigError> {
     let wrong = |want| Err(layers.wrong("backup.to", want));
+    // Check the text as it was given. The parser cannot fail here, so it needs no default and no `want`.
     if let Some(want) = layers.parsed("backup.to", "", "", |text| Some(location_typo(text)))? {
         return wrong(want);
     }

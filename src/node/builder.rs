@@ -23,8 +23,8 @@ impl NodeBuilder {
         self
     }
 
-    /// Marks the start as one after [`Member::must_start_over`](super::Member::must_start_over). Such a node never founds a
-    /// cluster, even on an empty disk.
+    /// Marks the start as one after [`Member::must_start_over`](super::Member::must_start_over): the node's disk was fenced from
+    /// voting, and it joins again as a new disk. Such a node never founds a cluster, even on an empty disk.
     pub fn starting_over(mut self) -> Self {
         self.start = Start::Over;
         self
@@ -37,7 +37,7 @@ impl NodeBuilder {
     }
 }
 
-// Released constructors. They are not deprecated, because that would break programs that deny warnings.
+// Constructors that earlier releases published. They are not marked as deprecated, because that would break programs that deny warnings.
 impl Node {
     #[doc(hidden)]
     pub async fn start(config: Config) -> Result<Self, Error> {

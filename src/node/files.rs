@@ -17,8 +17,9 @@ const OWN_FILES: usize = 80;
 const OPEN_SHARDS_MIN: usize = 8;
 /// The fewest connections to the socket.
 const CONNECTIONS_MIN: usize = 16;
-/// The fewest connections to the admin port, and refusals at once.
+/// The fewest connections to the admin port.
 const PROBES_MIN: usize = 8;
+/// The fewest connections over the limit that can be sent an error at once.
 const REFUSALS_MIN: usize = 4;
 
 /// The fewest open files that a node starts with.
@@ -64,6 +65,7 @@ impl FileBudget {
             return Ok(all);
         }
         let too_few = || Error::TooFewFiles { limit, min: OPEN_FILES_MIN, wanted: OPEN_FILES_WANTED };
+        // The admin port and the refusals each get a small fixed fraction of the limit.
         let probes = (limit / 32).clamp(PROBES_MIN, all.probes);
         let refusals = (limit / 64).clamp(REFUSALS_MIN, all.refusals);
         let rest = limit.checked_sub(own(0) + probes + refusals).ok_or_else(too_few)?;

@@ -1,5 +1,5 @@
-//! The two things that a node reads from Kubernetes' API: the replicas of its `StatefulSet`, and the address of a pod of it that DNS
-//! does not know yet.
+//! The two things that a node reads from Kubernetes' API: how many pods its `StatefulSet` should have (Kubernetes' `replicas`), and the
+//! address of one of those pods if DNS does not know it yet.
 
 use std::error::Error;
 use std::io;
@@ -25,7 +25,7 @@ use crate::cluster::wanted::ordinal;
 use crate::config::StatefulSet;
 use crate::replication::quorum::QuorumStatus;
 
-/// Read for each request, as the kubelet renews the token.
+/// The directory with the pod's API credentials. They are read for each request, as the kubelet renews the token.
 const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
 /// More than etcd stores of one object by default.
@@ -64,9 +64,10 @@ impl PodResolver {
     }
 
     async fn ask_api(&self, seed: &str) -> Option<SocketAddr> {
-        // A healthy node learns the other nodes' addresses by gossip.
+        // Ask only while this node is unhealthy. A healthy one learns the other nodes' addresses by gossip.
         let set = self.set.as_ref().filter(|_| self.status.borrow().health().is_err())?;
         let (pod, port) = (seed.split_once('.')?.0, seed.rsplit_once(':')?.1.parse().ok()?);
+        // Ask only about pods of this set, which are named `<set>-<number>`.
         ordinal(&set.name, pod)?;
         let found = get(set, "api/v1", &format!("pods/{pod}")).await;
         let found = found.inspect_err(|why| tracing::debug!(pod, why, "asking Kubernetes for an address")).ok()?;
@@ -74,7 +75,7 @@ impl PodResolver {
     }
 }
 
-/// An object of this pod's namespace.
+/// Fetches an object of this pod's Kubernetes namespace. `group` is the API's path prefix, such as `api/v1`.
 async fn get(set: &StatefulSet, group: &str, object: &str) -> Result<Value, String> {
     let (host, port) =
         set.api_server.as_ref().ok_or("KUBERNETES_SERVICE_HOST or KUBERNETES_SERVICE_PORT is not set")?;

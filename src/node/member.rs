@@ -1,4 +1,7 @@
 //! A cluster member: the store, replication and the connections to peers. It is a node without its client socket and admin port.
+//!
+//! This file has its start (`Member::start_as`), its shutdown (`leave`, then `close`), and its background tasks. The parts are held in a
+//! `NodeView`, where `manager` is the store and `replicator` the handle of the driver.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -40,6 +43,7 @@ const TIMEOUT_MAX: Duration = Duration::from_secs(60);
 const DRAIN_REQUESTS: Duration = Duration::from_secs(10);
 /// How long the driver may take to end.
 const DRAIN_DRIVER: Duration = Duration::from_secs(3);
+/// How long a stopping observer waits to be removed from the membership.
 const UNREGISTER_WITHIN: Duration = Duration::from_secs(2);
 /// How often the node's gossip state is refreshed, and idle shards are closed.
 const HOUSEKEEPING: Duration = Duration::from_secs(1);
@@ -127,7 +131,7 @@ impl Member {
                 first.with_replication_factor(config.cluster.replication_factor)?
             }
         };
-        // Open the journal and the store (`manager`), and read the stored membership.
+        // Release the reserved disk space if the start needs it. Open the journal and the store, and read the stored membership.
         free_space_to_start(&*disk, data_dir);
         let (journal, recovered) = open_journal(start, config, &disk, segment_bytes).await?;
         // A file in the data directory names its owner. This fails if that is another node. A missing file is written below.
@@ -259,6 +263,7 @@ impl Member {
             let (first, mut misses) = (view.handshake.figures().position, 0);
             while misses < 2 {
                 view.replicator.idle.sleep(DIRECTORY_CHECK_EVERY).await;
+                // Missing segments count only once the journal has written a batch since this watch began.
                 let (disk, path, has_batches) =
                     (disk.clone(), data_dir.clone(), view.handshake.figures().position > first);
                 let is_gone = blocking::spawn(move || journal::is_gone(&*disk, &path, has_batches)).await;
@@ -293,7 +298,7 @@ impl Member {
         self.view.clone()
     }
 
-    /// The address at which peers reach this node, or `None` if it is the only voter.
+    /// The address at which peers reach this node, or `None` if it runs alone, without peers.
     #[must_use]
     pub fn peer_addr(&self) -> Option<SocketAddr> {
         self.view.gossip.read().is_some().then(|| self.view.transport.local_addr())
@@ -304,6 +309,8 @@ impl Member {
         let mut status = self.view.replicator.watch();
         // An error means that the driver has ended, which `failed` reports.
         let _ = status.wait_for(|status| status.ready().is_ok()).await;
+        // Then wait until the changes replayed from the journal no longer cause writes to be refused, and until backups do not keep the
+        // node unready.
         self.view.replayed().await;
         // The sender lives as long as the view.
         let _ = self.view.backups.obstacle.subscribe().wait_for(Option::is_none).await;
@@ -313,6 +320,7 @@ impl Member {
     /// again, and joins as a new disk.
     pub async fn must_start_over(&self) {
         let mut status = self.view.replicator.watch();
+        // `barred` is why the disk is fenced, and `no_quorum` why there is no quorum.
         let is_barred_for_good = |status: &QuorumStatus| status.barred.is_some() && status.no_quorum.is_none();
         if status.wait_for(is_barred_for_good).await.is_err() {
             // The driver has ended, which `failed` reports.
@@ -344,6 +352,7 @@ impl Member {
         }
     }
 
+    /// Makes the readiness probe fail. Requests are still served.
     pub(super) fn become_unready(&self) {
         self.view.draining.store(true, Ordering::Relaxed);
     }
@@ -466,7 +475,7 @@ fn gossip_config(config: &Config, view: &NodeView, since_ms: u64) -> gossip::Con
     }
 }
 
-/// Opens the transport to the peers. A node that is the only voter has no peers, and opens no port.
+/// Opens the transport to the peers. A node that runs alone (`Config::is_alone`) has no peers, and opens no port.
 fn connect(
     config: &Config,
     memory: &MemoryBounds,
@@ -557,6 +566,7 @@ async fn run_housekeeping(view: Arc<NodeView>) {
             gossip.set_observers(view.handshake.observers_expected());
             gossip.say(card);
             let peers = gossip.peers();
+            // A peer's `figures` describe its disk. From them the handshake can tell if that disk has lost data.
             for peer in &peers {
                 view.handshake.heard(&peer.node, &peer.card.figures());
             }

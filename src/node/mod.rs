@@ -37,7 +37,7 @@ pub use files::{OPEN_FILES_MIN, OPEN_FILES_WANTED};
 pub use member::{Member, Network, NodeEnvironment};
 pub use rules::{Reader, SetupReader};
 
-// The name that was released.
+// `NodeEnvironment` was released under this name, which is kept for compatibility.
 #[doc(hidden)]
 pub use member::NodeEnvironment as Surroundings;
 
@@ -64,7 +64,7 @@ use files::FileBudget;
 use member::Start;
 use sampler::Sampler;
 
-/// How long queue workers get to finish their current jobs when their node stops.
+/// How long workers, the Redis connections that have sent a blocking pop, get to finish their current jobs when their node stops.
 const LAME_DUCK: Duration = Duration::from_secs(2);
 /// How long the connections of each dialect may take to end.
 const DRAIN_CONNECTIONS: Duration = Duration::from_secs(2);
@@ -202,7 +202,7 @@ impl Node {
         // Join the cluster, and start the backup scheduler.
         let disk = Arc::clone(&environment.disk);
         let member = Member::start_as(start, &config, memory, setup.stateful_set, environment).await?;
-        // A fill is a new cluster restoring itself from its backups.
+        // `restore_if_new` allows a *fill*, in which a new cluster restores itself from its backups.
         let may_fill = backup.as_ref().is_some_and(|backup| backup.restore_if_new);
         let backup_scheduler = match backup {
             Some(backup) => Some(member.start_backups(backup).await),

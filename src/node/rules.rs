@@ -11,7 +11,7 @@ use crate::telemetry;
 /// Reads the configuration as it is now.
 pub type Reader = Arc<dyn Fn() -> Result<Config, ConfigError> + Send + Sync>;
 
-/// Like a [`Reader`], but returns the complete configuration.
+/// Like a [`Reader`], but returns a `Setup`: the `Config` and the settings kept beside it, such as the limits of shards.
 pub type SetupReader = Arc<dyn Fn() -> Result<Setup, ConfigError> + Send + Sync>;
 /// A reader that also returns the limits of shards, if those are reloaded.
 type RulesReader = Arc<dyn Fn() -> Result<(Config, Option<Vec<ShardLimit>>), ConfigError> + Send + Sync>;
@@ -23,12 +23,14 @@ const REREAD_EVERY: Duration = Duration::from_secs(2);
 /// be worse to open the socket to everybody, or to nobody, because of a typo.
 pub(super) async fn follow(authorizer: Arc<Authorizer>, service: Arc<Service>, read: RulesReader) {
     let outdated = metrics::gauge!(telemetry::ACCESS_OUTDATED);
+    // The error of the previous attempt, so that the same one is logged only once.
     let mut complaint = None;
     loop {
         tokio::time::sleep(REREAD_EVERY).await;
         let (authorizer, service, read) = (Arc::clone(&authorizer), Arc::clone(&service), Arc::clone(&read));
         let renew = move || {
             let (config, shard_limits) = read().map_err(|why| why.to_string())?;
+            // Refuse rules that would leave an open TCP port unprotected from other machines.
             authorizer.check_ports(&config.access).map_err(|why| why.to_string())?;
             let has_changed =
                 authorizer.renew(config.access, config.limits).map_err(|why| format!("access.rules: {why}"))?;

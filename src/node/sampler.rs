@@ -1,4 +1,7 @@
 //! Samples the node's load, resource usage and stored data in the background, at no cost to requests.
+//!
+//! There are three loops. `Sampler::run` measures load and resource usage (`Vitals`), `show_pools` publishes how full the memory pools are,
+//! and `count_stored` counts keys and bytes. They sample the node through its `NodeView`, whose `manager` is the store, or its `Service`.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -61,11 +64,12 @@ impl Sampler {
             if let Some(gossip) = view.gossip.read().as_ref().filter(|_| sample_number.is_multiple_of(gossip_every)) {
                 gossip.set_vitals(&vitals);
             }
+            // On an idle observer this sleeps until the driver's next slow tick instead.
             view.replicator.idle.sleep(SAMPLE_EVERY).await;
         }
     }
 
-    /// Blocking.
+    /// Takes one sample, with rates since the totals `before`, and sets the gauges of memory and disk. Blocking.
     fn sample(&self, before: Option<RunningTotals>) -> (Vitals, RunningTotals) {
         // The recorder exposes its counts only as text.
         let (recorded, status) = (self.metrics.render(), self.view.replicator.status());
@@ -115,6 +119,7 @@ pub(super) async fn count_stored(view: Arc<NodeView>) {
     loop {
         tokio::time::sleep(rest).await;
         let (store, began) = (view.manager.clone(), clock.monotonic());
+        // `take` counts the keys and bytes of each org. The counter moves to the blocking thread, and comes back as `kept`.
         let Ok((orgs, kept)) = blocking::spawn(move || (key_counter.take(&store), key_counter)).await else { return };
         key_counter = kept;
         match orgs {

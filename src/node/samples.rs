@@ -23,6 +23,7 @@ pub(super) struct Samples {
 }
 
 impl Samples {
+    /// Takes what each org stores on this node. Keeps the totals, and the figures of the `orgs_max` orgs with the most bytes.
     pub(super) fn set_stored(&mut self, orgs: BTreeMap<Org, StoredTotals>) {
         let keys = orgs.values().map(|org| org.keys).sum();
         self.stored = Some(StoredTotals { keys, bytes: orgs.values().map(|org| org.bytes).sum() });

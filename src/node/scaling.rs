@@ -1,5 +1,5 @@
 //! The behaviour of a node whose cluster's voters are the pods of a Kubernetes `StatefulSet`: which nodes may become voters, when a pod is
-//! ready, and when it may stop. The `Reconciler` changes the voters to match the set's replicas.
+//! ready, and when it may stop. The `Reconciler` changes the voters to match the set's `replicas`, its number of pods.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -54,6 +54,7 @@ impl PodScaling {
 
     /// A pod of the set is ready only if it votes, because disruption budgets and rollouts count each ready pod as a vote.
     pub(super) fn check_ready(&self, handshake: &NodeHandshake) -> Result<(), String> {
+        // During a change, `old_voters` are the voters from before it. So a new voter counts only once the change is over.
         let votes =
             || handshake.slot().is_some_and(|slot| handshake.membership().old_voters().contains(&slot.replica()));
         let Some(status) = self.status().filter(|_| !votes()) else { return Ok(()) };

@@ -46,15 +46,17 @@ impl NetworkModel for Distance {
         2 * self.one_way
     }
 
-    /// As QUIC's.
+    /// The same idle timeout as the QUIC transport has.
     fn idle_limit(&self) -> Option<Duration> {
         Some(Duration::from_secs(3))
     }
 }
 
 struct HotCluster {
+    /// The network model, through which a test can silence a node.
     weather: Arc<Distance>,
     network: Arc<memory::Network>,
+    /// Each node, and its Redis server for in-memory connections.
     nodes: Vec<(Member, RespInMemory)>,
     _directory: tempfile::TempDir,
 }
@@ -105,6 +107,7 @@ impl HotCluster {
                 let (began, mut reply) = (clock.monotonic(), String::new());
                 stream.write_all(format!("{command}\r\n").as_bytes()).await.unwrap();
                 stream.read_line(&mut reply).await.unwrap();
+                // The reply is a RESP integer, such as `:42`.
                 numbers.borrow_mut().push(reply[1..].trim().parse::<usize>().unwrap_or_else(|_| panic!("{reply}")));
                 waits.done.update(|done| done + 1);
                 waits.longest.update(|longest| longest.max(clock.monotonic() - began));
@@ -127,6 +130,7 @@ async fn no_node_starves_on_hot_keys_and_nobody_waits_long_whatever_the_distance
         let cluster = HotCluster::start(one_way_millis).await;
         let waits = cluster.count(&[0, 1, 2], Duration::from_secs(seconds)).await;
         let all: usize = waits.iter().map(|waits| waits.done.get()).sum();
+        // A fair share is a third of all commands. A node with less than an eighth counts as starved.
         assert!(waits.iter().all(|waits| waits.done.get() >= all / 8), "{one_way_millis} ms: {waits:?}");
         let longest = waits.iter().map(|waits| waits.longest.get()).max().unwrap();
         assert!(longest <= Duration::from_millis(wait_millis_max), "{one_way_millis} ms: {waits:?}");
@@ -138,6 +142,7 @@ async fn no_node_starves_on_hot_keys_and_nobody_waits_long_whatever_the_distance
 async fn clients_of_hot_keys_hardly_notice_that_another_node_is_killed_or_paused() {
     for (victim, is_killed) in (0..NAMES.len()).flat_map(|victim| [(victim, true), (victim, false)]) {
         let (cluster, node) = (HotCluster::start(1).await, NodeId::parse(NAMES[victim]).unwrap());
+        // After half a second the victim is either killed, which breaks its links at once, or paused, which only silences it.
         let disturb = async {
             sleep(Duration::from_millis(500)).await;
             match is_killed {

@@ -1,4 +1,6 @@
 //! The node's status and health as the socket and the admin port show them, assembled from all modules.
+//!
+//! `NodeView` implements `Observe`, which reports them, and `Govern`, which passes an operator's commands on to the replicator.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -27,15 +29,19 @@ pub(super) struct NodeView {
     pub(super) cluster: String,
     pub(super) node: NodeId,
     pub(super) advertise: SocketAddr,
+    /// What this node tells a peer when they connect: its disk, its slot and the membership that it knows.
     pub(super) handshake: Arc<NodeHandshake>,
     pub(super) manager: Arc<Store>,
     pub(super) replicator: Arc<QuorumReplicator>,
     pub(super) transport: Arc<dyn Transport>,
     pub(super) gossip: parking_lot::RwLock<Option<Arc<Gossip>>>,
+    /// The latest measurements of resource usage (`vitals`).
     pub(super) samples: parking_lot::Mutex<Samples>,
     pub(super) replay: ReplayProgress,
+    /// Set once the node is shutting down.
     pub(super) draining: AtomicBool,
     pub(super) backups: Arc<BackupHealth>,
+    /// Set if the voters follow the pods of a Kubernetes StatefulSet.
     pub(super) scaling: Option<Arc<PodScaling>>,
     /// Why clients cannot connect to the socket, if the node has one.
     pub(super) obstacle: parking_lot::RwLock<Option<watch::Receiver<Option<String>>>>,
@@ -70,6 +76,7 @@ impl NodeView {
 
     /// This node's state, as gossip announces it to the other nodes.
     pub(super) fn card(&self) -> GossipedState {
+        // The figures of this node's disk and process, by which peers detect a disk that has lost data.
         let figures = self.handshake.figures();
         GossipedState {
             address: self.advertise,
@@ -196,6 +203,7 @@ impl Observe for NodeView {
             for other in nodes.iter_mut().filter(|node| node.role == Role::Observer) {
                 other.live |= gossiped.iter().any(|peer| peer.live && peer.node == other.node);
             }
+            // In such a fleet, leave out the observers of which this node knows nothing, rather than show them as down.
             if membership.observer_count() > gossip::MESH_OBSERVERS_MAX {
                 nodes.retain(|node| node.live || node.role != Role::Observer);
             }
@@ -276,6 +284,7 @@ impl Observe for NodeView {
         // A script that replaces disks one by one moves on as soon as this node is healthy, so a pending replacement counts as unhealthy.
         let health = status.health().and(status.not_replaced.clone().map_or(Ok(()), Err));
         let health = health.map_err(|why| self.with_refusal(&status, why));
+        // `check_filled` fails while the cluster is restoring itself from its backups, or may have to.
         health.and(self.replay.check(self.manager.is_overloaded())).and(self.backups.check_filled())
     }
 
@@ -301,6 +310,7 @@ impl Observe for NodeView {
         notes.extend(self.replicator.lost_note());
         notes.extend(self.backups.notes.lock().iter().cloned());
         notes.extend(self.short_of_replicas(&status).into_iter().chain(self.replicator.scrub_note()));
+        // A negative clock offset means that the cluster's time, which versions are made of, is behind the date.
         if let Ok(seconds @ 1..) = u64::try_from(self.manager.clock_offset().seconds().saturating_neg()) {
             let behind = humantime::format_duration(std::time::Duration::from_secs(seconds));
             notes.push(format!(

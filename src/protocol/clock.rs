@@ -2,7 +2,8 @@
 //!
 //! `CorrectedClock` moves a wrong system clock to where the other nodes' clocks are. `SteadyClock` shows the cluster's time, which runs on
 //! steadily when clocks are set. `HybridClock` turns a reading into a ballot: a *tick* (a coarse time) and the proposer's *slot* (its
-//! number).
+//! number). The free functions decide, from the clocks of the peers, when a correction begins and ends. The *date* is what the wall clock
+//! shows, as opposed to the cluster's time.
 //!
 //! Protocol code never asks for the time; it is handed [`Now`]. Correctness never depends on any of this, only
 //! progress does.
@@ -15,7 +16,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::types::{Ballot, Expiry, RoundKind, Slot};
 
-/// One reading of both clocks.
+/// One reading of the wall clock and the monotonic clock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Now {
     /// Unix nanoseconds; may jump either way.
@@ -184,8 +185,8 @@ pub fn correction(ahead: &[i64], majority: usize, max_skew: Duration) -> Option<
     off.get(off.len() / 2).copied().filter(|_| off.len() >= majority)
 }
 
-/// Whether a majority of all clocks agree with this system's clock within `max_skew`. This system's own counts if `is_voter`.
-/// The others are `ahead` of the corrected clock by this many nanoseconds.
+/// Whether a majority of all clocks agree with this system's uncorrected clock within `max_skew`. This system's own counts if `is_voter`.
+/// The others are `ahead` of the corrected clock by this many nanoseconds, so one that agrees is at about `-correction`.
 #[must_use]
 pub fn is_system_clock_right(
     ahead: &[i64],
@@ -197,7 +198,7 @@ pub fn is_system_clock_right(
     count_within(ahead, correction.saturating_neg(), max_skew) + usize::from(is_voter) >= majority
 }
 
-/// How many are at most `max_skew` away from `with`.
+/// How many of the offsets in `ahead` are at most `max_skew` away from the offset `with`.
 fn count_within(ahead: &[i64], with: i64, max_skew: Duration) -> usize {
     ahead.iter().filter(|nanos| Duration::from_nanos(nanos.saturating_sub(with).unsigned_abs()) <= max_skew).count()
 }
@@ -263,12 +264,13 @@ impl HybridClock {
         self.last
     }
 
-    /// Issues the next ballot of this kind.
+    /// Issues the next ballot for this kind of round. The kind is encoded in the ballot, so ballots of other kinds are skipped.
     #[doc(hidden)]
     pub fn issue_for(&mut self, kind: RoundKind, wall: i64) -> Ballot {
         if kind != RoundKind::Single {
-            // Direct rounds skip the ballots of bundles. Using up one ballot first ensures that no round began right
-            // before this one (rule 5).
+            // A direct round writes without a Prepare, at the next single-key ballot after its node's last one, and so may skip a bundle's
+            // ballot (rule 5 of docs/protocol.md). That is safe only if no round began right before the bundle's ballot, so use up one
+            // ballot first.
             self.issue(wall);
         }
         while self.issue(wall).kind() != kind {}
@@ -322,7 +324,8 @@ impl HybridClock {
         Ok(())
     }
 
-    /// By how much this clock's ballots exceed what other nodes follow, if they do. Those nodes will refuse its next ballot.
+    /// How far this clock's ballots are ahead of both `wall` and the horizon, if that is more than `max_skew`. Other nodes will then refuse
+    /// its next ballot.
     #[must_use]
     pub fn overshoot(&self, wall: i64) -> Option<Duration> {
         let ahead = self.ahead(self.reached(), wall);
@@ -349,18 +352,21 @@ mod tests {
 
     #[test]
     fn a_clock_is_corrected_only_by_a_majority() {
+        // The argument says how far each other clock is ahead. It takes two that are more than 10 s off in the same direction.
         let correction = |ahead: &[i64]| correction(ahead, 2, Duration::from_secs(10));
         assert_eq!(correction(&[-60 * SECOND, -61 * SECOND]), Some(-60 * SECOND));
         assert_eq!(correction(&[60 * SECOND, 61 * SECOND]), Some(61 * SECOND));
         assert_eq!(correction(&[-60 * SECOND]), None, "one against one");
         assert_eq!(correction(&[-60 * SECOND, 60 * SECOND]), None, "they contradict each other");
         assert_eq!(correction(&[-60 * SECOND, SECOND]), None, "one of them agrees with us");
+        // Both are within `max_skew`.
         assert_eq!(correction(&[9 * SECOND, 9 * SECOND]), None, "within what is borne");
         assert_eq!(correction(&[]), None);
     }
 
     #[test]
     fn a_correction_ends_when_more_agree_with_the_system_s_clock() {
+        // The correction is -60 s. So a peer that is 60 s ahead agrees with the system's clock, and one at 0 with the corrected clock.
         let obsolete = |ahead: &[i64]| is_correction_obsolete(ahead, -60 * SECOND, Duration::from_secs(10));
         assert!(obsolete(&[60 * SECOND]), "the only one in reach agrees with the system's clock");
         assert!(obsolete(&[55 * SECOND, 300 * SECOND]), "the other one agrees with neither");
@@ -385,6 +391,7 @@ mod tests {
         clock.set_horizon(Ballot(wall + year));
         assert!(clock.merge(Ballot(wall + year + 9 * SECOND), wall).is_ok());
         assert!(clock.merge(Ballot(wall + year + 11 * SECOND), wall).is_err());
+        // The wall clock is a year behind, so a second on it changes nothing: the next ballot is simply the adjacent one.
         let (issued, next) = (clock.issue(wall), clock.issue(wall + SECOND));
         assert!(issued > Ballot(wall + year) && Some(next) == issued.adjacent(), "it counts on from there");
         assert_eq!(clock.overshoot(wall), None);
@@ -397,14 +404,15 @@ mod tests {
         let right = |ahead: &[i64], correction, voter| {
             is_system_clock_right(ahead, correction, voter, 2, Duration::from_secs(10))
         };
-        // Corrected by an hour once, when the others' clocks were wrong by that too: one of them has been set right since.
+        // This clock was corrected by an hour, to match two peers that were both wrong. One of them has been set right since, and makes a
+        // majority with this voter. The next two cases lack that peer, and this node's vote.
         assert!(right(&[-3_600 * SECOND, 0], 3_600 * SECOND, true));
         assert!(!right(&[0, 0], 3_600 * SECOND, true), "nobody else's has");
         assert!(!right(&[-3_600 * SECOND, 0], 3_600 * SECOND, false), "an observer's own counts for nothing");
         assert!(right(&[SECOND], 0, true) && !right(&[], 0, true));
     }
 
-    /// Else busy nodes would drive each other's clocks ahead of time.
+    /// Following a ballot of the same tick must not advance the clock. Otherwise busy nodes would drive each other's clocks ahead of time.
     #[test]
     fn clocks_that_follow_each_other_keep_the_time() {
         let slot = |number| HybridClock::new(Slot::new(number).unwrap(), Duration::from_secs(10), Ballot::ZERO);

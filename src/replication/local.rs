@@ -1,4 +1,7 @@
 //! The replicator of a store without peers: it decides every write on its own, without rounds or a journal.
+//!
+//! `LocalReplicator` serves a whole store and has subscribers. `Unreplicated` stands in for one shard if no replicator is installed.
+//! Both use `update` and `transact` below. This has nothing to do with a cluster's *local writes*.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -35,7 +38,7 @@ impl std::fmt::Debug for LocalReplicator {
 }
 
 impl LocalReplicator {
-    /// A driver for `store`'s shards; install it with [`Store::with_replicator`].
+    /// A replicator for `store`'s shards; install it with [`Store::with_replicator`].
     #[must_use]
     pub fn new(store: &Arc<Store>, clock: Arc<dyn Clock>) -> Arc<Self> {
         Arc::new(Self {
@@ -163,8 +166,10 @@ fn transact(shard: &Shard, transaction: &Transaction, wall: i64, also: impl FnOn
 
 /// Runs `evaluate` while no other write to the store is decided: it takes microseconds. Its error is the reason for a refusal.
 fn decide<T>(shard: &Shard, evaluate: impl FnOnce(&mut Counters) -> Result<T, String>) -> Decision<T> {
+    // The `Counters` issue versions and frame sequence numbers. They are kept with the store, and are created at its first write.
     let attached = shard.attachment().get::<Attached>();
     let mut counters = attached.counters.lock();
+    // The clock has the default slot, accepts stored ballots however far ahead they are, and starts from ballot zero.
     let first = || Counters {
         clock: HybridClock::new(Slot::default(), Duration::MAX, Ballot::ZERO),
         // Start at the current time, so that sequence numbers keep rising after a restart.
@@ -241,6 +246,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let clock = ManualClock::new(WALL);
         let mut last = None;
+        // Each run opens the store anew. Three puts and one delete make four frames; deleting the absent key makes none.
         for run in 0..3 {
             let (store, _local, recorder) = installed(dir.path(), &clock);
             let shard = store.get(&id()).await.unwrap();
@@ -273,6 +279,7 @@ mod tests {
             upd
         };
         assert!(first >= Ballot(Ballot(WALL).nanos()));
+        // Set the clock back by an hour.
         clock.jump(-3_600_000_000_000);
         let (store, ..) = installed(dir.path(), &clock);
         let shard = store.get(&id()).await.unwrap();

@@ -30,4 +30,5 @@ pub use outrigger_protocol::replication::{
 };
 pub use quorum::QuorumReplicator;
 
+// A repair's request for rows must fit into one request of the transport, with a wide margin.
 const _: () = assert!(repair::KEY_BYTES_PER_REQUEST <= crate::transport::REQUEST_BYTES_MAX / 2);

@@ -15,7 +15,7 @@ pub(super) const SYNCING: &str = "syncing";
 /// An error of the store. Cheap to clone: a shard whose file has failed (is *poisoned*) repeats its first error to every later caller.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum Error {
-    /// A method ran after the manager or the shard was closed.
+    /// A method ran after the store or the shard was closed.
     #[error("store: closed")]
     Closed,
     /// A name, key or value that cannot be stored. Nothing was written.
@@ -66,7 +66,7 @@ pub enum Error {
         /// What is wrong with it.
         why: String,
     },
-    /// What the callback of a list returned to end it.
+    /// The callback that receives a list's rows ended the list with this error.
     #[error("list callback: {0}")]
     Callback(String),
     /// The caller did not consume a list's rows in time. While a list is open, its shard's write-ahead log cannot be
@@ -100,7 +100,8 @@ impl Error {
         }
     }
 
-    /// Whether a shard's file is lost, damaged or locked. A node replaces it, or waits for it.
+    /// Whether a shard's file is lost, damaged or locked. The node then restores the file from the other replicas, or waits until it is
+    /// usable.
     pub(crate) fn is_of_unavailable_file(&self) -> bool {
         use ErrorCode::{DatabaseBusy, DatabaseCorrupt, DatabaseLocked, NotADatabase, ReadOnly, SystemIoFailure};
         match self {

@@ -6,10 +6,10 @@
 //!                                  \________ reads ________/
 //! ```
 //!
-//! A row changes in one way only: through a [`Frame`], a committed mutation. When `on_commit` returns, the frame is in the
-//! *overlay*, an in-memory table that every read checks first. An *applier* thread writes it to the file some seconds later.
-//! Until then the journal keeps it durable, and may drop it after [`Store::sync_all`]. Without a journal, every transaction is
-//! synced and a write waits for its own.
+//! A row changes in one way only: through a [`Frame`], a committed mutation. When `on_commit` returns, the frame is in the *overlay*, an
+//! in-memory table that every read checks first. An *applier* thread writes it to the file some seconds later. Until then the journal keeps
+//! it durable, and may drop it after [`Store::sync_all`]. Without a journal, every SQLite transaction is synced and a write waits for the
+//! one that contains it.
 //!
 //! | folder | what it holds |
 //! | --- | --- |
@@ -71,7 +71,7 @@ pub use sqlite::readers::FILES_PER_SHARD_MAX;
 pub use sqlite::writer::RowRepair;
 pub(crate) use throttle::{ROW_OVERHEAD_BYTES, Throttle};
 
-// The name that was released.
+// The former name of `RowRepair`, kept because a release has exported it.
 #[doc(hidden)]
 pub use sqlite::writer::RowRepair as Mend;
 

@@ -50,6 +50,7 @@ impl Throttles {
         Throttle { all: Arc::clone(self), shard: shard.clone(), credit }
     }
 
+    /// The credit of one of the shard's throttles that has none left, if there is such a throttle.
     fn exhausted(&self, shard: &ShardId) -> Option<Arc<Credit>> {
         if self.count.load(Ordering::Relaxed) == 0 {
             return None;
@@ -99,6 +100,7 @@ impl Throttle {
         self.credit.granted.notify_waiters();
     }
 
+    /// Adds to the credit. A debt is paid off first.
     pub(crate) fn grant(&self, bytes: u64) {
         self.credit.bytes.fetch_add(signed(bytes), Ordering::SeqCst);
         self.credit.granted.notify_waiters();
@@ -140,6 +142,7 @@ mod tests {
         assert!((&mut waits).now_or_never().is_none() && !all.is_exhausted(&other));
         drop(second);
         assert!(waits.now_or_never().is_some() && first.spent().now_or_never().is_none());
+        // This write costs 100 bytes plus the row overhead, so it leaves a debt. A grant of just the overhead brings the credit to zero.
         all.spend(&shard, 100);
         assert!(all.is_exhausted(&shard) && first.spent().now_or_never().is_some());
         first.grant(ROW_OVERHEAD_BYTES);

@@ -1,7 +1,7 @@
 //! Parses the HTTP headers `traceparent` and `tracestate`, by which a caller makes a request part of its own trace
 //! (<https://www.w3.org/TR/trace-context/>). Pure.
 
-/// The minimum that the standard requires to be propagated.
+/// The most of `tracestate` that is kept: the minimum that the standard requires to be propagated.
 const STATE_BYTES_MAX: usize = 512;
 const STATE_ENTRIES_MAX: usize = 32;
 
@@ -14,7 +14,8 @@ pub(super) struct TraceParent {
 }
 
 impl TraceParent {
-    /// `None` if the header is malformed. The request is then treated as if it had none.
+    /// Parses `version-trace-span-flags`, all in lower-case hexadecimal. `None` if the header is malformed.
+    /// The request is then treated as if it had none.
     pub(super) fn parse(header: &[u8]) -> Option<Self> {
         let mut fields = std::str::from_utf8(header).ok()?.split('-');
         let mut hex = |digits: usize| {
@@ -22,7 +23,7 @@ impl TraceParent {
             u128::from_str_radix(fields.next().filter(|field| field.len() == digits).filter(is_hex)?, 16).ok()
         };
         let (version, trace, span, flags) = (hex(2)?, hex(32)?, u64::try_from(hex(16)?).ok()?, hex(2)?);
-        // Later versions may have further fields.
+        // Version 0xff is invalid. Version 0 has exactly four fields, and later versions may have more.
         let is_known = version != 0xff && (version > 0 || fields.next().is_none());
         (is_known && trace != 0 && span != 0).then_some(Self { trace, span, is_sampled: flags & 1 == 1 })
     }
@@ -55,6 +56,7 @@ mod tests {
     fn a_state_keeps_the_whole_entries_that_fit() {
         let state = |headers: &[&str]| trace_state(headers.iter().map(|header| header.as_bytes()));
         let long = format!("long={}", "x".repeat(STATE_BYTES_MAX));
+        // Left out are an empty entry, one without `=`, one that is too long, one that is not ASCII, and one with a second `=`.
         assert_eq!(state(&["ot=th:8 , ,bare", &long, "a=é,b=1=2,c=3"]).unwrap(), "ot=th:8,c=3");
         assert_eq!(state(&["", "=1"]), None);
     }
@@ -65,7 +67,9 @@ mod tests {
         let parse = |text: &str| TraceParent::parse(text.as_bytes());
         let (trace, span) = (0x4bf9_2f35_77b3_4da6_a3ce_929d_0e0e_4736, 0x00f0_67aa_0ba9_02b7);
         assert_eq!(parse(GOOD), Some(TraceParent { trace, span, is_sampled: true }));
+        // Only the lowest bit of the flags means sampled.
         assert_eq!(parse(&GOOD.replace("-01", "-02")), Some(TraceParent { trace, span, is_sampled: false }));
+        // A further field is allowed in version 01, but not in version 00 (below).
         assert_eq!(parse(&format!("{}-more", GOOD.replace("00-", "01-"))), parse(GOOD));
         for bad in [
             String::new(),

@@ -43,7 +43,7 @@ pub(crate) struct Exporter {
 }
 
 impl Exporter {
-    /// Starts the exporter. Logs a warning and returns `None` if there is no collector to send to.
+    /// Starts the exporter, and returns the tracer that feeds it. Logs a warning and returns `None` if the settings are unusable.
     pub(crate) fn start(settings: TraceSettings, node: &str, clock: Arc<dyn Clock>) -> Option<(Arc<Tracer>, Self)> {
         let Some(url) = settings.collector else {
             tracing::warn!(
@@ -126,14 +126,17 @@ struct SpanPoster {
     url: CollectorUrl,
     headers: CollectorHeaders,
     client: WebClient,
+    /// The attributes that describe this process, sent with every batch.
     resource: Vec<(String, AttributeValue)>,
     clock: Arc<dyn Clock>,
+    /// When a failure was last logged, by the monotonic clock.
     logged: Option<Duration>,
     sent: Counter,
     failed: Counter,
 }
 
 impl SpanPoster {
+    /// Posts the finished spans from `ended`, until `finishing` is cancelled and none is left.
     async fn run(mut self, mut ended: mpsc::Receiver<SpanRecord>, finishing: CancellationToken) {
         loop {
             let first = tokio::select! {

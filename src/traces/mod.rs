@@ -4,6 +4,9 @@
 //!   Tracer ─► a request's span ─► within ─► span, current ─► children ─► (dropped) ─► queue ─► export ─► otlp ─► collector
 //! ```
 //!
+//! The `Tracer` begins a request's span. `within` makes it the task's current span, of which `span` begins children. A span is queued when
+//! it is dropped. `export.rs` sends the queued spans to the collector, in the OTLP encoding (`otlp.rs`).
+//!
 //! A request that is not traced has no span, so the code that handles it finds no [`current`] one. The names and attributes of spans hold
 //! only fixed words, numbers, and names of nodes and shards, never a key.
 

@@ -14,6 +14,7 @@ const VARINT: u8 = 0;
 const FIXED_64: u8 = 1;
 const DELIMITED: u8 = 2;
 const FIXED_32: u8 = 5;
+/// Values of OTLP's enums `SpanKind` and `StatusCode`.
 const KIND_INTERNAL: u64 = 1;
 const KIND_SERVER: u64 = 2;
 const STATUS_ERROR: u64 = 2;
@@ -44,8 +45,10 @@ pub(super) struct SpanRecord {
     pub(super) has_failed: bool,
 }
 
+/// Encodes one export request. `resource` has the attributes that describe this process.
 pub(super) fn encode(resource: &[(String, AttributeValue)], spans: &[SpanRecord]) -> Vec<u8> {
     let mut request = Protobuf::default();
+    // The numbers are protobuf fields: resource_spans (1) { resource (1) { attributes (1) }, scope_spans (2) { scope (1), spans (2) } }.
     request.message(1, |resource_spans| {
         resource_spans.message(1, |out| out.attributes(1, resource));
         resource_spans.message(2, |scope_spans| {

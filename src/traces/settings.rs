@@ -18,7 +18,7 @@ const RESOURCE_BYTES_MAX: usize = 16 * 1024;
 pub(crate) struct TraceSettings {
     /// `None` if the only collector is named by an OpenTelemetry variable, and its value is unusable.
     pub(crate) collector: Option<CollectorUrl>,
-    /// None if their variable is malformed.
+    /// The headers for the collector. `None` if the OpenTelemetry variable that gives them is malformed.
     pub(crate) headers: Option<CollectorHeaders>,
     /// The file of the certificate authorities to trust, instead of the usual ones.
     pub(crate) authorities: Option<String>,
@@ -61,7 +61,7 @@ impl CollectorHeaders {
 pub(crate) struct CollectorUrl(String);
 
 impl CollectorUrl {
-    /// An `http://` or `https://` URL without user, password or query. Without a path it means the usual one.
+    /// An `http://` or `https://` URL without user, password or query. The path defaults to `/v1/traces`.
     pub(crate) fn parse(text: &str) -> Option<Self> {
         let url: Uri = text.parse().ok()?;
         let host = url.host().filter(|host| !host.is_empty())?;
@@ -76,7 +76,7 @@ impl CollectorUrl {
         is_plain.then(|| Self(format!("{scheme}://{host}:{port}{path}")))
     }
 
-    /// The traces URL under a collector's base URL for all kinds of signals.
+    /// The URL for traces, given the base URL that a collector has for traces, metrics and logs alike.
     pub(crate) fn below(base: &str) -> Option<Self> {
         Self::parse(&format!("{}{TRACES_PATH}", base.trim_end_matches('/')))
     }

@@ -22,6 +22,7 @@ const PARENTS_MAX: usize = 64;
 #[derive(Debug)]
 pub(crate) struct Tracer {
     clock: Arc<dyn Clock>,
+    /// How many of a million requests without a `traceparent` header are traced.
     per_million: u32,
     queue: mpsc::Sender<SpanRecord>,
     overflowed: Counter,
@@ -40,6 +41,7 @@ impl Tracer {
         traceparent: Option<&[u8]>,
         tracestate: impl IntoIterator<Item = &'a [u8]>,
     ) -> Option<TraceSpan> {
+        // `caller` is the id of the client's span, or 0 if the trace begins here.
         let (trace, caller) = match traceparent.and_then(TraceParent::parse) {
             Some(parent) => parent.is_sampled.then_some((parent.trace, parent.span))?,
             None if rand::random_range(0..MILLION) < self.per_million => (rand::random::<u128>().max(1), 0),
@@ -57,6 +59,7 @@ impl Tracer {
     }
 }
 
+/// Identifies a span within one trace. `state` is the `tracestate` header that came with the request.
 #[derive(Debug, Clone)]
 struct SpanIds {
     trace: u128,

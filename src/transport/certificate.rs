@@ -1,7 +1,6 @@
 //! Certificates: making one from a shared secret, and reading the node name and the expiry date from one.
 //!
-//! Every node that knows the secret derives the same certificate authority (CA) key, and signs a certificate for itself with its name in
-//! it.
+//! Every node that knows the secret derives the same certificate authority (CA) key, and uses it to sign a certificate for its own name.
 //! A node's name may hold what DNS names may not (`_`, `@`, upper case), so the subject alternative name (SAN) carries it in base32. The
 //! common name (CN) has it as it is:
 //!
@@ -106,6 +105,7 @@ fn dns_name(node: &NodeId) -> String {
     name + SUFFIX
 }
 
+/// Base32 in lower case, without padding. `bits` buffers the `held` bits that are not written yet.
 fn base32(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len() * 8 / 5 + 1);
     let (mut bits, mut held) = (0_u32, 0_u32);
@@ -125,6 +125,7 @@ fn base32(bytes: &[u8]) -> String {
     text
 }
 
+/// The inverse of `base32`. Skips the dots between DNS labels.
 fn from_base32(text: &str) -> Option<Vec<u8>> {
     let mut bytes = Vec::with_capacity(text.len() * 5 / 8);
     let (mut bits, mut held) = (0_u32, 0_u32);
@@ -312,6 +313,7 @@ mod tests {
         assert_eq!(foreign(None, &["app-0", "app-1"]), Err(NoName::Ambiguous));
         assert_eq!(foreign(None, &[]), Err(NoName::Nameless));
         assert_eq!(foreign(Some("not a name"), &["app-0"]), Err(NoName::Nameless));
+        // A DNS name in this module's encoding wins over the CN. Two of them are ambiguous, and `1` is not a base32 digit.
         assert_eq!(foreign(Some("b"), &[&dns_name(&node("a"))]), Ok(node("a")));
         assert_eq!(foreign(None, &[&dns_name(&node("a")), &dns_name(&node("b"))]), Err(NoName::Ambiguous));
         assert_eq!(foreign(None, &["!".replace('!', "1.node.outrigger").as_str()]), Err(NoName::Nameless));
@@ -331,6 +333,7 @@ mod tests {
             let wanted = date_time_ymd(year, month, day).unix_timestamp();
             assert_eq!(expiry(year, month, day), Some(wanted), "{year}-{month}-{day}");
         }
+        // Tag 0x17 (UTC time), length 13, and 2026-11-24 21:07:50. The bad inputs lack the Z, the seconds or digits.
         let noon = [b"\x17\x0d261124210750Z".as_slice(), b"rest"].concat();
         assert_eq!(time(&noon), Some((1_795_554_470, &b"rest"[..])));
         for bad in [&b"\x17\x0d261124210750+"[..], b"\x17\x0b2611242107Z", b"\x17\x0d26112421075xZ", b"\x17\x01Z", b""]

@@ -14,9 +14,9 @@ use super::registry::{LiveConnection, Registry};
 
 /// The first pause after a failed attempt; doubles up to the longest.
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
-/// The longest pause between attempts, and the pause after a refusal, over a network.
+/// The `backoff_max` for a real network: the longest pause between attempts, and the pause after a refusal.
 pub(super) const BACKOFF_MAX: Duration = Duration::from_secs(5);
-/// How often to redial an address whose node is connected from elsewhere. Another node may have that address by now.
+/// How often to redial an address whose node is connected through a different address. Another node may have the first one by now.
 const VERIFY_EVERY: Duration = Duration::from_secs(30);
 
 /// How an attempt ended.
@@ -54,7 +54,7 @@ struct Tasks {
 }
 
 impl Dialer {
-    /// One that pauses for `backoff_max` at most.
+    /// A dialer that pauses for at most `backoff_max` between attempts.
     pub(super) fn new(backoff_max: Duration) -> Self {
         Self { backoff_max, tasks: Mutex::default() }
     }
@@ -95,8 +95,8 @@ async fn keep_dialling<C: Connector>(connector: Arc<C>, addr: SocketAddr, backof
         wait_while_connected(connector.registry(), addr).await;
         match Arc::clone(&connector).attempt(addr).await {
             DialOutcome::Connected => {
-                // The other end may have chosen a connection a moment before this end learns of it, or may still hold a
-                // connection that this end has lost.
+                // Wait for the connection to show in the registry, and back off if it does not. The other end may have chosen a
+                // connection a moment before this end learns of it, or may still hold a connection that this end has lost.
                 if registers(connector.registry(), addr, backoff).await {
                     backoff = BACKOFF_MIN;
                 } else {

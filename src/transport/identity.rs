@@ -72,7 +72,7 @@ pub enum Error {
         path: PathBuf,
         mode: u32,
     },
-    /// The file is too large to be a secret.
+    /// The file is larger than a key file or a PEM file may be.
     #[error("the {what} {} has more than {max} bytes: is it the right file?", path.display())]
     TooLarge {
         /// What it is for.
@@ -230,6 +230,7 @@ fn secrets(path: &Path, held: &[u8]) -> Result<Vec<Vec<u8>>, Error> {
     };
     let numbered = || lines.iter().zip(1..).filter(|(line, _)| !line.is_empty());
     let keys = numbered().count();
+    // In a file of several lines, refuse a comment or a Markdown fence, which would otherwise be trusted as a key.
     if let Some((why, line)) = numbered().find_map(|(secret, line)| Some((no_key(secret).filter(|_| keys > 1)?, line)))
     {
         let source = io::Error::new(io::ErrorKind::InvalidData, format!("line {line} is {why}"));
@@ -290,7 +291,8 @@ fn oddity(secret: &[u8]) -> Option<String> {
 impl PemFile {
     pub(super) fn read(what: &'static str, path: &Path, kept: Kept) -> Result<Self, Error> {
         let held = read(what, path, PEM_BYTES_MAX, kept)?;
-        // Between its sections PEM may have any bytes.
+        // Convert from UTF-16 and drop a byte order mark. Keep a file that is not valid text as it is: PEM allows any bytes between its
+        // sections.
         let decoded = text::decode(&held).map(|text| text.as_bytes().to_vec());
         Ok(Self { path: path.to_owned(), held: decoded.unwrap_or(held) })
     }

@@ -162,7 +162,7 @@ pub trait Handshake: Send + Sync + 'static {
     fn check(&self, peer: &NodeId, hello: &[u8]) -> Result<(), String>;
 }
 
-// The name that was released.
+// `Handshake` was released under this name, which is kept for compatibility.
 #[doc(hidden)]
 pub use self::Handshake as Greeter;
 
@@ -212,7 +212,7 @@ pub trait Transport: Send + Sync + 'static {
     /// Queues a protocol message; returns at once.
     fn send(&self, to: &NodeId, message: Bytes) -> Result<(), SendError>;
 
-    /// [`Transport::send`] to one of this many `peers` that share the byte limit of one queue.
+    /// Like [`Transport::send`], for a receiver that is one of `peers` nodes which together may use only the byte limit of one queue.
     fn send_sharing(&self, to: &NodeId, message: Bytes, _peers: usize) -> Result<(), SendError> {
         self.send(to, message)
     }
@@ -221,8 +221,9 @@ pub trait Transport: Send + Sync + 'static {
     /// which this node dialled it. The message is dropped if there is no such connection yet.
     fn gossip(&self, to: SocketAddr, message: Bytes) -> Result<(), SendError>;
 
-    /// Sends a request on a stream of its own. Answers end with the channel's close; an `Err` is the last one. Waits
-    /// while [`CALLS_PER_PEER_MAX`] calls to that peer are open. Dropping the receiver ends the call at the other end.
+    /// Sends a request on a stream of its own, and returns a channel of its answers. The channel closes after the last answer, and nothing
+    /// follows an `Err`. Waits while [`CALLS_PER_PEER_MAX`] calls to that peer are open. Dropping the receiver ends the call at the other
+    /// end.
     async fn call(&self, to: &NodeId, request: Bytes) -> Result<mpsc::Receiver<Result<Bytes, CallError>>, CallError>;
 
     /// The established connections.

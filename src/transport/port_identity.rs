@@ -11,7 +11,7 @@ use super::identity::{Error, Kept, PRIVATE_KEY_FILE, PemFile};
 
 const CERTIFICATE_FILE: &str = "certificate file";
 
-/// `socket.tls`: PEM files.
+/// The paths of the PEM files that the setting `socket.tls` names.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct PortIdentity {
     /// The node's certificate first, then those that lead to its authority.
@@ -27,7 +27,7 @@ pub(crate) struct PortPem {
 }
 
 impl PortIdentity {
-    /// Blocking.
+    /// Reads both files. The key file (`Kept::Secret`) is refused if its permissions expose it to other users. Blocking.
     pub(crate) fn read(&self) -> Result<PortPem, Error> {
         Ok(PortPem {
             cert: PemFile::read(CERTIFICATE_FILE, &self.cert, Kept::Open)?,

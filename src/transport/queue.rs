@@ -16,6 +16,7 @@ const BATCH_BYTES: usize = 256 * 1024;
 #[derive(Debug)]
 pub(super) struct SendQueue {
     waiting: Mutex<QueuedMessages>,
+    /// Wakes the reader when a message is queued or the queue is closed.
     filled: Notify,
     dropped: Counter,
     bytes_max: usize,
@@ -39,7 +40,7 @@ impl SendQueue {
         self.push_sharing(message, 1)
     }
 
-    /// The same, for one of this many `queues` that share the limit on bytes.
+    /// Like `push`, but the limit on bytes is divided by `queues`, the number of queues that share it.
     pub(super) fn push_sharing(&self, message: Bytes, queues: usize) -> Result<(), SendError> {
         if message.len() > MESSAGE_BYTES_MAX {
             return Err(SendError::TooLarge);
@@ -62,13 +63,13 @@ impl SendQueue {
         Ok(())
     }
 
-    /// Takes no more; what waits may still be taken.
+    /// Refuses further messages. The reader still gets those that are queued.
     pub(super) fn close(&self) {
         self.waiting.lock().closed = true;
         self.filled.notify_one();
     }
 
-    /// Takes no more, and drops what waits.
+    /// Refuses further messages, and drops those that are queued.
     pub(super) fn abandon(&self) {
         let mut waiting = self.waiting.lock();
         *waiting = QueuedMessages { closed: true, ..QueuedMessages::default() };
@@ -76,7 +77,7 @@ impl SendQueue {
         self.filled.notify_one();
     }
 
-    /// Waits for messages and moves a batch of them into `batch`; false once closed and empty. For one reader.
+    /// Waits for messages and moves a batch of them into `batch`; false once closed and empty. Only one task may read.
     pub(super) async fn take(&self, batch: &mut Vec<Bytes>) -> bool {
         loop {
             if let Some(more) = self.try_take(batch) {

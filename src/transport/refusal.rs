@@ -18,9 +18,9 @@ const REASON_CHARS_MAX: usize = 1024;
 /// The stage at which a connection was refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ConnectionStage {
-    /// The peer has no certificate of our CA, or we none of its.
+    /// The TLS handshake failed: one side's certificate is not from a CA that the other trusts.
     Tls,
-    /// This node refused the peer's hello.
+    /// This node refused the peer's hello, the message with which a node introduces itself after the TLS handshake.
     Hello,
     /// The peer refused this node's hello.
     TheirHello,
@@ -68,7 +68,7 @@ impl Refusals {
         }
     }
 
-    /// Forgets the refusals of `node`, so that the same refusal would be logged again.
+    /// Forgets the refusals of `node` and those from `addr`, so that the same refusal would be logged again.
     pub(super) fn clear(&self, node: &NodeId, addr: SocketAddr) {
         self.known.lock().retain(|known| known.node.as_ref() != Some(node) && known.addr != addr);
     }

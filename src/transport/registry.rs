@@ -25,7 +25,7 @@ use crate::types::NodeId;
 /// One connection, as far as the registry is concerned.
 pub(super) trait LiveConnection: Send + Sync + 'static {
     fn node(&self) -> &NodeId;
-    /// Where it is.
+    /// The peer's address.
     fn addr(&self) -> SocketAddr;
     /// Identifies the peer's process: a random number that it drew when it started. Another number means that it has restarted.
     fn run(&self) -> u64;
@@ -77,7 +77,7 @@ struct PeerEntry<L> {
 }
 
 impl<L> RegistryState<L> {
-    /// Disconnected peers are evicted if others need their slot.
+    /// Whether `node` can have an entry. The entries of disconnected peers do not count, since `put` evicts them.
     fn has_capacity(&self, node: &NodeId) -> bool {
         self.peers.len() < PEERS_MAX
             || self.peers.contains_key(node)
@@ -247,6 +247,7 @@ mod tests {
         Arc::new(Fake { node: NodeId::parse("b").unwrap(), run, token, closed: AtomicBool::new(false) })
     }
 
+    /// The report of a peer that has not heard of any connection yet.
     const UNKNOWING: Knowledge = Knowledge { learnt: 0, stands: false };
 
     #[test]
@@ -271,6 +272,7 @@ mod tests {
         let lost = Knowledge { learnt: 10, stands: false };
         assert!(matches!(registry.admit(&second, lost), Registration::Kept(Some(old)) if old.token == 10));
         assert!(first.is_closed());
+        // The peer has restarted (run 2), so the new connection wins whatever its report says.
         assert!(matches!(registry.admit(&third, UNKNOWING), Registration::Kept(Some(_))), "its process is a new one");
     }
 
@@ -305,6 +307,7 @@ mod tests {
         }
         assert!(!registry.has_capacity(one_more.node()));
         assert!(matches!(registry.admit(one_more, UNKNOWING), Registration::TooMany));
+        // A peer that is already connected still fits.
         assert!(registry.has_capacity(others[7].node()), "it has its place");
         registry.remove(&others[7]);
         registry.over(&others[7]);

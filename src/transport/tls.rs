@@ -68,6 +68,8 @@ impl Sources {
                 (cert.certificates("certificate file")?, key.private_key(PRIVATE_KEY_FILE)?)
             }
             Self::Secrets(secrets) => {
+                // The secrets come from the cluster's key file, and every node derives the same CA from each. All of these CAs are trusted,
+                // and the first signs a fresh certificate for this node.
                 for secret in secrets {
                     roots.add(certificate::ca_of(secret)?)?;
                 }
@@ -128,6 +130,8 @@ fn client(
 }
 
 /// Checks chain, validity, usage and signatures as webpki does. Instead of a host name, it requires a node's name.
+///
+/// In its methods, `leaf` is the peer's own certificate, and `between` are the intermediate ones.
 #[derive(Debug)]
 struct NodeVerifier {
     roots: Arc<RootCertStore>,

@@ -57,13 +57,13 @@ impl Unpacker {
         Self { max, chunk: Bytes::new(), begun: BytesMut::new() }
     }
 
-    /// Takes the next chunk; only once [`Self::next`] has nothing more to give.
+    /// Takes the next chunk of the stream. Call it only after [`Self::next`] has returned `None`.
     pub(super) fn push(&mut self, chunk: Bytes) {
         debug_assert!(self.chunk.is_empty(), "messages of the last chunk would be lost");
         self.chunk = chunk;
     }
 
-    /// The next whole message.
+    /// The next complete message, or `None` if another chunk is needed.
     pub(super) fn next(&mut self) -> Result<Option<Bytes>, TooLarge> {
         if self.begun.is_empty()
             && let Some(bytes) = self.length(&self.chunk)?
@@ -72,6 +72,7 @@ impl Unpacker {
             let mut message = self.chunk.split_to(HEAD_BYTES + bytes);
             return Ok(Some(message.split_off(HEAD_BYTES)));
         }
+        // The message spans chunks, so collect it in `begun`: first its length, then its bytes.
         self.take(HEAD_BYTES);
         let Some(bytes) = self.length(&self.begun)? else { return Ok(None) };
         self.begun.reserve((HEAD_BYTES + bytes).min(BELIEVED_BYTES_MAX).saturating_sub(self.begun.len()));

@@ -45,6 +45,7 @@ pub(crate) enum WebError {
 #[derive(Debug, Clone)]
 pub(crate) struct WebClient {
     client: Client<HttpsConnector<HttpConnector>, Full<Bytes>>,
+    /// The name of the environment variable for a file of CA certificates. Errors mention it.
     authorities_variable: &'static str,
 }
 
@@ -81,6 +82,7 @@ impl WebClient {
         })
     }
 
+    /// Adds a hint on how to fix the two common certificate errors.
     fn with_advice(&self, why: String) -> String {
         if why.contains("CaUsedAsEndEntity") {
             format!(
@@ -111,6 +113,7 @@ pub(crate) async fn read_body(mut incoming: Incoming, bytes_max: usize) -> Resul
     tokio::time::timeout(time_for(bytes_max), read).await.map_err(|_| WebError::Late)?
 }
 
+/// The time limit for transferring this many bytes.
 fn time_for(bytes: usize) -> Duration {
     ANSWER_TIMEOUT + Duration::from_secs((bytes / BYTES_PER_SECOND_MIN) as u64)
 }

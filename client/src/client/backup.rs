@@ -14,8 +14,8 @@ use super::wire::{self, Body, Sender};
 use super::{Error, Problem};
 use crate::types::{Flaw, Namespace, Org, ShardId};
 
-/// How long a node may take before the first byte of a copy. It waits for a free slot, compares the shard with other
-/// nodes, and copies it on its own disk.
+/// How long a node may take before the first byte of a copy. It waits until it may start another copy, compares the shard with other nodes,
+/// and copies it on its own disk.
 pub const COPY_BEGINS_WITHIN: Duration = Duration::from_secs(15 * 60);
 /// How long the next bytes of a copy may take.
 const PIECE_WITHIN: Duration = Duration::from_secs(60);
@@ -37,6 +37,7 @@ pub struct Copyable {
     pub shards: Vec<ShardId>,
 }
 
+/// Reads shards that are given as objects with `org` and `namespace`.
 fn named<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<ShardId>, D::Error> {
     #[derive(Deserialize)]
     struct Named {

@@ -53,6 +53,7 @@ struct BatchRequest<'a> {
     ops: Vec<Op<'a>>,
 }
 
+/// A `BatchOp` as it is sent.
 #[derive(Serialize)]
 #[serde(rename_all = "lowercase")]
 enum Op<'a> {
@@ -112,10 +113,12 @@ pub(super) struct Single {
     title: String,
     #[serde(default)]
     detail: String,
+    /// For an error: whether the operation may have been written nevertheless.
     written: Option<Written>,
 }
 
 impl Single {
+    /// Interprets `status`, an HTTP status code. For a get, 404 is a success without a value.
     pub(super) fn result(self, is_get: bool) -> Result<BatchDone, Problem> {
         let Self { status, value, upd, expires, kind, title, detail, written } = self;
         match status {

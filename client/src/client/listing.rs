@@ -63,12 +63,15 @@ fn base64_bytes<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Byt
 #[derive(Debug)]
 pub struct Listing {
     socket: PathBuf,
+    /// The longest wait for the next part of the body.
     within: Duration,
     body: Incoming,
     lines: Lines,
+    /// The connection's request handle, kept for as long as the stream.
     _sender: Sender,
 }
 
+/// Sends a list request that asks for one JSON item per line, and waits up to `within` for the response to begin.
 pub(super) async fn start(socket: &Path, mut request: Request<Body>, within: Duration) -> Result<Listing, Error> {
     request.headers_mut().insert(ACCEPT, HeaderValue::from_static("application/x-ndjson"));
     let begun = wire::open(socket, "list", request, |error| wire::broken(socket, "list", &error));

@@ -68,11 +68,11 @@ impl Lock {
         self.lost_in(Duration::ZERO).await;
     }
 
-    /// The same, but returns this much earlier, for a caller that needs time to stop.
+    /// Like `lost`, but returns `early` before the lock runs out, for a caller that needs time to stop.
     pub async fn lost_in(&mut self, early: Duration) {
         while self.time_left() > early {
             let left = self.time_left() - early;
-            // Renewed, or refused.
+            // Wake up when the time is over, or when a renewal was granted or refused, and check again.
             let _ = tokio::time::timeout(left, self.held.changed()).await;
         }
     }
@@ -113,7 +113,7 @@ fn lost() -> Error {
 /// The holder of a lock.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Holder {
-    /// What it calls itself.
+    /// The name that the holder gave when it took the lock.
     pub name: String,
     /// The lock's version.
     pub token: Ballot,
@@ -124,6 +124,7 @@ pub struct Holder {
 pub struct Holders {
     key: String,
     watch: Watch,
+    /// A local copy of the watched rows.
     rows: Mirror,
     /// The watch's connection has ended, and must be resumed first.
     is_over: bool,
@@ -237,7 +238,7 @@ impl Client {
         taken.await.unwrap_or(Err(Error::Broken { socket, tried: "lock", reason }))
     }
 
-    /// Returns `None` if another client still holds the lock.
+    /// Sends one request for the lock, which waits on the node for up to `wait`. Returns `None` if another client still holds the lock.
     async fn take(self, path: String, holder: String, ttl: Duration, wait: Duration) -> Result<Option<Lock>, Error> {
         let (request, asked) = (format!("{path}?ttl={}&wait={}", parameter(ttl), parameter(wait)), now());
         let answer = self.ask(Method::POST, &request, wait + ANSWER_WITHIN, holder.into()).await?;
@@ -252,7 +253,7 @@ impl Client {
         self.send_within(within, "lock", request.map_err(|why| Error::malformed_request(path, &why))?).await
     }
 
-    /// Renews the lock until it is released or lost.
+    /// Returns the guard of a lock that was just granted, and starts a task that renews the lock until it is released or lost.
     fn keep(self, path: String, ttl: Duration, first: Held) -> Lock {
         let (held, state) = watch::channel(first);
         let (release, mut released) = oneshot::channel::<oneshot::Sender<Result<(), Error>>>();
@@ -270,6 +271,7 @@ impl Client {
                     None => return,
                 }
             };
+            // Release the lock. `told` is a channel for the result after `Lock::release`, and an error if the guard was dropped.
             let path = format!("{path}?token={}", held.borrow().token);
             let answer = self.ask(Method::DELETE, &path, ANSWER_SLACK, Bytes::new()).await;
             let done = answer.and_then(|answer| answer.check());
@@ -295,6 +297,7 @@ impl Client {
             held.send_replace(Held { token, until: asked });
             return None;
         }
+        // After any other failure the lock is still valid, so try again soon, well before it expires.
         let Ok(taken) = answer.and_then(|answer| answer.success()?.json::<Taken>()) else {
             return Some(PAUSE.min(left / 4));
         };

@@ -223,7 +223,8 @@ impl Client {
         Ok(self.get_any(key).await?.map(|(kind, found)| (kind.kind(), found)))
     }
 
-    /// [`Client::get_typed`] that distinguishes a stream from a list.
+    /// [`Client::get_typed`] that distinguishes a stream from a list. `Kind` reports a stream as a list, whereas `ValueType` tells them
+    /// apart.
     #[doc(hidden)]
     pub async fn get_any(&self, key: &str) -> Result<Option<(ValueType, Versioned)>, Error> {
         let request = self.request(Method::GET, &self.key_path(key)?, Bytes::new(), None)?;
@@ -375,7 +376,7 @@ impl Client {
     /// A copy of whatever this node has of a shard, even if its file is damaged or it cannot catch up: see [`Copy::flaw`].
     pub async fn salvage(&self, shard: &ShardId) -> Result<Option<Copy>, Error> {
         match self.copy_with(shard, "consistency=local&salvage=true").await {
-            // A node of 0.1.0.
+            // A node of release 0.1.0 refuses `salvage`, so ask for an ordinary local copy.
             Err(error) if error.is_bad_request() => self.copy_with(shard, "consistency=local").await,
             copy => copy,
         }
@@ -383,7 +384,7 @@ impl Client {
 
     async fn copy_with(&self, shard: &ShardId, query: &str) -> Result<Option<Copy>, Error> {
         match self.ask_for_copy(shard, &format!("{query}&format={}", backup::FILE_FORMAT)).await {
-            // A node that predates that format.
+            // An older node refuses this `format`, so ask again without it.
             Err(error) if error.is_bad_request() => self.ask_for_copy(shard, query).await,
             copy => copy,
         }
@@ -430,7 +431,7 @@ impl Client {
         self.call("cluster", Method::GET, "/v1/cluster").await
     }
 
-    /// Makes this node a voter. Returns once the change has begun. [`Client::cluster`] reports its progress.
+    /// Makes `node` a voter. Returns once the change has begun. [`Client::cluster`] reports its progress.
     pub async fn add_voter(&self, node: &NodeId) -> Result<ClusterStatus, Error> {
         self.call("cluster add", Method::PUT, &format!("/v1/cluster/voters/{node}")).await
     }
@@ -543,7 +544,7 @@ impl Client {
         format!("/v1/kv/{}?prefix={}&keys_only={keys_only}", in_path(&self.options.shard), escape(prefix))
     }
 
-    /// `path` ends in its query, which the client's own options are added to.
+    /// Builds a request with the client's consistency and timeout. These are appended to `path`, which must end in a query or a `?`.
     fn request(&self, method: Method, path: &str, body: Bytes, expect: Option<Expect>) -> Result<Request<Body>, Error> {
         let mut uri = path.to_owned();
         if let Some(consistency) = self.options.consistency {

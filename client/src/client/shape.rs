@@ -14,7 +14,7 @@ use crate::types::{Ballot, Expiry, Kind, ValueType};
 pub struct Shape {
     /// Its type.
     pub kind: Kind,
-    /// It is a stream, whose `kind` is that of a list.
+    /// Whether it is a stream. `Kind` has no variant for streams, so `kind` then says list.
     pub is_stream: bool,
     /// The number of elements of a large collection, whose value is left out: [`Client::get`] reads it. `None` if the value is included.
     pub length: Option<u64>,
@@ -48,7 +48,7 @@ impl Shape {
 pub struct Described {
     /// Its type.
     pub kind: Kind,
-    /// It is a stream, whose `kind` is that of a list.
+    /// Whether it is a stream. `Kind` has no variant for streams, so `kind` then says list.
     pub is_stream: bool,
     /// Its version.
     pub upd: Ballot,
@@ -57,12 +57,12 @@ pub struct Described {
 }
 
 impl Client {
-    /// Reads all but the bytes, however large the value is; `None` if the key has no value.
+    /// Reads a value's type, version and expiry without transferring its bytes; `None` if the key has no value.
     pub async fn describe(&self, key: &str) -> Result<Option<Described>, Error> {
         let path = self.key_path(key)?;
         let mut answer = self.send("get", self.request(Method::HEAD, &path, Bytes::new(), None)?).await?;
         if !answer.status.is_success() && !answer.is_absent() {
-            // The refusal of a `HEAD` has no body to say why.
+            // The error response to a `HEAD` has no body, so repeat the request as a `GET` to learn the reason.
             answer = self.send("get", self.request(Method::GET, &path, Bytes::new(), None)?).await?;
         }
         if answer.is_absent() {

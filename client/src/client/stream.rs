@@ -9,6 +9,7 @@ use tokio_util::either::Either;
 #[doc(hidden)]
 pub type Stream = Either<UnixStream, TcpStream>;
 
+/// Connects to `socket`, which is a path or one of the URLs above. The `redis://` form only names the address.
 #[doc(hidden)]
 pub async fn connect(socket: &Path) -> io::Result<Stream> {
     let refuse = |why| Err(io::Error::new(io::ErrorKind::InvalidInput, why));

@@ -33,7 +33,7 @@ impl Client {
     #[must_use]
     #[doc(hidden)]
     pub fn upload_any(&self, kind: ValueType) -> Upload<'_> {
-        // The keys of these hashes come from the system's randomness, and differ each time.
+        // A random id of 128 bits. Each `RandomState` has different hash keys, which are seeded by the system's randomness.
         let [high, low] = [0, 1].map(|half| RandomState::new().hash_one(half));
         let path = format!("/v1/uploads/{}/{high:016x}{low:016x}?", in_path(&self.options.shard));
         Upload { client: self, kind, path, length: 0 }

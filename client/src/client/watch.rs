@@ -1,4 +1,7 @@
 //! Watching a shard: a stream of its changes, and a mirror of the rows that result from them.
+//!
+//! The stream is an HTTP response of Server-Sent Events, which `Events` parses. A value's `Shape` is its type and, for a large collection,
+//! its length.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

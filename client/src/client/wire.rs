@@ -93,7 +93,7 @@ async fn connect(socket: &Path) -> Result<Sender, Error> {
     let stream = super::stream::connect(socket).await.map_err(unreachable)?;
     let (sender, connection) =
         http1::handshake(TokioIo::new(stream)).await.map_err(|error| unreachable(std::io::Error::other(error)))?;
-    // Ends with the sender, or when the node closes; a request that waits then hears of it.
+    // The connection's task ends when the sender is dropped or the node closes the connection. A pending request then fails.
     tokio::spawn(connection);
     Ok(sender)
 }
@@ -108,7 +108,8 @@ pub(super) async fn exchange(
     if let Some(mut sender) = idle
         && sender.ready().await.is_ok()
     {
-        // The node may have closed the idle connection while this was on its way.
+        // The node may close the idle connection while the request is on its way. It is then sent again on a new one, provided that this is
+        // safe: the node cannot have received all of it, or it only reads.
         let again = request.clone();
         match send(&mut sender, request).await {
             Ok(response) => return Ok((whole(socket, tried, response).await?, sender)),
@@ -131,6 +132,7 @@ async fn fresh_exchange(socket: &Path, tried: &'static str, request: Request<Bod
 }
 
 /// Sends `request` over a connection of its own, and leaves the body of a success to be read as it comes.
+/// `unanswered` makes the error for a request that gets no response.
 pub(super) async fn open(
     socket: &Path,
     tried: &'static str,
@@ -180,6 +182,7 @@ async fn whole(socket: &Path, tried: &'static str, response: Response<Incoming>)
     Ok(Answer { status: head.status, etag, expires, kind, media_type, body })
 }
 
+/// The error for a request that was sent, but got no complete answer.
 pub(super) fn broken(socket: &Path, tried: &'static str, why: &(impl std::fmt::Display + ?Sized)) -> Error {
     Error::Broken { socket: socket.to_owned(), tried, reason: why.to_string() }
 }

@@ -5,8 +5,8 @@ use serde::{Deserialize, Serialize};
 /// How many of the names in `Causes::NAMES` release 0.2.0 knows. They have the lowest bits on the wire.
 const FIRST_NAMES: u32 = 33;
 const FIRST_NAMES_MASK: u64 = (1 << FIRST_NAMES) - 1;
-/// The wire bit at which the later names begin. 0.2.0 drops these bits and announces a `set`. For an unknown lower bit it would
-/// announce nothing.
+/// The wire bit at which the later names begin. 0.2.0 drops these bits and publishes a `set` event instead. For an unknown
+/// lower bit it would publish no event at all.
 const LATER_NAMES_BIT: u32 = 48;
 
 /// A set of Redis' keyspace events. It travels with a record, so that subscribers on every node hear what was done. It is no part of
@@ -31,7 +31,7 @@ impl Causes {
     /// The cause of a change for which Redis has no event, such as that of `XACK`.
     pub const UNANNOUNCED: &str = "unannounced";
 
-    /// These and the event `name`, if there is such an event.
+    /// This set with the event `name` added. A name that is not in `NAMES` adds nothing.
     #[must_use]
     pub fn and(self, name: &str) -> Self {
         Self::NAMES.iter().position(|known| *known == name).map_or(self, |place| Self::at(self.places() | (1 << place)))
@@ -83,6 +83,7 @@ mod tests {
             let causes = Causes::default().and(name);
             let sent = u64::from(causes);
             assert_eq!(Causes::from(sent), causes);
+            // Below bit 48, each of the first 33 names sets its own bit, and a later name sets none.
             assert_eq!(sent & 0xffff_ffff_ffff, if place < 33 { 1 << place } else { 0 }, "{name}");
         }
     }

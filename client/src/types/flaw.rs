@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-/// The worst flaw of a salvaged copy: one that a node gave of whatever it had, without asking the other replicas.
+/// The worst flaw of a salvaged copy: one that a node made from whatever rows it had, without asking the other replicas.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
@@ -30,6 +30,7 @@ impl Flaw {
         }
     }
 
+    /// Parses the value of the header. An unknown name counts as `Damaged`.
     #[cfg(feature = "client")]
     pub(crate) fn named(name: &[u8]) -> Self {
         [Self::Behind, Self::Torn].into_iter().find(|flaw| flaw.as_str().as_bytes() == name).unwrap_or(Self::Damaged)

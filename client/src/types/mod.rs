@@ -390,11 +390,11 @@ pub struct Ballot(pub i64);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[doc(hidden)]
 pub enum RoundKind {
-    /// One key: three of every four counts.
+    /// One key: three of every four values of the ballot's count (see `Ballot`).
     Single,
     /// Several keys at once: every fourth count.
     Bundle,
-    /// Several keys, which other rounds are to leave alone meanwhile: the last count of a tick.
+    /// A large round on several keys, for which acceptors refuse other rounds on those keys meanwhile: the last count of a tick.
     Claim,
 }
 
@@ -469,7 +469,7 @@ impl Ballot {
         Self((self.0 & !1) - 1)
     }
 
-    /// Whether it is such a version.
+    /// Whether it is a version that `overwritten` made.
     #[must_use]
     pub fn is_overwritten(self) -> bool {
         self.0 & 1 == 1
@@ -482,6 +482,7 @@ impl Ballot {
         (next.0 / Self::SLOT == self.0 / Self::SLOT).then_some(next)
     }
 
+    /// What the round with this ballot is for.
     #[doc(hidden)]
     pub fn kind(self) -> RoundKind {
         const FOURTH: i64 = 4 * Ballot::ROUND;
@@ -600,15 +601,17 @@ mod tests {
     fn a_proposers_ballots_within_a_tick_are_consecutive() {
         let [a, b, last] = [1, 2, 4094].map(|n| Slot::new(n).unwrap());
         let first = Ballot::at(1_700_000_000_123_456_789, a);
+        // `row` is all ballots of slot `a` in one tick: 32, as the count has 5 bits.
         let row: Vec<Ballot> = std::iter::successors(Some(first), |ballot| ballot.adjacent()).collect();
         assert_eq!(row.len(), 32);
         assert!(row.iter().all(|ballot| ballot.slot() == a && ballot.nanos() == first.nanos()));
+        // `next_of` steps through them, and each `overwritten` version lies strictly between two of them.
         assert!(
             row.iter().zip(row.iter().skip(1)).all(|(one, next)| one.next_of(a) == *next && one < &next.overwritten())
         );
         assert!(row.iter().all(|ballot| ballot.overwritten() < *ballot && !row.contains(&ballot.overwritten())));
         assert_eq!(row[31].next_of(a), Ballot::at(first.0 + Ballot::TICK, a));
-        // Above others': in the same tick if the slot is higher.
+        // The next ballot above another proposer's is in the same tick if the own slot is higher, and otherwise in the next tick.
         assert_eq!((row[31].next_of(b), first.next_of(last)), (Ballot::at(first.0, b), Ballot::at(first.0, last)));
         assert_eq!(Ballot::at(first.0, last).next_of(a), Ballot::at(first.0 + Ballot::TICK, a));
         assert_eq!(Ballot::at(first.0, last).overwritten().next_of(last), Ballot::at(first.0, last));

@@ -12,7 +12,8 @@ use super::{Ballot, Causes, InvalidInput, Kind, ValueType};
 
 /// When a value expires, in Unix nanoseconds: from then on its key counts as absent.
 ///
-/// The time of a round is its ballot's ([`super::Ballot::nanos`]), so replicas agree on what had expired, whatever their clocks show.
+/// In a Paxos round, the current time is taken from the round's ballot ([`super::Ballot::nanos`]), so replicas agree on what had
+/// expired, whatever their clocks show.
 ///
 /// Serialized like a version: as a string in text formats, since JSON readers round such large numbers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -37,7 +38,7 @@ impl Expiry {
         Self(millis.saturating_mul(1_000_000))
     }
 
-    /// The same in milliseconds, rounded down.
+    /// The expiry in Unix milliseconds, rounded down.
     #[must_use]
     pub fn millis(self) -> i64 {
         self.0.div_euclid(1_000_000)
@@ -49,7 +50,7 @@ impl Expiry {
         Duration::from_nanos(u64::try_from(self.0.saturating_sub(time)).unwrap_or_default().max(1))
     }
 
-    /// Whether what expires then has expired at `time`, in Unix nanoseconds.
+    /// Whether this expiry has been reached at `time`, in Unix nanoseconds.
     #[must_use]
     pub fn is_past(self, time: i64) -> bool {
         self.0 <= time
@@ -127,6 +128,7 @@ impl Value {
         self.kind == ValueType::Stream
     }
 
+    /// Its type as a node stores it. Unlike `kind`, it tells a stream from a list.
     #[must_use]
     #[doc(hidden)]
     pub fn value_type(&self) -> ValueType {
@@ -272,6 +274,7 @@ mod tests {
         for value in [plain, expiring] {
             assert_eq!(rmp_serde::from_slice::<Value>(&written(&value)).unwrap(), value);
         }
+        // A truncated pair is refused, and so is an array that has the bytes but no expiry.
         assert!(rmp_serde::from_slice::<Value>(&written(&Value::from("v").expiring(Some(Expiry(7))))[..3]).is_err());
         assert!(rmp_serde::from_slice::<Value>(b"\x91\xc4\x01v").is_err(), "half a pair");
     }
@@ -279,13 +282,16 @@ mod tests {
     #[test]
     fn a_collection_keeps_its_type_and_takes_no_more_memory() {
         let hash = Value::from("v").of_kind(ValueType::Hash);
+        // In MessagePack: `{"hash": [bytes "v", no expiry, no causes]}`.
         assert_eq!(rmp_serde::to_vec_named(&hash).unwrap(), b"\x81\xa4hash\x93\xc4\x01v\xc0\x00");
         assert_ne!(hash, Value::from("v"));
         let caused = hash.clone().caused_by(Causes::default().and("hset"));
+        // Equality ignores causes, so that a row that is read back from its file, without them, equals the one that was written.
         assert_eq!(caused, hash, "a row that was read from its file is the same record");
         let expiring = caused.expiring(Some(Expiry(0)));
         let read: Value = rmp_serde::from_slice(&rmp_serde::to_vec_named(&expiring).unwrap()).unwrap();
         assert_eq!((read.causes(), &read), (expiring.causes(), &expiring));
+        // The type and the causes fit into padding.
         assert_eq!(size_of::<Option<Value>>(), size_of::<(Bytes, Option<Expiry>)>());
     }
 }

@@ -101,7 +101,8 @@ impl Authorizer {
         }
     }
 
-    /// Registers a TCP port, or fails if the rules do not make it safe to listen there.
+    /// Registers a TCP port, or fails if the rules do not make it safe to listen there. Any address but loopback needs a rule by token,
+    /// and no rule that admits everybody.
     pub(in crate::api) fn guard(&self, port: SocketAddr) -> Result<(), PortError> {
         if !rules::may_listen(&self.policy.read().rules, port) {
             return Err(PortError::Unguarded(port));
@@ -223,11 +224,12 @@ impl Authorizer {
         self.usage.lock().found(org, bytes, now);
     }
 
+    /// Adds the `more` bytes of a write to the org's last measurement.
     pub(in crate::api) fn note_stored(&self, org: &Org, more: u64) {
         self.usage.lock().add(org, more);
     }
 
-    /// Admits a write of `more` bytes, or refuses it if it would exceed the quota.
+    /// Admits a write of `more` bytes, or refuses it if the org, which has `stored` bytes, would exceed its quota of `max`.
     pub(super) fn let_in(&self, org: &Org, more: u64, stored: u64, max: u64, now: Duration) -> Result<(), ApiError> {
         if stored.saturating_add(more) <= max {
             self.note_stored(org, more);
@@ -317,6 +319,7 @@ mod tests {
         for second in 0..25 {
             authorizer.log(Duration::from_secs(second), |untold| told.push((second, untold)));
         }
+        // One refusal a second: every tenth is logged, with the count of the nine that were not.
         assert_eq!(told, [(0, 0), (10, 9), (20, 9)]);
     }
 }

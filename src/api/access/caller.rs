@@ -1,7 +1,8 @@
 //! The service as seen by one caller. This is the only place where commands are checked against access rules and limits.
 //!
 //! A dialect makes every request through a [`Caller`]. It has the [`Authorizer`] check the caller's rights, and the org's rate limit and
-//! storage quota. Only requests that reveal nothing about any tenant are passed on unchecked.
+//! storage quota. Only requests that reveal nothing about any tenant are passed on unchecked. Methods named `check…` only test rights.
+//! Those named `admit…` also charge the rate limit and, for a write, the quota. For methods that only pass a call on, see `Service`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,7 +37,7 @@ use crate::token::TokenDigest;
 use crate::traces::Tracer;
 use crate::types::{Key, Org, ShardId, ValueType};
 
-/// The least by which a move to a new key may exceed a quota. Writes in flight can overshoot a small quota by far more than a quarter.
+/// A move may exceed a quota by a quarter, but at least by this much: writes in flight alone can exceed a small quota by far more.
 const MOVES_MARGIN_BYTES_MIN: u64 = 16 * 1024 * 1024;
 
 /// How long a connection that no rule admits may take to present a token.
@@ -83,6 +84,7 @@ impl Caller {
         self.identity.token.is_some_and(|token| self.authorizer.knows(&token))
     }
 
+    /// Whether the key browser's web page is served.
     pub(crate) fn has_page(&self) -> bool {
         self.service.has_page()
     }
@@ -199,8 +201,7 @@ pub(crate) const FILLING: &str =
 
 /// Rights and rates.
 impl Caller {
-    /// Refuses what this caller may not do. Every command checks for itself. A dialect calls this to fail early, before it does expensive
-    /// work such as reading a body.
+    /// Refuses what this caller may not do. Every command checks for itself; a dialect calls this to fail before it reads a large body.
     pub(crate) fn check(&self, want: Want<'_>) -> Result<(), ApiError> {
         self.check_right(want)?;
         if self.service.is_filling() && !matches!(want, Want::Anything | Want::Govern) {
@@ -209,8 +210,7 @@ impl Caller {
         Ok(())
     }
 
-    /// [`Caller::check`] for pub/sub, which keeps working while the cluster is restored from backups, as in a Redis that is loading. The
-    /// reason is that ioredis exits if it cannot resubscribe.
+    /// [`Caller::check`] for pub/sub, which works during a fill, as in a loading Redis, because ioredis exits if it cannot resubscribe.
     pub(crate) fn check_right(&self, want: Want<'_>) -> Result<(), ApiError> {
         self.authorizer.check(&self.identity, want, || self.monotonic())
     }
@@ -348,7 +348,7 @@ impl Caller {
         self.admit_one_write(shard, key, change, &mut false).await
     }
 
-    /// Checks rights, rate and quota for one write. `has_waited` makes a request wait for the shard's throttle only once.
+    /// Checks rights, rate and quota for one write. `has_waited` makes a request wait only once if the shard's writers are throttled.
     async fn admit_one_write(
         &self,
         shard: &ShardId,

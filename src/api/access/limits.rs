@@ -1,4 +1,5 @@
-//! The limits of `[limits]` on what one org may use of a node: bytes on disk and requests per second. Pure: time is passed in.
+//! The limits of the configuration's `[limits]` section: an org's bytes on disk and requests per second, and a shard's bytes on disk.
+//! `Buckets` enforces the rates, and `Usage` tracks the bytes. Pure: time is passed in.
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -8,7 +9,7 @@ use super::rules::{Pattern, ShardPattern};
 use crate::store::update::Change;
 use crate::types::{Key, Org, ShardId};
 
-/// The most limits.
+/// The most limits that may be configured.
 pub const LIMITS_MAX: usize = 1024;
 /// How many seconds' worth of operations one request may contain. Its org then waits about that long.
 pub(super) const DEBT_SECONDS_MAX: u32 = 10;
@@ -16,7 +17,7 @@ pub(super) const DEBT_SECONDS_MAX: u32 = 10;
 const ORGS_MAX: usize = 4096;
 /// The maximum age of a measurement of an org's stored bytes. Writes admitted since then are added to it.
 const STORED_AGE_MAX: Duration = Duration::from_secs(1);
-/// What an integer takes at most, in bytes.
+/// The longest decimal text of a 64-bit integer, in bytes.
 pub(in crate::api) const INTEGER_BYTES_MAX: usize = 20;
 
 /// The limits of each org that the pattern `org` matches. If several entries match an org, the first applies.
@@ -61,7 +62,7 @@ pub fn growth(key: &Key, change: &Change) -> Option<u64> {
     u64::try_from(key.as_str().len() + value).ok()
 }
 
-/// Token buckets (as in RFC 2697's meters, of one rate): each org's holds a second's worth and fills at its rate.
+/// One token bucket for each org (a single-rate meter, as in RFC 2697). It holds a second's worth of tokens, and fills at the org's rate.
 #[derive(Debug, Default)]
 pub struct Buckets(HashMap<Org, Bucket>);
 
@@ -207,7 +208,8 @@ mod tests {
         assert_eq!(let_in(&mut buckets, &a, at(59_000)), 0, "a clock that went back gives nothing");
     }
 
-    /// A transaction of more keys than a second's worth must not be told to retry forever, emptying the bucket each time.
+    /// A request for more tokens than the bucket holds must not be refused forever. At 10 per second, taking 30 leaves a debt of 20, which
+    /// is paid after 2 s. A request that is refused takes no tokens.
     #[test]
     fn a_request_larger_than_the_bucket_is_admitted_and_leaves_a_debt() {
         let (mut buckets, a, at) = (Buckets::default(), org("a"), Duration::from_millis);
@@ -236,6 +238,7 @@ mod tests {
         usage.found(&a, 100, at(0));
         usage.add(&a, 7);
         assert_eq!(usage.of(&a, at(900)), Some(107));
+        // The measurement is now too old. The first caller is told to measure again, and later ones get the old figure meanwhile.
         assert_eq!(usage.of(&a, at(1100)), None);
         assert_eq!(usage.of(&a, at(1200)), Some(107), "one looks, others go by what is known");
         usage.found(&a, 50, at(1100));

@@ -35,7 +35,7 @@ pub enum Pattern {
 }
 
 impl Pattern {
-    /// Reads a pattern of orgs; the sentinel org is `_`, or empty.
+    /// Reads a pattern of orgs; the org that stands for "no org" is written as `_`, or as an empty text.
     #[must_use]
     pub fn of_orgs(text: &str) -> Option<Self> {
         Self::parse(text, |name| Org::parse(name).ok().map(Into::into))
@@ -193,6 +193,7 @@ impl Tokens {
     /// Whether any token file contains `token`.
     #[must_use]
     pub fn know(&self, token: &TokenDigest) -> bool {
+        // `|` instead of `any`, so that the time taken does not show which file has the token.
         self.0.values().fold(false, |found, known| found | token.is_among(known))
     }
 }
@@ -244,7 +245,8 @@ pub enum Denial {
     Forbidden,
 }
 
-/// Whether these rules make it safe to serve clients at `address`. Rules by uid and gid never match over TCP.
+/// Whether these rules make it safe to serve clients at `address`. Loopback always is. Any other address needs a rule that asks only for a
+/// token, and no rule that is open to anyone. Rules by uid and gid never match over TCP.
 pub(crate) fn may_listen(rules: &[Rule], address: SocketAddr) -> bool {
     let is_by_token = |rule: &Rule| rule.token_file.is_some() && rule.uids.is_empty() && rule.gids.is_empty();
     address.ip().to_canonical().is_loopback()
@@ -282,7 +284,8 @@ mod tests {
         Rule { orgs: patterns(orgs), namespaces: patterns(namespaces), allow: Some(allow), ..Rule::default() }
     }
 
-    /// uid 1000 writes to app; tokens write to acme, or read team-*'s `pub`; gid 7 with a token of acme administrates.
+    /// Uids 1000 and 1001 may write to the org `app`. An acme token may write to `acme`, and a beta token may read `team-*/pub`. Gid 7
+    /// with an acme token is an admin of everything, and uid 9 is an admin that may copy only `acme/a`.
     fn rules() -> Vec<Rule> {
         vec![
             Rule { uids: vec![1000, 1001], ..rule(&["app"], &["*"], Grant::Write) },
@@ -299,6 +302,7 @@ mod tests {
         ]
     }
 
+    /// The file `acme` has two tokens, as during a rotation. Both are valid.
     fn tokens() -> Tokens {
         let of = |tokens: &[&[u8]]| tokens.iter().map(|token| TokenDigest::of(token)).collect();
         [("acme".into(), of(&[OLD, NEW])), ("beta".into(), of(&[BETA]))].into_iter().collect()

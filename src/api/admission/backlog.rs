@@ -91,7 +91,9 @@ pub(in crate::api) struct Backlog {
     held: AtomicUsize,
     /// The total bytes of the queue that have been sent to the client.
     taken: AtomicU64,
+    /// The client has sent input that the node has not read yet.
     is_sending: AtomicBool,
+    /// The client was found to be stuck, and its connection is to be closed.
     is_over: AtomicBool,
 }
 
@@ -143,6 +145,7 @@ impl Backlog {
         if own >= self.replies.connection_max {
             return Some(Bound::Connection);
         }
+        // The limit for all connections applies only to one that has used up its allowance, the bytes that it may always buffer.
         (own >= self.replies.pool.allowance() && self.replies.pool.is_exhausted()).then_some(Bound::All)
     }
 
@@ -174,6 +177,7 @@ impl Backlog {
         let pool = &self.replies.pool;
         let (whose, max, key) = match bound {
             Bound::Connection => ("this client", self.replies.connection_max, "[socket] replies_size_max"),
+            // The pool is below its own limit, so it is its parent, the memory of all clients, that is exhausted.
             Bound::All if pool.taken() < pool.max() => ("all clients", pool.taken(), "[node] memory_max"),
             Bound::All => ("all clients", pool.max(), "[socket] replies_total_size_max"),
         };
@@ -216,6 +220,7 @@ mod tests {
 
     #[test]
     fn connection_and_total_limits_apply_and_all_bytes_are_released() {
+        // The arguments are the limit per connection and the limit for all.
         let replies = WaitingReplies::alone(4 * ALLOWANCE_BYTES, 6 * ALLOWANCE_BYTES);
         let (a, b) = (replies.backlog(), replies.backlog());
         a.queue(3 * ALLOWANCE_BYTES);
@@ -241,15 +246,18 @@ mod tests {
         slow.queue(200);
         slow.set_sending(true);
         let room = tokio::spawn(Arc::clone(&slow).room());
+        // A client that is over the limit and sending is not stuck while it reads, however slowly.
         for _ in 0..50 {
             tokio::time::sleep(STUCK_AFTER - 2 * CHECK_EVERY).await;
             slow.take(1);
         }
+        // Nor is one that neither reads nor sends.
         slow.set_sending(false);
         tokio::time::sleep(10 * STUCK_AFTER).await;
         assert!(!room.is_finished());
         slow.take(100);
         room.await.unwrap().unwrap();
+        // One that sends and reads nothing is stuck.
         slow.queue(100);
         slow.set_sending(true);
         let refusal = Arc::clone(&slow).room().await.unwrap_err();

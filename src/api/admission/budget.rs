@@ -2,6 +2,8 @@
 //!
 //! Work is counted in *steps*, before it is done. A step is about a nanosecond, the cost of examining one byte. An async task counts its
 //! steps in a [`Slice`], and yields after each full slice. Work that cannot yield draws on a [`Budget`], and stops when that is spent.
+//!
+//! This file also has a request's `Deadline`, and `Stop`, the reasons why work ends without a result.
 
 use std::cell::Cell;
 use std::sync::{Arc, Weak};
@@ -43,7 +45,8 @@ impl Slice {
         self.0
     }
 
-    /// True if the task should start no more work. After a [pause](Self::pause), that takes at least one full slice.
+    /// True if the task has run two slices without yielding, and should start no more work. A [pause](Self::pause) leaves less than one
+    /// slice counted, so at least one full slice may follow it.
     pub(in crate::api) fn is_overdrawn(&self) -> bool {
         self.0 >= 2 * SLICE_STEPS
     }
@@ -213,6 +216,7 @@ mod tests {
         let [short, long] = deadlines.clone().map(|deadline| Budget::until(deadline, &Wanted::as_long_as(&waiting)));
         manual.advance(Duration::from_secs(2));
         assert_eq!([short.pay(SLICE_STEPS), long.pay(SLICE_STEPS)], [Err(Stop::Spent), Ok(())]);
+        // The expired deadline still gives the replicas half of its 2 s. The other gives what is left of its 60 s.
         assert_eq!(deadlines.map(|deadline| deadline.for_replicas().as_secs()), [1, 58]);
         drop(waiting);
         assert_eq!(long.pay(SLICE_STEPS), Err(Stop::Spent));

@@ -45,6 +45,7 @@ impl CommandCost {
 
 /// The totals of one connection's commands in flight.
 pub(in crate::api) struct ConnectionInFlight {
+    /// Their number, which also counts against the limits of the org and the node.
     commands: PipelineShare,
     pub(in crate::api) writes: usize,
     pub(in crate::api) input_bytes: usize,

@@ -22,6 +22,7 @@ pub(in crate::api) struct FairSemaphore(Arc<Mutex<Occupancy>>);
 
 #[derive(Debug)]
 struct Occupancy {
+    /// Its limit is the number of permits, and it counts those that are taken.
     pool: Arc<Pool>,
     /// An org that holds this many permits gets no more, however many are free.
     org_max: usize,
@@ -54,7 +55,7 @@ impl FairSemaphore {
         Self(Arc::new(Mutex::new(Occupancy { pool, org_max, ticks: 0, queues: BTreeMap::new() })))
     }
 
-    /// Creates `count` permits, without a gauge.
+    /// A semaphore with `count` permits, on a pool of its own.
     #[cfg(test)]
     pub(super) fn of(count: usize) -> Self {
         Self::new(Pool::new(super::pool::PoolSpec::new("places", count), None))
@@ -110,7 +111,7 @@ impl Occupancy {
 }
 
 impl FairPermit {
-    /// Releases the permit, and changes how many permits one org may hold from now on.
+    /// Releases the permit, and changes how many permits one org may hold from now on: `org_max` maps the old limit to the new one.
     pub(in crate::api) fn leave(self, org_max: impl FnOnce(usize) -> usize) {
         let mut state = self.state.lock();
         state.org_max = org_max(state.org_max);
@@ -121,6 +122,7 @@ impl Drop for FairPermit {
     fn drop(&mut self) {
         let state = &mut *self.state.lock();
         let Some(queue) = state.queues.get_mut(&self.org) else { return };
+        // A ticket that is no longer queued was granted, so its permits go back.
         if queue.waiting.remove(&self.ticket).is_none() {
             queue.held -= self.count;
             state.pool.give_back(self.count);
@@ -160,6 +162,8 @@ mod tests {
         let mut waiting = [&a, &a, &b].map(|org| permits.take(Some(org)).boxed());
         assert!(waiting.iter_mut().all(|waits| waits.now_or_never().is_none()));
         let [first, mut second, of_b] = waiting;
+        // The permit goes to a's first waiter, which is cancelled. It then goes to b, since a has just had its turn, and only after that to
+        // a's second waiter.
         drop(held);
         drop(first);
         assert!((&mut second).now_or_never().is_none());

@@ -9,6 +9,8 @@
 //!
 //! A batch of commands first takes the latches of its keys, then a permit for commands that change many rows, then its memory
 //! (`attempts.rs`). A command that waits here holds no other permit of this module.
+//!
+//! To *weigh* a command is to estimate its size, and the estimate is its `weight`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,9 +34,10 @@ use crate::types::{Key, Org, ShardId};
 pub(in crate::api) const ORG_BYTES_MAX: usize = MemoryBounds::UNLIMITED.org_load;
 /// The minimum to which an org's limit shrinks.
 const ORG_BYTES_MIN: usize = 512 * 1024;
-/// A command is slow if it takes the default timeout divided by this: 400 ms of 2 s, after which a round resends its requests.
+/// A command is slow if it takes longer than the default timeout divided by this. For a timeout of 2 s that is 400 ms, the time after which
+/// a round resends its requests.
 const SLOW_PART: u32 = 5;
-/// Up to this size, a command's bytes cost less than its round.
+/// A command up to this size is light: sending its bytes costs less than the fixed work of its Paxos round.
 const LIGHT_BYTES_MAX: usize = 4 * 1024;
 /// The estimate for a row whose size is unknown.
 pub(in crate::api) const GUESSED_BYTES: usize = 64 * 1024;
@@ -53,6 +56,7 @@ pub(in crate::api) struct Load {
     clock: Arc<dyn Clock>,
     timeout_default: Duration,
     timeout_max: Duration,
+    /// One permit per byte, for the commands that need a quorum.
     quorum: FairSemaphore,
     /// Local writes have their own limit: they must not wait behind commands that wait for a quorum.
     local: FairSemaphore,
@@ -67,6 +71,7 @@ pub(in crate::api) struct Demand<'a> {
     pub(in crate::api) keys: &'a [Key],
     /// The bytes that the command sends, or is known to store.
     pub(in crate::api) bytes: usize,
+    /// What the command writes. Only one that writes values is slowed down while the store falls behind.
     pub(in crate::api) writes: Writes,
     pub(in crate::api) consistency: Consistency,
     /// The timeout that the client gave, if any.
@@ -99,7 +104,7 @@ impl LoadPermit {
         self.permit = None;
     }
 
-    /// For a command that computes before it proposes: it is timed from [`Load::grow`] on.
+    /// Stops timing the command, because it computes before it proposes. [`Load::grow`] starts the timing again.
     pub(in crate::api) fn untimed(mut self) -> Self {
         self.quick = None;
         self
@@ -157,7 +162,8 @@ impl Load {
         }
     }
 
-    /// Makes a command wait for admission again if it turns out to send far more than it was admitted with.
+    /// Called before a command proposes, once its real size is known. If it is heavy and more than twice its admitted size, it waits for
+    /// admission again. A heavy command is timed from here on.
     pub(in crate::api) async fn grow(&self, load_permit: &mut LoadPermit, demand: Demand<'_>) -> Result<(), ApiError> {
         if is_heavy(demand.bytes) && demand.bytes / 2 > load_permit.bytes {
             load_permit.permit = None;
@@ -212,6 +218,7 @@ impl Load {
         if let Some(bytes) = self.weigh_at_once(demand) {
             return Ok(bytes);
         }
+        // For a transaction with very many keys, enlarge the row cache for a while.
         if demand.keys.len() > NARROW_KEYS_MAX {
             self.store.expect_many_rows();
         }

@@ -13,7 +13,8 @@ use crate::types::Org;
 const FREE_COMMANDS: usize = 2;
 const ORG_COMMANDS_MAX: usize = 2_048;
 const NODE_COMMANDS_MAX: usize = 4 * ORG_COMMANDS_MAX;
-/// At a limit, a pipeline is still guaranteed an equal share divided by this. Otherwise the first pipelines would keep all slots.
+/// A *pipeline* is a connection that has used up its free commands. Even at a limit, each may have limit / pipelines / `SURE_PART` commands
+/// in flight. Otherwise the first pipelines would keep all slots.
 const SURE_PART: usize = 4;
 
 /// The in-flight counters of the node, or of one org.
@@ -127,8 +128,10 @@ mod tests {
         let counted = shares.each_ref().map(|share| share.len() - FREE_COMMANDS);
         // Org a's second pipeline, and org e's at the node's limit, get only the guaranteed share: limit / `SURE_PART` / pipelines.
         assert_eq!(counted, [2_048, 2_048 / 4 / 2, 2_048, 2_048, 2_048 - 256, 8_192 / 4 / 6]);
+        // Org a is still over its limit after one command has finished, and this connection is above its guaranteed share.
         shares[0].remove();
         assert!(shares[0].is_full(), "it has more than its part");
+        // A command for org f moves all of the connection's commands to f. Org a keeps only those of its second pipeline.
         shares[0].add(&Org::parse("f").unwrap());
         assert_eq!(pipeline_limit.part_of(&Org::parse("a").unwrap()).commands.taken(), 256);
         drop(shares);

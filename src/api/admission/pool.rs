@@ -121,7 +121,7 @@ impl Pool {
         above.inspect_err(|_| _ = self.taken.fetch_sub(amount, Ordering::Relaxed))
     }
 
-    /// Counts something that already exists, even beyond the limit.
+    /// Like `take`, but never fails: it counts `amount` even beyond the limit, as for memory that is already in use.
     pub(in crate::api) fn add(&self, amount: usize) {
         if let Some(parent) = &self.parent {
             parent.add(amount);
@@ -136,6 +136,7 @@ impl Pool {
         }
     }
 
+    /// The error for a reservation that does not fit.
     pub(in crate::api) fn refusal(&self) -> ApiError {
         let PoolSpec { what, max, .. } = self.spec;
         let whose = if self.org.is_some() { " for one org" } else { "" };
@@ -217,6 +218,7 @@ mod tests {
 
     #[test]
     fn a_reservation_counts_against_the_org_the_pool_and_its_parent() {
+        // In steps: the parent `all` has 4, each of the pools `first` and `second` has 3, and an org may take 2 of either.
         let all = Pool::new(PoolSpec::new("all", 4 * STEP_BYTES), None);
         let below = |what| {
             Pool::new(PoolSpec { org_max: 2 * STEP_BYTES, ..PoolSpec::new(what, 3 * STEP_BYTES) }, Some(all.clone()))
@@ -224,6 +226,8 @@ mod tests {
         let (first, second, [a, b]) = (below("first"), below("second"), ["a", "b"].map(|org| Org::parse(org).unwrap()));
         let mut held = first.share_for(&a);
         held.resize(2 * STEP_BYTES).unwrap();
+        // Org a holds 2 steps of `first`. The three requests below exceed, in turn, the limits of the org, the pool and the parent. Each
+        // error names the pool that is full.
         let refusal = |mut share: Share, steps| share.resize(steps * STEP_BYTES).unwrap_err().to_string();
         assert!(
             refusal(first.share_for(&a), 1).contains("first take up all of the 32768 bytes that they may for one org")

@@ -25,6 +25,7 @@ pub(in crate::api) struct Pools {
     pub(in crate::api) mailboxes: Arc<Pool>,
     pub(in crate::api) tracking: Arc<Pool>,
     pub(in crate::api) work: Arc<WorkPool>,
+    /// Counts the pipelined commands in flight on the whole node.
     pub(in crate::api) pipeline_limit: Arc<PipelineLimit>,
     named: NamedPools,
 }
@@ -52,7 +53,7 @@ impl Pools {
         let clients = memory.limit.map(|_| named.add("clients_bytes", Pool::new(all, None)));
         let MemoryBounds { input, answers, org_answers, subscriptions, org_subscriptions, .. } = *memory;
         let MemoryBounds { peer_subscriptions, mailboxes, tracking, work, .. } = *memory;
-        // Gauge label, name in errors, limit, limit per org, and the allowance that each share may hold without reserving.
+        // Gauge label, name in errors, limit, limit per org, and the allowance: what each user of the pool may hold without reserving.
         #[rustfmt::skip]
         let table = [
             ("input_bytes", "the requests on their way in", input, input, ALLOWANCE_BYTES),
@@ -67,6 +68,7 @@ impl Pools {
             table.map(|(name, what, max, org_max, allowance)| {
                 named.add(name, Pool::new(PoolSpec { what, max, org_max, allowance }, clients.clone()))
             });
+        // Commands that wait for much memory form one queue, which is a fair semaphore with a single permit.
         let work = WorkPool::new(work, named.permits("work_queue", 1), memory);
         Self {
             clients,

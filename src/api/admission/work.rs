@@ -20,6 +20,7 @@ impl Service {
         org: Option<&Org>,
         job: impl FnOnce(&Wanted) -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, ApiError> {
+        // The token counts the request as in flight.
         let _token = self.begin();
         let permit = self.store_jobs.take(org).await;
         run(permit, job).await?.map_err(|error| ApiError::from_store(error, Written::No))
@@ -29,7 +30,8 @@ impl Service {
         Deadline::after(&self.clock, within)
     }
 
-    /// Runs a CPU-bound job. Returns by the deadline, even if the job is slow to notice it.
+    /// Runs a CPU-bound job. Returns by the deadline, even if the job is slow to notice it: with `Stop::Spent` if the job used up the time,
+    /// or with `Stop::Waited` if most of it went on waiting for a permit.
     pub(in crate::api) async fn compute<T: Send + 'static>(
         &self,
         org: &Org,
@@ -37,6 +39,7 @@ impl Service {
         job: impl FnOnce(&Budget) -> Result<T, Stop> + Send + 'static,
     ) -> Result<T, Stop> {
         let _token = self.begin();
+        // A job that may run for longer than the default timeout takes a separate kind of permit, so that it holds up no short ones.
         let permits = if deadline.within > self.timeout(None) { &self.long_computations } else { &self.computations };
         let permit = tokio::time::timeout(deadline.left(), permits.take(Some(org)));
         let permit = permit.await.map_err(|_| Stop::Waited)?;
@@ -80,6 +83,7 @@ mod tests {
                 std::thread::yield_now();
             }
         };
+        // Start the job, and drop its future at once. The only permit can be taken again only if the job then ends.
         assert!(run(permits.take(None).await, endless).now_or_never().is_none());
         permits.take(None).await;
     }

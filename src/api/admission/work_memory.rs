@@ -100,7 +100,8 @@ impl HeldWork {
 }
 
 impl WorkMemory {
-    /// Reserves `bytes` for this use.
+    /// Raises the reservation to cover `bytes` for this use. Fails with `Stop::NeedsMemory` if the command has to wait for memory, and
+    /// with an error if its rows, elements or pages exceed what any command may hold.
     pub(in crate::api) fn hold(&self, what: MemoryUse, bytes: usize) -> Result<(), Stop> {
         let Some((work, held)) = self.0.as_deref() else { return Ok(()) };
         let max = work.bounds.held;
@@ -206,6 +207,7 @@ mod tests {
 
     const MIB: usize = 1 << 20;
 
+    /// The pools of a node with a memory limit of 1 GiB, an org, and a deadline in a minute.
     fn start() -> (Pools, Org, Deadline) {
         let clock: Arc<dyn Clock> = ManualClock::new(0);
         let pools = Pools::new(&MemoryBounds::of(Some(1 << 30)));
@@ -219,13 +221,18 @@ mod tests {
         first.hold(MemoryUse::Rows, 100 * MIB).unwrap();
         second.hold(MemoryUse::Rows, 100 * MIB).unwrap();
         assert_eq!(second.hold(MemoryUse::Agreement, 400 * MIB), Err(Stop::NeedsMemory));
+        // After one refusal, even a single byte is refused until the command has waited.
         assert_eq!(second.hold(MemoryUse::Rows, 1), Err(Stop::NeedsMemory), "until it has waited");
+        // While `second` waits, it holds nothing: only the memory of `first` is still taken.
         let mut waiting = second.wait(&org, &deadline).boxed();
         assert!((&mut waiting).now_or_never().is_none() && pools.work.pool.taken() <= 100 * MIB);
+        // A large command may not overtake it, but a small one may.
         assert_eq!(later.hold(MemoryUse::Rows, 20 * MIB), Err(Stop::NeedsMemory));
         small.hold(MemoryUse::Rows, MIB).unwrap();
         drop(first);
         waiting.await.unwrap();
+        // A request of any size is capped at the most that one command may reserve, so it succeeds. It leaves too little for `later`, whose
+        // wait fails.
         assert_eq!(second.hold(MemoryUse::Agreement, usize::MAX), Ok(()), "the largest runs alone");
         let refusal = later.wait(&org, &deadline).await.unwrap_err();
         assert!(matches!(refusal, ApiError::Busy(why) if why.contains("memory_max")));
@@ -234,6 +241,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn waiting_fails_early_if_the_memory_is_not_held_by_other_commands() {
         let (pools, org, deadline) = start();
+        // Subscribers' unread messages take the memory. The wait must fail after about `IDLE_WAIT_MAX`, long before the deadline.
         pools.mailboxes.add(400 * MIB);
         let waited =
             tokio::time::timeout(2 * IDLE_WAIT_MAX, pools.work.memory().wait_for(200 * MIB, &org, &deadline)).await;

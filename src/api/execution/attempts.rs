@@ -169,7 +169,7 @@ impl Attempts<'_> {
         !self.load_permit.is_heavy() && self.wide_permit.is_none() && !self.has_waited
     }
 
-    /// How many writes were refused.
+    /// How many transactions were proposed so far. As long as the caller has to retry, none of them has taken effect.
     pub(in crate::api) fn refusals(&self) -> usize {
         self.made
     }
@@ -355,6 +355,7 @@ impl Attempts<'_> {
         if let Ok(ended) = tokio::time::timeout(usual, &mut proposed).await {
             return ended;
         }
+        // The usual timeout has passed. Count as a user of the extension for the rest of the wait.
         let _user = users.upgrade();
         let ended = proposed.await;
         self.timeout_extension.iter_mut().for_each(|timeout_extension| timeout_extension.is_used = true);

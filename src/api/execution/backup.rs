@@ -1,4 +1,7 @@
 //! The service's support for backups: listing the shards, and making a copy of each.
+//!
+//! The copy that is made here is a snapshot of a shard in a file of its own. To *salvage* is to make one from whatever this node has, even
+//! if that is incomplete or damaged.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,7 +34,7 @@ impl Service {
     /// acknowledged a write before the call. With [`Consistency::Local`], those stored here.
     pub async fn shards_to_copy(&self, org: Option<Org>, consistency: Consistency) -> Result<Vec<ShardId>, ApiError> {
         let mut shards = if consistency == Consistency::Quorum { self.replicator.shards().await? } else { Vec::new() };
-        // These shards look empty here, and a backup must not skip them silently.
+        // Add the shards whose file has failed here and is not yet restored. They look empty, and a backup must not skip them silently.
         shards.extend(self.store().lacking());
         shards.retain(|shard| !shard.is_system() && org.as_ref().is_none_or(|org| shard.org == *org));
         shards.extend(self.filled_shards(org).await?);
@@ -53,11 +56,13 @@ impl Service {
         self.catch_up(shard, consistency).await?;
         let Some(found) = self.find(shard).await? else { return Ok(None) };
         self.store().wait_for_repair(shard, REPAIR_TIMEOUT).await?;
+        // `wanted.still()` turns false if the caller stops waiting, which ends the copying.
         let copy = self.blocking(Some(&shard.org), move |wanted| found.copy(&|| wanted.still())).await?;
         Ok(Some(Copied { copy, flaw: None, _permit: permit }))
     }
 
-    /// Whatever this node has of a shard, with a note of its flaws. Waits for other replicas only if a majority is reachable.
+    /// Whatever this node has of a shard, with a note of its flaws. If no majority is reachable, it waits for other replicas only
+    /// as long as an ordinary request would.
     pub(in crate::api) async fn salvage(&self, shard: &ShardId) -> Result<Option<Copied>, ApiError> {
         let _token = self.begin_unless_draining()?;
         let permit = self.copy_permit().await?;

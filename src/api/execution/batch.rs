@@ -42,7 +42,8 @@ impl Service {
         }
     }
 
-    /// Carries out a batch, with `share` grown by the values that are read.
+    /// Carries out a batch. Operations on one key run in order, and different keys run concurrently. `share` is the request's memory
+    /// reservation, which grows by the values that are read.
     pub(in crate::api) async fn batch_within(
         self: &Arc<Self>,
         mut batch: Batch,
@@ -112,7 +113,8 @@ impl BatchRun<'_> {
                 self.reads.lock().check()?;
                 let get = Get { at: at(key), consistency: reads, timeout };
                 let mut row = self.service.get(get.clone()).await?;
-                // Assembled before the next operation on its key, so that a later head is as valid a result as this one.
+                // A paged collection is assembled into one value, possibly from a later version than `head`. That is still a valid result,
+                // because the batch's next operation on this key has not started.
                 if let Some(head) = row.take_if(|row| row.value.is_paged()) {
                     let _guard = self.assembling.lock().await;
                     self.reads.lock().check()?;

@@ -99,6 +99,7 @@ impl Service {
 
     /// Calls `ask`, a request to a majority, with the time left, and retries it until `within` has passed. Returns `None` once the node has
     /// caught up, or if no majority answers.
+    /// If the last try fails as `Busy`, that error is returned instead.
     pub(super) async fn while_behind<T, F: Future<Output = Result<T, ApiError>>>(
         &self,
         within: Duration,

@@ -1,4 +1,7 @@
-//! Lists the orgs and shards that exist, and their statistics.
+//! Lists the orgs and shards that exist, and their statistics. A shard is *filled* if it has a live key on this node.
+//!
+//! The store is read through `Service::blocking`, on a blocking thread, with a permit of the given org or, for `None`, of the node itself.
+//! `wanted.still()` turns false once the caller has gone, and the remaining shards are then skipped.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -54,6 +57,7 @@ impl Service {
     /// The shards of `org` stored on any node, sorted. Asks a majority if this node is behind or does not hold every shard.
     pub(super) async fn every_shard_of(&self, org: Org) -> Result<Vec<ShardId>, ApiError> {
         let ask = |_| async { Ok(self.replicator.shards().await?) };
+        // `others` are the shards that a majority knows of. `while_behind` gives `None` if this node has caught up, or no majority answers.
         let others = match self.replicator.holds_every_shard() {
             true => self.while_behind(self.timeout(None), ask).await?.unwrap_or_default(),
             false => ask(Duration::MAX).await?,
@@ -71,6 +75,7 @@ impl Service {
         org: Option<Org>,
         shows: &(impl Fn(&ShardId) -> bool + Sync),
     ) -> Result<Vec<ShardStatus>, ApiError> {
+        // `in_step` names the connected nodes that held the same rows as this one when they were last compared.
         let (membership, in_step) = (self.observe().membership(), self.observe().in_step());
         let mut statuses = Vec::new();
         for id in self.filled_shards(org).await?.into_iter().filter(shows) {

@@ -79,6 +79,7 @@ impl Caller {
         while !keys.is_empty() {
             let ops = keys.iter().map(|key| BatchOp::Write(key.clone(), Update::del())).collect();
             let batch = Batch { shard: shard.clone(), ops, reads: Consistency::Local, writes, timeout: None };
+            // `left` collects the keys to try again. The share passed to `batch` is an empty reservation of memory for its replies.
             let (mut left, mut failed, before) = (Vec::new(), None, *deleted);
             for (key, ended) in keys.into_iter().zip(self.batch(batch, &mut self.answer_share(&shard.org)).await) {
                 match ended {

@@ -12,7 +12,7 @@ use crate::types::{Key, Org, ShardId};
 /// How fresh a read must be, or how widely a write must be known when it is answered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Consistency {
-    /// Reads: committed values as this node knows them, and what it accepted with local writes. Writes: on this node's disk and
+    /// Reads: committed values as this node knows them, and its own local writes. Writes: on this node's disk and
     /// visible here; proposed to the others as soon as there is a quorum.
     #[default]
     Local,
@@ -50,7 +50,7 @@ pub struct Get {
     pub timeout: Option<Duration>,
 }
 
-/// Change one key, or not, as its conditions say.
+/// Change one key, if the update's condition holds.
 #[derive(Debug, Clone)]
 pub struct Write {
     pub at: Address,

@@ -7,6 +7,9 @@
 //! and its size is limited.
 //!
 //! The scans behind the Redis commands `KEYS`, `SCAN` and `RANDOMKEY` are here too.
+//!
+//! A shard is looked up in one of two ways. `find_current` first tries to catch up if the node is behind. `find_consistent` also waits
+//! while the copy holds only part of a transaction. A *page* here is one response of a list, not a page of a large collection.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -117,7 +120,9 @@ impl FullListing {
 }
 
 impl Service {
-    /// Starts [`Shard::rows_as_of`], if anything is stored in the shard. Orgs share the permits for snapshots. Otherwise one org's slow
+    /// Opens a snapshot of the shard's rows ([`Shard::rows_as_of`]). `None` if nothing is stored in the shard.
+    ///
+    /// A snapshot keeps its shard open, so it needs one of a limited number of permits, which the orgs share. Otherwise one org's slow
     /// readers could keep all open shards from being closed, and no other shard could be opened.
     /// `mark` is called at the moment of the snapshot, so that a watch can note its position in the change feed.
     pub(in crate::api) async fn hold(
@@ -332,6 +337,7 @@ impl Merge {
         Self { limit, bytes_max, bytes: 0, rows: BTreeMap::new(), horizon: None }
     }
 
+    /// Adds one shard's page, then drops the highest keys until the rows fit into `limit` and `bytes_max`.
     fn add(&mut self, namespace: &Namespace, page: Page) {
         for item in page.items {
             self.bytes += weight(&item);
@@ -351,7 +357,7 @@ impl Merge {
         }
     }
 
-    /// Adds one shard's rows, which come in key order.
+    /// Adds one shard's rows, which come in key order. Stops at the horizon, or once the client no longer waits (`wanted`).
     fn add_shard(&mut self, shard: &Shard, query: &ListQuery, wanted: &Wanted) -> Result<(), StoreError> {
         let mut chunk = ListChunk::default();
         shard.walk(query, |item| {
@@ -437,6 +443,7 @@ mod tests {
             let seen = all_pages(&shards, limit);
             let keys: Vec<_> = seen.iter().map(|(key, _)| key.trim_start_matches("ns/")).collect();
             assert_eq!(keys, expected, "pages of {limit}");
+            // The key that two shards have is listed twice, in the order of their namespaces.
             assert_eq!(seen[5].1, "b");
             assert_eq!(seen[6].1, "c");
         }

@@ -2,6 +2,8 @@
 //!
 //! A row read here may be stale, so the script's transaction checks it like any other. A list of keys cannot be checked that way, because
 //! consensus is per key. So lists come from a copy that has caught up with a majority since the attempt's rows were read.
+//!
+//! An *attempt* is one run of the script. A `Stop` ends it. Except for a failure, the script then runs again with what it lacked.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -41,6 +43,7 @@ impl LocalCopy {
         buffer: &mut TransactionBuffer,
         budget: &Budget,
     ) -> Result<(), Stop> {
+        // `adopted` counts the undeclared keys that are loaded. From `KEYS_PER_SECOND` on, a transaction needs the longer timeout.
         if buffer.adopted() >= TRANSACTION_KEYS_MAX {
             return Err(too_many_keys().into());
         }
@@ -48,7 +51,7 @@ impl LocalCopy {
             return Err(Stop::NeedsTime);
         }
         budget.pay(READ_STEPS)?;
-        // A read that blocks must not run on an async worker thread.
+        // A read that blocks must not run on an async worker thread. A budget there never `has_time`, so the attempt stops.
         if caller.service().store().has_to_wait(&self.shard, || vec![key.clone()]) && !budget.has_time() {
             return Err(Stop::Spent);
         }

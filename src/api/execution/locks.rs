@@ -56,7 +56,7 @@ struct Lease {
 }
 
 impl Caller {
-    /// Acquires a lock as soon as it is free, or fails with an error that names its holder.
+    /// Acquires a lock for `ttl` as soon as it is free. After `wait`, fails with an error that names its holder.
     pub(in crate::api) async fn take_lock(
         &self,
         at: &Address,
@@ -101,7 +101,7 @@ impl Caller {
         }
     }
 
-    /// Waits until the lock may be free: it was released, or should have expired.
+    /// Waits until the lock may be free: it was released, or should have expired. Keeps `held`, the holder's row, up to date meanwhile.
     async fn freed(&self, watch: &Watch, key: &Key, held: &mut Option<Row>) -> Result<(), ApiError> {
         while let Some(row) = held {
             // A lock key without an expiry was written by hand.
@@ -189,7 +189,8 @@ impl Caller {
 
     /// Describes the acquired lock, for a request that arrived at `asked` by the monotonic clock.
     fn taken(&self, token: Ballot, Lease { since, ttl, expires }: Lease, asked: Duration) -> TakenLock {
-        // A node whose clock is ahead may join, and the lock would then expire by that clock.
+        // `valid` runs from `asked` to the end of the lease, less two corrections: `margin` and `skipped`.
+        // The margin is for a node whose clock is ahead. It may join, and the lock would then expire by that clock.
         let margin = self.config().max_skew.min(ttl / 2);
         // A machine that was paused finds out only during the round how much time has passed.
         let left = expires.after(self.time().max(token.nanos()));

@@ -26,6 +26,7 @@ pub(crate) struct Peers {
     handler: RwLock<Option<CallHandler>>,
 }
 
+/// A shard's home, if that is another node, and the round-trip time to it.
 pub(in crate::api) struct Home {
     pub(in crate::api) node: NodeId,
     pub(in crate::api) round_trip: Duration,
@@ -77,6 +78,7 @@ impl Peers {
         let older = self.handshake.older_than(VERSION_WITH_FORWARDING);
         let is_candidate =
             |node: &NodeId| *node == me || (link(node).is_some() && !older.contains(node) && is_fit(node));
+        // `Membership::home` ranks the replicas for one key. A fixed key gives the whole shard one home.
         let home = membership.home(shard, &Key::internal(format_args!("home")), |member| is_candidate(&member.node))?;
         link(&home.node).map(|link| Home { node: link.node.clone(), round_trip: link.round_trip })
     }
@@ -96,7 +98,8 @@ impl Peers {
         members.map(|member| member.node.clone()).filter(|node| *node != me).collect()
     }
 
-    /// The longest round trip to any peer, if an older peer that does not forward commands is connected.
+    /// The longest round trip to any peer, but only if a peer of an older release, which does not forward commands, is connected. The
+    /// executor then pauses at times, so that such peers can write too (`api/resp/executor/runner.rs`).
     pub(in crate::api) fn round_trip_beside_older(&self) -> Option<Duration> {
         if self.handshake.older_than(VERSION_WITH_FORWARDING).is_empty() {
             return None;

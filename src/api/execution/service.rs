@@ -1,4 +1,6 @@
 //! Executes the commands of both dialects (HTTP and RESP): writes go to the replicator, local reads to the store.
+//!
+//! The `Service` also holds what all connections share: memory pools, permits, and the state of start-up and shutdown (the *drain*).
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
@@ -33,11 +35,11 @@ use crate::store::{Rejection, Shard, Store};
 use crate::traces::Tracer;
 use crate::types::{Key, ShardId, Value, ValueType};
 
-/// The most blocking jobs (pages, figures of a shard) of all connections at once. One org gets half of them.
+/// The most blocking jobs (a page of a list, a shard's statistics) of all connections at once. One org gets half of them.
 const BLOCKING_JOBS_MAX: usize = 16;
 /// The most scripts and other long computations at once. One org gets half of them.
 const COMPUTATIONS_MAX: usize = 8;
-/// How many copies of shards are on this node's disk at once; further ones wait.
+/// How many temporary copies of shards, made for backups, are on this node's disk at once; further ones wait.
 pub(super) const COPIES_MAX: usize = 2;
 /// How many large bodies are parsed at once. One org gets half of them.
 const PARSERS_MAX: usize = 4;
@@ -186,7 +188,7 @@ impl Service {
         let _ = self.tracer.set(tracer);
     }
 
-    /// From now on writes and copies are refused as busy, and watches end; reads go on. Cannot be taken back.
+    /// From now on writes and backups are refused as busy, and watches end; reads go on. Cannot be taken back.
     pub fn drain(&self) {
         self.draining.store(true, Ordering::SeqCst);
         self.feed().close();
@@ -214,7 +216,7 @@ impl Service {
         }
     }
 
-    /// Requests under way that wait for something: every write, every page, every copy that is made.
+    /// The number of requests under way that a drain waits for, such as writes, pages of lists and backups.
     #[must_use]
     pub fn in_flight(&self) -> usize {
         self.in_flight.len()
@@ -378,6 +380,7 @@ impl Service {
             // Not counted as in flight: quorum reads continue until the replicator stops, and would keep a drain from ever ending.
             return self.read_quorum(get.at, get.timeout).await;
         }
+        // A node that is behind asks a majority first. `None` means that its own copy should answer after all.
         if self.replicator.is_behind()
             && let Some(row) = Box::pin(self.read_while_behind(&get)).await?
         {
@@ -385,6 +388,7 @@ impl Service {
         }
         let _token = self.begin();
         let read = self.read_local(&get.at, self.timeout(get.timeout));
+        // Without a copy, the local read has to wait for the shard to be fetched, so it is raced against a quorum read.
         let has_copy = self.replicator.has_copy(&get.at.shard);
         match if has_copy { read.await } else { Box::pin(self.read_beside_first_copy(&get, read)).await } {
             Ok(row) => Ok(row),
@@ -407,6 +411,7 @@ impl Service {
         shard.read_elsewhere(&at.key).await
     }
 
+    /// A quorum read that first waits for admission. Unlike `read_or_return`, it retries lost rounds until the timeout.
     pub(super) async fn read_quorum(&self, at: Address, timeout: Option<Duration>) -> Result<Option<Row>, ApiError> {
         let load_permit = self.load.enter(demand(&at, &Update::read(), Consistency::Quorum, timeout)).await?;
         self.read_with(&load_permit, at, load_permit.timeout).await
@@ -557,7 +562,7 @@ impl Service {
         self.blocking(None, move |_| store.stored_bytes(&org)).await
     }
 
-    /// The number of live keys of a shard; 0 where it is not stored here.
+    /// The number of live keys of a shard; 0 if it is not stored here.
     pub async fn count(&self, shard: &ShardId) -> Result<u64, ApiError> {
         let Some(found) = self.find_current(shard).await? else { return Ok(0) };
         Ok(self.blocking(Some(&shard.org), move |_| found.stats()).await?.keys)

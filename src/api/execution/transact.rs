@@ -1,6 +1,8 @@
 //! Transactions over keys of one shard, for both dialects.
 //!
 //! A transaction is validated, admitted by its size, given its memory, and then proposed. A large one gets a longer timeout.
+//!
+//! `Caller::admit_transaction` checks the client's rights and limits beforehand. `Service::transact` then takes the steps above.
 
 use std::time::Duration;
 
@@ -61,6 +63,7 @@ impl Service {
     ) -> Result<Transacted, ApiError> {
         check(&transaction)?;
         let keys: Vec<_> = transaction.keys().into_iter().cloned().collect();
+        // `memory` is this request's reservation, and `memory_by` the deadline for getting it. `load.enter` waits for admission.
         let (memory, memory_by) =
             (self.pools.work.memory(), self.deadline(timeout.unwrap_or(self.config().timeout_max)));
         let mut load_permit = self.load.enter(demand(shard, &keys, &transaction, timeout)).await?;
@@ -80,6 +83,7 @@ impl Service {
             }
             Err(stop) => return Err(stop.error("the transaction", memory_by.within)),
         }
+        // Without a timeout from the client, the size decides. Otherwise the permit has the timeout that applies after admission.
         let timeout =
             timeout.map_or_else(|| self.time_to_transact(keys.len(), load_permit.bytes()), |_| load_permit.timeout);
         self.transact_with(&mut load_permit, shard, transaction, timeout, on_loss).await
@@ -104,11 +108,13 @@ impl Service {
             self.require_protocol(ProtocolLevel::LARGE_TRANSACTIONS, "a transaction of more than 128 keys or 4 MiB")
                 .await?;
         }
+        // Wait for admission again if the transaction is far larger than the permit was given for.
         self.load.grow(load_permit, demand(shard, &[], &transaction, None)).await?;
+        // A collection may be written only if every member can read its type.
         for (_, change) in transaction.then.iter().chain(&transaction.otherwise) {
             self.allow_type(change, Consistency::Quorum).await?;
         }
-        // Reads go on while the node drains, as those of one key do.
+        // A node that is shutting down refuses writes, and waits for those that hold a token. Reads go on, as those of one key do.
         let is_read = transaction.is_read();
         let _token = if is_read { None } else { Some(self.begin_unless_draining()?) };
         let on_failure = if is_read { Written::No } else { Written::Unknown };
@@ -135,6 +141,7 @@ impl Caller {
         let want = if transaction.is_read() { Want::Read(shard) } else { Want::Write(shard) };
         let named = transaction.keys().into_iter().filter(|key| !key.is_internal()).count();
         let more = growth_by(transaction);
+        // A transaction that adds bytes is delayed while the shard's writers are throttled.
         if more.is_some() && self.may(want) {
             self.service().wait_for_credit(shard).await;
         }
@@ -193,6 +200,7 @@ mod tests {
     fn the_branch_that_adds_more_counts_against_the_quota() {
         let put = |name, bytes: usize| (key(name), Change::Put(Value::from(vec![0; bytes])));
         let transaction = |then, otherwise| Transaction { when: Vec::new(), then, otherwise };
+        // Keys count as well as values: the first branch adds 11 + 7 bytes, and the second 18.
         assert_eq!(growth_by(&transaction(vec![put("a", 10), put("bc", 5)], vec![put("a", 17)])), Some(18));
         assert_eq!(growth_by(&transaction(vec![(key("a"), Change::Del)], vec![(key("a"), Change::Read)])), None);
     }

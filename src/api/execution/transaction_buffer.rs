@@ -63,7 +63,7 @@ struct Cell {
     is_sealed: bool,
     /// The keyspace events to report for this write, such as `expire`.
     causes: Causes,
-    /// The numbers of the last commands that used it and that wrote it.
+    /// The numbers (see `UndoLog::command`) of the last commands that used the key and that wrote it.
     used_by: u32,
     written_by: u32,
 }
@@ -106,10 +106,11 @@ pub(in crate::api) struct CommandEffect {
 /// The state needed to undo the last command.
 #[derive(Debug, Clone, Default)]
 struct UndoLog {
-    /// Commands count from 1. Nothing is logged before the first.
+    /// The number of the current command. Commands count from 1, and nothing is logged before the first.
     command: u32,
     /// The cells that the command has used, as they were before it.
     cells: Vec<(Key, Cell)>,
+    /// The buffer's written pages as they were before the command.
     pages: WrittenPages,
     /// The command has written a sealed key.
     breaks_seal: bool,
@@ -153,7 +154,7 @@ impl TransactionBuffer {
         let (mut cells, mut held_bytes) = (BTreeMap::new(), 0);
         for (key, row) in rows {
             let row = row.into();
-            // The replicas may have judged the expiry of these rows by another clock.
+            // The replicas found these rows live, perhaps by another clock. So move the time back to just before the earliest expiry.
             time = row.and_then(|row| row.value.expires()).map_or(time, |expires| time.min(expires.0 - 1));
             held_bytes += bytes_of(row);
             cells.insert(key.clone(), Cell::of(row.cloned()));
@@ -190,7 +191,7 @@ impl TransactionBuffer {
         self.cells.contains_key(key)
     }
 
-    /// Adds a key that is not in the buffer yet, and that the command did not declare.
+    /// Like `cover`, and counts the key as one that the command uses without having declared it.
     pub(in crate::api) fn adopt(&mut self, key: &Key, row: Option<Row>) {
         self.adopted += 1;
         self.cover(key, row);
@@ -486,6 +487,7 @@ mod tests {
     fn only_keys_whose_original_row_was_read_get_a_condition() {
         let mut buffer = buffer(&[("a", "1".into()), ("b", "2".into()), ("c", "3".into())]);
         buffer.update(&key("a"), &Update::put("4".into()), false);
+        // This reads the buffer's own write, so a needs no condition.
         assert_eq!(buffer.get(&key("a")), Some("4".into()), "which is known whatever was there");
         assert_eq!(buffer.get(&key("b")), Some("2".into()));
         assert_eq!(buffer.get(&key("none")), None);
@@ -511,6 +513,7 @@ mod tests {
         assert!(!buffer.effect().writes, "only the command before has written");
         buffer.put(&key("a"), None);
         buffer.put(&key("c"), Some("567".into()));
+        // The command has used a, b and c. Its growth is the key c plus the three bytes of its value.
         let CommandEffect { keys, writes, growth, .. } = buffer.effect();
         assert_eq!((keys, writes, growth), (3, true, Some(4)));
         buffer.undo_command();
@@ -527,6 +530,7 @@ mod tests {
             buffer.put(&key(name), Some("45".into()));
             (buffer.effect().growth, buffer.effect().only_moves)
         });
+        // The first move creates the key, and counts its three bytes and the value's two. The second finds the key there.
         assert_eq!(growths, [(Some(5), true), (None, true)]);
     }
 
@@ -559,6 +563,7 @@ mod tests {
     /// swept.
     #[test]
     fn moving_a_paged_collection_to_an_unread_key_writes_its_anchor() {
+        // A minimal head: the format byte, and the generation 9.
         let head = Value::from([&[Value::PAGED_FORMAT][..], &9_u64.to_be_bytes()].concat()).of_kind(ValueType::List);
         let mut buffer = buffer(&[("from", head.clone()), ("to", head)]);
         let moved = buffer.get(&key("from"));

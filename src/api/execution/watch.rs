@@ -6,7 +6,8 @@
 //! ```
 //!
 //! The snapshot is the state at one moment, and the changes that follow start at that moment. Between two chunks, a watcher holds only its
-//! position in the change feed. If the feed overruns a watcher, or the node stops, the watch ends with an error.
+//! position in the change feed. A *chunk* is the events that one call of `next` returns. If the feed has overwritten changes that a watcher
+//! has yet to read, or the node stops, the watch ends with an error.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -98,8 +99,9 @@ impl Service {
         // If the shard does not exist, the empty snapshot is of this moment, and everything created later is reported as a change.
         let began = Arc::new(Mutex::new(watch.begin_now()));
         let (marked, moment) = (Arc::clone(&watch), Arc::clone(&began));
+        // `hold` opens a snapshot of the rows. It calls the closure at the snapshot's moment, which restarts the watch from there.
         let mut rest = self.hold(shard, ListQuery::prefix(prefix), move || *moment.lock() = marked.begin_now()).await?;
-        // The first rows decide whether there is a snapshot at all.
+        // Read the first rows now, so that a snapshot that cannot be read fails this call, before any event is sent.
         let first = if let Some(rest) = &mut rest { rest.next().await? } else { None };
         Ok(Watching { watch, stage: WatchStage::Snapshot { first: Some(first.unwrap_or_default()), rest, began } })
     }
@@ -173,6 +175,7 @@ impl Watching {
     }
 }
 
+// A `Cut` is the reason why the change feed has ended a watch.
 impl From<Cut> for ApiError {
     fn from(cut: Cut) -> Self {
         match cut {

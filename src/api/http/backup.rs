@@ -5,8 +5,8 @@
 //!
 //! `consistency` is `quorum` by default: the copy has every write that any node acknowledged before the request. `local` takes this node's
 //! copy, if that is undamaged and complete. With `salvage=true` in addition, the response is whatever the node has, and the header
-//! `Outrigger-Flaw` says what is wrong with it. A copy with pages is given only to a caller that sends `format=3`, and a copy with streams
-//! requires `format=4`.
+//! `Outrigger-Flaw` says what is wrong with it. `format` is the newest format of shard files that the caller knows. A copy with
+//! large (paged) collections requires `format=3` or higher, and a copy with streams `format=4`.
 
 use std::io;
 
@@ -61,6 +61,7 @@ pub(super) async fn list(caller: Caller, request: Request) -> Result<Response, A
     Ok(json(&json!({ "cluster": cluster, "node": node, "version": version, "shards": shards })))
 }
 
+/// Streams a copy of one shard.
 pub(super) async fn copy(caller: Caller, request: Request) -> Result<Response, ApiError> {
     let options: CopyOptions = request::query(request.uri())?;
     let consistency = request::consistency(options.consistency.as_deref(), Consistency::Quorum)?;

@@ -104,6 +104,7 @@ struct DelBody {
     if_upd: Option<Ballot>,
 }
 
+/// The envelope of the response. `entries::answer` writes the results where the placeholder is.
 #[derive(Debug, Serialize)]
 struct ResultsBody {
     results: Placeholder,
@@ -146,16 +147,20 @@ pub(super) async fn handle(caller: Caller, request: Request) -> Result<Response,
     // A caller that may not even read the shard is refused outright, not operation by operation.
     caller.check(Want::Read(&shard))?;
     let body = request::body(&caller, request.into_body(), BODY_BYTES_MAX, "the batch").await?;
+    // `_input` keeps the body's memory reserved until the request ends.
     let (ops, _input) = body.parse(&caller, &shard.org, move |body, caller| parse(format, body, caller)).await?;
     let is_get: Vec<_> = ops.iter().map(|op| matches!(op, BatchOp::Get(_))).collect();
+    // A local write must be *blind*: independent of the key's current value.
     let is_refused = |op: &BatchOp| matches!(op, BatchOp::Write(_, update) if update.blind().is_none());
     if writes == Consistency::Local && ops.iter().any(is_refused) {
         return Err(not_blind());
     }
+    // The memory reservation for the response. It grows by the values that are read.
     let mut share = caller.answer_share(&shard.org);
     let run = caller.batch(Batch { shard: shard.clone(), ops, reads, writes, timeout }, &mut share);
     // Only a batch without writes is cancelled if its client disconnects.
     let mut results = if is_get.contains(&false) { run.await } else { caller.presence().unless_left(run).await? };
+    // Convert the collections that were read to their JSON form.
     JsonView::new(&caller, &shard.org).show_reads(&mut results, &is_get).await;
     for error in results.iter().filter_map(|result| result.as_ref().err()) {
         caller.metrics().http.count_error(error.row().label);
@@ -213,6 +218,7 @@ pub(super) fn result_bodies(
 }
 
 fn result_body(result: Result<Outcome, ApiError>, is_get: bool, clock_offset: ClockOffset) -> ResultBody {
+    // `check` turns a write that was not applied into an error.
     let checked = result.and_then(|outcome| check(&outcome).map(|()| outcome));
     match checked {
         Ok(Outcome { after: Some(row), .. }) if is_get => ResultBody {

@@ -14,7 +14,7 @@ use crate::api::ApiError;
 
 const SITE: &str = "sec-fetch-site";
 
-/// Refuses a request that a web page may have sent, unless the node `has_page` and that page sent it. For requests without a known token.
+/// Runs both checks on a request without a known token. `has_page` says that the node serves its key browser, the only page allowed.
 pub(super) fn check(headers: &HeaderMap, has_page: bool, is_tls: bool) -> Result<(), ApiError> {
     let is_of_page = headers.contains_key(ORIGIN) || headers.get(SITE).is_some_and(|site| site != "none");
     if is_of_page && !(has_page && is_same_origin(headers, is_tls)) {
@@ -33,7 +33,8 @@ pub(super) fn check_host(headers: &HeaderMap) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// Compares with `Host`, not with the port that the node listens on, because a forwarded port has another number.
+/// Whether the sending page came from this node. `Origin` is compared with `Host`, not with the port that the node listens on, because a
+/// forwarded port has another number.
 fn is_same_origin(headers: &HeaderMap, is_tls: bool) -> bool {
     let Some(host) = headers.get(HOST) else { return false };
     let scheme = if is_tls { "https://" } else { "http://" };
@@ -55,6 +56,8 @@ mod tests {
 
     #[test]
     fn only_requests_from_the_key_browsers_own_origin_are_allowed() {
+        // Each case: the headers `Host`, `Origin` and `Sec-Fetch-Site` (empty if absent), and whether the request is allowed over plain
+        // HTTP. Each is also tried without a key browser, when all are refused, and over TLS.
         for (host, origin, site, is_own) in [
             ("localhost:8080", "http://localhost:8080", "same-origin", true),
             ("[::1]:1", "", "same-origin", true),

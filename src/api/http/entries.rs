@@ -2,6 +2,8 @@
 //!
 //! A long response is encoded chunk by chunk, at the client's pace. So no step holds a thread for long, a disconnected client causes no
 //! more work, and memory holds only the values, not their encoding too. The response still has a `Content-Length`.
+//!
+//! The *envelope* is the part of a response around the list. The code calls it `frame`, which has nothing to do with the store's frames.
 
 use std::io;
 
@@ -164,6 +166,8 @@ mod tests {
     #[test]
     fn chunks_are_small_and_add_up_to_the_response_and_its_content_length() {
         for format in [Format::Json, Format::MsgPack] {
+            // The number of entries, and the size of each. The counts cover MessagePack's three list headers. The values are full of `[`,
+            // which must not be taken for the placeholder.
             for (count, bytes) in [(0, 0), (1, 1), (15, 70_000), (16, 70_000), (1_000, 254), (65_536, 0)] {
                 let entry = |n: usize| (n % 7 != 6).then(|| Blob(vec![b'['; bytes + n % 4].into()));
                 let entries: Vec<_> = (0..count).map(entry).collect();

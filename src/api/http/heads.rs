@@ -2,7 +2,7 @@
 //! This module replaces that response with an RFC 9457 problem, so that all errors on the socket have the same form.
 //!
 //! hyper has no hook for this. But whatever it writes while no request is in flight must be its own response. So [`Traffic`] counts the
-//! requests in flight, and [`Tap`] inspects what is written.
+//! requests in flight, and [`Tap`], a wrapper around the connection's stream, inspects what is written.
 //!
 //! hyper does not report how much it buffers either. So [`Tap`] also keeps that buffer small, and counts a long head as buffered input.
 
@@ -24,10 +24,11 @@ use super::raw_answer;
 use crate::api::admission::pool::{ALLOWANCE_BYTES, Share};
 use crate::api::error::ApiError;
 
-/// The most that hyper gets by one read. It doubles its buffer after each read that fills it, and keeps that for the connection.
+/// The most bytes that hyper gets from one read: just under what a connection may buffer without a reservation. hyper doubles its buffer
+/// after each read that fills it, and never shrinks it.
 const READ_BYTES_MAX: u64 = ALLOWANCE_BYTES as u64 - 1;
 
-/// The requests of one connection.
+/// Counts the requests of one connection that have begun, and those that have ended.
 #[derive(Debug, Default)]
 pub(super) struct Traffic {
     begun: AtomicU64,
@@ -69,7 +70,7 @@ pub(super) fn counted<F: Future<Output = Result<Response<Body>, Infallible>>>(
             // This is the length of the empty body, which the client would mistake for the length of the value.
             answer.headers_mut().remove(CONTENT_LENGTH);
         }
-        // Changes nothing, but lives as long as the body.
+        // This closure returns errors unchanged. It exists to own `underway`, so that the guard is dropped together with the body.
         let keeping = move |error: axum::Error| {
             let _underway = &underway;
             error
@@ -93,7 +94,7 @@ pub(super) struct Tap<'a, S> {
     unwritten: Bytes,
     /// The bytes read so far of the current request head.
     head_bytes: usize,
-    /// The longest head so far, and the memory reserved for it. hyper never shrinks its buffer.
+    /// The longest head so far. hyper never shrinks its buffer, so `share` keeps this much memory reserved.
     longest_head_bytes: usize,
     share: Share,
 }

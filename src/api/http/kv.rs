@@ -105,6 +105,7 @@ async fn get(caller: &Caller, shared: &Arc<Shared>, at: Address, head: &Parts) -
     let not_found = ApiError::NotFound(format!("key {:?} has no value in {}", at.key, at.shard));
     let org = at.shard.org.clone();
     let get = Get { at, consistency, timeout };
+    // `share` reserves the value's bytes in the memory pool for replies, until they are sent.
     let (mut row, mut share) = shared.get_to_send(caller, get.clone()).await?;
     // Read a paged collection's pages only if its value will be sent. Reserve the memory for it first.
     let needs_pages = |row: &mut Row| {
@@ -116,6 +117,7 @@ async fn get(caller: &Caller, shared: &Arc<Shared>, at: Address, head: &Parts) -
         row = Box::pin(caller.assemble(get, paged)).await?;
     }
     let mut row = row.ok_or(not_found)?;
+    // `shown` converts the cluster's time to a date.
     let expires = row.value.expires().map(|expires| caller.clock_offset().shown(expires));
     let mut response = match conditions.of_read(row.upd) {
         ReadVerdict::Failed => return Err(ApiError::ConditionFailed { current: Some(row.upd) }),
@@ -159,6 +161,7 @@ async fn put(
     // Check before the body takes up memory.
     caller.check(Want::Write(&at.shard))?;
     let max = caller.config().value_bytes_max;
+    // A collection arrives as JSON, which is longer than its stored form, and it may be too large for one value.
     let body_max = if kind.is_string() { max } else { ASSEMBLED_BYTES_MAX.max(JSON_TIMES_MAX * max) };
     let sent = request::body(caller, body, body_max, "the value").await.map_err(|why| match why {
         ApiError::TooLarge(why) if kind.is_string() => {
@@ -197,7 +200,7 @@ async fn delete(caller: &Caller, shared: &Arc<Shared>, at: Address, head: &Parts
     written(&outcome)
 }
 
-/// Refuses a local write with a condition, before its body is read.
+/// Refuses a local write with a condition, before its body is read. A local write must be *blind*: independent of the current value.
 fn check_blind(consistency: Consistency, condition: &Condition) -> Result<(), ApiError> {
     if consistency == Consistency::Local && *condition != Condition::Always { Err(not_blind()) } else { Ok(()) }
 }
@@ -291,6 +294,7 @@ async fn list(caller: &Caller, scope: Scope, head: &Parts) -> Result<Response, A
             ItemBody::new(item, caller.clock_offset())
         });
     }
+    // `entries::answer` writes the items where the `Placeholder` stands.
     Ok(entries::answer(Format::Json, &PageBody { items: Placeholder::default(), next: listing.next }, items, share))
 }
 

@@ -1,10 +1,13 @@
 //! `/v1/locks/{org}/{ns}/{name}`: locks that expire.
 //!
 //! ```text
-//!   POST   ?ttl=15s&wait=10s    body: who it is for        200 {"token":"…","expires":"…","valid_ms":7500}    409 lock-held
-//!   PUT    ?token=…&ttl=15s     the holder, again          200 the same, with a new token                     409 lock-lost
+//!   POST   ?ttl=15s&wait=10s    body: the holder's name    200 {"token":"…","expires":"…","valid_ms":7500}    409 lock-held
+//!   PUT    ?token=…&ttl=15s     renews the lock            200 the same, with a new token                     409 lock-lost
 //!   DELETE ?token=…                                        204                                                409 lock-lost
 //! ```
+//!
+//! `POST` takes the lock, and waits up to `wait` if it is held. `DELETE` releases it. A lock is a key, and its *token* is that key's
+//! version, so the tokens of one lock only rise.
 
 use std::time::Duration;
 
@@ -52,7 +55,7 @@ struct TakenBody {
     token: Ballot,
     /// In Unix nanoseconds.
     expires: Expiry,
-    /// Milliseconds after the request was sent.
+    /// How long the client may assume that it holds the lock: milliseconds from when it sent the request, by its own clock.
     valid_ms: u64,
 }
 
@@ -102,6 +105,7 @@ fn ttl_of(text: Option<&str>) -> Result<Duration, ApiError> {
     duration("ttl", text, TTL_DEFAULT, TTL_MIN..=TTL_MAX)
 }
 
+/// Parses the query parameter `name`, which must be within `range`.
 fn duration(
     name: &str,
     text: Option<&str>,
@@ -118,6 +122,7 @@ fn duration(
     Err(ApiError::Invalid(format!("{name}={text} is out of range: want {min} to {max}")))
 }
 
+/// Parses a token.
 fn version(text: &str) -> Result<Ballot, ApiError> {
     let wrong = || ApiError::Invalid(format!("token={text:?} is not a token: want the token of the last answer"));
     text.parse().map(Ballot).map_err(|_| wrong())

@@ -59,9 +59,9 @@ use crate::traces;
 const HEAD_TIMEOUT: Duration = Duration::from_secs(30);
 /// The largest head of a request: request line and headers, in bytes.
 const HEAD_BYTES_MAX: usize = 256 * 1024;
-/// The most headers of a request, which hyper sets.
+/// The most headers of a request. This is hyper's own limit.
 const HEADERS_MAX: usize = 100;
-/// The longest target of a request, in bytes, which hyper sets. A percent-encoded key has to fit.
+/// The longest target of a request, in bytes. This is hyper's own limit. A percent-encoded key has to fit.
 const TARGET_BYTES_MAX: usize = 65_534;
 /// All requests and answers, for programs that write clients.
 const OPENAPI: &str = include_str!("openapi.json");
@@ -189,9 +189,10 @@ async fn route(caller: &Caller, backlog: Arc<Backlog>, mut request: Request<Inco
     if let Err(why) = backlog.room().await {
         return Ok(([(CONNECTION, "close")], why).into_response());
     }
+    // The connection's caller, with the token that this request presents.
     let request_caller = caller.showing(request.headers().get(AUTHORIZATION).and_then(bearer));
     if request_caller.presence().is_over_tcp() {
-        // A link from anywhere may lead to the page: it holds no data, and changes nothing by itself.
+        // The page is the key browser. A link from any site may lead to it: it holds no data, and changes nothing by itself.
         if request_caller.has_page() && page::is_asked_for(&request) {
             return Ok(browsers::check_host(request.headers()).map(|()| page::answer()).into_response());
         }

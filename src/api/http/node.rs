@@ -142,11 +142,13 @@ fn nodes_in(list: &str) -> Result<Vec<NodeId>, ApiError> {
     Ok(nodes.into_iter().collect())
 }
 
+/// Starts a change of the cluster's configuration, and answers 202 with the cluster's status.
 async fn change(caller: &Caller, change: VoterChange) -> Result<Response, ApiError> {
     caller.change(change).await?;
     Ok((StatusCode::ACCEPTED, json(&caller.cluster())).into_response())
 }
 
+/// The `{node}` of a path under `/v1/cluster/voters/`.
 fn voter_in(uri: &Uri) -> Result<NodeId, ApiError> {
     let rest = uri.path().strip_prefix("/v1/cluster/voters/").unwrap_or_default();
     Ok(NodeId::parse(&request::decoded(rest.split('/').next().unwrap_or_default())?)?)

@@ -1,4 +1,4 @@
-//! What all requests share: paths, query parameters, bodies.
+//! Parses what all HTTP requests have in common: paths, query parameters and bodies.
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -24,7 +24,7 @@ const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 const BODY_WITHIN: Duration = Duration::from_secs(60);
 /// A larger body is parsed off the async worker threads. Up to this size, parsing takes less than a millisecond.
 const PARSE_HERE_BYTES_MAX: usize = 256 * 1024;
-/// How much of a text in a body an error repeats, in bytes.
+/// The most bytes of a client's text that an error message quotes.
 pub(super) const ECHO_BYTES_MAX: usize = 256;
 
 /// Reads the query of a request into `T`, whose unknown fields are errors.

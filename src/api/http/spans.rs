@@ -1,4 +1,4 @@
-//! The span of an HTTP request, by OpenTelemetry's conventions. It ends with the head of the answer.
+//! The span of an HTTP request, by OpenTelemetry's conventions. It ends when the response's status and headers are ready.
 
 use axum::extract::Request;
 use axum::http::{HeaderValue, StatusCode};
@@ -22,6 +22,7 @@ const ROUTES: [&str; 11] = [
 ];
 const METHODS: [&str; 6] = ["GET", "HEAD", "PUT", "POST", "DELETE", "OPTIONS"];
 
+/// Starts the request's span, within the client's trace if the headers name one. `None` if the request is not traced.
 pub(super) fn begin<B>(caller: &Caller, request: &Request<B>) -> Option<TraceSpan> {
     let (tracer, headers) = (caller.tracer()?, request.headers());
     let state = headers.get_all("tracestate").iter().map(HeaderValue::as_bytes);
@@ -36,7 +37,7 @@ pub(super) fn begin<B>(caller: &Caller, request: &Request<B>) -> Option<TraceSpa
     Some(span)
 }
 
-/// Ends the span. A status below 500 does not mark a server span as failed.
+/// Ends the span. A status below 500 does not mark a server span as failed. `error` is the label of the request's error, if any.
 pub(super) fn end(mut span: TraceSpan, status: StatusCode, error: Option<&'static str>) {
     span.set_number("http.response.status_code", status.as_u16().into());
     if let Some(label) = error.filter(|_| status.is_server_error()) {

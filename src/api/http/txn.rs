@@ -17,6 +17,8 @@
 //!
 //! If values were written, `upd` is their version. A request with any invalid part is refused before anything is done, and the error gives
 //! the location, as in `then[2].put.key`.
+//!
+//! "Batch" here means the HTTP request for many independent operations, in `batch.rs`.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -144,6 +146,7 @@ struct KeyBody {
     key: String,
 }
 
+/// The response's envelope. `entries::answer` encodes the results in place of the placeholder.
 #[derive(Debug, Serialize)]
 struct TransactedBody {
     succeeded: bool,
@@ -331,6 +334,8 @@ mod tests {
     fn gets_beyond_the_response_limit_fail_one_by_one() {
         let row = |bytes| Some(Row { value: Value::from(vec![0; bytes]), upd: Ballot(7) });
         let large = row(BATCH_REPLY_BYTES_MAX / 2);
+        // The two large gets use up the limit exactly. The one-byte get after them fails with 413. The write (204) and the get of a missing
+        // key (404) are not affected.
         let read = |row: &Option<Row>| Outcome { verdict: Verdict::Unchanged, before: row.clone(), after: row.clone() };
         let write = Outcome { verdict: Verdict::Written, before: None, after: row(1) };
         let outcomes = vec![read(&large), write, read(&large), read(&row(1)), read(&None)];

@@ -30,7 +30,7 @@ pub(super) const IN_PORTIONS: &str = "send it in portions to /v1/uploads";
 pub(super) const JSON_TIMES_MAX: usize = 6;
 /// The most strings in the JSON of a collection that is larger than one value may be. Each takes about 70 bytes while it is parsed.
 const STRINGS_MAX: usize = 4 * 1024 * 1024;
-/// The cost of converting one byte to JSON.
+/// The cost of converting one byte to JSON, in steps of CPU work, each about a nanosecond.
 const BYTE_STEPS: usize = 16;
 
 /// The type that a `PUT` names, in its query or in the header that a `GET` answers with.
@@ -51,7 +51,7 @@ pub(super) fn parse(kind: ValueType, sent: Bytes, bytes_max: usize) -> Result<Va
     Ok(Value::parse(flat(kind, &sent)?, bytes_max)?.of_kind(kind))
 }
 
-/// Parses JSON as a collection. `bytes_max` limits each element, not their sum.
+/// Parses JSON as a collection that may be larger than one value. Unlike in `parse`, `bytes_max` limits each element, not their sum.
 pub(super) fn parse_large(kind: ValueType, json: &[u8], bytes_max: usize) -> Result<Value, ApiError> {
     // Counts the unescaped quotes, two per string, to bound the memory of parsing before it starts.
     let quotes = || memchr::memchr_iter(b'"', json).count() - memchr::memmem::find_iter(json, b"\\\"").count();
@@ -80,8 +80,11 @@ fn flat(kind: ValueType, json: &[u8]) -> Result<Bytes, ApiError> {
 pub(super) struct JsonView<'a> {
     caller: &'a Caller,
     org: &'a Org,
+    /// Counts the work done on this task, so that it yields after each time slice.
     slice: Slice,
+    /// The size of all JSON made so far.
     bytes: usize,
+    /// The reservation for those bytes. Each converted value holds a reference to it.
     share: Option<Arc<Mutex<Share>>>,
     /// After one value is refused, no more are converted.
     refusal: Option<ApiError>,
@@ -101,7 +104,8 @@ impl<'a> JsonView<'a> {
         Ok(())
     }
 
-    /// For lists and watches, which omit the value of a paged collection. Otherwise each change would send the whole collection.
+    /// Like `show`, but leaves a paged collection as it is. Lists and watches omit its value, or each change would send the whole
+    /// collection.
     pub(super) async fn show_unless_paged(&mut self, value: &mut Value) -> Result<(), ApiError> {
         if value.is_paged() { Ok(()) } else { self.show(value).await }
     }

@@ -52,6 +52,7 @@ struct DiscardOptions {
     timeout: Option<String>,
 }
 
+/// The upload that the request's path names.
 fn upload_in(uri: &Uri, timeout: Option<&str>, caller: &Caller) -> Result<Upload, ApiError> {
     let is_id = |id: &&str| id.len() == ID_DIGITS && id.bytes().all(|digit| digit.is_ascii_hexdigit());
     let id = uri.path().rsplit('/').next().filter(is_id).and_then(|id| u128::from_str_radix(id, 16).ok());
@@ -61,6 +62,7 @@ fn upload_in(uri: &Uri, timeout: Option<&str>, caller: &Caller) -> Result<Upload
     Ok(Upload { shard: request::shard(uri, "/v1/uploads/")?, id, timeout: request::timeout(timeout, caller)? })
 }
 
+/// `POST`: adds one chunk, which the code and the errors call a portion.
 pub(super) async fn add(caller: Caller, request: Request) -> Result<Response, ApiError> {
     let PortionOptions { kind, offset, timeout } = request::query(request.uri())?;
     let upload = upload_in(request.uri(), timeout.as_deref(), &caller)?;
@@ -71,6 +73,7 @@ pub(super) async fn add(caller: Caller, request: Request) -> Result<Response, Ap
     caller.check(Want::Write(&upload.shard))?;
     let element_max = caller.config().value_bytes_max;
     let max = PORTION_BYTES_SOFT_MAX + 2 * element_max;
+    // `max` limits the parsed chunk. Its JSON may be several times as long, because of escapes.
     let sent = request::body(&caller, request.into_body(), JSON_TIMES_MAX * max, "the portion").await?;
     let parse = move |json: &[u8], _: &Caller| typed::parse_large(kind, json, element_max);
     let (portion, _input) = sent.parse(&caller, &upload.shard.org, parse).await?;
@@ -82,6 +85,7 @@ pub(super) async fn add(caller: Caller, request: Request) -> Result<Response, Ap
     Ok(json(&json!({ "length": length })))
 }
 
+/// `PUT`: moves the uploaded collection to its key.
 pub(super) async fn finish(caller: Caller, request: Request) -> Result<Response, ApiError> {
     let FinishOptions { key, length, ttl, keep_ttl, timeout } = request::query(request.uri())?;
     let upload = upload_in(request.uri(), timeout.as_deref(), &caller)?;

@@ -17,10 +17,10 @@
 //!   id: 00f3a1b2c4d5e6f7.4611686018427387905
 //!   data: {"key":"a","upd":"1795460004711120896"}
 //!
-//!   :                          nothing happened for a while: the id alone
+//!   :                          a keep-alive, with the current id only
 //!   id: 00f3a1b2c4d5e6f7.4611686018427387919
 //!
-//!   event: error               the last: a problem, as every error on the socket
+//!   event: error               ends the stream; the data is a problem document, as for any HTTP error
 //!   data: {"type":"urn:outrigger:problem:slow-client",…}
 //! ```
 
@@ -61,10 +61,11 @@ const PIECE_BYTES: usize = 24 * 1024;
 struct WatchOptions {
     #[serde(default)]
     prefix: String,
+    /// The id of the event after which to resume.
     since: Option<String>,
     /// Accepted as for any read, but only `local` is supported.
     consistency: Option<String>,
-    /// How long it may take to begin.
+    /// How long the watch may take to start.
     timeout: Option<String>,
 }
 
@@ -117,6 +118,7 @@ async fn shown(
     Ok(events)
 }
 
+/// Parses an event id. An empty text means none. `name` is the parameter or header, for the error message.
 fn event_id(name: &str, text: &str) -> Result<Option<EventId>, ApiError> {
     if text.is_empty() {
         return Ok(None);
@@ -166,7 +168,8 @@ fn written(events: Vec<WatchEvent>, clock_offset: ClockOffset) -> Vec<WatchChunk
                     item.value().filter(|value| value.0.len() > PIECE_BYTES).map(|value| std::mem::take(&mut value.0));
                 event(&mut out, "put", id, &item);
                 if let Some(large) = large {
-                    // The value goes into the last empty string, as only numbers follow it.
+                    // The event was written with an empty value. Split it between those two quotes, and put the value's chunks there. They
+                    // are the last `""` in the output, as only numbers follow the value.
                     let offset = memchr::memmem::rfind(&out, b"\"\"").unwrap_or_default() + 1;
                     parts.push(WatchChunk::Text(out.split_to(offset).freeze()));
                     parts.extend(large.chunks(PIECE_BYTES).map(|piece| WatchChunk::Value(large.slice_ref(piece))));

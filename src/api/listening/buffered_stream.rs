@@ -133,7 +133,7 @@ impl AsyncWrite for GracefulStream {
     }
 }
 
-/// Tells whether the other side has sent something that is not read yet.
+/// Tells whether the client has sent something that is not read yet.
 pub(in crate::api) trait Incoming {
     /// Whether unread input is available. If not, the task is woken when some arrives.
     fn poll_is_sending(&mut self, context: &mut Context<'_>) -> bool;
@@ -250,15 +250,15 @@ impl<S: AsyncRead + AsyncWrite + Incoming + Unpin> Guarded<S> {
         why
     }
 
-    /// Whether more may be queued: always within the allowance, and for a stuck client's final error (`is_over`). Otherwise only while the
-    /// client is still sending and no limit is reached.
+    /// Whether more may be queued. That is always so below `ALLOWANCE_BYTES`, and for the final error to a client that keeps sending and
+    /// never reads (`is_over`). Otherwise only while the client is still sending and no limit of the backlog is reached.
     fn has_capacity(&self) -> bool {
         let has_capacity = || self.backlog.is_sending() && self.backlog.met().is_none();
         self.backlog.is_over() || self.backlog.queued() < ALLOWANCE_BYTES || has_capacity()
     }
 
-    /// Queues all of `bufs`, even beyond the limits. hyper reads no request until its response is accepted, and a stuck client can only be
-    /// sent its error in reply to a request.
+    /// Queues all of `bufs`, even beyond the limits. Over HTTP, the error for a client that does not read can only be the response to
+    /// its next request, and hyper reads that request only once the current response has been accepted in full.
     fn put(&mut self, bufs: &[IoSlice<'_>]) -> usize {
         let mut put = 0;
         for buf in bufs.iter().filter(|buf| !buf.is_empty()) {
@@ -385,6 +385,7 @@ mod tests {
         }
     }
 
+    /// A stream that may buffer `connection_max` bytes, and whose dialect detection has read the bytes `first`.
     fn guarded(inner: DuplexStream, connection_max: usize) -> (Guarded<DuplexStream>, Arc<Backlog>) {
         let backlog = WaitingReplies::alone(connection_max, 2 * connection_max).backlog();
         (Guarded::new(inner, Bytes::from_static(b"first"), Arc::clone(&backlog), READ_TIMEOUTS), backlog)
@@ -398,6 +399,7 @@ mod tests {
         guarded.read_exact(&mut first).await.unwrap();
         assert_eq!(&first, b"first");
 
+        // This client reads 1 KiB every 20 s, within the `silence` timeout of 30 s, so it is never dropped.
         let slow = tokio::spawn(async move {
             for _ in 0..512 {
                 tokio::time::sleep(Duration::from_secs(20)).await;

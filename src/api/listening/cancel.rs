@@ -78,6 +78,7 @@ mod tests {
     async fn it_wakes_the_task_that_polled_last_and_stays_ready() {
         let token = CancellationToken::new();
         let mut cancellation = Cancellation::of(token.clone());
+        // Poll once with another waker. The spawned task must still be woken, and its second wait must end at once.
         assert_eq!((&mut cancellation).now_or_never(), None);
         let waiting = tokio::spawn(async move {
             (&mut cancellation).await;

@@ -76,7 +76,7 @@ pub struct Config {
     pub replies_bytes_max: usize,
     /// How many may wait for all clients together.
     pub replies_total_bytes_max: usize,
-    /// Who may do what.
+    /// The authorizer, which decides who may do what.
     pub gate: Arc<Authorizer>,
 }
 
@@ -141,6 +141,7 @@ pub async fn serve(config: Config, service: Arc<Service>) -> Result<Server, Erro
 impl Server {
     /// Serves clients over TCP too. Returns the address, with the port that the system chose for a 0.
     pub fn listen(&self, address: SocketAddr) -> Result<SocketAddr, PortError> {
+        // Refuse an address that the access rules would leave unprotected from other machines.
         self.accept_context.authorizer.guard(address)?;
         let tls = self.tls.clone().map(PortTls::load).transpose().map_err(|why| PortError::Tls(why.to_string()))?;
         let (listener, bound) = port::bind(address).map_err(|why| PortError::Listen(address, why))?;
@@ -175,7 +176,8 @@ impl Server {
     }
 
     /// Stops listening, and closes the connections of Redis clients while their commands still succeed: these clients handle a closed
-    /// connection, but not the errors of a stopping node. First, queue workers get no more jobs, and have `lame_duck` to finish theirs.
+    /// connection, but not the errors of a stopping node. First, workers get no more jobs (popped elements), and have the time
+    /// `lame_duck` to finish their current ones.
     pub(crate) async fn dismiss_redis_clients(&self, lame_duck: Duration, deadline: Duration) {
         let AcceptContext { shared, stop, not_http, .. } = &self.accept_context;
         // Stop serving blocking pops. If any client takes jobs that way, give it time to finish its current one.
@@ -363,6 +365,7 @@ impl AcceptContext {
         } else {
             (self.permits_max, "")
         };
+        // Name what lowered the limit, if anything did: the limit of open files, or the memory limit.
         let or = if self.permits_max < self.service.memory().connections {
             ", or raise the node's limit of open files (ulimit -Hn)"
         } else if self.permits_max < CONNECTIONS_MAX {
@@ -395,6 +398,7 @@ impl AcceptContext {
 
     /// Serves one connection, from detecting its dialect to closing it.
     async fn serve(self, stream: GracefulStream, caller: Caller, _permits: Vec<OwnedSemaphorePermit>) {
+        // Until its dialect is known, a connection counts as one that is not HTTP.
         let (_counted, not_http) = (Counted::new(&self), self.not_http.token());
         let mut first = BytesMut::with_capacity(4 * 1024);
         let within = if caller.is_unauthenticated() { UNAUTHENTICATED_TIMEOUT } else { Duration::MAX };
@@ -433,7 +437,7 @@ impl AcceptContext {
     }
 }
 
-/// Reads until it is clear which dialect the client speaks.
+/// Reads into `first` until it is clear which dialect the client speaks.
 async fn listen(stream: &mut (impl AsyncRead + Unpin), first: &mut BytesMut) -> io::Result<Dialect> {
     // There is no timeout until the client has sent its first byte.
     if stream.read_buf(first).await? == 0 {

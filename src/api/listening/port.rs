@@ -21,7 +21,7 @@ pub enum PortError {
         "[socket] listen = \"{0}\" is open to other machines: that takes rules of [access] with tokens, and none for anyone"
     )]
     Unguarded(SocketAddr),
-    /// The system refused.
+    /// The operating system refused to listen on this address.
     #[error(
         "cannot listen for clients on {0}: {1}; set another [socket] listen, or stop the program that has this port"
     )]
@@ -31,7 +31,8 @@ pub enum PortError {
     Tls(String),
 }
 
-/// Returns the address too, with the port that the system chose. Connections inherit the options.
+/// Listens on `address`. Also returns the bound address, which has the port that the system chose if 0 was asked for. Accepted connections
+/// inherit the socket options.
 pub(super) fn bind(address: SocketAddr) -> io::Result<(TcpListener, SocketAddr)> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
     socket.set_reuseaddr(true)?;

@@ -3,8 +3,10 @@
 //! End of input does not show that, because a client may shut down its sending side and keep reading. A write of zero bytes does: it sends
 //! nothing, and fails with `EPIPE` once the client no longer receives, however much of its input is still unread.
 //!
-//! TCP cannot distinguish the two cases without sending data. So over TCP, end of input counts as disconnecting, as it does in Redis. For a
-//! blocked client it does on any socket, because such a client [hangs up](Presence::has_hung_up) to stop waiting.
+//! TCP cannot distinguish the two cases without sending data. So over TCP, end of input counts as disconnecting, as it does in Redis.
+//!
+//! So there are two tests. A client has *left* once no reply can reach it. It has [hung up](Presence::has_hung_up) once it has left or
+//! ended its input, on any socket. The second is for a client in a blocking command, which ends its input to stop waiting.
 
 use std::io::ErrorKind;
 use std::net::SocketAddr;
@@ -19,7 +21,7 @@ use crate::api::error::ApiError;
 
 /// How often to check on a client whose input has ended. The runtime has no event for its disconnecting.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
-/// How long a read goes on after a TCP client has ended its input, as `nc` does before it reads the answer.
+/// How long a read request keeps running after a TCP client has ended its input, as `nc` does before it reads the answer.
 const TCP_GRACE: Duration = Duration::from_secs(1);
 
 /// A handle to one connection's client. It costs nothing until it is queried, and does not keep the connection open.

@@ -75,7 +75,8 @@ impl Socket {
 
     /// Waits until the input is shut down, however much of it is unread.
     pub(in crate::api) async fn input_ended(&self) -> io::Result<Ready> {
-        // The socket is not registered for urgent data, so nothing else ends this wait.
+        // A wait for `PRIORITY` (urgent data) also ends when the input is closed, but not when ordinary data arrives. The socket is not
+        // registered for urgent data, so only the close ends it.
         #[cfg(target_os = "linux")]
         let interest = Interest::PRIORITY;
         #[cfg(not(target_os = "linux"))]

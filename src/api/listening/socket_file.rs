@@ -45,13 +45,13 @@ impl SocketFile {
         &self.path
     }
 
-    /// Whether a client that connects reaches us.
+    /// Whether the file at the path is still the one that this node created, so that clients reach it.
     pub(super) fn is_ours(&self) -> bool {
         self.ours.is_some() && identity(&self.path).ok() == self.ours
     }
 
-    /// Listens again if the path is free. Returns `None` if it may become free later. A stale file is removed only after two checks found
-    /// it stale, so that a process that is just about to listen keeps its file.
+    /// Listens again if the path is free. A stale file is removed only once two calls in a row have found it, and the first of them
+    /// returns `None`. That is so that a process that is just about to listen keeps its file.
     pub(super) async fn retake(&mut self) -> Result<Option<UnixListener>, Error> {
         let found = self.find().await?;
         if found.is_some() && found != self.stale {

@@ -129,7 +129,8 @@ impl AsyncRead for ClientStream {
                     // Most clients close without a close_notify, and a stopping node ends the input itself. Both dialects detect a
                     // truncated request on their own.
                     Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {}
-                    // Other clients send a close_notify and keep the connection open. They must not be handed a job from a queue either.
+                    // Other clients send a close_notify and keep the connection open. Mark the socket's input as ended, so that they
+                    // too count as gone, and a blocked pop does not take an element for them.
                     Ok(()) if space > 0 && buf.remaining() == space => stream.get_ref().0.note_end_of_input(),
                     read => read?,
                 }
@@ -186,7 +187,7 @@ impl AsyncWrite for ClientStream {
     }
 }
 
-/// Without a close_notify, OpenSSL reports an error in place of the end of its input.
+/// Tries to send a close_notify. Without one, a client that uses OpenSSL reports an error in place of the end of its input.
 impl Drop for ClientStream {
     fn drop(&mut self) {
         if !self.is_plain() {

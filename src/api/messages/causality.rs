@@ -15,7 +15,8 @@ use crate::replication::Replicator;
 use crate::store::{Frame, Store, Subscriber};
 use crate::types::{Ballot, Key, KeyMap, Org, ShardId};
 
-/// How many commits are remembered. Older ones were announced before the newer ones, and on the same link.
+/// How many commits are remembered. Older ones need not be listed: they were announced to the peer before the newer ones, on the same
+/// link, so a peer that has the newer ones has those too.
 const REMEMBERED_MAX: usize = 4_096;
 /// The size limit of the list of newest commits that precedes one message.
 const LISTED_BYTES_MAX: usize = 128 * 1024;
@@ -84,7 +85,7 @@ impl CommitRing {
 
 impl Subscriber for RecentCommits {
     fn on_commit(&self, frame: &Frame) {
-        // Pages come with their head.
+        // Leave out internal keys. The pages of a large collection are committed together with its head, which is recorded.
         if frame.key.is_internal() {
             return;
         }
@@ -113,9 +114,10 @@ impl RecentCommits {
         versions.iter().rev().take(new).chain(older).filter(is_due).take_while(fits).cloned().collect()
     }
 
-    /// Records a peer's commits, so that they precede the messages that this node forwards. Those that this node's copy [has](Self::shown)
-    /// are recorded already, as its own commits.
+    /// Records a peer's commits, so that they precede the messages that this node forwards. Only those of shards that this node does not
+    /// hold are added. The others were [waited for](Self::shown), and so are recorded already, as this node's own commits.
     pub(super) fn adopt(&self, versions: &[KeyVersion], replicator: &dyn Replicator) {
+        // The store may show a commit before `on_commit` has been called with it. Wait until it has been.
         replicator.wait_for_subscribers();
         for version in versions.iter().rev().filter(|KeyVersion(shard, ..)| !replicator.holds(shard)) {
             self.ring.lock().push(version.clone());
@@ -124,7 +126,7 @@ impl RecentCommits {
 
     /// Waits until this node's local reads show a peer's commits.
     pub(super) async fn shown(&self, versions: &[KeyVersion], store: &Store, replicator: &dyn Replicator) {
-        // The first read of any other shard fetches it from a majority.
+        // Wait only for shards that this node holds. The first read of any other shard fetches it from a majority.
         for version in versions.iter().filter(|KeyVersion(shard, ..)| replicator.holds(shard)) {
             loop {
                 let committed = self.committed.notified();
@@ -156,16 +158,19 @@ mod tests {
         let mut list = || -> Vec<_> {
             recent.list(&acme, &mut listed, NOW).iter().map(|KeyVersion(_, key, _)| key.as_str().to_owned()).collect()
         };
+        // "a" is a minute old, which is within `AGE_MAX`. "old" is beyond it, and "b" is another org's.
         let slow = NOW - nanos(Duration::from_secs(60));
         for (org, key, time) in [("acme", "old", 1), ("acme", "a", slow), ("other", "b", NOW), ("acme", "c", NOW)] {
             commit(&recent, org, key, time);
         }
         assert_eq!(list(), ["c", "a"]);
         assert!(list().is_empty());
+        // After many commits with 200-byte keys, the list is cut to its size limit, begins with the newest, and the ring stays bounded.
         (0..3 * REMEMBERED_MAX).for_each(|n| commit(&recent, "acme", &format!("{n:0200}"), NOW));
         let newest = list();
         assert!(newest.len() * 200 < LISTED_BYTES_MAX && newest[0].parse() == Ok(3 * REMEMBERED_MAX - 1));
         assert_eq!(recent.ring.lock().versions.len(), REMEMBERED_MAX);
+        // An org's last commit is still listed, once, after another org's commits have pushed it out of the ring.
         commit(&recent, "acme", "price", NOW);
         (0..2 * REMEMBERED_MAX).for_each(|_| commit(&recent, "other", "k", NOW));
         assert_eq!((list(), list().len()), (vec!["price".to_owned()], 0), "whatever other orgs commit");

@@ -1,4 +1,4 @@
-//! Deduplicates messages that arrive by several paths, so that each is delivered once and in order. Pure.
+//! Deduplicates published messages that arrive by several paths, so that each is delivered once and in order. Pure.
 //!
 //! Each path keeps the order of an org's messages. So a message is new if its number is the highest so far.
 //!
@@ -15,7 +15,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::types::{KeyMap, NodeId, Org};
 
-/// How long a path counts as working after its last message: as long as the next message may wait for commits on its two hops.
+/// How long a path counts as working after its last message. On each of its two hops, the next message may be held for up to `WAIT_MAX`,
+/// until the writes that preceded it have arrived.
 const WORKS_FOR: Duration = super::causality::WAIT_MAX.saturating_mul(2);
 /// No copy of a message arrives this much later than another.
 const REMEMBERED_FOR: Duration = Duration::from_secs(600);
@@ -47,6 +48,7 @@ struct MessagePath {
 struct MessageSource {
     /// The number of the last message that was delivered.
     delivered: u64,
+    /// When the last copy of any message arrived.
     at: Duration,
     paths: Vec<MessagePath>,
 }
@@ -79,7 +81,7 @@ impl DuplicateFilter {
         is_new
     }
 
-    /// The call to `peer` has ended.
+    /// Drops the paths through `peer`, whose call has ended.
     pub(super) fn end_paths(&mut self, peer: &NodeId) {
         self.sources.values_mut().for_each(|source| source.paths.retain(|path| path.peer != *peer));
     }
@@ -103,7 +105,8 @@ impl DuplicateFilter {
 mod tests {
     use super::*;
 
-    /// What is delivered, for every order in which the two paths can bring their messages after the first of path 0.
+    /// `paths` lists the message numbers that each of two paths brings. Returns the numbers that are delivered, for every interleaving of
+    /// the two lists that begins with path 0.
     fn deliveries(paths: [&[u64]; 2]) -> impl Iterator<Item = Vec<u64>> {
         let steps = paths[0].len() + paths[1].len();
         // Bit n of `order` names the path of the nth arrival.
@@ -124,6 +127,7 @@ mod tests {
     fn all_come_once_and_in_order_if_one_path_brings_all() {
         const ALL: [u64; 6] = [2, 3, 5, 6, 9, 10];
         for cut in 1..=ALL.len() {
+            // The other path either ends early, having brought `ends`, or begins late, and brings `begins`.
             let (ends, begins) = ALL.split_at(cut);
             for paths in [[&ALL[..], ends], [ends, &ALL], [&ALL, begins]] {
                 deliveries(paths).for_each(|delivered| assert_eq!(delivered, ALL, "{paths:?}"));

@@ -139,19 +139,23 @@ mod tests {
     /// One org's missing commit must not block all that the peer sends, which would delay subscriptions and drop messages.
     #[test]
     fn only_the_orgs_own_messages_wait_and_only_up_to_the_bound() {
+        // Org `a` waits for its first commits. Org `b`'s message and the mark, which belongs to no org, pass at once.
         let (mut held, steps) = (HeldMessages::new(10_000), &mut Vec::new());
         let items =
             [commits("a"), message("a", "1"), message("b", "x"), commits("a"), message("a", "2"), RelayItem::Mark(1)];
         items.into_iter().for_each(|item| held.push(item, Duration::ZERO, steps));
         let (passed, first) = told(steps);
         assert_eq!((passed.as_str(), first.len()), ("x.", 1));
+        // The end of the first wait releases message 1. The second commits then begin a new wait, which holds message 2.
         held.release(&first[0], steps);
         let (passed, second) = told(steps);
         assert_eq!((passed.as_str(), second.len()), ("1", 1));
+        // Message 3 exceeds the bound, so the second wait is cut short. Message 4 passes, and message 5 is held behind a third wait.
         let items = [message("a", &"3".repeat(10_000)), message("a", "4"), commits("a"), message("a", "5")];
         items.into_iter().for_each(|item| held.push(item, Duration::ZERO, steps));
         let (passed, third) = told(steps);
         assert_eq!(passed, "!234");
+        // The late end of the second wait must not release what the third one holds.
         held.release(&second[0], steps);
         assert_eq!(told(steps).0, "", "it was cut short before");
         held.release(&third[0], steps);

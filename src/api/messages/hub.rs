@@ -34,7 +34,7 @@ use crate::types::{NodeId, ShardId};
 const PATTERNS_ALIKE_MAX: usize = 4096;
 /// How many topics are scanned each time the lock is taken.
 const PAGE_TOPICS: usize = 512;
-/// The cost of one change to the subscription table.
+/// The cost of one change to the subscription table, in *steps*, the unit of work that a `Slice` counts.
 const CHANGE_STEPS: usize = 8 * ITEM_STEPS;
 
 #[derive(Debug)]
@@ -47,6 +47,7 @@ pub(crate) struct Hub {
     bytes: Arc<Pool>,
     /// The limit on the bytes of messages queued for one peer.
     send_queue_bytes_max: usize,
+    /// The versions that this node committed last. They are sent ahead of a message, so that it does not overtake those writes.
     pub(super) commits: Arc<RecentCommits>,
 }
 
@@ -129,6 +130,7 @@ impl Hub {
     ) -> Result<(), ApiError> {
         let mut routes = self.routes.write();
         let is_new_pattern = topic.by == By::Pattern && routes.table.get(topic).is_none();
+        // Count the patterns with the same *stem*, the prefix before the first wildcard.
         let alike = if is_new_pattern { routes.table.of_stem(topic).count() } else { 0 };
         slice.spend(CHANGE_STEPS + topic.weight() + alike * 32);
         if alike >= PATTERNS_ALIKE_MAX {
@@ -172,7 +174,8 @@ impl Hub {
 
 /// For the relay.
 impl Hub {
-    /// Opens a send queue for the peer, replacing any earlier one.
+    /// Opens a send queue for the peer, replacing any earlier one. With `commits`, the queue also tells the peer of this node's recent
+    /// commits.
     pub(super) fn open(&self, peer: &NodeId, commits: Option<(Arc<RecentCommits>, Arc<Store>)>) -> Arc<PeerQueue> {
         let send_queue = Arc::new(PeerQueue::new(self.send_queue_bytes_max, commits));
         self.routes.write().open(peer, Arc::clone(&send_queue));
@@ -222,6 +225,7 @@ impl Hub {
         }
     }
 
+    /// Whether this node forwards between `peer` and the other observers: this node is a voter, and `peer` is not.
     pub(super) fn forwards_for(&self, peer: &NodeId) -> bool {
         self.routes.read().forwards_for(peer)
     }
@@ -262,8 +266,8 @@ impl Hub {
                 }
             }
         }
-        // Only messages with a local subscriber are deduplicated, as only those come by all paths. The lock is held during delivery, or the
-        // next message could overtake this one on another path.
+        // A message can arrive by several paths, such as through each voter. Only messages with a local subscriber come by all of them, so
+        // only those are deduplicated. The lock is held during delivery, or the next message could overtake this one on another path.
         if found.iter().any(|(_, audience)| !audience.local.is_empty()) {
             let mut duplicates = self.duplicates.lock();
             if duplicates.is_new(now, peer, id, &message.channel.scope.org) {

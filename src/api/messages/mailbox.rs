@@ -13,7 +13,8 @@ use crate::api::admission::pool::Pool;
 use crate::api::error::ApiError;
 use crate::telemetry;
 
-/// One subscriber's messages may take the pool's size divided by this. Without a memory limit that is 32 MiB, as in Redis.
+/// One subscriber's messages may take the size of the pool (the node's budget for all waiting messages) divided by this. Without a memory
+/// limit that is 32 MiB, as in Redis.
 const SUBSCRIBER_PART: usize = 8;
 /// A subscriber with less waiting is never cut off.
 const ALLOWANCE_BYTES: usize = 64 * 1024;
@@ -43,6 +44,7 @@ pub(super) struct Posted {
 }
 
 impl Posted {
+    /// Charges the message to `total`. `deliveries` is the number of subscriptions that receive it.
     pub(super) fn new(message: Publication, deliveries: usize, total: &Arc<Pool>) -> Arc<Self> {
         let bytes = message.weight() + deliveries * size_of::<Delivery>();
         total.add(bytes);
@@ -93,6 +95,7 @@ struct Deliveries {
 }
 
 impl Mailbox {
+    /// Queues a message. If too much is waiting already, cuts the subscriber off instead, and drops its queue.
     pub(super) fn put(&self, delivery: Delivery) {
         let mut waiting = self.waiting.lock();
         if waiting.cut_at.is_some() {
@@ -151,6 +154,7 @@ mod tests {
     /// One org's subscribers that read nothing must not get another org's subscribers cut off for a burst of 160 KB.
     #[test]
     fn the_bound_for_one_subscriber_falls_step_by_step() {
+        // The inputs are the MiB that wait for all subscribers, in a pool of 256 MiB. The results are the KiB allowed for one.
         let kib = [0, 256, 257, 300, 600, 1 << 20]
             .map(|total_mib: usize| bytes_max(32 << 20, total_mib.saturating_sub(256) << 20) >> 10);
         assert_eq!(kib, [32_768, 32_768, 16_384, 8_192, 64, 64]);

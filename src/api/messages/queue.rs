@@ -31,7 +31,7 @@ impl<T> WeighedQueue<T> {
         self.items.push_back((item, bytes));
     }
 
-    /// Removes the oldest items, up to about `bytes_soft_max`.
+    /// Removes the oldest items until they add up to `bytes_soft_max`. The last one may exceed that limit.
     pub(super) fn take(&mut self, bytes_soft_max: usize) -> Vec<T> {
         let left = self.bytes.saturating_sub(bytes_soft_max);
         let mut taken = Vec::with_capacity(self.len().min(KEPT_MAX));

@@ -3,6 +3,9 @@
 //! Each node makes one call to each peer, which lasts as long as their connection. The peer answers with the contents of its send queue for
 //! the caller. A call has its own stream, with lower priority than votes. A node without pub/sub support refuses the call, and is sent no
 //! messages.
+//!
+//! A message must not overtake earlier writes. So the sender puts the versions of its latest *commits* before the message, and the receiver
+//! holds the message until its own reads show them (`causality.rs`, `held.rs`). The `Hub` is this node's pub/sub state.
 
 use std::collections::BTreeSet;
 use std::ops::Bound;
@@ -24,7 +27,7 @@ use crate::transport::{Call, CallError, Transport};
 use crate::types::NodeId;
 use crate::{messagepack, telemetry};
 
-/// The request, with the version of its answers: a text in MessagePack.
+/// The request that opens the call: a MessagePack string (`0xaa` says 10 bytes) that names the version of the answers.
 const REQUEST: &[u8] = b"\xaamessages 3";
 /// The request from and to older nodes, which know neither [`RelayItem::Commits`] nor the variants after it.
 const OLDER_REQUEST: &[u8] = b"\xaamessages 1";
@@ -33,7 +36,8 @@ const REFUSED_PAUSE: Duration = Duration::from_secs(1);
 /// The minimum time between two checks for new peers.
 const CHECK_PAUSE: Duration = Duration::from_millis(5);
 
-/// Answers pub/sub calls and passes all others on, until the transport ends. Commits are remembered from the call on.
+/// Answers pub/sub calls and passes all other calls on to `others`, until the transport ends. It subscribes to this node's commits at once,
+/// before the future is polled.
 pub(crate) fn serve_peers(
     service: Arc<Service>,
     calls: mpsc::Receiver<Call>,
@@ -48,6 +52,7 @@ async fn answer_calls(service: Arc<Service>, mut calls: mpsc::Receiver<Call>, ot
     while let Some(call) = calls.recv().await {
         while streams.try_join_next().is_some() {}
         if call.request == REQUEST || call.request == OLDER_REQUEST {
+            // Older nodes are not sent the versions of commits.
             let commits = (call.request == REQUEST).then(|| (Arc::clone(&hub.commits), Arc::clone(service.store())));
             let (hub, send_queue) = (Arc::clone(hub), hub.open(&call.node, commits));
             streams.spawn(async move {
@@ -129,7 +134,7 @@ async fn follow(service: Arc<Service>, transport: Arc<dyn Transport>, peer: Node
 struct StreamEnd {
     /// At least one batch arrived, so the peer may have subscriptions to remove.
     has_heard: bool,
-    /// The peer has answered with something else.
+    /// The peer refused the request: its answer was not a batch.
     is_refused: bool,
 }
 
@@ -141,7 +146,8 @@ async fn listen(service: &Service, peer: &NodeId, mut answers: mpsc::Receiver<Re
     // it.
     let (mut held, mut waits) = (HeldMessages::new(service.memory().peer_messages / 4), FuturesUnordered::new());
     let (mut slice, mut steps, mut end, mut is_open) = (Slice::default(), Vec::new(), StreamEnd::default(), true);
-    // The call's random number lets other observers notice that this stream was restarted. 0 is reserved for "not forwarded".
+    // The call's random number goes into the ids of the messages that this node forwards. It lets other observers notice that this stream
+    // was restarted. 0 is reserved for "not forwarded".
     let (hub, call) = (&service.messages, rand::random_range(1..=u32::MAX));
     // At most one mark is being confirmed at a time. Confirming the latest covers all that arrived meanwhile.
     let (mut confirming, mut mark) = (FuturesUnordered::new(), None);
@@ -170,8 +176,10 @@ async fn listen(service: &Service, peer: &NodeId, mut answers: mpsc::Receiver<Re
                 RelayStep::TakeIn(RelayItem::Mark(number)) => mark = Some(number),
                 RelayStep::TakeIn(item) => hub.take_in(now, peer, call, item, &mut slice),
                 RelayStep::Wait(wait) => waits.push(wait_for_commits(service, peer, wait)),
+                // Too much was held, so a wait for commits was cut short.
                 RelayStep::Early => metrics::counter!(telemetry::PUBLISHED_EARLY).increment(1),
             }
+            // Yields if `take_in` has used up the time slice.
             slice.pause(0).await;
         }
     }
@@ -219,7 +227,7 @@ mod tests {
         while sizes.iter().sum::<usize>() < PUBLISHERS {
             sizes.push(messagepack::decode::<Vec<RelayItem>>(&batches.recv().await.unwrap()).unwrap().len());
         }
-        // The runtime's own upkeep may end a turn early.
+        // Ideally there is one batch. The runtime may run the sender once before all publishers are done, so allow two.
         assert!(sizes.len() <= 2, "{sizes:?}");
     }
 }

@@ -1,7 +1,8 @@
 //! Limits the memory that a node uses for its peers' subscriptions.
 //!
-//! A topic that does not fit is remembered only by its hash. While a peer has such a topic, it is sent every message, and filters them
-//! itself. So no message is lost, but that topic's subscribers are not counted here.
+//! A *topic* is a channel or a pattern of one org and namespace. One that does not fit into the memory pool is *unlisted*: it is remembered
+//! only by its hash. While a peer has such a topic, it is sent every message, and filters them itself. So no message is lost, but that
+//! topic's subscribers are not counted here.
 
 use std::collections::{BTreeMap, HashSet};
 use std::hash::{BuildHasher, RandomState};
@@ -47,11 +48,13 @@ impl RemoteTopics {
         let is_counted = |table: &TopicTable<C>| table.get(topic).is_some_and(Audience::has_remote);
         let (was_counted, hash) =
             (is_counted(table), self.hasher.hash_one((of, &topic.scope, topic.by as u8, &topic.name)));
-        // Ignore the parent pool, or a topic would stay unlisted long after a burst of requests has ended.
+        // A new topic that does not fit becomes unlisted. Only this pool's own limit is checked, not that of the larger pool it belongs to:
+        // a burst of requests can fill that one, and the topic would stay unlisted long after the burst.
         if count > 0 && !was_counted && self.pool.taken() + topic.weight() > self.pool.max() {
             self.unlisted.entry(peer.clone()).or_default().insert(hash);
             return;
         }
+        // The topic fits now, or has no subscribers left. If it was the peer's last unlisted one, the peer no longer needs every message.
         if self.unlisted.get_mut(peer).is_some_and(|hashes| hashes.remove(&hash) && hashes.is_empty()) {
             self.forget_unlisted(peer);
         }

@@ -18,7 +18,7 @@ use crate::api::admission::budget::{Budget, SLICE_STEPS, Slice};
 use crate::api::error::ApiError;
 use crate::types::NodeId;
 
-/// The most steps that pattern matching may take for one message.
+/// The most CPU work that pattern matching may take for one message, in steps of about a nanosecond (`admission/budget.rs`).
 const MATCH_STEPS_MAX: usize = 8 * SLICE_STEPS;
 
 /// The topics that match one message, each with its subscribers.
@@ -29,6 +29,7 @@ pub(super) type Subscribed<'a> = [TopicEntry<'a, Arc<Mailbox>>];
 pub(super) struct Routes {
     pub(super) table: TopicTable<Arc<Mailbox>>,
     pub(super) send_queues: BTreeMap<NodeId, Arc<PeerQueue>>,
+    /// Enters the topics of peers into `table`. A peer whose topics do not all fit `wants_all` messages.
     remote: RemoteTopics,
     voters: Vec<NodeId>,
     is_voter: bool,
@@ -79,7 +80,8 @@ impl Routes {
         self.send_queues.iter().filter(|(peer, send_queue)| send_queue.is_current() && !self.voters.contains(peer))
     }
 
-    /// The subscribed topics that match `channel`. Fails if the patterns take too long to match.
+    /// The subscribed topics that match `channel`. The work counts against the caller's time `slice`. Fails if the patterns take too long
+    /// to match.
     pub(super) fn matching(
         &self,
         channel: &Topic,
@@ -104,11 +106,13 @@ impl Routes {
         }
     }
 
-    /// The subscribers on all nodes. Each voter counts all observers, also those that this node is connected to.
+    /// The number of a topic's subscribers on all nodes. A voter's `forwarded` count includes any observers that this node is connected to
+    /// itself, so the two counts of observers are not added.
     pub(super) fn count(&self, audience: &Audience<Arc<Mailbox>>) -> usize {
         // All voters report the same observers, so take the largest report, not the sum. A voter counts the observers itself.
         let forwarded = audience.forwarded.values().max().filter(|_| !self.is_voter).map_or(0, |count| *count as usize);
-        // A peer's subscriptions may come before its call, without which it gets no message.
+        // Count only the voters that can be sent a message. A peer gets its send queue when it calls this node (`relay.rs`), and its
+        // subscriptions may arrive before that.
         let reached = self.voters.iter().filter(|voter| self.send_queues.contains_key(*voter));
         let on_voters: usize = reached.map(|voter| audience.at(voter)).sum();
         audience.local.len() + on_voters + self.on_observers(audience).max(forwarded)
@@ -128,7 +132,8 @@ impl Routes {
         (there > 0 || self.remote.wants_all(peer)).then_some(there)
     }
 
-    /// The same for a message published on this node, which the peer may have to forward.
+    /// Like `deliveries_at`, for a message published on this node. It also counts the subscribers on other observers, to which the peer may
+    /// have to forward the message.
     pub(super) fn deliveries_through(&self, peer: &NodeId, found: &Subscribed<'_>) -> Option<usize> {
         let forwarded: usize = found
             .iter()
@@ -141,7 +146,8 @@ impl Routes {
         if is_forwarded { Some(there.unwrap_or(0) + forwarded) } else { there }
     }
 
-    /// Records a count that a peer has announced. A voter passes an observer's change on to the other observers.
+    /// Records a subscriber count that a peer has announced: its own (`CountOf::Peer`), or that of the other observers. A voter passes an
+    /// observer's change on to the other observers.
     pub(super) fn set_remote(&mut self, peer: &NodeId, of: CountOf, topic: &Topic, count: u32) {
         self.remote.set(&mut self.table, peer, of, topic, count);
         if of == CountOf::Peer && self.forwards_for(peer) {
@@ -150,7 +156,7 @@ impl Routes {
         }
     }
 
-    /// Announces to these peers how many subscribers this node forwards their messages to.
+    /// Announces to each recipient how many subscribers of `topic` it can reach through this node.
     pub(super) fn notify_observers<'a>(
         &self,
         topic: &Topic,
@@ -200,6 +206,7 @@ impl Routes {
         }
     }
 
+    /// Records that a voter has announced the start or the end of its overflow.
     pub(super) fn set_overflowing(&mut self, voter: &NodeId, is_so: bool) {
         self.overflowing.remove(voter);
         self.overflowing.extend(is_so.then(|| voter.clone()));

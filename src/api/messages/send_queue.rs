@@ -30,13 +30,15 @@ const CONGESTED_DELIVERIES: usize = 8 * 1024;
 /// Changes of subscriptions must not be dropped. So at this multiple of the limit for messages, the stream is closed, and all subscriptions
 /// are announced again on the next one.
 const CLOSED_TIMES: usize = 4;
+/// The approximate size of one batch that is taken from the queue.
 const BATCH_BYTES_SOFT_MAX: usize = 128 * 1024;
 /// For this many orgs, the queue remembers which commits it has sent to the peer.
 const ORGS_MAX: usize = 4_096;
 /// A peer that takes longer to confirm a mark is not waited for again until it has confirmed one.
 const CONFIRM_WITHIN: Duration = Duration::from_millis(500);
 
-/// An item of pub/sub traffic between nodes. Each answer of the call is a MessagePack list of these.
+/// An item of pub/sub traffic between nodes. The traffic is streamed as the answers of one transport call, each a MessagePack list of
+/// these.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum RelayItem {
     /// A message from or for an older node.
@@ -69,6 +71,7 @@ impl RelayItem {
         }
     }
 
+    /// The approximate memory that the item takes in the queue, in bytes.
     pub(super) fn weight(&self) -> usize {
         match self {
             Self::Message(message) | Self::Numbered(message, _) => message.weight(),
@@ -79,11 +82,13 @@ impl RelayItem {
     }
 }
 
+/// The send queue for one peer.
 #[derive(Debug, Default)]
 pub(super) struct PeerQueue {
     /// With this many bytes queued, further messages are dropped.
     bytes_max: usize,
     waiting: Mutex<Items>,
+    /// Notified when an item is queued, or the queue is closed.
     pub(super) notifier: Notify,
     /// The latest mark that the peer has confirmed.
     confirmed: watch::Sender<u64>,
@@ -93,6 +98,7 @@ pub(super) struct PeerQueue {
     commits: Option<(Arc<RecentCommits>, Arc<Store>)>,
 }
 
+/// The part of a `PeerQueue` that is under its lock.
 #[derive(Debug, Default)]
 struct Items {
     queue: WeighedQueue<RelayItem>,
@@ -119,6 +125,7 @@ impl PeerQueue {
         self.commits.is_some()
     }
 
+    /// Sets how many other queues share the limit with this one. The queues of all observers share one limit.
     pub(super) fn share_with(&self, others: usize) {
         self.waiting.lock().sharing = others;
     }

@@ -37,7 +37,7 @@ impl Topic {
 
     /// The approximate memory that a subscription to the topic takes.
     pub(in crate::api) fn weight(&self) -> usize {
-        // A character class of three bytes compiles to 40 bytes.
+        // A fixed overhead, plus the name. A pattern is also kept compiled, which is far larger: a character class of three bytes takes 40.
         1024 + self.name.len() * if self.by == By::Pattern { 24 } else { 1 }
     }
 
@@ -123,7 +123,8 @@ impl<C> TopicTable<C> {
         if channel.by != By::Channel || self.patterns == 0 {
             return Ok(found);
         }
-        // Tries the prefixes of the name, longest first. The stem that sorts before a prefix shows which prefix is worth trying next.
+        // Only a pattern whose stem is a prefix of the name can match. Try those prefixes, longest first, as `probe.stem`. To skip the ones
+        // that no pattern has, take the stem that sorts just before the probe, and shorten the probe to what the two have in common.
         let mut probe =
             Topic { scope: channel.scope.clone(), by: By::Pattern, stem: channel.name.clone(), name: Bytes::new() };
         loop {
@@ -188,6 +189,7 @@ mod tests {
     #[test]
     fn patterns_with_another_prefix_are_not_tried() {
         let patterns: Vec<_> = (0..10_000).map(|n| topic("x", By::Pattern, format!("user:{n}:*"))).collect();
+        // The budget is far too small to try all 10,000 patterns, so `matching` would fail if it did.
         let (channel, budget) = (topic("x", By::Channel, "user:5000:mail"), Budget::of_steps(10 * ITEM_STEPS));
         assert_eq!(table(&patterns).matching(&channel, &budget).unwrap().len(), 1);
     }

@@ -30,7 +30,7 @@ const TOMBSTONE_GRACE: Duration = Duration::from_secs(2);
 /// How long to wait for a garbage collection of tombstones before giving up on it.
 const COLLECTION_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Runs until dropped, and maintains the caches that other nodes write.
+/// Runs until dropped. Starts the maintenance task of each cache whose copy is being written, even if only by clients of other nodes.
 pub(crate) async fn watch_caches(service: Arc<Service>) {
     loop {
         let has_any = service.quotas.has_any();
@@ -56,9 +56,11 @@ impl Service {
     }
 }
 
+/// The task that maintains one cache on this node.
 struct CacheTask {
     service: Arc<Service>,
     shard: ShardId,
+    /// Holds the writers' credit.
     throttle: Throttle,
 }
 
@@ -66,6 +68,7 @@ impl CacheTask {
     async fn run(self) {
         if let Err(error) = self.keep().await {
             tracing::debug!(shard = %self.shard, %error, "a cache is measured again later");
+            // Without a measurement, writers get unlimited credit. After the pause this task ends, so that a new one can start.
             self.throttle.set(u64::MAX);
             tokio::time::sleep(BACK_OFF).await;
         }
@@ -87,7 +90,7 @@ impl CacheTask {
             // If the oldest tombstone has changed, a garbage collection has run.
             collection_due.take_if(|_| found.oldest_tombstone != last.oldest_tombstone);
             let is_old = |oldest: Ballot| oldest.nanos() < service.store().time() - nanos(TOMBSTONE_GRACE);
-            // Not worth it for a few tombstones, as each garbage collection reads all rows.
+            // Collect tombstones early only once they take a sixteenth of the limit, as each garbage collection reads all rows.
             if found.tombstone_bytes > bound / 16 {
                 // Start the timeout even if the tombstones never become old enough, which happens if versions are ahead of the clock.
                 collection_due.get_or_insert(now);
@@ -138,6 +141,7 @@ impl CacheTask {
         })
     }
 
+    /// Measures the shard's file, once it has all committed writes. A shard without a file is empty.
     async fn measure(&self) -> Result<Footprint, ApiError> {
         match self.service.filed(&self.shard, self.service.timeout(None)).await? {
             Some(open) => self.service.blocking(None, move |_| open.footprint()).await,

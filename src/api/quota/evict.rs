@@ -20,7 +20,7 @@ use crate::types::{Key, ShardId};
 /// The size limit of the values that are deleted together, because votes may carry those values.
 const GROUP_BYTES_SOFT_MAX: u64 = 256 * 1024;
 const GROUPS_AT_ONCE_MAX: usize = 4;
-/// The pause while the only excess is pages that are waiting to be swept.
+/// The pause if a shard is over its limit only because of orphaned pages of large collections, which garbage collection is about to remove.
 const SWEEP_WAIT: Duration = Duration::from_millis(200);
 
 impl Service {
@@ -31,8 +31,10 @@ impl Service {
     }
 
     async fn try_to_evict(&self, shard: &ShardId, bytes_max: u64) -> Result<bool, ApiError> {
+        // Victims are chosen from the shard's file, so `filed` first waits until that has the committed writes.
         let Some(open) = self.filed(shard, self.timeout(None)).await? else { return Ok(false) };
         let is_lock = |key: &str, expires: bool| expires && key.starts_with(locks::PREFIX);
+        // `None` means that no key has to be evicted: see `SWEEP_WAIT`.
         let Some(victims) = self.blocking(None, move |_| open.victims(bytes_max, is_lock)).await? else {
             tokio::time::sleep(SWEEP_WAIT).await;
             return Ok(true);
@@ -45,7 +47,8 @@ impl Service {
 
     /// Deletes the victims that still have the version at which they were chosen, in one transaction.
     async fn delete_unchanged(&self, shard: &ShardId, mut group: Vec<Victim>) -> Result<(), ApiError> {
-        // A refusal shows which keys have changed. The others are deleted in the next try, or in the next eviction.
+        // If any version has changed, the transaction deletes nothing and reads the keys instead. The second try deletes those that are
+        // unchanged. If that fails too, they are left to the next eviction pass.
         for _ in 0..2 {
             let each = |change: Change| {
                 group.iter().map(|victim| (victim.key.clone(), change.clone())).collect::<Vec<(Key, _)>>()

@@ -1,6 +1,7 @@
 //! The size limits of single shards, from `[limits] shards`, and reports of how much of each limit is used.
 //!
-//! A shard at its limit refuses writes, as an org does. A *cache* evicts keys instead: see [`cache`].
+//! A shard at its limit refuses writes, as an org at its quota does. A shard that is configured as a *cache* evicts keys instead: see
+//! [`cache`].
 
 mod cache;
 mod evict;
@@ -18,7 +19,7 @@ use super::execution::service::Service;
 use crate::types::ShardId;
 
 impl Service {
-    /// Refuses `more` bytes if the shard has reached its limit.
+    /// Refuses a write of `more` bytes if it would take the shard above its limit of `max` bytes.
     pub(super) async fn check_shard_bound(&self, shard: &ShardId, more: u64, max: u64) -> Result<(), ApiError> {
         let stored = self.shard_bytes(shard).await?;
         if stored.saturating_add(more) <= max {
@@ -36,6 +37,7 @@ impl Service {
         if let Some(stored) = self.quotas.usage.lock().of(shard, now) {
             return Ok(stored);
         }
+        // There is no recent measurement: measure the file on a blocking thread, and remember the result. `None` means the default timeout.
         let stored = match self.filed(shard, self.timeout(None)).await? {
             Some(open) => self.blocking(None, move |_| open.used_bytes()).await?,
             None => 0,
@@ -48,7 +50,7 @@ impl Service {
     async fn filed(&self, shard: &ShardId, within: Duration) -> Result<Option<Arc<crate::store::Shard>>, ApiError> {
         let found = self.store().find(shard).await.map_err(|error| ApiError::from_store(error, Written::No))?;
         if let Some(open) = &found {
-            // A figure that lags is better than none.
+            // Ignore a timeout: a size that lacks the latest writes is better than none.
             let _ = open.applied(Some(within)).await;
         }
         Ok(found)

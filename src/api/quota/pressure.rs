@@ -2,8 +2,9 @@
 //!
 //! ```text
 //!   share of the limit   0 ───────── 0.75 ───── 0.9 ───── 1 ───── 1.25
-//!                            evict down to here  │                  writers wait: tombstones count here
-//!                                     evict from here
+//!                                     │         │                  └─ writers wait (here tombstones count too)
+//!                                     │         └─ eviction starts
+//!                                     └─ eviction stops
 //! ```
 //!
 //! A cache is a shard that evicts keys at its size limit. Normally only its *home*, the reachable replica that ranks first for it, evicts.
@@ -37,9 +38,8 @@ pub(super) struct EvictionPlan {
 }
 
 impl Pressure {
-    /// Decides on credit and eviction from a measurement. Tombstones that are not being collected throttle no writer, as that would never
-    /// end.
-    /// `bound` is the cache's limit in bytes, and `is_collected` says whether its tombstones are being garbage-collected.
+    /// Decides on credit and eviction from the measurement `found`. `bound` is the cache's limit in bytes. `is_collected` says whether its
+    /// tombstones are being garbage-collected. If not, they do not reduce the credit, because writers would then wait for ever.
     pub(super) fn relief(
         &mut self,
         bound: u64,
@@ -55,6 +55,7 @@ impl Pressure {
         self.full_since = is_full.then(|| self.full_since.filter(|_| !has_shrunk).unwrap_or(now));
         let is_due = self.full_since.is_some_and(|since| is_home || now >= since + HOME_TIMEOUT);
         let free = bound.saturating_add(bound / 4).saturating_sub(if is_collected { found.used_bytes } else { live });
+        // The credit is this node's share of the space below 125 % of the limit, and at most an eighth of the limit.
         EvictionPlan { credit: (free / WRITING_NODES).min(bound / 8), evict_to: is_due.then_some(bound / 4 * 3) }
     }
 }
@@ -69,6 +70,7 @@ mod tests {
 
     #[test]
     fn tombstones_evict_nothing_and_hold_writers_back_while_they_are_collected() {
+        // The limit is 1,000 bytes, and this node is the home. `used` includes the tombstones.
         for (used, tombstones, is_collected, credit, evict_to) in [
             (0, 0, true, 125, None),
             (950, 0, true, 100, Some(750)),

@@ -20,6 +20,7 @@ pub(crate) async fn report_use(service: Arc<Service>, authorizer: Arc<Authorizer
     let mut rest = REST_MIN;
     loop {
         tokio::time::sleep(rest).await;
+        // `orgs` and `shards` are the configured limits on orgs and on shards.
         let (began, orgs, shards) = (service.monotonic(), authorizer.limits(), service.quotas.limits.read().clone());
         let store = Arc::clone(service.store());
         let uses = if shards.is_empty() && orgs.iter().all(|limit| limit.bytes_max.is_none()) {
@@ -29,6 +30,7 @@ pub(crate) async fn report_use(service: Arc<Service>, authorizer: Arc<Authorizer
                 let all = store.all_shards()?.into_iter().filter(|id| !id.is_system());
                 Ok(uses_of(&orgs, &shards, all.filter_map(|id| Some((store.shard_bytes(&id).ok()?, id)))))
             };
+            // `None`: the job runs for the node itself, not for an org.
             let Ok(uses) = service.blocking(None, measure).await else { continue };
             uses
         };

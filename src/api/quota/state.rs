@@ -15,10 +15,11 @@ pub(crate) struct ShardQuotas {
     pub(super) limits: RwLock<Vec<ShardLimit>>,
     /// Whether there are any limits. A cheap check for the write path.
     has_any: AtomicBool,
+    /// Each shard's stored bytes: a recent measurement, plus the writes admitted since.
     pub(super) usage: Mutex<UsageBy<ShardId>>,
-    /// The caches that currently have a task to keep them within their limit.
+    /// The *caches* (shards that evict keys at their limit) that currently have a task to keep them within that limit.
     pub(super) caches: Mutex<BTreeSet<ShardId>>,
-    /// The latest report of `report.rs`.
+    /// How much of each limit is used, as `report.rs` last measured it.
     pub(super) uses: Mutex<Vec<LimitUse>>,
 }
 
@@ -50,7 +51,7 @@ impl ShardQuotas {
         Some(if evict { ShardBound::Evicts(bytes_max) } else { ShardBound::Refuses(bytes_max) })
     }
 
-    /// Counts a write that cannot be refused any more.
+    /// Adds `more` bytes to the shard's usage without checking its limit, for a write that can no longer be refused.
     pub(in crate::api) fn note_stored(&self, shard: &ShardId, more: u64) {
         if self.has_any() {
             self.usage.lock().add(shard, more);

@@ -31,6 +31,7 @@ pub(super) struct Admission {
 }
 
 impl Queue {
+    /// Checks a command and queues it for `EXEC`. Returns its entry in the table of commands.
     fn add(&mut self, args: Args<'_>, limits: Limits<'_>) -> Result<&'static Spec, Refusal> {
         let spec = spec_of(args)?;
         // An error in the command's arguments is reported by EXEC, as that command's reply.
@@ -70,6 +71,7 @@ impl Admission {
     pub(super) fn parse_request(&mut self, args: Args<'_>, is_subscribed: bool, limits: Limits<'_>) -> Parsed {
         let allowed = if is_subscribed { check_while_subscribed(args) } else { Ok(()) };
         let parsed = allowed.and_then(|()| self.admit(args, limits));
+        // A login that cannot even be parsed counts as a failed one.
         if parsed.is_err() && self.queue.is_none() && is_login(args) {
             self.on_login(false);
         }
@@ -86,6 +88,7 @@ impl Admission {
                 label: "unauthorized",
             });
         }
+        // `EXEC` with arguments is an error, and also discards the open transaction.
         if args.len() > 1 && is(&["exec"]) {
             self.queue = None;
             return Ok((&EXEC, Request::Alone(Alone::ExecWithArguments)));
@@ -98,6 +101,7 @@ impl Admission {
             }
             return parse(args, limits);
         };
+        // Inside `MULTI`, these commands act at once. All others are queued below.
         match args.len() {
             _ if is(&["quit", "reset"]) => return parse(args, limits),
             1 if is(&["multi"]) => return Err(Refusal::new("ERR MULTI calls can not be nested")),
@@ -189,6 +193,7 @@ mod tests {
         );
         assert_eq!(told(&mut admission, &["exec", "discard", "watch a", "unwatch"]), ["ERR", "ERR", "ok", "ok"]);
         assert_eq!(told(&mut admission, &["multi", "set a b", "discard", "set a b"]), ["ok", "queued", "ok", "ok"]);
+        // `MULTI` with an argument is refused and opens no transaction, so the `GET` runs.
         assert_eq!(told(&mut Admission::default(), &["multi now", "get a"]), ["ERR", "ok"], "that is no MULTI");
     }
 
@@ -215,6 +220,7 @@ mod tests {
         assert_eq!(told(&mut admission, &["auth a/b x", "hello 3", "quit"]), ["ok"; 3]);
         admission.on_login(true);
         assert_eq!(told(&mut admission, &["set a b"]), ["ok"]);
+        // A failed login after a successful one leaves the connection in its shard.
         admission.on_login(false);
         assert_eq!(told(&mut admission, &["set a b"]), ["ok"], "it stays where it was");
     }

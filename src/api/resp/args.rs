@@ -59,6 +59,7 @@ impl<'a> OptionReader<'a> {
         Self { args, place }
     }
 
+    /// How many arguments have not been read yet.
     pub(super) fn left(&self) -> usize {
         self.args.len().saturating_sub(self.place)
     }
@@ -70,6 +71,7 @@ impl<'a> OptionReader<'a> {
         is
     }
 
+    /// Takes the next argument. It is empty if none is left.
     pub(super) fn word(&mut self) -> &'a [u8] {
         self.place += 1;
         self.args.at(self.place - 1)
@@ -95,7 +97,7 @@ pub(super) struct Limits<'a> {
 }
 
 impl Limits<'_> {
-    /// In Unix nanoseconds.
+    /// The time by which values expire, in Unix nanoseconds.
     pub(super) fn time(&self) -> i64 {
         (self.clock)().0
     }
@@ -112,7 +114,7 @@ impl Limits<'_> {
         words.map(|key| self.key(key)).collect()
     }
 
-    /// Copies a pattern or a channel name. The limit allows for a two-character class for each byte of the longest key, plus a
+    /// Copies a pattern or a channel name. The limit allows four bytes, as in `[ab]`, for each byte of the longest key, plus 64 for a
     /// channel's prefix.
     pub(super) fn pattern(&self, bytes: &[u8]) -> Result<Bytes, Refusal> {
         let (length, max) = (bytes.len(), 4 * self.key_bytes_max + 64);
@@ -180,6 +182,7 @@ pub(super) fn integer(bytes: &[u8]) -> Result<i64, Refusal> {
 /// How many databases a namespace has.
 pub(super) const DATABASES: u8 = 16;
 
+/// Parses a database number, as for `SELECT`. The errors have Redis' wording.
 pub(super) fn database(number: &[u8]) -> Result<u8, Refusal> {
     let no_i32 =
         |_| Refusal::new(format!("ERR value is out of range, value must between {} and {}", i32::MIN, i32::MAX));

@@ -25,7 +25,7 @@ use crate::api::execution::service::not_blind;
 use crate::store::transaction::{InvalidTransaction, TRANSACTION_KEYS_MAX};
 use crate::types::{Key, ShardId};
 
-/// Parses a command again with the time of a workspace. `None` if that yields no operation.
+/// Parses a command again, using the time of the attempt that runs it. `None` if that yields no operation.
 type Reparse = Box<dyn Fn(&Workspace<'_>) -> Result<Option<Operation>, Stop> + Send + Sync>;
 
 pub(super) enum BatchItem {
@@ -62,7 +62,7 @@ pub(super) struct CommandBatch {
     pub(super) words: Option<Vec<Arc<LineWords>>>,
     /// Whether the answers come as one array.
     pub(super) is_multi: bool,
-    /// The last database that it selects.
+    /// The database that the last `SELECT` in the transaction names, if there is one.
     pub(super) selects: Option<u8>,
 }
 
@@ -76,6 +76,7 @@ impl CommandBatch {
         self.items.iter().flat_map(BatchItem::keys)
     }
 
+    /// Makes one attempt: runs all items in order on the transaction buffer in `work`, and writes their replies.
     pub(super) fn run(
         &self,
         work: &mut Workspace<'_>,
@@ -116,6 +117,7 @@ impl CommandBatch {
 }
 
 impl Context {
+    /// Fails if the connection has chosen local writes, because atomic commands need a quorum.
     pub(super) fn check_quorum_writes(&self) -> Result<(), ApiError> {
         if self.writes == Consistency::Local { Err(not_blind()) } else { Ok(()) }
     }

@@ -1,7 +1,7 @@
 //! The registry of RESP connections, for `CLIENT LIST` and `CLIENT KILL`.
 //!
 //! A caller can list the connections whose shard it may read, and kill those whose shard it may write. It can always see its own
-//! connection.
+//! connection. A connection's shard is `keyspace.home()`: the shard of its database 0, which has nothing to do with a home node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -60,7 +60,9 @@ pub(super) struct Client {
     /// The client's address and the node's, if the connection is over TCP.
     addresses: Option<[String; 2]>,
     killed: CancellationToken,
+    /// A copy of the connection's settings and activity, which the connection updates with `choose` and `act`.
     shown: Mutex<(Session, Activity)>,
+    /// The state of `CLIENT TRACKING` (client-side caching), if it is on.
     pub(super) tracking: Mutex<Option<Tracking>>,
     pub(super) invalidations: Arc<Invalidations>,
 }
@@ -84,6 +86,7 @@ pub(super) struct Activity {
 }
 
 impl Clients {
+    /// An empty registry, for the Unix socket at `path`.
     pub(super) fn at(path: &str) -> Self {
         Self { unix_address: format!("{path}:0"), known: Mutex::default() }
     }
@@ -168,6 +171,7 @@ impl Clients {
         let redirect = client.redirect();
         let (session, activity) = &*client.shown.lock();
         let [address, local_address] = self.addresses(client);
+        // Redis' flags: subscriber, in `MULTI`, blocked, tracking, Unix socket. `N` stands for none of them.
         let mut flags = String::new();
         [
             (activity.kind() == ClientKind::Pubsub, 'P'),

@@ -111,7 +111,7 @@ pub(super) struct Connection {
     pub(super) value_bytes_max: usize,
     parser: Parser,
     pub(super) input: ReadBuffer,
-    /// The work done since the connection last yielded to other tasks.
+    /// The work done since the connection last yielded to other tasks, in *steps* of about a nanosecond each.
     pub(super) slice: Slice,
     pub(super) replies: Replies,
     pub(super) backlog: Arc<Backlog>,
@@ -130,6 +130,7 @@ pub(super) struct Connection {
     pub(super) subscriptions: Option<Box<Subscriptions>>,
     /// The connection has to wait until the peers have processed what it has subscribed to or published.
     pub(super) waits_for_peers: bool,
+    /// Holds the state of `MULTI`. Its `spoil` makes an open transaction fail.
     pub(super) admission: Admission,
     pub(super) watched: SharedWatched,
     /// A command that runs alone is running.
@@ -221,7 +222,7 @@ impl Connection {
         self.shared.commands.fetch_add(begun, Ordering::Relaxed);
     }
 
-    /// Publishes this connection's activity to the client registry.
+    /// Publishes this connection's activity to the client registry. `has_begun`: a command has begun, so the idle time starts over.
     pub(super) fn show(&mut self, has_begun: bool) {
         if has_begun {
             self.last = self.caller.monotonic();
@@ -546,6 +547,7 @@ impl Connection {
         self.in_flight.remove(finished.weight, finished.class);
         // Charge the time slice: the command may never have yielded, because its result can be ready at the first poll.
         self.slice.spend(READ_STEPS + copy_steps(finished.answered.out.len().max(finished.weight.bytes)));
+        // Keep the reply's memory reserved. While the output is full, each reply of a sequence keeps its share, else only the largest.
         match finished.answered.share {
             Some(share) if matches!(finished.order, Order::Sequence) && share.taken() > 0 && self.is_output_full() => {
                 self.sequence.unread.push(share);
@@ -559,7 +561,7 @@ impl Connection {
         let (shard, words_max) = match (&finished.order, self.session.keyspace.only()) {
             (Order::Key(at), _) => (&at.shard, usize::MAX),
             (_, Some(shard)) => (shard, usize::MAX),
-            // The command's keys may belong to shards that readers of this shard must not see.
+            // Log only the command's name. Its keys may belong to shards that readers of this shard must not see.
             (_, None) => (&self.session.keyspace.shard, 1),
         };
         let [address, _] = self.shared.clients.addresses(&self.client);

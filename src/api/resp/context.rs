@@ -23,10 +23,13 @@ use crate::types::Key;
 pub(super) struct Context {
     pub(super) caller: Caller,
     pub(super) keyspace: Keyspace,
+    /// The consistency of the connection's reads.
     pub(super) consistency: Consistency,
     /// The consistency of the connection's writes.
     pub(super) writes: Consistency,
+    /// RESP2 or RESP3.
     pub(super) version: Version,
+    /// The state that all connections share.
     pub(super) shared: Arc<Shared>,
     /// The parent span for work that another task does for a traced command.
     pub(super) span: Option<SpanParent>,
@@ -94,7 +97,8 @@ impl Context {
         self.get_at(self.keyspace.address(key)?).await
     }
 
-    /// Tries `work` on this task. If it takes more than `steps_max`, it is started again outside the async worker threads.
+    /// Tries `work` on this task. If it takes more than `steps_max` steps, each about a nanosecond of CPU time, it is started again outside
+    /// the async worker threads.
     pub(super) async fn compute<T: Send + 'static>(
         &self,
         steps_max: usize,

@@ -14,6 +14,7 @@ impl Connection {
 
     /// Subscribes or unsubscribes. If the change has to pause, for the client or for other tasks, the rest comes back as `NotYet`.
     pub(super) fn pubsub(&mut self, mut change: Pubsub) -> Begun {
+        // Messages that arrived before an unsubscribe are delivered before it is confirmed.
         while self.subscriptions.as_mut().is_some_and(|subscriptions| subscriptions.must_deliver_before(&mut change)) {
             if self.is_full() {
                 return Begun::NotYet(Request::Pubsub(change));
@@ -21,6 +22,7 @@ impl Connection {
             self.deliver_chunk();
         }
         let Self { caller, session, slice, .. } = self;
+        // Creates the connection's `Subscriptions`, if it has none yet. `slice` counts the work done since the task last yielded.
         let first = || {
             Subscriptions::new(
                 caller.messages(),
@@ -32,6 +34,7 @@ impl Connection {
             outcome = subscriptions.change(&mut change, &session.keyspace, caller, slice, reply);
         });
         self.subscriptions.take_if(|subscriptions| subscriptions.len() == 0);
+        // The connection waits until the other nodes have processed the changed subscriptions.
         self.waits_for_peers = true;
         match outcome {
             Err(refusal) => self.refuse(&refusal),
@@ -41,6 +44,7 @@ impl Connection {
         Begun::Yes
     }
 
+    /// `PUBLISH`: checks access, queues the message, and replies with the number of subscribers.
     pub(super) fn publish(&mut self, publish: Publish) {
         let message = publish.allowed(&self.session.keyspace, &self.caller);
         match message.and_then(|message| self.caller.messages().publish(message, &mut self.slice)) {
@@ -54,6 +58,7 @@ impl Connection {
 
     /// Appends pending messages after the replies that are ready, as far as the output limit allows.
     pub(super) fn deliver(&mut self) {
+        // Client-side caching: process the latest changes now, so that the reply to a write is sent together with its invalidation.
         if self.session.is_tracking {
             self.client.tracking.lock().iter().for_each(Tracking::catch_up);
         }
@@ -61,6 +66,7 @@ impl Connection {
             && let Some(pending) = self.client.invalidations.take()
         {
             let version = self.session.version;
+            // RESP2 has no push replies, so there an invalidation is a message on a special channel. Without a subscriber it is dropped.
             if version == Version::Resp3
                 || self.subscriptions.as_ref().is_some_and(|some| some.has_channel(tracking::CHANNEL))
             {
@@ -76,6 +82,7 @@ impl Connection {
     }
 
     /// Whether there is space for invalidations. They get twice the limit of replies, so that replies do not crowd them out.
+    /// `backlog.met()` is the limit on unread replies that has been reached, if any.
     pub(super) fn takes_invalidations(&self) -> bool {
         self.replies.bytes() < 2 * OUTPUT_BYTES_MAX && self.backlog.met().is_none() && !self.session.ended
     }

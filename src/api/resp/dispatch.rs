@@ -91,19 +91,22 @@ impl Connection {
             && self.session.writes == Consistency::Quorum
     }
 
+    /// Whether an earlier command of this connection is still running on the key.
     fn is_busy(&self, at: &Address) -> bool {
         !self.busy_keys.is_empty() && self.busy_keys.contains(at)
     }
 
-    /// Edits need not wait for each other here: the executor keeps them in order.
+    /// Whether the command may start although its key is busy. An edit may follow earlier edits, because the executor keeps them in order.
     fn may_follow(&self, at: &Address, single: &Single) -> bool {
         matches!(single, Single::Edit { .. }) && self.queued_edits.contains_key(at)
     }
 
+    /// Starts a command on one key. `start` takes which later commands wait for it, its class for metrics, its cost and its future.
     fn begin_on_key(&mut self, at: Address, single: Single, bytes: usize) {
         match single {
             Single::Read(view) => self.begin_read(at, view, bytes),
             Single::Write(..) if self.has_to_queue(&at) => self.begin_edit(at, single, bytes),
+            // A write whose reply needs the previous value, such as `GETSET`.
             Single::Write(update, answer) if answer.needs == Needs::ValueBefore => {
                 let weight = self.cost_with_reply(&at, bytes);
                 let job = self.context().exchange(at.clone(), update, answer);
@@ -134,6 +137,7 @@ impl Connection {
         self.start(Order::Key(at), Class::Write, weight, job);
     }
 
+    /// Answers a command about the connection or the server, which needs no key.
     fn answer_at_once(&mut self, at_once: AtOnce) {
         match at_once {
             AtOnce::Constant(answer) => self.answer(answer),
@@ -160,6 +164,7 @@ impl Connection {
                 *self.watched.lock() = Watched::default();
                 self.subscriptions = None;
                 self.admission = Admission::default();
+                // Log out: the caller presents no token from now on.
                 self.caller = self.caller.showing(None);
                 self.client.stop_tracking(&mut self.session);
                 self.session.reset();
@@ -183,8 +188,8 @@ impl Connection {
         client.choose(session);
     }
 
-    /// Checks no rights, because each command does. If `SELECT` were refused, the rest of a pipeline would run in the previous
-    /// database.
+    /// Switches to another database. Checks no rights, because each command does. If `SELECT` were refused, the rest of a pipeline would
+    /// run in the previous database.
     pub(super) fn select(&mut self, database: u8) -> Result<(), ApiError> {
         self.session.keyspace = self.session.keyspace.select(database)?;
         self.client.choose(&self.session);
@@ -192,7 +197,8 @@ impl Connection {
         Ok(())
     }
 
-    /// Closes the connection if its prefixes cannot be tracked in its new shard. That makes the client empty its cache.
+    /// Moves `CLIENT TRACKING` to the connection's new shard. If its prefixes cannot be tracked there, closes the connection, which makes
+    /// the client empty its cache.
     fn renew_tracking(&mut self) {
         if let Some(tracking) = &mut *self.client.tracking.lock() {
             self.session.ended |= tracking.renew(&self.shared.trackers, &self.caller, &self.session.keyspace).is_err();
@@ -213,6 +219,7 @@ impl Connection {
         Ok(())
     }
 
+    /// Starts a command that runs alone, or in the sequence if `is_sequenced`.
     fn begin_alone(&mut self, alone: Alone, bytes: usize, is_sequenced: bool) {
         self.slice.spend(LARGE_ITEM_STEPS);
         let (context, sequence) = (self.context(), is_sequenced.then(|| self.sequence.tag(self.session.id)));
@@ -237,6 +244,7 @@ impl Connection {
         }
     }
 
+    /// Starts a command on several keys, or one that may block.
     fn begin_on_keys(&mut self, context: Context, several: Several, bytes: usize, sequence: Option<Arc<SequenceTag>>) {
         match several {
             Several::Blocking(pop) => {
@@ -284,6 +292,7 @@ impl Connection {
 
     fn begin_exec(&mut self, context: Context, queue: Queue, bytes: usize, sequence: Option<Arc<SequenceTag>>) {
         let watched = std::mem::take(&mut *self.watched.lock());
+        // A command was refused while it was being queued.
         if queue.is_spoilt {
             return self.refuse(&Refusal::new("EXECABORT Transaction discarded because of previous errors."));
         }

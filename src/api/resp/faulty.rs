@@ -24,6 +24,8 @@ pub(super) enum Unless {
 }
 
 impl Faulty {
+    /// Writes the reply, given the key's value. If `unless` does not apply, a collection gets `WRONGTYPE`, which takes precedence over
+    /// `refusal`.
     pub(super) fn answer(&self, value: Option<&Value>, reply: &mut Reply<'_>) {
         match (self.unless, value.is_some()) {
             (Unless::Absent(Some(number)), false) => reply.integer(number),

@@ -14,6 +14,7 @@ use super::args::Args;
 pub(super) struct LineWords {
     /// The words, concatenated and without their quotes.
     text: Vec<u8>,
+    /// The range of each word in `text`.
     places: Vec<Range<usize>>,
 }
 

@@ -33,6 +33,7 @@ impl ReadBuffer {
         self.buffer.capacity()
     }
 
+    /// Marks this many bytes as consumed.
     pub(super) fn advance(&mut self, bytes: usize) {
         self.start += bytes;
     }
@@ -76,7 +77,9 @@ mod tests {
     #[test]
     fn a_buffer_grows_only_to_its_command_and_shrinks_afterwards() {
         let mut input = ReadBuffer::new(vec![0; 30]);
+        // 30 bytes that announce a command of 1.1 MB do not make the buffer that large.
         assert!(input.wanted(Some(1_100_000)) < 2 * READ_BYTES, "a claim alone takes nothing");
+        // Fill the buffer three times. It grows at most sixteenfold each time, and stops at the announced length.
         for _ in 0..3 {
             let capacity = input.wanted(Some(1_100_000));
             input.resize(capacity);

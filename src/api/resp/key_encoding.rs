@@ -86,6 +86,8 @@ fn unspell(text: &str) -> Option<Vec<u8>> {
 mod tests {
     use super::*;
 
+    /// Tries every sequence of up to five fragments that are special to the encoding. Each must survive a round trip, in both directions,
+    /// and `prefix_of` must hold for each of its prefixes.
     #[test]
     fn keys_and_bytes_are_one_to_one() {
         let pieces: [&[u8]; 10] =

@@ -101,8 +101,8 @@ impl Keyspace {
         Ok(Cow::Owned(ShardId { org: self.shard.org.clone(), namespace }))
     }
 
-    /// The shard and the prefix of the keys that match a pattern. The prefix is `literal`, as far as that is valid text. A pattern that
-    /// spells out `kind/namespace/` may refer to another namespace than the connection's.
+    /// The shard and the prefix of the keys that match a pattern. `literal` is the pattern's part before any wildcard, and the prefix is as
+    /// much of it as is valid text. A pattern that spells out `kind/namespace/` may refer to another namespace than the connection's.
     pub(super) fn of_pattern(&self, literal: &[u8]) -> Result<(ShardId, String), ApiError> {
         let valid = prefix_of(literal);
         let names_one = valid.splitn(3, '/').count() == 3;
@@ -129,6 +129,7 @@ pub(super) fn one_database(what: &str) -> ApiError {
     ApiError::Invalid(format!("{what} works on the keys of one database, as each database is a shard of its own"))
 }
 
+/// The error for an atomic command whose keys live in different shards.
 pub(super) fn several_shards() -> ApiError {
     ApiError::Invalid("the keys are of several namespaces; what happens at once can only be in one of them".to_owned())
 }
@@ -158,6 +159,7 @@ mod tests {
         for key in ["k", "order/mail/1", "wf", "wf/"] {
             assert_eq!(place("acme/*", key), "acme/default", "{key}");
         }
+        // `user:7` is not a valid name for a namespace.
         assert!(place("acme/*", "id/user:7/x").starts_with("ERR "), "that names no namespace that there can be");
     }
 

@@ -1,4 +1,6 @@
 //! The keyspace section of `INFO`: key counts of the selected database, and of the other databases that the caller may read.
+//!
+//! Each Redis database is one shard. `exact` counts them anew, and `at_hand` may use cached counts.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,8 +13,9 @@ use crate::api::resp::context::Context;
 use crate::store::KeyCounts;
 use crate::types::{KeyMap, ShardId};
 
-/// A count that took at least this long is cached, for the following multiple of the time that it took.
+/// A count that took at least this long is cached.
 const COSTLY_FROM: Duration = Duration::from_millis(10);
+/// A cached count stays valid for this many times as long as it took.
 const KEPT_FOR_COUNTS: u32 = 20;
 
 /// A plain `INFO` waits at most this long for counts. After that it reports the last known ones.

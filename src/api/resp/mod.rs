@@ -89,6 +89,7 @@ pub(super) struct Shared {
     /// The number of open connections, HTTP and RESP together, as `INFO` reports it.
     pub(super) connections: AtomicUsize,
     connections_max: usize,
+    /// The path of the Unix socket.
     path: String,
     /// The TCP port, or 0.
     pub(super) port: AtomicU16,
@@ -101,6 +102,7 @@ pub(super) struct Shared {
     clients: Clients,
     pipeline_limit: Arc<PipelineLimit>,
     scripts: Scripts,
+    /// The state of client-side caching (`CLIENT TRACKING`).
     trackers: Trackers,
     executor: Executor,
     /// Counts, per shard, the connections that are [`workers`]: job queue consumers, known by their blocking pops.

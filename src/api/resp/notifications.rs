@@ -43,14 +43,15 @@ const CHUNK_MESSAGES_SOFT_MAX: usize = 512;
 /// The store filters changes by a key prefix of at most this length, because all of a connection's prefixes are registered again when
 /// one of them changes.
 const PREFIX_BYTES_MAX: usize = 256;
-/// The most steps that matching one pattern against one key may take. No match takes as many if keys have at most 4 KiB.
+/// The most steps (units of CPU work, about a nanosecond each) that matching one pattern against one key may take. Keys of up to 4 KiB
+/// never reach this.
 const MATCH_STEPS_MAX: usize = 16 * SLICE_STEPS;
 
 const KEYSPACE: &str = "__keyspace@";
 const KEYEVENT: &str = "__keyevent@";
 const EVENTS: [&str; 3] = ["set", "del", "expired"];
 
-/// A shard, and the database number that appears in its channel names.
+/// A shard, and the database number that appears in its channel names. Unrelated to the origin node of a write.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct Origin {
     shard: ShardId,
@@ -63,7 +64,7 @@ struct Source {
     origin: Origin,
     /// Only changes of keys with this prefix can match.
     prefix: String,
-    /// Empty for a channel.
+    /// The compiled pattern. Empty for a channel.
     glob: Glob,
 }
 
@@ -92,6 +93,7 @@ impl Notifications {
         self.channels.len() + self.patterns.len()
     }
 
+    /// Whether `name` is subscribed to here. `by` says if it is a channel, a pattern, or a channel of `SSUBSCRIBE`, which never matches.
     pub(super) fn has(&mut self, by: By, name: &Bytes) -> bool {
         by != By::ShardChannel && self.of(by).contains_key(name)
     }
@@ -252,6 +254,7 @@ impl Notifications {
 
 /// The Redis event names under which a change is reported.
 fn event_names(event: &Event) -> Vec<&'static str> {
+    // A value's `causes` are the event names that its commands recorded. `UNANNOUNCED` stands for a change without a Redis event.
     match &event.op {
         Op::Put(value) if value.causes().names().next().is_some() => {
             value.causes().names().filter(|name| *name != Causes::UNANNOUNCED).collect()
@@ -333,6 +336,8 @@ mod tests {
 
     #[test]
     fn a_subscription_watches_the_namespace_and_prefix_that_it_names() {
+        // U+FDD0 followed by `empty` is how the empty key is stored. There is no database 16. Some event names begin with `x`, such as
+        // `xadd`, but none with `y`.
         let at = |namespace: &str, prefix: &str| Some((namespace.to_owned(), prefix.to_owned()));
         for (by, name, expected) in [
             (By::Channel, "__keyspace@0__:a", at("default", "a")),

@@ -9,7 +9,7 @@ const WHOLE_MAX: f64 = (1_u64 << 62) as f64;
 /// The shortest digits that identify the number uniquely, as Redis 7.2 writes them.
 pub(super) fn shortest(number: f64) -> String {
     if number.fract() == 0.0 && number.abs() <= WHOLE_MAX {
-        // Integers are written much faster, but have no -0.
+        // Formatting an `i64` is much faster, but would lose the sign of -0.
         return if number == 0.0 { number.to_string() } else { (number as i64).to_string() };
     }
     let text = format!("{number:e}");
@@ -29,6 +29,7 @@ pub(super) fn rounded(number: f64, precision: usize) -> String {
     let decimals = precision.saturating_sub(1);
     let text = format!("{number:.decimals$e}");
     let Some((digits, exponent)) = parts(&text) else { return text.to_lowercase() };
+    // As in C: no exponent is written if it is at least -4 and less than `precision`.
     match decimals.checked_add_signed(-exponent as isize) {
         Some(decimals) if exponent >= -4 => trimmed(&format!("{number:.decimals$}")).to_owned(),
         _ => format!("{}e{exponent:+03}", trimmed(digits)),

@@ -59,7 +59,7 @@ pub(super) enum Several {
     DeleteEach(Vec<Key>),
     /// `MSET`.
     PutEach(Vec<(Key, Value)>),
-    /// Has wrong arguments, but the reply still depends on its key.
+    /// A command with invalid arguments, whose reply still depends on what its key holds.
     Faulty(Key, Faulty),
     /// Waits until there is an element to take, unless it is part of a transaction or a script.
     Blocking(Arc<BlockingPop>),
@@ -77,10 +77,11 @@ pub(super) struct Wait {
     pub(super) target: Option<Key>,
     /// The command that puts a popped element back. `None` if there is a `target`.
     pub(super) put_back: Option<&'static str>,
-    /// None waits for ever.
+    /// `None` means no timeout.
     pub(super) timeout: Option<Duration>,
 }
 
+/// What ends a blocking command's wait. A *try* is one run of the command's non-blocking form.
 pub(super) enum Awaited {
     /// An element of a list or a sorted set. One try takes from one key.
     Element(ValueType),
@@ -238,7 +239,8 @@ pub(super) struct Workspace<'a> {
     pub(super) buffer: &'a mut TransactionBuffer,
     pub(super) budget: &'a Budget,
     pub(super) keyspace: &'a Keyspace,
-    /// The shard of the transaction buffer, and the function that loads its other keys. `None` for edits and queries.
+    /// The shard of the transaction buffer, and the function that loads keys which the command has not named. If it is `None`, as for
+    /// `Single::Edit` and `Several::Query`, no such key can be loaded.
     pub(super) unnamed: Option<(&'a ShardId, Fetch<'a>)>,
     /// Provides the pages of large collections, and accounts for the command's memory.
     pub(super) supply: &'a Arc<PageSupply>,
@@ -259,14 +261,15 @@ impl<'a> Workspace<'a> {
         Self { buffer, budget, keyspace, supply, unnamed, source: None, pages: OnceCell::new() }
     }
 
-    /// Runs one command. If a page that it needed was missing, its result is discarded.
+    /// Runs one command, and adds the pages that it wrote to the buffer. If a page that it needed was missing, its result is discarded.
     pub(super) fn command<T>(&mut self, run: impl FnOnce(&mut Self) -> Result<T, Stop>) -> Result<T, Stop> {
         let ran = run(self);
         match self.pages.take().map(|reader| reader.finish(self.budget)) {
             // The command has opened no paged collection.
             None => ran,
             Some(Ok(written)) => ran.and_then(|ran| Ok(self.buffer.write_pages(written).map(|()| ran)?)),
-            // Report the missing pages together with the heads (root rows) of their collections, found by the pages' generation.
+            // Report the missing pages together with the heads of their collections. A page's `life` is its generation: the id that
+            // it shares with its head.
             Some(Err(Stop::NeedsPages(mut missing))) => {
                 missing.heads = self.buffer.heads(|life| missing.pages.iter().any(|page| page.life == life));
                 Err(Stop::NeedsPages(missing))
@@ -392,6 +395,8 @@ impl Single {
                 if answer.needs == Needs::ValueBefore && reply.refuses_collection(work.buffer.get(key).as_ref()) {
                     return Ok(());
                 }
+                // The last argument of `update` says whether the outcome is needed. If not, an update that does not depend on the current
+                // value does not count as a read of the key.
                 answer.write(&work.buffer.update(key, update, answer.needs != Needs::Condition), reply);
             }
             Self::Edit { program, .. } => program(work, reply)?,

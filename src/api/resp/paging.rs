@@ -1,4 +1,7 @@
 //! How a command opens and saves a collection, whether it is flat (one value) or paged (a tree of pages).
+//!
+//! A `Workspace` is everything that a running command may access. Its `budget` counts CPU work, in *steps* of about a nanosecond. Its
+//! `supply` provides pages and accounts for memory. A `Stop` ends the current attempt to run the command.
 
 use std::rc::Rc;
 
@@ -14,11 +17,13 @@ use crate::types::{InvalidInput, Value, ValueType};
 const USUAL_BYTES_MAX: usize = 256 * 1024;
 
 impl Workspace<'_> {
+    /// Opens a collection from the value of its key. A paged one gets a reader for its pages.
     pub(super) fn form_of(&self, value: &Value) -> Result<Form, Malformed> {
         Form::open(value, || self.page_reader() as Rc<dyn PageSource>)
     }
 
     /// The value to store under the collection's key. The collection's pages are written when the command ends.
+    /// `is_first_change` says that this is the first of the changes that go into one write.
     pub(super) fn value_of(&self, form: &Form, kind: ValueType, is_first_change: bool) -> Result<Value, Stop> {
         let (value, writes) = self.supply.stored(form, kind, is_first_change, self.budget)?;
         if let Some(writes) = writes {

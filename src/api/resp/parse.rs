@@ -203,6 +203,7 @@ impl Parser {
                 bytes
             }
         };
+        // The argument is complete once its bytes and the `\r\n` after them are in the buffer.
         let there = buf.len().saturating_sub(self.at);
         if there < bytes + 2 {
             if self.skipping {
@@ -267,6 +268,7 @@ mod tests {
 
     use super::*;
 
+    /// The tests' limits in bytes: on one argument, and on all arguments of a command.
     const BULK: usize = 100;
     const COMMAND: usize = 1_000;
 
@@ -351,6 +353,7 @@ mod tests {
 
     #[test]
     fn a_command_that_is_too_large_is_skipped_without_being_buffered() {
+        // `big` has one argument above `BULK`. The arguments of `many` each fit, but together exceed `COMMAND`.
         let big = [b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$5000\r\n".to_vec(), vec![b'\r'; 5_000], b"\r\n".to_vec()].concat();
         let many = [b"*11\r\n".to_vec(), [b"$99\r\n".to_vec(), vec![b'x'; 99], b"\r\n".to_vec()].concat().repeat(11)];
         let all = [&big[..], b"*1\r\n$4\r\nPING\r\n", &many.concat(), b"*1\r\n$4\r\nPONG\r\n"].concat();
@@ -358,6 +361,7 @@ mod tests {
             let pieces: Vec<_> = all.chunks(size).collect();
             let (commands, most) = feed(&pieces).unwrap();
             assert_eq!(commands, [None, args(&["PING"]), None, args(&["PONG"])], "pieces of {size}");
+            // At most the limit was buffered, plus an allowance for the framing of the arguments, plus one chunk.
             assert!(most <= COMMAND + 20 * 10 + size, "{most} bytes were kept");
         }
     }

@@ -3,7 +3,7 @@
 //!
 //! The node's *hub* routes published messages into the *mailbox* of each subscribed connection. `By` is the kind of a subscription:
 //! channel, pattern or shard channel. Its *scope* is the namespace whose channels it sees. Long work is cut into *time slices*, between
-//! which the connection yields to other tasks.
+//! which the connection yields to other tasks. A `Slice` counts that work in *steps* of about a nanosecond.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -85,7 +85,7 @@ pub(super) struct Publish {
 }
 
 impl Publish {
-    /// The message, if the caller may publish it.
+    /// The message, if the caller may publish it. Its scope is the shard of the user's database 0, whichever database is selected.
     pub(super) fn allowed(self, keyspace: &Keyspace, caller: &Caller) -> Result<Publication, ApiError> {
         let scope = keyspace.home();
         caller.check_right(Want::Write(&scope))?;
@@ -147,7 +147,7 @@ impl Subscriptions {
         self.scopes.get(&by)?.get(name)
     }
 
-    /// Waits for a new notification that there is something to deliver.
+    /// Waits until there is something to deliver, and sets `is_notified`. Never returns if that flag is set already.
     pub(super) async fn notified(&mut self) {
         if self.is_notified {
             return std::future::pending().await;
@@ -217,6 +217,8 @@ impl Subscriptions {
         Ok(outcome?)
     }
 
+    /// Writes the confirmation for one name, with the number of subscriptions that the connection now has. Shard channels are counted
+    /// separately from channels and patterns.
     fn confirm(&self, change: &Pubsub, name: Option<&[u8]>, reply: &mut Reply<'_>) {
         let sharded = self.count(By::ShardChannel);
         reply.push(3);

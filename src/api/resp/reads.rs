@@ -1,4 +1,7 @@
 //! Reads from this node's copy, answered on the connection's own task. Consecutive reads of one shard are handled together, as a *run*.
+//!
+//! A read that cannot be answered at once becomes an asynchronous *job* (`start`). Its `Order::Key` makes the connection's later commands
+//! on that key wait for it. CPU work is counted in *steps* against the task's time slice.
 
 use super::connection::{Connection, Order};
 use super::operation::{Single, View, needs_pages};
@@ -30,6 +33,7 @@ enum Deferred {
 }
 
 impl Connection {
+    /// Answers a read from the local copy if it can, and otherwise starts a job for it. `bytes` is the size of its command.
     pub(super) fn begin_read(&mut self, Address { shard, key }: Address, view: Box<dyn View>, bytes: usize) {
         let mut next = Some(PendingRead { key, view, bytes });
         if self.session.consistency == Consistency::Local
@@ -54,7 +58,7 @@ impl Connection {
         self.metrics().seconds(Class::Read).record(took);
         self.shared.statistics.of(command).took(took);
         match ended {
-            // The asynchronous path settles the key (finishes a round that is undecided here), or reopens the file.
+            // The read stays in `next`. Its job settles the key's undecided vote, or reopens the file.
             Ok(()) | Err(StoreError::Unsettled | StoreError::Closed) => Ok(()),
             Err(error) => Err(ApiError::from_store(error, Written::No)),
         }
@@ -78,6 +82,8 @@ impl Connection {
             {
                 self.defer(Address { shard: shard.clone(), key: read.key }, read.view, deferred);
             }
+            // Charge the reads that went to the file. The next request then joins the run if it is a read of a free key in this shard, and
+            // the connection does not track keys for client-side caching.
             self.slice.spend(reads.take_file_reads() * READ_STEPS);
             *next = match self.next_request() {
                 Some((Request::OnKey(key, Single::Read(view)), bytes))
@@ -114,6 +120,7 @@ impl Connection {
         if let Some(value) = value.filter(|_| steps > SMALL_STEPS_MAX) {
             return Some(Deferred::MuchWork(value.clone()));
         }
+        // A reply within the allowance needs no reservation in the memory pool for replies.
         if length > self.caller.service().pools.answers.allowance()
             && view.sends_value()
             && !self.try_reserve_reply(shard, length)

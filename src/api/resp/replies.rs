@@ -25,12 +25,12 @@ impl Replies {
         self.output.len() + self.held_bytes
     }
 
-    /// The number of slots that wait for an earlier reply, and their bytes.
+    /// The number of slots, filled or not, and the bytes of the replies in them.
     pub(super) fn held(&self) -> (usize, usize) {
         (self.slots.len(), self.held_bytes)
     }
 
-    /// Reserves a slot for a reply that is not ready yet.
+    /// Reserves a slot for a reply that is not ready yet. Returns its number, for `fill`.
     pub(super) fn reserve(&mut self) -> u64 {
         self.slots.push_back(None);
         self.first_slot + self.slots.len() as u64 - 1

@@ -134,12 +134,13 @@ impl<'a> Reply<'a> {
         self.line(b'-', line);
     }
 
-    /// Writes the line that the table of errors gives for `error`.
+    /// Writes the line that the table of errors (`api/error.rs`) gives for `error`, and records its label for the metrics.
     pub(super) fn failure(&mut self, error: &ApiError) {
         self.error_label = Some(error.row().label);
         self.line(b'-', error.resp_line());
     }
 
+    /// Writes the error of a command that is refused, for example for its arguments, and records its label for the metrics.
     pub(super) fn refusal(&mut self, refusal: &Refusal) {
         self.error_label = Some(refusal.label);
         self.error(&refusal.line);
@@ -248,7 +249,7 @@ impl<'a> Reply<'a> {
         self.line_of(LineReply::Double, shortest(number).as_bytes());
     }
 
-    /// The head of an array of pairs, which is flat in RESP2. Each begins with [`Reply::pair`].
+    /// The head of a list of pairs: one flat array in RESP2, an array of two-element arrays in RESP3. Call [`Reply::pair`] before each.
     pub(super) fn pairs(&mut self, count: usize) {
         self.array(if self.version == Version::Resp2 { 2 * count } else { count });
     }
@@ -259,7 +260,7 @@ impl<'a> Reply<'a> {
         }
     }
 
-    /// The head of a map, which is an array of pairs in RESP2. Each begins with [`Reply::pair_of_map`].
+    /// The head of a map that RESP2 shows as an array of two-element arrays. Call [`Reply::pair_of_map`] before each entry.
     pub(super) fn map_of_pairs(&mut self, count: usize) {
         self.length(if self.version == Version::Resp2 { b'*' } else { b'%' }, count);
     }
@@ -286,7 +287,7 @@ impl<'a> Reply<'a> {
         }
     }
 
-    /// The head of a map of `pairs` keys and values, which is an array of both in RESP2.
+    /// The head of a map of `pairs` keys and values, which RESP2 shows as one flat array.
     pub(super) fn map(&mut self, pairs: usize) {
         match self.version {
             Version::Resp2 => self.length(b'*', pairs * 2),

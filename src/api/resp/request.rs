@@ -53,6 +53,7 @@ pub(super) enum AtOnce {
     Reset,
 }
 
+/// Commands that wait for all earlier commands of their connection, and that all later ones wait for.
 pub(super) enum Alone {
     /// A command on several keys, or one that may block.
     Keys(Several),
@@ -93,21 +94,24 @@ impl HandlerContext<'_> {
     }
 }
 
-/// Commands on keys.
+/// Constructors for commands on keys. A `Workspace` gives a command access to its keys in the transaction buffer.
 impl Request {
-    /// Answers from one value, at no more cost than a copy of it.
+    /// A read of one key. `answer` gets the value, and must do no more work than it takes to copy it.
     pub(super) fn read(key: Key, answer: impl Fn(Option<&Value>, &mut Reply<'_>) + Send + Sync + 'static) -> Self {
         Self::view(key, answer)
     }
 
+    /// A read of one key by any `View`. `read` is the short form for a closure.
     pub(super) fn view(key: Key, view: impl View + 'static) -> Self {
         Self::OnKey(key, Single::Read(Box::new(view)))
     }
 
+    /// A write of one key that is evaluated within a single Paxos round. `answer` turns its outcome into the reply.
     pub(super) fn write(key: Key, update: Update, answer: &'static Answer) -> Self {
         Self::OnKey(key, Single::Write(update, answer))
     }
 
+    /// A read-modify-write of one key, which makes the value longer by at most `growth` bytes.
     pub(super) fn edit(
         key: Key,
         growth: usize,
@@ -116,6 +120,7 @@ impl Request {
         Self::OnKey(key.clone(), Single::Edit { growth, program: Box::new(move |work, reply| edit(&key, work, reply)) })
     }
 
+    /// A command that reads and writes several keys atomically.
     pub(super) fn atomic(
         keys: Vec<Key>,
         program: impl Fn(&mut Workspace<'_>, &mut Reply<'_>) -> Result<(), Stop> + Send + Sync + 'static,
@@ -123,7 +128,7 @@ impl Request {
         Several::Atomic(keys, Box::new(program)).into()
     }
 
-    /// The number of keys is fixed, as all of their values are in memory at once.
+    /// A command that only reads several keys. Their number is fixed, as all of their values are in memory at once.
     pub(super) fn query<const N: usize>(
         keys: [Key; N],
         program: impl Fn(&mut Workspace<'_>, &mut Reply<'_>) -> Result<(), Stop> + Send + Sync + 'static,
@@ -131,7 +136,7 @@ impl Request {
         Several::Query(keys.into(), Box::new(program)).into()
     }
 
-    /// `program` is the non-blocking form of the command, and returns false if it has found nothing.
+    /// A blocking pop. `program` is the non-blocking form of the command, and returns false if it has found nothing.
     pub(super) fn blocking(
         wait: Wait,
         program: impl Fn(&mut Workspace<'_>, &mut Reply<'_>) -> Result<bool, Stop> + Send + Sync + 'static,
@@ -139,6 +144,8 @@ impl Request {
         Several::Blocking(BlockingPop { wait, program: Box::new(program) }.into()).into()
     }
 
+    /// A command with invalid arguments, which Redis reports only after it has looked up the key. The reply is `refusal`, except in the
+    /// case that `unless` names.
     pub(super) fn faulty(key: Key, refusal: Refusal, unless: Unless) -> Self {
         Several::Faulty(key, Faulty { refusal, unless }).into()
     }
@@ -241,7 +248,7 @@ impl Job {
 /// The arguments of `AUTH`, or of `HELLO … AUTH`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Login {
-    /// Where the user's keys live; none for Redis' user `default`, which changes nothing.
+    /// Where the user's keys live. `None` for Redis' user `default`, which leaves the connection's keyspace as it is.
     pub(super) keyspace: Option<Keyspace>,
     pub(super) token: TokenDigest,
     pub(super) wants_quorum_reads: bool,

@@ -32,11 +32,12 @@ impl Context {
             return Ok(());
         }
         self.caller.check(Want::Read(shard))?;
+        // Charge the org's rate limit for one operation now. The listing that follows is not charged again.
         self.caller.prepay(shard, 1)?;
         self.with_retry(self.outage_wait(shard), (), |(), _| self.caller.service().catch_up_to_list(shard)).await
     }
 
-    /// `found` is the size of the key's value, if it is known.
+    /// Applies an update to one row. `found` is the size of the key's value, if it is known.
     pub(super) async fn update(&self, at: Address, update: Update, found: Option<usize>) -> Result<Outcome, ApiError> {
         let (wait, consistency) = (self.outage_wait(&at.shard), self.writes);
         let write =
@@ -44,12 +45,13 @@ impl Context {
         self.with_retry(wait, (at, update), write).await
     }
 
-    /// True if the key had a value.
+    /// Deletes a key. Returns true if it had a value.
     pub(super) async fn delete(&self, at: Address) -> Result<bool, ApiError> {
         if !self.shared.is_hot(&self.caller, &at, self.writes) {
             return Ok(self.update(at, Update::always(Change::Del), None).await?.before.is_some());
         }
         let (wait, consistency) = (self.outage_wait(&at.shard), self.writes);
+        // A hot key is written through the executor. The condition makes the verdict say whether there was a value.
         let update = || Update { condition: Condition::Present, change: Change::Del };
         let write = |at, timeout| self.shared.write(&self.caller, Write { at, update: update(), consistency, timeout });
         Ok(Box::pin(self.with_retry(wait, at, write)).await?.verdict == Verdict::Written)

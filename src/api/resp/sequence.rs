@@ -24,7 +24,8 @@ pub(super) struct Sequence {
     tag: Option<Arc<SequenceTag>>,
 }
 
-/// What the executor knows of a sequence.
+/// Goes to the executor with each command of a sequence. It names the connection, and lets the executor measure a command's wait without
+/// the time spent behind earlier commands of the same sequence.
 pub(super) struct SequenceTag {
     pub(super) connection: i64,
     /// When the last reply arrived, by the monotonic clock.
@@ -39,6 +40,7 @@ impl SequenceTag {
 
 impl Default for Sequence {
     fn default() -> Self {
+        // The first estimate is the whole limit, so that only one command starts.
         Self { len: 0, reply_bytes: ORG_BYTES_MAX, unread: Vec::new(), tag: None }
     }
 }
@@ -76,6 +78,7 @@ pub(super) fn fits_sequence(request: &Request, bytes: usize) -> bool {
         Request::Alone(Alone::Keys(Several::PutEach(pairs))) => {
             pairs.len() <= SMALL_KEYS_MAX && bytes <= SMALL_BYTES_MAX
         }
+        // A transaction that contains `SELECT` changes the state of its connection.
         Request::Alone(Alone::Exec(queue)) => !queue.selects,
         _ => false,
     }

@@ -1,7 +1,8 @@
 //! The I/O loop of one connection. It waits for the client, for commands in flight and for timers, and makes no decisions.
 //!
 //! The *backlog* counts the replies that the client has not read yet. At its limit, no further command starts. A *time slice* bounds the
-//! work that the connection does before it yields to other tasks.
+//! work that the connection does before it yields to other tasks. *Messages* are those of pub/sub, and *invalidations* tell a client to
+//! drop keys from its own cache.
 
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
@@ -60,7 +61,8 @@ async fn run_loop<S: AsyncRead + AsyncWrite + Unpin>(
     loop {
         let commands_before = connection.session.commands;
         let mut has_more = false;
-        // Commands and messages each get their own time slice, so that neither starves the other.
+        // `dispatch` starts buffered commands, and `deliver` writes pending messages. Each gets its own time slice, so that neither starves
+        // the other: `pause(0)` yields if the slice is used up.
         for work in [Connection::dispatch, Connection::deliver] {
             work(&mut connection);
             has_more |= connection.slice.is_overdrawn();
@@ -75,6 +77,7 @@ async fn run_loop<S: AsyncRead + AsyncWrite + Unpin>(
             connection.count_commands(begun);
         }
         connection.count_replies();
+        // Publish the connection's activity to the registry of clients.
         connection.show(begun > 0);
         if connection.is_finished() {
             break;
@@ -114,6 +117,7 @@ async fn run_loop<S: AsyncRead + AsyncWrite + Unpin>(
             read = async { reader.read_buf(connection.input.compact()).await }, if may_read => match read {
                 Ok(0) => connection.input_ended = true,
                 Ok(bytes) => {
+                    // The input may now hold a complete command.
                     connection.starved = false;
                     connection.shared.statistics.input_bytes.add(bytes);
                 }
@@ -155,11 +159,12 @@ async fn push(
     backlog: &Backlog,
 ) -> std::io::Result<usize> {
     if !output.is_empty() {
-        // Not `write_buf`: that takes `writev`, which is the longer way through the kernel.
+        // `write_buf` is avoided because it calls `writev`, which takes a longer path through the kernel.
         let count = writer.write(output.get(..PUSHED_BYTES_MAX).unwrap_or(output)).await?;
         output.advance(count);
         return if count == 0 { Err(std::io::ErrorKind::WriteZero.into()) } else { Ok(count) };
     }
+    // `taken` counts the buffered bytes that have been sent on to the client. Flush until it grows.
     let taken = backlog.taken();
     poll_fn(|context| {
         ready!(Pin::new(&mut *writer).poll_flush(context))?;

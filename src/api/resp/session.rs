@@ -10,7 +10,9 @@ use crate::api::execution::command::Consistency;
 #[derive(Debug, Clone)]
 pub(super) struct Session {
     pub(super) id: i64,
+    /// How the connection's keys map to shards, as set by its login and by `SELECT`.
     pub(super) keyspace: Keyspace,
+    /// The consistency of the connection's reads.
     pub(super) consistency: Consistency,
     /// The consistency of the connection's writes.
     pub(super) writes: Consistency,
@@ -62,7 +64,7 @@ impl Session {
         }
     }
 
-    /// The user that `CLIENT LIST` shows: the shard.
+    /// The user that `CLIENT LIST` shows: the shard that the login named, which is that of database 0.
     pub(super) fn user(&self) -> String {
         self.keyspace.home().to_string()
     }

@@ -2,6 +2,10 @@
 //! of many keys separately.
 //!
 //! These paths save rounds, or have no limit on the number of keys. `operation.rs` defines what each operation means.
+//!
+//! A `View` computes a read's reply from one value, and an `Answer` a write's reply from its outcome. CPU work is counted in *steps* of
+//! about a nanosecond (`admission/budget.rs`). A `share` is a reservation of memory for a reply. `prepay` charges all keys of a command to
+//! the org's rate limit at once.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -40,6 +44,7 @@ const KEY_STEPS: usize = 8 * ITEM_STEPS;
 
 /// Operations on one key.
 impl Context {
+    /// Reads one key, and replies with `view` of its value. Paged collections and costly replies take the two slower paths below.
     pub(super) async fn read(self, at: Address, view: Box<dyn View>) -> Result<Answered, ApiError> {
         let (row, share) = match view.sends_value() {
             true => self.get_to_send(at.clone()).await.map(|(row, share)| (row, Some(share)))?,
@@ -84,7 +89,7 @@ impl Context {
         Ok(Answered { share: Some(share), ..answered })
     }
 
-    /// `found` is the size of the key's value, if it is known.
+    /// Proposes one update, and replies from its outcome. `found` is the size of the key's current value, if it is known.
     pub(super) async fn write(
         self,
         at: Address,
@@ -98,8 +103,9 @@ impl Context {
 
     /// An update that replies with the previous string, and so must not change a collection.
     ///
-    /// There is no condition "is a string", but comparisons hold only for strings. The condition "is not the empty string" takes one
-    /// round, which can be combined with the updates of other nodes. The cases that it does not cover run as edits.
+    /// There is no condition "is a string", but a comparison of values never holds for a collection. So an unconditional update is given
+    /// the condition "is not the empty string". That takes one round, which can be combined with the updates of other nodes. If the value
+    /// is the empty string, or the update has a condition that a collection could meet, it runs as a read-modify-write command (`edit`).
     pub(super) async fn exchange(
         self,
         at: Address,
@@ -129,6 +135,7 @@ impl Context {
         self.edit(at, None, Single::Write(update, answer)).await
     }
 
+    /// Replies to a command with wrong arguments, for which Redis looks at the key before it reports the error (`faulty.rs`).
     pub(super) async fn faulty(self, key: Key, faulty: Faulty) -> Result<Answered, ApiError> {
         // If the key cannot be read, the error in the arguments is the more useful reply.
         Ok(match self.get(key).await {
@@ -140,7 +147,7 @@ impl Context {
 
 /// Reads of several keys.
 impl Context {
-    /// The keys are in one shard.
+    /// Reads the rows of `keys`, which are all in one shard, and runs the read-only `program` on them.
     pub(super) async fn query(self, keys: Vec<Key>, program: Program) -> Result<Answered, ApiError> {
         let shard = keys.first().map(|key| self.keyspace.shard_of(key.as_str())).transpose()?;
         let shard = shard.map_or_else(|| self.keyspace.shard.clone(), Cow::into_owned);
@@ -199,6 +206,7 @@ impl Context {
         }
     }
 
+    /// Reads each key separately. Replies with the values, or with the number of keys that have one, as `tally` says.
     pub(super) async fn read_each(mut self, keys: Vec<Key>, tally: Tally) -> Result<Answered, ApiError> {
         self.caller.prepay(&self.keyspace.shard, keys.len())?;
         match tally {
@@ -260,13 +268,14 @@ impl Context {
         let bytes: usize = pairs.iter().map(|(key, value)| key.as_str().len() + value.as_bytes().len()).sum();
         let (keys_max, bytes_max) = self.caller.service().transaction_bounds();
         let fits = pairs.len() <= keys_max && bytes <= bytes_max;
+        // Whether to write them in one transaction. `gather` fails unless all keys are in one shard.
         let is_one = self.writes == Consistency::Quorum
             && fits
             && self.gather(pairs.iter().map(|(key, _)| key).collect(), false).is_ok();
         if is_one {
             let batch = CommandBatch::of(Several::PutEach(pairs.clone()));
             match self.clone().atomically(batch, Watched::default(), None).await {
-                // The old values are larger than a transaction may read.
+                // The old values are larger than a transaction may read, so fall back to writing the pairs one by one.
                 Err(ApiError::TooLarge(_)) if pairs.len() > SMALL_KEYS_MAX => {}
                 ended => return ended,
             }

@@ -12,7 +12,7 @@ use crate::types::ShardId;
 pub(super) const SLOW_FROM: Duration = Duration::from_millis(10);
 pub(super) const ENTRIES_MAX: usize = 128;
 
-/// How much of a command is kept: its first words, the first bytes of each, and that many bytes in all.
+/// How much of a command is kept: the number of words (its name and arguments), the bytes of each, and the bytes of all together.
 const WORDS_MAX: usize = 8;
 const WORD_BYTES_MAX: usize = 96;
 const HEAD_BYTES_MAX: usize = 192;
@@ -20,9 +20,11 @@ const HEAD_BYTES_MAX: usize = 192;
 /// The start of a command. It is recorded for every command, so it must not allocate.
 #[derive(Debug, Clone)]
 pub(super) struct CommandHead {
+    /// The kept bytes of the first words, back to back.
     bytes: [u8; HEAD_BYTES_MAX],
     /// The full length of each of the first words.
     lengths: [u32; WORDS_MAX],
+    /// The number of words in the whole command.
     count: usize,
 }
 
@@ -90,6 +92,7 @@ impl SlowLog {
         self.entries.iter()
     }
 
+    /// Removes the entries of the shards that `is_meant` selects.
     pub(super) fn remove(&mut self, is_meant: impl Fn(&ShardId) -> bool) {
         self.entries.retain(|(_, command)| !is_meant(&command.shard));
     }
@@ -105,6 +108,8 @@ mod tests {
         let (long, mut head) = ("x".repeat(100), CommandHead::default());
         let shown = |head: &CommandHead, most| head.words(most).join(&b' ').escape_ascii().to_string();
         head.set(LineWords::of(format!("MSET a {long} b {long} c 3 d 4 e 5\r\n").as_bytes()).unwrap().args());
+        // The first value is cut at 96 bytes, and the second at 90, where the 192 bytes in all are used up. Nothing is kept of the three
+        // words after it, and the last three are beyond the limit of 8 words.
         let (first, second, none) = (&long[..96], &long[..90], "... (1 more bytes)");
         let all = format!("MSET a {first}... (4 more bytes) b {second}... (10 more bytes) {none} {none} {none}");
         assert_eq!(shown(&head, usize::MAX), format!("{all} ... (3 more arguments)"));

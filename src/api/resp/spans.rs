@@ -8,7 +8,8 @@ use futures_util::future::BoxFuture;
 use crate::api::access::caller::Caller;
 use crate::traces::{self, TraceSpan};
 
-/// `command` is a name from the table of commands, never what a client sent.
+/// Starts a command's span. `None` if tracing is off or the command is not sampled. `command` is a name from the table of commands, such as
+/// `client|id`, never what a client sent.
 pub(super) fn begin(caller: &Caller, command: &'static str) -> Option<TraceSpan> {
     let mut span = caller.tracer()?.request(None, [])?;
     let name = command.to_ascii_uppercase().replace('|', " ");
@@ -24,7 +25,8 @@ pub(super) fn fail(span: &mut Option<TraceSpan>, label: &'static str) {
     }
 }
 
-/// Makes the span last as long as `job`, and makes it the parent of the job's spans.
+/// Makes the span last as long as `job`, and makes it the parent of the job's spans. `error_of` returns the error's label if the job's
+/// result is a failure.
 pub(super) fn around<T: 'static>(
     span: Option<TraceSpan>,
     job: BoxFuture<'static, T>,

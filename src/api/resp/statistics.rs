@@ -19,6 +19,7 @@ impl Counter {
     }
 }
 
+/// The counters of one command.
 #[derive(Debug, Default)]
 pub(super) struct CommandTallies {
     pub(super) calls: Counter,
@@ -52,6 +53,7 @@ impl Statistics {
         Self { by_command, of_none: CommandTallies::default(), hits, misses, input_bytes, output_bytes }
     }
 
+    /// The counters of the command with this name. Any unknown name gets `of_none`, which `INFO` does not show.
     pub(super) fn of(&self, command: &str) -> &CommandTallies {
         self.by_command.get(command).unwrap_or(&self.of_none)
     }

@@ -1,6 +1,8 @@
-//! Commands in a transaction that give a time to live. It counts from when the transaction runs, so they are parsed again at that time.
+//! Commands in a transaction that set a time to live. The parser turns that into an expiry time. It has to count from when the
+//! transaction runs, so such commands are parsed again at that moment.
 //!
-//! Otherwise `SET k 0 PX 100 NX; INCR k` would leave a counter that never expires if it had waited for 100 ms.
+//! Otherwise `SET k 0 PX 100 NX; INCR k` would leave a counter that never expires if the transaction had waited for 100 ms: the `SET`
+//! would write a value that has already expired, and the `INCR` would create the key anew.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -13,7 +15,8 @@ use super::operation::{Operation, Workspace};
 use super::request::{Alone, Request};
 use crate::api::access::caller::Caller;
 
-/// Parses a command with the current time, and converts it to an item with `into_item`.
+/// Parses a command with the current time, and converts it to an item of the transaction with `into_item`. If the parser
+/// has read the clock, the item also carries a function that parses the command again.
 pub(super) fn parse_item<E: From<Refusal>>(
     words: &Arc<LineWords>,
     caller: &Caller,
@@ -26,6 +29,7 @@ pub(super) fn parse_item<E: From<Refusal>>(
         (caller.time(), caller.clock_offset())
     };
     let parsed = parse(words.args(), Limits { key_bytes_max, value_bytes_max, clock: &clock });
+    // The processor work of parsing, which each later parse charges to the transaction's budget.
     let steps = parse_steps(&parsed, words.weight());
     let operation = match into_item(parsed?.1)? {
         BatchItem::Operation(operation) if is_timed.get() => operation,

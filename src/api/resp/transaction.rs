@@ -20,8 +20,8 @@ use super::watched::Watched;
 use crate::api::error::ApiError;
 
 impl Context {
-    /// Runs the transaction after the earlier commands of its `sequence`. `session` and `client` are needed by queued commands that ask
-    /// about the connection.
+    /// Runs the transaction after the earlier commands of its `sequence` (`sequence.rs`). `watched` has the keys of `WATCH`. `session`
+    /// and `client` are needed by queued commands that ask about the connection.
     pub(super) fn exec(
         self,
         queue: Queue,
@@ -51,9 +51,11 @@ impl Context {
         handler_context: &mut HandlerContext<'_>,
     ) -> Result<(Vec<BatchItem>, Option<Keyspace>), ApiError> {
         let (mut items, mut reply_bytes, mut value_bytes) = (Vec::with_capacity(commands.len()), 0, 0);
+        // Reserves memory for the replies that are produced here.
         let mut share = self.caller.answer_share(&self.keyspace.shard.org);
         let mut used = None;
-        // The number of this transaction's `MULTI` among the connection's commands. Key tracking goes by it.
+        // The number of this transaction's `MULTI` among the connection's commands. The keys that its commands use are tracked for
+        // client-side caching under that number.
         let multi = handler_context.session.commands.saturating_sub(commands.len() as u64 + 1);
         for words in commands.into_iter().map(Arc::new) {
             let into_item = |request: Request| {

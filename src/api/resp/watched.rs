@@ -18,7 +18,7 @@ use crate::types::Key;
 
 /// The most keys that one `WATCH` looks up at once.
 const LOOKUPS_MAX: usize = 64;
-/// The cost in steps of looking up one key.
+/// The CPU cost of looking up one key, in *steps* of about a nanosecond. `Slice::pause` counts them, and yields after each time slice.
 const LOOKUP_STEPS: usize = 16 * ITEM_STEPS;
 
 /// The keys that `WATCH` named, and which versions they had then.
@@ -56,7 +56,8 @@ impl Context {
         // `ends_transaction`: whether an error of this `WATCH` also has to fail the next `EXEC`.
         let (ended, ends_transaction) = match self.unwatched(keys, &watched).await {
             Ok(keys) => (self.note_versions(keys, &watched).await, true),
-            // A client that gets this error sends no `UNWATCH`, and its pool reuses the connection.
+            // A client that gets this error sends no `UNWATCH`, and its pool reuses the connection. A recorded error would then fail
+            // an unrelated transaction. So it is recorded only if the client has not waited for the reply.
             Err(refused) => (Err(refused), is_pipelined),
         };
         // The client may already have sent the transaction, which must not run as if nothing had changed.

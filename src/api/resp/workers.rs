@@ -10,13 +10,13 @@ use crate::api::execution::service::Service;
 use crate::api::listening::presence::{Presence, client_left};
 use crate::types::ShardId;
 
-/// How long a command waits for a majority. Less than a command may wait for its keys.
+/// The longest that a command waits for a majority. It is shorter than the time for which other commands may queue for the same keys.
 const OUTAGE_WAIT: Duration = Duration::from_secs(30);
 /// The pause between two attempts to reach a majority.
 pub(super) const OUTAGE_BACK_OFF: Duration = Duration::from_millis(50);
 
 impl Shared {
-    /// How long a command in this shard waits for a majority. `None` if it does not wait.
+    /// How long a command in this shard waits for a majority. `None` if the shard has no workers, or the node is shutting down.
     pub(super) fn outage_wait(&self, shard: &ShardId, service: &Service) -> Option<Duration> {
         let waits = self.workers.has_any_in(shard) && !service.is_draining();
         waits.then(|| OUTAGE_WAIT.min(service.config().timeout_max / 2))
@@ -39,10 +39,12 @@ pub(super) async fn retry_in_outage<T, F: Future<Output = Result<T, ApiError>>>(
 ) -> Result<T, ApiError> {
     let deadline = service.deadline(wait);
     loop {
+        // An attempt gets the rest of the wait, but at least the default timeout.
         let why = match attempt(deadline.left().max(service.timeout(None))).await {
             Err(why) if is_outage(&why) => why,
             ended => return ended,
         };
+        // Poll until this node has a quorum again, and only then make the next attempt.
         loop {
             tokio::time::sleep(OUTAGE_BACK_OFF).await;
             if presence.has_left() {

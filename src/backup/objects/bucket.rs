@@ -69,6 +69,7 @@ impl CloudBucket {
     ) -> Result<ObjectPage, BackupError> {
         let offset = after.filter(|_| from.is_none()).map(|after| format!("{}{after}", self.prefix));
         let mut options = PaginatedListOptions { offset, page_token: from.clone(), ..Default::default() };
+        // The marker makes the HTTP connector (`connector.rs`) parse the listing, and attach it to the response as an `ObjectPage`.
         options.extensions.insert(ListMarker);
         let prefix = format!("{}{folder}", self.prefix);
         let listed = self.store.list_paginated(Some(prefix.as_str()).filter(|all| !all.is_empty()), options).await;

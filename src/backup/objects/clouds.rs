@@ -21,7 +21,7 @@ use crate::backup::error::BackupError;
 use crate::clock::{Clock, OsClock};
 use crate::web::WebClient;
 
-/// Sets of variables. The first complete set is used.
+/// Alternative sets of environment variables, each of which is enough to authenticate. The first complete set is used.
 type CredentialSets = &'static [&'static [&'static str]];
 
 const AWS_CREDENTIALS: CredentialSets = &[
@@ -42,6 +42,7 @@ const AZURE_CREDENTIALS: CredentialSets = &[
     &["AZURE_CLIENT_ID", "AZURE_TENANT_ID", "AZURE_CLIENT_SECRET"],
 ];
 
+/// An object store that can also list its objects page by page.
 pub(super) trait CloudStore: object_store::ObjectStore + PaginatedListStore {}
 
 impl<T: object_store::ObjectStore + PaginatedListStore> CloudStore for T {}
@@ -69,6 +70,7 @@ impl CloudSettings<'_> {
         // STS is Amazon's Security Token Service, which exchanges a web identity token for temporary credentials.
         let sts = self.endpoint(&["AWS_ENDPOINT_URL_STS", "AWS_ENDPOINT_URL"])?;
         let sts = sts.unwrap_or_else(|| format!("https://sts.{}", amazon(&region)));
+        // The file of trusted certificate authorities, which is needed only for HTTPS.
         let authorities =
             (self.variable)("AWS_CA_BUNDLE").filter(|_| [&endpoint, &sts].iter().any(|url| url.starts_with("https")));
         let client = WebClient::new("AWS_CA_BUNDLE", authorities.as_deref()).map_err(unusable)?;
@@ -84,11 +86,13 @@ impl CloudSettings<'_> {
         if !self.is("AWS_REQUEST_CHECKSUM_CALCULATION", "when_required") {
             builder = builder.with_checksum_algorithm(Checksum::SHA256);
         }
+        // Our defaults come first, so that the variables override them.
         let own =
             [("endpoint_url_sts".to_owned(), format!("{sts}/")), ("role_session_name".into(), "outrigger".into())];
         for (key, value) in own.into_iter().chain(self.options("S3", AWS_CREDENTIALS, &AWS_OPTIONS)?) {
             builder = builder.with_config(key.parse().map_err(unusable)?, value);
         }
+        // Build a client once just to get the library's credential provider, and wrap that for the real client.
         let source = Arc::clone(builder.clone().build().map_err(unusable)?.credentials());
         let credentials = Arc::new(LastGoodKey { source, clock: OsClock::shared(), last: Mutex::default() });
         Ok(Box::new(builder.with_credentials(credentials).build().map_err(unusable)?))
@@ -167,7 +171,7 @@ impl CloudSettings<'_> {
 
     /// The S3 endpoint, and whether the bucket is part of its host name.
     fn s3_endpoint(&self, bucket: &str, region: &str) -> Result<(String, bool), BackupError> {
-        // Amazon's certificates cover one label before `s3`.
+        // Amazon's TLS certificates cover only one DNS label before `s3`. So a bucket with a dot in its name, say, must go in the path.
         let is_label = bucket.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-');
         Ok(match self.endpoint(&["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL"])? {
             Some(url) => (url, self.is("AWS_VIRTUAL_HOSTED_STYLE_REQUEST", "true")),
@@ -181,6 +185,7 @@ impl CloudSettings<'_> {
         let Some((name, text)) = names.iter().find_map(|name| Some((name, (self.variable)(name)?))) else {
             return Ok(None);
         };
+        // Normalize the URL: HTTP or HTTPS only, the host in lower case, no default port and no trailing slash.
         let normal = |url: Uri| {
             let (scheme, host) = (url.scheme_str()?, url.host().filter(|host| !host.is_empty())?);
             let port = match (scheme, url.authority()?.as_str().strip_prefix(host)?) {
@@ -211,6 +216,7 @@ fn amazon(region: &str) -> String {
 struct LastGoodKey {
     source: AwsCredentialProvider,
     clock: Arc<dyn Clock>,
+    /// The credentials, and the monotonic time at which `source` last returned them.
     last: Mutex<Option<(Arc<AwsCredential>, Duration)>>,
 }
 
@@ -236,6 +242,7 @@ impl CredentialProvider for LastGoodKey {
 mod tests {
     use super::*;
 
+    /// Calls `ask` with settings in which exactly the variables in `all` are set.
     fn with<T>(all: &[(&str, &str)], ask: impl Fn(&CloudSettings<'_>) -> T) -> T {
         let variable = |name: &str| all.iter().find(|(known, _)| *known == name).map(|(_, value)| (*value).to_owned());
         ask(&CloudSettings { variable: &variable, instance_credentials: false })

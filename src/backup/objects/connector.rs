@@ -1,4 +1,5 @@
-//! Carries the requests of the `object_store` crate over our HTTP client, and works around what that crate does badly for us.
+//! Carries the requests of the `object_store` crate over our HTTP client, and works around some behaviour of that crate ("the
+//! library" below).
 //!
 //! Listings are parsed here (`xml.rs`), because the crate does not report which objects are archived. The crate is given an empty listing
 //! instead, and the real page travels beside it as an extension of the response.
@@ -61,6 +62,7 @@ impl HttpService for StoreConnector {
 }
 
 impl StoreConnector {
+    /// Sends one request, reads the whole response, and adapts it to what the library expects.
     async fn exchange(&self, request: Request<Bytes>) -> Result<HttpResponse, WebError> {
         let is_list = request.extensions().get::<ListMarker>().is_some();
         let (mut head, body) = self.0.send(request).await?.into_parts();
@@ -76,7 +78,7 @@ impl StoreConnector {
         // The library requires both headers. We need neither, and a gateway may drop them.
         head.headers.entry(ETAG).or_insert(HeaderValue::from_static("\"\""));
         head.headers.insert(CONTENT_LENGTH, body.len().into());
-        // The library ignores this header.
+        // The library ignores `Retry-After`, so wait here before it sees the response and retries.
         let asked = head.headers.get(RETRY_AFTER).filter(|_| matches!(head.status.as_u16(), 429 | 503));
         if let Some(pause) =
             asked.and_then(|text| retry_after::parse(text.to_str().ok()?, OsClock::shared().now().wall))

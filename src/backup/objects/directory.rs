@@ -1,4 +1,5 @@
-//! Objects stored as files in a directory. Every function here blocks.
+//! A backup repository in a directory, possibly on a network share. Each object is a file, and its name is its path below the directory
+//! `root`. Every function here blocks.
 
 use std::fs::{self, File};
 use std::io::{self, Read as _};
@@ -40,6 +41,7 @@ pub(super) fn check_present(root: &Path) -> Result<(), BackupError> {
     if root.is_dir() || (has_parent && !root.is_symlink()) { Ok(()) } else { Err(not_there(root)) }
 }
 
+/// Writes an object to a `.partial` file and then renames it, so that a reader never sees half of it.
 pub(super) fn put(path: &Path, object: &[u8]) -> Result<(), BackupError> {
     let (folder, draft) = (path.parent().unwrap_or(path), path.with_extension("partial"));
     let made = disk::create_directory(&*OsDisk::shared(), folder);
@@ -50,6 +52,7 @@ pub(super) fn put(path: &Path, object: &[u8]) -> Result<(), BackupError> {
     })
 }
 
+/// Reads an object, or returns `None` if it does not exist.
 pub(super) fn get(root: &Path, name: &str) -> Result<Option<Vec<u8>>, BackupError> {
     let (path, mut object) = (&root.join(name), Vec::new());
     // A longer file is truncated here, and then fails its integrity check.
@@ -59,6 +62,7 @@ pub(super) fn get(root: &Path, name: &str) -> Result<Option<Vec<u8>>, BackupErro
             // Without `backups/`, the whole share is probably unmounted, which must not be mistaken for one lost object.
             if root.join("backups").is_dir() { Ok(None) } else { Err(not_there(root)) }
         }
+        // `Withheld`: only this one object is unreadable, for example because of its owner or a bad sector.
         Err(error) if matches!(Errno::from_io_error(&error), Some(Errno::ACCESS | Errno::IO)) => {
             Err(BackupError::Withheld(failed("read", path, &error).to_string()))
         }
@@ -73,12 +77,13 @@ pub(super) fn delete(root: &Path, name: &str) -> Result<(), BackupError> {
     {
         return Err(BackupError::file("remove", &path, &error));
     }
-    // Remove the folders that have become empty, including that of the history.
+    // Remove the folders that have become empty, up to and including that of the history (one cluster's backups). Top-level folders stay.
     let folders = Path::new(name).ancestors().skip(1).take_while(|folder| folder.components().count() > 1);
     let _ = folders.into_iter().try_for_each(|folder| fs::remove_dir(root.join(folder)));
     Ok(())
 }
 
+/// One page of the objects below `folder` whose names sort after `after`. If the page is full, its `next` is the `after` of the next call.
 pub(super) fn list(root: &Path, folder: &str, after: &str) -> Result<ObjectPage, BackupError> {
     let mut objects = Vec::new();
     walk(root, folder, after, &mut objects)?;

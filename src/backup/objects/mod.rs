@@ -19,14 +19,14 @@ pub use self::retries::StoreRetries;
 use super::error::{BackupError, run_blocking};
 use super::location::Location;
 
-/// The most names of one page.
+/// The most names in one page of a listing.
 const PAGE_NAMES_MAX: usize = 1000;
 
 #[derive(Clone)]
 pub(super) struct ObjectStore {
     backend: Arc<ObjectBackend>,
-    /// After the first write, a missing path means that a network share is gone. It is then not recreated on the disk under the mount
-    /// point.
+    /// Whether an object was written to the directory. From then on, a missing directory means that a network share is gone, and it must
+    /// not be recreated on the local disk under the mount point.
     has_written: Arc<AtomicBool>,
     pub(super) retries: Arc<StoreRetries>,
 }
@@ -40,7 +40,7 @@ enum ObjectBackend {
 pub(super) struct ListedObject {
     pub(super) name: String,
     pub(super) bytes: u64,
-    /// It cannot be read until it is thawed.
+    /// It is in an archive storage class, and cannot be read until it is restored from there.
     pub(super) is_archived: bool,
 }
 
@@ -53,12 +53,14 @@ struct ObjectPage {
 }
 
 impl ObjectStore {
-    /// Reads the environment variables. Sends no request yet.
+    /// Reads the cloud's settings from environment variables. Sends no request yet.
     pub(super) fn new(location: &Location, instance_credentials: bool) -> Result<Self, BackupError> {
         let variable =
             |name: &str| std::env::var(name).ok().map(|text| text.trim().to_owned()).filter(|t| !t.is_empty());
         let settings = CloudSettings { variable: &variable, instance_credentials };
+        // Keys that are given in the environment are not renewed when they expire.
         let renews_keys = variable("AWS_ACCESS_KEY_ID").is_none();
+        // `address_variables` names the variables that give the address, for error messages.
         let of = |store, prefix: &str, address_variables| {
             let (prefix, place) = (prefix.to_owned(), location.to_string());
             ObjectBackend::Bucket(CloudBucket { store, prefix, place, address_variables, renews_keys })
@@ -133,6 +135,7 @@ impl ObjectStore {
     }
 }
 
+/// Runs `work` on a blocking thread, with the directory and the name.
 async fn on_disk<T: Send + 'static>(
     root: &Path,
     name: &str,
@@ -146,6 +149,7 @@ async fn on_disk<T: Send + 'static>(
 pub(super) struct ObjectList<'a> {
     store: &'a ObjectStore,
     folder: String,
+    /// The listing begins after this name.
     after: Option<String>,
     /// Where the next page starts: `Some(None)` at the beginning, then the previous page's token, and `None` at the end.
     next: Option<Option<String>>,

@@ -15,7 +15,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(10);
 #[derive(Debug, Default)]
 pub struct StoreRetries {
     limit: Duration,
-    /// Whether failures are retried yet.
+    /// Whether failures are retried yet. With `once_answered`, this is false until the store's first answer.
     is_in_force: AtomicBool,
     /// The error of a request that is waiting for its next attempt.
     waits_for: Mutex<Option<String>>,
@@ -38,6 +38,7 @@ impl StoreRetries {
         self.waits_for.lock().clone()
     }
 
+    /// Runs `attempt` again while the store is unreachable or busy, for up to `limit`. The pause doubles each time, with random jitter.
     pub(super) async fn retry<T, F: Future<Output = Result<T, BackupError>>>(
         &self,
         attempt: impl Fn() -> F,

@@ -1,4 +1,5 @@
-//! Parses what `object_store` leaves out of a store's responses: which objects are archived, and error codes. Pure.
+//! Parses the parts of an object store's responses that the `object_store` crate does not expose: which objects of a listing are archived,
+//! and the codes of errors. Pure.
 
 use serde::Deserialize;
 
@@ -94,7 +95,7 @@ pub(super) struct ErrorResponse {
 
 impl ErrorResponse {
     pub(super) fn of(body: &str) -> Self {
-        // STS wraps it in another element. OAuth answers in JSON.
+        // AWS's token service (STS) wraps the `Error` element in another one. OAuth answers in JSON.
         let element = body.find("<Error>").and_then(|at| body.get(at..)).unwrap_or(body);
         let Ok(json) = serde_json::from_str::<serde_json::Value>(body) else {
             return quick_xml::de::from_str(element).unwrap_or_default();
@@ -103,7 +104,7 @@ impl ErrorResponse {
         Self { code: field("error"), message: field("error_description") }
     }
 
-    /// Each part with a colon before it.
+    /// `: code: message`, to append to an error text. Empty parts are left out, and the length is limited.
     pub(super) fn shown(&self) -> String {
         let parts = [&self.code, &self.message].into_iter().filter(|part| !part.is_empty());
         let chars = parts.flat_map(|part| ": ".chars().chain(part.chars()));

@@ -1,7 +1,10 @@
 //! The change feed for backups. On the node that makes the backups (the *lease holder*) the feed is open: it buffers the changes committed
 //! on this node until they are shipped to the repository. Other nodes only record that there was a change.
 //!
-//! The watchers' feed is not suitable: it covers only shards that are named in advance, and does not mark where a transaction ends.
+//! Each commit, of one key or of a whole transaction, gets the next *position*: a counter that starts again when the feed is opened.
+//!
+//! The watchers' feed (`store/feed/`) is not suitable: it covers only shards that are named in advance, and does not mark where a
+//! transaction ends.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -32,7 +35,7 @@ pub(super) struct BackupFeed {
 }
 
 /// The flush requests that were committed here since the node started, by their versions. A stopping node writes such a request, as a key
-/// of the system shard, to make the lease holder ship its changes at once.
+/// of the cluster's own shard, to make the lease holder ship its changes at once.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct FlushRequests {
     pub(super) latest: Option<Ballot>,
@@ -49,7 +52,8 @@ impl FlushRequests {
             (self.covering, self.last_change) = (None, self.last_change.max(version));
         } else if frame.key.as_str() == FLUSH_KEY {
             self.latest = self.latest.max(version);
-            // A request that was slow to arrive may have been answered before that change.
+            // A request whose version is not above the last change's has arrived late. It may have been answered before that change
+            // was made, so it does not cover it.
             self.covering = self.covering.or(version.filter(|_| version > self.last_change));
         }
     }
@@ -60,7 +64,7 @@ struct CollectedChanges {
     /// The position of the latest change.
     position: u64,
     bytes: usize,
-    /// Only the latest change of each key.
+    /// Only the latest change of each key: its position, and the new value or `None` for a deletion.
     shards: HashMap<ShardId, HashMap<Key, (u64, Option<Value>)>>,
 }
 
@@ -116,7 +120,7 @@ impl BackupFeed {
     }
 
     /// Takes the changes of the shards that are `ready`. `ready` is called under the lock, so no change arrives meanwhile. Returns the
-    /// changes, their size and the remaining shards, or `None` if the feed is closed.
+    /// changes, their size and the remaining shards, or `None` if the feed is closed. `clock_offset` converts expiry times to dates.
     pub(super) fn take(
         &self,
         ready: impl Fn(&ShardId) -> bool,
@@ -187,6 +191,7 @@ mod tests {
         change_feed
             .on_commit_together(&[frame("torn", "a", Op::Put("1".into())), frame("torn", "b", Op::Put("1".into()))]);
         change_feed.on_commit(&frame("whole", "a", Op::Del));
+        // Only the shard `whole` is ready. The changes of `torn` stay in the feed.
         let (taken, _, left) =
             change_feed.take(|shard| shard.namespace.as_str() == "whole", ClockOffset::NONE).unwrap();
         assert_eq!((taken.len(), left.len()), (1, 1));
@@ -194,6 +199,7 @@ mod tests {
         let (taken, ..) = change_feed.take(|_| true, ClockOffset::NONE).unwrap();
         let mut rows: Vec<_> = taken[0].1.iter().map(|(at, row)| (*at, row.0.as_str(), row.1.is_some())).collect();
         rows.sort_unstable();
+        // Each row is (position, key, has a value). The deletion of `a`, the third commit, has replaced its put.
         assert_eq!(rows, [(1, "b", true), (3, "a", false)]);
         assert_eq!(change_feed.collected.lock().bytes, 0);
     }
@@ -212,6 +218,7 @@ mod tests {
             change_feed.on_commit(&frame);
             change_feed.take(|_| true, ClockOffset::NONE).unwrap().0.iter().map(|(_, rows)| rows.len()).sum::<usize>()
         };
+        // Version 1 arrives after version 2, and yields no row.
         assert_eq!([2, 1, 3].map(rows_after), [1, 0, 1]);
         store.close().await.unwrap();
     }
@@ -221,6 +228,7 @@ mod tests {
         let (change_feed, value) =
             (BackupFeed::default(), Value::from(vec![0; MemoryBounds::UNLIMITED.backup_changes / 4]));
         change_feed.open();
+        // Each value is a quarter of the limit. Rewrites of one key count once, but four keys with their overhead exceed the limit.
         (0..9).for_each(|_| change_feed.on_commit(&frame("a", "hot", Op::Put(value.clone()))));
         assert!(change_feed.is_open());
         (0..3).for_each(|n| change_feed.on_commit(&frame("a", &format!("k{n}"), Op::Put(value.clone()))));

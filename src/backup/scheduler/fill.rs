@@ -4,6 +4,9 @@
 //!
 //! The nodes agree on what to restore before the first row is written. A row is written only if its key has no value. So any node can
 //! resume the fill after a crash, and nothing is ever overwritten.
+//!
+//! A *history* is the series of backups that one cluster has made in a repository. A *plan* names what to restore: a base backup, and
+//! *partial* backups of fewer shards, which take precedence over it. A *date* is wall-clock time, as opposed to the cluster's own time.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -30,7 +33,7 @@ use crate::store::update::{Change, Condition, Update};
 use crate::types::{Expiry, Key, ShardId, Value};
 
 const WRITES_AT_ONCE: usize = 256;
-/// Each upload holds one chunk, and the pages that it changes, in memory.
+/// An *upload* writes a paged collection chunk by chunk. Each holds one chunk, and the pages that it changes, in memory.
 const UPLOADS_AT_ONCE: usize = 4;
 const RETRY_AFTER: Duration = Duration::from_millis(250);
 const PROGRESS_EVERY: Duration = Duration::from_secs(5);
@@ -141,6 +144,7 @@ async fn carry_out(
     lease: &BackupLease,
     plan: &RestorePlan,
 ) -> Result<(), BackupError> {
+    // What the ledger records of a backup: its history, and the date as of which it is restored.
     let source = |point: &RestorePoint| (point.name.history, point.reach().max(point.name.ended));
     {
         let (mut ledger, (history, at)) = (lease.ledger.lock(), source(&plan.base));
@@ -152,6 +156,7 @@ async fn carry_out(
     fill(parts, repository, lease, plan).await?;
     let history = repository.successor(parts.date()).await?;
     let mut ledger = lease.ledger.lock();
+    // `follows` gets the disk ids of the clusters that this one descends from. A running time of 0 means not determined yet.
     (ledger.follows, ledger.running_time) = (plan.disks(), 0);
     ledger.history = Some(history);
     Ok(())
@@ -167,7 +172,7 @@ async fn fill(
     tracing::info!(from = %parts.config.to, backup = %plan.base.name, "this new cluster fills itself");
     let (read, written, rows) = (AtomicU64::new(0), AtomicU64::new(0), AtomicU64::new(1));
     let report_progress = || {
-        // Reading counts as a tenth of the work.
+        // `read` is the percentage downloaded, which counts as a tenth of the work. `written` and `rows` count rows.
         let [read, written, rows] = [&read, &written, &rows].map(|count| count.load(Ordering::Relaxed));
         let percent = read / 10 + 90 * written / rows.max(1);
         let (mut ledger, waits_for) = (lease.ledger.lock(), repository.waits_for());
@@ -189,6 +194,7 @@ async fn fill(
     Ok(())
 }
 
+/// Writes a shard's rows from the downloaded (*staged*) backup, a group of rows at a time, and counts them in `written`.
 async fn write_shard(
     parts: &SchedulerParts,
     staged: &Arc<Staged>,
@@ -269,11 +275,13 @@ async fn write_tree(
     let (expires, tree) = (head.expires(), staged.tree(shard, head));
     let first = tree.clone();
     // A collection that fits into one value is written as one row. If it is damaged, the upload below reports that.
+    // `portion(0)` returns the first chunk of elements, and where the next one starts, if there is one.
     if let Ok((whole, None)) = run_blocking(move || first.portion(0)).await
         && whole.as_bytes().len() <= service.config().value_bytes_max
     {
         return write_row(parts, shard, key, whole.expiring(expires)).await;
     }
+    // Skip the upload if the key has a value already, as it may when a fill is resumed.
     let at = Address { shard: shard.clone(), key: key.clone() };
     let get = Get { at, consistency: Consistency::Quorum, timeout: None };
     if with_retry(parts, || service.get(get.clone())).await.map_err(failed)?.is_some() {

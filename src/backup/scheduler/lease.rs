@@ -2,7 +2,8 @@
 //! the state that the holder reports to the other nodes.
 //!
 //! The holder renews the lease by rewriting the key, on the condition that its version is unchanged. A node that has seen the same version
-//! for [`LEASE`] takes the lease by the same conditional write. So no clocks are compared.
+//! for [`LEASE`] takes the lease by the same conditional write. So no clocks are compared. A second key takes *flush requests*, which ask
+//! the holder to *ship* (upload) the committed changes at once. A *history* is the series of backups that one cluster has made.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,7 +28,7 @@ const KEY: &str = "backup";
 /// A stopping node writes this key to make the holder ship its changes at once.
 pub(super) const FLUSH_KEY: &str = "backup-flush";
 
-/// The state of the cluster's restore from backups (`fill.rs`).
+/// The state of the *fill*: with `restore_if_new`, a new cluster restores itself from its backups (`fill.rs`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub(super) enum Filling {
     #[default]
@@ -52,18 +53,21 @@ pub(super) struct Ledger {
     /// The backups of fewer shards that the fill also uses, by history and date.
     pub(super) filling_partial: Vec<(BackupId, i64)>,
     pub(super) filled_percent: u64,
+    /// The history to which this cluster's backups belong.
     pub(super) history: Option<BackupId>,
     /// The storage ids of the clusters that this one restored itself from.
     pub(super) follows: Vec<u64>,
-    /// The dates of the last backup, up to which changes are shipped, and of the last verification.
+    /// The date of the last backup.
     pub(super) backed_up: i64,
+    /// The date up to which changes are shipped.
     pub(super) shipped: i64,
+    /// The date of the last verification.
     pub(super) verified: i64,
     /// The run id of the history's last backup.
     pub(super) run: Option<BackupId>,
     /// The cluster's *running time* in milliseconds: a clock that starts as the date and is never set. 0 until a holder has determined it.
     pub(super) running_time: i64,
-    /// All that was acknowledged before this flush request is in the repository.
+    /// The version of a flush request. All writes that were acknowledged before it are in the repository.
     pub(super) answered: Option<Ballot>,
     /// Why the last backup, or filling, failed.
     pub(super) failure: Option<String>,
@@ -181,6 +185,7 @@ impl BackupLease {
                 Decision::Reject(why) => return Err(unconfirmed(&why)),
                 Decision::Timeout => return Err(unconfirmed(&"no majority answered in time")),
             };
+            // If the condition failed but the ledger still names this tenure, retry with the version found. Otherwise the lease is lost.
             let is_written = outcome.verdict == Verdict::Written;
             let is_ours = |row: &Row| Ledger::of(row).is_ok_and(|found| found.holder.as_ref() == Some(&self.holder));
             *version = Some(outcome.after.filter(|row| is_written || is_ours(row)).ok_or(LeaseError::Lost)?.upd);

@@ -37,6 +37,7 @@ use crate::replication::Replicator as _;
 use crate::telemetry;
 use crate::types::Ballot;
 
+/// How often each node reads the ledger.
 const CHECK_EVERY: Duration = Duration::from_millis(250);
 /// The initial and maximum back-off of a node that has failed as holder, before it competes for the lease again.
 const PAUSE_MIN: Duration = Duration::from_secs(2);
@@ -54,7 +55,9 @@ pub(crate) struct BackupScheduler {
 }
 
 struct SchedulerState {
+    /// The parts of the node that the scheduler uses. `parts.news` is the backups' health, as this node reports it.
     parts: SchedulerParts,
+    /// Receives the changes that are committed on this node.
     change_feed: Arc<BackupFeed>,
     /// Cancelled when the node starts waiting for its last changes to be shipped.
     stopping: CancellationToken,
@@ -146,6 +149,7 @@ impl BackupScheduler {
             _ => stored,
         };
         let had_everything = *had_everything.lock();
+        // All is shipped if this node's own term flushed it, or if the holder has answered a flush request made after the last change.
         let is_done = is_flushed.load(Ordering::Relaxed) || ledger.has_answered(change_feed.requests().covering);
         // Even without new writes, the shards may have writes that were never shipped because of a crash.
         if !is_done && (had_everything.is_some() || !is_untouched() || fill::has_shards(parts).await?) {
@@ -176,6 +180,7 @@ async fn keep_showing(state: &SchedulerState, may_be_new: bool) {
 
 /// Publishes the ledger's state: sets the metrics and the status notes, and whether clients are admitted.
 fn show(parts: &SchedulerParts, ledger: &Ledger, may_be_new: bool) {
+    // The ledger's dates are in milliseconds, and the gauges' in seconds.
     gauge!(telemetry::BACKUP_LAST).set(ledger.backed_up as f64 / 1000.0);
     gauge!(telemetry::BACKUP_SHIPPED).set(ledger.shipped as f64 / 1000.0);
     gauge!(telemetry::BACKUP_INTERVAL).set(parts.config.every.as_secs_f64());
@@ -285,6 +290,7 @@ async fn hold(state: &SchedulerState, lease: &BackupLease) -> Result<(), BackupE
         let (last, reached) = maker.resume(&repository).await?;
         // Continue the running time (the cluster's clock for the age of backups) from the repository. A new one starts at the date.
         lease.running_time(reached.unwrap_or(if known.running_time == 0 { parts.date() } else { 0 }));
+        // If the ledger names a later backup than the repository's last, that backup is missing. Warn, and go on from what is there.
         let run = last.map(|last| last.run);
         if run < known.run {
             repository.objects.check_present().await?;

@@ -24,6 +24,7 @@ pub(super) const FAILING_MAX: Duration = Duration::from_secs(60);
 pub(crate) struct BackupHealth {
     /// Why this node is not ready.
     pub(crate) obstacle: tokio::sync::watch::Sender<Option<String>>,
+    /// Remarks on the backups, for `status`.
     pub(crate) notes: Mutex<Vec<String>>,
 }
 
@@ -34,6 +35,7 @@ impl BackupHealth {
     }
 }
 
+/// The scheduler's handles on its node. `observe` reads the cluster's state, and `news` is where the scheduler reports its own.
 pub(crate) struct SchedulerParts {
     pub(crate) config: BackupConfig,
     pub(crate) store: Arc<Store>,

@@ -35,10 +35,11 @@ pub(super) struct Shipper<'a> {
     repository: &'a Repository,
     lease: &'a BackupLease,
     change_feed: &'a BackupFeed,
+    /// The cluster's history in the repository, that is, all of its backups and segments.
     history: BackupId,
     dates: Mutex<TermDates>,
     queue: Mutex<SliceQueue>,
-    /// The segment that the store has not confirmed. It is sent again with the same slices. Locked while it is sent.
+    /// The segment that the object store has not confirmed. It is sent again with the same slices. Locked while it is sent.
     unconfirmed: tokio::sync::Mutex<Option<(SegmentName, Arc<Vec<ChangeSlice>>)>>,
 }
 
@@ -93,7 +94,7 @@ impl<'a> Shipper<'a> {
         self.dates.lock().were_clocks_set
     }
 
-    /// A segment no later than the one that will hold whatever is committed from now on.
+    /// The number of the next segment. Whatever is committed from now on will be in that segment or a later one.
     pub(super) fn next_segment(&self) -> SegmentNumber {
         self.queue.lock().next
     }
@@ -157,7 +158,8 @@ impl<'a> Shipper<'a> {
     fn cut(&self, is_last: bool) {
         let SchedulerParts { store, replicator, .. } = self.parts;
         let mut queue = self.queue.lock();
-        // A partitioned node sees no changes, and must not record that there were none.
+        // If the backup lease was not renewed in time, this node may be partitioned. It would then see no changes, and must not record
+        // that there were none.
         let is_in_doubt = self.lease.unconfirmed_for() > 2 * RENEW_EVERY;
         if (is_in_doubt || queue.bytes >= SLICES_BYTES_SOFT_MAX) && !is_last {
             return;
@@ -192,6 +194,7 @@ impl<'a> Shipper<'a> {
     /// Uploads one segment: the unconfirmed one if there is one, or else all queued slices.
     async fn ship(&self) -> Result<(), BackupError> {
         let mut unconfirmed = self.unconfirmed.lock().await;
+        // The date up to which all changes are uploaded if this call succeeds. It stays `None` if an old segment is only sent again.
         let mut complete_until = None;
         if unconfirmed.is_none() {
             let (name, slices) = {
@@ -215,7 +218,7 @@ impl<'a> Shipper<'a> {
         Ok(())
     }
 
-    /// Records in the ledger, which all nodes read, up to which date changes can be restored.
+    /// Records up to which date changes can be restored. The ledger is the backup status that is stored with the lease; all nodes read it.
     fn report(&self) {
         let queue = self.queue.lock();
         if queue.has_backup {

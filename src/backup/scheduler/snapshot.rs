@@ -28,21 +28,24 @@ use crate::types::ShardId;
 pub(super) const SHARDS_AT_ONCE: usize = 4;
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(20);
 
+/// Saves the shards of one backup. `run` is that backup in progress, which builds on the previous one, its *parent*.
 pub(super) struct ShardSaver<'a> {
     pub(super) run: BackupRun,
     pub(super) shards: Vec<ShardId>,
     parts: &'a SchedulerParts,
     change_feed: &'a Arc<BackupFeed>,
     consistency: Consistency,
+    /// The id of the repository's encryption key.
     key_id: u64,
-    /// A position in the change feed, and the summaries of the shards taken after that position.
+    /// A position in the change feed. `summaries` was taken afterwards, so it includes all changes up to this position.
     position: u64,
+    /// Each shard's summary, whose `sum` is a checksum of its keys and versions.
     summaries: BTreeMap<ShardId, Summary>,
     reading: Semaphore,
 }
 
 impl<'a> ShardSaver<'a> {
-    /// With [`Consistency::Local`] no other node is asked.
+    /// Starts a backup, and lists the shards to save. `maker` describes this cluster. With [`Consistency::Local`] no other node is asked.
     pub(super) async fn begin(
         parts: &'a SchedulerParts,
         change_feed: &'a Arc<BackupFeed>,
@@ -123,6 +126,7 @@ fn pack(
     cancel: &CancellationToken,
 ) -> Result<(ChunkPacker, Sum, u64), BackupError> {
     let (mut position, mut sum, mut packed) = (0, Sum::default(), Ok(()));
+    // The first closure is called at the moment of the snapshot, and the second for each row.
     let walked = shard.walk_all_as_of(&mut || position = change_feed.position(), |item| {
         sum = sum.plus(Sum::of(item.key.as_str(), item.upd, true));
         packed = match cancel.is_cancelled() {

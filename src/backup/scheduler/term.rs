@@ -2,6 +2,9 @@
 //! changes between them. Several loops run side by side (see `Term::run`), and report through the *ledger*, the lease's value.
 //!
 //! Each shard is read from one snapshot, whose position in the change feed is recorded. A restore replays the changes after that position.
+//!
+//! The *shipper* uploads the log, in *segments*. A stopping node makes a *flush request*, to have all acknowledged changes shipped at once.
+//! A *history* is the backups of one cluster, and a *run* is the making of one backup (`backup/format.rs`).
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -43,12 +46,13 @@ pub(super) struct Term<'a> {
     repository: Arc<Repository>,
     lease: &'a BackupLease,
     change_feed: &'a Arc<BackupFeed>,
+    /// Describes this cluster for the manifests of new backups.
     maker: &'a Mutex<Maker>,
     shipper: Shipper<'a>,
     /// The shards whose changes this node must keep receiving.
     followed: Mutex<HashSet<ShardId>>,
     /// A restore would find the changes up to this position of the change feed, once they are shipped. `None` before the term's first
-    /// backup, and `u64::MAX` once a backup has keys.
+    /// backup, and `u64::MAX` once a backup has keys. After a backup without keys it is the position at which that backup began.
     restorable_until: Mutex<Option<u64>>,
 }
 
@@ -265,12 +269,12 @@ impl<'a> Term<'a> {
                     }
                 }
             }
-            // With thousands of shards, this query is expensive for every voter.
+            // Pause for four times as long as this pass took, within bounds: with thousands of shards, the query is costly for every voter.
             tokio::time::sleep((4 * self.parts.since(began)).clamp(ASK_EVERY, 5 * ASK_EVERY)).await;
         }
     }
 
-    /// Makes one backup, then deletes expired ones.
+    /// Makes one backup, then deletes expired ones. `is_thorough` reads back every chunk that the backup reuses.
     async fn back_up(&self, is_thorough: bool) -> Result<BackupName, BackupError> {
         // Note where the log stands before any shard is read: a restore replays it from there.
         let (parts, first_segment, began) = (self.parts, self.shipper.next_segment(), self.parts.monotonic());
@@ -303,14 +307,17 @@ impl<'a> Term<'a> {
             let mut ledger = self.lease.ledger.lock();
             (ledger.backed_up, ledger.run, ledger.failure) = (name.ended, Some(name.run), None);
             if run.parent_shards() == 0 && !run.is_blank() {
-                // The last verification was of another location, or of a backup without rows.
+                // This backup builds on no earlier rows, so the last verification was of another location, or of a backup without rows.
+                // 0 means never, which makes a verification due.
                 ledger.verified = 0;
             }
             if !run.is_blank() {
-                // For nodes that get `restore_if_new` later, and have no shard to show them that the cluster is not new.
+                // Record that the cluster is not new, so that it never restores (*fills*) itself from the repository. A node that is given
+                // `restore_if_new` later may have no shard from which it could tell.
                 ledger.filling = Filling::Over;
             }
         }
+        // `running_time` returns the cluster's running time, raised to at least its argument: here, just past this backup's id.
         if let Err(error) = self.delete_expired(name.history, self.lease.running_time(name.run.millis() + 2)).await {
             self.lease.ledger.lock().failure = Some(format!("clearing away: {error}"));
         }
@@ -352,6 +359,7 @@ impl<'a> Term<'a> {
     async fn prepare(&self, is_thorough: bool) -> Result<ShardSaver<'a>, BackupError> {
         let maker = {
             let mut maker = self.maker.lock();
+            // Add the current members' storage ids, from a fresh description of the cluster, to those that are already listed.
             maker.manifest.disks = joined(&self.parts.maker(None, &[]).manifest.disks, &maker.manifest.disks);
             Maker { running_time: Some(self.lease.running_time(0)), is_thorough, ..maker.clone() }
         };

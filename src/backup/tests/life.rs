@@ -1,6 +1,9 @@
 //! A seeded random test of a backup repository's life cycle. Each step is a random event, such as a write, a backup, a reinstallation, a
 //! new encryption key or wrong clocks. After each, restores must yield the states that the test has recorded. `tests/backups/test_life.py`
-//! runs a shorter one on real nodes.
+//! runs a shorter one on real nodes. The tests at the end use the same harness for fixed cases.
+//!
+//! A *history* is the series of one cluster's backups, and a *segment* holds changes made after a backup. A `Maker` describes the cluster
+//! that makes a backup, and a `Site` is a repository in a temporary directory. All times are in milliseconds.
 
 use std::os::unix::fs::PermissionsExt as _;
 
@@ -10,6 +13,7 @@ use rand::{RngExt as _, SeedableRng as _};
 use super::*;
 
 const MINUTE: i64 = 60_000;
+/// The retention period, `backup.keep`: how far back a restore must be able to go.
 const KEEP: i64 = 12 * MINUTE;
 /// How far wrong clocks are off: 60 days.
 const FAR: i64 = 60 * 24 * 60 * MINUTE;
@@ -27,14 +31,17 @@ struct Life {
     /// The true date, and by how much the clocks are off.
     now: i64,
     skew: i64,
+    /// The cluster's own clock, which wrong dates do not affect. Retention goes by it.
     running_time: i64,
     /// The lines of the key file, newest first.
     keys: Vec<String>,
     maker: Maker,
+    /// The number of the next segment to write.
     next: SegmentNumber,
     state: State,
     /// What must be restorable: true dates, each with the state and the number of the encryption key at that date.
     moments: Vec<(i64, State, usize)>,
+    /// The number of the current encryption key.
     key_number: usize,
 }
 
@@ -89,6 +96,7 @@ impl Life {
         self.site.repository =
             Repository::open(&Location::Directory(self.site.dir.path().into()), Some(&file), false).unwrap();
         self.maker.manifest.ancestors.clear();
+        // Find the history of this cluster's scheduled (`true`) backups, and continue from the running time that it had reached.
         self.maker.locate(&self.site.repository, true, date).await.unwrap();
         let (_, reached) = self.maker.resume(&self.site.repository).await.unwrap();
         self.running_time = self.running_time.max(reached.unwrap_or(date));
@@ -149,7 +157,7 @@ impl Life {
         self.restart().await;
     }
 
-    /// Loses or spoils an object of the current history. The next backup has to make up for it.
+    /// Deletes or corrupts the last object in one folder of the current history. The next backup has to make up for it.
     async fn damage(&mut self) {
         let folder = ["rows", "changes", "backups"][self.rng.random_range(0..3)];
         let names = self.site.names(&format!("{folder}/{}/", self.maker.history.unwrap())).await;
@@ -166,6 +174,7 @@ impl Life {
     async fn check(&self, at: Option<i64>, only: Option<&str>, expected: &State) {
         let (repository, mut expected) = (&self.site.repository, expected.clone());
         let target = RestoreTarget { at, only: only.map(|only| id(only).to_string()), ..Default::default() };
+        // Choose the backups to restore from, and read their rows. The last argument is a progress counter.
         let staged = async {
             Staged::read(repository, &repository.choose(target).await?, self.site.dir.path(), &0.into()).await
         };
@@ -177,6 +186,7 @@ impl Life {
         assert_eq!(found, Ok(expected), "at {at:?}, only {only:?}");
     }
 
+    /// Carries out one random event ("by hand" is a manual backup). Then checks a restore of the latest state and of a random earlier one.
     async fn step(&mut self) {
         const EVENTS: [&str; 10] =
             ["write", "delete", "backup", "by hand", "restart", "install", "key", "drop keys", "clocks", "damage"];
@@ -220,7 +230,8 @@ impl Life {
         }
     }
 
-    /// After `keep`, nothing is left of the scheduled backups before.
+    /// Checks retention. After two backups that are more than `KEEP` apart, only those two are left of the history, with their rows and one
+    /// segment each.
     async fn check_cleared(&mut self) {
         self.back_up().await;
         self.pass(KEEP + MINUTE);
@@ -280,6 +291,8 @@ async fn a_restored_cluster_keeps_the_backups_of_an_original_that_still_runs() {
     let mut life = Box::pin(Life::new(0)).await;
     let (mut original, mut next) = (life.maker.clone(), life.next);
     life.install_anew().await;
+    // `switch` alternates between acting as the restored cluster and as the original. The original ships a change after the restore, so its
+    // one backup must survive the restored cluster's retention.
     let mut switch = |life: &mut Life| {
         std::mem::swap(&mut life.maker, &mut original);
         std::mem::swap(&mut life.next, &mut next);
@@ -329,6 +342,7 @@ async fn a_restore_warns_if_the_last_manifest_or_its_changes_are_lost() {
         let repository = &life.site.repository;
         assert!(repository.choose(RestoreTarget::default()).await.unwrap().passed_over.is_empty());
         repository.objects.delete(life.site.names(folder).await.pop().unwrap()).await.unwrap();
+        // `passed_over` holds the restore's warnings. There were none until the last object of the folder was deleted.
         let notes = repository.choose(RestoreTarget::default()).await.unwrap().passed_over;
         assert!(notes.concat().contains(words), "{folder}: {notes:?}");
     }

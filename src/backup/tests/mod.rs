@@ -28,7 +28,7 @@ fn content(pairs: &[(&str, &str)]) -> Content {
     pairs.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect()
 }
 
-/// The history of the cluster with this storage id. It begins at second `disk`.
+/// The id of the *history*, the series of backups, of the cluster with this storage id. It begins at second `disk`.
 fn history(disk: u64) -> BackupId {
     BackupId::new(1000 * i64::try_from(disk).unwrap(), 0)
 }
@@ -43,8 +43,11 @@ impl Site {
         Self { repository: Repository::open(&Location::Directory(dir.path().into()), None, false).unwrap(), dir }
     }
 
-    /// Runs a backup, except for its manifest, as the cluster with the storage id `disk`, which was restored from those in `follows`. Its
-    /// shard has the changes up to position 5.
+    /// Uploads `rows` as a backup of the cluster `disk`, which was restored from the clusters in `follows`. The rows count as including
+    /// the change feed up to position 5.
+    ///
+    /// The caller writes the manifest: `finish` makes it a manual backup, and `finish_before` a scheduled one, on top of which a restore
+    /// replays the segments (batches of changes) from the given one on.
     async fn begin(&self, disk: u64, follows: &[u64], rows: &Content, now: i64) -> BackupRun {
         let manifest = BackupManifest { disks: vec![disk], follows: follows.to_vec(), ..Default::default() };
         let maker = Maker { manifest, history: Some(history(disk)), ..Maker::default() };
@@ -97,7 +100,7 @@ impl Site {
 #[tokio::test]
 async fn of_a_large_shard_only_what_changed_is_uploaded() {
     let site = Site::new();
-    // More than may wait in memory, and hard to compress.
+    // 10 MB of random text: more than a backup buffers in memory, and hard to compress.
     let noise = || (0..250).map(|_| format!("{:016x}", rand::random::<u64>())).collect::<String>();
     let mut rows: Content = (0..2500).map(|n| (format!("k{n:05}"), noise())).collect();
     let first = site.back_up(1, &rows, 10).await;
@@ -114,6 +117,7 @@ async fn changes_are_replayed_up_to_the_requested_time_and_gaps_are_reported() {
     let site = Site::new();
     let run = site.begin(1, &[], &content(&[("a", "saved"), ("b", "saved")]), 1_000).await;
     run.finish_before(Some(segment(998)), 1_000).await.unwrap();
+    // The backup already covers position 5, so this change is never replayed. The next two are, if the date reaches them.
     site.ship(998, 1_000, 5, "older than the backup", Some("x")).await;
     site.ship(999, 5_000, 6, "a", None).await;
     site.ship(1000, 9_000, 7, "b", Some("new")).await;
@@ -123,6 +127,7 @@ async fn changes_are_replayed_up_to_the_requested_time_and_gaps_are_reported() {
     assert!(site.restore(Some(20_000)).await.unwrap().1[0].contains("no changes are recorded between"));
     assert!(matches!(site.restore(Some(999)).await, Err(BackupError::NoBackup(_))));
 
+    // With segment 999 deleted, a full restore fails, and names the last date that can still be restored.
     site.repository.objects.delete(site.names("changes/").await.remove(1)).await.unwrap();
     let error = site.restore(None).await.unwrap_err().to_string();
     assert!(error.contains("missing") && error.contains(&format!("--at {}", show_date(1_000))), "{error}");
@@ -133,6 +138,8 @@ async fn changes_are_replayed_up_to_the_requested_time_and_gaps_are_reported() {
 async fn retention_keeps_the_last_backup_its_objects_and_a_backup_in_progress() {
     let site = Site::new();
     let (old, new) = (content(&[("k", "old")]), content(&[("k", "new")]));
+    // The repository gets a backup of another cluster, a run that never finishes, three finished backups (at 10, 20 and 30), a paused run
+    // that reuses the chunk of the one at 10, two segments, and a run that is still in progress.
     site.back_up(2, &Content::new(), 5).await;
     drop(site.begin(1, &[], &content(&[("k", "of a node that died")]), 5).await);
     site.back_up(1, &old, 10).await;
@@ -143,7 +150,9 @@ async fn retention_keeps_the_last_backup_its_objects_and_a_backup_in_progress() 
     site.ship(1, 35, 2, "k", None).await;
     let under_way = site.begin(1, &[], &content(&[("k", "newest")]), 40).await;
 
-    // The last two arguments are the current time and `keep`.
+    // The last two arguments are the current time and how long backups are kept. The result is the number of deleted objects.
+    // At time 19, only the chunk of the run that never finished goes. At the end of time, so do the first two manifests, the old chunk,
+    // and the segment before the last backup. The paused run needs that chunk, so it can no longer finish.
     assert_eq!(site.repository.delete_expired(history(1), &[], 19, 0).await.unwrap(), 1, "what the dead node left");
     assert_eq!(site.restore(Some(19)).await.unwrap().0, old);
     assert_eq!(
@@ -176,11 +185,14 @@ async fn of_several_clusters_only_a_successor_is_preferred() {
     let site = Site::new();
     let (first, second) = (content(&[("k", "first")]), content(&[("k", "second")]));
     site.back_up(1, &first, 1_500).await;
+    // A later backup of a cluster without keys does not take precedence.
     site.back_up(9, &Content::new(), 9_000).await;
     assert_eq!(site.restore(None).await.unwrap().0, first, "an empty cluster buries nothing");
+    // Cluster 2 was restored from cluster 1, so it is the successor, and is preferred from its first backup on.
     site.begin(2, &[1], &second, 2_500).await.finish(2_500).await.unwrap();
     assert_eq!(site.restore(None).await.unwrap().0, second);
     assert_eq!(site.restore(Some(2_000)).await.unwrap().0, first);
+    // Cluster 1 turns out to be still alive. The restore cannot choose between the two, and fails.
     site.back_up(1, &first, 3_000).await;
     let error = site.restore(None).await.unwrap_err().to_string();
     assert!(error.contains("several clusters") && error.contains(&history(2).to_string()), "{error}");
@@ -201,6 +213,7 @@ async fn an_earlier_backup_stands_in_only_if_its_changes_lead_past_the_damaged_o
 
 #[tokio::test]
 async fn a_history_that_cannot_be_read_is_passed_over_only_if_it_is_older() {
+    // `damaged` is the manifest to corrupt: 0 for cluster 1's, and 1 for that of its successor, cluster 2.
     for (damaged, is_restored) in [(0, true), (1, false)] {
         let (site, rows) = (Site::new(), content(&[("k", "v")]));
         site.back_up(1, &rows, 1_500).await;

@@ -92,8 +92,10 @@ mod tests {
         ] {
             let row = error.row();
             assert_eq!((FailureKind::of_problem(row.label), FailureKind::of_resp(row.resp)), (kind, kind), "{row:?}");
+            // 69 is the exit code for "unavailable" (`EX_UNAVAILABLE`).
             assert_eq!(kind.is_unavailable(), row.exit == 69, "{row:?}");
         }
+        // HTTP errors are classified by the last part of their problem type, so a colon must come before the label.
         assert!(PROBLEM_TYPE_PREFIX.ends_with(':'));
     }
 }

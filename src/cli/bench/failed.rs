@@ -31,7 +31,7 @@ impl FailureKind {
         }
     }
 
-    /// True if the node or its quorum was unreachable.
+    /// True if the node or its quorum was unreachable, overloaded or too slow.
     pub(super) fn is_unavailable(self) -> bool {
         match self {
             Self::Busy | Self::NoQuorum | Self::Timeout | Self::Connection => true,

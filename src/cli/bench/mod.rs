@@ -4,7 +4,7 @@
 //!   mod     flags, and the steps: write the keys, try once, measure, report, delete the keys
 //!   load    clients on threads: each sends one request at a time, and the next when it has its answer
 //!   connection    one client's connection, in either dialect      resp    a minimal RESP client
-//!   report    the statistics, and their report
+//!   report    the statistics (tallies), and their report
 //! ```
 //!
 //! The load is a closed loop: a node that answers slowly gets fewer requests, so the latencies hold only for this number of clients. There
@@ -158,7 +158,7 @@ impl Bench {
             stop: CancellationToken::new(),
         };
         let mut keys = Keys::new(&load, options.timeout)?;
-        // A short run should not wait for keys that it hardly touches.
+        // Without --keys, writing the keys stops after --seconds: a short run should not wait for keys that it hardly touches.
         let at_most = self.keys.is_none().then(|| Duration::from_secs(self.seconds));
         load.keys = keys.write(&load, at_most).await?;
         load.try_once().await?;
@@ -213,6 +213,7 @@ struct Keys {
     client: Client,
     count: u32,
     per_batch: u32,
+    /// How many keys have been written or deleted so far, for the progress line.
     done: AtomicU64,
 }
 

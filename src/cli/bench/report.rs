@@ -38,6 +38,7 @@ impl Tallies {
         Ok(Self { reads, writes, found_nothing: 0, errors: Default::default(), last_success: Duration::ZERO })
     }
 
+    /// Records a successful operation. `found` is false only for a read that found no value.
     pub(super) fn succeeded(&mut self, is_read: bool, found: bool, started: Duration, ended: Duration) {
         let took = ended.saturating_sub(started).as_micros();
         let latencies = if is_read { &mut self.reads } else { &mut self.writes };
@@ -56,7 +57,7 @@ impl Tallies {
         }
     }
 
-    /// All of them together.
+    /// Merges the statistics of all clients.
     pub(super) fn sum(all: &[Mutex<Self>]) -> Result<Self, Failure> {
         let mut sum = Self::new()?;
         for one in all {
@@ -92,7 +93,7 @@ impl Tallies {
         all.filter(|(_, (count, _))| *count > 0).map(|(kind, (count, first))| (kind, *count, first.as_deref()))
     }
 
-    /// The line that is shown while it runs.
+    /// The progress line, after `passed` of a run that lasts `of`.
     pub(super) fn progress(&self, passed: Duration, of: Duration) -> String {
         let (ops, p99) = self.both().map_or((0, 0), |both| (both.len(), both.value_at_quantile(0.99)));
         format!(
@@ -146,6 +147,7 @@ impl Report<'_> {
             (cells, Tone::Plain)
         };
         let rows = [row("reads", &self.tallies.reads), row("writes", &self.tallies.writes), row("both", both)];
+        // A `>` before a heading aligns its column to the right.
         out +=
             &output::table(&["", ">DONE", ">PER SECOND", ">P50", ">P99", ">P99.9", ">MAX"], &rows, output::colours());
         if self.tallies.found_nothing > 0 {
@@ -219,6 +221,7 @@ mod tests {
         let sum = Tallies::sum(&all.map(Mutex::new)).unwrap();
         assert_eq!((sum.reads.len(), sum.writes.len(), sum.found_nothing, sum.failures()), (2, 1, 1, 3));
         assert_eq!(sum.last_success, ms(500_000));
+        // The write took longer than the histogram's range, and is recorded as the maximum.
         assert!(sum.writes.max() >= LATENCY_US_MAX, "a longer one is kept as the longest");
         let kinds: Vec<_> = sum.kinds().collect();
         assert_eq!(kinds, [(FailureKind::Busy, 2, Some("first")), (FailureKind::Rejected, 1, Some("third"))]);

@@ -27,6 +27,7 @@ pub(super) struct Resp {
     unread: BytesMut,
 }
 
+/// The kind of a reply. The benchmark has no use for the contents of a value.
 #[derive(Debug, PartialEq, Eq)]
 enum Reply {
     Simple,
@@ -69,6 +70,7 @@ impl Resp {
         self.unread.clear();
     }
 
+    /// The failure for a reply that was not the expected one. Unless it is an error reply, the connection is closed too.
     fn unexpected(&mut self, reply: Reply) -> Failed {
         match reply {
             Reply::Error(line) => {

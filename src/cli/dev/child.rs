@@ -33,13 +33,14 @@ enum Order {
 /// How a node ended.
 #[derive(Debug)]
 pub(super) struct ChildExit {
-    /// The node's index in the layout.
+    /// The node's index among the nodes of the `dev` cluster.
     pub(super) index: usize,
     pid: Option<u32>,
     status: std::io::Result<ExitStatus>,
 }
 
 impl ChildExit {
+    /// Describes the exit for a message, as in "(pid 7) ended with status 1".
     pub(super) fn how(&self) -> String {
         use std::os::unix::process::ExitStatusExt as _;
         let pid = self.pid.map_or_else(String::new, |pid| format!("(pid {pid}) "));
@@ -57,6 +58,7 @@ impl ChildExit {
 pub(super) struct Children {
     order: watch::Sender<Order>,
     tasks: JoinSet<ChildExit>,
+    /// The index and process id of each node that was started.
     pids: Vec<(usize, Option<u32>)>,
 }
 
@@ -112,7 +114,7 @@ impl Children {
         }
     }
 
-    /// Ends all at once.
+    /// Kills all nodes with SIGKILL, and returns when none is running.
     pub(super) async fn kill(&mut self) {
         self.order.send_replace(Order::Kill);
         self.all_ended().await;

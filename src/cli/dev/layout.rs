@@ -63,7 +63,8 @@ struct Ports {
     admin: SocketAddr,
 }
 
-/// Makes or finds the cluster in `dir`; with `fresh`, an empty one.
+/// Locks `dir` and opens the cluster in it, or creates one. `fresh` deletes an existing cluster first. `nodes` is the requested number of
+/// nodes, which an existing cluster must have.
 pub(super) fn open(dir: &Path, nodes: Option<u8>, fresh: bool, program: &str) -> Result<Layout, Failure> {
     let made = !dir.exists();
     fs::create_dir_all(dir).map_err(|error| cannot("create", dir, error))?;
@@ -196,6 +197,7 @@ fn free_ports(count: usize) -> io::Result<Vec<Ports>> {
         random.fill(&mut bytes).map_err(|_| io::Error::other("the system gave no random bytes"))?;
         let at = |port| SocketAddr::from(([127, 0, 0, 1], port));
         let port = FIRST + u16::from_le_bytes(bytes) % COUNT;
+        // Peer ports are 10000 to 19999, and a node's admin port is 10000 above its peer port.
         let (peer, admin) = (at(port), at(port + COUNT));
         if let bound @ (Ok(_), Ok(_), Ok(_)) =
             (UdpSocket::bind(peer), TcpListener::bind(peer), TcpListener::bind(admin))
@@ -246,6 +248,7 @@ pub(super) fn utf8(path: &Path) -> Result<String, Failure> {
     path.to_str().map(str::to_owned).ok_or_else(|| Failure::Other(format!("the path {path:?} is not UTF-8")))
 }
 
+/// Whether a process listens on this socket.
 fn answers(socket: &Path) -> bool {
     std::os::unix::net::UnixStream::connect(socket).is_ok()
 }
@@ -329,6 +332,7 @@ mod tests {
     fn a_path_too_long_for_a_socket_is_refused_with_the_limit() {
         let temp = tempfile::tempdir().unwrap();
         let message = refusal(open(&temp.path().join("d".repeat(100)), None, false, "x"));
+        // A Unix socket's path has at most 107 bytes.
         assert!(message.contains("107") && message.contains("--dir"), "{message}");
     }
 }

@@ -1,8 +1,7 @@
 //! `outrigger dev`: runs a cluster of real nodes on this machine.
 //!
-//! ```text
-//!   layout    the directory: secret, ports, one configuration file per node     child   processes: start, supervise, stop
-//! ```
+//! `layout.rs` prepares the directory: the secret, the ports, and one configuration file per node. `child.rs` starts, supervises and stops
+//! the processes. This file waits until the nodes are ready, prints how to use them, and reports those that exit.
 //!
 //! Each node is an ordinary `serve` process, so what works here also works in production. No node is restarted automatically, because such
 //! a cluster is meant for experiments with killing nodes.
@@ -72,6 +71,7 @@ impl Dev {
             Ok(()) => attend(&layout, &mut children, &mut stop).await,
             failed => failed,
         };
+        // Stop the nodes gracefully. A further signal kills them.
         tokio::select! {
             () = children.stop() => {}
             _ = stop.next() => children.kill().await,
@@ -105,6 +105,7 @@ async fn start(layout: &Layout, children: &mut Children, log: &logging::Options)
         let shown: String = waiting.join(", ").chars().take(WAITING_CHARS_MAX).collect();
         format!("{} of {total} nodes ready, waiting for {shown}", total - waiting.len())
     };
+    // Show `line` as a progress indicator while waiting. `Err(None)` stands for the timeout, whose message is built below.
     let agreed = progress::show(line, async {
         tokio::select! {
             () = agree(layout, &waiting) => Ok(()),
@@ -172,6 +173,7 @@ async fn attend(layout: &Layout, children: &mut Children, stop: &mut Signals) ->
     }
 }
 
+/// The text that is printed once the cluster is ready: a table of the nodes, and commands to try.
 fn introduction(layout: &Layout, children: &Children, colours: bool) -> String {
     let row = |(index, place): (usize, &NodePaths)| {
         let pid = children.pid(index).map_or_else(|| "-".to_owned(), |pid| pid.to_string());

@@ -61,6 +61,7 @@ impl LockedCommand {
         let _ = kill_process_group(self.group, signal);
     }
 
+    /// Sends `signal` to the group. From now on `wait` also waits for the rest of the group, and kills it after `REST_ENDS_WITHIN`.
     pub(super) fn ask_to_end(&mut self, signal: Signal) {
         self.time_limit.get_or_insert(REST_ENDS_WITHIN);
         self.send(signal);
@@ -83,11 +84,11 @@ impl LockedCommand {
         Ok(ended)
     }
 
-    /// Sends SIGTERM, and SIGKILL once the time is over.
+    /// Forces the command to end: sends its group SIGTERM, and SIGKILL once the command has exited or `within` has passed.
     pub(super) async fn end(mut self, within: Duration) -> Result<ExitStatus, Failure> {
         self.send(Signal::TERM);
         let _ = tokio::time::timeout(within, self.wait()).await;
-        // Also what the command started and left behind.
+        // Sent even if the command has exited, to kill the children that it left behind.
         self.send(Signal::KILL);
         self.child.wait().await.map_err(Failure::other)
     }

@@ -70,6 +70,7 @@ impl Lock {
             format!("{host} pid {}", std::process::id())
         });
         let mut watchdog = Watchdog::start();
+        // Wait for the lock. As process 1 of a container, SIGTERM and SIGINT have no default action, so `end_of_init` waits for them.
         let taken = tokio::select! {
             taken = client.lock(&self.name, &holder, self.ttl, self.wait) => taken?,
             Some(signal) = signals::end_of_init() => return Err(Failure::Command(shell_status(ExitStatus::from_raw(signal.as_raw())))),
@@ -103,8 +104,10 @@ impl Lock {
                 self.name
             )));
         }
+        // How much longer the command may run unless the lock is renewed. The watchdog kills it after that.
         let allowed = |held: &Held| held.time_left().saturating_sub(KILL_BEFORE);
         let start = || LockedCommand::start(&self.command, held.token(), watchdog, allowed(held));
+        // Signals are caught from before the command starts, so that none ends this process and leaves the command running.
         let (mut job, mut signals) = Signals::around(start)?;
         // The command gets SIGTERM once only this much of the lock's time is left. The loop wakes more often, to report renewals to the
         // watchdog.

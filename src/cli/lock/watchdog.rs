@@ -27,7 +27,7 @@ impl Watchdog {
             let (input, theirs) = UnixStream::pair()?;
             input.set_nonblocking(true)?;
             let mut command = Command::new(std::env::current_exe()?);
-            // In a group of its own, it gets no signal that is meant for either of the others.
+            // In a process group of its own, the watchdog gets no signal that is meant for `outrigger lock` or for the command.
             command
                 .arg0(NAME)
                 .process_group(0)
@@ -42,7 +42,8 @@ impl Watchdog {
         Self(start().map_err(complain).ok())
     }
 
-    /// Makes `command`, which leads its own group, announce itself before it runs, as this process may be paused right after starting it.
+    /// Makes the child of `command` send the watchdog its process group and `time`, between fork and exec. This process might be paused
+    /// before it could do so itself. The command leads its own group, so its process id is the group's id.
     #[expect(unsafe_code, reason = "only the child knows its id between fork and exec")]
     pub(super) fn watch(&self, command: &mut Command, time: Duration) -> io::Result<()> {
         let Some((_, input)) = &self.0 else { return Ok(()) };
@@ -75,7 +76,7 @@ impl Watchdog {
 fn send_deadline(input: &mut UnixStream, group: Pid, time: Duration) {
     let mut line = io::Cursor::new([0; 64]);
     let _ = writeln!(line, "{} {}", group.as_raw_nonzero(), time.as_millis());
-    // Without the watchdog this process still ends the command in time.
+    // Errors are ignored: without the watchdog, `outrigger lock` itself still ends the command in time.
     let _ = input.write_all(line.get_ref().split_inclusive(|byte| *byte == b'\n').next().unwrap_or_default());
 }
 
@@ -86,7 +87,7 @@ pub(crate) fn is_this_process() -> bool {
 
 /// The main function of the watchdog process.
 pub(crate) fn run() {
-    // Service managers signal all processes of a unit at once.
+    // Survive termination signals, because service managers send them to all processes of a unit at once.
     signals::withstand();
     let _ = std::fs::write("/proc/self/comm", NAME);
     let (sender, lines) = mpsc::sync_channel(1);
@@ -94,10 +95,11 @@ pub(crate) fn run() {
         io::stdin().lines().map_while(|line| parse(&line.ok()?)).try_for_each(|line| sender.send(line))
     });
     let Ok((group, mut time)) = lines.recv() else { return };
+    // Each line sets a new deadline. The loop ends when one passes, or when the input ends.
     while let Ok((_, more)) = lines.recv_timeout(time) {
         time = more;
     }
-    // It may have ended by itself.
+    // The error is ignored, as the group may have ended by itself.
     let _ = kill_process_group(group, Signal::KILL);
 }
 

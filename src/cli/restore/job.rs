@@ -1,4 +1,7 @@
 //! One of the concurrent jobs of a restore. It reads the current values from the cluster, and writes the rows that differ.
+//!
+//! A *round* here is one such read and write of a chunk of rows, not a Paxos round. The HTTP statuses that matter are 400 (invalid), 412
+//! (the condition failed) and 413 (too large).
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -19,14 +22,16 @@ const PAUSE_MAX: Duration = Duration::from_secs(2);
 /// The settings and counters that all jobs share.
 pub(super) struct RestoreJob {
     pub(super) builder: client::Builder,
+    /// Only keys without a value are written.
     pub(super) if_absent: bool,
+    /// How long to keep retrying without progress while the cluster is unavailable.
     pub(super) retry_for: Duration,
     pub(super) counts: Arc<Counts>,
 }
 
 /// The back-off and timeout for the retries of one step.
 pub(super) struct RetryBackoff {
-    /// Each clock counts from its own start.
+    /// The clock that `since` was read from. It is kept because each clock's monotonic time counts from its own start.
     clock: Arc<dyn Clock>,
     pause: Duration,
     since: Duration,
@@ -98,6 +103,7 @@ impl RestoreJob {
             if is_about_a_row(&error) {
                 return Ok(Some(error));
             }
+            // Progress restarts the retry timeout.
             if rows.len() < before {
                 backoff = self.backoff();
             }
@@ -185,7 +191,8 @@ async fn value_of(
         },
         Err(problem) => problem,
     };
-    // A collection that is too large to read, or has lost a page, must be replaced. An empty value differs from any JSON.
+    // A collection that is too large to read, or has lost a page, must be replaced. It is reported with an empty value, which differs
+    // from the JSON of any collection in the backup.
     if matches!(problem.status, 413 | 500)
         && let Some(found) = client.describe(key).await?.filter(|found| !found.kind.is_string())
     {
@@ -207,7 +214,7 @@ enum PutResult {
 async fn put_all(client: &Client, rows: &[Row], expect: Option<Expect>) -> Vec<Result<PutResult, client::Error>> {
     let bytes: usize = rows.iter().map(|row| row.key.len() + row.value.len()).sum();
     if bytes > BATCH_BYTES_SOFT_MAX || rows.iter().any(|row| row.goes_alone) {
-        // A chunk ends with the row that fills it, so these are few.
+        // Write the rows one by one. They are a single chunk at most, which `rows.rs` ends as soon as it is full, so there are few.
         let mut results = Vec::new();
         for row in rows {
             results.push(put_one(client, row, expect).await);

@@ -52,11 +52,13 @@ impl RestoreJob {
         for _ in 0..UPLOADS_MAX {
             match self.upload(&client, shard, &row, &mut is_tried).await {
                 Ok(is_written) => {
+                    // If an earlier try may have written the key, the value that `--if-absent` found is taken to be the restored one.
                     let count = if is_written || is_tried { &self.counts.written } else { &self.counts.kept };
                     count.fetch_add(1, Ordering::Relaxed);
                     return Ok(());
                 }
                 Err(Unsent::Failed(failure)) => return Err(failure),
+                // A node that is too old to know uploads would answer 404 as well, hence the hint.
                 Err(Unsent::Gone(gone)) => why = format!("{gone}; the node has to be as new as this program"),
                 Err(Unsent::LeftOut(refusal)) => {
                     why = refusal;

@@ -38,6 +38,7 @@ use super::{output, progress};
 
 /// How many skipped rows are listed by name. Further ones are only counted.
 const LEFT_OUT_NAMED_MAX: usize = 100;
+/// The default of `--retry-for` for requests to the cluster.
 const RETRY_FOR: Duration = Duration::from_secs(60);
 
 /// Write the rows of a backup into this cluster
@@ -113,7 +114,7 @@ struct Source<F> {
     read: F,
 }
 
-/// Sends all rows. Blocking.
+/// A blocking function that reads all rows of the backup, and sends them in chunks to the jobs.
 trait ReadRows: FnOnce(&mpsc::Sender<Chunk>, &Counts) -> Result<(), Failure> + Send + 'static {}
 
 impl<F: FnOnce(&mpsc::Sender<Chunk>, &Counts) -> Result<(), Failure> + Send + 'static> ReadRows for F {}
@@ -199,15 +200,15 @@ struct Row {
     /// The value. For a collection, its JSON.
     value: Bytes,
     expires: Option<Expiry>,
-    /// A write of it may have happened.
+    /// An earlier round has tried to write the row, and may have succeeded.
     tried: bool,
-    /// A batch has refused the row. A separate request accepts a larger collection.
+    /// The row was refused as part of a batch, so it is sent in a request of its own, which accepts a larger collection.
     goes_alone: bool,
 }
 
 impl Restore {
     pub(super) async fn run(self, global: &Global) -> Result<(), Failure> {
-        // The clock counts from its creation.
+        // The clock's monotonic time starts at its creation, so it measures how long the restore takes.
         let stopwatch = &*OsClock::shared();
         if let Some(location) = repository::found(&self.dir)? {
             return Box::pin(self.run_on_repository(global, &location, stopwatch)).await;
@@ -267,6 +268,7 @@ impl Restore {
             // Check that the node answers before everything is downloaded.
             global.client()?.build().cluster().await?;
         }
+        // To *stage* is to download and check the plan's objects, into the temporary file.
         let staged = self.repository.stage(&repository, &plan).await?;
         let (about, moment, skipped) = (describe(&plan, &staged), show_date(staged.moment), staged.skipped);
         if let Some(failure) = selection.not_found("in this backup").filter(|_| staged.shards.is_empty()) {
@@ -344,6 +346,7 @@ impl Restore {
         progress::show(line, all).await.map_err(Failure::other)?
     }
 
+    /// Tells the user what is about to be restored, and what the backup lacks.
     fn announce(&self, source: &Source<impl ReadRows>, cluster: &str, node: &str) {
         let existing = if self.if_absent {
             "Keys that have a value keep it."
@@ -399,6 +402,7 @@ impl Restore {
     }
 }
 
+/// The first line of the summary for a repository: the state's date, the backups that it comes from, and whether objects were damaged.
 fn describe(plan: &RestorePlan, staged: &Staged) -> String {
     let (cluster, ended, moment) =
         (&plan.base.manifest.cluster, show_date(plan.base.name.ended), show_date(staged.moment));

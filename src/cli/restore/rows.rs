@@ -67,12 +67,14 @@ pub(super) fn of_file(dir: &Path, entry: &Entry, chunks: &mpsc::Sender<Chunk>, c
     Ok(())
 }
 
+/// Reads one page of a large collection from a shard's file.
 fn page_in(file: &Connection, key: &Key) -> rusqlite::Result<Option<Bytes>> {
     let mut statement = file.prepare_cached("SELECT value FROM kv WHERE key = ?1")?;
     statement.query_row([key.as_str()], |row| Ok(manifest::value(row.get_ref(0)?).into())).optional()
 }
 
-/// Sends the rows that were read from a repository. Stops early if the jobs have ended.
+/// Like `of_file`, for the rows that were read from a repository of scheduled backups. `staged.page` returns the next rows after a key,
+/// and has nothing to do with the pages of collections.
 pub(super) fn of_staged(staged: &Staged, chunks: &mpsc::Sender<Chunk>, counts: &Counts) -> Result<(), Failure> {
     for (shard, _) in &staged.shards {
         let tree = |head| staged.tree(shard, head);
@@ -118,6 +120,7 @@ impl<'a> Chunker<'a> {
         if expires.is_some_and(|expires| expires.is_past(self.now)) {
             return true;
         }
+        // Locks are never restored: that would take a lock from its current holder.
         if is_lock(&key, expires) {
             self.counts.locks.fetch_add(1, Ordering::Relaxed);
             return true;
@@ -133,6 +136,7 @@ impl<'a> Chunker<'a> {
             }
             Err(why) => self.counts.leave_out(&self.shard, key, why),
         }
+        // Send the chunk if it is full.
         (self.rows.len() < CHUNK_ROWS_MAX && self.bytes < CHUNK_BYTES_SOFT_MAX) || self.send()
     }
 
@@ -143,7 +147,8 @@ impl<'a> Chunker<'a> {
         rows.is_empty() || self.chunks.blocking_send(Chunk::Rows(self.shard.clone(), rows)).is_ok()
     }
 
-    /// A stored value as clients send it, with the type that its file names.
+    /// Converts a stored value to the form in which a client writes it: a string's bytes, or a collection's JSON. `type_name` is its type
+    /// in the backup, and `None` means string. The error says why the row has to be left out.
     fn as_sent(&self, type_name: Option<&str>, stored: Bytes) -> Result<Sent, String> {
         let Some(name) = type_name else { return Ok(Sent::Whole(ValueType::String, stored)) };
         let kind =
@@ -151,6 +156,7 @@ impl<'a> Chunker<'a> {
         let mut value = Value::from(stored).of_kind(kind);
         if value.is_paged() {
             let tree = (self.tree)(value);
+            // Read the first chunk of elements. If no other follows, it is the whole collection, and fits into one request.
             value = match tree.portion(0).map_err(|why| why.to_string())? {
                 (all, None) => all,
                 (_, Some(_)) => return Ok(Sent::Portions(tree)),

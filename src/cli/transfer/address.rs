@@ -22,6 +22,7 @@ const PASSWORD_VARIABLE: &str = "REDISCLI_AUTH";
 const URL_FORM: &str =
     "want redis://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE], rediss://… or unix://[USER:PASSWORD@]/PATH";
 
+/// A connection of any kind: Unix socket, TCP or TLS.
 pub(super) trait Duplex: AsyncRead + AsyncWrite + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Unpin> Duplex for T {}
@@ -55,8 +56,9 @@ impl TlsFiles {
     }
 }
 
+/// How the server is reached.
 enum Route {
-    /// The value of `--socket`.
+    /// An Outrigger node, at the value of `--socket`.
     Node(String),
     Unix(String),
     Tcp {
@@ -70,7 +72,7 @@ pub(super) struct Address {
     route: Route,
     /// The arguments of `AUTH`, if any.
     pub(super) login: Vec<Vec<u8>>,
-    /// What to do if the login is refused.
+    /// The advice that the error message gives if the login is refused.
     pub(super) login_advice: &'static str,
     /// The one database that the URL names.
     pub(super) database: Option<u64>,
@@ -95,6 +97,7 @@ impl Address {
     pub(super) fn of_url(url: &str, files: &TlsFiles) -> Result<Self, Failure> {
         let malformed = || Failure::Usage(format!("the URL cannot be read: {URL_FORM}"));
         let (scheme, rest) = url.split_once("://").ok_or_else(malformed)?;
+        // In `unix:///PATH` there is no login, and an `@` is part of the path.
         let is_path = scheme == "unix" && rest.starts_with('/');
         let (user_info, place) = rest.rsplit_once('@').filter(|_| !is_path).unwrap_or(("", rest));
         let (route, database, name) = match scheme {

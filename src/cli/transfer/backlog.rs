@@ -70,7 +70,8 @@ impl Backlog {
         taken
     }
 
-    /// Claims `keys`. Those that another worker has claimed are moved from `keys` to the queue.
+    /// Claims `keys`, which come from a scan instead of the queue. Those that another worker has claimed are moved from `keys` to the
+    /// queue.
     pub(super) fn claim(&mut self, database: u64, keys: &mut Vec<Vec<u8>>, now: Duration) {
         keys.retain(|key| {
             let key = (database, key.clone());
@@ -117,8 +118,10 @@ mod tests {
         for (key, time) in [("a", 2), ("b", 3), ("a", 4)] {
             backlog.note(0, key.into(), at(time));
         }
+        // "a" is still claimed by the scan, so only "b" is handed out. Both count as not copied yet.
         assert_eq!(backlog.take(9, ALL), [(0, vec![b"b".to_vec()])].into());
         assert_eq!((backlog.len(), backlog.oldest()), (2, Some(at(2))));
+        // A scan that finds the claimed "b" queues it again, with time 5. So a `take` up to time 4 gets only "a".
         let mut scanned = vec![b"b".to_vec(), b"c".to_vec()];
         backlog.claim(0, &mut scanned, at(5));
         assert_eq!(scanned, [b"c"]);

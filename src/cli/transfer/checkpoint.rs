@@ -16,17 +16,20 @@ use crate::cli::failure::Failure;
 /// A checkpoint expires after this, as the source will have changed too much.
 const LIFE_SECONDS: &[u8] = b"86400";
 
+/// The progress in one database, stored as JSON.
 #[derive(Serialize, Deserialize)]
 struct Checkpoint {
+    /// Identifies the source and the target. A run between other servers ignores the checkpoint.
     source: String,
     /// A cursor of `SCAN`, or an offset in a file. All keys before it are done.
     position: u64,
     /// The database had no keys when the first run began.
     was_empty: bool,
-    /// Some keys had been left out.
+    /// Some keys could not be copied.
     has_problems: bool,
 }
 
+/// The checkpoints of one run. With `--check` (`to.is_check`), none is read or written.
 pub(super) struct Checkpoints<'a> {
     to: &'a Destination,
     /// Identifies the source and the target. None if a later run could not recognize the source.
@@ -42,6 +45,7 @@ pub(super) struct Checkpoints<'a> {
     under_way: RefCell<BatchesUnderWay>,
 }
 
+/// The key that holds a database's checkpoint.
 fn name() -> Vec<u8> {
     format!("{OWN_PREFIX}checkpoint").into_bytes()
 }
@@ -54,7 +58,7 @@ impl<'a> Checkpoints<'a> {
         moved: impl Fn(u64) -> bool,
         resumes: bool,
     ) -> Result<Self, Failure> {
-        // A target that restarts can lose keys and then be given a checkpoint that counts them as done.
+        // Include the target's identity: a target that restarts can lose keys, and then be given a checkpoint that counts them as done.
         let source = source.map(|source| format!("{source} to {}", to.server.identity.as_deref().unwrap_or_default()));
         let mut occupied: BTreeSet<_> = to.server.key_counts().await?.into_keys().filter(|n| moved(*n)).collect();
         let (is_target_empty, mut link) = (occupied.is_empty(), to.server.listing_link());
@@ -123,6 +127,7 @@ impl<'a> Checkpoints<'a> {
     }
 }
 
+/// Tracks the batches that have begun and not ended, to find the position before which all keys are done.
 #[derive(Default)]
 struct BatchesUnderWay {
     /// The database and position of each batch, by its number.
@@ -143,6 +148,8 @@ impl BatchesUnderWay {
     /// Returns the batch's database and the position before which all keys are done, if that position has advanced.
     fn end(&mut self, batch: u64) -> Option<(u64, u64)> {
         let (database, position) = self.batches.remove(&batch)?;
+        // Find the oldest unfinished batch of this database. If it began before this one, nothing has advanced. Otherwise all keys before
+        // its start are done. If there is none, the start of the latest batch is used.
         let reached = match self.batches.iter().find(|(_, (other, _))| *other == database) {
             Some((older, _)) if *older < batch => return None,
             Some((_, (_, next))) => *next,
@@ -161,6 +168,8 @@ mod tests {
         let mut under_way = BatchesUnderWay::default();
         // Pairs of database and position. Cursors of `SCAN` are not ordered, so only the order of the batches counts.
         let [a, b, c, d, other] = [(0, 0), (0, 70), (0, 20), (0, 50), (1, 0)].map(|(db, at)| under_way.begin(db, at));
+        // `b` ends before the older `a`, which changes nothing. The end of `a` advances to the start of `c`, and the end of `c` to the
+        // start of `d`. `other` is the only batch of its database, so there is no later position to advance to.
         let reached = [b, a, d, other, c].map(|batch| under_way.end(batch));
         assert_eq!(reached, [None, Some((0, 20)), None, None, Some((0, 50))]);
     }

@@ -17,6 +17,7 @@ use crate::cli::failure::{Failure, complain};
 const SETTING: &[u8] = b"notify-keyspace-events";
 /// The reply to a `PING` shows that the notifications of all earlier changes have been received.
 const PING_EVERY: Duration = Duration::from_millis(100);
+/// A subscription that receives nothing for this long counts as broken.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 const MESSAGE_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// A command for each class of events, with the arguments after its key. The event has the name of the command.
@@ -29,6 +30,7 @@ const PROBES: [(&str, &[&[u8]]); 6] = [
     ("xadd", &[b"*", b"-", b"-"]),
 ];
 
+/// What arrives on the subscription's connection.
 enum SourceEvent {
     Change {
         database: u64,
@@ -41,6 +43,7 @@ enum SourceEvent {
     Other,
 }
 
+/// A connection that is subscribed to the source's notifications. `ends` describes the transfer and its two servers.
 pub(super) struct Subscription<'a> {
     ends: &'a Ends,
     wire: Wire,
@@ -56,7 +59,8 @@ pub(super) struct NotifySetting {
 }
 
 impl NotifySetting {
-    /// Returns true if notifications were off. A restart turns them off again, and so does another follower when it ends.
+    /// Turns notifications on, and returns true if they were off. They can go off again later: when the source restarts, or when another
+    /// `--follow` ends and restores the setting. Does nothing if the source is an Outrigger node, or hides the setting.
     pub(super) async fn turn_on(&self, source: &Server, link: &mut Link<'_>) -> Result<bool, Failure> {
         if source.is_node || self.is_hidden.get() {
             return Ok(false);
@@ -79,6 +83,7 @@ impl NotifySetting {
         Ok(true)
     }
 
+    /// Sets the former value again, if `turn_on` has changed it.
     pub(super) async fn restore(&self, source: &Server) {
         let Some(flags) = self.former.take() else { return };
         let command = Pipeline::of(&[b"CONFIG", b"SET", SETTING, &flags]);
@@ -89,6 +94,7 @@ impl NotifySetting {
     }
 }
 
+/// The error for a source whose notifications are off and cannot be turned on.
 fn not_on(source: &Server) -> Failure {
     Failure::Other(format!(
         "--follow needs keyspace notifications. {} does not send them all, and does not allow CONFIG SET. Set \
@@ -98,6 +104,7 @@ fn not_on(source: &Server) -> Failure {
 }
 
 impl<'a> Subscription<'a> {
+    /// Subscribes, and makes sure that the source sends notifications.
     pub(super) async fn open(ends: &'a Ends, setting: &NotifySetting) -> Result<Self, Failure> {
         let mut this = Self { ends, wire: subscribe(ends).await.map_err(StepFailure::into_failure)? };
         let mut link = ends.source.link();
@@ -157,17 +164,19 @@ impl<'a> Subscription<'a> {
                     Err(other) => return Err(other.into_failure()),
                 }
             };
-            // The gap starts a comparison, which must not begin before the new subscription is in place.
+            // Changes may have been missed meanwhile. Noting that gap starts a comparison of the two servers, which must not begin before
+            // the new subscription is in place.
             let since = backlog.borrow().heard_until;
             backlog.borrow_mut().note_gap(since, "notifications were missed");
         }
     }
 }
 
+/// Opens a connection, and subscribes it to the key events of the databases that are transferred.
 async fn subscribe(ends: &Ends) -> Result<Wire, StepFailure> {
     let databases = match ends.database {
         Some(only) => vec![only.to_string()],
-        // On a node, a pattern covers only one database.
+        // On an Outrigger node, a pattern covers only one database.
         None if ends.source.is_node => (0..NODE_DATABASES).map(|database| database.to_string()).collect(),
         None => vec!["*".to_owned()],
     };
@@ -194,6 +203,7 @@ async fn subscribe(ends: &Ends) -> Result<Wire, StepFailure> {
     Ok(wire)
 }
 
+/// A `PING` that carries its sending time, which the reply echoes.
 fn ping(now: Duration) -> Pipeline {
     Pipeline::of(&[b"PING", &word(&now.as_nanos())])
 }

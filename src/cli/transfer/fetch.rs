@@ -17,6 +17,7 @@ pub(super) enum Fetched {
     },
     /// It has to be read in chunks.
     Large,
+    /// The server answered with an error that concerns only this key.
     Refused(String),
 }
 
@@ -27,10 +28,12 @@ pub(super) struct Fetcher<'a> {
 }
 
 impl<'a> Fetcher<'a> {
-    /// If `MEMORY USAGE` is not allowed, a large value is recognized by the size of its dump, which is discarded.
+    /// Asks for each key's size. If the server refuses `MEMORY USAGE`, all sizes count as zero. A large value is then recognized only
+    /// when its dump exceeds the budget for replies, and is discarded.
     pub(super) async fn new(link: &mut Link<'_>, keys: &'a [Vec<u8>]) -> Result<Self, Failure> {
         let mut questions = Pipeline::default();
         keys.iter().for_each(|key| questions.push(&[b"MEMORY", b"USAGE", key]));
+        // The replies are numbers, so the budget for their strings is 0.
         let sizes: Vec<_> = link.ask_all(&questions, 0).await?.iter().map(|size| size.number().unwrap_or(0)).collect();
         Ok(Self { keys, sizes: sizes.into_iter() })
     }
@@ -78,7 +81,8 @@ impl<'a> Fetcher<'a> {
     }
 }
 
-/// Asks for the absolute expiry time. A relative one would grow by the time that the copy takes.
+/// Asks for the absolute expiry time, because a time to live would be extended by however long the copy takes. Servers before version 7
+/// lack `PEXPIRETIME`, so `expiry` adds their `PTTL` to their `TIME`.
 pub(super) fn ask_expiry(server: &Server, key: &[u8], questions: &mut Pipeline) {
     if server.is_version_7 {
         questions.push(&[b"PEXPIRETIME", key]);

@@ -38,7 +38,7 @@ pub(super) struct RdbFile {
 #[derive(Default)]
 struct RecordBatch {
     database: u64,
-    /// Its offsets in the file.
+    /// The offsets in the file at which the batch starts and ends.
     start: u64,
     end: u64,
     records: Vec<Record>,
@@ -68,6 +68,7 @@ impl RdbFile {
         Ok(Self { path: path.into(), file, bytes, identity, offset: Cell::new(0) })
     }
 
+    /// Writes all of the file's keys to `to`. `checkpoints` records the progress, so that an interrupted import can resume.
     pub(super) async fn import(&self, to: &Destination, checkpoints: &Checkpoints<'_>) -> Result<(), Failure> {
         let (sender, receiver) = mpsc::channel(1);
         let file = Arc::clone(&self.file);
@@ -80,6 +81,7 @@ impl RdbFile {
         })
     }
 
+    /// One worker: takes batches and writes their unexpired records, until the reading thread ends.
     async fn work(
         &self,
         to: &Destination,
@@ -92,6 +94,7 @@ impl RdbFile {
             let Some(RecordBatch { database, start, end, mut records, remark, .. }) = next else { return Ok(()) };
             self.offset.set(end);
             remark.into_iter().for_each(|remark| to.tally.remark(remark));
+            // Skip a batch that an earlier run has imported, according to its checkpoint.
             if records.is_empty() || end <= checkpoints.position(database) {
                 continue;
             }
@@ -107,7 +110,7 @@ impl RdbFile {
     }
 }
 
-/// Whether the file is complete. A server with `rdbchecksum no` writes zeros as the checksum.
+/// Whether the file ends with its end marker and the right checksum. Zeros pass too: a server with `rdbchecksum no` writes those.
 fn is_whole(file: &Arc<File>, bytes: u64) -> io::Result<bool> {
     // The end-of-file marker, and a checksum of 8 bytes.
     let mut tail = [0; 9];
@@ -149,6 +152,7 @@ fn read(file: &Arc<File>, batches: &Sender<RecordBatch>) -> Result<(), (u64, Dec
         if database != batch.database || batch.records.len() >= BATCH_KEYS_MAX || batch.weight >= DUMPS_BYTES_MAX {
             send(&mut batch)?;
         }
+        // Where to read the value a second time, if it turns out to be so large that it has to be written in chunks.
         let again = Encoded::InFile { file: Arc::clone(file), offset: reader.offset(), form };
         let read = |bytes_max, sink: PartSink<'_>| reader.read_object(form, bytes_max, sink);
         let record = Record::new(key, expires_at, read, again)?;

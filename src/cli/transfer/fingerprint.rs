@@ -12,9 +12,10 @@ use super::server::Server;
 use super::tally::hash_of;
 use crate::cli::failure::Failure;
 
-/// Redis 6 reports only the remaining time, and a node's time can be a little off its clock.
+/// By how much two expiry times may differ and still match. Redis 6 reports only the remaining time, and a node's time can be a little
+/// off its clock.
 const EXPIRY_TOLERANCE_MILLIS: u64 = 1000;
-/// A node's times end in 2262.
+/// Later expiry times are compared as this one, because a node cannot store times beyond the year 2262.
 const EXPIRY_MILLIS_MAX: i64 = 9_200_000_000_000;
 
 pub(super) enum Fingerprint {
@@ -23,7 +24,7 @@ pub(super) enum Fingerprint {
         sum: u64,
         expires_at: Option<i64>,
     },
-    /// The value could not be read completely. It matches no fingerprint, not even its own kind.
+    /// The value could not be read completely. It matches no fingerprint, not even another `Unreadable`.
     Unreadable,
 }
 
@@ -50,7 +51,8 @@ impl Fingerprint {
     }
 }
 
-/// The sum of the parts' hashes, so that order matters only in a list. Delivery times are left out, as `XPENDING` gives only idle times.
+/// The sum of the hashes of a value's *parts*: its items, fields, stream entries and so on. So order matters only in a list, whose items
+/// are hashed with their position. Delivery times are left out, as `XPENDING` gives only idle times.
 #[derive(Default)]
 struct PartSum {
     /// Whether source and target both keep a stream's counters, such as entries-added. Only then are they hashed.
@@ -71,7 +73,7 @@ impl PartSum {
             }
             ValuePart::Member(member) => hash_of((2, member)),
             ValuePart::Field(name, value) => hash_of((3, name, value)),
-            // A node stores -0 as 0.
+            // A node stores -0 as 0. Adding 0.0 does the same here.
             ValuePart::Scored(member, score) => hash_of((4, member, (score + 0.0).to_bits())),
             ValuePart::Entry(id, fields) => hash_of((5, id, fields)),
             ValuePart::StreamEnd { last_id, counters } => hash_of((6, last_id, counters.filter(|_| self.has_counters))),
@@ -102,6 +104,7 @@ pub(super) async fn take(
                 Fetched::Large => Box::pin(of_large(server, link, key, has_counters)).await?,
                 Fetched::Dump { dump, expires_at } => {
                     let mut sum = PartSum { has_counters, ..PartSum::default() };
+                    // The 0 asks for no copy of the dump to be kept. A dump that cannot be decoded is read in chunks instead.
                     let decoded = read_dump(&dump, 0, &mut |part| {
                         sum.add(&part);
                         ControlFlow::Continue(())

@@ -41,7 +41,7 @@ enum Phase {
     #[default]
     FirstPass,
     Following,
-    /// Comparing all keys after a gap in the notifications that began at this time.
+    /// Comparing all keys after a *gap*, a period in which notifications may have been missed. The gap began at this time.
     Reconciling(Duration),
     LastComparison,
 }
@@ -66,14 +66,17 @@ impl Marks {
     }
 }
 
+/// The state of a transfer with `--follow`. Its times are those of the monotonic clock.
 pub(super) struct Follow<'a> {
     ends: &'a Ends,
     backlog: &'a RefCell<Backlog>,
     checkpoints: &'a Checkpoints<'a>,
     /// Keys that only the target has are deleted, whoever wrote them.
     deletes: bool,
+    /// Turns on the source's keyspace notifications, and restores the former setting at the end.
     setting: NotifySetting,
     phase: Cell<Phase>,
+    /// The first signal has arrived.
     is_ending: Cell<bool>,
     /// The workers copy the changes up to this time, and leave later ones to the last comparison.
     ends_at: Cell<Option<Duration>>,
@@ -110,6 +113,7 @@ impl<'a> Follow<'a> {
         self.ends.clock.monotonic()
     }
 
+    /// Runs the transfer, while it listens for notifications and signals.
     pub(super) async fn run(&self) -> Result<(), Failure> {
         let signals = Signals::of(&[Signal::INT, Signal::TERM])?;
         let subscription = Box::pin(Subscription::open(self.ends, &self.setting)).await?;
@@ -142,6 +146,7 @@ impl<'a> Follow<'a> {
         for _ in 0..LAST_COMPARISONS_MAX {
             self.backlog.borrow_mut().gap = None;
             self.ends.to.tally.begin_comparison();
+            // Copy the keys that differ, and report those that still differ. Then look for keys that only the target has.
             pass::run(self.ends, Task::Verify, None).await?;
             self.sweep(true).await?;
             self.await_notifications().await;
@@ -175,6 +180,7 @@ impl<'a> Follow<'a> {
 
     /// Runs the first pass. Then, until a signal comes, compares all keys whenever notifications may have been missed.
     async fn supervise(&self, link: &mut Link<'_>, marks: &mut Marks) -> Result<(), Failure> {
+        // An empty target gets every key. Otherwise copy only the keys that differ, and look for keys that only the target has.
         if self.checkpoints.is_target_empty {
             pass::run(self.ends, Task::Copy, Some(self.checkpoints)).await?;
         } else {
@@ -203,7 +209,8 @@ impl<'a> Follow<'a> {
         Ok(())
     }
 
-    /// Notes a gap if the source has done something that sends no notification. A node sends notifications for those things too.
+    /// Notes a gap if the source has done something that sends no notification: see `Marks`. An Outrigger node as the source needs no such
+    /// check, because it sends notifications for those things too.
     async fn detect_gap(&self, link: &mut Link<'_>, marks: &mut Marks) -> Result<(), Failure> {
         if self.ends.source.is_node {
             return Ok(());
@@ -219,6 +226,7 @@ impl<'a> Follow<'a> {
         if before != *marks {
             self.backlog.borrow_mut().note_gap(self.now(), why);
         }
+        // `turn_on` returns true if it found notifications turned off.
         if Box::pin(self.setting.turn_on(&self.ends.source, link)).await? {
             self.backlog.borrow_mut().note_gap(self.now(), "notifications were turned off");
         }
@@ -240,7 +248,7 @@ impl<'a> Follow<'a> {
         }
     }
 
-    /// A key that was written after it was compared shows that the source is still in use.
+    /// Reports as problems the keys that changed during the last comparison and now differ. They show that the source is still in use.
     async fn list_late_changes(&self) -> Result<(), Failure> {
         let (mut worker, until) = (Worker::new(self.ends), self.now());
         loop {

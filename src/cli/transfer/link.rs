@@ -85,14 +85,15 @@ pub(super) struct Link<'a> {
     wire: Option<(Wire, u64)>,
     /// The database of the next commands.
     pub(super) database: u64,
-    /// Only for a node: lists and counts then include what other nodes have acknowledged.
+    /// Set only if the server is an Outrigger node. The link then sends `READWRITE` when it connects, so that lists and counts include what
+    /// other nodes have acknowledged.
     pub(super) reads_quorum: bool,
     /// How many connections it has made. A `WATCH` is lost when its connection breaks.
     pub(super) connections: u64,
 }
 
 impl<'a> Link<'a> {
-    /// It connects with its first command.
+    /// A link that is not connected yet. It connects with its first command.
     pub(super) fn new(address: &'a Address) -> Self {
         Self { address, wire: None, database: 0, reads_quorum: false, connections: 0 }
     }
@@ -109,7 +110,7 @@ impl<'a> Link<'a> {
         }
     }
 
-    /// For a reply that is not what `command` should get.
+    /// The failure for a reply that is not what `command` should get.
     pub(super) fn unexpected(&self, command: &str, reply: &Frame) -> StepFailure {
         match reply.error() {
             Some(line) => self.step_failure(line),
@@ -172,7 +173,7 @@ impl<'a> Link<'a> {
         Ok(replies)
     }
 
-    /// For commands that may be repeated, in any order. Transient errors are retried, and others are returned as replies.
+    /// Sends commands that may be repeated, in any order. Transient errors are retried, and others are returned as replies.
     pub(super) async fn ask_all(&mut self, pipeline: &Pipeline, bytes_max: usize) -> Result<Vec<Frame>, Failure> {
         let mut replies: Vec<_> = std::iter::repeat_with(Frame::default).take(pipeline.len()).collect();
         // `open` has the indexes of the commands that still need a reply, and `again` is a pipeline of only those.
@@ -198,6 +199,7 @@ impl<'a> Link<'a> {
                 }
             }
             if let Some(line) = why {
+                // Some commands got through, so the back-off starts over.
                 if open.len() < asked {
                     backoff = Backoff::default();
                 }
@@ -208,11 +210,12 @@ impl<'a> Link<'a> {
         Ok(replies)
     }
 
+    /// `ask_all` for one command.
     pub(super) async fn ask(&mut self, words: &[&[u8]]) -> Result<Frame, Failure> {
         Ok(self.ask_all(&Pipeline::of(words), REPLY_BYTES_MAX).await?.pop().unwrap_or_default())
     }
 
-    /// For a pipeline from `MULTI` to `EXEC`, which is retried only if it is known to have had no effect. Returns the reply to `EXEC`.
+    /// Sends a pipeline from `MULTI` to `EXEC`, which is retried only if it is known to have had no effect. Returns the reply to `EXEC`.
     pub(super) async fn transact(&mut self, pipeline: &Pipeline) -> Result<Frame, StepFailure> {
         let mut backoff = Backoff::default();
         loop {
@@ -221,7 +224,7 @@ impl<'a> Link<'a> {
             let Some(line) = replies.iter().chain(results).find_map(Frame::error) else {
                 return Ok(replies.pop().unwrap_or_default());
             };
-            // `MULTI` was accepted and `EXEC` failed as a whole. Only a timeout leaves the outcome unknown.
+            // Nothing was written if `MULTI` was accepted and `EXEC` failed as a whole, except by a timeout, whose outcome is unknown.
             let is_undone =
                 matches!(&*replies, [Frame::Text(_), .., Frame::Error(end)] if first_word(end) != "TIMEOUT");
             match self.step_failure(line) {

@@ -8,8 +8,12 @@
 //!                                                   file ─► record ───┘
 //! ```
 //!
-//! `follow` schedules passes and drains the backlog, `fingerprint` compares values, `checkpoint` resumes a run, and `tally` counts keys and lists
-//! problems. A `server` has an `address`, a `link` is a connection to it, and `wire` speaks RESP. All of it runs on one task.
+//! A *pass* scans all keys of a server once, and hands them to *workers*, which copy them. With `--follow`, keyspace notifications
+//! (`events`) add the changed keys to a *backlog*. A value is copied whole, or if it is large, read in `pages` and assembled under a
+//! temporary key (`staging`). `file` reads an RDB file instead of a server.
+//!
+//! `follow` schedules passes and drains the backlog, `fingerprint` compares values, `checkpoint` resumes a run, and `tally` counts keys and
+//! lists problems. A `server` has an `address`, a `link` is a connection to it, and `wire` speaks RESP. All of it runs on one task.
 
 mod address;
 mod backlog;
@@ -130,6 +134,7 @@ impl Import {
         let to = options.destination(Address::of_node(global)?, global).await?;
         let opening = tokio::task::spawn_blocking(move || RdbFile::open(&path));
         let file = progress::show(|| "checking the file".to_owned(), opening).await.map_err(Failure::other)??;
+        // Resume an interrupted import of the same file, in all databases, unless --restart was given.
         let checkpoints = Checkpoints::load(&to, Some(file.identity.clone()), |_| true, !options.restart).await?;
         let clock = OsClock::shared();
         let read = || format!("{} % of the file", 100 * file.offset.get() / file.bytes.max(1));
@@ -152,12 +157,14 @@ impl Export {
 }
 
 impl TransferOptions {
+    /// Refuses surplus arguments, without printing them.
     fn checked(&self) -> Result<&Self, Failure> {
         let surplus =
             || Failure::Usage("want one URL or file; the other end is the shard of --org and --ns".to_owned());
         self.surplus.is_empty().then_some(self).ok_or_else(surplus)
     }
 
+    /// Connects to the target, and warns of its limits.
     async fn destination(&self, address: Address, global: &Global) -> Result<Destination, Failure> {
         let (server, tally) = (Server::open(address).await?, Tally::new(global.client.json));
         if server.is_in_cluster {
@@ -192,6 +199,8 @@ impl TransferOptions {
         } else {
             progress::show(line, Box::pin(pass::run(ends, Task::Copy, Some(checkpoints)))).await?;
             if self.delete {
+                // A second pass deletes the target's keys that the source lacks. It spares no database (`kept`), lists no problems
+                // (`lists`), and deletes nothing if the source has restarted (`is_forced`).
                 let sweep = Task::Sweep { kept: &BTreeSet::new(), lists: false, is_forced: false };
                 let line = || format!("{} deleted", count(ends.to.tally.deleted.get(), "key"));
                 progress::show(line, Box::pin(pass::run(ends, sweep, None))).await?;
@@ -212,6 +221,7 @@ impl TransferOptions {
             }
             tally.remark(&format!("{part}: import from each primary"));
         }
+        // `lead_millis` is how far a server's clock is ahead of this machine's.
         let apart = source.lead_millis.abs_diff(target.lead_millis);
         if apart > CLOCKS_APART_MILLIS_MAX {
             let seconds = apart / 1000;
@@ -286,7 +296,8 @@ impl TransferOptions {
     }
 }
 
-/// A cursor of `SCAN` skips keys on any other Redis process, and a target that has restarted may have lost what was written.
+/// Fails if either server has restarted during the run. A `SCAN` cursor is valid only in the Redis process that issued it, so keys of
+/// the source may have been skipped. A target may have lost what was written.
 async fn fail_if_restarted(ends: &Ends) -> Result<(), Failure> {
     for server in [&ends.source, &ends.to.server] {
         let mut link = server.link();

@@ -1,6 +1,7 @@
 //! Reads one value of any size from a server in chunks, by the commands of its type, such as `HSCAN` or `LRANGE`.
 //!
 //! The key is under `WATCH` meanwhile, so a final `EXEC` shows whether it changed. A *page* here is the reply to one such command.
+//! Its elements are passed on as one *chunk*, a list of `ValuePart`s.
 
 use outrigger::collections::rdb::file::{Omission, PartId, ValuePart};
 use tokio::sync::mpsc::Sender;
@@ -43,11 +44,12 @@ pub(super) async fn read(
     // Ask for the expiry, and then run a transaction that writes nothing. Its `EXEC` returns nil if the watched key has changed.
     let (mut questions, mut unchanged) = (Pipeline::default(), Pipeline::of(&[b"MULTI"]));
     ask_expiry(server, key, &mut questions);
-    // A Redis that is at its `maxmemory` can refuse every command in a transaction, so its transaction stays empty.
+    // Only an Outrigger node gets a command in the transaction. A Redis that is at its `maxmemory` could refuse any command there.
     if server.is_node {
         unchanged.push(&[b"EXISTS", key]);
     }
     unchanged.push(&[b"EXEC"]);
+    // The 0 is the byte limit for strings in the replies. Very short ones are kept regardless, and no others are expected.
     let replies = link.ask_all(&questions, 0).await?;
     // `EXEC` is not retried: whatever its reply, it ends the `WATCH`.
     let executed = Box::pin(link.exchange(&unchanged, 0)).await?.pop().unwrap_or_default();
@@ -105,7 +107,8 @@ impl Pager<'_, '_> {
         }
     }
 
-    /// Asks for fewer elements until the reply fits in memory.
+    /// Fetches one page. `command` builds the request for a given number of elements. If the reply is too large, which shows as
+    /// strings that the link has `dropped`, it is requested again with a single element.
     async fn page(&mut self, command: impl Fn(usize) -> Vec<Vec<u8>>) -> Result<Frame, StepFailure> {
         loop {
             let words = command(self.count);
@@ -188,6 +191,7 @@ impl Pager<'_, '_> {
         }
     }
 
+    /// Whether any of these hash fields has an expiry of its own, which cannot be copied.
     async fn has_expiring_field(&mut self, parts: &[ValuePart]) -> Result<bool, StepFailure> {
         if !self.server.has_expiring_fields || !matches!(parts, [ValuePart::Field(..), ..]) {
             return Ok(false);
@@ -271,6 +275,7 @@ fn entry(reply: Frame) -> Option<ValuePart> {
     Some(ValuePart::Entry(PartId::parse(&id)?, fields))
 }
 
+/// Parses one entry of the reply to `XPENDING`. `now` is the server's time in milliseconds, which turns the idle time into a date.
 fn pending(reply: &Frame, now: i64) -> Option<ValuePart> {
     let [id, consumer, idle, deliveries, ..] = reply.items() else { return None };
     Some(ValuePart::Pending {

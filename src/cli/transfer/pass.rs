@@ -14,7 +14,8 @@ use super::worker::{Ends, Worker};
 use super::writer::{BATCH_KEYS_MAX, WORKERS};
 use crate::cli::failure::Failure;
 
-/// A page may have a few keys more than were asked for, and should still be one batch.
+/// The `COUNT` of each `SCAN`. A little below the batch size, since a reply (a *page*) may have a few more keys and should still be one
+/// batch.
 const SCAN_COUNT: usize = BATCH_KEYS_MAX - 12;
 
 /// What a pass does with each key.
@@ -38,15 +39,17 @@ pub(super) enum Task<'a> {
 
 struct KeyBatch {
     database: u64,
-    /// The cursor that its page was asked with.
+    /// The cursor of the `SCAN` call that returned these keys.
     position: u64,
     keys: Vec<Vec<u8>>,
 }
 
+/// Lists the keys of one database after the other. All workers share it.
 struct Scanner<'a> {
     link: Link<'a>,
     /// The databases that have pages left, with their cursors.
     databases: VecDeque<(u64, u64)>,
+    /// The keys of the last page that have not been handed out yet.
     page: KeyBatch,
 }
 
@@ -65,6 +68,7 @@ impl Scanner<'_> {
             if next != 0 {
                 self.databases.push_front((database, next));
             }
+            // Skip the keys that the transfer itself keeps while it runs.
             keys.retain(|key| !key.starts_with(OWN_PREFIX.as_bytes()));
             self.page = KeyBatch { database, position, keys };
         }
@@ -73,14 +77,15 @@ impl Scanner<'_> {
     }
 }
 
-/// Does `task` for every key. A sweep scans the target, and other tasks the source. With `checkpoints`, the pass resumes from the saved
-/// cursors and records its progress.
+/// Does `task` for every key. `ends` holds the two servers: `source`, and `to`, the target. A sweep scans the target, and other tasks the
+/// source. With `checkpoints`, the pass resumes from the saved cursors and records its progress.
 pub(super) async fn run(ends: &Ends, task: Task<'_>, checkpoints: Option<&Checkpoints<'_>>) -> Result<(), Failure> {
     let server = if matches!(task, Task::Sweep { .. }) { &ends.to.server } else { &ends.source };
     let mut databases = VecDeque::new();
     for database in server.key_counts().await?.into_keys() {
         // There is no need to scan a database in which keys would be neither deleted nor listed.
         let is_idle = matches!(task, Task::Sweep { kept, lists: false, .. } if kept.contains(&database));
+        // `moves` is false for the other databases if only one was selected.
         if ends.moves(database) && !is_idle && ends.source.has_database(database) {
             databases.push_back((database, checkpoints.map_or(0, |checkpoints| checkpoints.position(database))));
         }
@@ -144,7 +149,7 @@ async fn carry_out(
             // Asked for each batch, and after the keys were found missing: the source can restart at any moment.
             let is_kept = kept.contains(&database) || !is_forced && Box::pin(worker.has_source_restarted()).await?;
             if !is_kept {
-                // A copy deletes the key only if the source still lacks it.
+                // Copying a key that the source lacks deletes it on the target. If the source has it again by now, it is copied instead.
                 worker.copy(extra).await?;
             } else if lists {
                 for key in &extra {

@@ -21,10 +21,13 @@ pub(super) type PartSink<'a> = &'a mut dyn FnMut(ValuePart) -> ControlFlow<()>;
 /// A value in Redis' encoding, which can be read again and again.
 #[derive(Clone)]
 pub(super) enum Encoded {
+    /// The output of `DUMP`, in memory.
     Dump(Arc<Vec<u8>>),
+    /// An object at this offset of an RDB file.
     InFile { file: Arc<File>, offset: u64, form: ObjectForm },
 }
 
+/// A key's value, by the way in which it is written to the target.
 pub(super) enum Payload {
     /// A string. It is written by `SET`, which saves the target a checksum and a copy.
     Text(Vec<u8>),
@@ -47,7 +50,8 @@ pub(super) struct Record {
 }
 
 impl Record {
-    /// `read` decodes the value, and returns its dump unless that is longer than the given limit. A longer value is read from `again` later.
+    /// Decodes the value once, by calling `read` with a size limit and a sink for the parts. `read` also returns the value's dump, unless
+    /// that exceeds the limit. `again` is the same value in encoded form, which is kept if it has to be written in chunks.
     pub(super) fn new(
         key: Vec<u8>,
         expires_at: Option<i64>,
@@ -84,7 +88,8 @@ impl Record {
 }
 
 impl Encoded {
-    /// Sends a stream's groups first, then its entries, then its end.
+    /// Decodes the value on a blocking thread, and sends its parts to `chunks`. For a stream, the consumer groups come first, then the
+    /// entries, then `StreamEnd`.
     pub(super) async fn read(self, chunks: Sender<Vec<ValuePart>>) -> Result<(), StepFailure> {
         let read = tokio::task::spawn_blocking(move || self.send(&chunks)).await;
         let read = read.map_err(|why| why.to_string()).and_then(|read| read.map_err(|why| why.to_string()));
@@ -108,6 +113,7 @@ impl Encoded {
             part if part.is_of_group() => add(part),
             _ => ControlFlow::Break(()),
         });
+        // `Abandoned` means that the sink stopped the decoding. That is an error only if the receiver is gone.
         match groups {
             Ok(()) | Err(DecodeError::Abandoned) if !chunks.is_closed() => {}
             other => return other,

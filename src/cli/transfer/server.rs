@@ -9,8 +9,9 @@ use super::link::{Link, StepFailure};
 use super::wire::{Frame, Pipeline};
 use crate::cli::failure::Failure;
 
-/// Keys that a transfer keeps for itself while it runs. They are neither copied nor compared.
+/// The prefix of the keys that a transfer keeps for itself while it runs. They are neither copied nor compared.
 pub(super) const OWN_PREFIX: &str = "outrigger-transfer:";
+/// The number of databases of an Outrigger node.
 pub(super) const NODE_DATABASES: u64 = 16;
 
 /// The lines of `INFO`.
@@ -49,7 +50,8 @@ pub(super) struct Server {
     pub(super) is_version_7: bool,
     /// It can expire single fields of a hash.
     pub(super) has_expiring_fields: bool,
-    /// It stays the same for as long as the server keeps its keys and its cursors are valid.
+    /// An id that stays the same for as long as the server keeps its keys and its `SCAN` cursors are valid. For a Redis it is the
+    /// `generation`, and for a node the names of its cluster and shard.
     pub(super) identity: Option<String>,
     /// The number of its databases. `None` if it does not allow `CONFIG GET`.
     pub(super) databases: Option<u64>,
@@ -67,6 +69,7 @@ impl Server {
         questions.push(&[b"INFO", b"replication"]);
         questions.push(&[b"CONFIG", b"GET", b"databases"]);
         questions.push(&[b"CONFIG", b"GET", b"proto-max-bulk-len"]);
+        // This only probes whether the server knows the commands for expiring hash fields.
         questions.push(&[b"HPTTL", OWN_PREFIX.as_bytes(), b"FIELDS", b"1", b"-"]);
         questions.push(&[b"TIME"]);
         let mut link = Link::new(&address);
@@ -80,6 +83,7 @@ impl Server {
         let [cluster, replication] = [cluster, replication].map(|reply| Info::of(reply).unwrap_or_default());
         let is_node = server.get("outrigger_version").is_some();
         let major = server.get("redis_version").and_then(|version| version.split('.').next()?.parse::<u32>().ok());
+        // `login` holds the arguments of `AUTH`. If there are two, the first is the user name, which on a node names the shard.
         let shard = address.login.first().filter(|_| address.login.len() > 1).map(|user| user.escape_ascii());
         let of_node = cluster.get("outrigger_cluster").zip(shard).map(|(name, shard)| format!("{name} {shard}"));
         Ok(Self {
@@ -104,7 +108,8 @@ impl Server {
         Link::new(&self.address)
     }
 
-    /// For `SCAN` and `INFO keyspace`. On a node these bring its copy up to date, so later local reads are current too.
+    /// A connection for `SCAN` and `INFO keyspace`. On a node it uses quorum reads, with which these commands bring the node's copy up to
+    /// date, so later local reads are current too.
     pub(super) fn listing_link(&self) -> Link<'_> {
         let mut link = self.link();
         link.reads_quorum = self.is_node;
@@ -143,7 +148,7 @@ impl Server {
     }
 }
 
-/// It changes when a Redis restarts or fails over, and when the primary of a replica does.
+/// An id that changes when a Redis restarts or fails over, and for a replica also when its primary does.
 fn generation(server: &Info, replication: &Info) -> Option<String> {
     let history = replication.get("master_replid").filter(|_| replication.get("role") == Some("slave"));
     server.get("run_id").map(|run| format!("{run}{}", history.unwrap_or_default()))

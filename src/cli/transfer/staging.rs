@@ -10,8 +10,10 @@ use super::server::{OWN_PREFIX, Server};
 use super::wire::{Frame, Pipeline, word};
 use crate::cli::failure::Failure;
 
+/// The temporary key's time to live, ten minutes. Every chunk renews it.
 const LIFE_MILLIS: &[u8] = b"600000";
-/// The pending entries of one transaction. Each takes two costly commands, and a node stops a transaction that runs too long.
+/// The most parts in one transaction if some are a stream's *pending entries* (delivered to a consumer, but not acknowledged). Each of
+/// those takes two costly commands, and a node stops a transaction that runs too long.
 const PENDING_PARTS_MAX: usize = 128;
 
 pub(super) struct Staging {
@@ -29,6 +31,7 @@ impl Staging {
         Self { name, is_begun: false, stream }
     }
 
+    /// Appends a chunk to the temporary key. A *part* is a string, one element of a collection, or one piece of a stream's state.
     pub(super) async fn add(&mut self, link: &mut Link<'_>, parts: &[ValuePart]) -> Result<(), StepFailure> {
         let has_pending = parts.iter().any(|part| matches!(part, ValuePart::Pending { .. }));
         let size = if has_pending { PENDING_PARTS_MAX } else { parts.len().max(1) };
@@ -38,6 +41,7 @@ impl Staging {
         Ok(())
     }
 
+    /// Appends `parts` in one transaction.
     async fn add_at_once(&mut self, link: &mut Link<'_>, parts: &[ValuePart]) -> Result<(), StepFailure> {
         let mut commands = Pipeline::of(&[b"MULTI"]);
         commands.push(&[b"EXISTS", &self.name]);
@@ -52,7 +56,7 @@ impl Staging {
         }
     }
 
-    /// All `parts` belong to one value.
+    /// Pushes the commands that add `parts` to the temporary key. They all belong to one value, so the first shows its type.
     fn commands(&mut self, parts: &[ValuePart], out: &mut Pipeline) {
         let command: &[u8] = match parts.first() {
             Some(ValuePart::Text(_)) => b"SET",
@@ -73,6 +77,7 @@ impl Staging {
         out.push(&words);
     }
 
+    /// Renames the temporary key to `key`, and gives it the value's own expiry, in Unix milliseconds, or none.
     pub(super) async fn commit(
         &self,
         link: &mut Link<'_>,
@@ -100,17 +105,19 @@ impl Staging {
     }
 }
 
-/// The commands that make a stream of its groups, its entries and its end, in that order.
+/// Turns the parts of a stream into commands. They come in this order: its consumer groups, its entries, and its end (last id, counters).
 ///
-/// An entry may be pending though it was trimmed away, but `XCLAIM` takes only those that are there. So each pending entry is claimed on a
+/// An entry may be pending though it was trimmed away, but `XCLAIM` takes only existing entries. So each pending entry is claimed on a
 /// *placeholder* with its id. Before the next group and before the real entries, the stream is emptied and its last id set back.
 #[derive(Default)]
 struct StreamBuilder {
+    /// The target is of version 7 or later, and so takes `ENTRIESADDED`, `MAXDELETEDID` and `ENTRIESREAD`.
     has_counters: bool,
+    /// The stream's key has been created, by a first placeholder.
     is_made: bool,
     has_placeholder: bool,
     entries: u64,
-    /// Each with its last id, and how many entries it has read.
+    /// The groups created so far: the name, the last delivered id, and how many entries the group has read.
     groups: Vec<(Vec<u8>, PartId, Option<u64>)>,
 }
 
@@ -145,6 +152,7 @@ impl StreamBuilder {
         }
     }
 
+    /// The name of the latest group, to which the consumers and pending entries that follow it belong.
     fn group(&self) -> &[u8] {
         self.groups.last().map(|(name, ..)| name.as_slice()).unwrap_or_default()
     }

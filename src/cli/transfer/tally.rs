@@ -35,7 +35,7 @@ impl Counter {
 #[derive(Default)]
 pub(super) struct Tally {
     is_json: bool,
-    /// With `--check`, the keys that would be copied.
+    /// The keys that were copied, or with `--check` those that would be.
     pub(super) copied: Counter,
     pub(super) bytes: Counter,
     /// The chunks of large values that were written.
@@ -61,7 +61,7 @@ impl Tally {
         Self { is_json, ..Self::default() }
     }
 
-    /// Lists a key that is not on the target as it is on the source.
+    /// Counts and prints a key that is missing or different on the target. Each key is counted once, and each of its reasons printed once.
     pub(super) fn problem(&self, database: u64, key: &[u8], why: &str) {
         self.problems.add(is_new(&self.counted, (database, key)).into());
         if !is_new(&self.shown, (database, key, why)) {
@@ -100,13 +100,14 @@ impl Tally {
         Ok(())
     }
 
-    /// Resets the problems, as a comparison of all keys finds those that remain.
+    /// Resets the problems before all keys are compared, since that comparison reports the remaining ones again.
     pub(super) fn begin_comparison(&self) {
         self.counted.borrow_mut().clear();
         [&self.problems, &self.compared].into_iter().for_each(Counter::reset);
     }
 }
 
+/// Why a key with this omission is left out. Empty for the two that only cause a warning.
 fn reason(omission: &Omission) -> String {
     match omission {
         Omission::ExpiringFields => {
@@ -133,6 +134,7 @@ pub(super) fn hash_of(what: impl Hash) -> u64 {
     hasher.finish()
 }
 
+/// Whether `what` is not in `known` yet. Adds it, unless the set is full.
 fn is_new(known: &RefCell<HashSet<u64>>, what: impl Hash) -> bool {
     let (mut known, hash) = (known.borrow_mut(), hash_of(what));
     if known.len() < REMEMBERED_MAX { known.insert(hash) } else { !known.contains(&hash) }

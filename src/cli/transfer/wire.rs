@@ -1,4 +1,6 @@
 //! The client's side of RESP2, the Redis protocol: writes pipelines of commands, and reads replies of a bounded size.
+//!
+//! A *frame* here is one RESP value, not a frame of the store. The *words* of a command are its name and its arguments.
 
 use std::io::{self, Write as _};
 
@@ -8,6 +10,7 @@ use super::address::Duplex;
 
 const BUFFER_BYTES: usize = 64 * 1024;
 const LINE_BYTES_MAX: u64 = 64 * 1024;
+/// How deeply the arrays of a reply may be nested.
 const DEPTH_MAX: usize = 8;
 /// The limit on the frames in all replies to one pipeline.
 const FRAMES_MAX: usize = 8 * 1024 * 1024;
@@ -123,6 +126,7 @@ impl Frame {
     }
 }
 
+/// A connection to a RESP server, split so that replies can be read while commands are written.
 pub(super) struct Wire {
     pub(super) replies: FrameReader,
     pub(super) commands: PipelineWriter,
@@ -135,7 +139,8 @@ impl Wire {
         Self { replies: FrameReader { reader, line: Vec::new() }, commands: PipelineWriter(writer) }
     }
 
-    /// Reads while it writes, so that neither side waits for the other's buffer.
+    /// Sends the pipeline, and returns one reply for each command. `bytes_max` is the memory budget for their strings. It reads while it
+    /// writes, so that neither side blocks on a full buffer.
     pub(super) async fn exchange(&mut self, pipeline: &Pipeline, bytes_max: usize) -> io::Result<Vec<Frame>> {
         let both = tokio::try_join!(self.commands.send(pipeline), self.replies.read(pipeline.len(), bytes_max));
         both.map(|((), frames)| frames)
@@ -159,7 +164,8 @@ pub(super) struct FrameReader {
 impl FrameReader {
     /// Reads `count` replies. Strings that would take more than `bytes_max` together are dropped.
     pub(super) async fn read(&mut self, count: usize, mut bytes_max: usize) -> io::Result<Vec<Frame>> {
-        // The arrays around `items`, each with the length that it is to have.
+        // `items` is the array being filled, and `wanted` its final length. `outer` is the stack of the unfinished arrays around it, each
+        // with its own final length. The outermost is the list of replies.
         let (mut outer, mut items, mut wanted) = (Vec::new(), Vec::with_capacity(count), count);
         for _ in 0..FRAMES_MAX {
             while items.len() == wanted {
@@ -187,6 +193,7 @@ impl FrameReader {
         Err(io::Error::new(io::ErrorKind::InvalidData, format!("a reply has more than {FRAMES_MAX} elements")))
     }
 
+    /// Reads one line, and returns its RESP type byte and the rest without the line ending.
     async fn next_line(&mut self) -> io::Result<(u8, &[u8])> {
         self.line.clear();
         (&mut self.reader).take(LINE_BYTES_MAX).read_until(b'\n', &mut self.line).await?;

@@ -1,4 +1,7 @@
 //! A worker of an import or export. It has a connection to the source and one to the target, and copies or compares batches of keys.
+//!
+//! With `--follow`, keys that change on the source are queued in the *backlog*, to be copied again. A worker *claims* a key there while it
+//! copies it, so that no two workers copy one key at once.
 
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -76,13 +79,14 @@ impl<'a> Worker<'a> {
         }
     }
 
-    /// Returns the keys that have to be read in chunks.
+    /// Copies the keys whose values can be read with one `DUMP`, and deletes from the target those that the source lacks.
+    /// Returns the other keys, which have to be read in chunks.
     async fn copy_small(&mut self, keys: &[Vec<u8>]) -> Result<Vec<Vec<u8>>, Failure> {
         let (mut fetcher, mut large) = (Fetcher::new(&mut self.source, keys).await?, Vec::new());
         while let Some(fetched) = fetcher.next(&self.ends.source, &mut self.source).await? {
             let (mut records, mut weight, mut absent) = (Vec::with_capacity(fetched.len()), 0, Vec::new());
             for (key, found) in fetched {
-                // Strings may be many times as long as their dumps.
+                // Write early if the decoded values have grown large: a string may be many times as long as its dump.
                 if weight > DUMPS_BYTES_MAX {
                     self.writer.write(std::mem::take(&mut records)).await?;
                     weight = 0;
@@ -99,7 +103,7 @@ impl<'a> Worker<'a> {
                                 weight += record.weight();
                                 records.push(record);
                             }
-                            // An encoding that is newer than this program. The commands of its type still read it.
+                            // The encoding is newer than this program. Reading in chunks uses ordinary commands, so it still works.
                             Err(_) => large.push(key.to_vec()),
                         }
                     }
@@ -111,6 +115,7 @@ impl<'a> Worker<'a> {
         Ok(large)
     }
 
+    /// Copies one value in chunks, and starts over if it changed while it was read.
     async fn copy_large(&mut self, key: &[u8]) -> Result<(), Failure> {
         let Self { ends, source, writer } = self;
         for _ in 0..LARGE_READS_MAX {
@@ -130,6 +135,8 @@ impl<'a> Worker<'a> {
         if !target.has_database(self.source.database) {
             return Ok(keys);
         }
+        // A stream's counters, such as entries-added, are compared only if both servers keep them. A fingerprint is a hash of a key's
+        // value, with its expiry. `there` are the source's, and `here` the target's.
         let has_counters = source.is_version_7 && target.is_version_7;
         let (there, here) = tokio::try_join!(
             Box::pin(fingerprint::take(source, &mut self.source, &keys, has_counters)),
@@ -153,9 +160,10 @@ impl<'a> Worker<'a> {
 /// Those of `keys` that exist on the server, or those that do not if `exists` is false.
 async fn keys_where(link: &mut Link<'_>, keys: Vec<Vec<u8>>, exists: bool) -> Result<Vec<Vec<u8>>, Failure> {
     let mut questions = Pipeline::default();
-    // A node reads many of these at once, but one `EXISTS` after the other.
+    // `PTTL` stands in for `EXISTS`: an Outrigger node runs many `PTTL`s of a pipeline at once, but `EXISTS` only one at a time.
     keys.iter().for_each(|key| questions.push(&[b"PTTL", key]));
     let mut kept = Vec::new();
+    // The 0 is the budget for long strings in the replies: `PTTL` returns none.
     for (key, reply) in keys.into_iter().zip(link.ask_all(&questions, 0).await?) {
         let is_there = match reply {
             // -2 means that there is no such key.

@@ -25,7 +25,7 @@ pub const ADDRESSES_PER_SEED_MAX: usize = 64;
 /// Finds the addresses behind `host:port`.
 #[async_trait]
 pub trait Resolve: Send + Sync + 'static {
-    /// All of them, in any order; an address resolves to itself.
+    /// Returns all addresses of `seed`, in any order. A seed that is already an IP address and port resolves to itself.
     async fn resolve(&self, seed: &str) -> io::Result<Vec<SocketAddr>>;
 }
 

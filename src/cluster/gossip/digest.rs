@@ -1,4 +1,5 @@
-//! The wire form of the digests of chitchat, the gossip library. A digest lists the nodes that a node knows, and how much of each. Pure.
+//! The wire form of the digests of chitchat, the gossip library. A digest lists the nodes that a node knows, each with the version
+//! of its state. An exchange has three messages: SYN, SYN-ACK and ACK. Pure.
 //!
 //! A digest names every node, but chitchat assumes that each message is a UDP datagram. Its server stops if a digest
 //! leaves no space in a datagram for its answer to a SYN. This program's transport allows larger messages. So chitchat is
@@ -6,8 +7,8 @@
 //!
 //! ```text
 //!   a                                   b
-//!   ├─ SYN: digest of a ──────────────► │ its chitchat is shown a SYN-ACK without news
-//!   │ ◄─────── SYN-ACK: digest of b ────┤ written here
+//!   ├─ SYN: digest of a ──────────────► │ b's chitchat gets it as a SYN-ACK without updates
+//!   │ ◄─────── SYN-ACK: digest of b ────┤ built by `answer` in this file
 //!   │ ◄─────── ACK: what a lacks ───────┤ chitchat's answer
 //!   ├─ ACK: what b lacks ─────────────► │
 //! ```
@@ -172,12 +173,13 @@ mod tests {
         ChitchatId::new(format!("{node:0>NAME_BYTES_MAX$}"), generation, address)
     }
 
+    /// This many nodes, each with this many incarnations.
     fn known(nodes: usize, generations: u64) -> Known {
         let ids = (0..nodes).flat_map(|node| (0..generations).map(move |generation| id(node, generation)));
         ids.map(|id| (id, NodeState::for_test())).collect()
     }
 
-    /// The SYN of a peer that knows these.
+    /// The SYN of a peer that knows these nodes: a SYN-ACK with another kind byte, and the cluster's name in place of the updates.
     fn syn(known: &Known, cluster: &str) -> Vec<u8> {
         let mut message = answer(known.iter());
         message[HEAD.len()] = SYN;
@@ -186,6 +188,7 @@ mod tests {
         message
     }
 
+    /// Calls `fit`, and returns the nodes that it left out, with the leading zeros of their names removed.
     fn fitted(greeting: &mut DigestMessage<'_>, known: &Known) -> Vec<(String, OmissionCause)> {
         let mut left_out = Vec::new();
         greeting.fit(known, |node, unfit| left_out.push((node.trim_start_matches('0').to_owned(), unfit)));
@@ -197,6 +200,7 @@ mod tests {
         for (nodes, generations) in [(0, 1), (1, 1), (100, 1), (PEERS_MAX + 1, 1), (PEERS_MAX + 1, 2)] {
             let known = known(nodes, generations);
             let answer = answer(known.iter());
+            // `+ 1`: the answer's `NO_NEWS` byte is part of what `REST_BYTES_MAX` covers.
             assert!(answer.len() + REST_BYTES_MAX <= GOSSIP_BYTES_MAX + 1, "{nodes} nodes: {} bytes", answer.len());
             assert!(is_digest_message(&answer));
             let mut greeting = DigestMessage::read(&answer).unwrap();
@@ -204,6 +208,7 @@ mod tests {
             assert_eq!(fitted(&mut greeting, &Known::new()), []);
             let message = greeting.into_message().unwrap();
             assert!(matches!(message, ChitchatMessage::SynAck { .. }));
+            // chitchat encodes the parsed message to the same bytes.
             assert!(message.serialize_to_vec() == answer, "it says what it said");
         }
     }
@@ -224,9 +229,10 @@ mod tests {
         let mut more = full.clone();
         more.insert(id(5000, 0), NodeState::for_test());
         let bytes = syn(&more, "blue");
-        // What is written keeps to the bound, too.
+        // The encoder cuts a digest off at the limit.
         assert!(DigestMessage::read(&bytes).unwrap().entries.len() == INCARNATIONS_MAX);
 
+        // The receiver is at the limit. It keeps the entry of node 7, which it knows, and leaves out the unknown node 5000.
         let bytes = syn(&Known::from([id(7, 1), id(5000, 0)].map(|id| (id, NodeState::for_test()))), "blue");
         let mut greeting = DigestMessage::read(&bytes).unwrap();
         assert_eq!(fitted(&mut greeting, &full), [("5000".to_owned(), OmissionCause::TooMany)]);

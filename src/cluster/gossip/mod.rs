@@ -43,7 +43,7 @@ use super::status::Vitals;
 use crate::transport::{Link, Transport};
 use crate::types::NodeId;
 
-// The name that was released.
+// The name under which the type was released, kept for compatibility.
 #[doc(hidden)]
 pub use self::state::GossipedState as Card;
 
@@ -56,8 +56,9 @@ pub const SEEDS_MAX: usize = 256;
 const DEAD_REMEMBERED_FOR: Duration = Duration::from_secs(120);
 /// How often to gossip, unless configured otherwise.
 pub const GOSSIP_INTERVAL: Duration = Duration::from_millis(500);
-/// The most digest entries that are sent at once for one change. Each peer that is notified at once gets a digest of all nodes, so this
-/// covers every peer in a cluster of 32. In a larger cluster the rest hear of the change later, from other nodes or in round-robin order.
+/// The most digest entries that are sent at once for one change. A *digest* is chitchat's list of the state versions that a node knows,
+/// with one entry per node. Each peer that is notified at once gets a digest of all nodes, so this limit covers every peer in a cluster of
+/// 32. In a larger cluster the rest hear of the change later, from other nodes or in round-robin order.
 const ENTRIES_AT_ONCE_MAX: usize = 1024;
 /// How many of the low bits of a generation count restarts of the gossip alone; the others are the time of its start.
 const RESTART_BITS: u32 = 16;
@@ -94,9 +95,9 @@ pub struct Config {
     pub since_ms: u64,
     /// Gossip of another cluster is ignored.
     pub cluster_id: String,
-    /// `host:port` of nodes to dial first. Names are looked up at once, and again and again.
+    /// `host:port` of nodes to dial first. Names are looked up at once, and then every `lookup_interval`.
     pub seeds: Vec<String>,
-    /// How often seeds are looked up; [`LOOKUP_INTERVAL`] unless a test is in a hurry.
+    /// How often seeds are looked up; [`LOOKUP_INTERVAL`] except in tests.
     pub lookup_interval: Duration,
     /// The nodes to dial at the addresses in their cards. Other nodes are shown but not dialled.
     pub voters: Vec<NodeId>,
@@ -108,7 +109,7 @@ pub struct Config {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Peer {
     pub node: NodeId,
-    /// What it said of itself last.
+    /// The state that it published last.
     pub card: GossipedState,
     /// Whether its gossip still comes, and it has not said that it leaves.
     pub live: bool,
@@ -223,7 +224,7 @@ impl Gossip {
         self.shared.said.lock().observers = observers;
     }
 
-    /// Dials these from now on, where their cards say they are.
+    /// Sets the voters, which are dialled at the addresses in their cards from now on.
     pub fn set_voters(&self, voters: impl IntoIterator<Item = NodeId>) {
         self.shared.said.lock().voters = voters.into_iter().collect();
         self.shared.changed.notify_one();
@@ -401,11 +402,11 @@ enum ExchangeCause {
 struct GossipSession {
     shared: Arc<GossipState>,
     handle: ChitchatHandle,
-    /// The malformed states counted already.
+    /// The malformed cards that were counted already, by incarnation and version.
     malformed: HashSet<(ChitchatId, Version)>,
     /// The round-robin position: which live peer is next to be notified of a change.
     turn: usize,
-    /// Counts from a random number on, so that observers which have started together do not gossip together.
+    /// Counts intervals in a star. It starts at random, so that observers which have started together do not gossip together.
     intervals: usize,
     /// The voters' addresses, as last sent to the observers of a star.
     voters_at: Vec<SocketAddr>,
@@ -508,6 +509,7 @@ impl GossipSession {
         self.intervals += usize::from(is_interval);
         // The voter, if any, that this node gossips with in this interval.
         let voter = star.voter_due(self.intervals, |voter| links.iter().any(|link| link.node == *voter));
+        // Due in this interval: a fellow voter, that one voter, and any connected peer that gossip does not show as live.
         let is_due =
             |link: &Link| star.is_among_voters(&link.node) || voter == Some(&link.node) || !is_live_peer(link, peers);
         for link in links.iter().filter(|link| is_urgent || (is_interval && is_due(link))) {

@@ -2,6 +2,8 @@
 //!
 //! Incoming digests (lists of the nodes that a peer knows) are checked and rewritten here before chitchat sees them; `digest.rs` says why.
 //! A *star* is how a large fleet gossips: observers talk only to voters, and only about a few nodes, the exchange's *scope* (`star.rs`).
+//!
+//! An exchange begins with a *SYN*, which carries the sender's digest. Variables call a message with a digest a `greeting`.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::net::SocketAddr;
@@ -41,7 +43,7 @@ pub(super) struct GossipLine {
     inbox: tokio::sync::Mutex<mpsc::Receiver<(SocketAddr, Bytes)>>,
     /// The node behind each advertised address. A connection may come from a different address than its node advertises.
     names: Mutex<HashMap<SocketAddr, NodeId>>,
-    /// None while every node hears of every other.
+    /// `None` unless the fleet gossips as a star.
     star: Mutex<Option<Star>>,
     /// What is ignored, by the reason, to log each once.
     logged: Mutex<BTreeSet<(Ignored, String)>>,
@@ -76,7 +78,7 @@ impl GossipLine {
         *self.star.lock() = star;
     }
 
-    /// Opens an exchange about the nodes of `scope`, or about all.
+    /// Sends a SYN over `link`, about the nodes of `scope`, or about all for `None`.
     pub(super) fn greet(&self, link: &Link, scope: Option<&[NodeId]>, chitchat: &Chitchat) {
         self.send_over(link.addr, digest::syn(known(chitchat, scope), &self.cluster_id));
     }
@@ -99,6 +101,7 @@ impl GossipLine {
         self.transport.links().into_iter().find(|link| link.node == name).map_or(to, |link| link.addr)
     }
 
+    /// Sends to an address that chitchat has named, which may be an advertised one. `send_over` takes a connection's own address.
     fn send(&self, to: SocketAddr, message: Vec<u8>) {
         // In a star chitchat only answers, and that goes where the question came from.
         self.send_over(if self.star.lock().is_some() { to } else { self.route(to) }, message);
@@ -240,7 +243,7 @@ struct GossipSocket {
 #[async_trait]
 impl chitchat::transport::Socket for GossipSocket {
     async fn send(&mut self, to: SocketAddr, message: ChitchatMessage) -> anyhow::Result<()> {
-        // In a star chitchat does not choose with whom to gossip.
+        // In a star chitchat must not choose with whom to gossip, so its own SYNs are dropped. `greet` opens the exchanges instead.
         if !matches!(message, ChitchatMessage::Syn { .. }) || self.line.star.lock().is_none() {
             self.line.send(to, message.serialize_to_vec());
         }

@@ -9,7 +9,7 @@ use crate::types::NodeId;
 
 /// With up to this many observers, every node hears of every other.
 pub(crate) const MESH_OBSERVERS_MAX: usize = 8;
-/// An observer gossips once in this many intervals. chitchat's failure detector adapts to any pause below twenty.
+/// An observer gossips once in this many intervals. chitchat's failure detector adapts to any pause below twenty intervals.
 const OBSERVER_INTERVALS: usize = 8;
 
 /// Decides with whom this node gossips, and about which nodes, once there are too many observers for a full mesh.

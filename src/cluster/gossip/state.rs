@@ -18,7 +18,7 @@ pub struct GossipedState {
     pub slot: Option<Slot>,
     /// The epoch that it has installed.
     pub epoch: u64,
-    /// A random number of its process; see [`Figures::run`].
+    /// A random number that its process drew at its start; see [`Figures::run`].
     pub run: u64,
     /// Its clock ceiling, as durable on its disk: it has promised or accepted no ballot above this.
     pub ceiling: Ballot,
@@ -34,7 +34,7 @@ pub struct GossipedState {
     pub pending_frames: u64,
     /// Committed frames that wait for their shard file.
     pub lag_frames: u64,
-    /// Whether it serves.
+    /// Whether it is ready to serve clients.
     pub ready: bool,
     /// The root hash of all its rows. `None` if that is unknown, or in the format of another version.
     pub root: Option<Root>,

@@ -31,7 +31,7 @@ pub(super) struct Changes {
     pub(super) cells: Cells,
 }
 
-/// The cells at `own` replace those at `removed`.
+/// A decoded mark: the own cells at the indexes `own` replace the cells below at the indexes `removed`.
 pub(super) struct ChangeMark {
     pub(super) removed: Range<usize>,
     pub(super) own: Range<usize>,
@@ -167,6 +167,7 @@ pub(super) struct ChangesBuilder {
     marks: Vec<[usize; 3]>,
     /// How many cells were kept since the last mark.
     kept: usize,
+    /// The index below up to which cells have been kept or removed.
     below: usize,
     cells: CellsBuilder,
 }

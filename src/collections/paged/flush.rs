@@ -29,7 +29,7 @@ pub(super) struct NodeBounds {
     pub(super) children_max: usize,
 }
 
-/// A node that is being changed.
+/// A node that is being changed. A leaf has height 0 and no children, and holds its cells as the insertions in `changes`.
 #[derive(Default)]
 pub(super) struct DraftNode {
     floor: Bytes,
@@ -99,6 +99,7 @@ impl Flush<'_> {
         let wanted = WantedPage { life: self.life, pointer, height };
         let node = match self.written.get(&pointer.page) {
             Some(page) => wanted.open(page),
+            // With `true`, the source keeps the page in memory as long as the collection.
             None => self.source.page(wanted, true),
         };
         let node = node.unwrap_or_default();
@@ -143,7 +144,7 @@ impl Flush<'_> {
         (floor, pointer)
     }
 
-    /// Writes the nodes that result from rebalancing a node.
+    /// Rebalances a node, writes the resulting nodes, and appends an entry for each to `slots`, the parent's new children.
     fn put(&mut self, node: DraftNode, slots: &mut Vec<ChildSlot>) {
         for node in self.rebalance(node) {
             let (floor, pointer) = self.write(node, None);
@@ -196,6 +197,7 @@ impl Flush<'_> {
         };
         let mut parts: Vec<_> = children.iter().map(part).collect();
         let last = children.len().saturating_sub(1);
+        // A mark is one buffered change: the cells at the indexes `own` of `changes.cells` replace the node's cells at `removed`.
         for mark in changes.marks() {
             // Split the mark's removal among the children that it overlaps, from `first` on.
             let first = parts.partition_point(|(places, _)| places.end <= mark.removed.start).min(last);
@@ -243,7 +245,8 @@ impl Flush<'_> {
         slots
     }
 
-    /// Whether two neighbours should be merged: one is nearly empty, and they would not be split again soon.
+    /// Whether two neighbours should be merged: one is at most a quarter full, and together they are at most three quarters full, so they
+    /// would not be split again soon. Leaves are measured in bytes, other nodes in children.
     fn should_merge(&self, left: &ChildSlot, right: &ChildSlot) -> bool {
         let is_leaf = left.pointer.children == 0;
         let [left, right] = [left, right].map(|ChildSlot { pointer, changes, .. }| match is_leaf {
@@ -304,7 +307,7 @@ impl Flush<'_> {
     }
 }
 
-/// Whether the changes remove so much of a child that its space should be freed now.
+/// Whether the changes remove at least a quarter of a child's cells, so that its space should be freed now.
 pub(super) fn frees_much(changes: &Changes, child: PagePointer) -> bool {
     4 * changes.removed() >= child.len
 }

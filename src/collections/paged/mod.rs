@@ -48,11 +48,12 @@ use super::cells::{Cells, CellsBuilder, Malformed, narrow};
 use super::element::Element;
 use crate::types::{Key, Value, ValueType};
 
-// The name that was released.
+// The former name of `Generation`, kept because a release has exported it.
 #[doc(hidden)]
 pub use self::names::Generation as Life;
 
 const FORMAT: u8 = Value::PAGED_FORMAT;
+/// The head's bytes before its cells: format, generation, next page and carried.
 const HEADER_BYTES: usize = 21;
 /// The pages that hold the roots of a generation's trees, for as long as it has those trees.
 pub const ROOT_PAGES: [u64; 2] = [0, 1];
@@ -60,16 +61,19 @@ pub const ROOT_PAGES: [u64; 2] = [0, 1];
 const BOUNDS: NodeBounds = NodeBounds { leaf_bytes_max: 8 * 1024, changes_bytes_max: 8 * 1024, children_max: 16 };
 /// Every write of the head repeats its buffered changes. Once that has cost as much as flushing one tree, the changes are flushed.
 const CARRIED_BYTES_MAX: usize = 16 * 1024;
+/// The most bytes of changes that a head buffers for one tree.
 const HEAD_CHANGES_BYTES_MAX: usize = 8 * 1024;
 /// The most removed cells that a head buffers. Consecutive removals count as one change, and only a flush frees their space.
 const HEAD_REMOVED_MAX: usize = 256;
 
+/// An open collection. Each tree has a *top* node in the head, which holds the buffered changes and points to the root page. Changes return
+/// a modified copy.
 #[derive(Debug, Clone)]
 pub struct Paged {
     /// The head, as it was when the collection was opened.
     head: Bytes,
     next_page: u64,
-    /// The bytes of changes that writes of the head have carried since the last flush.
+    /// The total size of the buffered changes over all writes of the head since the last flush. See `CARRIED_BYTES_MAX`.
     carried: usize,
     tree: Tree,
     /// For a sorted set: its members by name, with their scores.
@@ -219,8 +223,8 @@ impl Paged {
             || self.trees().any(is_full)
     }
 
-    /// Encodes the head with its buffered changes, and leaves the pages as they are. `is_carried` is true for only one change of each
-    /// write, so that the write is counted once.
+    /// Encodes the head with its buffered changes, and leaves the pages as they are. If `is_carried`, their size is added to `carried`. One
+    /// write may encode the head several times, and sets this only once.
     pub(super) fn to_head(&self, is_carried: bool) -> Bytes {
         let top = |Tree { top, .. }: &Tree| {
             let mut bytes = Vec::new();

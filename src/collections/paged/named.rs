@@ -2,7 +2,7 @@
 //! a byte string that begins with a checksum:
 //!
 //! ```text
-//!   CRC-32C of the name, 4 bytes │ its length, 4 bytes │ name │ value
+//!   CRC-32C of the name, 4 bytes │ length of the name, 4 bytes │ name │ value
 //! ```
 //!
 //! The cells are sorted by these bytes. So a checksum is a scan cursor that stays valid, whatever is added or removed.
@@ -30,6 +30,7 @@ impl Tree {
     }
 
     pub(in crate::collections) fn value_of(&self, name: &[u8]) -> Option<&[u8]> {
+        // A cell with an empty value is the prefix of the name's cell, so the rest of that cell is the value.
         self.seek(&named_cell(name, &[])).1
     }
 
@@ -62,6 +63,7 @@ impl Tree {
     /// still visited. Returns the checksum to continue with, if any cells are left.
     pub(super) fn scan(&self, start: u32, mut visit: impl FnMut(&[u8]) -> ControlFlow<()>) -> Option<u32> {
         let (mut is_full, mut last, mut next) = (false, None, None);
+        // Walk forwards (`false`: not in reverse). `is_full` records that `visit` has asked to stop.
         self.walk(self.rank(&start.to_be_bytes())..self.len(), false, &mut |cell| {
             let checksum = cell.first_chunk().copied().map(u32::from_be_bytes);
             if is_full && checksum != last {

@@ -8,7 +8,8 @@
 //!   child    page, 8 │ page version, 8 │ bytes, 8 │ length, 4 │ children, 1 │ floor
 //! ```
 //!
-//! Numbers are big-endian. A leaf has the height 0 and no children, so its own cells are all that it holds.
+//! Numbers are big-endian. A *cell* is one byte string of a sequence (`collections/cells.rs`). A leaf has the height 0 and no children, so
+//! its own cells are all that it holds.
 
 use std::cell::OnceCell;
 use std::rc::Rc;
@@ -20,7 +21,9 @@ use super::names::Generation;
 use crate::collections::cells::{Cells, CellsBuilder, narrow};
 use crate::types::Key;
 
+/// The size of a `child` in the layout above, without its floor.
 const POINTER_BYTES: usize = 29;
+/// The size of a page version, which the code calls a *stamp*.
 const STAMP_BYTES: usize = 8;
 
 /// What a node knows of a child.
@@ -101,6 +104,7 @@ impl TreeNode {
 /// One version of a page.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct WantedPage {
+    /// The generation of the collection that the page belongs to. Together with the page's number it gives the row's key.
     pub life: Generation,
     pub(super) pointer: PagePointer,
     pub(super) height: u8,

@@ -1,5 +1,5 @@
-//! A large sorted set, stored in pages. It has two trees of *cells* (byte strings): one whose cells are a score and a member, and one of
-//! the members by name, with their scores as values.
+//! A large sorted set, stored in pages. It has two trees of *cells* (byte strings): `tree`, whose cells are a score and a member, and
+//! `by_name`, which has the members by name, with their scores as values. A cell's *rank* is its index in its tree.
 //!
 //! A score is stored as an IEEE 754 double, with its sign bit set if it is positive, and all bits inverted if not. So cells sort by
 //! their bytes.
@@ -11,6 +11,7 @@ use super::changes::ChangesBuilder;
 
 const SIGN: u64 = 1 << 63;
 
+/// A score in its stored form, described above.
 pub(super) fn sortable(score: f64) -> [u8; 8] {
     // Adding 0 turns -0 into 0.
     let bits = (score + 0.0).to_bits();
@@ -39,6 +40,7 @@ impl Paged {
 
     /// How many members have at most this score.
     pub(in crate::collections) fn rank_behind(&self, score: f64) -> usize {
+        // Count the cells below the next higher stored score.
         self.tree.rank(&u64::from_be_bytes(sortable(score)).saturating_add(1).to_be_bytes())
     }
 
@@ -56,6 +58,7 @@ impl Paged {
         cells.sort_unstable();
         let mut changes = ChangesBuilder::default();
         for (cell, is_inserted) in cells {
+            // `changes` is built from left to right. For an insertion the removed range is empty, and only moves on to this rank.
             let place = self.tree.rank(&cell);
             changes.remove(place..place + usize::from(!is_inserted));
             if is_inserted {
@@ -67,6 +70,7 @@ impl Paged {
         Self { by_name, ..self.with_tree(self.tree.changed(&changes.finish())) }
     }
 
+    /// A copy without the members at these ranks.
     pub(in crate::collections) fn without_ranks(&self, ranks: Range<usize>) -> Self {
         // Read by index, not by a walk, so that the page source counts the pages as kept in memory.
         let members = ranks.clone().map(|rank| self.tree.get(rank)).take_while(|cell| !cell.is_empty());

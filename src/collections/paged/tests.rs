@@ -1,5 +1,8 @@
 //! Compares *paged* collections (trees of rows, the form of large ones) with *flat* ones (a single value) that get the same changes, using
 //! trees with tiny nodes. Further tests count the pages that a change reads and writes.
+//!
+//! Changes are buffered in the *head*, the row of the collection's key, until a *flush* moves them into the pages. A function that writes
+//! pages takes their new *page version* as its last argument, usually a random number here.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -12,6 +15,7 @@ use crate::collections::stream::{ConsumerGroup, PendingEntry, Stream, StreamCons
 use crate::collections::{Collection, Form, Hash, List, Set, SortedSet, Storing};
 
 const TINY: NodeBounds = NodeBounds { leaf_bytes_max: 96, changes_bytes_max: 120, children_max: 4 };
+/// The generation of the collections in `compare_with_flat`: the number that is part of the keys of all their pages.
 const LIFE: Generation = Generation(7);
 
 /// An in-memory store of pages, which counts reads, misses and written bytes.
@@ -51,7 +55,8 @@ impl PageShelf {
         self.store(head, writes)
     }
 
-    /// Whether every page is reachable from exactly one root or note on a detached page.
+    /// Whether no page is leaked or shared: each is reachable exactly once, from a root or from a *detached* page. That is the top of a
+    /// subtree that was cut off, and which a note under an internal key records for the garbage collector.
     fn is_tidy(&self) -> bool {
         let rows = self.rows.borrow();
         let notes = rows.keys().filter_map(Generation::of_anchor).filter_map(|(_, page)| page);
@@ -121,6 +126,7 @@ fn compare_with_flat<C: Collection>(
                 let (mut want, got) = (elements_of(&flat, false), elements_of(&paged, false));
                 assert!(got.iter().rev().eq(&elements_of(&paged, true)));
                 assert!(got.iter().step_by(7).map(|(name, ..)| &name[..]).eq(paged.names().step_by(7)));
+                // A paged hash or set is ordered by its cells, which begin with a checksum of the name.
                 if matches!(C::KIND, ValueType::Hash | ValueType::Set) {
                     want.sort_by_cached_key(|(name, ..)| named_cell(name, &[]));
                 }
@@ -260,6 +266,7 @@ fn a_change_writes_a_few_kilobytes_and_reads_a_few_pages_however_large_the_hash_
     for field in fields(0..2_000) {
         hash = shelf.save(&hash.with([(&field[..], &b"another value of 25 bytes"[..])]), &mut random);
     }
+    // On average, each of the 2,000 changes writes less than 2,000 bytes and reads fewer than 5 pages.
     assert!(shelf.written_bytes.get() < 2_000 * 2_000, "{} bytes", shelf.written_bytes.get());
     assert!(shelf.read.get() < 2_000 * 5, "{} pages", shelf.read.get());
     assert_eq!((hash.len(), hash.get(b"field:1999")), (60_000, Some(&b"another value of 25 bytes"[..])));
@@ -302,9 +309,11 @@ fn a_page_of_another_version_counts_as_missing_and_corrupt_pages_cause_no_panic(
     let (shelf, mut random) = (Rc::new(PageShelf::default()), StdRng::seed_from_u64(1));
     let hash = hash_of(2_000, &shelf, &mut random);
     let (head, rows) = (hash.bytes().clone(), shelf.rows.borrow().clone());
+    // Overwrite the pages, then read through the old head, which points to their previous versions.
     let _: Hash = shelf.save(&hash.without(fields(0..900).iter().map(Vec::as_slice)), &mut random);
     assert_eq!((shelf.store::<Hash>(head.clone(), None).get(b"field:1"), shelf.missed.get()), (None, 1));
 
+    // Change one random byte near the start of every page. Reading, changing and flushing may then give anything, but must not panic.
     for _ in 0..300 {
         let mut rows = rows.clone();
         for page in rows.values_mut() {

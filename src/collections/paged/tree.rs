@@ -2,7 +2,8 @@
 //! or by walking a range.
 //!
 //! Each node buffers changes to what its children hold (`changes.rs`). So at each level an index leads either to one of the node's *own*
-//! cells, which those changes insert, or to an index among the children.
+//! cells, which those changes insert, or to an index among the children. `place` and `places` are such indexes. A `Stretch` is a run
+//! of them that all lead the same way.
 
 use std::fmt;
 use std::ops::{ControlFlow, Range};
@@ -15,6 +16,7 @@ use crate::collections::cells::partition;
 
 #[derive(Clone)]
 pub(in crate::collections) struct Tree {
+    /// The id that the keys of all this collection's pages share.
     pub(super) life: Generation,
     pub(super) source: Rc<dyn PageSource>,
     /// The node that is stored in the head. Its only child is the root.
@@ -68,6 +70,7 @@ impl Tree {
         if place < self.len { self.find(&self.top, place).unwrap_or_default() } else { &[] }
     }
 
+    /// The cell at the index `place` in the subtree of `node`. `None` if a page on the way is missing.
     fn find<'a>(&self, node: &'a TreeNode, place: usize) -> Option<&'a [u8]> {
         let Stretch { is_own, places } = node.changes.reader().next_in(place..place + 1)?;
         if is_own {

@@ -14,7 +14,7 @@ pub enum Unreadable {
     ExpiringFields,
     /// The name of a stream's group or consumer is too long.
     LongName,
-    /// Reading stopped at this many bytes.
+    /// The value exceeds the caller's size limit. `bytes` is the size that was found when reading stopped.
     TooLarge {
         bytes: usize,
     },
@@ -32,18 +32,19 @@ impl<'a> RdbInput<'a> {
         self.take(N)?.try_into().map_err(|_| Unreadable::Malformed)
     }
 
+    /// Fails if any input is left.
     pub(super) fn end(&self) -> Result<(), Unreadable> {
         if self.0.is_empty() { Ok(()) } else { Err(Unreadable::Malformed) }
     }
 
-    /// Little-endian, in two's complement.
+    /// Reads a signed little-endian integer of `width` bytes.
     pub(super) fn integer(&mut self, width: usize) -> Result<i64, Unreadable> {
         let bytes = self.take(width)?;
         let sign = -i64::from(matches!(bytes, [.., 0x80..=0xff]));
         Ok(bytes.iter().rfold(sign, |number, byte| number << 8 | i64::from(*byte)))
     }
 
-    /// A two-byte number whose high byte has already been read.
+    /// Reads the low byte of a two-byte number, and combines it with `high`, which has already been read.
     pub(super) fn below(&mut self, high: u8) -> Result<u16, Unreadable> {
         self.array().map(|[low]| u16::from_be_bytes([high, low]))
     }
@@ -72,6 +73,7 @@ impl<'a> RdbInput<'a> {
         if *form < 0xc3 {
             return Ok(self.integer(1 << (form & 3))?.to_string().into_bytes().into());
         }
+        // The compressed length, then the uncompressed length, then the compressed bytes.
         let (packed, bytes) = (self.length()?, self.length()?);
         let packed = self.take(packed)?;
         if bytes > bytes_max {
@@ -97,6 +99,7 @@ pub(super) fn decompress(mut packed: &[u8], length: usize) -> Option<Vec<u8>> {
     let mut bytes = Vec::with_capacity(length);
     while let Some((&control, rest)) = packed.split_first() {
         let control = usize::from(control);
+        // A control byte below 0x20 is followed by `control + 1` literal bytes. Any other begins a back-reference.
         if control < 0x20 {
             let (plain, rest) = rest.split_at_checked(control + 1)?;
             bytes.extend_from_slice(plain);

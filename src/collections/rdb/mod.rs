@@ -3,6 +3,9 @@
 //!
 //! This module writes the plain encodings, which Redis 4 and later read, and writes streams as Redis 7.2 does. It reads those, and also
 //! the packed encodings of Redis 2.6 to 8 and Valkey 9.
+//!
+//! Ziplists, listpacks and intsets are those *packed* encodings: many elements in one string (`packed.rs`). `Form::Flat` is unrelated to
+//! `form`: it is Outrigger's own encoding of a collection as a single value, a sequence of *cells*.
 
 pub mod file;
 mod input;
@@ -22,6 +25,8 @@ use super::stream::Stream;
 use super::{Collection, Form, Hash, List, Set, SortedSet};
 use crate::types::ValueType;
 
+// RDB's type bytes. `ZSET` is a sorted set with binary scores, and `ZSET_TEXT` one with scores as text. `EXPIRING` hashes have fields with
+// expiry times.
 const STRING: u8 = 0;
 const LIST: u8 = 1;
 const SET: u8 = 2;
@@ -45,6 +50,7 @@ const HASH_LISTPACK_EXPIRING: u8 = 25;
 const ONE_ELEMENT: usize = 1;
 const ONE_LISTPACK: usize = 2;
 
+/// Encodes a stored value as RDB. A collection must be flat, that is, without pages.
 pub fn write(kind: ValueType, bytes: &Bytes) -> Vec<u8> {
     let mut out = Vec::with_capacity(bytes.len() + 16);
     out.push(match kind {
@@ -112,6 +118,7 @@ pub(crate) fn read_within(object: &[u8], bytes_max: usize, names_max: usize) -> 
 
 /// Reads all strings of a collection into `items`, whichever way they are packed.
 fn unpack(form: u8, input: &mut RdbInput<'_>, mut items: Unpacked) -> Result<Unpacked, Unreadable> {
+    // The number of entries that follow. A collection that is packed into a single string has one.
     let count = match form {
         HASH => input.length()?.saturating_mul(2),
         LIST | SET | ZSET | ZSET_TEXT | LIST_ZIPLISTS | LIST_LISTPACKS => input.length()?,
@@ -130,6 +137,7 @@ fn unpack(form: u8, input: &mut RdbInput<'_>, mut items: Unpacked) -> Result<Unp
             (SET_INTSET, _) => items.intset(&string)?,
             _ => return Err(Unreadable::Malformed),
         }
+        // In a sorted set that is not packed, each member is followed by its score.
         match form {
             ZSET => items.push(input.take(size_of::<f64>())?)?,
             ZSET_TEXT => items.push(input.score_text()?)?,
@@ -139,13 +147,14 @@ fn unpack(form: u8, input: &mut RdbInput<'_>, mut items: Unpacked) -> Result<Unp
     Ok(items)
 }
 
-/// `None` if the items do not form a valid collection, or name a field or member twice.
+/// Builds the stored value from the unpacked strings. `None` if they do not form a valid collection, or name a field or member twice.
 fn assemble(kind: ValueType, form: u8, items: &Unpacked) -> Option<Bytes> {
     let pairs = items.iter().step_by(2).zip(items.iter().skip(1).step_by(2));
     let score = |bytes: &[u8]| match form {
         ZSET => bytes.try_into().ok().map(f64::from_le_bytes),
         _ => std::str::from_utf8(bytes).ok()?.parse().ok(),
     };
+    // `width` is the number of strings per element. Duplicates collapse, so they show up as a wrong length below.
     let (bytes, width) = match kind {
         ValueType::String | ValueType::Stream => return None,
         ValueType::List => (List::default().spliced(0..0, items.iter()).bytes().clone(), 1),

@@ -29,6 +29,7 @@ impl ListpackWriter {
         self.len
     }
 
+    /// Adds an integer in the shortest of these forms: 7 bits without a tag, or 16, 32 or 64 bits after a tag.
     pub(super) fn integer(&mut self, number: i64) {
         let bytes = number.to_le_bytes();
         match number {
@@ -39,6 +40,7 @@ impl ListpackWriter {
         }
     }
 
+    /// Adds a string, after a tag that holds its length in 6, 12 or 32 bits.
     pub(super) fn string(&mut self, bytes: &[u8]) {
         match narrow(bytes.len()).to_le_bytes() {
             [low @ ..0x40, 0, 0, 0] => self.item(&[0x80 | low], bytes),
@@ -47,9 +49,11 @@ impl ListpackWriter {
         }
     }
 
-    /// Writes an item, followed by its length for reading backward: seven bits in each byte, the highest first.
+    /// Writes an item: its tag `form`, then `bytes`, then the length of both for reading backward. That length has seven bits in each byte,
+    /// the highest first, and all its bytes but the first have their top bit set.
     fn item(&mut self, form: &[u8], bytes: &[u8]) {
         let length = form.len() + bytes.len();
+        // How many bytes the length takes. The array has the smallest length that takes 1, 2, 3, 4 and 5 bytes.
         let width = [0, 128, 16_383, 2_097_151, 268_435_455].partition_point(|from| *from <= length);
         let digit = |place: usize| (length >> (7 * place)) as u8 & 0x7f | u8::from(place + 1 < width) << 7;
         self.items.extend(form.iter().chain(bytes).copied().chain((0..width).rev().map(digit)));

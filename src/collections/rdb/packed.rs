@@ -10,7 +10,7 @@ use crate::types::ValueType;
 /// The last byte of a listpack or a ziplist.
 const END: u8 = 0xff;
 
-/// The strings of an object, in their order.
+/// The items of a dumped collection, each as a string, in their order.
 pub(super) struct Unpacked {
     bytes: Vec<u8>,
     /// The offset at which each string begins, and at which the last one ends.
@@ -33,7 +33,8 @@ impl Unpacked {
         Self { bytes: Vec::new(), bounds: vec![0], kind, stored_bytes: 0, bytes_max, items_max }
     }
 
-    /// The size limit of a string that packs further items. A score as text takes up to three times the space that it takes here.
+    /// The largest listpack, ziplist or intset that may still be read. A score as text takes up to three times its stored size, hence the
+    /// factor of 3 here and in `end_item`.
     pub(super) fn packed_bytes_max(&self) -> usize {
         self.bytes_max.saturating_sub(self.bytes.len() / 3).saturating_mul(3).saturating_add(16)
     }
@@ -71,6 +72,7 @@ impl Unpacked {
     /// 6-bit length; from 0xc0 a 13-bit integer; from 0xe0 a string with a 12-bit length; 0xf0 one with a 32-bit length; and 0xf1 to 0xf4
     /// an integer of 2, 3, 4 or 8 bytes. `below` joins a tag with the next byte into 16 bits.
     pub(super) fn listpack(&mut self, packed: &[u8]) -> Result<(), Unreadable> {
+        // The rest of the header is the number of items.
         let mut input = entries_of(packed, 2)?;
         loop {
             let before = input.0.len();
@@ -88,7 +90,7 @@ impl Unpacked {
                 [0xf4] => self.push_integer(input.integer(8)?),
                 _ => Err(Unreadable::Malformed),
             }?;
-            // The entry's length follows, for reading backward. It takes one more byte from each of these thresholds on.
+            // The entry's length follows, for reading backward. Skip it: it takes one byte for every seven bits of the length.
             let length = before - input.0.len();
             // Older servers switch to each further byte at a length that is one too low. The first byte is then a zero.
             let padding = usize::from(input.0.first() == Some(&0));
@@ -114,9 +116,10 @@ impl Unpacked {
     /// Appends the items of a ziplist. Each is the previous item's length, a tag and the data. A tag below 0xc0 begins a string. The
     /// others give an integer's width, or hold a number from 0 to 12 themselves.
     pub(super) fn ziplist(&mut self, packed: &[u8]) -> Result<(), Unreadable> {
+        // The rest of the header is the offset of the last item (4 bytes) and the number of items (2).
         let mut input = entries_of(packed, 6)?;
         loop {
-            // The length of the previous entry.
+            // Skip the length of the previous entry: one byte, or 0xfe and four more.
             match input.array()? {
                 [END] => return input.end(),
                 [0xfe] => _ = input.take(4)?,

@@ -38,7 +38,7 @@ const HAS_SAME_FIELDS: i64 = 2;
 const LISTPACK_ENTRIES_MAX: usize = 100;
 const LISTPACK_BYTES_SOFT_MAX: usize = 4_096;
 
-/// Writes a flat stream as [`STREAM_ACTIVE`].
+/// Writes a flat stream (one that is a single value, not in pages) as [`STREAM_ACTIVE`].
 pub(super) fn write(stream: &Stream, out: &mut Vec<u8>) {
     let (header, mut listpacks, mut bytes) = (stream.header(), Vec::<Vec<StreamEntry<'_>>>::new(), 0);
     for entry in stream.entries().map(|place| stream.entry(place)) {
@@ -163,6 +163,7 @@ impl StreamReader<'_, '_> {
         // Deleted entries count too. Otherwise there would be no limit on unpacking them.
         let mut bytes_left = self.bytes_max.saturating_mul(2);
         for _ in 0..self.input.length()? {
+            // Each listpack is preceded by its base id, as a string of 16 bytes.
             let first = self.input.string(16).ok().and_then(|id| (*id).try_into().ok()).ok_or(Unreadable::Malformed)?;
             let (listpack, mut items) =
                 (self.input.string(bytes_left)?, Unpacked::within(ValueType::List, bytes_left, 0));

@@ -8,11 +8,12 @@ use crate::collections::Collection as _;
 use crate::collections::cells::{Malformed, require};
 
 impl Stream {
-    /// Validates a flat stream.
+    /// Validates a *flat* stream: one that is stored as a single value, not in pages.
     pub(in crate::collections) fn check(&self) -> Result<(), Malformed> {
         require(matches!(self.record(0), Some(StreamRecord::Header(_))), "it has no header")?;
         let (header, mut last_key) = (self.header(), Vec::new());
         let (mut entries, mut pending, mut owned) = (0, 0, 0);
+        // Each cell is one encoded record. `Owned` records index the pending entries by consumer, so each pending entry needs exactly one.
         for cell in self.names() {
             let record = StreamRecord::read(cell).ok_or(Malformed("a name is too long, or a part is unreadable"))?;
             let key = record.key().0;
@@ -41,7 +42,7 @@ impl Stream {
         require(entries == header.length && owned == pending, "its counts are wrong")
     }
 
-    /// The bytes of the fields and values of its largest entry.
+    /// The size of the stream's largest entry: the bytes of its fields and values together.
     pub(in crate::collections) fn longest(&self) -> usize {
         self.entries().map(|place| self.entry(place).words().map(<[u8]>::len).sum()).max().unwrap_or(0)
     }

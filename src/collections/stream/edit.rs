@@ -13,7 +13,8 @@ use crate::collections::Collection as _;
 use crate::collections::cells::{CELL_OVERHEAD_BYTES, Splice};
 use crate::collections::form::Form;
 
-/// Indexes refer to the stream before the edit. No cell is both set and in a range that is removed.
+/// The changes that a command has made to a stream so far. Indexes, called `place` below, count the cells of the stream before the edit. No
+/// cell is both set and in a range that is removed.
 pub struct StreamEdit<'a> {
     before: &'a Stream,
     /// The new header. Its length field is computed when the edit ends.
@@ -38,7 +39,7 @@ impl StreamEdit<'_> {
         self.bytes
     }
 
-    /// False if the edit had set the key already.
+    /// Sets a cell, or removes it if `value` is `None`. Returns false if the edit had set the key already.
     fn set(&mut self, CellKey(key): CellKey, value: Option<Vec<u8>>) -> bool {
         self.bytes += CELL_OVERHEAD_BYTES + key.len() + value.as_ref().map_or(0, Vec::len);
         self.cells.insert(key, value).is_none()
@@ -79,6 +80,7 @@ impl StreamEdit<'_> {
 
     /// Removes a group with its consumers and pending entries.
     pub fn remove_group(&mut self, name: &[u8]) {
+        // `Owned` is the index of pending entries by consumer. `below` gives the range of the cells whose keys have a prefix.
         let sections = [Section::Groups, Section::Consumers, Section::Pending, Section::Owned];
         self.removed.extend(sections.map(|section| self.before.below(CellKey::of(section).name(name))));
     }
@@ -99,7 +101,7 @@ impl StreamEdit<'_> {
         self.set(CellKey::of(Section::Consumers).name(group).name(name), None);
     }
 
-    /// The pending entry, with the edit's changes so far.
+    /// The group's pending entry (delivered, but not yet acknowledged) with this id, including the edit's changes so far.
     pub fn pending_entry(&self, group: &[u8], id: StreamId) -> Option<PendingEntry> {
         let CellKey(key) = CellKey::of(Section::Pending).name(group).id(id);
         let Some(value) = self.cells.get(&key) else { return self.before.pending_entry(group, id) };

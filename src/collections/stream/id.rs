@@ -41,6 +41,7 @@ impl StreamId {
         self.number().checked_sub(1).map(Self::of_number)
     }
 
+    /// The id as one integer, with the milliseconds in the high half.
     fn number(self) -> u128 {
         u128::from(self.millis) << 64 | u128::from(self.sequence)
     }

@@ -1,4 +1,7 @@
 //! A stream as JSON. Ids are strings, and times are Unix milliseconds.
+//!
+//! The `Json*` types mirror what Redis keeps of a stream: entries, consumer groups, and each consumer's *pending* entries, which were
+//! delivered but not acknowledged. A `place` is the index of such an item within the stored stream.
 
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -8,10 +11,11 @@ use super::read::Stream;
 use super::records::{ConsumerGroup, PendingEntry, StreamConsumer};
 use crate::collections::json_bytes::{JsonBytes, JsonText};
 
-/// A stream may be larger than twice its JSON by this much. The JSON names a group only once for all its pending entries.
+/// A parsed stream may have twice the size of its JSON, plus this many bytes. It can grow so much because the JSON names a group only once,
+/// while the stored form repeats the name for each pending entry.
 const EXPANSION_BYTES_MAX: usize = 8 * 1024 * 1024;
 
-/// `B` stands for bytes, and `E` for the entries.
+/// The whole stream. `B` is the type of its byte strings, and `E` that of its list of entries, which differs between reading and writing.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields, bound(deserialize = "B: Deserialize<'de>, E: Deserialize<'de>"))]
 struct JsonStream<B, E> {
@@ -126,10 +130,11 @@ impl Stream {
         }
     }
 
-    /// The result is not checked.
+    /// Parses a stream. Refuses duplicate ids or names, and excessive growth. Any other validation is up to the caller.
     pub(in crate::collections) fn from_json(json: &[u8]) -> serde_json::Result<Self> {
         let stream: JsonStream<JsonText, Vec<JsonEntry<JsonText>>> = serde_json::from_slice(json)?;
         let (none, bytes_max) = (Self::default(), 2 * json.len() + EXPANSION_BYTES_MAX);
+        // Build the stream as an edit of an empty one. Each setter returns false if its item was set before.
         let (mut edit, mut is_distinct) = (none.edit(), true);
         (edit.header.last_id, edit.header.max_deleted_id) = (stream.last_id.0, stream.max_deleted_id.0);
         edit.header.entries_added = stream.entries_added;

@@ -1,5 +1,7 @@
-//! How far a group has read, counted in entries that were ever added. After deletions in the middle of a stream, that is unknown. The
-//! rules are those of Redis 7.2, whose `XINFO` shows the results.
+//! How far a consumer group has read in a stream (`entries_read`), and how many entries it has left to read (its *lag*).
+//!
+//! `entries_read` counts all entries ever added up to the group's position, including those removed since. Deletions in the middle of
+//! a stream can make both numbers unknown. The rules are those of Redis 7.2, whose `XINFO` shows the results.
 
 use super::id::StreamId;
 use super::read::Stream;
@@ -34,7 +36,8 @@ impl Stream {
         if header.entries_added == 0 || id == header.last_id || (header.length == 0 && id < header.last_id) {
             return Some(header.entries_added);
         }
-        // If all removed entries precede the first one, they are all that was added before it. For a later id the count is unknown.
+        // If no entry was deleted from the first remaining one on, exactly the `gone` entries were added before it. That gives the count
+        // for an id up to the first entry's. For a later id the count is unknown.
         let (first, gone) = (self.first_entry_id(), header.entries_added.saturating_sub(header.length as i64));
         (id <= first && id < header.last_id && header.max_deleted_id < first).then(|| gone + i64::from(id == first))
     }

@@ -1,5 +1,8 @@
 //! Splits a large stream into chunks. Each chunk is a valid stream by itself: it has the header, and the group and the consumer of each
 //! of its pending entries. So merging any of the chunks, in any order, yields a valid stream.
+//!
+//! A stream is a sorted sequence of *cells* (byte strings), each of which encodes one *record*. They come in *sections*: the header,
+//! entries, groups, consumers, pending entries, and the `Owned` index (`records.rs`). The code calls a chunk a `portion`.
 
 use std::ops::ControlFlow;
 

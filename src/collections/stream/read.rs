@@ -1,6 +1,9 @@
 //! Finds the entries, groups, consumers and pending entries of a stream. Each is one *cell*, a key and a value in one sorted sequence
 //! (`records.rs`), and is addressed by its index among all cells, its `place`.
 //!
+//! The cells are in this order: the header at index 0, the entries, the groups, the consumers, the pending entries by group
+//! (`Section::Pending`), and an index of those by consumer (`Section::Owned`). `Collection::name` returns a whole cell, key and value.
+//!
 //! A large stream's cells are stored in pages. If a page is missing, an index yields the default value of its type.
 
 use std::ops::{ControlFlow, Range, RangeInclusive};
@@ -30,7 +33,7 @@ impl Collection for Stream {
     }
 }
 
-/// Cells.
+/// Access to cells by index and by key.
 impl Stream {
     pub(super) fn record(&self, place: usize) -> Option<StreamRecord<'_>> {
         StreamRecord::read(self.name(place))
@@ -60,11 +63,13 @@ impl Stream {
         self.between(&prefix.clone(), prefix)
     }
 
+    /// The indexes from the key `first` up to and including the keys that begin with `last`.
     fn between(&self, first: &CellKey, last: CellKey) -> Range<usize> {
         let start = self.rank(first);
         start..self.rank(&last.end()).max(start)
     }
 
+    /// The indexes of the keys that consist of `prefix` and an id in `ids`.
     fn with_ids(&self, prefix: CellKey, ids: &RangeInclusive<StreamId>) -> Range<usize> {
         self.between(&prefix.clone().id(*ids.start()), prefix.id(*ids.end()))
     }
@@ -72,7 +77,7 @@ impl Stream {
 
 /// Entries.
 impl Stream {
-    /// Reads no page.
+    /// The stream's last id and counters. This reads no page.
     pub fn header(&self) -> StreamHeader {
         match self.record(0) {
             Some(StreamRecord::Header(header)) => header,
@@ -85,12 +90,14 @@ impl Stream {
         self.len().min(1)..self.header().length.saturating_add(1).min(self.len())
     }
 
+    /// The indexes of the entries whose id is in `ids`.
     pub fn entries_in(&self, ids: &RangeInclusive<StreamId>) -> Range<usize> {
         let all = self.entries();
         let start = if *ids.start() == StreamId::ZERO { all.start } else { self.entries_from(*ids.start()).start };
         start..self.entries_after(*ids.end()).start.max(start)
     }
 
+    /// The indexes of the entries with this id or a higher one.
     pub fn entries_from(&self, id: StreamId) -> Range<usize> {
         let end = self.entries().end;
         if id > self.header().last_id {
@@ -100,6 +107,7 @@ impl Stream {
         }
     }
 
+    /// The indexes of the entries with a higher id than this.
     pub fn entries_after(&self, id: StreamId) -> Range<usize> {
         let end = self.entries().end;
         id.next().map_or(end..end, |next| self.entries_from(next))
@@ -168,6 +176,7 @@ impl Stream {
         self.pending_in(group, consumer, &(StreamId::ZERO..=StreamId::MAX))
     }
 
+    /// Like `pending`, but only those whose id is in `ids`.
     pub fn pending_in(&self, group: &[u8], consumer: Option<&[u8]>, ids: &RangeInclusive<StreamId>) -> Range<usize> {
         match consumer {
             Some(consumer) => self.with_ids(CellKey::of(Section::Owned).name(group).name(consumer), ids),
@@ -175,6 +184,7 @@ impl Stream {
         }
     }
 
+    /// The pending entry at an index that `pending` returned. A consumer's cell has only the id, so the group's cell is looked up.
     pub fn pending_at(&self, place: usize) -> PendingEntry {
         match self.record(place) {
             Some(StreamRecord::Pending(_, pending)) => pending,

@@ -22,7 +22,7 @@ pub const STREAM_NAME_BYTES_MAX: usize = 1_024;
 /// The most fields of an entry. The entry's JSON has to fit into one chunk of a restore, however short the fields are.
 pub const STREAM_FIELDS_MAX: usize = 65_536;
 
-/// The first byte of a cell.
+/// The first byte of a cell: 0 to 5, in the order of the table above.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Section {
     Header,
@@ -48,6 +48,7 @@ impl CellKey {
         Self(bytes)
     }
 
+    /// Appends the name of a group or a consumer, with its zero bytes escaped and its terminator.
     pub(super) fn name(mut self, name: &[u8]) -> Self {
         for byte in name {
             self.0.push(*byte);
@@ -94,6 +95,7 @@ impl<'a> StreamEntry<'a> {
         std::iter::from_fn(move || rest.word())
     }
 
+    /// Decodes an entry's cell. Any other cell gives an empty entry.
     pub(super) fn read(cell: &'a [u8]) -> Self {
         match StreamRecord::read(cell) {
             Some(StreamRecord::Entry(entry)) => entry,
@@ -109,6 +111,7 @@ impl<'a> StreamEntry<'a> {
     }
 }
 
+/// Encodes an entry's fields and values (its *words*), each behind its length in LEB128.
 pub(super) fn write_words<'a>(words: impl Iterator<Item = &'a [u8]>, out: &mut Vec<u8>) {
     for word in words {
         let mut length = word.len();
@@ -147,7 +150,7 @@ pub struct PendingEntry {
     pub deliveries: i64,
 }
 
-/// One decoded cell. The last three variants begin with the name of their group.
+/// One decoded cell. The last three variants begin with the name of their group. `Owned` then has the consumer's name.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum StreamRecord<'a> {
     Header(StreamHeader),
@@ -223,7 +226,7 @@ impl<'a> StreamRecord<'a> {
     }
 }
 
-/// None for -1.
+/// Decodes an optional number, for which -1 stands for none.
 pub(in crate::collections) fn known(number: i64) -> Option<i64> {
     (number != -1).then_some(number)
 }
@@ -265,6 +268,7 @@ impl<'a> CellInput<'a> {
         None
     }
 
+    /// Reads one field or value, as `write_words` wrote it.
     fn word(&mut self) -> Option<&'a [u8]> {
         let mut length = 0;
         for shift in (0..32).step_by(7) {

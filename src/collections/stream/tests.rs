@@ -1,4 +1,4 @@
-//! Tests that a stream survives being exported and imported again.
+//! Tests of a stream's encodings: round trips through JSON, dumps and chunks, the order of groups, and corrupt or oversized input.
 
 use bytes::Bytes;
 use proptest::prelude::*;
@@ -7,6 +7,7 @@ use super::*;
 use crate::collections::{self, Collection as _, Form, rdb};
 use crate::types::ValueType;
 
+/// Short names from few bytes, so that they often collide or are prefixes of each other.
 fn name() -> impl Strategy<Value = Vec<u8>> {
     prop::collection::vec(prop::sample::select(vec![0, 1, b'a', 0xff]), 0..3)
 }
@@ -16,6 +17,7 @@ fn id() -> impl Strategy<Value = StreamId> {
     (number(), number()).prop_map(|(millis, sequence)| StreamId { millis, sequence })
 }
 
+/// A stream with entries, groups, consumers and pending entries. `known` turns -1 into `None`, so optional fields are sometimes absent.
 fn stream() -> impl Strategy<Value = Stream> {
     let word = prop_oneof![8 => name(), 1 => (0..5_000_usize).prop_map(|length| vec![b'7'; length])];
     let entries = prop::collection::vec((id(), prop::collection::vec([word.clone(), word], 1..3)), 0..30);
@@ -50,6 +52,7 @@ proptest! {
 
     #[test]
     fn chunks_are_valid_streams_and_merge_into_the_original(stream in stream(), bytes in 0..300_usize) {
+        // `portion` returns a chunk of about `bytes` bytes from the index `start` on, and the index after that chunk.
         let (mut whole, mut start) = (Form::default(), 0);
         while start < stream.len() {
             let (portion, behind) = stream.form().portion(ValueType::Stream, start, bytes);
@@ -67,6 +70,7 @@ proptest! {
 
     #[test]
     fn changed_bytes_do_no_harm(stream in stream(), place: prop::sample::Index, byte: u8) {
+        // With one byte overwritten, reading the stored form must not panic, and a dump must be refused or yield a valid value.
         let spoilt = |bytes: &[u8]| {
             let mut bytes = bytes.to_vec();
             *place.get_mut(&mut bytes) = byte;
@@ -80,7 +84,8 @@ proptest! {
     }
 }
 
-/// Each entry of a dump takes only a few bytes, however long the fields that it repeats are.
+/// In a dump, entries share their field names, so a small dump can decode to a large stream. Decoding must stop within one entry of the
+/// limit, here 20,000 bytes.
 #[test]
 fn a_dump_is_refused_once_it_has_unpacked_to_the_bound() {
     let (none, field) = (Stream::default(), [b'f'; 30]);

@@ -7,6 +7,9 @@
 //! ```
 //!
 //! A *slot* is a member's number. In a *joint* configuration a decision needs a majority of both the old and the new voters.
+//! A `Membership` is one configuration. Its `now` is the *placement*: the voters, and which of them replicate each shard. While it is
+//! joint, `next` is the placement to come. `Member::replica` is a member's slot as a `usize`. Epoch 0 means that no configuration
+//! is known yet.
 //!
 //! Each arrow is one conditional write of the register that holds the configuration, so two nodes that change it at
 //! once cannot both succeed. This module does not decide when `finish` may be written. The new voters must first have
@@ -95,7 +98,7 @@ pub enum Refused {
     /// There is no member of that name to remove.
     #[error("{0} is no member of this cluster (members: {1})")]
     NoMember(NodeId, String),
-    /// It is no voter.
+    /// The named node is not a voter.
     #[error("{0} is no voter (voters: {1})")]
     NotAVoter(NodeId, String),
     /// No voter would be left.
@@ -110,12 +113,12 @@ pub enum Refused {
     /// More than [`VOTERS_MAX`].
     #[error("there are {VOTERS_MAX} voters already, as many as there may be")]
     TooMany,
-    /// Every voter has every shard.
+    /// No shard can be moved, because every voter replicates every shard.
     #[error(
         "every voter replicates every shard, so none can be moved; see `outrigger cluster replication-factor --help`"
     )]
     Everywhere,
-    /// More replicas than each shard has.
+    /// A move names more nodes than a shard has replicas.
     #[error("{0} nodes are named, and each shard has {1} replicas")]
     TooManyReplicas(usize, usize),
     /// More than [`PINS_MAX`].
@@ -342,6 +345,7 @@ mod tests {
     use super::*;
     use crate::cluster::membership::fixtures::{cluster, node};
 
+    /// Epoch 1, with the voters a, b and c in slots 0, 1 and 2. Each one's disk id is the code of its letter.
     fn three() -> Membership {
         cluster(3, None)
     }
@@ -350,7 +354,7 @@ mod tests {
         membership.voter_names().iter().map(ToString::to_string).collect()
     }
 
-    /// Without this test, mutations of these functions are caught only by tests of whole nodes, or not at all.
+    /// Checks `is_voter` and `will_vote` during a replacement, and `follows_on`, which holds only if no step of a change was skipped.
     #[test]
     fn each_step_of_a_change_has_the_right_voters_and_follows_the_last() {
         let old = three().register(&node("d"), StorageId(4)).unwrap().unwrap();
@@ -377,7 +381,7 @@ mod tests {
         assert!(!skipped.follows_on(&old), "a change of which the joint epoch was missed");
     }
 
-    /// No other unit test checks which member a registration removes from a full list.
+    /// A registration on a full member list removes the first observer, `o3`.
     #[test]
     fn a_full_list_drops_an_observer_and_never_a_voter() {
         let observer = |n: usize| (node(&format!("o{n}")), StorageId(1_000 + n as u64));
@@ -437,6 +441,8 @@ mod tests {
 
     #[test]
     fn a_node_on_another_disk_is_another_member_and_takes_the_old_one_s_place() {
+        // c's old disk has slot 2, and its new one gets slot 3. A replacement is due only if the old one is disconnected and the new one is
+        // connected.
         let back = three().register(&node("c"), StorageId(990)).unwrap().unwrap();
         assert_eq!(back.newest_disk(&node("c")), Some(StorageId(990)));
         assert_eq!(back.lost_disk(|slot| slot != 2), Some(VoterChange::Replace { node: node("c"), with: None }));
@@ -498,6 +504,7 @@ mod tests {
         for disk in 0..5000 {
             membership = membership.register(&node("d"), StorageId(1000 + disk)).unwrap().unwrap();
             let slot = membership.slot_of(&node("d"), StorageId(1000 + disk)).unwrap().number();
+            // There are 4,095 slots, of which the voters keep the first three.
             assert_eq!(u64::from(slot), 3 + disk % (4095 - 3), "{disk}");
         }
     }

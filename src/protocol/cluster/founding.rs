@@ -1,8 +1,8 @@
 //! Whether a new cluster is to be founded. Pure: no tokio, no I/O, no clocks, no randomness.
 //!
-//! The *first voters* are those in the configuration file. One that starts on a new disk cannot tell a new cluster from one that has lost
-//! disks, its own included. A majority of such disks would agree among themselves, and know nothing of what was acknowledged. So none votes
-//! until it has a stored configuration that names its disk. The first such configuration is written only if all first voters are new:
+//! The *first voters* are those in the configuration file. A voter that starts on a new, empty disk cannot tell whether the cluster is
+//! new or its old disk was lost. A majority of such disks would agree among themselves, and know nothing of what was acknowledged. So none
+//! votes until it has a stored configuration that names its disk. The first one is written only if all first voters are on new disks:
 //!
 //! ```text
 //!   all first voters are connected and new ──► the first of them stores all their disks ──► sends that to the others
@@ -35,7 +35,8 @@ impl fmt::Display for Founding {
     }
 }
 
-/// Decides what `me` does, given the configuration file's voters. `new_disk` returns a node's disk if it is connected and says it is new.
+/// Decides what `me`, a node and its disk, does. `first` has the configuration file's voters, of which the first by name is the founder.
+/// `new_disk` returns a node's disk if it is connected and says it is new.
 #[must_use]
 pub fn founding(
     first: &Membership,
@@ -60,7 +61,7 @@ mod tests {
     use super::*;
     use crate::cluster::membership::fixtures::{node, nodes};
 
-    /// What `me`, whose disk is 9, is to do if these nodes are connected and new.
+    /// What `me`, whose disk is 9, is to do if the nodes `there` are connected and new. Each one's disk id is its index in `there`.
     fn decided(me: &str, there: &[&str]) -> Founding {
         let (first, there) = (Membership::epoch_one(nodes(&["c", "a", "b"])).unwrap(), nodes(there));
         founding(&first, (&node(me), StorageId(9)), |node| {
@@ -68,7 +69,7 @@ mod tests {
         })
     }
 
-    /// Two of three that had lost their disks took themselves for a new cluster.
+    /// Regression: two of three voters had lost their disks, and founded a new cluster without the third.
     #[test]
     fn nobody_founds_a_cluster_while_a_first_voter_is_missing() {
         for me in ["a", "b", "c"] {

@@ -19,7 +19,8 @@ use crate::types::{Ballot, NodeId, Slot, StorageId};
 pub const HELLO_BYTES_MAX: usize = 64 * 1024;
 /// The longest cluster id, in bytes.
 pub const CLUSTER_ID_BYTES_MAX: usize = 256;
-/// What this program speaks.
+/// The protocol versions that this program speaks. The constants below name the version that introduced a feature, and the rules that they
+/// cite are those of docs/protocol.md.
 pub const PROTOCOL_VERSIONS: Versions = Versions { min: ProtocolLevel::BASE.0, max: ProtocolLevel::STREAMS.0 };
 /// From this version on, a ballot shows the kind of its round and a row comes with its lineage, so gaps can be detected (rule 17).
 pub const VERSION_WITH_GAPS: u16 = 2;
@@ -29,7 +30,7 @@ pub const VERSION_WITH_STEADY_TIME: u16 = 3;
 pub const VERSION_WITH_PATCHES: u16 = 7;
 /// From this version on a node forwards commands on hot keys to their home, and can be a home (rule 18).
 pub const VERSION_WITH_FORWARDING: u16 = 8;
-/// From this version on, a disk that is ahead of the clock answers Prepares on keys with open votes (rule 7).
+/// From this version on, a node whose promise floor is ahead of the clock still answers Prepares on keys with undecided votes (rule 7).
 pub const VERSION_WITH_PROMISES_BELOW_FLOOR: u16 = 8;
 /// From this version on a copy is sent small records unasked, and an observer chooses the replica that relays its writes.
 pub const VERSION_WITH_RELAYS: u16 = 9;
@@ -87,7 +88,7 @@ pub struct Hello {
     pub ceiling: Ballot,
     /// Its journal position, as durable on its disk.
     pub position: u64,
-    /// It is a first voter on a new disk, and knows of no cluster yet: see [`super::founding`].
+    /// Whether it is one of the founding voters, on a new disk, and knows of no cluster yet: see [`super::founding`].
     #[serde(default)]
     pub is_new: bool,
     /// What it remembers of the receiver's disk, so that the receiver can tell whether it has lost data. `None` if they never met.
@@ -132,7 +133,7 @@ impl Hello {
         Ok(hello)
     }
 
-    /// What it says of its disk.
+    /// The fields that describe the sender's disk and process. Peers remember them, to detect a disk that has lost data.
     #[must_use]
     pub fn figures(&self) -> Figures {
         Figures { storage_id: self.storage_id, run: self.run, ceiling: self.ceiling, position: self.position }
@@ -285,7 +286,8 @@ fn judge_membership(ours: &Local, theirs: &Hello) -> Result<(), Refusal> {
     if theirs.replication_factor != factor {
         return Err(Refusal::FactorsDiffer { node, us, epoch, theirs: theirs.replication_factor, ours: factor });
     }
-    // If the configuration does not record the node's disk, the node may have got its slot for another disk since.
+    // Compare slots only if the configuration records a disk of this node, or the node claims a voter's slot. Otherwise the node may since
+    // have been given a new slot for another disk, and a difference proves nothing.
     let is_known = ours.membership.newest_disk(&theirs.node).is_some()
         || theirs.slot.is_some_and(|slot| ours.membership.is_voter(slot.replica()));
     match (theirs.slot, ours.membership.slot_of(&theirs.node, theirs.storage_id)) {
@@ -374,6 +376,7 @@ mod tests {
         let same = Hello { replication_factor: Some(2), ..hello() };
         assert_eq!(judge(&ours, &same, &node("b")), Ok(()));
         let elsewhere = Hello { epoch: 2, ..hello() };
+        // Factors are not compared across epochs: the node in the older epoch will be sent the newer configuration.
         assert_eq!(judge(&ours, &elsewhere, &node("b")), Ok(()), "it hears of the newer one");
     }
 
@@ -383,6 +386,7 @@ mod tests {
         assert_eq!(judge(&local(), &twin, &node("a")), Err(Refusal::OurName(node("a"))));
         let observer = Hello { node: node("x"), slot: None, ..hello() };
         assert_eq!(judge(&local(), &observer, &node("x")), Ok(()));
+        // A voter that returns on a new disk has no slot. It may connect, and then learns that its disk is not the recorded one.
         let moved = Hello { slot: None, ..hello() };
         assert_eq!(judge(&local(), &moved, &node("b")), Ok(()), "its disk is another one: it hears of that");
         let unknowing = Hello { epoch: NO_EPOCH, voters: Vec::new(), ..observer };

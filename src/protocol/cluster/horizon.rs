@@ -1,4 +1,5 @@
-//! The *horizon*: how far the ballots of a cluster have advanced, which may be ahead of the clocks (rule 11). Pure: no clocks, no I/O.
+//! The *horizon*: how far the ballots of a cluster have advanced, which may be ahead of the clocks (rule 11 of docs/protocol.md).
+//! Pure: no clocks, no I/O.
 //!
 //! A voter's *ceiling* is a bound on its disk: it has promised or accepted no ballot above it, and after a restart it refuses all up to it.
 //!
@@ -7,12 +8,12 @@
 //! continues from that ceiling, however far ahead it is:
 //!
 //! ```text
-//!   ceilings of the voters, lowest first   10:00  10:00  11:00  ─► 10:00   the third is of no use until eleven, and need not be
+//!   ceilings of the voters, lowest first   10:00  10:00  11:00  ─► 10:00   the third cannot vote until 11:00, but two are enough
 //!                                          10:00  11:00  11:00  ─► 11:00   no majority can accept less
 //! ```
 //!
 //! The last known ceiling of a voter counts even while the voter is unreachable. It does not count if the voter's clock is wrong *now*,
-//! since it may keep rising with that clock. Sometimes only the reachable voters lack a majority below a disk that is ahead. The others
+//! since it may keep rising with that clock. Sometimes the reachable voters need a disk that is ahead for a majority. The others
 //! may be back soon, and a jump ahead cannot be undone, so the node waits for them, but only for a limited time.
 
 use std::time::Duration;
@@ -101,6 +102,7 @@ mod tests {
 
     #[test]
     fn the_horizon_is_the_lowest_ceiling_that_covers_a_majority() {
+        // Disks that are ahead are ignored as long as the others are a majority.
         assert_eq!(hours(&voters(&[10, 10, 11])), 10, "one disk ahead is done without");
         assert_eq!(hours(&voters(&[10, 11, 11])), 11);
         assert_eq!(hours(&voters(&[10, 11, 9_000])), 11, "and the one beyond is done without");
@@ -113,6 +115,7 @@ mod tests {
 
     #[test]
     fn a_clock_that_is_off_now_counts_for_nothing() {
+        // A voter whose clock is wrong now counts with a ceiling of zero. Otherwise the others would follow its clock.
         let mut known = voters(&[10, 11]);
         known[1].is_off = true;
         assert_eq!(hours(&known), 10, "or it would drag the other along for as long as it runs");
@@ -128,12 +131,14 @@ mod tests {
         let mut horizon = Horizon::default();
         let mut look =
             |seconds, known: &[Known]| horizon.look(Duration::from_secs(seconds), known, majority(3)).0 / HOUR;
+        // The two reachable voters need hour 11 for a majority. The horizon moves there only after `PATIENCE`, 15 s.
         assert_eq!(look(100, &known), 10, "the one that is away may be back soon");
         assert_eq!(look(114, &known), 10);
         assert_eq!(look(115, &known), 11, "no majority in reach can do with less");
         known[0].in_reach = true;
         assert_eq!(look(116, &known), 10, "it is back, and nothing was agreed on meanwhile");
         known[0].in_reach = false;
+        // The wait starts again. Then a second voter leaves: without a reachable majority, the horizon stays, however long that lasts.
         assert_eq!(look(120, &known), 10, "waited for anew");
         known[1].in_reach = false;
         assert_eq!(look(900, &known), 10, "one alone agrees on nothing");

@@ -61,7 +61,7 @@ impl MemberList {
         self.by_slot.get(self.by_slot.binary_search_by_key(&slot, Member::replica).ok()?)
     }
 
-    /// The disks of one node.
+    /// The members with this node name. There is one for each of the node's disks in the configuration.
     pub(super) fn named(&self, node: &NodeId) -> &[Member] {
         let (_, from) = self.by_name.split_at(self.by_name.partition_point(|member| member.node < *node));
         from.split_at(from.iter().take_while(|member| member.node == *node).count()).0

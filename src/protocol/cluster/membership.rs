@@ -11,8 +11,9 @@
 //! ```
 //!
 //! A *slot* is a member's number, which also makes its ballots unique. An *epoch* is the number of a configuration.
-//! A member is a *disk*: a node that comes back with another disk is another member, with another slot. Only epoch 1 does
-//! not name disks. There, a voter's disk is the one that it first connects with, and its peers remember which that was.
+//! A member is a *disk*: a node that comes back with another disk is another member, with another slot. Only the epoch 1
+//! that is made from the configuration file names no disks. There, a voter's disk is the one that it first connects with, and its peers
+//! remember which that was.
 
 use std::collections::BTreeSet;
 
@@ -26,7 +27,7 @@ pub use super::quorums::{Quorums, majority};
 use crate::types::{Key, NodeId, ShardId, Slot, StorageId};
 
 /// The most voters in one configuration. More would make every write wait for dozens of disks; it also bounds the
-/// hello, which carries the list.
+/// hello (a node's message in the connection handshake), which carries the list.
 pub const VOTERS_MAX: usize = 255;
 /// The most members, voters and observers together: their list travels and is stored as one value.
 pub const MEMBERS_MAX: usize = 1024;
@@ -228,7 +229,7 @@ impl Membership {
         serde_json::to_vec(self).unwrap_or_default()
     }
 
-    /// Reads such a value.
+    /// Decodes and validates a value that `encode` made.
     pub fn decode(value: &[u8]) -> Result<Self, InvalidMembership> {
         serde_json::from_slice(value).map_err(|error| InvalidMembership::Unreadable(error.to_string()))
     }
@@ -377,12 +378,12 @@ impl Membership {
         self.deciding(|placement| placement.voters.clone())
     }
 
-    /// Whether those for which `has` holds include a majority of the replicas of every shard.
+    /// Whether the slots for which `has` holds include a majority of the replicas of every shard.
     pub fn is_enough(&self, has: impl Fn(usize) -> bool) -> bool {
         self.now.is_enough(&has) && self.next.as_ref().is_none_or(|next| next.is_enough(&has))
     }
 
-    /// The quorums of the selected voters: a majority in the current placement and, if the configuration is joint, in the next.
+    /// The quorums of the voters that `of` selects: a majority in the current placement and, if the configuration is joint, in the next.
     pub(super) fn deciding(&self, of: impl Fn(&Placement) -> BTreeSet<usize>) -> Quorums {
         let quorums = Quorums::majority_of(of(&self.now));
         match &self.next {
@@ -401,7 +402,7 @@ impl Membership {
     }
 }
 
-/// "a, b, c".
+/// Joins the names for a message: "a, b, c".
 pub fn names<'a>(nodes: impl IntoIterator<Item = &'a NodeId>) -> String {
     nodes.into_iter().map(NodeId::as_str).collect::<Vec<_>>().join(", ")
 }
@@ -475,6 +476,7 @@ mod tests {
         let good = r#"{"epoch":1,"members":[{"node":"a","slot":0,"storage_id":null},{"node":"b","slot":1,"storage_id":null}],"now":{"voters":[0,1]},"next_slot":2}"#;
         assert_eq!(String::from_utf8(membership(&["b", "a"]).encode()).unwrap(), good);
         assert_eq!(Membership::decode(good.as_bytes()), Ok(membership(&["a", "b"])));
+        // Each replacement makes the valid JSON invalid in one way, and decoding must refuse it.
         for (from, to) in [
             ("\"voters\":[0,1]", "\"voters\":[]"),
             ("\"voters\":[0,1]", "\"voters\":[0,2]"),
@@ -526,11 +528,13 @@ mod tests {
             moved += usize::from(later != home);
             *homes.entry(home.node.clone()).or_default() += 1;
         }
+        // Each of three nodes is home to about a third of the 3,000 keys. A fourth node takes over about a quarter.
         assert!(homes.len() == 3 && homes.values().all(|&count| (900..1_100).contains(&count)), "{homes:?}");
         assert!((650..850).contains(&moved), "{moved}");
     }
 
     proptest! {
+        // In this test and the next, `first` and `second` are sets of voters, with bit n for voter n.
         #[test]
         fn any_two_quorums_intersect(size in 1_usize..=9, first in any::<u16>(), second in any::<u16>()) {
             let voters: Vec<_> = (0..size).map(|n| node(&format!("n{n}"))).collect();

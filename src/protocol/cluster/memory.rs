@@ -1,7 +1,7 @@
 //! What a node remembers of its peers' disks, in order to detect a disk that has lost data. Pure: no tokio, no I/O, no clocks.
 //!
-//! A disk that forgot is another disk (rule 12): a voter that has lost promises and then votes again can undo what a
-//! majority chose. A new directory or a restored snapshot cannot know that it has lost anything, so its peers check its
+//! A disk that has lost data counts as another disk (rule 12 of docs/protocol.md): a voter that has lost promises and votes again can undo
+//! what a majority chose. A new directory or a restored snapshot cannot know that it has lost anything, so its peers check its
 //! *figures* against those they saw before. These are its disk id, its ceiling (a bound on the ballots that it has voted on) and its
 //! journal position. They come in the *hello*, the first message of a connection. `PeerMemory::observe` checks a peer's figures, and
 //! decides whether its votes count (its `Standing`). A hello also carries what the sender remembers of the receiver, from which
@@ -21,7 +21,7 @@ use crate::types::{Ballot, NodeId, StorageId};
 /// What a node says of its own disk; everything in it is already on that disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Figures {
-    /// Its data directory.
+    /// The disk id, which identifies its data directory.
     pub storage_id: StorageId,
     /// A random number drawn once per process. Within one run, lower figures are merely delayed. Across runs, they mean
     /// that the disk was rolled back. The boot counter cannot tell the two apart, as it is rolled back with the disk.
@@ -35,7 +35,7 @@ pub struct Figures {
 /// What a node remembers of a peer's disk, as sent to that peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Remembered {
-    /// The data directory it had.
+    /// The disk id that it had.
     pub storage_id: StorageId,
     /// The highest ceiling seen of it.
     pub ceiling: Ballot,
@@ -149,6 +149,8 @@ impl PeerMemory {
     /// remembered, and never count as a sign of lost data. Harmless for an unknown node or directory.
     pub fn raise(&mut self, node: &NodeId, seen: &Figures) {
         let Some(memory) = self.peers.get_mut(node) else { return };
+        // Figures of another run count only if neither is lower. Otherwise their run would be remembered, and `observe` would take the
+        // hello of a rolled-back disk for a delayed one.
         let same_run = memory.run == Some(seen.run);
         let above = seen.ceiling >= memory.ceiling && seen.position >= memory.position;
         if memory.forgot.is_none() && memory.storage_id == seen.storage_id && (same_run || above) {
@@ -167,13 +169,13 @@ impl PeerMemory {
         }
     }
 
-    /// Notes the hello of `node` on this disk. Returns true if its version is new information, which must be made durable.
+    /// Notes the protocol version in a hello of `node` from this disk. Returns true if the version is new, and must be made durable.
     pub fn spoke(&mut self, node: &NodeId, disk: StorageId, spoken: SeenVersion) -> bool {
         let memory = self.peers.get_mut(node).filter(|memory| memory.storage_id == disk);
         memory.is_some_and(|memory| memory.spoken.replace(spoken).map(SeenVersion::version) != Some(spoken.version()))
     }
 
-    /// What is remembered of the nodes that are to be kept.
+    /// A copy with only the nodes for which `keep` is true.
     pub fn only(&self, keep: impl Fn(&NodeId) -> bool) -> Self {
         let kept = self.peers.iter().filter(|(node, _)| keep(node));
         Self { peers: kept.map(|(node, memory)| (node.clone(), memory.clone())).collect(), required: self.required }
@@ -237,14 +239,16 @@ mod tests {
         let (mut memory, node) = (PeerMemory::default(), NodeId::parse("v").unwrap());
         let figures = |run, ceiling| Figures { storage_id: StorageId(1), run, ceiling: Ballot(ceiling), position: 4 };
         assert_eq!(memory.observe(&node, &figures(1, 100)).standing, Standing::Good);
+        // A vote from another disk does not raise the remembered ceiling.
         memory.voted(&node, StorageId(2), Ballot(900));
         assert_eq!(memory.observe(&node, &figures(2, 100)).standing, Standing::Good, "another disk's vote");
         memory.voted(&node, StorageId(1), Ballot(150));
-        // Its votes are all that its peers have heard of it.
+        // Only the vote shows that the ceiling had reached 150. A restart with 149 is a loss, after which votes raise nothing.
         let mut other = memory.clone();
         assert!(matches!(other.observe(&node, &figures(3, 149)).standing, Standing::Forgot { .. }));
         other.voted(&node, StorageId(1), Ballot(900));
         assert_eq!(other.remembered(&node).unwrap().ceiling, Ballot(150), "that it has forgotten is known");
+        // A restart with 150 is sound, and an older vote does not lower the ceiling.
         assert_eq!(memory.observe(&node, &figures(4, 150)).standing, Standing::Good);
         memory.voted(&node, StorageId(1), Ballot(120));
         assert_eq!(memory.remembered(&node).unwrap().ceiling, Ballot(150), "an older vote");
@@ -345,12 +349,12 @@ mod tests {
         memory.raise(&b(), &figures(1, 3, 30, 30));
         assert!(is_good(&memory.observe(&b(), &figures(1, 3, 25, 25)).standing));
         assert_eq!(memory.remembered(&b()).unwrap().position, 30);
-        // Half of it may be news, if the other half is known.
+        // Gossip of a new run also counts if only one figure is higher, and the other is unchanged.
         memory.raise(&b(), &figures(1, 4, 30, 40));
         assert_eq!(memory.remembered(&b()).unwrap().position, 40);
         memory.raise(&b(), &figures(1, 5, 50, 40));
         assert_eq!(memory.remembered(&b()).unwrap().ceiling, Ballot(50));
-        // But gossip cannot smuggle in the run of a disk that went back.
+        // Gossip with any lower figure is ignored, so its run does not excuse the hello of a rolled-back disk.
         for back in [figures(1, 6, 5, 5), figures(1, 6, 99, 5), figures(1, 6, 5, 99)] {
             let mut memory = memory.clone();
             memory.raise(&b(), &back);
@@ -382,6 +386,7 @@ mod tests {
             let mut memory = PeerMemory::default();
             let (mut ceiling, mut position) = (100, 100);
             let mut said = vec![];
+            // Each report of a run is: how far ceiling and position are above the run's start, and whether it comes in a hello.
             for (run, words) in runs.iter().enumerate() {
                 let (low_ceiling, low_position) = (ceiling, position);
                 for &(more, further, by_hello) in words {

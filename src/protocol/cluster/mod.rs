@@ -3,6 +3,7 @@
 //! ```text
 //!   quorums      what a majority is, and which voters have which shards
 //!   membership   the voters of an epoch, and their slots
+//!   member_list  the members of a configuration, indexed by slot and by name
 //!   change       the steps from one epoch to the next
 //!   observers    members without a vote, which come and go
 //!   recovery     a change of voters without disks that are lost for good

@@ -10,7 +10,7 @@ use crate::types::{NodeId, StorageId};
 /// An observer that is absent for this long is removed from the member list. It registers again if it comes back.
 const ABSENT_FOR: Duration = Duration::from_secs(600);
 
-/// What a node asks for its own disk.
+/// A node's request to be added to the member list or removed from it, with the id of its disk.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum MemberChange {
     Join(NodeId, StorageId),
@@ -30,7 +30,8 @@ impl MemberChange {
 }
 
 impl Membership {
-    /// This configuration without those observers that are `gone`. A voter stays, and so does the disk that is to take its place.
+    /// This configuration without those observers that are `gone`. All entries of a node that has a vote stay, including a new disk that is
+    /// waiting to replace the node's old one.
     pub fn without_observers(&self, gone: impl Fn(&Member) -> bool) -> Self {
         let mut next = self.clone();
         next.members.retain(|member| !gone(member) || self.has_vote(&member.node));
@@ -68,7 +69,8 @@ impl Membership {
 pub struct Absences(BTreeMap<usize, Duration>);
 
 impl Absences {
-    /// Notes which observers are absent `now`, and returns those that have been absent for too long.
+    /// Notes which observers are absent `now`, and returns those that have been absent for too long. `present` has the slots of the
+    /// connected members.
     pub fn overdue(&mut self, now: Duration, membership: &Membership, present: &BTreeSet<usize>) -> Vec<Member> {
         let absent = membership.observers().map(Member::replica).filter(|slot| !present.contains(slot));
         self.0 = absent.map(|slot| (slot, self.0.get(&slot).copied().unwrap_or(now))).collect();
@@ -82,11 +84,12 @@ mod tests {
     use super::*;
     use crate::cluster::membership::fixtures::{cluster, node};
 
+    /// The request of observer number `n` to join, with disk id `n`. In a `fleet`, that observer has slot `n`.
     fn join(n: usize) -> MemberChange {
         MemberChange::Join(node(&format!("o{n:04}")), StorageId(n as u64))
     }
 
-    /// Three voters, and as many observers as make this many members.
+    /// A cluster with this many `members`: the voters a, b and c in slots 0 to 2, and observers in the rest.
     fn fleet(members: usize) -> Membership {
         cluster(3, None).with_changes(&(3..members).map(join).collect::<Vec<_>>(), &[])
     }
@@ -95,7 +98,9 @@ mod tests {
     #[test]
     fn a_full_list_loses_absent_observers_alone() {
         let full = fleet(MEMBERS_MAX);
+        // No member is absent, so the new observer is not admitted.
         assert_eq!(full.with_changes(&[join(5_000)], &[]), full);
+        // One voter and two observers are absent. Only the observers are dropped, and the new one takes one of the two free entries.
         let absent = [0, 700, 701].map(|slot| full.member(slot).unwrap().clone());
         let next = full.with_changes(&[join(5_000)], &absent);
         assert_eq!([3, 700, 701, 5_000].map(|n| join(n).is_done_in(&next)), [true, false, false, true]);
@@ -104,8 +109,10 @@ mod tests {
 
     #[test]
     fn only_an_observer_leaves_and_only_with_its_own_disk() {
+        // Voter a, whose disk id is 97, also registers a new disk, 7.
         let before = fleet(5).with_changes(&[MemberChange::Join(node("a"), StorageId(7))], &[]);
         let leave = |name, disk| MemberChange::Leave(node(name), StorageId(disk));
+        // These requests are ignored: the first two come from a voter, and the third names a disk that o0003 does not have.
         assert_eq!(before.with_changes(&[leave("a", 97), leave("a", 7), leave("o0003", 4)], &[]), before);
         let after = before.with_changes(&[leave("o0003", 3), join(9)], &[]);
         assert_eq!(([3, 4, 9].map(|n| join(n).is_done_in(&after)), after.epoch()), ([false, true, true], 1));

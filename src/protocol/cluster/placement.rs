@@ -21,6 +21,9 @@
 //! | Have enough of them caught up to end the change? | `is_scanned` | the driving node |
 //!
 //! If only pins change, `moved_pins` names the shards that move. Otherwise the answers hold for any shard.
+//!
+//! To *copy ahead* is to fetch a shard's rows before becoming its replica. The *scan* is the new voters' comparison of rows with the old
+//! ones. `Electorate`, at the end, tells a proposer which replicas decide on each shard.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -46,7 +49,7 @@ impl Membership {
         voters.into_iter().take(placement.copies()).collect()
     }
 
-    /// The replicas of `shard` before the change that is under way, if any.
+    /// The replicas of `shard` before the change that is under way. Without a change, these are its current replicas.
     #[must_use]
     pub fn old_replicas(&self, shard: &ShardId) -> BTreeSet<usize> {
         self.placed(self.placement(), shard)
@@ -66,7 +69,7 @@ impl Membership {
         self.names_of(&replicas)
     }
 
-    /// Which of the replicas of `shard` decide, by their slots.
+    /// The sets of replicas of `shard` that make a quorum: a majority, or during a change a majority of both the old and the new ones.
     #[must_use]
     pub fn quorums_on(&self, shard: &ShardId) -> Quorums {
         self.deciding(|placement| self.placed(placement, shard))
@@ -136,12 +139,14 @@ impl Membership {
     pub fn may_gain(&self, slot: usize) -> bool {
         match self.moved_pins() {
             Some(moved) => self.is_joint() && moved.into_iter().any(|shard| self.gains(slot, shard)),
+            // If every voter has every shard, only an added voter gains any. Otherwise any voter may.
             None if self.is_everywhere() => self.will_vote(slot) && !self.old_voters().contains(&slot),
             None => self.will_vote(slot),
         }
     }
 
     /// Says what is missing if the reachable voters lack a quorum for the configuration, or for any shard that the change may move.
+    /// `is_there` says whether the voter in a slot is reachable. `None` if the change can finish.
     #[must_use]
     pub fn cannot_decide(&self, is_there: impl Fn(usize) -> bool) -> Option<String> {
         let quorums = self.quorums();
@@ -168,7 +173,7 @@ impl Membership {
 /// The voters that decide on the keys of one shard.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Electors {
-    /// Which of them decide together.
+    /// Which sets of them make a quorum.
     pub quorums: Quorums,
     /// All of them, by their slots.
     pub replicas: BTreeSet<usize>,
@@ -239,16 +244,19 @@ mod tests {
 
     #[test]
     fn shards_are_spread_over_the_voters_and_few_move_when_one_comes() {
+        // `cluster(n, factor)` has `n` voters, in slots from 0, and this replication factor.
         let (four, five) = (cluster(4, Some(3)), cluster(5, Some(3)));
         let (mut held, mut moved) = ([0; 5], 0);
         for n in 0..2_000 {
             let shard = shard(&format!("n{n}"));
             let (before, after) = (four.old_replicas(&shard), five.old_replicas(&shard));
             assert_eq!((before.len(), after.len()), (3, 3));
+            // A shard may move to the new voter, in slot 4, but never from one old voter to another.
             assert!(after.is_subset(&before.iter().copied().chain([4]).collect()), "moved between the old ones");
             moved += usize::from(before != after);
             after.into_iter().for_each(|slot| held[slot] += 1);
         }
+        // Each voter, the new one included, holds about 3/5 of the 2,000 shards: 1,200.
         assert!(held.iter().all(|held| (1_100..1_300).contains(held)), "{held:?}");
         assert!((1_100..1_300).contains(&moved), "three in five: {moved}");
     }
@@ -274,18 +282,20 @@ mod tests {
         let done = joint.finish().unwrap();
         let after = done.old_replicas(&shard);
         let told: BTreeSet<_> = joint.replica_names(&shard).into_iter().collect();
+        // During the change, both the old and the new replicas are named.
         assert_eq!(told, before.union(&after).map(|slot| node(NAMES[*slot])).collect(), "those of before and of after");
         assert_eq!(done.replica_names(&shard).len(), 3);
         assert!(after.contains(&other) && after.len() == 3 && after.intersection(&before).count() == 2);
+        // Repeating the pin changes nothing. An empty list removes it.
         assert_eq!(done.begin(&VoterChange::Move { shard: shard.clone(), to }), Ok(None), "it is there");
         let back = done.begin(&VoterChange::Move { shard: shard.clone(), to: Vec::new() }).unwrap().unwrap();
         assert_eq!(back.finish().unwrap().old_replicas(&shard), before);
-        // A pin follows its node to another disk, and is removed with the node.
+        // Removing the voter also removes the pin to it.
         let gone = done.begin(&VoterChange::Remove(node(NAMES[other]))).unwrap().unwrap().finish().unwrap();
         assert!(gone.placement().pins.is_empty());
     }
 
-    /// With a limit of one name fewer, an operator could not pin all replicas of a shard.
+    /// Guards against an off-by-one in the limit, with which an operator could not pin all replicas of a shard.
     #[test]
     fn a_shard_is_pinned_to_as_many_as_it_has_replicas_and_no_more() {
         let five = cluster(5, Some(3));
@@ -294,10 +304,10 @@ mod tests {
         assert_eq!(begin(4), Err(Refused::TooManyReplicas(4, 3)));
     }
 
-    /// Without this test, mutations of these functions are caught only by tests of whole nodes, or not at all.
+    /// Checks `gains`, `may_gain`, `moves` and `is_replica` directly. Otherwise only tests of whole nodes would catch a bug in them.
     #[test]
     fn a_change_says_which_voters_gain_which_shards() {
-        // All that is gained is a vote on everything.
+        // Without a replication factor, only the added voter (d, in slot 3) gains shards. Slot 4 is unused.
         let three = cluster(3, None).register(&node("d"), StorageId(4)).unwrap().unwrap();
         let joint = three.begin(&VoterChange::Add(node("d"))).unwrap().unwrap();
         assert_eq!([0, 1, 2, 3, 4].map(|slot| joint.may_gain(slot)), [false, false, false, true, false]);
@@ -305,7 +315,7 @@ mod tests {
         assert!(joint.moves(&shard("x")) && !three.moves(&shard("x")) && !joint.finish().unwrap().moves(&shard("x")));
         assert_eq!([0, 1, 2, 3, 4].map(|slot| joint.is_replica(&shard("x"), slot)), [true, true, true, true, false]);
         assert_eq!([2, 3].map(|slot| three.is_replica(&shard("x"), slot)), [true, false]);
-        // A shard that moves comes to those that did not have it, and to no other.
+        // Pin x to the two voters that did not replicate it. Only those two gain a shard.
         let five = cluster(5, Some(3));
         let had = five.old_replicas(&shard("x"));
         let to: Vec<usize> = (0..5).filter(|slot| !had.contains(slot)).collect();
@@ -320,6 +330,7 @@ mod tests {
         let done = joint.finish().unwrap();
         let other = (0..5).find(|slot| !done.old_replicas(&shard("y")).contains(slot)).unwrap();
         let again = VoterChange::Move { shard: shard("y"), to: vec![node(NAMES[other])] };
+        // Pinning y afterwards moves only y, although x has a pin too.
         assert_eq!(done.begin(&again).unwrap().unwrap().moved_pins(), Some(vec![&shard("y")]), "x stays");
         for slot in 0..6 {
             assert_eq!(
@@ -359,6 +370,8 @@ mod tests {
     #[test]
     fn a_scan_is_complete_only_if_few_enough_voters_are_missing() {
         let joint = cluster(5, Some(3)).begin(&VoterChange::Factor(Some(5))).unwrap().unwrap();
+        // `is_scanned` asks whether a new voter has compared rows with an old one. With 3 replicas per shard, one old voter may be left
+        // out, but not two. With 5 replicas afterwards, three new voters must have compared.
         let all_but = |olds: &'static [usize]| move |_, old| !olds.contains(&old);
         assert!(joint.is_scanned(all_but(&[3])) && !joint.is_scanned(all_but(&[3, 4])));
         assert!(joint.is_scanned(|new, _| new < 3) && !joint.is_scanned(|new, _| new < 2));
@@ -402,7 +415,8 @@ mod tests {
             factor in prop::option::of(1_usize..5), later in prop::option::of(1_usize..5), pairs in any::<u64>()
         ) {
             let Some(joint) = cluster(5, factor).begin(&VoterChange::Factor(later)).unwrap() else { return Ok(()) };
-            // Most pairs have compared rows, as otherwise the scan is never complete.
+            // The random bits of `pairs` say who has compared rows with whom. Either of two bits suffices, as otherwise the scan would
+            // hardly ever be complete.
             let has = |new: usize, old: usize| (pairs >> (new * 5 + old)) & 1 == 1 || (pairs >> (32 + old)) & 1 == 1;
             if joint.is_scanned(has) {
                 for n in 0..20 {

@@ -97,6 +97,7 @@ mod tests {
             }
             survey.obstacle(&c, ProtocolLevel(4))
         };
+        // Three starts of node c, as (boot counter, version): with version 1, upgraded to 4, and rolled back to 3.
         let (old, upgraded, rolled_back) = (SeenVersion(1, 1), SeenVersion(2, 4), SeenVersion(3, 3));
         assert_eq!([obstacle(&[old, upgraded]), obstacle(&[upgraded, old])], [None, None]);
         assert_eq!(obstacle(&[rolled_back, upgraded]).unwrap(), "c speaks version 3");

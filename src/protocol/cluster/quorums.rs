@@ -92,10 +92,10 @@ pub const PINS_MAX: usize = 1024;
 pub struct Placement {
     /// The members that vote, by their slots.
     pub voters: BTreeSet<usize>,
-    /// How many of them replicate each shard; none for all.
+    /// How many of them replicate each shard. `None` means all of them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replication_factor: Option<usize>,
-    /// The voters that replicate a shard before all others, whatever the hash says.
+    /// For each *pinned* shard, the voters that are chosen first as its replicas, whatever their rendezvous hashes.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty", with = "pairs")]
     pub pins: BTreeMap<ShardId, BTreeSet<usize>>,
 }

@@ -2,7 +2,7 @@
 //! Pure: no tokio, no I/O, no clocks, no randomness.
 //!
 //! `without` begins a *joint* configuration, which names both the old and the new voters. Every new voter then compares its rows with every
-//! surviving old voter (`not_compared`), and `finish_without` leaves the new voters alone. Disks are given by their *slots*, their numbers
+//! surviving old voter (`not_compared`), and `finish_without` keeps only the new voters. Disks are given by their *slots*, their numbers
 //! in the member list. A node that returns with a new disk has a second slot, at first as an observer.
 
 use std::collections::BTreeSet;
@@ -36,7 +36,7 @@ impl Membership {
         left.filter(|old| !self.new_voters().iter().all(|new| has_compared(*new, *old))).collect()
     }
 
-    /// The configuration after that change. The lost disks do not become observers, so `cluster add` cannot select one of them.
+    /// The configuration that ends a recovery. The lost disks do not become observers, so `cluster add` cannot select one of them.
     pub fn finish_without(&self, lost: &BTreeSet<usize>) -> Option<Self> {
         let mut done = self.finish()?;
         done.members.retain(|member| !lost.contains(&member.replica()) || self.will_vote(member.replica()));
@@ -79,7 +79,7 @@ mod tests {
     use crate::cluster::membership::fixtures::{cluster, node};
     use crate::types::StorageId;
 
-    /// Five voters with a factor of 3; d has come back with another disk, in slot 5.
+    /// Five voters, a to e in slots 0 to 4, with three replicas per shard. d has come back with another disk, in slot 5.
     fn five() -> Membership {
         cluster(5, Some(3)).register(&node("d"), StorageId(2)).unwrap().unwrap()
     }
@@ -87,6 +87,7 @@ mod tests {
     #[test]
     fn survivors_keep_their_shards_also_in_a_change_that_is_stuck() {
         let (five, lost) = (five(), BTreeSet::from([3, 4]));
+        // The disks of d and e are lost. Recover from a stable configuration, and from a replacement of d that has begun but not finished.
         let stuck = five.begin(&VoterChange::Replace { node: node("d"), with: None }).unwrap().unwrap();
         for before in [five, stuck] {
             let joint = before.without(&lost, |_| true).unwrap();
@@ -104,6 +105,7 @@ mod tests {
     fn no_comparison_among_the_survivors_may_be_missing() {
         let lost = BTreeSet::from([3, 4]);
         let joint = five().without(&lost, |_| true).unwrap();
+        // Each new voter (slots 0, 1, 2 and 5) must compare with each surviving old one (0, 1 and 2). Any missing pair is reported.
         assert!(joint.not_compared(&lost, |_, old| old < 3).is_empty());
         for missing in [0, 1, 2, 5].into_iter().flat_map(|new| (0..3).map(move |old| (new, old))) {
             assert_eq!(joint.not_compared(&lost, |new, old| (new, old) != missing), BTreeSet::from([missing.1]));

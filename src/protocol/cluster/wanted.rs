@@ -2,12 +2,12 @@
 //! clocks, no randomness.
 //!
 //! ```text
-//!   a wanted pod without a vote   ──► asks for it itself, so none gets one while it stops
+//!   a wanted pod without a vote   ──► asks for its vote itself, so a pod that is stopping gets none
 //!   a voter that is not wanted    ──► is removed by any voter, absent ones first
 //!   a voter that is told to stop  ──► stays while such a removal needs it
 //! ```
 //!
-//! A set that is scaled to zero replicas is parked: its voters stay as they are.
+//! A voter that is not wanted is *surplus*. A set that is scaled to zero replicas is *parked*: its voters stay as they are.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -49,8 +49,8 @@ impl WantedVoters<'_> {
         Some((self.next_removal()?, before.count()))
     }
 
-    /// Whether `me` has to keep voting though it was told to stop: a surplus voter remains, and either `me` is one, or a change is under
-    /// way or due that needs its vote. The latter applies to a wanted pod if a rollout comes with the scale-down.
+    /// Whether the voter `me` has to keep voting though it was told to stop. A surplus voter stays until it is removed. A wanted one is
+    /// stopped too if a rollout comes with the scale-down. It stays while there is a surplus voter, and a change is under way or due.
     pub fn must_stay(&self, me: &Member) -> bool {
         self.membership.is_voter(me.replica())
             && self.surplus().next().is_some()
@@ -137,12 +137,14 @@ mod tests {
         let membership = &with_voters(voters);
         let member = |slot: &usize| membership.member(*slot).unwrap();
         let before = WantedVoters { set: "app", replicas, membership, connected: running };
+        // The pods from `replicas` up to app-4 are told to stop. Slot 5 is outside the set, and keeps running.
         let stays = |slot: &usize| !(replicas..5).contains(slot) || before.must_stay(member(slot));
         let connected = &running.iter().copied().filter(stays).collect();
         let wanted = WantedVoters { connected, ..before };
         let is_connected = |slot| connected.contains(&slot);
         let goal = (0..replicas).collect();
         assert_eq!(wanted.mismatch().is_none(), *voters == goal);
+        // Follow each change that some node would request first. It must be able to finish, and bring the voters closer to the goal.
         let mut found = BTreeSet::new();
         let changes = connected.iter().filter_map(|slot| wanted.next_change(member(slot)));
         for (change, _) in changes.filter(|(_, precedence)| *precedence == 0) {
@@ -160,6 +162,7 @@ mod tests {
         for (voters, running) in subsets().flat_map(|voters| subsets().map(move |running| (voters.clone(), running))) {
             for replicas in 1..=5 {
                 let (goal, ends) = ((0..replicas).collect::<BTreeSet<_>>(), ends(&voters, &running, replicas));
+                // Without a running majority nothing changes. With one, and with all wanted pods running, exactly those end up voting.
                 if 2 * (&voters & &running).len() <= voters.len() {
                     assert_eq!(ends, BTreeSet::from([voters.clone()]));
                 } else if goal.is_subset(&running) {
@@ -182,11 +185,14 @@ mod tests {
     fn a_pod_that_only_restarts_stays_for_a_scale_down_that_can_go_on() {
         let three = with_voters(&(0..3).collect());
         let joint = three.begin(&VoterChange::Remove(NodeId::parse("app-2").unwrap())).unwrap().unwrap();
+        // Whether app-0, a wanted pod, has to stay if the set should have `replicas` pods, and the first `running` pods are connected.
         let stays = |membership: &Membership, replicas, running| {
             let wanted = WantedVoters { set: "app", replicas, membership, connected: &(0..running).collect() };
             wanted.must_stay(membership.member(0).unwrap())
         };
+        // It stays for a scale-down to one pod, both before and during a removal.
         assert!(stays(&three, 1, 3) && stays(&joint, 1, 3));
+        // It need not stay without scaling, for a scale-up, or for a scale-down that has no majority.
         assert!(!stays(&three, 3, 3) && !stays(&three, 5, 3) && !stays(&three, 1, 1));
     }
 

@@ -1,4 +1,5 @@
-//! Garbage collection of tombstones (rule 10): which shards are due, and whether all replicas hold the rows that make it safe.
+//! Garbage collection of tombstones (rule 10 of docs/protocol.md): which shards are due, and whether all replicas hold the rows that make
+//! it safe.
 //!
 //! A *tombstone* is the row that a deletion leaves. It is kept for a *grace* period. A shard is due once it has a tombstone older than two
 //! grace periods. G is then the ballot of one grace period ago. Every replica refuses all ballots up to G, so that nothing more is chosen
@@ -33,7 +34,7 @@ const GRACES_NOTED: u32 = 2;
 const AHEAD_OF_TIME: Duration = Duration::from_secs(60);
 /// The most samples of the ceiling that are kept.
 const NOTES_MAX: usize = 64;
-/// The most passes in one comparison of old rows.
+/// The most calls of `Agreement::look` for one shard, after which the collection gives up.
 pub const LOOKS_MAX: usize = 6;
 /// The most shards whose tombstones are counted at a time. A count reads every tombstone.
 const COUNTED_AT_ONCE_MAX: usize = 64;
@@ -52,7 +53,7 @@ struct ShardNotes {
     /// The checksum of the tombstones when they were counted.
     sum: u64,
     tombstones: Tombstones,
-    /// No try before then.
+    /// The shard is not collected before this time of the monotonic clock.
     not_before: Duration,
 }
 
@@ -95,7 +96,8 @@ impl Schedule {
         changed.map(|(shard, _)| shard.clone()).take(COUNTED_AT_ONCE_MAX).collect()
     }
 
-    /// Stores the count of a shard's tombstones, which was taken after they had this checksum.
+    /// Stores the count of a shard's tombstones. `sum` is their checksum from before the count, so that a change meanwhile causes a
+    /// recount.
     pub fn count(&mut self, shard: ShardId, sum: u64, tombstones: Tombstones) {
         let not_before = self.shards.get(&shard).map_or(Duration::ZERO, |known| known.not_before);
         self.shards.insert(shard, ShardNotes { sum, tombstones, not_before });
@@ -193,6 +195,7 @@ mod tests {
         let (due, floor) = schedule.due(at(1_201));
         assert_eq!(due, [shard("a")]);
         assert!(floor.nanos() <= at(1_101).wall && floor.nanos() > at(1_100).wall);
+        // The floor is odd, which no round's ballot is.
         assert!(floor.0 & 1 == 1, "nobody's ballot");
         schedule.put_off(&shard("a"), Duration::from_secs(1_300));
         assert_eq!((schedule.due(at(1_299)).0, schedule.due(at(1_300)).0.len()), (Vec::new(), 1));
@@ -206,7 +209,8 @@ mod tests {
         let count = |n: i64| Ballot(at(1_000).wall + year + n * 4_096);
         schedule.count(shard("a"), 1, Tombstones { count: 1, oldest: Some(count(5)) });
         for second in 1_000..1_230 {
-            // Ten numbers in a second.
+            // The ceiling rises by ten ballots a second, and is sampled every 7 s. The first sample above the tombstone is that of second
+            // 1,007, so the shard is due two grace periods later. The floor stays at least one grace period behind.
             schedule.note(at(second), count((i64::try_from(second).unwrap() - 1_000) * 10));
             let (due, floor) = schedule.due(at(second));
             assert_eq!(due.is_empty(), second < 1_207, "{second}");
@@ -216,6 +220,7 @@ mod tests {
             );
         }
         assert!(schedule.noted.len() <= NOTES_MAX);
+        // Once the ceiling matches the clock again, the samples are dropped, and age goes by the clock.
         schedule.note(at(1_230), Ballot(at(1_230).wall));
         assert_eq!(schedule.due(at(1_230)).0, [], "numbers are times again");
     }
@@ -228,6 +233,7 @@ mod tests {
         assert_eq!(schedule.keep(&summaries(&[("a", 1)])), []);
         assert_eq!(schedule.keep(&summaries(&[("a", 2), ("b", 5)])), [shard("a"), shard("b")]);
         assert_eq!(schedule.keep(&summaries(&[("b", 5)])), [shard("b")]);
+        // Shard a was dropped with its count, and b has not been counted.
         assert_eq!(schedule.total(), 0, "all of the other are forgotten");
         let many: Vec<String> = (0..200).map(|n| format!("s{n}")).collect();
         let many: Vec<_> = many.iter().map(|name| (name.as_str(), 1)).collect();
@@ -241,6 +247,7 @@ mod tests {
         let whole = || digest(&[("k", 1), ("l", 2)]);
         let without =
             |key: &str| digest(&[("k", 1), ("l", 2)].into_iter().filter(|row| row.0 != key).collect::<Vec<_>>());
+        // The bucket of k differs in the first two passes, where that of l agrees. In the third, that of k agrees, which completes the set.
         let mut agreement = Agreement::default();
         assert!(!agreement.look(&[whole(), without("k"), whole()]));
         assert!(!agreement.look(&[whole(), whole(), without("k")]), "not by looks that differ in the same place");

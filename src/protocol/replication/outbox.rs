@@ -1,4 +1,4 @@
-//! The outbox: local writes, which this node accepted without a quorum and has yet to get chosen (rule 9). Pure.
+//! The outbox: local writes, which this node accepted without a quorum and has yet to get chosen (rule 9 of docs/protocol.md). Pure.
 //!
 //! 1. `put` adds a write, which the caller journals.
 //! 2. After `on_durable` it is visible on this node, and its client is answered.
@@ -63,7 +63,8 @@ pub struct OutboxCounts {
 struct QueuedWrite {
     write: LocalWrite,
     is_durable: bool,
-    /// The highest version known to be chosen: an earlier write of the key may be on its way to the disk still.
+    /// The highest version of the key that is known to be chosen. `on_durable` checks it, because a write that this one replaced may become
+    /// durable later, and must not be shown if it is no newer.
     chosen: Ballot,
     /// The proposal in flight for this key: of this write, or of one that it replaced.
     proposed: Option<OpId>,
@@ -71,7 +72,7 @@ struct QueuedWrite {
     due: Option<Duration>,
 }
 
-/// A write that was ended by the answer to its proposal, with no chosen row to show for it.
+/// A write that left the outbox because its proposal was answered, though no chosen row replaces it here (see `decided`).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Overtaken {
     pub address: Address,
@@ -122,7 +123,7 @@ impl Outbox {
         self.waiting.is_empty()
     }
 
-    /// What they take up, in bytes.
+    /// The bytes that the waiting writes count against the limit.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.bytes
@@ -351,6 +352,7 @@ mod tests {
         outbox.propose(&address("a"), OpId(1));
         assert_eq!(due(&outbox, NOW), [2]);
         assert!(outbox.on_chosen(&address("a"), Ballot(1)));
+        // The write has left the outbox, so the answer to its proposal changes nothing.
         assert_eq!(outbox.decided(NOW, OpId(1), &accept(Verdict::Written)), None, "that is known already");
         assert!(!outbox.on_chosen(&address("b"), Ballot(1)), "an older version ends nothing");
         assert!(outbox.on_chosen(&address("b"), Ballot(3)));
@@ -358,6 +360,7 @@ mod tests {
         assert_eq!(outbox.counts(), OutboxCounts { drained: 1, superseded: 1, replaced: 0 });
     }
 
+    /// Each write has half of `DRAINED_BYTES_MAX`, so only two may be in flight.
     #[test]
     fn few_large_writes_are_proposed_at_once() {
         let mut outbox = Outbox::default();
@@ -384,6 +387,7 @@ mod tests {
             assert_eq!(outbox.decided(now, OpId(id as u64), decision), None);
             assert!(due(&outbox, now).is_empty());
         }
+        // A definite answer ends the write, even if its condition failed.
         outbox.propose(&address("a"), OpId(7));
         let overtaken = outbox.decided(NOW, OpId(7), &accept(Verdict::ConditionFailed));
         assert_eq!(overtaken, Some(Overtaken { address: address("a"), upd: Ballot(1) }));
@@ -397,6 +401,7 @@ mod tests {
         outbox.propose(&address("a"), OpId(1));
         outbox.put(address("a"), write(2), Ballot::ZERO);
         assert!(outbox.on_durable(&address("a"), Ballot(2)));
+        // Version 2 is not due while the proposal of version 1 is in flight.
         assert!(due(&outbox, NOW).is_empty(), "the first is under way");
         assert!(!outbox.on_chosen(&address("a"), Ballot(1)));
         assert_eq!(outbox.decided(NOW, OpId(1), &accept(Verdict::Written)), None);
@@ -411,12 +416,13 @@ mod tests {
         let mut outbox = Outbox::default();
         outbox.put(address("a"), write(1), Ballot::ZERO);
         outbox.put(address("a"), write(5), Ballot::ZERO);
+        // Version 3 is chosen before either write is durable. So version 1 must not be shown, but version 5 may be.
         assert!(!outbox.on_chosen(&address("a"), Ballot(3)));
         assert!(!outbox.on_durable(&address("a"), Ballot(1)));
         assert!(outbox.on_durable(&address("a"), Ballot(5)));
         assert!(outbox.on_chosen(&address("a"), Ballot(6)));
         assert!(!outbox.on_durable(&address("a"), Ballot(5)));
-        // Though a later write of the key has come since.
+        // Version 5 also stays hidden when a later write has entered the outbox since.
         outbox.put(address("a"), write(9), Ballot(6));
         assert!(!outbox.on_durable(&address("a"), Ballot(5)));
         assert!(outbox.on_durable(&address("a"), Ballot(9)));

@@ -14,7 +14,8 @@
 //! If much was missed, listing rows is the main cost, and a node that is ahead would list them in vain. So a node that is
 //! caught up lets a newcomer go first, and a node that is fetching rows delays its digests until it has them.
 //!
-//! Pure. `quorum/catch_up/rows.rs` sends the requests and installs the rows.
+//! `Doubt` decides when to compare, and `Comparison` tracks the passes of one comparison. In names, a pass is called a *look*. Both are
+//! pure: `quorum/catch_up/rows.rs` sends the requests and installs the rows.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -31,8 +32,8 @@ pub const KEY_BYTES_PER_REQUEST: usize = 512 * 1024;
 /// What a key takes on the wire beside its text, at most.
 const KEY_OVERHEAD_BYTES: usize = 8;
 
-/// How long differing roots must stay unchanged before rows are compared. This is twice as long as a write may have reached
-/// the file on one node and not yet on the other.
+/// How long differing roots must stay unchanged before rows are compared. Writes reach the files about every five seconds, so for that long
+/// a write may be in one node's root and not yet in the other's. This is twice that time.
 const STILL_MIN: Duration = Duration::from_secs(10);
 /// How long roots may keep differing while they change, as under load, or stay unknown, before rows are compared anyway.
 /// Such a comparison lists all recently changed rows on both nodes.
@@ -55,11 +56,11 @@ pub struct Comparison {
 /// The result of a pass.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Next {
-    /// All that is here is there, and the other way round.
+    /// No bucket has differed in every pass: the two nodes are in sync.
     Same,
     /// Make another pass in a moment.
     Again,
-    /// The peer has missed something.
+    /// Some buckets still differ after the last pass. This node has fetched what was newer, so the peer has missed something.
     Different,
 }
 
@@ -217,6 +218,7 @@ mod tests {
         ShardId::parse("acme", name).unwrap()
     }
 
+    /// A value if `is_live`, and otherwise a tombstone.
     fn row(upd: i64, is_live: bool) -> StoredRow {
         let op = if is_live { Op::Put("v".into()) } else { Op::Del };
         StoredRow { op, upd: Ballot(upd), ballot: Ballot(upd) }
@@ -275,6 +277,7 @@ mod tests {
                     }
                     bytes += size(&Request::Rows(shard.clone(), keys));
                 }
+                // Adopt the peer's higher GC floor: drop the tombstones up to it, and the rows whose deletion the peer has collected.
                 if peer.floor(&shard) > *floor {
                     *floor = peer.floor(&shard);
                     let theirs = |key: &Key| theirs.get(key).map(|row| row.upd);
@@ -386,6 +389,8 @@ mod tests {
             }
             unreachable!()
         };
+        // The argument gives the row's version in pass `n`. A row that changes in every pass proves nothing. One that stays unchanged after
+        // the first pass, and that the peer lacks, is a real difference.
         assert_eq!(compare(|n| n), Next::Same);
         assert_eq!(compare(|_| 7), Next::Different, "it stands still after the first look, and is not there");
     }
@@ -403,6 +408,7 @@ mod tests {
         }
         forgot.0.insert(orders.clone(), (Ballot(6), BTreeMap::new()));
         forgot.rows(&orders).insert(Key::parse("live").unwrap(), row(5, true));
+        // `forgot` fetches only "newer". The two still differ, until `remembers` drops "stale", which was deleted below the floor.
         assert_eq!(forgot.compare(&remembers).0, Next::Different, "the other has to give up a row");
         let held = |node: &mut Node| node.rows(&orders).keys().map(|key| key.to_string()).collect::<Vec<_>>();
         assert_eq!(held(&mut forgot), ["live", "newer"]);
@@ -419,10 +425,12 @@ mod tests {
         assert_eq!(doubt.look(at(0), true, one, one), Seen::Same);
         // At first, the difference may be writes on their way to a file. Comparisons that achieve nothing get rarer and rarer.
         let seen: Vec<u64> = (1..300).filter(|n| doubt.look(at(*n), true, one, other) == Seen::Compare).collect();
+        // The roots differ from second 1 on. The first comparison comes 10 s later, and the pause then doubles from 2 s up to 60 s.
         assert_eq!(seen[..6], [11, 13, 17, 25, 41, 73]);
         assert!(seen.windows(2).all(|pair| pair[1] - pair[0] <= 60), "{seen:?}");
         assert_eq!(doubt.look(at(301), true, one, one), Seen::Same);
         let seen: Vec<u64> = (302..313).filter(|n| doubt.look(at(*n), true, other, one) == Seen::Compare).collect();
+        // Equal roots have reset the timers, so a new difference again waits 10 s.
         assert_eq!(seen, [312], "forgotten once they were the same");
     }
 
@@ -434,6 +442,7 @@ mod tests {
         let mut look =
             |n, in_step| doubt.look(Duration::from_secs(n), in_step, Some(Root(n / 5)), Some(Root(n / 5 + 1)));
         let seen: Vec<u64> = (1..300).filter(|n| look(*n, true) == Seen::Compare).collect();
+        // Changing roots lead to a comparison only every `MOVING_MAX`, but at once if the last one left the nodes different.
         assert_eq!(seen, [121, 242]);
         assert_eq!(look(301, false), Seen::Compare, "what is known to differ is not left alone");
         // Roots that then stop changing lead to a comparison soon.

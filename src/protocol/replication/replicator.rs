@@ -39,7 +39,7 @@ pub enum Decision<T = Outcome> {
     Timeout,
 }
 
-/// A driver of agreement.
+/// Gets updates agreed on by the nodes, and manages this node's copies of shards. The default methods suit a node without peers.
 #[async_trait]
 pub trait Replicator: Send + Sync + 'static {
     /// Proposes one update and waits for its end. Dropping the future does not take the proposal back.
@@ -61,8 +61,8 @@ pub trait Replicator: Send + Sync + 'static {
         Decision::Reject(Rejection::Refused("transactions over several keys are not supported here".to_owned()))
     }
 
-    /// [`Replicator::transact`] for a caller that sends contended work to one node by itself. It is rejected as busy once it
-    /// keeps losing to other nodes.
+    /// Like [`Replicator::transact`], but rejected as busy once it keeps losing to the rounds of other nodes. It is for a caller that
+    /// handles contention itself, by forwarding the work to a single node.
     #[doc(hidden)]
     async fn transact_or_return(
         &self,
@@ -73,8 +73,9 @@ pub trait Replicator: Send + Sync + 'static {
         self.transact(shard, transaction, timeout).await
     }
 
-    /// Accepts a blind update ([`Update::blind`]) on this node alone. On success it is durable and visible here. It is proposed as soon as
-    /// there is a quorum, and the higher version then wins. If there is no other node, this is [`Replicator::propose`].
+    /// Makes a local write: accepts a blind update ([`Update::blind`]), one that does not depend on the key's current value, on this node
+    /// alone. On success it is durable and visible here. It is proposed as soon as there is a quorum, and the higher version then wins. If
+    /// there is no other node, this is [`Replicator::propose`].
     async fn accept(&self, proposal: Proposal) -> Decision {
         self.propose(proposal).await
     }
@@ -106,7 +107,8 @@ pub trait Replicator: Send + Sync + 'static {
         false
     }
 
-    /// Whether this node's copy of `shard` can be read as it is; counts as a use of it.
+    /// Whether this node has a copy of `shard` that can be read without fetching it first. The call counts as a use of the copy, which
+    /// keeps it from being dropped as unused.
     fn has_copy(&self, _shard: &ShardId) -> bool {
         true
     }

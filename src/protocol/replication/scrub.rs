@@ -3,8 +3,8 @@
 //!
 //! A row that the disk or another program has corrupted is no newer than the other replicas' rows, so comparing versions finds
 //! nothing, or nothing that may be fetched. Replicas therefore exchange fingerprints of their rows, values included, and a
-//! majority of all replicas that agrees is right. That majority holds what was chosen, unless as many files were corrupted in
-//! the same way: a version belongs to one round and stands for one value, and each replica had everything up to its GC floor.
+//! majority of all replicas that agrees is right. Healthy replicas cannot contradict each other: a version stands for one value, and each
+//! replica had every row up to its GC floor. So that majority holds what was chosen, unless all its files were corrupted in the same way.
 //!
 //! Differences that are caused by writes in flight, such as a newer row or one above the floor, are left to the comparison of versions.
 //!
@@ -27,11 +27,11 @@ pub const VERIFY_AGAIN_AFTER: Duration = Duration::from_secs(10 * 60);
 pub struct ReplicaReport {
     /// Its GC floor.
     pub floor: Ballot,
-    /// What it holds. `None` if it has no row.
+    /// Its row: the version (`upd`) and the fingerprint (`print`), which a tombstone lacks. `None` if it has no row.
     pub seen: Option<Seen>,
 }
 
-// The name that was released.
+// An alias for the name that this type had in an earlier release.
 #[doc(hidden)]
 pub use self::ReplicaReport as Told;
 
@@ -46,8 +46,8 @@ pub enum Verdict {
     Unclear,
 }
 
-/// Judges this node's row of a key, `mine`, in a shard with this GC floor, by the reports of those of the other `replicas`
-/// that could be asked. `votes` says whether this node is a replica itself.
+/// Judges this node's row of a key, `mine`, in a shard with this GC floor, by the reports of the other replicas that could be asked.
+/// `replicas` is the number of all the shard's replicas. `votes` says whether this node is a replica itself.
 #[must_use]
 pub fn judge(floor: Ballot, mine: Option<Seen>, others: &[ReplicaReport], replicas: usize, votes: bool) -> Verdict {
     // Only a contradiction needs a verdict. This node's row is then right if a majority shares it, and wrong if one shares another.
@@ -162,6 +162,7 @@ mod tests {
         assert_eq!(of_three(bad, [good, live(200, "worse")]), Verdict::Unclear);
         assert_eq!(judge(FLOOR, bad, &[report(good)], 2, true), Verdict::Unclear);
         assert_eq!(judge(FLOOR, bad, &[report(good)], 3, true), Verdict::Stays, "the third may yet tell");
+        // A node that holds a copy without being a replica also follows the majority. So does a row that was corrupted into a tombstone.
         assert_eq!(judge(FLOOR, bad, &[report(good), report(good)], 3, false), Verdict::Mend(good), "a copy");
         assert_eq!(of_three(dead(200), [good, good]), Verdict::Mend(good), "a row made a deletion");
     }
@@ -174,6 +175,7 @@ mod tests {
         assert_eq!(of_three(old, [None, old]), Verdict::Stays);
         assert_eq!(judge(FLOOR, old, &[report(None)], 2, true), Verdict::Unclear);
         let behind = ReplicaReport { floor: Ballot(10), seen: None };
+        // Replicas with a lower GC floor may merely be behind, so nothing is decided until the floors match.
         assert_eq!(judge(FLOOR, old, &[behind, behind], 3, true), Verdict::Stays, "floors come first");
     }
 
@@ -183,9 +185,10 @@ mod tests {
         assert_eq!(of_three(new, [old, old]), Verdict::Stays);
         assert_eq!(of_three(new, [None, None]), Verdict::Stays);
         assert_eq!(of_three(None, [new, new]), Verdict::Stays);
+        // Three different versions mean that the key is being written. That must not be reported as corruption (`Unclear`).
         assert_eq!(of_three(old, [new, live(400, "newer")]), Verdict::Stays, "it was reported as corruption");
         assert_eq!(of_three(new, [old, live(400, "newer")]), Verdict::Stays);
-        // The store takes it only if nothing else can bring it.
+        // A majority has a newer version. The store applies this repair only if comparing versions cannot fetch that row.
         assert_eq!(of_three(old, [new, new]), Verdict::Mend(new));
     }
 
@@ -228,6 +231,7 @@ mod tests {
         assert!(suspects.differ(at(0), vec![shard("a")]).is_empty(), "a peer may be behind");
         assert_eq!(suspects.differ(at(2), vec![shard("a"), shard("b")]), [shard("a")]);
         assert_eq!(suspects.differ(at(4), vec![shard("a"), shard("b")]), [shard("b")]);
+        // Shard "a" was verified at 2 s, and is exempt for 600 s. After that it again takes two differences.
         assert!(suspects.differ(at(600), vec![shard("a")]).is_empty());
         assert!(suspects.differ(at(603), vec![shard("a")]).is_empty(), "begins again");
         assert_eq!(suspects.differ(at(604), vec![shard("a")]), [shard("a")]);

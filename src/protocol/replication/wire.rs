@@ -1,5 +1,5 @@
 //! What travels between replicators: batches of register messages, and the requests by which a node finds and fetches
-//! the rows that it has missed.
+//! the rows that it has missed. Other requests serve changes of voters, garbage collection and scrubs.
 //!
 //! All of it is MessagePack. In this file a *floor* is a GC floor, the ballot up to which tombstones are removed. A *slot* is a member's
 //! number, and an epoch is *joint* while a change of voters is under way.
@@ -27,7 +27,7 @@ pub struct Batch {
     /// The sender's wall clock in Unix nanoseconds, to show how far the clocks are apart.
     #[serde(rename = "w")]
     pub wall: i64,
-    /// How much of that is a correction of its system's clock, in nanoseconds.
+    /// How much of `wall` is a correction that the sender applies to its system clock, in nanoseconds.
     #[serde(rename = "k", default)]
     pub correction: i64,
     /// The messages, [`BATCH_MESSAGES_MAX`] at most.
@@ -98,7 +98,7 @@ pub enum Request {
     /// Asks for the digest of this shard. Answered by one [`Answer::Digest`], once the peer is not fetching rows itself,
     /// or after a timeout.
     Digest(ShardId),
-    /// Asks for the keys and versions in these buckets. Answered by [`Answer::Pairs`], in any order. A key may appear
+    /// Asks for the keys and versions in these buckets of the digest. Answered by [`Answer::Pairs`], in any order. A key may appear
     /// again with another version.
     Pairs(ShardId, Buckets),
     /// Asks for the rows of these keys. Answered by [`Answer::Rows`].
@@ -135,7 +135,7 @@ pub enum Request {
     /// Asks for the root hash of all shards that both nodes hold. Answered by one [`Answer::Root`].
     Root,
     /// Asks the peer to refuse every ballot up to the floor from now on. Answered by [`Answer::Refused`] once that is on its
-    /// disk and it has no open vote up to the floor.
+    /// disk and it has no open vote up to the floor. `Refuse`, `Old` and `Forget` are the three steps of a garbage collection.
     Refuse(Collection),
     /// Asks for the digest of the rows with versions up to the floor, without the tombstones up to this ballot.
     /// Answered by one [`Answer::Digest`], and only by a replica that refuses the writes that the digest would miss.
@@ -191,7 +191,7 @@ pub enum Answer {
     Pairs(#[serde(deserialize_with = "at_most::<_, _, PAIRS_PER_ANSWER_MAX>")] Vec<(Key, Ballot)>),
     /// Some rows, all of them chosen.
     Rows(#[serde(deserialize_with = "at_most::<_, _, ROWS_PER_ANSWER_MAX>")] Vec<(Key, Record)>),
-    /// The joint epoch, and the slots of the old voters.
+    /// The joint epoch, and the slots of the old voters with which the peer has compared rows.
     Scanned(u64, BTreeSet<usize>),
     /// The replica refuses the ballots that it was asked to refuse.
     Refused(Refused),
@@ -298,6 +298,7 @@ mod tests {
         let before = peak_kib();
         let mut tried = 0;
         for seed in &seeds {
+            // Put each header in place of each of the first 200 bytes. Decoding may fail, but must not reserve the claimed memory.
             for at in 0..seed.len().min(200) {
                 for claim in CLAIMS {
                     let bomb = [&seed[..at], claim, &seed[at + 1..]].concat();
@@ -323,6 +324,7 @@ mod tests {
         assert!(decode::<Answer>(&pairs(PAIRS_PER_ANSWER_MAX + 1)).is_err());
     }
 
+    /// The hand-written encoder gives the same bytes as serde. What the fast decoder cannot read is still decoded, by serde.
     #[test]
     fn a_batch_has_the_bytes_of_serde_and_other_forms_are_read_too() {
         let (shard, ballot) = (ShardId::parse("", "s").unwrap(), Ballot(1 << 60));

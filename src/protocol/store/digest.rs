@@ -76,7 +76,7 @@ impl Sum {
         Self { live: self.live.wrapping_add(other.live), dead: self.dead.wrapping_add(other.dead) }
     }
 
-    /// This without the other.
+    /// This sum without the rows of the other.
     #[must_use]
     pub fn minus(self, other: Self) -> Self {
         Self { live: self.live.wrapping_sub(other.live), dead: self.dead.wrapping_sub(other.dead) }
@@ -209,7 +209,7 @@ impl Digest {
         }
     }
 
-    /// Raises the GC floor to `floor`, and subtracts the rows of `gone`.
+    /// Raises the GC floor to `floor`, and subtracts `gone`, the digest of the rows that no longer count under the new floor.
     pub fn raise(&mut self, floor: Ballot, gone: &Self) {
         self.floor = floor;
         for (sum, less) in self.sums.iter_mut().zip(&gone.sums) {
@@ -217,7 +217,8 @@ impl Digest {
         }
     }
 
-    /// Corrects the digest after its snapshot `taken` turned out to be `found`. Changes since the snapshot are kept.
+    /// Corrects a digest that did not match its rows. `taken` is an earlier snapshot of this digest, and `found` is what the rows of that
+    /// moment really added up to. Changes since the snapshot are kept.
     pub fn correct(&mut self, taken: &Self, found: &Self) {
         for (sum, (taken, found)) in self.sums.iter_mut().zip(taken.sums.iter().zip(&found.sums)) {
             *sum = sum.plus(found.minus(*taken));
@@ -393,6 +394,7 @@ mod tests {
     use super::*;
     use crate::types::Expiry;
 
+    /// The digest of rows that are given as key, version, and whether the row is live.
     fn digest(rows: &BTreeMap<String, (i64, bool)>) -> Digest {
         let mut digest = Digest::new(Ballot::ZERO);
         for (key, (upd, is_live)) in rows {
@@ -401,7 +403,7 @@ mod tests {
         digest
     }
 
-    /// Nodes of different machines and versions compare these numbers.
+    /// Nodes on different machines and of different versions compare these numbers, so they must never change.
     #[test]
     fn the_numbers_are_the_same_everywhere() {
         assert_eq!(bucket_of("wf/payments/a/1"), 267);
@@ -421,6 +423,8 @@ mod tests {
 
     #[test]
     fn deletions_are_compared_where_floors_agree() {
+        // One node has garbage-collected the tombstone of b. That is a difference only while the GC floors are equal. A differing live row
+        // always is one.
         let rows = BTreeMap::from([("a".to_owned(), (1, true)), ("b".to_owned(), (2, false))]);
         let forgot = BTreeMap::from([("a".to_owned(), (1, true))]);
         let (remembers, mut forgets) = (digest(&rows), digest(&forgot));
@@ -489,7 +493,7 @@ mod tests {
     }
 
     proptest! {
-        /// Rows written, replaced and taken out in any order leave the sums that the rows left have.
+        /// After any sequence of writes and deletions, the digest equals that of the final rows.
         #[test]
         fn a_digest_updated_row_by_row_equals_one_built_from_scratch(
             steps in prop::collection::vec(("[a-c]{1,2}", 1..1000_i64, any::<bool>()), 0..200)

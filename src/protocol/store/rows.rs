@@ -1,4 +1,6 @@
-//! The types in which the store returns rows, and the rules for whether a row is fetched from a peer or dropped.
+//! The types in which the store returns rows and statistics, and the rules for whether a row is fetched from a peer or dropped.
+//!
+//! A *page* here is one part of a paginated list. It is unrelated to the pages of large collections.
 
 use super::update::{Op, Row};
 use crate::types::{Ballot, Key, Value};
@@ -49,7 +51,7 @@ impl Stored {
 }
 
 /// Whether to fetch a row that a peer has in version `theirs`. If there is no local row, all versions up to the GC floor
-/// count as deleted and garbage-collected (rule 8).
+/// count as deleted and garbage-collected (rule 8 of docs/protocol.md).
 #[must_use]
 pub fn is_missed(theirs: Ballot, mine: Option<Ballot>, gc_floor: Ballot) -> bool {
     mine.map_or(theirs > gc_floor, |mine| mine < theirs)
@@ -130,7 +132,7 @@ pub struct ShardStats {
 #[doc(hidden)]
 pub struct ShardFigures {
     pub stats: ShardStats,
-    /// When it was last scrubbed; 0 for never.
+    /// When it was last scrubbed, in Unix seconds; 0 for never.
     pub scrubbed: i64,
 }
 

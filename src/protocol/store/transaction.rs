@@ -91,13 +91,13 @@ impl Transaction {
         self.mentions().collect()
     }
 
-    /// Its keys' and values' bytes.
+    /// The bytes of its keys and values. Unlike in `size`, a key counts each time that a condition or a change mentions it.
     #[must_use]
     pub fn weight(&self) -> usize {
         self.mentions().map(|key| key.as_str().len()).sum::<usize>() + self.value_bytes()
     }
 
-    /// An estimate of the work of processing it, in bytes.
+    /// An estimate of the work that its keys cause, expressed in bytes. A key counts at every mention, and values do not count.
     #[doc(hidden)]
     pub fn cost(&self) -> usize {
         self.mentions().count() * KEY_COST_BYTES
@@ -179,6 +179,7 @@ impl Transaction {
         let succeeded = self.when.iter().all(holds);
         let branch = self.branch(succeeded).iter();
         let mut outcomes: Vec<_> = branch.map(|(key, change)| evaluate(key, &Condition::Always, change)).collect();
+        // One invalid change cancels the writes of all the others.
         if outcomes.iter().any(|outcome| matches!(outcome.verdict, Verdict::Invalid(_))) {
             for outcome in outcomes.iter_mut().filter(|outcome| outcome.verdict == Verdict::Written) {
                 outcome.verdict = Verdict::Unchanged;
@@ -219,6 +220,7 @@ mod tests {
         rows.iter().map(row).collect()
     }
 
+    /// Moves 5 from the key `from` to the key `to`, if `from` has version 1 and `to` exists. Both branches read `from`.
     fn transfer() -> Transaction {
         Transaction {
             when: vec![(key("from"), Condition::UpdIs(Ballot(1))), (key("to"), Condition::Present)],
@@ -250,6 +252,7 @@ mod tests {
         assert_eq!(invalid.outcomes[0].after, invalid.outcomes[0].before);
     }
 
+    /// The "earlier limits" are `SMALL_KEYS_MAX` and `SMALL_BYTES_MAX`. A key that is mentioned several times counts once.
     #[test]
     fn a_transaction_within_the_earlier_limits_is_not_large() {
         let reads = |keys: usize| Transaction::read((0..1_024).map(|n| key(&(n % keys).to_string())));

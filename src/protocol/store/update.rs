@@ -3,6 +3,8 @@
 //! Every write, conditional write, read-modify-write and linearizable read is one [`Update`]: the register evaluates it
 //! on the row that its round has read from a quorum, and the HTTP and Redis front ends build their reply from the
 //! [`Outcome`].
+//!
+//! An update is a `Condition` and a `Change`. The file ends with `Op`, the put or delete that a change comes down to once it is evaluated.
 
 use bytes::{Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
@@ -128,7 +130,7 @@ pub enum Change {
     Add(i64),
 }
 
-/// What a request may write, at most: a full disk still takes deletions.
+/// The most that a request may write. Deletions are set apart because they are still accepted on a full disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Writes {
     /// It reads.
@@ -161,6 +163,7 @@ impl Change {
         }
     }
 
+    /// Whether the value that the change carries is a collection.
     #[doc(hidden)]
     pub fn brings_collection(&self) -> bool {
         self.value().is_some_and(Value::is_collection)
@@ -253,8 +256,8 @@ impl Update {
         Self::always(Change::Del)
     }
 
-    /// A read that completes only once a ballot at least as high as `ballot` is chosen. An older record is chosen again for that.
-    /// It is the only read with a condition.
+    /// A read that completes only once the key's chosen record has at least this `ballot`. If the record is older, it is chosen again at
+    /// a new ballot. No other read has a condition, so `UpdIs` is used here to carry the ballot, which `least` returns.
     #[must_use]
     pub fn read_above(ballot: Ballot) -> Self {
         Self { condition: Condition::UpdIs(ballot), change: Change::Read }
@@ -308,7 +311,7 @@ impl Update {
 
     /// Evaluates the update on `before`. `version` is that of the key's last change, even a deletion. A write in the round
     /// of `ballot` gets the version that [`Update::version`] returns. No value grows beyond `value_bytes_max`. A value
-    /// that has expired by the time of `ballot` counts as absent (rule 15).
+    /// that has expired by the time of `ballot` counts as absent (rule 15 of docs/protocol.md).
     #[must_use]
     pub fn evaluate(&self, before: Option<Row>, version: Ballot, ballot: Ballot, value_bytes_max: usize) -> Outcome {
         let before = before.filter(|row| !row.value.has_expired(ballot.nanos()));
@@ -330,6 +333,7 @@ impl Update {
             Change::PutKeepingExpiry(value) => Ok(value.clone().expiring(expires)),
             Change::Expire(to) => match &before {
                 Some(row) if *to != expires => {
+                    // The value carries the name of the Redis keyspace event that this change causes.
                     let event = if to.is_some() { "expire" } else { "persist" };
                     Ok(row.value.clone().expiring(*to).caused_by(Causes::default().and(event)))
                 }
@@ -411,6 +415,7 @@ mod tests {
         Row { value: Value::from(value), upd: Ballot(upd) }
     }
 
+    /// Evaluates the update in a round with ballot 9, so whatever it writes has version 9.
     fn run(update: &Update, before: Option<Row>) -> Outcome {
         let version = before.as_ref().map_or(Ballot::ZERO, |row| row.upd);
         update.evaluate(before, version, Ballot(9), MAX)
@@ -419,12 +424,12 @@ mod tests {
     #[test]
     fn conditions_see_absence_presence_version_and_value() {
         let put = |condition| Update { condition, change: Change::Put(Value::from("new")) };
-        // Each case below is a condition, the row before, and whether the write is made.
         let among = |upds: &[i64], except, or_absent| Condition::UpdAmong {
             upds: upds.iter().copied().map(Ballot).collect(),
             except,
             or_absent,
         };
+        // Each case is a condition, the row before, and whether the write is made.
         let cases = [
             (Condition::Always, None, true),
             (Condition::Absent, None, true),
@@ -484,6 +489,7 @@ mod tests {
     fn a_write_with_its_own_version_loses_to_anything_newer_even_a_deletion() {
         let late = |change| Update { condition: Condition::Below(Ballot(5)), change };
         let put = late(Change::Put(Value::from("late")));
+        // The write has version 5. Each case is the row before, the version of the key's last change, and whether the write is made.
         for (before, version, written) in [
             (None, 0, true),
             (None, 5, false),
@@ -496,7 +502,9 @@ mod tests {
             assert_eq!(outcome.verdict == Verdict::Written, written, "{before:?} at {version}");
             assert_eq!(outcome.after, if written { Some(row("late", 5)) } else { before });
         }
+        // `Condition::Below` cannot be serialized, so it never reaches another node.
         assert!(rmp_serde::to_vec_named(&put).is_err(), "it is for this node alone to say");
+        // A late deletion of an absent key still writes a tombstone.
         let del = late(Change::Del).evaluate(None, Ballot(4), Ballot(9), MAX);
         assert_eq!(del.verdict, Verdict::Written, "a deletion of nothing is remembered");
     }

@@ -5,7 +5,8 @@
 //!   │ earlier batches, again │ batch                        │ zeros         │
 //! ```
 //!
-//! The page cache would write the same blocks, and take twice the processor time for a batch of some kilobytes.
+//! Each write starts at a block boundary, so it repeats the earlier bytes of its first block. Going through the page cache would write the
+//! same blocks, but take twice the processor time for a batch of a few kilobytes.
 
 use crate::disk::BLOCK_BYTES;
 
@@ -14,11 +15,13 @@ use crate::disk::BLOCK_BYTES;
 pub(super) struct LastBlock {
     /// The bytes in it so far.
     begun: Vec<u8>,
+    /// The memory that `with` returns a part of, reused for each write.
     buffer: Vec<u8>,
 }
 
 impl LastBlock {
-    /// The blocks, from this one on, that hold `batch` followed by at least this many `zeros`. They are aligned in memory.
+    /// The bytes to write at the start of this block: its contents so far, `batch`, and at least this many `zeros`, up to a block boundary.
+    /// The slice is aligned in memory.
     pub(super) fn with(&mut self, batch: &[u8], zeros: usize) -> &[u8] {
         let length = (self.begun.len() + batch.len() + zeros).next_multiple_of(BLOCK_BYTES);
         self.buffer.clear();

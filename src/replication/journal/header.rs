@@ -6,7 +6,8 @@
 //! ```
 //!
 //! Words of this file: a *barred* disk is fenced, and must not vote. A *displaced* disk has replaced its node's original one.
-//! A disk is *level* once it has caught up with the other replicas; that has nothing to do with the protocol level.
+//! A disk is *level* once it has caught up with the other replicas; that has nothing to do with the protocol level. A *slot* is a half
+//! of this file, not a member's number.
 
 use std::path::{Path, PathBuf};
 
@@ -22,9 +23,11 @@ use crate::types::{Ballot, StorageId};
 
 const MAGIC: &[u8; 8] = b"OUTRNODE";
 const SLOT_BYTES: usize = 64 * 1024;
+/// The size of a slot's magic (8), checksum (4), length (4) and generation (8).
 const PREFIX_BYTES: usize = 24;
 const FIRST_FORMAT: u16 = 1;
-/// The format of a header that has a protocol level. Builds without protocol levels refuse it.
+/// The format of a header whose protocol level has been raised. Builds without protocol levels refuse it. Until then a header keeps
+/// `FIRST_FORMAT`, so that they can still read it.
 const FORMAT: u16 = 2;
 
 /// What a slot stores. The field names are part of the file format.
@@ -99,6 +102,7 @@ impl Header {
 
     fn read(disk: &dyn Disk, path: PathBuf) -> Result<Self, JournalError> {
         let file = disk.open(&path).map_err(io("open", &path))?;
+        // Sync what a crashed process may have left unsynced, and drop the cached pages, so that the slots are read from the disk.
         settle(&*file).map_err(io("sync", &path))?;
         match [0, 1].into_iter().filter_map(|slot| read_slot(&*file, slot)).max_by_key(|(at, _)| *at) {
             Some((_, body)) if body.format > FORMAT => Err(JournalError::Newer { path, what: "the node header" }),
@@ -260,7 +264,7 @@ impl Header {
         &self.body.peers
     }
 
-    /// Makes what is remembered of the peers' disks durable.
+    /// Makes what is remembered of the peers' disks durable. `peers.required` is the protocol level, which is stored in a field of its own.
     pub fn set_peers(&mut self, peers: PeerMemory) -> Result<(), JournalError> {
         if let Some(level) = peers.required.if_raised() {
             (self.body.format, self.body.protocol_level) = (FORMAT, Some(level));
@@ -350,6 +354,7 @@ mod tests {
             let mut again = open(&dir).unwrap();
             assert_eq!((again.storage_id(), again.ceiling(), again.boot()), (StorageId(7), Ballot(10), 1));
             assert_eq!(again.barred(), Some("its disk forgot"));
+            // This write restores the damaged slot, so the other one may be damaged next. Only damage to both loses the header.
             again.keep_from(5).unwrap();
             harm(&header, 1 - slot);
             assert_eq!(open(&dir).unwrap().kept_from(), Some(5));
@@ -385,15 +390,17 @@ mod tests {
         header.begin_boot(Ballot(10), 1, None).unwrap();
         assert!(!header.was_level(1));
         header.begin_boot(Ballot(10), 1, None).unwrap();
+        // A second start does not make a disk count as caught up.
         assert!(!open(&dir).unwrap().was_level(1), "never, whatever the number of the start");
         header.set_level(3).unwrap();
         assert_eq!([1, 3, 4].map(|epoch| open(&dir).unwrap().was_level(epoch)), [false, true, false]);
-        // As an earlier version wrote it.
+        // A header from an earlier version has no `level`. It counts as caught up, except on its first start.
         header.body.level = None;
         header.write().unwrap();
         assert!(open(&dir).unwrap().was_level(1));
         header.body.boot = 1;
         assert!(!header.was_level(1));
+        // A disk that replaces this one inherits nothing.
         let other = Header::create(&OsDisk, dir.path(), 9, Some("it has forgotten")).unwrap();
         assert_eq!([1, 3].map(|epoch| other.was_level(epoch)), [false, false], "another disk");
     }

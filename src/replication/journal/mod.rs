@@ -21,6 +21,8 @@
 //!
 //! After any other failed write, and after every failed sync, the journal is poisoned, and the header says so: what the
 //! page cache now claims to hold may not be on the disk, and no later process can tell.
+//!
+//! A damaged or poisoned disk is *fenced* (`barred` in the code): it must not vote under its id again. It may *start over* under a new id.
 
 mod blocks;
 mod header;
@@ -51,10 +53,10 @@ pub const SEGMENT_BYTES_MIN: u64 = 1024 * 1024;
 
 /// A new segment takes at most the free space divided by this: several segments exist at once, and the shard files need space too.
 const SEGMENTS_PER_FREE_SPACE: u64 = 12;
-/// A segment may always take this much, which holds a few hundred deletions.
+/// The lower bound of that share of the free space. It holds a few hundred deletions.
 const SHARE_BYTES_MIN: u64 = 128 * 1024;
 
-/// What an accepted frame waits for.
+/// Where a batch has to be before it counts as durable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Durability {
     /// The disk: survives power loss.
@@ -166,7 +168,7 @@ pub struct Journal {
     next_number: u64,
     /// The failure after which nothing more may be written.
     poisoned: Option<JournalError>,
-    /// It had the marker of format 2 (`mark.rs`) when it was opened.
+    /// When it was opened, it had the marker which says that this data directory has held expiring values (`mark.rs`).
     was_marked: bool,
     _lock: Lock,
 }
@@ -324,6 +326,7 @@ impl Journal {
         Ok(self.current.insert(next))
     }
 
+    /// Creates the next segment's file, with at least `room` bytes. It is smaller than configured if free space is short.
     fn create_segment(&mut self, room: usize) -> Result<segment::Segment, JournalError> {
         let share = self.config.disk.free_bytes(&self.directory).unwrap_or(u64::MAX) / SEGMENTS_PER_FREE_SPACE;
         let bytes = self.config.segment_bytes.min(share.max(SHARE_BYTES_MIN)).max(room as u64);

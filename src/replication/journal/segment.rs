@@ -23,6 +23,7 @@ use crate::replication::register::{Entry, PackedWriter};
 const MAGIC: [u8; 4] = *b"OUTJ";
 const PREFIX_BYTES: usize = 24;
 const ALIGNMENT: usize = 8;
+/// An estimate of an entry's size, to preallocate a batch's buffer.
 const USUAL_ENTRY_BYTES: usize = 320;
 /// Batch numbers stay far below this. Anything with a higher number is not a batch.
 const NUMBER_MAX: u64 = u64::MAX / 2;
@@ -31,9 +32,9 @@ const NUMBER_MAX: u64 = u64::MAX / 2;
 /// clears that flag, so its sync also has to write file system metadata, and takes about twice as long. Writing zeros ahead clears the
 /// flags of many blocks in one sync.
 const ZEROED_BYTES: u64 = 256 * 1024;
-/// For a larger batch, writing its blocks twice costs more than the zeros save.
+/// Zeros are written ahead only of batches up to this size. For a larger one, writing its blocks twice costs more than the zeros save.
 const SMALL_BATCH_BYTES_MAX: usize = 32 * 1024;
-/// A larger batch goes through the page cache, so that no second copy of it stays in memory.
+/// The largest batch that bypasses the page cache. That needs an aligned copy, which for a larger batch would keep too much memory.
 const UNCACHED_BYTES_MAX: usize = 256 * 1024;
 
 /// A segment that is no longer written.
@@ -55,7 +56,8 @@ pub(super) struct Segment {
     end: u64,
     /// The offset up to which zeros were written ahead; see `ZEROED_BYTES`.
     zeroed: u64,
-    /// `None` once the file has refused writes that bypass the page cache.
+    /// The contents of the last, partly filled block. A write that bypasses the page cache covers whole blocks, so it must repeat them.
+    /// `None` once the file has refused such writes.
     last_block: Option<LastBlock>,
     capacity: u64,
 }
@@ -66,9 +68,9 @@ impl Segment {
         let path = directory.join(file_name(first));
         // A file of this name can only be left over from a run that wrote no batch.
         let file = disk.create(&path).map_err(full_or_io("create", &path))?;
-        // A failed sync is not retried here either: the next attempt truncates the file, which holds no batch.
+        // A failed sync is never retried on the same data: the next attempt truncates the file, which holds no batch.
         if let Err(error) = file.reserve(capacity).and_then(|()| file.sync()) {
-            // Free the reserved space if possible. The file stays, because the header may already name it.
+            // Free the reserved space if possible. The file stays, because the node header may already name it.
             let _ = disk.create(&path);
             return Err(full_or_io("reserve room in", &path)(error));
         }
@@ -117,7 +119,7 @@ impl Segment {
         Ok(())
     }
 
-    /// Writes the batch past the page cache. Returns false if it has to go through the page cache instead.
+    /// Writes the batch directly, bypassing the page cache. Returns false if it has to go through the page cache instead.
     fn write_uncached(&mut self, batch: &[u8]) -> std::io::Result<bool> {
         let block_start = |at: u64| at - at % BLOCK_BYTES as u64;
         // A last block that is reserved only in part would make the file longer.

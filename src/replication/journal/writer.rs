@@ -30,7 +30,7 @@ pub enum Submission {
     Remember(PeerMemory),
     /// Fence this disk: record durably that it must not vote, and why.
     Bar(String),
-    /// Record durably that this disk is not the one that its node had in epoch 1.
+    /// Record durably that this disk has replaced the one with which its node founded the cluster (in epoch 1), and why.
     Displace(String),
     /// Record durably that this disk is caught up, as of this epoch, on all shards that its node replicates.
     Level(u64),
@@ -41,7 +41,7 @@ pub enum Submission {
 pub enum WriterEvent {
     /// A batch is durable.
     Durable {
-        /// Up to where.
+        /// The proof that the entries up to a log sequence number are on disk.
         durable: Durable,
         /// The last batch's number.
         position: u64,
@@ -119,8 +119,9 @@ impl WriterThread {
                 Ok(None) => {}
                 Ok(Some(event)) => self.report(event),
                 Err(error) => {
-                    // A new process would read the page cache, which may hold data that the disk does not, so it must not vote either. If
-                    // even this write fails, the new process will probably run into the same failure.
+                    // A poisoned journal has had a failed write or sync, so fence the disk. A new process would read the page cache, which
+                    // may hold data that the disk does not, so it must not vote either. If even this write fails, the new process will
+                    // probably run into the same failure.
                     if self.journal.poisoned.is_some()
                         && let Err(also) = self.journal.header_mut().bar(&error.to_string())
                     {
@@ -180,6 +181,7 @@ impl WriterThread {
     fn append(&mut self, entries: &[Entry], lsn: Lsn, rotate: bool) -> Result<WriterEvent, JournalError> {
         let rotated_at = rotate.then(|| self.journal.next_number());
         if rotate {
+            // 0: the new segment needs no minimum size.
             self.journal.rotate(0)?;
         }
         let durable = self.journal.append(entries, lsn)?;

@@ -31,15 +31,15 @@ pub(in crate::replication) struct PatchLink {
     paused_until: u64,
     /// The patches for the next batch, each with its index among the messages of its kind.
     due: Vec<(usize, Arc<PatchedMessage>)>,
-    /// The last ones that were sent, each with its tick.
+    /// The latest patched messages that were sent, oldest first, each with the tick at which it was sent.
     kept: VecDeque<(u64, Arc<PatchedMessage>)>,
     kept_bytes: usize,
     /// The number of the next patch to be sent.
     next_number: u64,
     /// The numbers of the peer's patches that this node could not restore and has yet to report.
     lacked: Vec<u64>,
-    /// Patches with a number below this may have announced a settled bundle and are no longer kept. If the peer lacks one, it has to
-    /// compare rows.
+    /// One above the number of the latest dropped patch that announced a settled bundle. If the peer lacks any patch below this, it may
+    /// have missed such a bundle, and has to compare rows.
     settled_gone_below: u64,
     /// The peer may have missed a settled bundle, and has yet to be told to compare rows.
     has_missed: bool,
@@ -67,7 +67,7 @@ impl PatchLink {
         self.lacked.truncate(BATCH_MESSAGES_MAX);
     }
 
-    /// The next batch tells the peer to compare rows, if it knows patches.
+    /// Records that the peer may have missed a settled bundle. The next batch tells it to compare rows, if its version has patches.
     pub(in crate::replication) fn note_missed(&mut self) {
         self.has_missed |= self.is_agreed;
     }
@@ -129,7 +129,7 @@ impl PatchLink {
             && let Some((_, patched)) = self.kept.pop_front()
         {
             self.kept_bytes -= patched.whole.weight();
-            // A message that does not belong to an epoch's voting announces a settled bundle.
+            // Requests and votes are tied to an epoch (`is_of_epoch`). A bundle message that is not announces a settled bundle.
             if matches!(&patched.whole, AnyMessage::OfBundle(message) if !message.is_of_epoch()) {
                 self.settled_gone_below = self.first_kept();
             }

@@ -41,6 +41,7 @@ const RESTORED_BYTES_MAX: usize = 16 * PATCHED_BYTES_MAX;
 const QUICK_LEVEL: i32 = -1;
 /// The zstd level for large bases: the lowest that finds short matches anywhere in them.
 const THOROUGH_LEVEL: i32 = 3;
+/// Bases of this total size or more count as large.
 const THOROUGH_BYTES_MIN: usize = 24 * 1024;
 
 /// A message about one key, or about a bundle: the records of one transaction.
@@ -109,6 +110,7 @@ impl<'a> PatchBase<'a> {
 /// A message with its patch. All peers share it.
 #[derive(Debug)]
 pub(super) struct PatchedMessage {
+    /// The full message, which is sent if the receiver cannot restore the patch.
     pub(super) whole: AnyMessage,
     patch: Patch,
 }
@@ -123,6 +125,7 @@ struct Patch {
     /// The length of the encoded message.
     length: usize,
     checksum: u32,
+    /// The compressed message: a zstd frame, unrelated to the frames of the store.
     frame: Bytes,
 }
 
@@ -156,7 +159,7 @@ pub(super) struct Patcher {
 }
 
 impl Patcher {
-    /// Makes a patch. Returns `None` if it would not save enough.
+    /// Makes a patch of the message that `whole` builds. Returns `None` if a size is out of bounds, or it would save less than a quarter.
     pub(super) fn patch(
         &mut self,
         whole: impl FnOnce() -> AnyMessage,
@@ -183,8 +186,8 @@ impl Patcher {
     }
 
     /// Restores the enclosed patches and inserts their messages into the batch. Returns the numbers of those that could not be
-    /// restored. `held` looks up a version of a key's value among this node's votes and rows. A slow peer's answer builds on rows
-    /// that its round has replaced since, so an answer is reported only if it still `is_awaited`.
+    /// restored. `held` looks up a version of a key's value among this node's votes and rows. A slow peer's answer may use bases
+    /// that the finished round has replaced since. So an answer that cannot be restored is reported only if its round still `is_awaited`.
     pub(super) fn restore(
         &mut self,
         enclosure: &Enclosure,

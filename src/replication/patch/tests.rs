@@ -1,4 +1,6 @@
-//! Tests of patches, which send a message as its difference to a value that the receiver has (its base): sender and receiver together.
+//! Tests of patches, with sender and receiver together. A *patch* is a message encoded as its difference to a value that the receiver has,
+//! its *base*. A link numbers its patches from 0. The receiver reports the numbers that it could not restore (`lacked`), and the link sends
+//! those messages again in full if it still keeps them.
 
 use std::sync::Arc;
 
@@ -38,11 +40,13 @@ fn accept(record: Record, is_bundle: bool) -> AnyMessage {
     AnyMessage::OfBundle(BundleMessage { shard: address.shard, body: BundleBody::Accept(bundle) })
 }
 
+/// The patch of `message` against `base`, or `None` if a patch would not save enough.
 fn patch_on(base: &Record, message: &AnyMessage) -> Option<Arc<PatchedMessage>> {
     let key = address("k").key;
     Patcher::default().patch(|| message.clone(), &[PatchBase::new(&key, base.upd, &base.op)?]).map(Arc::new)
 }
 
+/// A link to a peer whose protocol version has patches.
 fn link() -> PatchLink {
     let mut link = PatchLink::default();
     link.agree(true);
@@ -71,8 +75,10 @@ fn send(link: &mut PatchLink, all: &[(AnyMessage, Option<Arc<PatchedMessage>>)])
 
 /// Restores a batch as a node would that holds this record of every key. Also returns the numbers of the patches that it cannot restore.
 fn receive(bytes: &[u8], held: &Record) -> Option<(Batch, Vec<u64>)> {
+    // The enclosure is the part before the batch that holds the patches.
     let (enclosure, mut batch) = open(bytes).ok()?;
     let base = |_: &Address, upd| held.op.value().filter(|_| upd == held.upd).cloned();
+    // The last argument says which rounds still wait for an answer: only the one with the ballot of `held`.
     let lacked = enclosure
         .map(|enclosure| Patcher::default().restore(&enclosure, &mut batch, base, |round| round == held.ballot));
     Some((batch, lacked.unwrap_or_default()))
@@ -100,6 +106,7 @@ proptest! {
         prop_assert_eq!((got.epoch, got.messages, got.bundles, lacked), (1, sent.messages, sent.bundles, vec![]));
     }
 
+    /// After one byte is changed on the wire, the receiver gets the original message or nothing.
     #[test]
     fn a_damaged_patch_is_never_another_message(at in any::<prop::sample::Index>(), bits in 1_u8..) {
         let (sent, bytes) = send(&mut link(), &one_patch(600));
@@ -110,6 +117,7 @@ proptest! {
     }
 }
 
+/// A value that grew by one byte takes few bytes on the wire, however large it is. A node without patches rejects such a batch.
 #[test]
 fn a_patch_takes_little_at_any_size() {
     for length in [PATCHED_BYTES_MIN, 16 << 10, 128 << 10, PATCHED_BYTES_MAX - 200] {
@@ -133,10 +141,12 @@ fn a_message_that_is_small_or_large_or_all_new_is_sent_in_full() {
 fn a_base_that_is_missing_or_was_changed_brings_the_whole_message() {
     let changed = Record { op: Op::Put(noise(7, 600).into()), ..version(0, 600) };
     for held in [version(5, 600), changed] {
+        // The message is sent twice, as patches 0 and 1. The receiver gets only the second, and cannot restore it.
         let (mut link, all) = (link(), one_patch(600));
         send(&mut link, &all);
         let (got, lacked) = receive(&send(&mut link, &all).1, &held).unwrap();
         assert_eq!((got.messages, &lacked), (vec![], &vec![1]));
+        // A number that is reported twice is sent again once. The link then sends plain batches for a few slow ticks.
         assert_eq!(link.on_lacked(&[1, 1]), [all[0].0.clone()]);
         assert!(!link.has_to_tell() && Batch::decode(&send(&mut link, &all).1).is_ok(), "the next goes whole too");
         (0..10).for_each(|_| link.on_slow_tick());
@@ -144,7 +154,8 @@ fn a_base_that_is_missing_or_was_changed_brings_the_whole_message() {
     }
 }
 
-/// A comparison of rows makes a node unready, so a vote that is lost must not start one.
+/// If the peer lacks a patch that is no longer kept, it is told to compare rows only if that patch announced a settled bundle. A comparison
+/// makes a node unready, so a lost vote must not start one.
 #[test]
 fn a_peer_is_told_to_compare_rows_only_where_a_settled_bundle_is_kept_no_more() {
     let large = one_patch(400 << 10);
@@ -161,6 +172,7 @@ fn a_peer_is_told_to_compare_rows_only_where_a_settled_bundle_is_kept_no_more() 
     let settled = AnyMessage::OfBundle(BundleMessage { shard, body: BundleBody::Chosen(bundle) });
     for end in ends {
         let mut link = link();
+        // Patch 0 announces the settled bundle, and patch 1 is an `Accept`. `has_to_tell` is true while the peer has yet to be told.
         send(&mut link, &[(settled.clone(), patch_on(&version(1, 600), &settled))]);
         send(&mut link, &one_patch(600));
         end(&mut link);
@@ -170,6 +182,7 @@ fn a_peer_is_told_to_compare_rows_only_where_a_settled_bundle_is_kept_no_more() 
     }
 }
 
+/// A batch of tiny patches must not expand to more than `RESTORED_BYTES_MAX`, which is 16 times `PATCHED_BYTES_MAX`.
 #[test]
 fn a_small_batch_restores_no_more_than_its_bound() {
     let length = PATCHED_BYTES_MAX - 200;
@@ -182,6 +195,8 @@ fn a_small_batch_restores_no_more_than_its_bound() {
 /// Regression: the slower peer's promise arrived after its round had rewritten the rows. That peer then got only full messages for a while.
 #[test]
 fn an_answer_is_asked_for_only_while_its_round_waits() {
+    // The answer is a patch against `told`, which the receiver has replaced by `held`. It asks for the full answer only if the round is the
+    // one that still waits (see `receive`).
     let (told, held) = (version(0, 600), version(5, 600));
     for (round, is_lacked) in [(held.ballot, true), (told.ballot, false)] {
         let Record { ballot, upd, op, lineage } = told.clone();
@@ -193,7 +208,8 @@ fn an_answer_is_asked_for_only_while_its_round_waits() {
     }
 }
 
-/// The sample is a fixed file, and so pins the format: one patch without bases, and one whose base no node has.
+/// The sample is a fixed file from version 7 of the peer protocol, and so pins the format: one patch without bases, and one whose base no
+/// node has.
 #[test]
 fn the_sample_of_version_7_is_read() {
     let sample = include_bytes!("../../../tests/fuzz/corpus/peers/patches");

@@ -1,5 +1,6 @@
 //! Chunked messages. A message that is too large for a peer's normal send queue, or would delay the votes behind it, is sent in
-//! chunks over separate calls.
+//! chunks. Each chunk is a *call*: a request of its own, which the peer answers. In the code, a `parcel` is a whole message, or the
+//! checksum that identifies it.
 //!
 //! ```text
 //!   Core ─► ChunkSender (one per peer, in order) ─► a call for each chunk ─► Reassembly ─► Input::Chunked ─► the peer's Core
@@ -24,7 +25,7 @@ use crate::types::NodeId;
 
 /// A message of at least this size is sent in chunks. It is more than a small transaction writes.
 pub(super) const CHUNKED_BYTES_MIN: usize = 8 << 20;
-/// Many times the largest promise that bounded transactions lead to.
+/// The size limit of a chunked message. It is many times the largest answer to a `Prepare` that the limits on transactions allow.
 const CHUNKED_BYTES_MAX: usize = 2 << 30;
 /// Maximum number of chunked messages queued for one peer. The oldest is evicted first: its round is the most likely to
 /// be over.
@@ -149,6 +150,8 @@ mod tests {
         let (reassembly, from) = (Reassembly::default(), NodeId::parse("b").unwrap());
         let add =
             |parcel, at, is_last| reassembly.add(&from, &MessageChunk { parcel, at, is_last, bytes: "ab".into() }).ok();
+        // `add` takes the message's checksum, the offset and whether the chunk is the last. It gives `None` for a refused chunk, and
+        // `Some(None)` while the message is incomplete. A chunk of another message or after a gap is refused; offset 0 starts over.
         assert_eq!([add(1, 0, false), add(2, 2, true)], [Some(None), None]);
         assert_eq!([add(1, 0, false), add(1, 4, true)], [Some(None), None], "one is missing");
         assert_eq!([add(1, 0, false), add(2, 0, false)], [Some(None), Some(None)], "the first was given up");

@@ -124,7 +124,8 @@ impl Copies {
         drop(self.giving_up.lock().await);
     }
 
-    /// Counts as a use of the shard. Returns false if this is the first use, so that a copy has to be fetched.
+    /// Counts as a use of the shard. Returns false if this is the first use, so that a copy has to be fetched. At the limit on used shards
+    /// it returns true, and records nothing.
     pub(super) fn note_use(&self, shard: &ShardId) -> bool {
         self.is_complete(shard) || self.is_used(shard) || !self.use_from_now_on(shard)
     }
@@ -139,6 +140,7 @@ impl Copies {
         has_capacity
     }
 
+    /// Whether the shard is among those that the application uses. Does not count as a use.
     pub(super) fn is_used(&self, shard: &ShardId) -> bool {
         self.used.read().contains_key(shard)
     }
@@ -197,12 +199,13 @@ impl Copies {
 /// Which node holds which shard, as of one configuration.
 pub(super) struct ShardHolders<'a> {
     pub(super) membership: Membership,
+    /// This node's slot, if it has one.
     pub(super) me: Option<usize>,
     pub(super) copies: &'a Copies,
 }
 
 impl ShardHolders<'_> {
-    /// Whether this node should have all rows of the shard.
+    /// Whether this node should have all rows of the shard. Every node holds the cluster's own (system) shard.
     pub(super) fn is_mine(&self, shard: &ShardId) -> bool {
         shard.is_system() || self.replicates(self.me, shard) || self.copies.is_used(shard)
     }
@@ -245,6 +248,7 @@ mod tests {
         assert!(copies.is_used(&shard("a")) && !copies.is_complete(&shard("a")), "not whole yet");
         copies.set_complete(&shard("a"));
         assert!(copies.is_complete(&shard("a")));
+        // Each `let_unused_go` is one check, whose closure says whether the shard is watched. `is_complete` counts as a use.
         copies.let_unused_go(|_| false);
         assert!(copies.is_complete(&shard("a")), "a use");
         copies.let_unused_go(|_| false);
@@ -252,6 +256,7 @@ mod tests {
         assert!(copies.is_used(&shard("a")), "it is watched");
         copies.let_unused_go(|_| false);
         assert!(!copies.is_used(&shard("a")));
+        // A node that replicates every shard has a complete copy from the first use on.
         copies.replicates_all.store(true, Ordering::Relaxed);
         assert!(copies.is_complete(&shard("b")) && copies.is_used(&shard("b")));
     }

@@ -1,5 +1,7 @@
 //! The driver's event loop. It waits for inputs, peer events, the journal and timers, passes them to [`Core`], and
 //! decides how much goes into one batch.
+//!
+//! The core only queues what inputs cause. `Core::pump` ends each iteration, and turns that into *batches* for the journal and the peers.
 
 use std::time::Duration;
 
@@ -36,7 +38,9 @@ pub(super) struct Driver {
     written: mpsc::UnboundedReceiver<WriterEvent>,
     /// Publishes the status.
     shown: watch::Sender<QuorumStatus>,
+    /// Tells local reads whether this node is behind.
     lag: Lag,
+    /// Tells other tasks whether this node is idle, so that they do their periodic work rarely too.
     idle: IdleTimer,
     /// Slow ticks since the last request, write to the journal, or change of the status.
     quiet_ticks: usize,
@@ -65,7 +69,7 @@ impl Driver {
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut slow_tick = tokio::time::interval(SLOW_TICK);
         slow_tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        // The timer that spaces out announcements to observers.
+        // The timer that spaces out the announcements of commits to observers. `flush_paced` returns the pause until its next call.
         let mut pace = std::pin::pin!(tokio::time::sleep(Duration::ZERO));
         let mut is_idle = false;
         while !self.core.is_finished() {
@@ -105,6 +109,7 @@ impl Driver {
             }
             let now = self.core.now();
             self.core.pump(now);
+            // True if the node's readiness may have changed.
             let has_news = self.core.take_news();
             if has_news {
                 self.show();
@@ -112,11 +117,12 @@ impl Driver {
             if has_news || self.core.under_way() > 0 {
                 self.quiet_ticks = 0;
             }
+            // An idle node has got work, so end the long pause of its slow tick.
             if self.quiet_ticks == 0 && std::mem::take(&mut is_idle) {
                 slow_tick.reset_immediately();
             }
             if self.has_half() && !self.inbox.is_empty() {
-                // The transport sends this half before the other is begun.
+                // Let the transport send these batches before the waiting inputs are taken (see `has_half`).
                 tokio::task::yield_now().await;
             }
             self.taken = 0;
@@ -155,9 +161,10 @@ impl Driver {
         self.quiet_ticks = 0;
     }
 
+    /// Publishes the core's status.
     fn show(&mut self) {
         let status = self.core.status();
-        // Update the lag first, because the status is what admits clients.
+        // Update the lag first: clients are admitted once the status says so, and their reads must know by then if the node is behind.
         self.lag.update(&status, self.core.has_to_compare());
         self.shown.send_replace(status);
     }

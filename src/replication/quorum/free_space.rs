@@ -1,4 +1,6 @@
 //! Helper tasks that make the store measure free disk space and reclaim it. See `store/directory/disk_budget.rs`.
+//!
+//! They sleep on an `IdleTimer`, which lengthens their pauses while the node is an idle observer.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,10 +11,10 @@ use crate::store::{FreeSpace, Store};
 
 const CHECK_EVERY: Duration = Duration::from_millis(200);
 const SHRINK_EVERY: Duration = Duration::from_millis(500);
-/// The minimum margin, for the tiny journal segments of a simulation: what a few deletions need in a shard's log.
+/// The smallest margin: what a few deletions need in a shard's log. It matters only with the tiny journal segments of a simulation.
 const MARGIN_BYTES_MIN: u64 = 64 * 1024;
 
-/// Reserves a margin of the disk for deletions: 8 MiB with journal segments of the usual size.
+/// Reserves a margin of the disk for deletions: a quarter of a journal segment, which is usually 8 MiB.
 pub(super) async fn keep_margin(manager: Arc<Store>, segment_bytes: u64) {
     // It fails only while the node stops.
     let _ = blocking::spawn(move || manager.keep_margin(MARGIN_BYTES_MIN.max(segment_bytes / 4))).await;
@@ -31,6 +33,7 @@ pub(super) async fn look(manager: Arc<Store>, idle: IdleTimer) {
 
 /// Shrinks shard files until the driver ends: all of them once space gets tight, and after that those that are written.
 pub(super) async fn shrink(manager: Arc<Store>, idle: IdleTimer) {
+    // Whether all shards have been queued for shrinking since space got tight. It is reset once there is plenty again.
     let mut has_listed = false;
     loop {
         let manager = Arc::clone(&manager);

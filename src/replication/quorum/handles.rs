@@ -45,6 +45,7 @@ pub(super) struct Handles {
     pub(super) progress: watch::Sender<Option<ChangeStatus>>,
     /// Held by the comparison that fetches rows.
     pub(super) fetching: Arc<tokio::sync::Mutex<()>>,
+    /// Limits how many comparisons with observers run at once.
     pub(super) observer_comparisons: Arc<Semaphore>,
     /// The shard of each fetch in progress. Peers' requests for digests wait for these fetches.
     pub(super) fetches: watch::Sender<Vec<ShardId>>,
@@ -54,6 +55,7 @@ pub(super) struct Handles {
     pub(super) suspects: Arc<Mutex<Suspects>>,
     /// Large messages that peers are sending.
     pub(super) reassembly: Arc<Reassembly>,
+    /// The shared timer with which an idle observer does its periodic work rarely.
     pub(super) idle: IdleTimer,
 }
 
@@ -120,6 +122,7 @@ impl Handles {
         self.handshake.slot().map(Slot::replica)
     }
 
+    /// Which node holds which shard, under the current configuration.
     pub(super) fn holding(&self) -> ShardHolders<'_> {
         ShardHolders { membership: self.membership.borrow().clone(), me: self.me(), copies: &self.copies }
     }
@@ -138,19 +141,21 @@ impl Handles {
 pub(super) struct CaughtUpWith {
     /// In this joint epoch.
     pub(super) epoch: u64,
+    /// The slots of those voters.
     pub(super) with: BTreeSet<usize>,
 }
 
-/// Maximum number of rows that a replica reports for a scrub chunk that differs.
+/// Maximum number of rows that a replica reports for a chunk that differs in a *scrub*, a background check of the replicas' rows.
 pub(super) const PRINTS_MAX: usize = 65_536;
 
 /// Timeout for accepted records to be committed. If their proposer is gone, another node completes the round after a
 /// second.
 const SETTLE_WITHIN: Duration = Duration::from_secs(10);
 
-/// Shards that a peer may have.
+/// Maximum number of shards that a peer may name.
 pub(super) const SHARDS_MAX: usize = 1 << 20;
 
+/// Why a helper task's work has failed.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum HelperError {
     #[error(transparent)]
@@ -179,6 +184,7 @@ pub(super) enum HelperError {
     Stopping,
     #[error("this node is stopping, or too many wait already for what it has accepted; try again soon")]
     TurnedAway,
+    /// The driver has not refused a shard's ballots up to a given one, as it was asked to (rules 10 and 13 of docs/protocol.md).
     #[error("this node does not refuse what is asked of it: another epoch, another disk, or too much at once")]
     NotRefused,
     #[error("too many rows were deleted while this node was behind; start it with an empty data directory")]

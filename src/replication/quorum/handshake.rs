@@ -1,10 +1,14 @@
-//! The peer handshake (rule 12): builds this node's *hello*, the first message on a connection, and validates the peer's.
+//! The peer handshake (rule 12 of docs/protocol.md): builds this node's *hello*, the first message on a connection, and checks the peer's.
 //!
 //! It also keeps the *peer memory*: the last known *figures* of each peer's disk, which are its ID, its journal position and its
 //! ceiling (the highest ballot that it may have promised). A disk that comes back with lower figures has lost promises.
 //!
-//! It is separate from the core because connections are made on other tasks, and a hello must report what is durable at
-//! that moment.
+//! A configuration is *written* once the cluster has stored it with its members' disks. Until then it comes from the configuration file.
+//! A disk is *displaced* if a peer knew this node with another disk, and *accused* if a peer has seen higher figures of this same disk.
+//! `spoken` is the newest protocol version in a node's hello, with that node's boot counter.
+//!
+//! This state is separate from the driver's `Core` because connections are made on other tasks, and a hello must report what is durable
+//! at that moment.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -60,7 +64,7 @@ struct HandshakeState {
     new: BTreeSet<NodeId>,
     /// See [`NodeHandshake::metric_label`].
     labelled: BTreeSet<NodeId>,
-    /// This disk votes only by a configuration that the cluster has written down.
+    /// This disk may vote only under a written configuration, not under one from the configuration file.
     needs_configuration: bool,
     /// A peer's report that this disk has lost state.
     accused: Option<String>,
@@ -89,7 +93,7 @@ impl HandshakeState {
                 self.unsaved |= self.memory.expect(node, disk) && has_vote;
             }
         }
-        // Founders and newcomers are connected before their disks are remembered.
+        // The first voters, and nodes that are joining, connect before the peer memory has their disks. So record their versions now.
         for (peer, (disk, spoken)) in &self.connected {
             self.unsaved |= self.memory.spoke(peer, *disk, *spoken) && membership.has_vote(peer);
         }
@@ -197,6 +201,7 @@ impl NodeHandshake {
         self.state.lock().local.membership.clone()
     }
 
+    /// Stores this node's reading of the cluster's time, taken at `monotonic`, to be sent along with each hello.
     pub(super) fn set_reading(&self, reading: Reading, monotonic: Duration, max_skew: Duration) {
         let is_large = Duration::from_secs(reading.clock_offset.seconds().unsigned_abs()) > max_skew;
         let mut state = self.state.lock();
@@ -226,7 +231,7 @@ impl NodeHandshake {
         state.is_lone()
     }
 
-    /// The connected nodes whose hello would be refused by now.
+    /// The connected nodes that do not know the protocol level that is now required.
     pub(super) fn outdated(&self) -> Vec<NodeId> {
         let state = self.state.lock();
         let outdated = state.connected.iter().filter(|(_, (_, spoken))| !spoken.knows(state.memory.required));
@@ -413,7 +418,7 @@ impl NodeHandshake {
         self.state.lock().connected.remove(peer);
     }
 
-    /// Figures that `peer` spread by gossip.
+    /// Raises what is remembered of `peer` to the figures that it has spread by gossip.
     pub fn heard(&self, peer: &NodeId, figures: &Figures) {
         self.state.lock().memory.raise(peer, figures);
     }
@@ -470,6 +475,7 @@ impl transport::Handshake for NodeHandshake {
             // Two nodes that run under one name would keep replacing each other forever.
             return Err(Refusal::Twin { node: peer.clone(), us: state.local.node.clone() }.to_string());
         }
+        // The peer's hello says what it remembers of this node's disk. If this disk falls short of that, it has lost state.
         if let Some(seen) = theirs.remembered
             && let Standing::Forgot { reason } = self_standing(&state.mine, &seen)
         {
@@ -540,7 +546,7 @@ mod tests {
         handshake.standing(&b)
     }
 
-    /// One node that was rolled back made the cluster's time jump: values were deleted, and a lock had two holders.
+    /// Regression: one node that was downgraded made the cluster's time jump. Values were deleted, and a lock had two holders.
     #[test]
     fn an_old_peer_without_clock_offsets_is_refused_while_the_offset_is_large() {
         let dirs = NAMES.map(|_| tempfile::tempdir().unwrap());
@@ -553,6 +559,7 @@ mod tests {
             NodeHandshake::new(local, journal.header(), Ballot::ZERO, 1, OsClock::shared())
         };
         let a = handshake(0, 3);
+        // Versions before 3 know no clock offset. Such a peer is refused if a's offset is agreed and exceeds the tolerated skew of 1 s.
         for (version, clock_offset, is_agreed, is_let_in) in [
             (2, -3600, true, false),
             (1, 60, true, false),
@@ -605,6 +612,7 @@ mod tests {
     /// has lost promises.
     #[test]
     fn a_new_disk_counts_as_having_lost_promises_only_in_a_founded_cluster() {
+        // A configuration that names any disk counts as written, so the cluster is founded. The plain `first` is not.
         let of_a_alone = |first: Membership| first.with_disks(|node| (node.as_str() == "a").then_some(StorageId(1)));
         assert!(matches!(standing(of_a_alone, true), Standing::Forgot { .. }));
         assert_eq!(standing(|first| first, true), Standing::Good);

@@ -8,6 +8,7 @@ use tokio::sync::watch;
 /// The driver's slow tick while the node is idle.
 pub(super) const IDLE_TICK: Duration = Duration::from_secs(2);
 
+/// The channel's value says whether the node is idle. Every `tick` wakes the idle sleepers, even if the value stays the same.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct IdleTimer(watch::Sender<bool>);
 

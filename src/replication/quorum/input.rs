@@ -1,4 +1,7 @@
 //! The messages that clients and helper tasks on this node send to the driver. `core/inputs.rs` handles them.
+//!
+//! A *comparison* is a helper task that compares this node's rows with a peer's, and fetches the newer ones. A `usize` that names a
+//! node is its slot. `on_loss` says whether a write that loses to other nodes' rounds is retried, or returned to the caller.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -57,7 +60,7 @@ pub(super) enum Input {
         from: NodeId,
         batch: Batch,
     },
-    /// The comparison `task` has fetched all that the peer in this slot had: this many rows.
+    /// The comparison `task` has fetched all that `peer` had. `rows` is how many rows it fetched.
     CaughtUp {
         peer: usize,
         task: tokio::task::Id,
@@ -117,6 +120,7 @@ pub(super) enum Input {
         rows: Vec<(Key, store::StoredRow)>,
         reply: oneshot::Sender<Vec<(Key, Record)>>,
     },
+    /// A report from the task that repairs this shard's inconsistent copy.
     RepairProgress(ShardId, RepairProgress),
     Floors(Floors),
     Lost(Lost),
@@ -147,7 +151,8 @@ pub(super) enum RepairProgress {
     Failed,
 }
 
-/// Requests to the core during the garbage collection of tombstones (rule 10).
+/// Requests to the core during the garbage collection of tombstones (rule 10 of docs/protocol.md). Before a shard's GC
+/// floor is raised, its replicas refuse all ballots up to the new floor. That is a *refusal*.
 #[derive(Debug)]
 pub(super) enum Floors {
     /// Lists the shard's replicas. `None` if one is unreachable, or if another node should run the collection.
@@ -159,7 +164,7 @@ pub(super) enum Floors {
     Confirm { shard: ShardId, floor: Ballot, epoch: u64, done: oneshot::Sender<()> },
     /// Lists the shards with a refusal that is not yet known to be covered by a GC floor.
     Refusals { reply: oneshot::Sender<Vec<ShardId>> },
-    /// The shard's file has that floor.
+    /// Reports that the GC floor in the shard's file has been raised to `floor`.
     Raised { shard: ShardId, floor: Ballot },
 }
 
@@ -168,7 +173,7 @@ pub(super) enum Floors {
 pub(super) enum Lost {
     /// Replies once the list of lost files is durable.
     Noted { done: oneshot::Sender<()> },
-    /// These replicas have sent all their rows of the shard in this epoch, and the rows are on disk.
+    /// The replicas in `told` have sent all their rows of the lost shard in this epoch, and the rows are on disk.
     Regained { shard: ShardId, epoch: u64, told: BTreeSet<usize>, done: oneshot::Sender<()> },
     /// The operator has declared the local rows of the lost shards to be all that is left.
     TakenAsIs { done: oneshot::Sender<()> },
@@ -204,7 +209,8 @@ impl Voters {
 }
 
 impl Input {
-    /// Has the driver trace this update if the current request is traced. The span is to last until its decision.
+    /// Wraps an update in `Traced` if the current request is traced. Also returns its span, which the caller must keep until the update is
+    /// decided.
     pub(super) fn traced(self) -> (Self, Option<TraceSpan>) {
         let Some(parent) = traces::current() else { return (self, None) };
         let (name, shard, keys) = match &self {

@@ -14,6 +14,7 @@ use crate::clock::{Clock, nanos};
 
 /// A node that has met no majority this long after its start answers from its copy.
 const CONNECT_WITHIN: Duration = Duration::from_secs(2);
+/// Heartbeats stay within this process: a task notes at this interval that the process is running.
 const HEARTBEAT_EVERY: Duration = Duration::from_secs(1);
 /// A longer gap between heartbeats is a pause. No shorter pause ends a connection: the transport's idle timeout is 3 s, and it sends
 /// a keep-alive every 0.7 s.
@@ -53,6 +54,7 @@ pub(super) struct Lag {
     connects_until: Option<Duration>,
     /// Until then a node that was paused does not trust its connections.
     suspects_until: Duration,
+    /// Whether the node was a member of the cluster at the last update.
     was_joined: bool,
     is_behind: watch::Sender<bool>,
 }
@@ -75,13 +77,16 @@ impl Lag {
         (Self { heartbeat, connects_until, suspects_until: Duration::ZERO, was_joined: false, is_behind }, watch)
     }
 
+    /// Decides whether the node is behind, and publishes that. `has_to_compare` says that a reachable voter may have rows that this node
+    /// lacks, and that the two have not compared their rows yet.
     pub(super) fn update(&mut self, status: &QuorumStatus, has_to_compare: bool) {
         let was_paused = self.heartbeat.is_overdue();
         let now = self.heartbeat.clock.monotonic();
         if was_paused {
             self.suspects_until = now + SUSPECT_AFTER_PAUSE;
         }
-        // With a full disk it can neither catch up nor store what a quorum reports.
+        // Each of the status fields below is the reason for a problem, or `None`. A node that is fenced (`barred`) never counts as behind.
+        // Nor does one with a full disk, which can neither catch up nor store what a quorum reports.
         let is_fit = status.barred.is_none() && status.full.is_none();
         let has_majority = status.not_joined.is_none() && status.no_quorum.is_none();
         // An observer that was removed while it was away learns so from its majority, and has to join again.
@@ -111,7 +116,7 @@ impl LagWatch {
         let _ = self.is_behind.clone().wait_for(|is_behind| !is_behind && !self.heartbeat.is_overdue()).await;
     }
 
-    /// A task of its own, so that a long step of the driver is not taken for a pause.
+    /// Beats for ever. It runs as a task of its own, so that a long step of the driver is not taken for a pause.
     pub(super) async fn send_heartbeats(self) {
         loop {
             self.heartbeat.beat();
@@ -131,6 +136,7 @@ mod tests {
     fn a_pause_shows_before_the_driver_runs_and_until_dead_connections_have_ended() {
         let (clock, ready) = (ManualClock::new(0), QuorumStatus::default());
         let (mut lag, watch) = Lag::new(clock.clone());
+        // Runs heartbeats and the driver's updates for this many seconds, and returns whether the node is then behind.
         let run_for = |seconds: u32, lag: &mut Lag| {
             for _ in 0..seconds {
                 clock.advance(HEARTBEAT_EVERY);
@@ -141,9 +147,11 @@ mod tests {
             watch.is_behind()
         };
         assert!(!run_for(10, &mut lag));
+        // The process is paused for 8 s. Readers see that before the driver has run, and a late heartbeat does not hide it.
         clock.advance(Duration::from_secs(8));
         watch.heartbeat.beat();
         assert!(run_for(0, &mut lag));
+        // Once the driver has noticed the pause, the node stays behind for `SUSPECT_AFTER_PAUSE`, which is 3 s.
         lag.update(&ready, false);
         assert!(run_for(2, &mut lag));
         assert!(!run_for(1, &mut lag));

@@ -86,7 +86,7 @@ use crate::store::{Rejection, Store, Subscriber};
 use crate::transport::{Call, Event, Transport};
 use crate::types::{Ballot, NodeId, ShardId, Slot};
 
-// The name that was released.
+// The former name of `NodeHandshake`, kept because it was released.
 #[doc(hidden)]
 pub use self::handshake::NodeHandshake as Greeter;
 
@@ -121,7 +121,9 @@ pub struct QuorumReplicator {
     status: watch::Receiver<QuorumStatus>,
     lag: LagWatch,
     membership: watch::Receiver<Membership>,
+    /// The status of the current or last change of voters.
     progress: watch::Receiver<Option<ChangeStatus>>,
+    /// The shards whose files have failed here, and that are being restored from other replicas.
     lost: watch::Receiver<BTreeSet<ShardId>>,
     /// Requests to catch up with a majority. This and the other senders below lead to helper tasks.
     levels: mpsc::Sender<on_demand::CatchUpOrder>,
@@ -132,7 +134,9 @@ pub struct QuorumReplicator {
     raises: mpsc::Sender<protocol_level::RaiseOrder>,
     /// Requests to deregister this observer.
     leaves: mpsc::Sender<oneshot::Sender<()>>,
+    /// Which shards this node holds.
     copies: Arc<Copies>,
+    /// Requests to fetch a shard that this node has begun to use.
     first_copies: mpsc::Sender<used_shards::CopyOrder>,
     scrubs: mpsc::Sender<scrub::ScrubOrder>,
     scrubbed: watch::Receiver<ScrubStatus>,
@@ -155,7 +159,7 @@ struct HelperChannels {
 impl QuorumReplicator {
     /// Starts the driver on an open journal. Records that the journal knows to be chosen are applied. Undecided votes
     /// are settled as soon as a quorum answers. Waits, at most `ceiling_lead`, for the clock to pass every ballot that
-    /// may have been promised before the restart (rule 2).
+    /// may have been promised before the restart (rule 2 of docs/protocol.md).
     pub async fn start(config: QuorumConfig, on: Foundations) -> Result<Arc<Self>, StartError> {
         let Foundations { clock, greeter: handshake, manager, transport, events, calls, journal, recovered, installed } =
             on;
@@ -198,6 +202,7 @@ impl QuorumReplicator {
 
         // 5. The helpers, now that the chosen records are applied and can be compared. Then the driver.
         let helpers = this.spawn_helpers(&config, handles, channels, calls, clock_offsets);
+        // A node whose journal is damaged must not vote.
         core.fence_at_start(damage);
         let driver = Driver::new(core, inbox, events, written, shown, lag, this.idle.clone());
         tokio::spawn(async move {
@@ -364,7 +369,7 @@ impl QuorumReplicator {
         self.scrubbed.clone()
     }
 
-    /// A message about findings of the last scrub that its status has no field for.
+    /// A message about those findings of the last scrub that `ScrubStatus` has no field for.
     pub(crate) fn scrub_note(&self) -> Option<String> {
         self.scrub_changed.note()
     }
@@ -385,7 +390,7 @@ impl QuorumReplicator {
     }
 
     /// Passes the root digests of this node and its peers to the driver (`None` if unknown). Call it about once a second.
-    /// If the roots differ for no good reason, rows are compared again.
+    /// If a difference between the roots persists, rows are compared again.
     pub fn look(&self, mine: Option<Root>, theirs: Vec<(NodeId, Option<Root>)>) {
         // If the inbox is full, the next call will do.
         let _ = self.inputs.try_send(Input::CompareRoots { mine, theirs });
@@ -519,6 +524,7 @@ impl Replicator for QuorumReplicator {
     }
 
     fn wait_for_subscribers(&self) {
+        // The write lock is granted only once nobody holds the read lock to call the subscribers.
         drop(self.subscribers.write());
     }
 
@@ -571,7 +577,8 @@ fn registers(config: &QuorumConfig, handles: &Handles, restored: Restored) -> (A
     let electorate = Electorate::of(&handles.membership.borrow());
     let mut proposing = ProposerConfig::new(slot.replica(), electorate, config.seed);
     proposing.value_bytes_max = config.value_bytes_max;
-    // A ballot older than the grace period may be refused by every replica (rule 10).
+    // A direct round skips the Prepare, and takes its ballot from the key's last one. Limit that ballot's age: one older than the
+    // tombstones' grace period may be refused by every replica (rules 5 and 10 of docs/protocol.md).
     proposing.direct_age_max = proposing.direct_age_max.min(config.tombstone_grace / 2);
     let proposer = Proposer::new(proposing, HybridClock::new(slot, config.max_skew, restored.ceiling));
     let accepting =

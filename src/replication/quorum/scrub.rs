@@ -4,8 +4,9 @@
 //!
 //! ```text
 //!   each shard held here, every so often:
-//!     SQLite's own check ─► the digest against the rows ─► chunks of rows: Prints to each other replica ─► judge ─► repair
-//!                             └ wrong: fetch the missed rows     └ equal, or listed one by one
+//!     1. SQLite checks the file
+//!     2. the digest is checked against the rows; if it was wrong, missed rows are fetched
+//!     3. for each chunk of rows: its checksum goes to the other replicas ─► those that differ list their rows ─► judge ─► repair
 //! ```
 //!
 //! A shard's file records when its last scrub finished, so after a restart the shards that are due come next. An interrupted shard
@@ -14,12 +15,12 @@
 //! **Why a repair breaks no promise.** Only committed, and therefore chosen, rows are compared. A version is assigned once, by the
 //! round that first wrote the value, and stands for that value for ever; a later round may choose it again, never another value. So
 //! if a majority of all replicas has one value of a version, a replica that has another has had its file changed, and had accepted
-//! the majority's value. Up to a GC floor each replica was complete when it adopted the floor (rule 10), so the same holds for
-//! whether there is a row at all. Copying the majority's row restores what this acceptor had accepted: no ballot, version or floor
-//! decreases, and no vote is withdrawn. The same change to a majority of the files cannot be detected.
+//! the majority's value. Up to a GC floor each replica was complete when it adopted the floor (rule 10 of docs/protocol.md), so
+//! the same holds for whether there is a row at all. Copying the majority's row restores what this acceptor had accepted: no ballot,
+//! version or floor decreases, and no vote is withdrawn. The same change to a majority of the files cannot be detected.
 //!
-//! A damaged file is discarded if all other replicas are reachable, and its rows are fetched anew (rule 13). Otherwise it is reported
-//! and left: what can be read of it is better than nothing.
+//! A damaged file is discarded if all other replicas are reachable, and its rows are fetched anew (rule 13 of docs/protocol.md).
+//! Otherwise it is reported and left: what can be read of it is better than nothing.
 //!
 //! **What it does not do.** A row that was added with a version above the floor, or whose version was raised, looks like a write that
 //! others missed, and spreads as one.
@@ -68,11 +69,13 @@ const UNCLEAR_KEPT_MAX: usize = 1024;
 /// How often the tracked unclear rows are checked.
 const UNCLEAR_CHECK_EVERY: Duration = Duration::from_secs(2);
 
-/// The number of files in which the current or last scrub found a problem that its status has no field for.
+/// The number of files in which the current or last scrub found a wrong digest, or damage for which it discarded the file.
+/// `ScrubStatus` has no field for these, so they are reported as a note.
 #[derive(Debug, Default)]
 pub(super) struct Changed(AtomicU64);
 
 impl Changed {
+    /// The warning for the operator, if there are such files.
     pub(super) fn note(&self) -> Option<String> {
         let shards = Some(self.0.load(Ordering::Relaxed)).filter(|shards| *shards > 0)?;
         Some(format!(
@@ -153,6 +156,7 @@ struct Scrubber {
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Discrepancies {
     is_damaged: bool,
+    /// The number of unclear rows.
     unclear: u64,
     /// The first unclear rows, each with its version.
     rows: Vec<(Key, Ballot)>,
@@ -200,7 +204,7 @@ impl Scrubber {
         self.begin();
     }
 
-    /// Queues the shards whose last scrub is at least that long ago.
+    /// Queues the shards whose last scrub was at least `every` ago.
     async fn find_due(&mut self, every: Duration) {
         let held = self.held().await;
         self.scrubbed.retain(|shard, _| held.contains(shard));
@@ -519,7 +523,7 @@ impl Scrubber {
             for (key, record) in PeerComparison::new(node, &self.handles).rows_of(shard, keys).await? {
                 let Some(PlannedRepair { key, seen, to }) = wanted.remove(&key) else { continue };
                 let row = StoredRow { op: record.op, upd: record.upd, ballot: record.ballot };
-                // It may have been written since.
+                // Use the row only if it is still the one that the majority reported. The key may have been written since.
                 if Seen::of(&key, Some(&row), floor) == to {
                     mends.push(RowRepair { key, floor, seen, to: Some(row) });
                 }
@@ -556,6 +560,7 @@ impl Scrubber {
 struct OtherReplicas {
     /// The other replicas that are reachable.
     peers: Vec<NodeId>,
+    /// How many replicas the shard has, reachable or not.
     replicas: usize,
     /// This node is one of the replicas.
     votes: bool,
@@ -595,6 +600,7 @@ fn verdicts(
             None => Seen::of(&key, open.stored(&key)?.as_ref(), floor),
         };
         let tell = |(_, ReplicaAnswer { floor, rows }): &(NodeId, ReplicaAnswer)| {
+            // A peer that listed no rows had the same checksum, so it holds what this node's chunk holds.
             let seen = rows.as_ref().map_or_else(|| mine.get(&key), |rows| rows.get(&key));
             ReplicaReport { floor: *floor, seen: seen.copied() }
         };

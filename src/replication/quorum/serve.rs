@@ -36,7 +36,7 @@ use crate::types::{Ballot, Key, ShardId};
 /// Calls of one kind that are served at once. Further calls wait; the transport limits their number per peer.
 const CALLS_MAX: usize = 16;
 
-/// The permits for serving calls. Voters and observers have a set each, so that a fleet that fetches its copies cannot
+/// The permits for serving calls. Voters and observers have a set each, so that many observers that fetch their copies cannot
 /// keep a voter from catching up.
 struct CallPermits {
     /// For listings of keys. A peer fetches rows while its listing is still running, so one pool for both would deadlock.
@@ -89,6 +89,7 @@ async fn answer(
         Ok(request) => request,
         Err(malformed) => return answer_later_kinds(call, handles, permits, registrar, malformed).await,
     };
+    // `Pairs` and `Raised` are the listings of keys.
     let _permit = match request {
         // The registrar has a bound of its own.
         Request::Register(_) => None,
@@ -286,6 +287,7 @@ async fn prints(
         return send_part(call, &Answer::Prints(Ballot::ZERO, Vec::new())).await;
     };
     let floor = open.gc_floor();
+    // Read the range's live rows, a limited number at a time. `page` here is one such read, not a page of a collection.
     let (mut pages, mut rows, mut from) = (Vec::new(), 0, after.clone());
     loop {
         let (shard, after, upto) = (open.clone(), from.clone(), upto.clone());
@@ -303,6 +305,7 @@ async fn prints(
     if pages.iter().fold(Fingerprint::default(), |all, page| all.plus(page.sum())) == sum {
         return send_part(call, &Answer::SamePrints(floor)).await;
     }
+    // The sums differ. Send each page's rows, with the tombstones of the same key range, which have no fingerprint.
     from = after;
     for page in pages {
         let (shard, after, last) = (open.clone(), from, page.next.clone().or_else(|| upto.clone()));

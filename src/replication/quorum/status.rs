@@ -16,7 +16,7 @@ pub struct PeerStatus {
     pub is_voter: bool,
     /// Connected.
     pub live: bool,
-    /// Its disk has forgotten promises, so its votes do not count.
+    /// Its disk has lost data, and with it promises that it made, so its votes do not count.
     pub forgot: bool,
     /// This node has caught up with the peer: it has fetched the peer's rows since the peer last connected.
     pub caught_up: bool,
@@ -41,6 +41,7 @@ pub struct OutboxStatus {
     pub counts: OutboxCounts,
 }
 
+/// The driver's state at one moment. Each `Option<String>` is a problem, with its reason, and is `None` if all is well.
 #[derive(Debug, Clone, Default)]
 pub struct QuorumStatus {
     /// The other members, by slot.
@@ -49,15 +50,15 @@ pub struct QuorumStatus {
     pub reachable: usize,
     /// Why this node is no member.
     pub not_joined: Option<String>,
-    /// Why this disk does not have its node's vote.
+    /// Why this node's new disk has not yet taken over the vote of its previous disk.
     pub not_replaced: Option<String>,
     /// Why there is no quorum.
     pub no_quorum: Option<String>,
     /// Which row comparisons are still outstanding.
     pub not_compared: Option<String>,
-    /// Why this node must not vote.
+    /// Why this node is fenced, and must not vote.
     pub barred: Option<String>,
-    /// Why this node takes no values just now.
+    /// Why this node stores no new values at the moment: it is short of disk space.
     pub full: Option<String>,
     /// Accepted records not known to be chosen.
     pub pending: usize,

@@ -2,6 +2,9 @@
 //!
 //! This module only observes the proposer's requests and the answers to them. Neither the register nor the peers know of it. While
 //! nothing is traced, each hook costs one test for an empty list.
+//!
+//! A *question* is a proposer's request to the replicas. An update's *steps* are consecutive child spans: the waits before its round, the
+//! phases of the round, and the commit. A span ends when it is dropped, so it starts with the outcome that holds if no answer comes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -36,6 +39,7 @@ pub(super) struct TracedUpdate {
     tally: Option<PhaseTally>,
 }
 
+/// The votes of one phase. `electors` says which replicas make a quorum, and `agreed` has the slots of those that said yes.
 #[derive(Debug)]
 struct PhaseTally {
     ballot: Ballot,
@@ -49,6 +53,7 @@ enum RoundPhase {
     Read,
     Prepare,
     Accept,
+    /// Only for bundles: the replicas note durably that the bundle is chosen.
     Learn,
 }
 
@@ -70,7 +75,7 @@ pub(super) struct RoundMessage<'a> {
     /// None in an answer about several keys.
     key: Option<&'a Key>,
     ballot: Ballot,
-    /// A refusal does not say which phase it refuses.
+    /// `Err` for a refusal, which does not say which phase it refuses.
     phase: Result<RoundPhase, Refusal>,
 }
 
@@ -112,9 +117,10 @@ pub(super) struct AskedReplica {
     pub(super) is_reachable: bool,
 }
 
+/// The open span of one replica's vote. It ends with the replica's answer, or at `until`.
 #[derive(Debug)]
 struct AwaitedVote {
-    /// Rounds on different keys may have one ballot.
+    /// Needed to match an answer, because rounds on different keys may have the same ballot.
     address: Address,
     phase: RoundPhase,
     slot: usize,
@@ -130,6 +136,7 @@ impl TracedUpdate {
         Self { step: parent.child("wait for driver"), parent, shard: shard.clone(), keys, tally: None }
     }
 
+    /// Ends the span of the current step, and starts that of the next.
     fn go_on_to(&mut self, step: &'static str) {
         self.tally = None;
         self.step = self.parent.child(step);
@@ -148,6 +155,7 @@ pub(super) fn note_decision<T>(span: &mut TraceSpan, decision: &Decision<T>) {
     }
 }
 
+/// All traced updates of the driver, and the votes that their rounds still wait for, by ballot.
 #[derive(Debug, Default)]
 pub(super) struct TracedRounds {
     updates: Vec<(OpId, TracedUpdate)>,
@@ -173,12 +181,14 @@ impl TracedRounds {
                 update.go_on_to("forward");
                 update.step.set_text(REPLICA, home.to_string());
             }
+            // The update waits for no round.
             None if update.keys.is_empty() => update.go_on_to("wait for journal"),
             None => update.go_on_to("wait for round"),
         }
         self.updates.push((id, update));
     }
 
+    /// A question is being sent. Each traced update on its key goes on to that phase, and gets a span for each replica's vote.
     pub(super) fn on_question(
         &mut self,
         now: Duration,
@@ -212,6 +222,7 @@ impl TracedRounds {
         }
     }
 
+    /// The replica in slot `from` has answered. Ends the span of its vote, and marks the phase once a quorum has agreed.
     pub(super) fn on_answer(&mut self, from: usize, answer: RoundMessage<'_>) {
         let RoundMessage { shard, key, ballot, phase } = answer;
         let Some(votes) = self.votes.get_mut(&ballot) else { return };

@@ -25,7 +25,7 @@ use crate::store::memory::overlay::ApplyBacklog;
 pub(crate) const DISK_FULL_MESSAGE: &str = "disk full: no room for more values. Deletions still work, and what they free can be used \
     within seconds; or enlarge the volume";
 
-/// The margin is at most this share of the disk.
+/// The margin is at most the disk's size divided by this.
 const MARGINS_PER_DISK: u64 = 16;
 /// A value is in the journal, in its shard's log and in its shard's file at once.
 const COPIES: u64 = 3;
@@ -37,6 +37,7 @@ const LARGE_BYTES: u64 = 256 * 1024;
 /// The reserve file is released after this many checks that found the disk exhausted, or after the minimum if a request waits for
 /// the space. By then a program that fills the disk quickly has failed, and does not take that space too.
 const RESERVE_KEPT_CHECKS: u64 = 10;
+/// The minimum that `RESERVE_KEPT_CHECKS` mentions.
 const RESERVE_KEPT_CHECKS_MIN: u64 = 2;
 
 /// How much disk space is left, from most to least. The table at the top of this file has the thresholds.
@@ -53,8 +54,10 @@ pub(crate) enum FreeSpace {
 pub(crate) struct DiskBudget {
     disk: Arc<dyn Disk>,
     root: PathBuf,
+    /// The committed frames that are still in memory, waiting for an applier.
     backlog: Arc<ApplyBacklog>,
     margin_bytes: AtomicU64,
+    /// A `FreeSpace`, as its discriminant.
     free_space: AtomicU8,
     /// As of the last measurement.
     free_bytes: AtomicU64,
@@ -183,9 +186,11 @@ impl DiskBudget {
     /// `reusable_bytes`: the most free pages that any one file has. Blocking, and for one caller at a time.
     pub(crate) fn look(&self, is_stuck: bool, reusable_bytes: u64) {
         // `left` is what stays free once the frames in memory are written. The thresholds are those of the table at the top.
+        // "Next to nothing" is an eighth of a margin, and "about 1 margin" is `kept_free` plus a 64th of a margin.
         let (margin, left, before) = (self.margin_bytes(), self.measure(), self.free_space());
         let is_out = self.has_failed.swap(false, Ordering::Relaxed) || is_stuck || left < margin / 8;
-        // Hysteresis, because each time that space gets tight, all files are checked.
+        // Space gets tight below 5 margins, but is plenty again only from 8. Each time that it gets tight, all files are checked, so the
+        // state must not flap.
         let tight_below = margin * if before == FreeSpace::Plenty { 5 } else { 8 };
         let free_space = if is_out || !self.hold_reserve(left) {
             FreeSpace::Exhausted
@@ -235,7 +240,7 @@ impl DiskBudget {
     /// Acts on a change of state: makes the appliers write without delay, or ends that, and logs when the disk fills or recovers.
     fn on_change(&self, before: FreeSpace, free_space: FreeSpace) {
         // Apply frames at once while space is tight: deletions in memory free nothing, and the size of values is only
-        // an estimate.
+        // an estimate. The budget does that by counting itself among the callers that wait for the appliers.
         if before == FreeSpace::Plenty && free_space != FreeSpace::Plenty {
             self.backlog.waited_for.fetch_add(1, Ordering::SeqCst);
             self.backlog.hurried.notify_waiters();

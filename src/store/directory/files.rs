@@ -1,4 +1,5 @@
 //! File-system operations on shard files: their paths, and how they are listed, synced, removed and copied.
+//! It also has the checks for symbolic links and free space, and the constructors of the store's I/O and SQLite errors.
 
 use std::fs::{self, File};
 use std::io;
@@ -45,6 +46,7 @@ fn beside(db: &Path, suffix: &str) -> PathBuf {
 
 /// Fails if a shard file that existed is gone or empty. SQLite would start a new database there, and remove its log.
 pub(crate) fn check_is_there(disk: &dyn Disk, db: &Path) -> Result<(), Error> {
+    /// SQLite's smallest page. A shorter file holds no database.
     const PAGE_BYTES_MIN: u64 = 512;
     match disk.kind(db) {
         Ok(None | Some(Kind::File(..PAGE_BYTES_MIN))) => {
@@ -97,7 +99,7 @@ pub(crate) fn remove_companions(disk: &dyn Disk, db: &Path) -> Result<bool, Erro
     Ok(!there.is_empty())
 }
 
-/// The orgs that have a shard file under `root`, sorted. What is not named like one is left alone.
+/// The orgs that have a shard file under `root`, sorted. Entries whose names are not those of orgs are ignored.
 pub(crate) fn orgs(disk: &dyn Disk, root: &Path) -> Result<Vec<Org>, Error> {
     let mut orgs = Vec::new();
     for name in names_in(disk, root)? {
@@ -138,6 +140,7 @@ pub(crate) fn refuse_links(disk: &dyn Disk, db: &Path) -> Result<(), Error> {
     Ok(())
 }
 
+/// The names of a directory's entries. Empty if there is no such directory.
 pub(crate) fn names_in(disk: &dyn Disk, directory: &Path) -> Result<Vec<String>, Error> {
     match disk.names(directory) {
         Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => Ok(Vec::new()),
@@ -177,6 +180,8 @@ pub(crate) fn bytes(disk: &dyn Disk, path: &Path) -> u64 {
 pub(crate) fn is_out_of_space(disk: &dyn Disk, path: &Path, bytes: usize) -> bool {
     /// What a small transaction and its index pages may take.
     const FREE_BYTES_MIN: u64 = 64 * 1024;
+    // Twice the bytes, since SQLite writes them to the log and then to the file. Free space is asked of the nearest directory above `path`
+    // that reports it.
     let wanted = u64::try_from(bytes).unwrap_or(u64::MAX / 4) * 2 + FREE_BYTES_MIN;
     let free = path.ancestors().skip(1).find_map(|directory| disk.free_bytes(directory).ok());
     free.is_some_and(|free| free < wanted)
@@ -197,10 +202,12 @@ pub fn copy_file(dst: impl AsRef<Path>, src: impl AsRef<Path>) -> io::Result<u64
 }
 
 impl Error {
+    /// An I/O error. `doing` is a verb for the message, such as "removing".
     pub(crate) fn io(doing: &'static str, path: &Path, source: io::Error) -> Self {
         Self::Io { doing, path: path.to_owned(), source: Arc::new(source) }
     }
 
+    /// Converts an SQLite error, for `map_err`. The closure reads `errno`, so it has to run right after the call that failed.
     pub(crate) fn sqlite(doing: &'static str, path: &Path) -> impl FnOnce(rusqlite::Error) -> Self {
         let path = path.to_owned();
         move |source| Self::Sqlite { doing, path, source: Arc::new(with_cause(source, &io::Error::last_os_error())) }

@@ -6,14 +6,15 @@ use std::path::{Path, PathBuf};
 use super::files;
 use crate::disk::{self, Disk};
 
-/// Released for deletions.
+/// The name of the file that is released so that deletions can still be written on a full disk.
 const FOR_DELETIONS: &str = "spare";
-/// Released for a start, which writes the node header and opens files with their logs.
+/// The name of the file that is released so that a node can start, which writes the node header and opens files with their logs.
 const FOR_A_START: &str = "spare-start";
 const START_BYTES: u64 = 512 * 1024;
 /// A temporary file that tests whether a size fits.
 const PROBE: &str = "spare-probe";
-/// No file system compresses more than this as one block, by default.
+/// The size of the random block that a reserve file repeats. By default, no file system compresses in larger units, so the repetition saves
+/// no space.
 const BLOCK_BYTES: u64 = 256 * 1024;
 
 fn path(root: &Path, name: &str) -> PathBuf {

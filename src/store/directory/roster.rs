@@ -57,7 +57,8 @@ impl FileRoster {
         if self.has(shard) { files::check_is_there(&*self.disk, db) } else { Ok(()) }
     }
 
-    /// Notes that the shard has a file. The cluster's own shard is left out, because rule 13 cannot restore it.
+    /// Notes that the shard has a file. The shard with the cluster's configuration is left out, because the repair of a lost file cannot
+    /// restore it. The entry reaches the disk with the next `sync`.
     pub(crate) fn add(&self, shard: &ShardId) {
         if let Some(shards) = self.shards.lock().as_mut().filter(|_| !shard.is_system()) {
             shards.entry(shard.clone()).or_insert(false);
@@ -76,12 +77,13 @@ impl FileRoster {
             let create = |shard| self.disk.create(&self.path(shard)).map(drop);
             let created = self.disk.create_directories(&directory).and_then(|()| of_org.iter().try_for_each(create));
             match created {
-                // Compacting the journal frees space for the next try.
+                // A full disk is no error here, so that the journal can still drop old segments. That frees space for the next try.
                 Err(error) if crate::disk::is_full(&error) => return Ok(()),
                 created => created.map_err(|source| Error::io("noting shards in", &directory, source))?,
             }
             files::sync_directory(&*self.disk, &directory)?;
         }
+        // Also sync `shards/` and `.outrigger/`, because the directories in them may be new.
         if !new.is_empty() {
             self.directory.ancestors().take(2).try_for_each(|above| files::sync_directory(&*self.disk, above))?;
         }

@@ -45,7 +45,7 @@ use crate::types::{Ballot, Key, ShardId, StorageId};
 
 /// The most changes kept, of all shards together.
 pub const FEED_EVENTS_MAX: usize = 65_536;
-/// Their size in memory, in bytes, at most.
+/// The most memory that the kept changes take, in bytes.
 pub const FEED_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// The most watchers at once. It is below the socket's connection limit, so that connections are left for requests.
 pub const WATCHERS_MAX: usize = 1_536;
@@ -207,7 +207,7 @@ impl Feed {
         }
     }
 
-    /// Withholds the shard's events from its watchers from now on, or releases them.
+    /// Withholds the shard's events from its watchers from now on if `is_held`, and releases them otherwise.
     pub(super) fn hold(&self, shard: &ShardId, is_held: bool) {
         let notifiers = self.ring.lock().hold(shard, is_held);
         notifiers.iter().for_each(|notifier| notifier.notify_one());
@@ -313,7 +313,7 @@ impl Watch {
         }
     }
 
-    /// Fails if the node is ending all watches. Takes no events.
+    /// Fails if the node is ending all watches. Takes no events. A `Cut` is the reason why a watcher gets no more events.
     pub fn check_open(&self) -> Result<(), Cut> {
         if self.feed.ring.lock().is_closed() { Err(Cut::Stopping) } else { Ok(()) }
     }

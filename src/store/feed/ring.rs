@@ -75,7 +75,7 @@ impl Event {
     }
 }
 
-/// The version that a key showed before a frame.
+/// The version of a key that clients saw before a frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::store) enum Previous {
     /// The key's ballot and version (zero if it had none), and its value's expiry.
@@ -261,7 +261,7 @@ impl<B: Clone> Ring<B> {
         let before = known.as_ref().map_or(before, shown);
         let Previous::Shown { ballot, upd, expires } = before else { return self.lose_track(&frame.shard, &frame.key) };
         if frame.ballot <= ballot || frame.upd <= upd {
-            // The frame is late, or was chosen again: a client would see no change.
+            // The frame is older than what clients see, or a later round has chosen the same version again. Neither is a change.
             if let Some(latest) = known.filter(|_| frame.upd == upd) {
                 latest.ballot = latest.ballot.max(frame.ballot);
             }
@@ -439,7 +439,7 @@ impl<B: Clone> Ring<B> {
             if self.channels.len() >= self.bounds.shards_max {
                 self.drop_longest_idle()?;
             }
-            // Put the new floor above every earlier ID, because changes since then were not recorded.
+            // Put the new floor above every earlier event number, so that no watcher resumes from a time when changes were not recorded.
             self.last += 1;
         }
         let channel =
@@ -558,6 +558,7 @@ impl<B: Clone> Ring<B> {
         }
     }
 
+    /// Drops the channel that has been without watchers for the longest time. Fails if all are watched.
     fn drop_longest_idle(&mut self) -> Result<(), Full> {
         let idle = self.channels.iter().filter(|(_, channel)| channel.watchers == 0);
         let longest = idle.min_by_key(|(shard, channel)| (channel.idle_since, *shard)).map(|(shard, _)| shard.clone());

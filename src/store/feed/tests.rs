@@ -4,6 +4,9 @@
 //! A *frame* is a committed write. It has a version (`upd`) and the ballot of the round that chose it; a later round may choose the same
 //! version again, under a higher ballot. A *watcher* reads the changes under some prefixes. A *key watch* is only notified when its one
 //! key changes. Here a notifier is just a number, and the ring's methods return the numbers of those to wake.
+//!
+//! The ring numbers its events, beginning after the second argument of `Ring::new`. `audit` checks its accounting, and returns how many
+//! events it holds and their cost in bytes.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,6 +23,7 @@ const SHARDS: [&str; 2] = ["one", "two"];
 const KEYS: [&str; 4] = ["a", "ab", "b", "ba"];
 /// The sets of prefixes that a watcher in the model can have.
 const PREFIXES: [&[&str]; 5] = [&[""], &["a"], &["ab"], &["a", "b"], &["c"]];
+/// How long the events of a shard are kept after its last watcher has left.
 const KEPT_FOR: Duration = Duration::from_secs(10);
 
 fn shard(n: usize) -> ShardId {
@@ -73,6 +77,7 @@ fn a_key_watch_is_notified_of_its_key_only_and_has_its_own_limit() {
     assert_eq!((ring.watchers(), ring.is_watched(&shard)), (0, true));
     // Each of two writes of the first key wakes notifier 1.
     assert_eq!([1, 2].map(|upd| ring.push(&put((0, 0), upd), NOTHING)), [[1], [1]]);
+    // `lose_track` reports that a key may have changed in an unknown way, and `lose_shard` that any key may have. Both wake key watches.
     assert_eq!(ring.lose_track(&shard, &other), [2]);
     ring.remove_key_watch(&shard, &key, first, Duration::ZERO);
     assert!(ring.push(&put((0, 0), 3), NOTHING).is_empty());
@@ -140,6 +145,7 @@ fn a_watcher_is_notified_only_of_its_first_unread_event() {
         notifiers.sort_unstable();
         notifiers
     };
+    // Key "a" matches watchers 1 and 3. Key "ab" matches all, but those two already have an unread event. Nobody watches the other shard.
     assert_eq!(notified(put((0, 0), 1)), [1, 3]);
     assert_eq!(notified(put((0, 1), 2)), [2]);
     assert_eq!(notified(put((1, 0), 3)), [] as [u32; 0]);
@@ -155,6 +161,7 @@ fn an_unknown_previous_version_makes_the_keys_watchers_start_over() {
     ring.push(&put((0, 1), 2), Previous::Unknown);
     assert_eq!(versions(&mut ring, there), Err(Cut::Lost));
     assert_eq!(versions(&mut ring, elsewhere), Ok(vec![]));
+    // A new watcher cannot resume from before the gap. It starts at the present, and gets the later changes.
     let (again, resumed) = ring.watch(&shard(0), vec!["a".to_owned()], Some(since), 0).unwrap();
     assert!(!resumed, "what happened since is not known");
     ring.begin_now(again);
@@ -167,6 +174,7 @@ fn an_unknown_previous_version_makes_the_keys_watchers_start_over() {
 fn every_limit_is_enforced_and_capacity_is_released() {
     let mut ring = Ring::new(bounds(), 0);
     let prefixes = |count: usize| (0..count).map(|n| n.to_string()).collect::<Vec<_>>();
+    // One watcher uses up the limit of six prefixes. Once it gives some back, a second fits, and two shards are the limit.
     let (first, _) = ring.watch(&shard(0), prefixes(6), None, 0).unwrap();
     assert_eq!(ring.watch(&shard(0), prefixes(1), None, 0).unwrap_err().max, 6);
     assert_eq!(ring.watchers(), 1);
@@ -176,6 +184,7 @@ fn every_limit_is_enforced_and_capacity_is_released() {
     assert_eq!(ring.watch(&third, prefixes(1), None, 0).unwrap_err().what, "watched shards");
     ring.push(&put((1, 0), 1), NOTHING);
     ring.leave(second, Duration::from_secs(1));
+    // The event outlives its watcher, so that a client that reconnects can resume.
     assert_eq!(ring.audit().0, 1, "kept for those who come back");
     // The unwatched shard's events are dropped to make space for the third shard.
     ring.watch(&third, prefixes(1), None, 0).unwrap();
@@ -184,6 +193,7 @@ fn every_limit_is_enforced_and_capacity_is_released() {
         ring.watch(&third, prefixes(1), None, 0).unwrap();
     }
     assert_eq!(ring.watch(&third, prefixes(1), None, 0).unwrap_err().what, "watchers");
+    // Two of these values exceed the limit of 1 MiB, so older events must be evicted.
     let value = Value::from(vec![0; 600_000]);
     for upd in 1..5 {
         ring.push(&frame((0, 0), Op::Put(value.clone()), upd, upd), NOTHING);
@@ -305,6 +315,7 @@ struct Model {
 }
 
 impl Model {
+    /// Whether the change is one that a watcher must get. `reader` is that watcher's `on` and `prefixes`.
     fn concerns(&self, reader: (usize, usize), change: &Change) -> bool {
         let (on, prefixes) = reader;
         change.0 == on && PREFIXES[prefixes].iter().any(|prefix| KEYS[change.1].starts_with(prefix))
@@ -318,6 +329,7 @@ impl Model {
         self.ring.push(&put(at, self.clock), if unknown { Previous::Unknown } else { before });
     }
 
+    /// The key's current ballot and version, in the form that `Ring::push` takes with the next frame.
     fn before(&self, at: (usize, usize)) -> Previous {
         let (ballot, upd) = self.shown.get(&at).copied().unwrap_or_default();
         Previous::Shown { ballot: Ballot(ballot), upd: Ballot(upd), expires: None }

@@ -1,5 +1,7 @@
-//! Lists the orgs and shards of the store, and their statistics. Those of a closed file are cached, unless its values
-//! expire.
+//! Lists the orgs and shards of the store, with their sizes and statistics (*figures*). The statistics of a closed file are cached,
+//! unless its values expire.
+//!
+//! A shard is *resident* while memory holds any state of it, and *filled* if it has a key with a value.
 
 use std::sync::Arc;
 
@@ -62,6 +64,8 @@ impl Store {
 
     /// Whether a shard has a key with a value. Blocking.
     pub(crate) fn is_filled(&self, id: &ShardId) -> bool {
+        // The cached summary has a checksum of the live rows, which is 0 if there are none. It is used only if the shard has no pending
+        // changes in memory, and no value that may have expired.
         let is_in_memory = self.resident(id).is_some_and(|shard| shard.has_pending());
         match self.context.summaries.get(id).filter(|_| !is_in_memory && !self.context.may_hold_expired(id)) {
             Some(summary) => summary.sum.live != 0,
@@ -101,7 +105,7 @@ impl Store {
         used.unwrap_or_else(|| Ok(files::bytes_on_disk(&*self.context.config.disk, &self.shard_path(id))))
     }
 
-    /// The shards with committed frames that are not in their file yet.
+    /// The shards with pending changes: rows that are not in their file yet, or keys whose last write is not settled.
     pub(crate) fn shards_being_written(&self) -> Vec<ShardId> {
         self.shards.read().values().filter(|shard| shard.has_pending()).map(|shard| shard.id().clone()).collect()
     }
@@ -148,6 +152,7 @@ impl Store {
         if !was_open {
             let shard = self.shard(id);
             let _changing = shard.state.changing.lock();
+            // `true`: without a sync, so the file's write-ahead log may stay.
             shard.close_if_idle(true);
         }
         Ok(Some(figures))

@@ -11,7 +11,7 @@
 //! All of it happens under the shard's `changing` lock, which is also needed to open the file. A frame that is committed
 //! meanwhile waits in memory as usual. The applier waits for the lock, and then creates a new, empty file.
 //!
-//! The "complete" mark is a row in the file, so it is removed with the file.
+//! The "complete" mark is a row in the file, so it is removed with the file. Method names say *whole* for complete.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -32,6 +32,7 @@ impl Store {
     pub fn discard(&self, id: &ShardId, may: impl FnOnce() -> bool) -> Result<bool, Error> {
         self.context.check_open()?;
         let shard = self.shard(id);
+        // Note the overlay's latest frame before asking `may`. If that changes, a frame was committed in between.
         let last = shard.state.overlay.last();
         if !may() {
             return Ok(false);
@@ -41,7 +42,7 @@ impl Store {
         // Frames that arrived after `may` was asked must not be discarded, even if they are in the file by now.
         let is_wanted =
             || shard.state.overlay.last() != last || shard.has_pending() || self.context.feed.is_watched(id);
-        // One reference is the state's own, and one is the open file's.
+        // `handles` is shared with every open file of the shard. Two references are the state's own and that of exactly one file.
         let has_one_file = || Arc::strong_count(&shard.state.handles) == 2;
         // Close the file, without leaving its log, if nothing else uses it.
         shard.close_file(false, |open| !open.is_held() && has_one_file() && !is_wanted())?;
@@ -61,6 +62,7 @@ impl Store {
                 .inspect_err(|error| shard.poison_if_fatal(error))?;
             shard.file_gone();
         }
+        // Drop what is cached about the shard: its summary, and when its values expire.
         self.context.summaries.forget(id);
         self.context.expiries.forget(id);
         // A watch that has started in the meantime, or that resumes later, has to start over.

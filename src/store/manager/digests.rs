@@ -44,8 +44,8 @@ impl Store {
         }
     }
 
-    /// The summaries of these shards, which must be all of the store. An unusable file is logged and left out, so that the others
-    /// can still be compared. If a peer has that shard, its comparison fails by itself.
+    /// The summaries of `shards`, which must list every shard of the store. An unusable file is logged and left out, so that the others
+    /// can still be compared. If a peer has that shard, only the comparison of that shard fails.
     pub(in crate::store) fn summarize_all(&self, shards: Vec<ShardId>) -> Result<BTreeMap<ShardId, Summary>, Error> {
         self.apply_inline();
         let mut summaries = BTreeMap::new();
@@ -62,7 +62,7 @@ impl Store {
                     self.shard(&id).poison_if_fatal(&error);
                 }
                 // The file is locked, or this user may not read it. It is not empty, so report a summary that matches
-                // no other.
+                // no other: that of an imaginary row whose version is the current time.
                 Err(Error::Sqlite { .. }) => {
                     let sum = Sum::of("", Ballot(self.context.clock.now().wall), true);
                     summaries.insert(id, Summary { sum, floor: Ballot::ZERO });

@@ -29,10 +29,11 @@ impl Store {
         self.apply_inline();
         // Frames are numbered as they arrive. Wait until all up to the current number are in their files.
         let number = self.context.backlog.arrived.load(Ordering::SeqCst);
-        // The rows of a failed file are fetched from other replicas instead.
+        // A shard that `is_given_up` is not waited for: its file has failed, and its rows are fetched from other replicas instead.
         let is_kept =
             |shard: &&Shard| !shard.state.is_given_up.load(Ordering::Acquire) && !carried.contains(shard.id());
         for shard in self.residents().iter().filter(is_kept) {
+            // The closure ends the wait with an error if the frames cannot reach the file, or the store closes.
             shard.state.overlay.wait_past(number, || shard.check_applies().and_then(|()| self.context.check_open()))?;
         }
         self.sync_files(carried)
@@ -42,7 +43,10 @@ impl Store {
     /// skips a `carried` shard whose file has failed and is to be restored from other replicas. Blocking.
     fn sync_files(&self, carried: &BTreeSet<ShardId>) -> Result<(), Error> {
         let _syncing = self.syncing.lock();
+        // The closed shards whose logs this call has synced.
         let mut left = Vec::new();
+        // `is_lacking`: its rows are being fetched again. A poisoned shard keeps the error of its failed write or sync. If that error
+        // concerns the whole disk, the shard is not skipped.
         let is_lost = |shard: &Shard| {
             carried.contains(shard.id())
                 && shard.is_lacking()
@@ -122,6 +126,7 @@ impl Store {
         let mut first = Ok(());
         for shard in self.residents() {
             let _changing = shard.state.changing.lock();
+            // `false`: sync the file instead of leaving its log. The closure allows the close unconditionally.
             let closed = shard.close_file(false, |_| true).and_then(|()| shard.poisoned());
             // Frames that could not be written, as on a full disk, are an error too.
             let stuck = shard.stuck().filter(|_| !shard.state.overlay.is_empty());

@@ -70,6 +70,7 @@ fn evict_idle(context: &StoreContext, residents: &Residents) {
         if is_unused(shard) {
             let _changing = shard.state.changing.lock();
             if shard.is_open() {
+                // `false`: do not leave the write-ahead log beside the closed file.
                 shard.close_if_idle(false);
             }
             if logs_left > 0 && !shard.is_open() && *shard.state.log.lock() != LeftLog::None {
@@ -80,6 +81,7 @@ fn evict_idle(context: &StoreContext, residents: &Residents) {
     }
     let are_many = shards.len() > CLOSED_SHARDS_KNOWN_MAX;
     drop(shards);
+    // Close the files that appliers have opened beyond the limit on open files.
     context.open.trim();
     // Keeping a closed shard's state saves reads of its file. It must stay unless it `is_idle`, that is, holds nothing that would be
     // lost. An idle one is dropped if there are too many, or if it is unused. But while disk space is short, an unused one stays if it
@@ -89,6 +91,7 @@ fn evict_idle(context: &StoreContext, residents: &Residents) {
             context.budget.free_space() != FreeSpace::Plenty && shard.state.reusable_bytes.load(Ordering::Relaxed) > 0;
         !shard.is_idle() || !(are_many || (is_unused(shard) && !has_needed_pages))
     };
+    // A shard to which somebody else still has a handle always stays.
     residents.write().retain(|_, shard| Arc::strong_count(&shard.state) > 1 || should_keep(shard));
 }
 
@@ -108,6 +111,7 @@ mod tests {
         used.touch();
         let op = Op::Put(Value::from(vec![0; 1 << 20]));
         store.context.cache.insert(generation, &key, Some(StoredRow { ballot: Ballot(1), upd: Ballot(1), op }));
+        // The first pass keeps the row, because its shard was just used. By the second, only the system shard has been used recently.
         for is_kept in [true, false] {
             system.touch();
             store.evict_idle();

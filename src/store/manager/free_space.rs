@@ -15,7 +15,7 @@ use crate::types::ShardId;
 
 /// A closed file that is smaller than this, log included, is not opened to shrink it.
 const CLOSED_BYTES_MIN: u64 = 128 * 1024;
-/// Shrink steps on one file before moving to the next.
+/// The most calls of `shrink_once` on one file before the next file gets its turn.
 const STEPS_MAX: usize = 32;
 
 impl Store {
@@ -32,6 +32,7 @@ impl Store {
         }
         // A failed write reports that itself, so with plenty of space the shards need not be checked.
         let shards = if self.free_space() == FreeSpace::Plenty { Vec::new() } else { self.residents() };
+        // `is_stuck`: some shard's frames wait for disk space. `reusable`: the most bytes of free SQLite pages in any one file.
         let is_stuck = shards.iter().any(|shard| shard.lacks_space());
         let reusable = shards.iter().map(|shard| shard.state.reusable_bytes.load(Ordering::Relaxed)).max();
         self.context.budget.look(is_stuck, reusable.unwrap_or(0));
@@ -49,6 +50,7 @@ impl Store {
 
     /// Records that the journal found the disk full.
     pub(crate) fn on_disk_full(&self) {
+        // `true`: a client or a peer waits for the write, so the reserve file is released sooner.
         self.context.budget.on_disk_full(true);
     }
 
@@ -75,11 +77,13 @@ impl Store {
         has_more
     }
 
+    /// An open file is always shrunk. A closed one is opened for that only if it is large enough and space is no longer plenty.
     fn is_worth_checking(&self, id: &ShardId) -> bool {
         let bytes = || files::bytes_on_disk(&*self.context.config.disk, &self.shard_path(id));
         self.context.open.has(id) || (self.free_space() != FreeSpace::Plenty && bytes() >= CLOSED_BYTES_MIN)
     }
 
+    /// Does one step of shrinking. After a transient error it is tried later. A missing file or a fatal error counts as done.
     fn shrink_once(&self, shard: &Shard) -> Shrunk {
         match self.at_file(shard.id(), |writer| writer.shrink(&self.context.budget)) {
             Ok(Some((shrunk, reusable_bytes))) => {

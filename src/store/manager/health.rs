@@ -28,7 +28,7 @@ impl Store {
         self.context.is_overloaded()
     }
 
-    /// Whether values come faster than files take them, so that the store is on its way to being overloaded.
+    /// Whether values come faster than files take them: the backlog fills a quarter of the overlay's memory, although the disk has space.
     pub(crate) fn is_falling_behind(&self) -> bool {
         self.context.backlog.bytes.load(Ordering::Relaxed) >= self.memory().overlay as u64 / 4
             && self.free_space() == FreeSpace::Plenty
@@ -42,7 +42,7 @@ impl Store {
         poisoned.or_else(|| self.first(|shard| shard.stuck().map(|stuck| stuck.why)))
     }
 
-    /// Why committed frames do not fit into their files, if they do not.
+    /// The reason, if a shard is *stuck* (cannot apply its committed frames) because the disk is full.
     #[must_use]
     pub fn full(&self) -> Option<String> {
         self.first(|shard| shard.stuck().filter(|stuck| stuck.is_full).map(|stuck| stuck.why))
@@ -66,7 +66,7 @@ impl Store {
         self.residents().iter().filter(|shard| shard.is_stalled()).map(|shard| shard.id().clone()).collect()
     }
 
-    /// Whether the shard is stalled, and has no memory left for more frames.
+    /// Whether the shard is stalled, and the backlog is so long that the remaining memory is reserved for other shards.
     pub(crate) fn is_clogged(&self, id: &ShardId) -> bool {
         self.context.is_backlog_long() && self.resident(id).is_some_and(|shard| shard.is_stalled())
     }
@@ -78,6 +78,7 @@ impl Store {
     /// What was committed to a shard and is not in its file.
     pub(crate) fn unapplied(&self, id: &ShardId) -> Vec<(Key, StoredRow)> {
         let Some(shard) = self.resident(id) else { return Vec::new() };
+        // Take the whole overlay. `Visibility::Protocol` leaves out local writes that are not yet committed.
         let frames = shard.state.overlay.excerpt(Visibility::Protocol, "", None, usize::MAX, || ()).frames;
         frames.into_iter().map(|(key, pending)| (key, pending.to_stored())).collect()
     }

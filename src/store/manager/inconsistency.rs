@@ -1,5 +1,5 @@
 //! The flag for an *inconsistent* copy of a shard: one that may hold only part of a transaction, as when it catches up key by key. The
-//! replicator sets the flag before it commits the first such frame, and clears it after the last missing one. While it is set, the shard
+//! replicator sets the flag before it commits part of a transaction, and clears it once the rest is in. While it is set, the shard
 //! is not listed or backed up, and its watchers wait. Single keys are read and written as usual.
 
 use std::sync::Arc;
@@ -19,6 +19,7 @@ pub(crate) struct InconsistencyFlag {
 }
 
 impl InconsistencyFlag {
+    /// Sets or clears the flag. If that changes it, the change feed begins to withhold the shard's events, or releases them.
     pub(crate) fn set(&self, is_inconsistent: bool) {
         if self.shard.state.inconsistent.set(is_inconsistent) {
             self.feed.hold(self.shard.id(), is_inconsistent);

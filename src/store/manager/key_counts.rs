@@ -12,7 +12,7 @@ use crate::types::{Org, ShardId};
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct StoredTotals {
     pub(crate) keys: u64,
-    /// Of the files and their logs.
+    /// The size of the files and their write-ahead logs.
     pub(crate) bytes: u64,
 }
 
@@ -56,6 +56,7 @@ impl KeyCounter {
 }
 
 impl Store {
+    /// The shard's mark, if its digest is known.
     fn live_sum(&self, id: &ShardId) -> Option<RowsMark> {
         self.context.summaries.get(id).map(|summary| RowsMark::LiveSum(summary.sum.live))
     }
@@ -69,6 +70,7 @@ impl Store {
         let counted = self.open(id).and_then(|open| Ok((self.live_sum(id), open.filed_keys()?)));
         let shard = self.shard(id);
         let _changing = shard.state.changing.lock();
+        // With `true`, the file's write-ahead log may be left in place.
         shard.close_if_idle(true);
         counted
     }

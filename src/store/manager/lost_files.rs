@@ -107,6 +107,7 @@ impl Store {
         if shard.is_open() || !self.has_file(shard.id()) {
             return Ok(true);
         }
+        // Open the file and do nothing with it. A transient error (`is_passing`) does not condemn the file.
         match shard.at_closed(|_| Ok(())) {
             Err(error) if !self.is_passing(&error) => {
                 shard.poison(&error);
@@ -116,7 +117,7 @@ impl Store {
         }
     }
 
-    /// [`Store::renew`] after a check of all pages, because a file that failed before a restart may well open again.
+    /// [`Store::renew`] after a check of all the file's SQLite pages, because a file that failed before a restart may well open again.
     pub(crate) fn renew_if_damaged(&self, id: &ShardId) -> Result<bool, Error> {
         self.give_up_if_damaged(id);
         self.renew(id)

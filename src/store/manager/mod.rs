@@ -39,7 +39,8 @@ use crate::disk;
 use crate::memory::MemoryBounds;
 use crate::types::{KeyMap, ShardId};
 
-/// The shards in memory. These handles never touch their files, because a handle that has done so keeps its file open.
+/// The shards in memory. A `Shard` that has used its file keeps that file open, so these are never used directly: callers get a fresh
+/// handle from `Shard::handle`.
 type Residents = RwLock<KeyMap<ShardId, Shard>>;
 
 fn handles(residents: &Residents) -> Vec<Shard> {
@@ -52,10 +53,11 @@ pub struct Store {
     context: Arc<StoreContext>,
     shards: Arc<Residents>,
     itself: Weak<Self>,
-    /// The appliers, and the evictor.
+    /// The applier threads, and the evictor thread, which closes idle shards.
     workers: Mutex<Vec<Worker>>,
     /// Held while closed files are being synced.
     syncing: Mutex<()>,
+    /// Held while the store is being closed.
     closing: tokio::sync::Mutex<()>,
     removed: Removed,
     throttles: Arc<Throttles>,
@@ -97,6 +99,7 @@ impl Store {
     ) -> Result<Arc<Self>, Error> {
         let root = &config.root_dir;
         disk::create_directory(&*config.disk, root).map_err(|source| Error::io("creating", root, source))?;
+        // Remove the unfinished backup copies of an earlier process.
         backup::clear(&*config.disk, root);
         let context = Arc::new(StoreContext::new(config, clock, memory));
         let workers = Mutex::new(applier::start(&context)?);
@@ -162,7 +165,7 @@ impl Store {
         self.context.open.has(id) || self.resident(id).is_some_and(|shard| shard.has_unwritten()) || self.has_file(id)
     }
 
-    /// Whether the shard has a file, or ought to have one.
+    /// Whether the shard has a file, or ought to have one according to the roster, the record of which shard files should exist.
     fn has_file(&self, id: &ShardId) -> bool {
         self.context.roster.has(id) || !matches!(self.context.config.disk.kind(&self.context.shard_path(id)), Ok(None))
     }
@@ -212,6 +215,7 @@ impl Store {
         &self.removed
     }
 
+    /// The value that the store keeps for the layers above it, such as the state of embedded writes.
     pub(crate) fn attachment(&self) -> &Attachment {
         &self.context.attachment
     }

@@ -21,7 +21,7 @@ const OFFSET_SECONDS_MAX: u64 = 150 * 365 * 24 * 3600;
 
 impl Store {
     /// The expiry time of this node, in Unix nanoseconds. In a cluster it runs on steadily when clocks are set, and differs from the
-    /// date from then on. Ballots are timestamps too, and it never lags behind those that this node knows.
+    /// date from then on. Ballots are timestamps too, and the expiry time is never earlier than a ballot that this node knows.
     #[must_use]
     pub fn time(&self) -> i64 {
         self.context.time()
@@ -72,8 +72,8 @@ impl Store {
         self.context.expiries.has_met_any.load(Ordering::Relaxed)
     }
 
-    /// The last saved clock offset. A node also starts without it, and learns the offset from its peers or its journal.
-    /// Blocking.
+    /// The last saved clock offset, or zero if its file is missing or unreadable. The node then learns the offset from its peers or its
+    /// journal. Blocking.
     pub(crate) fn saved_clock_offset(&self) -> ClockOffset {
         let path = self.clock_offset_path();
         let read = || {

@@ -35,8 +35,8 @@ const ENTRY_BYTES_USUAL: usize = 512;
 /// others.
 const PARTS_MIN: usize = 4;
 
-/// How long the cache stays enlarged after a transaction with very many keys has begun. Each of its steps reads all its
-/// rows.
+/// How long the cache stays enlarged after a transaction with very many keys has begun. Each phase of its round reads
+/// all its rows.
 const EXTRA_FOR: Duration = Duration::from_secs(60);
 
 /// A cache that holds less than this is not cleared: an idle node reads a few rows of its own all the time.
@@ -130,6 +130,7 @@ impl RowCache {
         }
     }
 
+    /// Raises the capacity by `extra_bytes` for the time `EXTRA_FOR`. `shrink_if_due` ends that.
     pub(crate) fn enlarge(&self, extra_bytes: usize, now: Duration) {
         *self.enlarged_until.lock() = Some(now + EXTRA_FOR);
         self.rows.read().set_capacity(self.bytes_max.saturating_add(extra_bytes) as u64);
@@ -207,6 +208,7 @@ fn detached(row: StoredRow) -> StoredRow {
 /// Copies a value. A short one shares one allocation with its reference count, which saves a read one memory access: sixteen
 /// pipelined reads take a seventh less time.
 fn copy(value: &[u8]) -> Bytes {
+    // Use the smallest of five fixed sizes that fits. A value above 480 bytes gets an ordinary allocation.
     let short = || inline::<32>(value).or_else(|| inline::<96>(value)).or_else(|| inline::<160>(value));
     let longer = || inline::<288>(value).or_else(|| inline::<480>(value));
     short().or_else(longer).unwrap_or_else(|| Bytes::copy_from_slice(value))

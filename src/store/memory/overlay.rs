@@ -58,8 +58,8 @@ pub(crate) struct ApplyBacklog {
 }
 
 impl ApplyBacklog {
-    /// A backlog for overlays that may hold this many bytes. Frames are applied well before a quarter of that, which
-    /// would slow writers.
+    /// A backlog for overlays that may hold this many bytes. Writers are slowed once the overlays hold a quarter of that,
+    /// so applying becomes urgent at an eighth at the latest.
     pub(crate) fn within(bytes_max: u64) -> Self {
         Self { gathered_bytes_max: Some(GATHERED_BYTES_MAX.min(bytes_max / 8)), ..Self::default() }
     }
@@ -75,6 +75,7 @@ impl ApplyBacklog {
             || self.bytes.load(Ordering::Relaxed) >= self.gathered_bytes_max()
     }
 
+    /// Counts new frames, and wakes the appliers if that makes a total reach its threshold.
     fn add(&self, frames: u64, bytes: u64) {
         let reaches = |max, count: &AtomicU64, more| {
             let before = count.fetch_add(more, Ordering::Relaxed);
@@ -128,7 +129,7 @@ impl PendingFrame {
         }
     }
 
-    /// The frame's change to the digest. `None` if it does not replace the stored row.
+    /// The frame's change to the shard's digest, the checksum that peers compare. `None` if it does not replace the stored row.
     pub(crate) fn digest_change(&self, key: &Key, stored: Option<&StoredRow>, gc_floor: Ballot) -> Option<Sum> {
         let sum = || Sum::above(gc_floor, key.as_str(), self.upd, self.op != Op::Del);
         self.supersedes(stored, gc_floor).then(|| sum().minus(Sum::of_stored(gc_floor, key.as_str(), stored)))
@@ -251,6 +252,7 @@ pub(crate) struct Excerpt {
 #[derive(Debug)]
 pub(crate) struct Overlay {
     slots: Mutex<Slots>,
+    /// Notified by `wake`, as when a batch has reached the file. Threads wait on this, and tasks on `moved_async`.
     moved: Condvar,
     moved_async: Notify,
     backlog: Arc<ApplyBacklog>,
@@ -268,8 +270,8 @@ impl Overlay {
         Self { slots, moved: Condvar::new(), moved_async: Notify::new(), backlog, cache }
     }
 
-    /// Atomically inserts frames that were committed together, skipping those for which one as new is here. Calls `also` under
-    /// the lock for each inserted frame, with its index. Returns true if the applier has new work.
+    /// Atomically inserts frames that were committed together, except where the key's slot is at least as new. Calls `also`
+    /// under the lock for each inserted frame, with its index. Returns true if the applier has new work.
     pub(crate) fn insert(&self, frames: &[Frame], mut also: impl FnMut(usize, &Frame)) -> bool {
         let mut slots = self.slots.lock();
         let mut has_taken = false;
@@ -378,7 +380,8 @@ impl Overlay {
         if moment.is_empty { InFile::Absent } else { self.cache.get(moment.generation, key) }
     }
 
-    /// What the file holds before `batch`. The caller applies that batch, and holds the writer.
+    /// A lookup in the cache of the file's rows as they are before `batch`. The caller applies that batch, and holds the *writer*: the
+    /// lock on the connection that writes the file.
     pub(crate) fn in_file_before(&self, batch: &FrameBatch) -> impl Fn(&Key) -> InFile {
         let moment = self.slots.lock().moment;
         let is_same_file = moment.generation == batch.generation;
@@ -494,8 +497,8 @@ impl Overlay {
 
     /// The batch is in the file: its frames leave, except those replaced by a newer one meanwhile.
     pub(crate) fn finish(&self, batch: &FrameBatch) {
-        // From here on no reader can cache a row from before this batch. The frames still take precedence over the
-        // cache.
+        // Changing `moment` keeps readers from caching a row that they read before this batch (see `remember`). Until the frames are
+        // removed below, they still take precedence over the cache.
         let mut slots = self.slots.lock();
         slots.moment.departed += 1;
         slots.moment.is_empty = false;
@@ -548,6 +551,7 @@ impl Overlay {
 
     /// Wakes waiting threads and tasks, so that they recheck the shard's state.
     pub(crate) fn wake(&self) {
+        // Taking the lock ensures that no thread is between its check and its wait, where it would miss the notification.
         drop(self.slots.lock());
         self.moved.notify_all();
         self.moved_async.notify_waiters();
@@ -616,6 +620,7 @@ mod tests {
     #[test]
     fn a_frame_that_replaced_one_in_flight_stays() {
         let overlay = overlay();
+        // `take(9, 999)` takes up to 9 frames or 999 bytes, which is all there are. `is_past(n)`: the first n frames are in the file.
         assert!(overlay.insert(&[frame("k", 1)], |_, _| ()));
         let batch = overlay.take(9, 999).unwrap();
         assert!(overlay.insert(&[frame("k", 2)], |_, _| ()));
@@ -652,6 +657,7 @@ mod tests {
         let overlay = overlay();
         overlay.insert(&[frame("k", 5)], |_, _| ());
         assert!(!overlay.insert(&[frame("k", 5)], |_, _| ()) && !overlay.insert(&[frame("k", 4)], |_, _| ()));
+        // A higher ballot with a lower version is skipped too.
         let late = Frame { ballot: Ballot(9), ..frame("k", 4) };
         assert!(!overlay.insert(&[late], |_, _| ()), "a version never sinks, whatever the round");
         assert_eq!(ballot(&overlay, "k"), Some(5));
@@ -660,6 +666,7 @@ mod tests {
     #[test]
     fn a_row_read_before_a_batch_is_not_cached_after_it() {
         let (overlay, key) = (overlay(), Key::parse("k").unwrap());
+        // What the cache knows of `k`: `None` if nothing, `Some(None)` if the row is absent, and otherwise its ballot.
         let filed = || overlay.in_file(overlay.moment(), &key).known().map(|row| row.map(|row| row.ballot.0));
         let before = overlay.moment();
         overlay.remember(before, &key, &None);
@@ -668,13 +675,14 @@ mod tests {
         let batch = overlay.take(9, 999).unwrap();
         batch.frames[0].1.set_above_file(true);
         overlay.finish(&batch);
+        // A slow reader reports what it saw before the batch. That must not replace the batch's row.
         overlay.remember(before, &key, &None);
         assert_eq!(filed(), Some(Some(1)));
         overlay.file_changed();
         assert_eq!(filed(), None);
 
-        // A discarded shard's file was reopened for a batch. A read between the open and the write found no row, and that cached
-        // answer outlived the batch.
+        // Regression: a discarded shard's file was reopened for a batch. A read between the open and the write found no row, and
+        // that cached answer outlived the batch.
         overlay.insert(&[frame("k", 2)], |_, _| ());
         let batch = overlay.take(9, 999).unwrap();
         overlay.file_changed();
@@ -683,7 +691,7 @@ mod tests {
         overlay.finish(&batch);
         assert_eq!(filed(), None);
 
-        // A batch that failed may be in the file all the same.
+        // A batch that failed may be in the file all the same, so it invalidates the cache.
         overlay.remember(overlay.moment(), &key, &None);
         overlay.insert(&[frame("k", 3)], |_, _| ());
         assert_eq!(filed(), Some(None));

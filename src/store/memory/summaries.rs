@@ -49,7 +49,8 @@ impl Tracked {
         }
     }
 
-    /// Corrects the digest after an earlier snapshot of it turned out not to match the rows.
+    /// Corrects the digest after a check against the rows. `taken` is what this digest was at the time of the check, and `found` is what
+    /// the rows really added up to.
     pub(crate) fn correct(&mut self, taken: &Digest, found: &Digest) {
         if let Self::Known(digest) = self {
             digest.correct(taken, found);
@@ -70,9 +71,9 @@ impl Tracked {
 #[derive(Debug, Default)]
 pub(crate) struct Summaries {
     all: Mutex<All>,
-    /// The statistics of counted files, kept until the file is opened or changed.
+    /// The statistics (*figures*) of each file whose rows have been counted, kept until the file is opened or changed.
     figures: Mutex<HashMap<ShardId, Arc<Mutex<Option<ShardFigures>>>>>,
-    /// Every shard with a file is listed. Files are searched for only once, as later ones come through
+    /// Whether `all` has an entry for every shard that has a file. The directory is searched only once, as later files are entered by
     /// [`Summaries::set`].
     pub(crate) is_complete: AtomicBool,
 }
@@ -88,6 +89,7 @@ pub(crate) struct All {
 }
 
 impl Summaries {
+    /// Sets a shard's summary, or with `None` marks it as unknown, and updates the root.
     pub(crate) fn set(&self, shard: &ShardId, summary: Option<Summary>) {
         self.forget_figures(shard);
         let mut all = self.all.lock();
@@ -103,7 +105,7 @@ impl Summaries {
         root.exchange(shard, before.as_ref(), summary.as_ref());
     }
 
-    /// There is no such shard here any more.
+    /// Removes a shard that this node no longer has.
     pub(crate) fn forget(&self, shard: &ShardId) {
         self.forget_figures(shard);
         let mut all = self.all.lock();
@@ -138,6 +140,7 @@ impl Summaries {
         known.filter(|(_, summary)| summary.sum.dead != 0).map(|(shard, summary)| (shard.clone(), summary)).collect()
     }
 
+    /// The root of all shards. `None` until every shard is listed and its summary is known.
     pub(crate) fn root(&self) -> Option<Root> {
         if !self.is_complete.load(Ordering::Acquire) {
             return None;

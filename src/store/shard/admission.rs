@@ -41,7 +41,7 @@ impl Shard {
     }
 
     fn check_sizes(&self, key: &Key, change: &Change) -> Result<(), InvalidInput> {
-        // The limits are for what clients send. A page is as large as its largest element, and a little more.
+        // The limits are for what clients send. Internal keys are exempt: a collection's page is a little larger than its largest element.
         if key.is_internal() {
             return Ok(());
         }
@@ -64,6 +64,7 @@ impl Shard {
         }
         // The cluster's configuration is small, and may have to change so that a shard leaves this disk.
         let needs_space = writes == Writes::Values && !self.id().is_system();
+        // `stuck` says why committed frames cannot be written to the file at the moment, if they cannot.
         match self.stuck() {
             // The file is locked or cannot be opened. Writes wait in memory until the backlog gets long.
             Some(stuck) if !stuck.is_full && self.context().is_backlog_long() => {
@@ -85,6 +86,7 @@ impl Shard {
             }
         }
 
+        // Free pages inside the shard's file (`reusable_bytes`) count as space for this write.
         needs_space
             .then(|| self.context().budget.admit(bytes, self.state.reusable_bytes.load(Ordering::Relaxed)))
             .transpose()

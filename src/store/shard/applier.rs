@@ -73,6 +73,7 @@ impl Applier {
                 return;
             }
             for shard in next.map_or_else(|| std::mem::take(&mut failed), |shard| vec![shard]) {
+                // If the shard has more frames, queue it again: for when more have gathered, or for now if they did not fit into the batch.
                 match blocking::timed(|| self.serve(&shard)).await {
                     AfterBatch::Nothing => {}
                     AfterBatch::More => context.queue.push_again(shard, context.gathered_at()),
@@ -91,7 +92,7 @@ impl Applier {
         }
     }
 
-    /// Applies one batch.
+    /// Applies one *batch*: the shard's waiting frames, up to a limit.
     fn serve(&self, shard: &Shard) -> AfterBatch {
         // Open the file before taking the batch, so that batch numbers continue from the last one in the file. If a reopened file has a
         // lower number than expected, its write-ahead log was lost (`check_log`).

@@ -35,6 +35,7 @@ pub const COPY_ROOM_KEPT_BYTES: u64 = 64 * 1024 * 1024;
 const PAGES_AT_ONCE: i32 = 256;
 /// The directory of copies in progress.
 const DIRECTORY: &str = files::OWN_DIRECTORY;
+/// How the file name of a copy in progress begins.
 const PREFIX: &str = "copy-";
 
 /// Numbers the copies of this process.
@@ -87,6 +88,7 @@ impl Shard {
     pub fn copy(&self, is_wanted: &dyn Fn() -> bool) -> Result<ShardCopy, Error> {
         self.check()?;
         self.file()?;
+        // A shard whose file failed is incomplete until its rows have been fetched from the other replicas.
         if self.is_lacking() {
             let why = format!(
                 "this node's file of {} failed, and it has not got all rows back yet; ask another node",
@@ -100,7 +102,8 @@ impl Shard {
     }
 }
 
-/// Copies `shard` as it is now. Ends with [`Error::Closed`] once `is_wanted` says no.
+/// The work of `Shard::copy`, without its checks and its flush. It waits briefly for a moment at which the shard is consistent (holds no
+/// partial transaction), and fails if none comes. Ends with [`Error::Closed`] once `is_wanted` returns false.
 pub(in crate::store) fn copy(shard: &Shard, is_wanted: &dyn Fn() -> bool) -> Result<ShardCopy, Error> {
     let made = Named::beside(shard.config(), &[shard.path()])?;
     // Use a separate connection: the pooled ones are for reads that take microseconds.
@@ -112,7 +115,8 @@ pub(in crate::store) fn copy(shard: &Shard, is_wanted: &dyn Fn() -> bool) -> Res
     made.into_copy(format)
 }
 
-/// Copies `shard` even if it stays inconsistent. The flag says whether it was.
+/// Copies `shard` even if it stays inconsistent, and returns whether it was. If other replicas `can_repair` the shard, a consistent copy is
+/// tried first.
 pub(super) fn copy_even_if_inconsistent(
     shard: &Shard,
     can_repair: bool,
@@ -131,10 +135,12 @@ pub(super) fn copy_even_if_inconsistent(
 /// A snapshot of the whole shard, and whether the shard was inconsistent at that moment.
 fn snapshot<'a>(shard: &'a Shard, from: &'a Connection) -> Result<(Snapshot<'a>, bool), Error> {
     let (everything, state, mut was_inconsistent) = (KeyRange::new("", None), &shard.state, false);
+    // Copy all committed frames of the overlay, and read the inconsistency flag under the same lock.
     let excerpt = || {
         everything
             .of(Visibility::Protocol, &state.overlay, usize::MAX, || was_inconsistent = state.inconsistent.is_set())
     };
+    // At the time `i64::MIN`, no value counts as expired.
     let snapshot = Snapshot::open(from, shard.path(), i64::MIN, excerpt)?;
     Ok((snapshot, was_inconsistent))
 }
@@ -164,7 +170,7 @@ fn is_full(error: &rusqlite::Error) -> bool {
     error.sqlite_error_code() == Some(rusqlite::ErrorCode::DiskFull)
 }
 
-/// Copies all pages, in one read transaction, and makes the copy do without a log. Returns [`ShardCopy::format`].
+/// Writes the snapshot, both file pages and overlay frames, into `to`, as a database that needs no log. Returns [`ShardCopy::format`].
 fn fill(
     from: &Snapshot<'_>,
     to: &Named<'_>,
@@ -231,6 +237,7 @@ impl<'a> Named<'a> {
         Ok(Self { disk, path })
     }
 
+    /// Opens the finished file. Dropping `self` then unlinks it, so only the returned handle keeps it alive.
     pub(super) fn into_copy(self, format: Option<i64>) -> Result<ShardCopy, Error> {
         let file = self.disk.open(&self.path).map_err(|source| Error::io("opening", &self.path, source))?;
         let bytes = file.bytes().map_err(|source| Error::io("looking at", &self.path, source))?;

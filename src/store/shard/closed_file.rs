@@ -1,7 +1,7 @@
 //! Operations on a closed shard file, and on the write-ahead log that it left.
 //!
 //! ```text
-//!   open ──evicted for its slot───► closed, its log beside it ──a while unused──► closed, and all in the one file
+//!   open ──too many open files────► closed, its log beside it ──a while unused──► closed, and all in the one file
 //!                                     └── synced with all other files, before the journal drops the frames in it
 //! ```
 //!
@@ -29,7 +29,8 @@ impl Shard {
         &self,
         work: impl FnOnce(&mut Writer) -> Result<T, Error>,
     ) -> Result<T, Error> {
-        // Fail if the file was deleted, as SQLite would create an empty one, or if the left log has vanished with its contents.
+        // The roster lists the files that must exist. Fail if this one was deleted, as SQLite would create an empty one. `check_log` then
+        // fails if the log that was left has vanished with its contents.
         self.context().roster.check(self.id(), self.path())?;
         let mut writer = self.lone_writer()?;
         self.check_log(writer.batch())?;

@@ -1,7 +1,7 @@
 //! Maintains a shard's digest, and lists the *pairs* (key and version) that two nodes exchange to compare rows.
 //!
 //! ```text
-//!   apply: the digest in memory changes with the rows; one in the file is taken out in the same transaction
+//!   apply: the digest in memory changes with the rows; the same transaction deletes the digest saved in the file, if any
 //!   sync, close: the digest goes into the file
 //!   open: the digest is read from the file; if there is none (after a crash) it is built from the rows on first use
 //! ```
@@ -35,6 +35,7 @@ use crate::types::{Ballot, Key};
 const MANY_BUCKETS: usize = BUCKETS / 32;
 /// The most pairs that one scan of a shard returns. Each scan has its own snapshot.
 pub const PAIRS_PER_SCAN_MAX: usize = 32_768;
+/// The mask for the lowest bits of a hash in `Versions`, which hold the key's bucket.
 const BUCKET_BITS: u64 = BUCKETS as u64 - 1;
 
 /// How often building a digest is tried if writes fail meanwhile.
@@ -54,7 +55,7 @@ pub enum ScanPosition {
     End,
 }
 
-// The name that was released.
+// An alias for the name that this type had in an earlier release.
 #[doc(hidden)]
 pub use self::ScanPosition as Place;
 
@@ -129,6 +130,7 @@ impl Shard {
             // Many buckets: return the pairs in memory now, then read the table of values and that of tombstones in file order.
             ScanPosition::Start if buckets.len() >= MANY_BUCKETS && self.has_rowids()? => {
                 *place = ScanPosition::Row(Table::Live, i64::MIN);
+                // All committed frames in the overlay: the range covers every key, and their number is not limited.
                 let excerpt = KeyRange::new("", None).of(Visibility::Protocol, &self.state.overlay, usize::MAX, || ());
                 let pairs = excerpt.frames.into_iter().map(|(key, pending)| (key, pending.upd));
                 Ok(pairs.filter(|(key, _)| buckets.hold(key)).collect())
@@ -147,6 +149,7 @@ impl Shard {
                 Ok(pairs)
             }
             ScanPosition::Row(table, from) => {
+                // Only one such scan runs at a time, so that the file's other connections stay free for reads.
                 let _one = self.file()?.comparing.lock();
                 let table = *table;
                 let (pairs, next) =
@@ -217,6 +220,7 @@ impl Shard {
                 return Ok(digest);
             }
             self.build_digest()?;
+            // Publish the new digest in the store's summaries of its shards.
             self.note_summary();
         }
         Err(Rejection::Busy(format!("{}: writes fail while it is being compared", self.path().display())).into())
@@ -232,6 +236,7 @@ impl Shard {
         let writer = self.file()?.writer()?;
         // While the writer is locked, no frame moves from the overlay to the file, so the two are consistent.
         let excerpt = KeyRange::new("", None).of(Visibility::Protocol, &self.state.overlay, usize::MAX, || ());
+        // Apply the overlay's frames to the file's digest. The second argument looks up the rows that they replace in the row cache.
         let digest = writer.digest_above(&excerpt, self.state.overlay.in_file_under_writer());
         drop(writer);
         self.check_fatal(digest)

@@ -60,6 +60,7 @@ pub(in crate::store) struct StoreContext {
     pub(in crate::store) read_latency: ReadLatency,
     pub(in crate::store) cache: Arc<RowCache>,
     pub(in crate::store) open: OpenFiles,
+    /// One value that the store keeps for the layers above it, and never looks at.
     pub(in crate::store) attachment: Attachment,
     /// Frames are durable elsewhere by the time they are committed.
     pub(in crate::store) is_journalled: AtomicBool,
@@ -126,14 +127,14 @@ impl StoreContext {
             || self.backlog.bytes.load(Ordering::Relaxed) >= times * self.memory.overlay as u64
     }
 
-    /// Whether the backlog is so long that the remaining memory is reserved for shards that are not stalled. See
-    /// `health.rs`.
+    /// Whether the backlog is so long that the remaining memory is reserved for shards that are not stalled. A shard is stalled if its
+    /// frames cannot be written for another reason than a full disk. See `health.rs`.
     pub(in crate::store) fn is_backlog_long(&self) -> bool {
         self.backlog.frames.load(Ordering::Relaxed) >= APPLY_BACKLOG_FRAMES_MAX / 4
             || self.backlog.bytes.load(Ordering::Relaxed) >= self.memory.overlay as u64 / 8
     }
 
-    /// Marks a written shard as a candidate for shrinking, if a disk margin is kept.
+    /// Marks a written shard as a candidate for shrinking its file, if the store keeps a margin of free disk space for deletions.
     pub(super) fn may_shrink(&self, shard: &ShardId) {
         if self.budget.margin_bytes() > 0 {
             self.shrinkable.lock().insert(shard.clone());
@@ -152,7 +153,8 @@ impl StoreContext {
         self.backlog_gauge.set(u32::try_from(frames).unwrap_or(u32::MAX));
     }
 
-    /// When frames that arrive now are due to be applied. Without a journal that is at once.
+    /// The monotonic time at which frames that arrive now are due to be applied. With a journal they first accumulate for `GATHER_FOR`.
+    /// Without one they are due at once.
     pub(in crate::store) fn gathered_at(&self) -> Duration {
         let now = self.clock.monotonic();
         if self.files_carry_durability() { now } else { now + GATHER_FOR }
@@ -174,7 +176,7 @@ impl StoreContext {
     }
 }
 
-/// Which shards hold values that expire, and the time.
+/// Which shards hold values that expire, and the inputs from which `StoreContext::time` computes the time for expiry.
 #[derive(Debug, Default)]
 pub(in crate::store) struct Expiries {
     /// For each shard, a lower bound on the expiry of its values.

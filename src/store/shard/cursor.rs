@@ -7,7 +7,7 @@
 //!
 //! A key that is still only in memory has no number yet, and will get one above the walk's position. So those keys are returned first.
 //!
-//! There is deliberately no meaningful order and no snapshot; a list has both. A row's number means nothing in another file, so
+//! There is deliberately no meaningful order and no snapshot; `list.rs` has both. A row's number means nothing in another file, so
 //! `portable_scan.rs` makes the cursors that clients get.
 //!
 //! The keys in memory are those of the *overlay*, which buffers committed changes (*frames*) until they are in the file. Picking a random
@@ -67,6 +67,7 @@ impl Shard {
         let from = if cursor == 0 { i64::MAX } else { number(cursor) };
         // `moment` changes when frames move into the file. Below, an unchanged one proves that no frame slipped between the two reads.
         let moment = overlay.moment();
+        // Up to `limit` keys of the file from row `from` downward, each with its expiry and type, and the row to continue at.
         let (found, next) = self.query("scanning", |conn| queries::keys_with_intents(conn, from, limit))?;
         for (key, expires, kind) in found {
             let is_live_in_file = is_wanted(kind) && expires.is_none_or(|expires| !expires.is_past(time));
@@ -89,7 +90,8 @@ impl Shard {
     /// deletions left in the row numbers. Blocking.
     pub fn any_key(&self, random: u64) -> Result<Option<Key>, Error> {
         let newest = self.walk_keys(0, SAMPLE_KEYS)?;
-        // Row numbers stand in for a count of the keys: pick among the `older` numbers and the keys of the newest sample.
+        // The keys are not counted. Instead, the row number below the newest sample estimates how many `older` keys there are. Pick
+        // one of those numbers and sample from there, or keep the newest sample, in proportion to the two counts.
         let older = number(newest.cursor).max(0).unsigned_abs();
         let place = random % older.saturating_add(newest.keys.len() as u64).max(1);
         let mut walked =
@@ -204,6 +206,7 @@ mod tests {
         shard.del("gone").await.unwrap();
         let walked = shard.walk_keys(0, 10).unwrap();
         assert_eq!((walked.keys.len(), walked.cursor), (1, 0));
+        // Cursors that a client made up: the first stands for the highest row number, the second for the most negative one.
         assert_eq!(shard.walk_keys(u64::MAX - 1, 10).unwrap().keys.len(), 1, "above all rows that there are");
         assert_eq!(shard.walk_keys(u64::MAX, 10).unwrap(), Walked::default(), "below all of them");
     }

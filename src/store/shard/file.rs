@@ -23,12 +23,12 @@ pub(in crate::store) struct ShardFile {
     pub(super) comparing: Mutex<()>,
     /// Once it is closed: the error for handles that still hold it.
     closed: OnceLock<Error>,
-    /// Dropped last, after all connections are closed.
+    /// Counts this file among the shard's live handles. Dropped last, after all connections are closed.
     _handle: Arc<()>,
 }
 
 impl ShardFile {
-    /// Opens the file, creating it if there is none. The caller holds the shard's `changing` lock.
+    /// Opens the file, creating it if there is none. The caller holds the shard's `changing` lock, which serializes opening and closing.
     pub(in crate::store) fn open(shard: &Shard) -> Result<Self, Error> {
         let (context, id, path) = (shard.context(), shard.id(), shard.path());
         let disk = &context.config.disk;
@@ -37,7 +37,7 @@ impl ShardFile {
         let (conn, mut meta) = schema::open_writer(&**disk, &context.config.root_dir, path)?;
         shard.check_log(meta.batch)?;
         context.roster.add(id);
-        // A log that was left beside the closed file, and synced since, needs no further sync.
+        // A file may be closed without a checkpoint, leaving its write-ahead log. If that log was synced since, no further sync is needed.
         meta.is_synced |= meta.is_digest_saved && matches!(*shard.state.log.lock(), LeftLog::Synced(_));
         // Pass on what the file says: its last batch number, its earliest expiry, whether it has large collections, and its digest's sum.
         shard.state.overlay.resume_batches(meta.batch);
@@ -50,6 +50,7 @@ impl ShardFile {
         let gc_floor = meta.gc_floor;
         let writer = Writer::new(conn, meta, Arc::clone(disk), path.to_owned());
         let summary = writer.summary();
+        // The second argument says that the file is empty, which a digest sum of zero shows.
         shard.file_opened(gc_floor, summary.is_some_and(|summary| summary.sum == Sum::default()));
         context.summaries.set(id, summary);
         Ok(Self {
@@ -74,11 +75,12 @@ impl ShardFile {
         self.readers.waiting_scans()
     }
 
-    /// A reader for many rows.
+    /// Like `reader`, for a scan of many rows. Only a few scans run at once, so this may block.
     pub(super) fn scanner(&self) -> Result<LentReader<'_>, Error> {
         self.readers.lend_for_scan().map_err(|error| self.closed_or(error))
     }
 
+    /// The permits that limit how many lists read this file at once.
     pub(super) fn list_permits(&self) -> Arc<Semaphore> {
         Arc::clone(&self.readers.lists)
     }
@@ -92,7 +94,7 @@ impl ShardFile {
         self.check_open().err().unwrap_or(error)
     }
 
-    /// Closes the connections, and syncs the file unless it `may_leave_log`. Returns what it left beside the file.
+    /// Closes the connections, and syncs the file unless it `may_leave_log`. Returns the state of the write-ahead log left beside the file.
     pub(in crate::store) fn close(&self, may_leave_log: bool) -> Result<LeftLog, Error> {
         match self.disconnect(Error::Closed) {
             Some(writer) if may_leave_log => writer.close_leaving_log(),
@@ -101,7 +103,7 @@ impl ShardFile {
         }
     }
 
-    /// Closes the connections of a file that failed, and leaves all of it as it is.
+    /// Closes the connections of a file that failed, without changing anything on disk.
     pub(super) fn abandon(&self) {
         let why = Rejection::Busy("the shard's file has failed and is being replaced; try again".to_owned());
         self.disconnect(why.into()).into_iter().for_each(Writer::abandon);

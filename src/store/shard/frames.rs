@@ -1,5 +1,7 @@
 //! The write path of committed changes (*frames*): `commit` puts them into the overlay, the shard's write buffer in memory, and an
 //! applier thread later moves them to the shard file in batches, with `apply` and `write`.
+//!
+//! The functions at the end wait until the frames have reached the file.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -31,7 +33,7 @@ const LOCK_WAIT_MAX: Duration = Duration::from_secs(1);
 /// What is to become of a shard after a batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum AfterBatch {
-    /// It may have more frames, which may gather.
+    /// The batch is written. Further frames may accumulate before the next one.
     More,
     /// It has more frames than fit into one batch.
     MoreAtOnce,
@@ -45,15 +47,17 @@ impl Shard {
     /// Takes frames that were committed together into memory, and leaves them to the applier. Opens no file.
     pub(crate) fn commit(&self, frames: &[Frame]) {
         let (context, state) = (self.context(), &self.state);
+        // The file has failed. Its rows are fetched from other replicas once there is a new file, so these frames can be dropped.
         if state.is_given_up.load(Ordering::Acquire) {
             return;
         }
-        // Watchers need each key's previous version. It is void if the file is discarded meanwhile, which this counter shows.
+        // Watchers need each key's previous version. Those versions are invalid if the file is discarded before the insert below, which a
+        // change of `discards` shows.
         let discards = state.discards.load(Ordering::SeqCst);
         let previous = self.previous_versions(frames);
         // Save the pages of large collections that these frames replace, for reads in progress.
         self.before_pages_change(frames);
-        // The overlay calls this under its lock, so that reads and watchers see the frames in the same order.
+        // The overlay calls `notify_watchers` under its lock, so that reads and watchers see the frames in the same order.
         let mut feed = context.feed.push();
         let notify_watchers = move |index, frame: &Frame| {
             let is_same_file = state.discards.load(Ordering::SeqCst) == discards;
@@ -62,6 +66,7 @@ impl Shard {
             feed(frame, found.map_or(Previous::Unknown, |(_, version)| *version));
         };
         if state.overlay.insert(frames, notify_watchers) {
+            // Queue the shard for an applier. `gathered_at` is when its frames are due to be written.
             context.queue.push(self, || context.gathered_at());
         }
         // Note expiries only after the insert: a concurrent scan for expired values clears the note, and must then find
@@ -101,7 +106,7 @@ impl Shard {
         }
     }
 
-    /// Has `write` bring the next batch of the shard's frames into its file.
+    /// Takes the next batch of frames from the overlay, and calls `write` to put it into the shard's file.
     pub(super) fn apply(&self, write: impl FnOnce(&FrameBatch) -> Result<(), Error>) -> AfterBatch {
         // Nothing is written to a file that has failed.
         if self.poisoned().is_err() {
@@ -131,6 +136,7 @@ impl Shard {
         }
         let is_full = fault == FileFault::Full;
         if is_full {
+            // `false`: no client or peer is waiting for this write.
             self.context().budget.on_disk_full(false);
         }
         let why = error.without_path();
@@ -173,7 +179,7 @@ impl Shard {
         Some(written)
     }
 
-    /// Waits until everything committed before the call is in the file.
+    /// Blocks until everything committed before the call is in the file. Unlike `wait_for_applier`, it also works in a simulation.
     pub(in crate::store) fn flush(&self) -> Result<(), Error> {
         self.apply_inline()?;
         self.wait_for_applier()
@@ -195,7 +201,7 @@ impl Shard {
         Ok(())
     }
 
-    /// Waits until everything committed before the call is in the file, and, without a journal, synced.
+    /// The async form of `wait_for_applier`, with a timeout. Without a journal, the frames are also synced when it returns.
     pub(crate) async fn applied(&self, timeout: Option<Duration>) -> Result<(), Error> {
         let applied = self.state.overlay.wait_past_async(self.state.overlay.last(), || self.poisoned());
         tokio::time::timeout(timeout.unwrap_or(DURABLE_TIMEOUT_DEFAULT), applied).await.unwrap_or(Err(Error::Timeout))

@@ -10,6 +10,7 @@ use tokio::sync::watch;
 #[derive(Debug, Default)]
 pub(in crate::store) struct Latch {
     is_set: Mutex<bool>,
+    /// This and `tasks` wake the waiters when the flag is cleared.
     threads: Condvar,
     tasks: watch::Sender<()>,
 }

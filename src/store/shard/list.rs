@@ -122,7 +122,7 @@ mod tests {
     use crate::clock::OsClock;
     use crate::types::Ballot;
 
-    /// Lists as many chunks of one row as `walk` sends, numbered.
+    /// Begins a list of this many chunks. Each has one row, whose version is the chunk's number.
     fn begin(chunks: i64) -> Rows {
         Rows::begin(OsClock::shared(), move |send| {
             let item = |n| Item { key: Key::parse("k").unwrap(), value: None, upd: Ballot(n) };
@@ -147,6 +147,7 @@ mod tests {
         let mut rows = begin(4);
         assert_eq!(number(&mut rows).await, Some(0));
         pass_until_ended(&rows, LIST_STALL_MAX + Duration::from_secs(1)).await;
+        // The chunk that was already in the channel is still delivered. The error follows it.
         assert_eq!(number(&mut rows).await, Some(1), "what was sent is there");
         assert!(matches!(rows.next().await, Err(Error::Stalled(_))));
         assert!(rows.next().await.unwrap().is_none());

@@ -10,10 +10,12 @@
 //! | `state`, `file`, `context` | the two parts above, and what all shards of a store have in common |
 //! | `open_files`, `closed_file` | open and close files within their bound; work on a file that stays closed |
 //! | `admission`, `frames`, `queue`, `applier` | a write: disk space for it, its frame in memory, its row in the file |
-//! | `reads`, `value_size`, `scans`, `list`, `cursor` | read keys and ranges |
+//! | `reads`, `value_size`, `scans`, `list`, `cursor`, `portable_scan` | read keys and ranges |
 //! | `compare`, `scrub`, `tombstones`, `expiry` | serve repair and garbage collection |
 //! | `pages` | serve collections that are stored in pages |
-//! | `backup`, `salvage` | copy it |
+//! | `backup`, `salvage` | copy the shard |
+//! | `victims` | picks the keys to evict from a shard that is used as a cache |
+//! | `latch` | the flag that marks a copy as inconsistent, and on which readers wait |
 
 mod admission;
 pub(super) mod applier;
@@ -117,7 +119,7 @@ impl Shard {
         &*self.context().clock
     }
 
-    /// The store's attachment.
+    /// The one value that the store keeps for the layers above it, such as the state of an embedding program's writes.
     pub(crate) fn attachment(&self) -> &Attachment {
         &self.context().attachment
     }

@@ -4,7 +4,8 @@
 //! store, or after it has failed.
 //!
 //! A *handle* is a `Shard` value. It *holds* the file from its first use of it until it is dropped. Each open file takes one *slot* of
-//! the limit.
+//! the limit. A shard's `changing` lock serializes the opening and closing of its file. A file that is closed with `may_leave_log`
+//! is not synced, and may keep a short SQLite write-ahead log beside it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering, fence};
@@ -25,13 +26,13 @@ const TRIES_FOR_A_SLOT_MAX: usize = 32;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::store) enum OpenedBy {
     Client,
-    /// May exceed the bound, and goes on while the store closes.
+    /// A thread that writes committed frames into the file. It may exceed the limit, and may open files while the store closes.
     Applier,
 }
 
 #[derive(Debug)]
 pub(in crate::store) struct OpenFiles {
-    /// The handle that opened each. It alone does not count as holding the file.
+    /// One handle for each open file. A file that only this table refers to does not count as held.
     shards: RwLock<KeyMap<ShardId, Arc<Shard>>>,
     /// The number of open files, plus the slots reserved for files that are being opened.
     count: AtomicUsize,
@@ -49,7 +50,7 @@ impl OpenFiles {
         self.count.load(Ordering::Acquire)
     }
 
-    /// Does not count as a use.
+    /// The handle of the shard's file, if that is open. Does not update the time of its last use.
     pub(in crate::store) fn get(&self, id: &ShardId) -> Option<Arc<Shard>> {
         self.shards.read().get(id).cloned()
     }
@@ -71,8 +72,7 @@ impl OpenFiles {
         self.shards.write().clear();
     }
 
-    /// Reserves a slot, evicting the least recently used file that is not held if need be. Returns false if there is
-    /// none.
+    /// Reserves a slot, if need be by evicting the least recently used file that is not held. Returns false if no slot can be had.
     fn reserve(&self, opener: OpenedBy) -> bool {
         self.try_reserve(self.count_max)
             || self.close_least_used(|| self.try_reserve(self.count_max))
@@ -161,11 +161,12 @@ impl Shard {
         self.context().is_closed() || self.file.get().is_some_and(|file| file.check_open().is_err())
     }
 
-    /// Whether a file among the [`OpenFiles`] is held elsewhere. While those are write-locked, a false result stays
-    /// valid.
+    /// Called on the handle that [`OpenFiles`] keeps: whether anything else holds its file. While that table is write-locked, a false
+    /// result stays valid.
     pub(in crate::store) fn is_held(self: &Arc<Self>) -> bool {
         let is_shared = Arc::strong_count(self) > 1;
-        // Check in this order: another handle clones the file while it holds this handle.
+        // Check the handle's count before the file's. `Shard::file` clones the file before it drops its clone of this handle, so in
+        // this order at least one of the counts shows it.
         fence(Ordering::Acquire);
         is_shared || self.file.get().is_some_and(|file| Arc::strong_count(file) > 1)
     }
@@ -222,7 +223,8 @@ impl Shard {
                 self.context().budget.on_disk_full(true);
                 Rejection::DiskFull(error.to_string()).into()
             }
-            // Poison the shard now. Otherwise reads would fail until a round detects the failure.
+            // The roster lists the shard files that this disk should have. Mark such a shard as failed (*poison* it) now. Otherwise
+            // reads would fail until a round detects the failure.
             FileFault::Fatal if self.context().roster.has(self.id()) => {
                 self.poison(&error);
                 error

@@ -2,7 +2,10 @@
 //! pages, whose key is gone.
 //!
 //! A collection's *head* is its key's row, a *generation* identifies one set of its pages, and an *anchor* is a row that names the key that
-//! owns a generation. A *sweep* reads the anchors to find the orphans.
+//! owns a generation. A *sweep* reads the anchors to find the orphans. Variables named `life` hold a generation.
+//!
+//! A *long read* is a request that reads a collection's pages while writers may replace them. It needs the versions that match the head
+//! that it began with. This file also counts the shard's deletions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -23,8 +26,7 @@ use crate::types::{Key, Value};
 /// The most requests per shard for which replaced pages are kept.
 const LONG_READS_MAX: usize = 64;
 
-/// The most versions kept of one page. A reader's head dates from about its start, so later versions are of no use to
-/// it.
+/// The most versions kept of one page. A long read takes the head at about the time it starts, so it needs only the earliest ones.
 const VERSIONS_MAX: usize = 3;
 const ROWS_PER_SCAN: usize = 1_024;
 
@@ -45,7 +47,7 @@ impl PageState {
         if of_pages { pages } else { keys }
     }
 
-    /// Called when the shard's file is gone. A sweep that was due may have ended without a scan.
+    /// Called when the shard's file is gone. A due sweep may then have ended without clearing `is_due`, which would block the next one.
     pub(super) fn reset(&self) {
         self.is_due.store(false, Ordering::SeqCst);
     }
@@ -107,7 +109,7 @@ impl Shard {
         Some(rows)
     }
 
-    /// A count that rises with each deletion of a page, or of another row.
+    /// The deletions since the shard was loaded: of pages and other internal rows if `of_pages`, and otherwise of clients' keys.
     pub(crate) fn deletions(&self, of_pages: bool) -> u64 {
         self.state.pages.deletions(of_pages).load(Ordering::Relaxed)
     }
@@ -147,9 +149,9 @@ impl Shard {
         }
     }
 
-    /// Finds the anchors whose key, in this copy, has another generation or none, and the notes on subtrees that were detached from a
-    /// collection, which share the anchors' prefix. Returns at most `limit` that pass `is_wanted`, and whether there are others.
-    /// Blocking.
+    /// Finds two kinds of row: anchors whose key, in this copy, has another generation or none; and *notes*, rows under the anchors' prefix
+    /// that record a subtree of pages trimmed off a collection. Returns at most `limit` that pass `is_wanted`, and whether there are
+    /// others. Local writes that are not yet committed are ignored (`ScanFor::Agreed`). Blocking.
     pub(crate) fn orphans(&self, limit: usize, is_wanted: impl Fn(&Key) -> bool) -> Result<(Vec<Item>, bool), Error> {
         self.state.pages.is_due.store(false, Ordering::SeqCst);
         let (mut orphans, mut has_others, mut after) = (Vec::new(), false, None);
@@ -177,7 +179,7 @@ impl Shard {
         }
     }
 
-    /// Some keys of the pages that a generation has here. Blocking.
+    /// The keys of a generation's pages in this copy, up to `ROWS_PER_SCAN` of them. Blocking.
     pub(crate) fn some_pages_of(&self, life: Generation) -> Result<Vec<Key>, Error> {
         let mut keys = Vec::new();
         self.scan(&KeyRange::new(&life.pages_prefix(), None), ScanFor::Agreed, usize::MAX, |page| {

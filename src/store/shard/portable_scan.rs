@@ -15,7 +15,7 @@ use crate::store::Error;
 use crate::types::{Key, ValueType};
 
 const TAG_BITS: u32 = u16::BITS;
-/// The tag of cursors that stand for a hash.
+/// The tag of cursors whose position is a hash instead of a row number. No file has this tag.
 const BY_HASH: u16 = 0;
 /// The approximate memory limit of a page in hash order.
 const PAGE_BYTES_SOFT_MAX: usize = 8 * 1024 * 1024;
@@ -108,6 +108,7 @@ mod tests {
     #[tokio::test]
     async fn a_scan_that_goes_on_in_another_file_leaves_nothing_out() {
         let [(_a, _store_a, a), (_b, _store_b, b)] = [opened(), opened()];
+        // Tags are random, so make sure that these two differ.
         b.state.file_tag.0.store(a.state.file_tag.get(), Ordering::Relaxed);
         b.state.file_tag.renew();
         for n in 0..40 {
@@ -116,11 +117,13 @@ mod tests {
         }
         let first = a.scan_keys(None, 0, 20).unwrap();
         assert!(a.has_issued(first.cursor) && !b.has_issued(first.cursor) && !a.has_issued(0));
+        // The same file returns the other 20 keys. The other file begins again and returns all 40, so that 20 are repeated.
         for (file, most) in [(&a, 40), (&b, 60)] {
             let rest = file.scan_keys(None, first.cursor, 100).unwrap();
             let all: Vec<_> = first.keys.iter().chain(&rest.keys).collect();
             assert_eq!((BTreeSet::from_iter(&all).len(), all.len(), rest.cursor), (40, most, 0));
         }
+        // In hash order, a scan that alternates between the files returns each key once. 700 bytes hold seven keys, so it takes six pages.
         let (mut seen, mut from, mut pages) = (Vec::new(), 0, 0);
         while pages == 0 || from != 0 {
             let page = [&a, &b][pages % 2].page_by_hash(None, from, 700).unwrap();

@@ -13,7 +13,7 @@ use crate::clock::Clock;
 use crate::store::memory::overlay::ApplyBacklog;
 
 /// How long frames gather before they are applied. If a key is rewritten meanwhile, only its last frame reaches the file,
-/// and a closed file is opened once for all frames. With one second, a write took a tenth more CPU time.
+/// and a closed file is opened once for all frames. With one second instead of five, a write took a tenth more CPU time.
 pub(super) const GATHER_FOR: Duration = Duration::from_secs(5);
 
 /// Shards with frames to apply, each at most once.
@@ -23,7 +23,7 @@ struct DueShards {
     by_due: BTreeMap<(Duration, u64), Shard>,
     /// Counts arrivals, to break ties.
     arrivals: u64,
-    /// The store is gone. A shard in its queue would keep both alive.
+    /// The store was dropped, and no shard is queued any more: a queued handle would keep the shard and this queue alive.
     is_cleared: bool,
 }
 
@@ -31,13 +31,13 @@ struct DueShards {
 pub(in crate::store) struct ApplyQueue {
     waiting: Mutex<DueShards>,
     changed: Notify,
-    /// Finish what is there, then end.
+    /// Cancelled to make the appliers serve all queued shards at once, and then end.
     pub(super) stopping: CancellationToken,
 }
 
 impl ApplyQueue {
-    /// Adds a shard, unless it is queued already or being served. An applier checks for new frames before it releases a
-    /// shard.
+    /// Adds a shard, unless it is queued already or being served. No frame is missed in the latter case, because an applier checks for new
+    /// frames before it releases a shard.
     pub(in crate::store) fn push(&self, shard: &Shard, due: impl FnOnce() -> Duration) {
         if !shard.state.is_queued.swap(true, Ordering::AcqRel) {
             self.push_again(shard.handle(), due());
@@ -57,7 +57,8 @@ impl ApplyQueue {
         self.changed.notify_one();
     }
 
-    /// The next shard to serve; none once there is nothing left to finish.
+    /// Waits until a shard is due, and returns it. Due times are ignored while the store is stopping or `backlog` is urgent (a caller waits
+    /// for the frames, or there are many). `None` once the store is stopping and the queue is empty.
     pub(super) async fn pop(&self, clock: &dyn Clock, backlog: &ApplyBacklog) -> Option<Shard> {
         loop {
             // Subscribe before checking, so that no later notification is missed.
@@ -79,7 +80,8 @@ impl ApplyQueue {
         }
     }
 
-    /// The first shard that may be served, or how long until there is one, if any waits.
+    /// Takes the first shard if it is due, or with `at_once`. Otherwise the error is the time until it is due, or `None` if the queue is
+    /// empty.
     fn take_due(&self, now: Duration, at_once: bool) -> Result<Shard, Option<Duration>> {
         let mut waiting = self.waiting.lock();
         let first = waiting.by_due.first_entry().ok_or(None)?;

@@ -1,11 +1,15 @@
 //! Reads of single keys: from the overlay (committed writes that are still in memory), the row cache or the file.
 //!
-//! [`Reads`] does many in a row at the cost of little more than one: what memory does not know is read on one connection, in one
-//! read transaction.
+//! [`Reads`] reads many keys in a row at the cost of little more than one: the rows that are not in memory are read on one connection,
+//! in one SQLite read transaction.
 //!
 //! A transaction shows the file as it was at its first read, and the overlay drops the frames that reach the file after that. So a
-//! transaction can be reused only if no frame has left the overlay since, and nothing else has changed the file. If the [`Moment`] has
-//! changed, a new transaction begins. A read is thus never older than its call.
+//! transaction can be reused only if no frame has left the overlay since, and nothing else has changed the file. A [`Moment`]
+//! identifies the state of the file, so a new transaction begins if it has changed. A read is thus never older than its call.
+//!
+//! Clients' reads (`get`, `read…`) include local writes, and leave out deletions and expired values. They fail for an *unsettled* key,
+//! such as one whose last write before a restart is undecided (`state.rs`). The protocol's reads (`stored`, `known…`) see committed
+//! rows as they are. `Shard::check` fails if the shard is closed or has failed.
 
 use std::sync::Arc;
 
@@ -43,7 +47,7 @@ enum ReadStart {
 }
 
 impl Shard {
-    /// Reads `key` from this node's copy: committed values only.
+    /// Parses `key`, and reads it from this node's copy. A local write that is not agreed on yet is visible too.
     pub async fn get(&self, key: &str) -> Result<Option<Row>, Error> {
         self.read(&self.parse_key(key)?)
     }
@@ -164,7 +168,7 @@ impl<'a> Reads<'a> {
         self.shard.has_to_wait(key)
     }
 
-    /// Shows `key`'s live row, if it has one, as [`super::Shard::read`] would return it at this moment.
+    /// Passes to `show` the value and version of `key`, if it has a value, as [`super::Shard::read`] would return them at this moment.
     pub fn get<T>(&mut self, key: &Key, show: impl FnOnce(Shown<'_>) -> T) -> Result<T, Error> {
         if !self.shard.is_settled(key) {
             return Err(Error::Unsettled);

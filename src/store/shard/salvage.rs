@@ -91,7 +91,7 @@ impl Shard {
         let (config, path) = (self.config(), self.path());
         let aside = files::aside_path(path);
         let changing = self.state.changing.lock();
-        // The file cannot be set aside while this is held.
+        // Count as a user of the file, so that it cannot be set aside until this function returns.
         let _in_use = Arc::clone(&self.state.handles);
         // Read the set-aside file only if this failure put it there. While the shard is still poisoned, it is from an earlier one.
         let is_aside = self.is_lacking() && self.poisoned().is_ok();
@@ -141,6 +141,7 @@ fn copy_table(from: &Connection, sql: &str, to: &Connection, is_wanted: &dyn Fn(
             (last_read, next) = (number, number.saturating_add(1));
             if let Some((key, pending)) = frame(from, row) {
                 let placed = PlacedFrame { key: &key, pending: &pending, place: None };
+                // The lowest possible GC floor, so that no row is dropped as already garbage-collected.
                 apply_one(to, placed, queries::point(to, &key)?, Ballot(i64::MIN))?;
             }
         }

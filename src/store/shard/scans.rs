@@ -20,7 +20,7 @@ use crate::store::{Error, Rejection};
 use crate::store::{Item, PAGE_ITEMS_MAX, Page, PageQuery, ShardStats};
 use crate::types::Key;
 
-/// How long a list waits for one of the connections that lists may hold.
+/// How long a list waits for a permit to use one of the few SQLite connections that lists may hold.
 const LIST_PERMIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Shard {
@@ -95,7 +95,7 @@ impl Shard {
     }
 
     /// Hands every live row of `query` to `each` in key order, all as they were when it began, until `each` breaks it
-    /// off. Blocking. The callback should not wait for anything, because the log cannot be emptied meanwhile.
+    /// off. Blocking. The callback should not wait for anything, because SQLite's log cannot be emptied meanwhile.
     pub fn walk(&self, query: &ListQuery, each: impl FnMut(Item) -> ControlFlow<()>) -> Result<(), Error> {
         self.walk_as_of(query, &mut || (), each)
     }
@@ -109,7 +109,7 @@ impl Shard {
         Ok(ShardStats { keys, bytes, last_upd, tombstones: self.tombstones()?.count })
     }
 
-    /// Blocking: it reads the index of keys, and the times of those that expire.
+    /// Counts the keys. Blocking: it reads the index of keys, and the times of those that expire.
     pub(crate) fn key_counts(&self) -> Result<crate::store::KeyCounts, Error> {
         let range = KeyRange::for_clients("", None);
         self.snapshot(Visibility::Client, &range, usize::MAX, &mut || (), |snapshot| snapshot.key_counts())
@@ -131,9 +131,10 @@ impl Shard {
         read: impl FnOnce(&Snapshot<'_>) -> Result<T, Error>,
     ) -> Result<T, Error> {
         let context = self.check()?;
-        // The protocol sees what has expired: it is there until its deletion is agreed on.
+        // Clients see no expired rows. The protocol sees them until their deletion is chosen, so it reads as of the earliest possible time.
         let time = if visibility == Visibility::Client { context.time() } else { i64::MIN };
         let reader = self.check_fatal(self.file()?.scanner())?;
+        // Copies the overlay's frames in the range, and calls `mark` at that moment.
         let excerpt = || range.of(visibility, &self.state.overlay, frames_max, &mut *mark);
         self.check_fatal(reader.run(|conn| read(&Snapshot::open(conn, self.path(), time, excerpt)?)))
     }

@@ -1,10 +1,10 @@
 //! The store's part of a scrub: reads a whole shard to find changes that another program or the disk has made to its file.
 //!
 //! ```text
-//!   damage ──────► what SQLite finds wrong with pages and indexes
-//!   verify ──────► the digest kept beside the rows, against the rows; corrected if it is wrong
-//!   agreed ──────► the committed rows in chunks, each with a fingerprint of its value, for others to compare theirs with
-//!   mend ────────► repairs one row to what a majority of the other replicas holds
+//!   damage ───────► what SQLite finds wrong with pages and indexes
+//!   verify_digest ► checks the stored digest against the rows, and corrects it if it is wrong
+//!   agreed ───────► the committed rows in chunks, each with a fingerprint of its value, for others to compare theirs with
+//!   mend ─────────► repairs one row to what a majority of the other replicas holds
 //! ```
 //!
 //! **A repair is not a write.** A version stands for one value for ever, and the caller names what a majority of the replicas
@@ -39,7 +39,7 @@ pub struct Printed {
     pub print: Fingerprint,
 }
 
-/// Some live rows in key order.
+/// One chunk of committed live rows, in key order. Local writes that the replicas have not agreed on are left out.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Agreed {
     /// The rows.
@@ -116,7 +116,7 @@ impl Shard {
         self.file()?;
         let (mut deleted, mut after, floor) = (Vec::new(), after.cloned(), self.gc_floor());
         while deleted.len() < limit {
-            // Pairs do not distinguish tombstones from values, so the rows are looked up, one chunk at a time.
+            // This scan yields pairs of key and version, which do not show whether a row is a tombstone. So each row is then looked up.
             let (range, mut pairs) = (KeyRange::between(after.as_ref(), upto), Vec::new());
             self.scan(&range, ScanFor::Pairs(&Buckets::all()), usize::MAX, |item| {
                 if item.upd > floor {
@@ -138,7 +138,7 @@ impl Shard {
     }
 
     /// Repairs one row. Returns false and changes nothing if the row has changed since it was compared. The shard's
-    /// watchers start over, because what they saw was never written. Blocking.
+    /// watchers start over, because they may have seen a value that no client wrote. Blocking.
     pub fn mend(&self, mend: &RowRepair) -> Result<bool, Error> {
         let context = self.check()?;
         let overlay = &self.state.overlay;

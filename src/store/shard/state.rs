@@ -43,9 +43,11 @@ pub(in crate::store) struct ShardState {
     unsettled: Mutex<Unsettled>,
     /// The number of entries in `unsettled`, so that reads can skip its lock while there are none.
     unsettled_count: AtomicUsize,
-    /// Set while the copy may hold only part of a transaction. See `inconsistency.rs`.
+    /// Set while the copy may hold only part of a transaction. See `inconsistency.rs`. This `Latch` is a flag that can be waited on.
     pub(in crate::store) inconsistent: Latch,
+    /// What is tracked about the pages of the shard's large collections (`pages.rs`).
     pub(super) pages: PageState,
+    /// A random tag that tells this file's row numbers from those of other files (`portable_scan.rs`).
     pub(super) file_tag: FileTag,
     /// When a value with a time to live was last committed, by the monotonic clock.
     pub(super) got_expiring: Mutex<Option<Duration>>,
@@ -56,7 +58,7 @@ pub(in crate::store) struct ShardState {
     /// New frames are dropped: the file has failed, and its rows are fetched from other replicas once there is a new
     /// one.
     pub(in crate::store) is_given_up: AtomicBool,
-    /// The log that was left beside the file when it was closed. Changed only under the `changing` lock.
+    /// SQLite's write-ahead log, if it was left beside the file when it was closed. Changed only under the `changing` lock.
     pub(in crate::store) log: Mutex<LeftLog>,
     /// Serializes opening, closing and discarding the file.
     pub(in crate::store) changing: Mutex<()>,
@@ -125,6 +127,7 @@ impl Shard {
     /// Retries `read` until it runs while the copy is consistent. `read` returns `None` if the copy was not. Blocking.
     pub(super) fn consistent<T>(&self, mut read: impl FnMut() -> Result<Option<T>, Error>) -> Result<T, Error> {
         for _ in 0..CONSISTENT_TRIES_MAX {
+            // Wait for the flag to clear, except in a simulation, whose only thread must not block.
             if !crate::blocking::is_inline() {
                 self.state.inconsistent.block(CONSISTENT_WITHIN);
             }
@@ -142,7 +145,7 @@ impl Shard {
         Arc::strong_count(&self.state.handles) > 1
     }
 
-    /// Counts as a use.
+    /// Records that the shard is used now, which delays its eviction.
     pub(in crate::store) fn touch(&self) {
         let now = self.context().clock.monotonic();
         self.state.last_used.fetch_max(u64::try_from(now.as_nanos()).unwrap_or(u64::MAX), Ordering::Relaxed);
@@ -162,7 +165,7 @@ impl Shard {
         self.state.gc_floor.fetch_max(floor.0, Ordering::SeqCst);
     }
 
-    /// Learns what the file says as it is opened.
+    /// Takes over the GC floor of a file that has just been opened, and notes whether the file is empty.
     pub(super) fn file_opened(&self, gc_floor: Ballot, is_empty: bool) {
         self.state.gc_floor.store(gc_floor.0, Ordering::SeqCst);
         self.state.overlay.file_opened(is_empty);
@@ -192,6 +195,7 @@ impl Shard {
 
     /// The key's committed row and the GC floor, if the overlay or the row cache has the row. `None` if the file would have to be read.
     pub(crate) fn recall(&self, key: &Key) -> Option<Stored> {
+        // `moment` identifies the state of the file, and `in_file` asks the row cache for the file's row. `Err(())` is a cache miss.
         let (pending, moment) = self.state.overlay.look(Visibility::Protocol, key);
         let filed = || self.state.overlay.in_file(moment, key).or_read(|| Err(()));
         let row = match pending {
@@ -248,7 +252,7 @@ impl Shard {
         result
     }
 
-    /// A new file takes the place of the one that failed. The caller holds `changing`.
+    /// Clears all failure flags, because a new file takes the place of the one that failed. The caller holds `changing`.
     pub(in crate::store) fn clear_failure(&self) {
         *self.state.poison.lock() = None;
         self.state.is_poisoned.store(false, Ordering::Release);
@@ -348,7 +352,7 @@ impl Shard {
         })
     }
 
-    /// Whether memory holds rows that the file does not.
+    /// Whether memory holds rows that the file does not: committed frames, or this node's own local writes.
     pub(in crate::store) fn has_unwritten(&self) -> bool {
         !self.state.overlay.is_empty() || self.state.overlay.has_own()
     }

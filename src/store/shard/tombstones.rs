@@ -1,6 +1,6 @@
 //! Tombstones and their garbage collection.
 //!
-//! A deletion is stored as a row of `tombstone`, so that an older write that arrives late cannot bring the key back. The
+//! A deletion is stored as a row of the table `tombstone`, so that an older write that arrives late cannot bring the key back. The
 //! tombstone may be dropped once the shard's GC (garbage collection) floor is at or above its ballot: from then on, a missing row means
 //! "deleted, as of the floor". The replicator decides when the floor may rise. This file raises it, and drops the first tombstones in
 //! the same transaction. The rest follow in transactions of bounded size, which is safe because tombstones below the floor
@@ -38,6 +38,7 @@ impl Shard {
     pub fn digest_of_old(&self, above: Ballot, upto: Ballot) -> Result<Digest, Error> {
         self.check()?;
         self.flush()?;
+        // One such scan at a time, so that connections stay free for other reads.
         let _one = self.file()?.comparing.lock();
         self.query("comparing the old rows of", |conn| {
             let snapshot = conn.unchecked_transaction()?;
@@ -61,6 +62,7 @@ impl Shard {
         if !forgotten.is_empty() {
             context.feed.lose_shard(self.id());
         }
+        // Publish the shard's new digest.
         self.note_summary();
         // Drop the other tombstones in chunks. `file_changed` invalidates the cached rows after each.
         let mut rows = dropped.rows;

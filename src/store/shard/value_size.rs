@@ -14,7 +14,7 @@ use crate::types::Key;
 const READ_BYTES_MAX: u32 = 4 * 1024;
 
 impl Shard {
-    /// [`Shard::value_bytes`] without waiting. `None` if only a closed or a slow file can tell.
+    /// [`Shard::value_bytes`] without waiting. `None` if the row is not in memory and the file is closed or slow.
     pub(crate) fn value_bytes_at_once(&self, key: &Key) -> Option<usize> {
         match self.recall(key) {
             Some(known) => Some(known.row.map_or(0, |row| bytes_of(&row.op))),
@@ -26,6 +26,8 @@ impl Shard {
     /// The bytes of the committed value. Blocking. An unreadable row counts as 0, and the round that follows reports
     /// the error.
     pub(crate) fn value_bytes(&self, key: &Key) -> usize {
+        // `pending` is the key's committed frame in the overlay, if any. `moment` identifies the file's state, so that `remember` does not
+        // cache a row that has changed since. The result is the larger of the sizes in the overlay and in the file (`filed`).
         let (pending, moment) = self.state.overlay.look(Visibility::Protocol, key);
         let weigh = |conn: &_| queries::weigh(conn, key, READ_BYTES_MAX).map_err(Error::sqlite("reading", self.path()));
         let filed =

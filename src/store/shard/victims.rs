@@ -23,9 +23,10 @@ const CANDIDATES_BYTES_MAX: u64 = 8 * 1024 * 1024;
 /// The size of a tombstone besides its key, which is stored in both the table and its index.
 const TOMBSTONE_OVERHEAD_BYTES: u64 = 32;
 
+/// How much space a shard's file uses.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Footprint {
-    /// The bytes of the file's pages in use.
+    /// The bytes of the SQLite pages that are in use. These are not the pages of collections.
     pub(crate) used_bytes: u64,
     /// The part of them that tombstones take up, about.
     pub(crate) tombstone_bytes: u64,
@@ -70,7 +71,7 @@ impl Candidates {
         }
     }
 
-    /// The candidates that make up this share of the kind's bytes, and `at_least` this many of them.
+    /// The earliest candidates that together make up `share` (0 to 1) of this kind's bytes, but no fewer than `at_least` keys.
     fn take(self, share: f64, at_least: usize) -> impl Iterator<Item = Victim> {
         let mut left = self.total_bytes as f64 * share;
         let sorted = self.first.into_sorted_vec().into_iter().map(|(_, victim)| victim).enumerate();
@@ -89,8 +90,8 @@ impl Shard {
         self.query("sizing", footprint)
     }
 
-    /// The keys to evict so that the file has at most this many bytes, not counting tombstones. `None` if no eviction is needed,
-    /// because any excess is about to be swept. `is_exempt` gets the key and whether it expires. Blocking.
+    /// The keys to evict so that the file has at most this many bytes, not counting tombstones and orphaned pages. `None` if it is within
+    /// that limit already. `is_exempt` gets a key and whether it expires, and returns true if the key must not be evicted. Blocking.
     pub(crate) fn victims(
         &self,
         bytes_max: u64,
@@ -161,10 +162,13 @@ fn pages_by_key(conn: &Connection) -> rusqlite::Result<(BTreeMap<String, u64>, u
     let mut rows = anchors.query([ANCHORS_PREFIX])?;
     while let Some(row) = rows.next()? {
         let anchor = row.get_ref(0)?.as_str().ok().and_then(|key| Generation::of_anchor(&Key::parse_stored(key).ok()?));
+        // `life` is a *generation*: the id that all pages of one collection share. A row with a page number instead of `None` is no anchor,
+        // but a note on trimmed pages.
         let (Some((life, None)), Some(owner)) = (anchor, owner_in(&Value::from(row.get::<_, Vec<u8>>(1)?))) else {
             continue;
         };
         let bytes = size.query_row([life.pages_prefix()], |row| row.get::<_, i64>(0))?.unsigned_abs();
+        // The pages are in use if the owner's key still holds this generation.
         if queries::point(conn, &owner)?.as_ref().and_then(|row| row.op.value()).and_then(life_of) == Some(life) {
             by_key.insert(owner.as_str().to_owned(), bytes);
         } else {
@@ -197,6 +201,8 @@ mod tests {
             Some(victims.iter().map(|victim| victim.key.as_str()).collect::<Vec<_>>().join(", "))
         };
         assert_eq!(victims(used), None);
+        // One byte too many: only the larger kind gives up a key. That is the expiring kind, whose key names are longer, and of those keys
+        // number 7 expires first.
         assert_eq!(victims(used - 1).unwrap(), "expiring 7", "its keys are the longer ones");
         assert_eq!(victims(used / 4 * 3).unwrap(), "expiring 7, expiring 6, lasting 0, lasting 1");
         assert_eq!(victims(0).unwrap().split(", ").count(), 16);

@@ -12,7 +12,10 @@ use crate::types::Ballot;
 /// The most tombstones dropped in one transaction.
 const DROPPED_AT_ONCE_MAX: usize = 8_192;
 
+/// The tombstones with a version above `?1` and up to `?2`.
 const SUMMED: &str = "SELECT key, upd FROM tombstone WHERE upd > ?1 AND upd <= ?2";
+/// Up to `?3` tombstones after the key `?1` that the GC floor `?2` covers. `outrigger_ballot` has a row's ballot only if that is above its
+/// version.
 const DROPPABLE: &str = "\
     SELECT key FROM tombstone AS t WHERE key > ?1 AND upd <= ?2 \
     AND NOT EXISTS (SELECT 1 FROM outrigger_ballot AS b WHERE b.key = t.key AND b.ballot > ?2) ORDER BY key LIMIT ?3";
@@ -36,7 +39,7 @@ pub(crate) struct Dropped {
     pub(crate) upto: Option<String>,
 }
 
-/// Adds the deletions above `above` and up to `upto` to `digest`.
+/// Adds the checksums of the tombstones with a version above `above` and up to `upto` to `digest`.
 pub(crate) fn sum(conn: &Connection, above: Ballot, upto: Ballot, digest: &mut Digest) -> rusqlite::Result<()> {
     let mut statement = conn.prepare_cached(SUMMED)?;
     queries::add_rows(digest, statement.query([above.0, upto.0])?, |key, upd| Sum::of(key, upd, false))

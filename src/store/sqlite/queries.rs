@@ -1,5 +1,6 @@
 //! Reads of a shard file: point lookups, and range scans merged with the overlay, the committed writes that are still in memory.
-//! `schema.rs` describes the tables. `upd` is a row's version, and keys below `char(1)` are internal ones.
+//! `schema.rs` describes the tables. Keys below `char(1)` are internal ones. A *live* row has a value, unlike a tombstone. A *pair* is a
+//! key and its version (`upd`). A *batch* is the frames that an applier writes at once. Digests, counts and expiry are queried here too.
 //!
 //! A scan first copies an *excerpt* of the overlay, then opens a snapshot of the file. A batch that began and committed
 //! in between would be in the snapshot, while other frames of its time are missing from the excerpt. So the file
@@ -38,7 +39,7 @@ const POINT: &str = "\
     SELECT 0, NULL, upd, (SELECT ballot FROM outrigger_ballot AS b WHERE b.key = ?1), NULL, NULL \
         FROM tombstone WHERE key = ?1 \
     LIMIT 1";
-/// Reads a row with its value's length, which is in the row's header. Skips a large value, and `upd` behind it.
+/// `POINT` plus the value's length, from the row's header. If that exceeds `?2`, it skips the value, and `upd`, which is stored behind it.
 const WEIGH: &str = "\
     SELECT 1, iif(octet_length(value) > ?2, NULL, value), iif(octet_length(value) > ?2, NULL, upd), \
         (SELECT ballot FROM outrigger_ballot AS b WHERE b.key = ?1), \
@@ -54,7 +55,7 @@ const POINT_AT: &str = "\
         (SELECT expires FROM outrigger_expiry AS e WHERE e.key = ?1 AND e.upd = kv.upd), \
         (SELECT type FROM outrigger_type AS t WHERE t.key = ?1 AND t.upd = kv.upd) \
         FROM kv WHERE rowid = ?2 AND key = ?1";
-/// Counting all rows is faster than counting a range.
+/// Counts the clients' keys as all keys minus the internal ones, because counting all rows is faster than counting a range.
 const KEY_COUNT: &str = "SELECT (SELECT count(*) FROM kv) - (SELECT count(*) FROM kv WHERE key < char(1))";
 
 const ROWS: &str = "\
@@ -84,7 +85,7 @@ pub(crate) enum ScanFor<'a> {
 }
 
 impl ScanFor<'_> {
-    /// Whether that is a client's view or the protocol's.
+    /// Whether the scan has a client's view, which includes uncommitted local writes, or the protocol's, which does not.
     pub(crate) fn visibility(self) -> Visibility {
         match self {
             Self::Rows | Self::Keys => Visibility::Client,
@@ -137,7 +138,7 @@ pub(crate) fn damage(conn: &Connection) -> rusqlite::Result<Option<String>> {
     Ok(Some(found).filter(|found| found != "ok"))
 }
 
-/// Whether any collection has pages, or had.
+/// Whether any collection has pages, or had. An *anchor* is an internal row that names the key to which a set of pages belongs.
 pub(crate) fn has_anchors(conn: &Connection) -> rusqlite::Result<bool> {
     let anchors = KeyRange::new(ANCHORS_PREFIX, None).parameters(ScanFor::Keys);
     conn.prepare("SELECT 1 FROM kv WHERE key >= ?1 AND key < ?2")?.exists(params_from_iter(anchors))
@@ -170,7 +171,7 @@ pub(crate) fn has_rowids(conn: &Connection) -> rusqlite::Result<bool> {
 /// Keys that have a value, each with its expiry and its type.
 type Lives = Vec<(Key, Option<Expiry>, ValueType)>;
 
-/// Up to `limit` keys in file order, from rowid `from` downwards, and the rowid to continue at (`None` at the end).
+/// Up to `limit` clients' keys that have a value, in file order from rowid `from` downwards, and the rowid to continue at (`None` at the end).
 pub(crate) fn keys_with_intents(conn: &Connection, from: i64, limit: usize) -> rusqlite::Result<(Lives, Option<i64>)> {
     let mut statement = conn.prepare_cached(
         "SELECT rowid, key, (SELECT expires FROM outrigger_expiry AS e WHERE e.key = kv.key AND e.upd = kv.upd), \
@@ -222,7 +223,7 @@ pub(crate) fn pairs_by_rowid(
     Ok((pairs, last.checked_add(1).filter(|_| seen == limit)))
 }
 
-/// Up to `limit` keys after `after` that have a ballot above their version, with it.
+/// Up to `limit` keys after `after` whose value was chosen again at a ballot above its version, each with that ballot.
 pub(crate) fn raised(conn: &Connection, after: Option<&Key>, limit: usize) -> rusqlite::Result<Pairs> {
     let mut statement =
         conn.prepare_cached("SELECT key, ballot FROM outrigger_ballot WHERE key > ?1 ORDER BY key LIMIT ?2")?;
@@ -246,7 +247,7 @@ pub(crate) fn tombstone(conn: &Connection, key: &Key, gc_floor: Ballot) -> rusql
     Ok(upd.map_or_else(Sum::default, |upd| Sum::above(gc_floor, key.as_str(), upd, false)))
 }
 
-/// The bytes of the pages that hold something.
+/// The bytes of the file's SQLite pages, without the free ones.
 pub(crate) fn used_bytes(conn: &Connection) -> rusqlite::Result<u64> {
     let one = |pragma: &str| conn.query_row(pragma, [], |row| row.get::<_, i64>(0));
     let (pages, free) = (one("PRAGMA page_count")?, one("PRAGMA freelist_count")?);

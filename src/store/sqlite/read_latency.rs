@@ -71,7 +71,7 @@ mod tests {
     fn files_count_as_slow_only_if_many_reads_are_slow_or_one_stalls() {
         let clock = ManualClock::new(0);
         let read_latency = ReadLatency::new(clock.clone());
-        // One in this many is slow.
+        // Does 1,000 reads, of which one in `one_in` is slow, and returns whether files then count as slow.
         let read = |one_in: u32| {
             for n in 0..1_000 {
                 read_latency.read(|| clock.advance(if n % one_in == 0 { QUICK_MAX * 50 } else { QUICK_MAX }));

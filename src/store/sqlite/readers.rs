@@ -38,6 +38,7 @@ struct ReaderPool {
     idle: Vec<Connection>,
     /// Idle and lent ones.
     open: usize,
+    /// How many `ScanPermit`s are held.
     scans: usize,
     closed: bool,
 }

@@ -22,7 +22,7 @@ pub(crate) const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
 const FORMAT_STRINGS: i64 = 1;
 /// The format of a file that has held a collection, which earlier builds would serve as a string.
 pub(crate) const FORMAT_COLLECTIONS: i64 = 2;
-/// The format of a file that has held internal keys.
+/// The format of a file that has held internal keys, such as the pages of large collections.
 pub(crate) const FORMAT_PAGES: i64 = 3;
 /// The format of a file that has held a stream. A higher one is refused.
 pub(crate) const FORMAT_STREAMS: i64 = 4;
@@ -54,8 +54,8 @@ const TABLES: [(&str, &str); 6] = [
     ),
 ];
 
-/// The meta key that marks the file as a complete copy of its shard, as far as its node has been sent it. The value is the
-/// disk ID, because a node that starts over with a new ID may have lost rows that it was sent.
+/// The meta key that marks the file as a complete copy of its shard: it has every row that its node has been sent. The value is the disk
+/// ID, because a node that starts over with a new ID may have lost some of those rows.
 const WHOLE: &str = "whole";
 
 /// The facts that a shard file keeps about itself.
@@ -91,6 +91,7 @@ const DIGEST_FORMAT: u8 = 2;
 /// program's, are left as they are.
 pub(crate) fn open_writer(disk: &dyn Disk, root: &Path, path: &Path) -> Result<(Connection, FileMeta), Error> {
     let fresh = matches!(disk.kind(path), Ok(None));
+    // `is_alone`: SQLite has left no log or other companion file with contents beside the file.
     let is_alone = !fresh && files::is_alone(disk, path);
     let log_bytes = if fresh || is_alone { 0 } else { files::bytes(disk, &files::wal_path(path)) };
     let directory = path.parent().unwrap_or(root);
@@ -103,6 +104,7 @@ pub(crate) fn open_writer(disk: &dyn Disk, root: &Path, path: &Path) -> Result<(
     create_tables(&mut conn).map_err(Error::sqlite("creating the tables of", path))?;
     check_format(&conn, path)?;
     let mut meta = read_meta(&conn, fresh).map_err(Error::sqlite("reading", path))?;
+    // The writer saves the digest when it syncs. So a saved digest, with no log left over, shows that the file was closed cleanly.
     (meta.is_synced, meta.log_bytes) = (is_alone && meta.is_digest_saved, log_bytes);
     if fresh {
         files::sync_directory(disk, directory)?;

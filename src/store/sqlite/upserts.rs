@@ -56,7 +56,7 @@ pub(crate) fn in_file_order<'a>(
     Ok(frames)
 }
 
-/// Applies an excerpt of the overlay to a backup copy.
+/// Applies a snapshot of the overlay to a backup copy of the file. The copy's saved digest no longer fits then, and is dropped.
 pub(crate) fn apply_overlay(conn: &mut Connection, overlay: &Excerpt, gc_floor: Ballot) -> rusqlite::Result<()> {
     if overlay.frames.is_empty() {
         return Ok(());
@@ -99,7 +99,7 @@ pub(crate) fn apply_one(
         }
         Op::Del => {
             if stored.as_ref().is_some_and(|row| row.op != Op::Del) {
-                // Another program may have left a deletion beside the row.
+                // Another program may have left a tombstone beside the row. It is replaced too, so take it out of the digest.
                 change = change.minus(queries::tombstone(conn, key, gc_floor)?);
             }
             conn.prepare_cached(INSERT_TOMBSTONE)?.execute((key.as_str(), pending.upd.0))?;
@@ -118,13 +118,14 @@ pub(crate) fn apply_one(
     Ok(Some(change))
 }
 
-/// Writes the type and the expiry of the key's new row `to`, which replaces `from`. Raises the file's format if the row needs that.
+/// Writes the type and the expiry of the key's new row `to`, which replaces `from`. Raises the file's format version if the row needs it.
 pub(crate) fn set_attributes(
     conn: &Connection,
     key: &Key,
     to: Option<&StoredRow>,
     from: Option<&StoredRow>,
 ) -> rusqlite::Result<()> {
+    // The format for pages is needed by a new internal row, and by a collection that has just been split into pages.
     let is_paged = |row: Option<&StoredRow>| row.and_then(|row| row.op.value()).is_some_and(Value::is_paged);
     if key.is_internal() && from.is_none() || is_paged(to) && !is_paged(from) {
         schema::raise_format(conn, schema::FORMAT_PAGES)?;

@@ -76,6 +76,7 @@ async fn links_inside_the_data_directory_are_not_followed_and_the_directory_may_
     assert_eq!(mode & 0o777, 0o700);
 }
 
+/// Each pair of org and namespace has its own keys. The empty org is the default one, whose directory is `_`.
 #[tokio::test]
 async fn orgs_and_namespaces_are_apart() {
     let (dir, manager) = store();
@@ -129,6 +130,7 @@ async fn what_is_too_large_or_malformed_is_refused() {
     assert!(matches!(outcome.verdict, Verdict::Invalid(_)));
 }
 
+/// A compare-and-swap fails with another version than the row's, and succeeds with the row's.
 #[tokio::test]
 async fn conditional_writes_see_the_row() {
     let (_dir, _manager, shard) = opened();
@@ -162,7 +164,7 @@ async fn increments_from_many_tasks_all_count() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_list_is_one_snapshot_while_its_callback_writes_to_the_shard() {
     let (_dir, manager, shard) = opened();
-    // Several chunks: what is written while the first is read must not show in the last.
+    // A megabyte of values, which the list reads in several chunks. What is written during the first must not show in the last.
     for n in 0..1_000_i64 {
         let op = Op::Put(Value::from(vec![b'x'; 1_000]));
         commit(&manager, &frame(&a(), &format!("k{n:04}"), op, n + 1, n + 1));
@@ -187,6 +189,8 @@ async fn a_list_is_one_snapshot_while_its_callback_writes_to_the_shard() {
     assert_eq!(listed(&shard, "k").await.len(), 1_001);
 }
 
+/// `reading` lets many reads share one read transaction. Each must still see the latest commit, whether that is in memory or has reached
+/// the file meanwhile, and must ignore a late frame with a lower ballot. A key that is marked as unsettled is refused at once.
 #[tokio::test]
 async fn batched_reads_see_every_commit_before_each_read() {
     let (_dir, manager, shard) = opened();
@@ -217,6 +221,7 @@ async fn batched_reads_see_every_commit_before_each_read() {
     shard.checkpoint().await.unwrap();
 }
 
+/// `walk` passes the rows to a callback as they were when it began. Here the first call overwrites or deletes every key, and adds new ones.
 #[tokio::test]
 async fn what_is_written_under_a_walk_does_not_show_in_it() {
     let (_dir, manager, shard) = opened();
@@ -287,7 +292,7 @@ async fn a_file_of_another_program_opens_and_keeps_its_tables() {
     // A key that is a blob is no key of ours: it is left alone, and no list trips over it.
     let keys: Vec<_> = listed(&shard, "").await.into_iter().map(|(key, _)| key).collect();
     assert_eq!(keys, ["blob", "number", "odd", "text"]);
-    // Their version may be far ahead of any clock; ours still rises above it.
+    // The other program's version may be far ahead of any clock. A new write still gets a higher one.
     assert!(shard.put("blob", "new").await.unwrap() > Ballot(9_000_000_000_000_000_000));
     shard.put("odd", "new").await.unwrap();
     shard.del("text").await.unwrap();
@@ -320,7 +325,7 @@ fn many_rows_at_once_reach_tables_with_and_without_row_numbers() {
         let shard = manager.open(&id("acme", "a")).unwrap();
         let hold = shard.hold_applier();
         commit(&manager, &frame(&id("acme", "a"), "k1", Op::Del, 2, 2));
-        // More than one transaction takes.
+        // More rows than the applier writes in one transaction.
         (0..2_500).for_each(|n| commit(&manager, &put(&id("acme", "a"), &format!("one of many {n}"), "new", 2)));
         ["k0", "k3", "k4", "new", "also new"]
             .iter()
@@ -357,6 +362,8 @@ async fn a_file_that_is_no_database_is_refused() {
     assert_eq!(manager.open_shard_count(), 0);
 }
 
+/// A key is *unsettled* if its last write before a restart may or may not have been acknowledged. Local reads of it fail, and so do pages
+/// and lists whose range includes it. `stored`, which the protocol uses, still returns its row.
 #[tokio::test]
 async fn unsettled_keys_are_not_read_locally() {
     let (_dir, _manager, shard) = opened();
@@ -369,6 +376,7 @@ async fn unsettled_keys_are_not_read_locally() {
     assert!(matches!(shard.page(&PageQuery::prefix("")), Err(Error::Unsettled)));
     let first = shard.page(&PageQuery { limit: 1, ..PageQuery::prefix("") }).unwrap();
     assert_eq!(first.next, Some(key("a")));
+    // With a limit of 2, the unsettled key is the last of the page.
     assert!(matches!(shard.page(&PageQuery { limit: 2, ..PageQuery::prefix("") }), Err(Error::Unsettled)), "its last");
     assert!(shard.page(&PageQuery { after: Some(key("m")), ..PageQuery::prefix("") }).is_ok());
     assert!(matches!(shard.list("m", |_, _| Ok::<(), Error>(())).await, Err(Error::Unsettled)));

@@ -1,5 +1,9 @@
 //! Tests that digests match the rows that they cover. A *digest* holds checksums of a shard's keys and versions, which peers compare. A
 //! *summary* is its total, and the *root* combines the summaries of all shards. The helpers are in `mod.rs`.
+//!
+//! `manager` is the `Store`, and `a()` the usual shard. `put` builds a frame whose last argument is both its version and its ballot;
+//! `frame` takes the version and then the ballot. `digest_of_rows` computes the expected digest from scratch. `image` snapshots the files,
+//! and `left_with` makes a data directory of such a snapshot, as a crash leaves it. The *applier* writes committed frames into the file.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -23,6 +27,7 @@ fn a_digest_survives_a_clean_close() {
     assert_eq!(digest, digest_of_rows(&shard));
     close(&manager);
     let (_manager, shard) = opened_at(dir.path());
+    // The digest was read from the file, not rebuilt from the rows.
     assert_eq!(saved(&shard), Some(digest), "not built anew");
 }
 
@@ -51,7 +56,7 @@ fn a_digest_of_earlier_rows_is_not_trusted_though_batches_count_anew() {
     let (dir, mut left) = (tempfile::tempdir().unwrap(), Image::new());
     for life in 1..4 {
         let manager = Store::new(dir.path()).unwrap();
-        // As a journal does that is replayed, while the file is not open.
+        // Commit while the file is not open, as a journal replay does. With this many rows, the digest is saved only on a close or sync.
         commit_many(&manager, &a());
         commit(&manager, &put(&a(), "k", "v", life));
         manager.open(&a()).unwrap().wait_applied();
@@ -64,7 +69,8 @@ fn a_digest_of_earlier_rows_is_not_trusted_though_batches_count_anew() {
     assert_eq!(shard.digest().unwrap(), digest_of_rows(&shard));
 }
 
-/// The file is copied without being closed, as a crash leaves it.
+/// A sync saves the digest, and a later write makes it stale. The file is then copied without being closed, as a crash leaves it. The
+/// copy must rebuild its digest.
 #[test]
 fn a_digest_of_earlier_rows_is_not_trusted() {
     let (dir, manager, shard) = opened();
@@ -83,7 +89,8 @@ fn a_digest_of_earlier_rows_is_not_trusted() {
     assert_eq!(crashed_shard.digest().unwrap(), digest_of_rows(&crashed_shard));
 }
 
-/// The tables may be another program's: with a deletion beside a row, a key that is no text, a version that is none.
+/// Another program may have written the tables. Here one key has both a row and a tombstone, and one version is not a number. Once all
+/// keys are deleted, nothing of those rows may remain in the digest.
 #[test]
 fn rows_of_another_program_are_summed_as_they_are_read() {
     let dir = tempfile::tempdir().unwrap();
@@ -107,6 +114,7 @@ fn rows_of_another_program_are_summed_as_they_are_read() {
     assert_eq!(shard.digest().unwrap(), digest_of_rows(&shard), "nothing is left of what was there");
 }
 
+/// One thread writes while the other keeps discarding and rebuilding the digest. No write may be missed or counted twice.
 #[test]
 fn a_digest_is_built_while_writes_go_on() {
     let (_dir, manager, shard) = opened();
@@ -139,10 +147,11 @@ fn a_digest_is_built_while_writes_go_on() {
     assert_eq!(shard.digest().unwrap(), digest_of_rows(&shard));
 }
 
-/// Two nodes that saw the same frames in another order agree, shard by shard and in all; whatever their files have got.
+/// Two stores that got the same frames in opposite orders have the same summaries and root, however much has reached their files.
 #[test]
 fn nodes_with_the_same_rows_agree() {
     let ((dir, one), (_other_dir, other)) = (store(), store());
+    // There is no root until `summaries` has listed the shards.
     assert_eq!(one.root(), None, "not looked for yet");
     let shards = ["a", "b", "c"].map(|name| id("acme", name));
     let frame = |n: i64| {
@@ -166,7 +175,7 @@ fn nodes_with_the_same_rows_agree() {
     commit(&one, &put(&shards[2], "k", "v", 99));
     one.sync_all().unwrap();
     assert_ne!(one.root(), other.root());
-    // Closed and opened, it is the same.
+    // The root is the same after a restart.
     let root = one.root();
     close(&one);
     let again = Store::new(dir.path()).unwrap();
@@ -179,7 +188,7 @@ fn nodes_with_the_same_rows_agree() {
 fn more_shards_than_may_be_open_are_summed_while_frames_wait_for_them() {
     let (_dir, manager) = store();
     let shards: Vec<_> = (0..4 * OPEN_SHARDS_MAX).map(|n| id("", &format!("s{n:04}"))).collect();
-    // The applier begins at the other end.
+    // Commit in reverse order, so that the applier begins with the shards that are summarized last.
     for (n, shard) in (1..).zip(shards.iter().rev()) {
         commit(&manager, &put(shard, "k", "v", n));
     }
@@ -198,6 +207,7 @@ fn a_file_that_cannot_be_read_does_not_stand_in_the_others_way() {
     let manager = Store::new(dir.path()).unwrap();
     let summaries = manager.summaries().unwrap();
     assert_eq!(summaries.keys().collect::<Vec<_>>(), [&id("acme", "a")]);
+    // Opening the corrupt shard itself still fails, and the failure is listed.
     assert!(manager.open(&id("acme", "junk")).is_err(), "who asks for it is told");
     assert_eq!(manager.failures().iter().map(|(shard, _)| shard.clone()).collect::<Vec<_>>(), [id("acme", "junk")]);
 }
@@ -207,6 +217,7 @@ fn the_incremental_root_equals_the_root_of_all_summaries() {
     let (a, b) = (a(), id("", "b"));
     let of = |n: i64| Summary { sum: Sum::of("k", Ballot(n), true), floor: Ballot::ZERO };
     let summaries = Summaries::default();
+    // There is no root until all shards are listed (`is_complete`), nor while any summary is unknown (`None`).
     assert_eq!(summaries.root(), None, "not all were looked for");
     summaries.is_complete.store(true, Ordering::Release);
     let steps = [(&a, Some(of(1))), (&b, Some(of(1))), (&a, Some(of(2))), (&b, None), (&b, None), (&b, Some(of(3)))];
@@ -217,7 +228,7 @@ fn the_incremental_root_equals_the_root_of_all_summaries() {
         let known: Option<Vec<_>> = all.iter().map(|(shard, summary)| Some((*shard, summary.as_ref()?))).collect();
         assert_eq!(summaries.root(), known.map(|known| known.into_iter().collect()));
     }
-    // One that is gone, known or not, is waited for no more.
+    // A removed shard no longer counts, whether its summary was known or not.
     summaries.set(&a, None);
     summaries.forget(&a);
     assert_eq!(summaries.root(), Some([(&b, &of(3))].into_iter().collect()));
@@ -228,6 +239,7 @@ fn the_incremental_root_equals_the_root_of_all_summaries() {
 /// Writes during a build are added to its result. A rise of the GC floor voids the build.
 #[test]
 fn a_digest_that_is_being_built_takes_in_what_comes_meanwhile() {
+    // The checksums of two live rows. The scan finds `one`, in bucket 1. `other` is written to bucket 2 meanwhile.
     let (one, other) = (Sum::of("a", Ballot(1), true), Sum::of("b", Ballot(2), true));
     let (mut built, mut both) = (Digest::new(Ballot::ZERO), Digest::new(Ballot::ZERO));
     built.add(1, one);
@@ -264,6 +276,7 @@ fn a_summary_is_of_what_reads_see_and_is_kept() {
     assert!(gone.is_empty() && !manager.exists(&id("", "gone")));
 }
 
+/// A shard is *filled* if some key has a value. A tombstone does not count, but a value that is still in the overlay does.
 #[test]
 fn a_shard_counts_as_filled_if_its_only_value_is_in_memory() {
     let (_dir, manager) = store();
@@ -292,6 +305,6 @@ fn pairs_are_found_behind_many_that_are_not_asked_for() {
     let first = names.iter().find(|name| bucket.hold(&key(name))).unwrap();
     assert_eq!(shard.pairs(&bucket, None, 1).unwrap()[0].0, key(first));
     drop(hold);
-    // Raised ballots are read from the file, so all earlier commits have to be there.
+    // `raised` lists the rows whose ballot is above their version, which here is all. It reads the file, so it must wait for the applier.
     assert_eq!(shard.raised(None, 1_000).unwrap().len(), names.len());
 }

@@ -28,8 +28,9 @@ fn copy_beside_transactions(copies: usize) {
     let dir = tempfile::tempdir().unwrap();
     let (manager, shard) = (Store::new(dir.path().join("data")).unwrap(), a());
     let is_over = AtomicBool::new(false);
+    // Write number `n` uses `n` as its ballot, and leaves `zoe` with `n` of the 1,000.
     let write = |n| {
-        // Between the first and the last in the file lie more rows than one chunk takes.
+        // These rows sort between `alice` and `zoe`, and are more than one chunk takes. So the two keys are in different chunks.
         (0..3_000).for_each(|row| commit(&manager, &put(&shard, &format!("m{row}"), "v", n)));
         let balances = [("alice", 1_000 - n), ("zoe", n)].map(|(name, balance)| {
             let value = Value::from(balance.to_string().into_bytes());
@@ -39,6 +40,7 @@ fn copy_beside_transactions(copies: usize) {
     };
     write(1);
     manager.sync_all().unwrap();
+    // Repeats a job, with the numbers from 2 on, until all copies are taken.
     let work = |work: &dyn Fn(i64)| (2..2_000).take_while(|_| !is_over.load(Ordering::Relaxed)).for_each(work);
     let sums = std::thread::scope(|scope| {
         scope.spawn(|| work(&write));

@@ -3,9 +3,12 @@
 //!
 //! The files are taken as they are before and after some more commits; the difference, in blocks of 512 bytes, are the
 //! writes that were never synced. Each prefix of them, each one missing, each one half written and some random choices
-//! make the *crash images*, the sets of files that a crash could leave. The index of the log (`-shm`) is memory, and never there.
+//! make the *crash images*, the sets of files that a crash could leave. The *log* is SQLite's write-ahead log (`-wal`).
+//! Its index (`-shm`) is shared memory, so the images leave it out.
 //!
 //! Another program uses the file before each sync, and opens every second crash image before the store does.
+//!
+//! The helpers are in the parent module. `a()` is the shard under test, whose file is `_/a.db`. An `Image` maps file names to contents.
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -19,7 +22,7 @@ const KEYS: i64 = 8;
 /// The short tests open one image in this many, the long ones all.
 const SAMPLE_ONE_IN: usize = 7;
 
-/// A store and the ballot of its last commit. Each commit writes `ballot` under one of a few keys.
+/// A store and the number of its last commit. Commit `n` has ballot `n`, and writes `n` as the value of key `n % KEYS`.
 struct Run {
     dir: TempDir,
     manager: Arc<Store>,
@@ -31,7 +34,7 @@ impl Run {
         let dir = fast_dir();
         let config = StoreConfig { open_shards_max: 1, ..StoreConfig::at(dir.path()) };
         let manager = Store::with_config(config, OsClock::shared()).unwrap();
-        // Something else carries durability, so that commits are not synced one by one.
+        // `Durable` is a stub replicator that claims to make writes durable, so the store does not sync each commit.
         manager.with_replicator(Arc::new(Durable));
         Self { dir, manager, last: 0 }
     }
@@ -51,7 +54,8 @@ impl Run {
 
     /// Syncs, after another program has done one of the things that work on an open file.
     fn sync(&self) {
-        // `DEEDS` lists what another program may do to the file, and `visit` does one of those things.
+        // `DEEDS` lists SQL that another program may run on the file, and `visit` runs one entry. The last entry is left out, because it
+        // works only if nobody else has the file open.
         let deed = DEEDS[usize::try_from(self.last).unwrap() / 2 % (DEEDS.len() - 1)];
         visit(&self.manager.shard_path(&a()), deed);
         self.manager.sync_all().unwrap();
@@ -62,7 +66,7 @@ impl Run {
     }
 }
 
-/// The blocks in which a later image differs.
+/// The blocks in which `after` differs from `before`, each as a file name and a byte offset.
 fn blocks(before: &Image, after: &Image) -> Vec<(PathBuf, usize)> {
     let mut blocks = Vec::new();
     for (path, now) in after {
@@ -98,13 +102,14 @@ fn crash_image(before: &Image, after: &Image, blocks: &[(PathBuf, usize)], kept:
     image
 }
 
-/// The images that a crash could leave between two.
+/// The images that a crash could leave while the files change from `before` to `after`.
 fn images(before: &Image, after: &Image, rng: &mut StdRng) -> Vec<Image> {
     let blocks = blocks(before, after);
     assert!(!blocks.is_empty());
     let make = |kept: &dyn Fn(usize) -> Kept| crash_image(before, after, &blocks, kept);
     let when = |is: bool| if is { Kept::Whole } else { Kept::Lost };
     let mut images = vec![make(&|_| Kept::Lost), make(&|_| Kept::Whole)];
+    // For each block: all up to it survive; all but it survive; it is torn and the later ones are lost; only it is torn; a random mix.
     for one in 0..blocks.len() {
         images.push(make(&|n| when(n <= one)));
         images.push(make(&|n| when(n != one)));
@@ -138,6 +143,7 @@ fn check(image: &Image, synced: i64, last: i64) {
         (0..KEYS).map(|key| (0..KEYS).map(|back| commit - back).find(|n| *n > 0 && n % KEYS == key)).collect()
     };
     assert!((synced..=last).any(|commit| found == as_of(commit)), "{found:?} is not of {synced}..={last}");
+    // The shard's digest must match one computed from its rows. So a stale digest in the file must not have been used.
     assert_eq!(shard.digest().unwrap(), digest_of_rows(&shard), "a digest of other rows was trusted");
     commit(&manager, &put(&a(), "later", "v", last + 1));
     shard.wait_applied();
@@ -148,6 +154,7 @@ fn check(image: &Image, synced: i64, last: i64) {
     assert_eq!(integrity(&dir.path().join("_/a.db")), "ok");
 }
 
+/// The result of SQLite's integrity check of the file: "ok" if it is undamaged.
 pub(super) fn integrity(path: &Path) -> String {
     let conn = rusqlite::Connection::open(path).unwrap();
     conn.query_row("PRAGMA integrity_check", [], |row| row.get(0)).unwrap()
@@ -167,7 +174,7 @@ fn nothing_synced_is_lost_in_any_image() {
 /// Each round commits `synced` frames, syncs, and commits `more` of `bytes` each. It checks one in `one_in` of the crash images.
 fn crash_after_syncs(one_in: usize) {
     let (mut run, mut rng, mut count) = (Run::start(), StdRng::seed_from_u64(1), 0);
-    // Twice through: the second time the log is used anew from its beginning.
+    // There are several rounds, so that later ones reuse the log from its beginning.
     for (synced, more, bytes) in [(10, 3, 40), (6, 2, 9_000), (5, 3, 40)] {
         run.commit(synced, 100);
         run.sync();
@@ -181,7 +188,7 @@ fn crash_after_syncs(one_in: usize) {
     assert!(count > 200 / one_in, "only {count} images");
 }
 
-/// A shard that is closed for another leaves its log beside its file, and goes on with it when it is opened again.
+/// A shard that is closed so that another can be opened leaves its log beside its file, and continues that log when it is reopened.
 #[test]
 fn a_log_that_a_closed_shard_left_loses_nothing_either() {
     crash_after_closing(SAMPLE_ONE_IN);
@@ -195,6 +202,7 @@ fn a_log_that_a_closed_shard_left_loses_nothing_in_any_image() {
 
 fn crash_after_closing(one_in: usize) {
     let (mut run, mut rng) = (Run::start(), StdRng::seed_from_u64(3));
+    // Only one shard may be open, so opening another closes the shard under test.
     let close = |run: &Run| {
         run.manager.open(&id("other", "b")).unwrap();
         assert!(run.manager.cached(&a()).is_none());
@@ -213,7 +221,7 @@ fn crash_after_closing(one_in: usize) {
     }
 }
 
-/// A checkpoint syncs the log before it writes to the file: however little of that writing got there, the log has it.
+/// A checkpoint syncs the log before it writes to the database file. So whichever of those writes are lost, the log still has the data.
 #[test]
 fn a_checkpoint_cut_short_loses_nothing() {
     crash_in_a_checkpoint(SAMPLE_ONE_IN);
@@ -227,6 +235,7 @@ fn a_checkpoint_cut_short_loses_nothing_in_any_image() {
 
 fn crash_in_a_checkpoint(one_in: usize) {
     let (mut run, mut rng) = (Run::start(), StdRng::seed_from_u64(2));
+    // With this many rows, the digest is written only when the file is synced or closed.
     commit_many(&run.manager, &a());
     run.commit(5, 100);
     run.manager.sync_all().unwrap();
@@ -246,7 +255,7 @@ fn crash_in_a_checkpoint(one_in: usize) {
     }
 }
 
-/// A process that was killed left an index of the log that fits no longer, or none.
+/// A killed process may leave an index of the log that is missing, empty, garbage or stale. The shard must open correctly with each.
 #[test]
 fn the_index_of_the_log_is_never_trusted_after_a_crash() {
     let mut run = Run::start();

@@ -1,5 +1,8 @@
 //! Tests of discarding this node's copy of a shard, also under crashes and concurrent writes, and of the mark in its file that says that
 //! the copy is complete. An *image* is a snapshot of the files. The shared helpers are in `mod.rs`.
+//!
+//! `discard(shard, may)` returns true if there is no copy afterwards. It returns false if the shard is in use, or if `may` says no.
+//! `mark_whole` sets the mark, and `is_whole` reads it. `root` is the digest of all shards; it is known once `summaries` has been called.
 
 use std::io;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
@@ -43,6 +46,7 @@ fn a_discarded_shard_is_as_if_it_had_never_been() {
     commit(&manager, &frame(&a(), "dead", Op::Del, 6, 6));
     manager.sync_all().unwrap();
     assert_ne!(manager.root().unwrap(), root);
+    // `remembering` lists the shards that hold tombstones.
     assert!(manager.remembering().contains_key(&a()));
 
     assert!(manager.discard(&a(), || true).unwrap());
@@ -52,6 +56,7 @@ fn a_discarded_shard_is_as_if_it_had_never_been() {
     assert_eq!(manager.shards_of(&a().org).unwrap(), [id("", "kept")]);
     assert_eq!(manager.summaries().unwrap().into_keys().collect::<Vec<_>>(), [id("", "kept")]);
     assert_eq!(manager.stored_bytes(&a().org).unwrap(), bytes);
+    // Discarding a shard that does not exist succeeds, and creates nothing.
     assert!(manager.discard(&a(), || true).unwrap(), "there is none any more");
     assert!(!manager.exists(&a()));
 
@@ -73,6 +78,7 @@ fn an_org_without_shards_is_not_named() {
     assert!(manager.orgs().unwrap().is_empty());
 }
 
+/// Each kind of use keeps a shard from being discarded: a handle, a local write, an unsettled key, a new frame, a watch and a list.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_is_in_use_stays() {
     let (dir, clock) = (fast_dir(), ManualClock::new(NOON));
@@ -91,10 +97,12 @@ async fn what_is_in_use_stays() {
     stays("held, though closed: it may have readers");
     drop(shard);
 
+    // A local write that is visible here, but not yet agreed on.
     manager.show(&a(), &key("own"), &Op::Put(Value::from("w")), Ballot(9));
     stays("an own write is shown");
     manager.hide(&a(), &key("own"), Ballot(9));
 
+    // A key whose last write before a restart is still undecided.
     manager.unsettle(&a(), &key("other"));
     stays("a key is unsettled");
     manager.settle(&a(), &key("other"));
@@ -133,6 +141,7 @@ async fn what_is_in_use_stays() {
     while let Some(portion) = rows.next().await.unwrap() {
         listed += portion.len();
     }
+    // The list is complete: `k`, `meanwhile` and the four large rows.
     assert_eq!(listed, 6);
 
     // The list's thread is perhaps not gone yet.
@@ -142,7 +151,7 @@ async fn what_is_in_use_stays() {
     assert!(!watch.is_resumed());
 }
 
-/// The file has no space to grow, so frames wait in memory.
+/// The disk is too full to create the shard's directory, so the frame waits in memory. Such a shard cannot be discarded.
 #[test]
 fn frames_on_their_way_keep_a_shard() {
     let dir = fast_dir();
@@ -161,7 +170,7 @@ fn frames_on_their_way_keep_a_shard() {
 struct Stepped {
     watched: Mutex<Option<PathBuf>>,
     steps: Mutex<Vec<Step>>,
-    /// A frame is committed here at each step.
+    /// If set, a frame is committed to this store at each step, that is, at each removal and each directory sync.
     busy: Mutex<Option<Arc<Store>>>,
     /// If 1, creating a directory fails as on a full disk.
     is_full: AtomicU64,
@@ -240,6 +249,7 @@ impl Disk for Stepped {
 
 /// Every image that a crash could leave: a file that was removed since the last directory sync may or may not be there.
 fn crashes(first: &Image, steps: &[Step], last: &Image) -> Vec<Image> {
+    // `named` has every file that has existed since the last directory sync, with its last contents.
     let (mut named, mut images) = (first.clone(), vec![first.clone()]);
     for (seen, is_sync) in steps.iter().map(|step| (&step.before, step.is_sync)).chain([(last, false)]) {
         named.extend(seen.clone());
@@ -266,6 +276,7 @@ const ROWS: i64 = 40;
 fn check(image: &Image) -> bool {
     let dir = left_with(image);
     let is_there = image.contains_key(Path::new("a.db"));
+    // A log must never outlive its file: SQLite would apply it to the next file of that name.
     assert!(is_there || image.is_empty(), "a log without its file would be the next file's: {:?}", image.keys());
     let manager = Store::new(dir.path()).unwrap();
     assert_eq!((manager.exists(&a()), manager.is_whole(&a(), DISK).unwrap()), (is_there, is_there));
@@ -339,7 +350,7 @@ fn frames_committed_at_every_step_begin_the_next_file() {
     let dir = fast_dir();
     let (_, manager) = stepped(dir.path());
     fill(&manager, &a());
-    // Closed first: what comes as long as it is being closed keeps it.
+    // Restart, so that the file is closed. A frame that arrived while `discard` was still closing it would cancel the discard.
     drop(manager);
     let (disk, manager) = stepped(dir.path());
     *disk.watched.lock() = Some(dir.path().to_owned());
@@ -354,8 +365,8 @@ fn frames_committed_at_every_step_begin_the_next_file() {
     assert_eq!(value_of(&shard, &format!("step{steps}")).unwrap(), b"v");
 }
 
-/// Frames, reads and discards of one shard at once: a discard takes the frames up to some moment within the call, and none
-/// after that; and what it took does not come back.
+/// Commits, reads and discards run on one shard at once. A discard removes the frames up to some moment within the call, and none
+/// after that. What it removed does not come back.
 #[test]
 fn no_frame_is_lost_to_a_discard_beside_it() {
     discard_beside_frames(12);
@@ -374,6 +385,7 @@ fn discard_beside_frames(wanted: usize) {
     manager.summaries().unwrap();
     let (committed, is_over, clock) = (AtomicI64::new(0), AtomicU64::new(0), OsClock::shared());
     let mut deadline = clock.now().monotonic + TEST_TIMEOUT;
+    // Frame number `n` writes `n` to key `n % KEYS`. This reads the number in a key, or 0 if the key is absent.
     let number = |shard: &Shard, n: i64| {
         let row = shard.read(&key(&format!("k{n}"))).unwrap();
         row.map_or(0, |row| i64::from_le_bytes(row.value.as_bytes().try_into().unwrap()))
@@ -399,6 +411,7 @@ fn discard_beside_frames(wanted: usize) {
                 while is_over.load(Ordering::SeqCst) == 0 {
                     let shard = manager.open(&a()).unwrap();
                     let before = number(&shard, 1);
+                    // A shard cannot be discarded while it is held, so the number never falls back to 0.
                     assert!(number(&shard, 1) >= before, "held, it goes nowhere");
                     drop(shard);
                     std::thread::yield_now();
@@ -416,12 +429,14 @@ fn discard_beside_frames(wanted: usize) {
             });
             discarder.join().unwrap()
         });
+        // `before` frames were committed when the last successful discard began, and at most `after` when it ended.
         let Some((before, after)) = discarded else { continue };
         rounds += 1;
         deadline = clock.now().monotonic + TEST_TIMEOUT;
         manager.sync_all().unwrap();
         let (last, shard) = (committed.load(Ordering::SeqCst), manager.open(&a()).unwrap());
-        // In the order of their commits: those that went, then those that are there.
+        // Each key's newest frame, in commit order, with the number that the key holds. That is the frame's own number, or 0 if it was
+        // discarded. The discarded frames must all come before the surviving ones.
         let found: Vec<_> = (last - KEYS + 1..=last).map(|newest| (newest, number(&shard, newest % KEYS))).collect();
         assert!(found.iter().all(|(newest, found)| found == newest || *found == 0), "older ones came back: {found:?}");
         assert!(found.is_sorted_by_key(|(_, found)| *found > 0), "one between went: {found:?}");
@@ -475,7 +490,7 @@ fn the_complete_mark_belongs_to_one_file_and_one_disk_id() {
     assert!(manager.is_whole(&a(), DISK).unwrap());
     // A node that starts over with a new disk ID may have lost rows, so the mark is not valid for it.
     assert!(!manager.is_whole(&a(), StorageId(8)).unwrap());
-    // A backup is of this shard, and not this node's copy of it.
+    // The mark describes this node's copy, so a backup of the shard must not carry it.
     let copy = manager.open(&a()).unwrap().copy(&|| true).unwrap();
     fs::create_dir(dir.path().join("restored")).unwrap();
     fs::write(dir.path().join("restored/a.db"), bytes_of(&copy)).unwrap();

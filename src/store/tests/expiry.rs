@@ -1,4 +1,7 @@
 //! Values that expire: what clients see of them, and what the file keeps.
+//!
+//! The helpers are in `mod.rs`, and `NOON` is the time at which the test clock starts. `wait_applied` followed by `file_changed` moves all
+//! rows into the file and invalidates the row cache, so that the next read has to use the file.
 
 use super::*;
 use crate::store::expiry::Expired;
@@ -22,6 +25,7 @@ async fn an_expired_value_is_not_shown_and_found_again_after_a_restart() {
         put_for(&shard, name, seconds).await;
     }
     shard.put("never", "v").await.unwrap();
+    // Returns the visible keys, after checking that every way to list, count or read keys agrees on them.
     let shown = async |shard: &Shard| {
         let listed: Vec<_> = listed(shard, "").await.into_iter().map(|(key, _)| key).collect();
         let keys = PageQuery { keys_only: true, ..PageQuery::prefix("") };
@@ -53,6 +57,7 @@ async fn an_expired_value_is_not_shown_and_found_again_after_a_restart() {
     drop(shard);
     manager.close().await.unwrap();
 
+    // After a restart, the store learns of the expired value when it opens the shard. The row is still stored (6 bytes of key and value).
     let manager = Store::with_config(StoreConfig::at(dir.path()), clock.clone()).unwrap();
     assert!(manager.shards_with_expired().is_empty(), "not opened yet");
     let shard = manager.get(&a()).await.unwrap();
@@ -62,12 +67,14 @@ async fn an_expired_value_is_not_shown_and_found_again_after_a_restart() {
         shard.expired(10).unwrap(),
         [Expired { key: key("early"), expires: Expiry(NOON + 10 * SECOND), bytes: 6 }]
     );
+    // An update that only reads finds no value, and replaces the expired row with a tombstone. `late` has not expired yet.
     let outcome = shard.update(&key("early"), Update::read(), None).await.unwrap();
     assert_eq!((outcome.verdict, outcome.before), (Verdict::Unchanged, None));
     assert_eq!(shard.stored(&key("early")).unwrap().unwrap().op, Op::Del);
     assert_eq!(shard.expired(10).unwrap(), []);
     assert!(manager.shards_with_expired().is_empty(), "the next expires later");
 
+    // With its expiry removed, `late` outlives its 20 seconds.
     let outcome = shard.update(&key("late"), Update::always(Change::Expire(None)), None).await.unwrap();
     assert_eq!(outcome.after.unwrap().value, Value::from("v"));
     clock.advance(Duration::from_secs(60));
@@ -90,17 +97,20 @@ fn frames_in_memory_decide_what_has_expired() {
         put(name, seconds, 1);
     }
     shard.wait_applied();
+    // The following frames stay in the overlay. After 4 s only `renewed` is alive, although the file says that only `shortened` is.
     let _held = shard.hold_applier();
     for (name, seconds) in [("renewed", 5), ("shortened", 1), ("new", 3)] {
         put(name, seconds, 2);
     }
     clock.advance(Duration::from_secs(4));
+    // A new scan (cursor 0) and one under way must both see that. So must the count, and the random key (7 is the random number).
     for cursor in [0, 100] {
         assert_eq!(shard.walk_keys(cursor, 10).unwrap().keys, [key("renewed")]);
     }
     assert_eq!((shard.stats().unwrap().keys, shard.any_key(7).unwrap()), (1, Some(key("renewed"))));
     let expired: Vec<_> = shard.expired(10).unwrap().into_iter().map(|value| value.key).collect();
     assert_eq!(expired, ["shortened", "filed", "new"].map(key));
+    // `expired` has returned all that is due, so the shard needs no check until `renewed` expires, at 5 s.
     assert!(manager.shards_with_expired().is_empty());
     clock.advance(Duration::from_secs(1));
     assert_eq!(manager.shards_with_expired(), [a()]);
@@ -112,13 +122,14 @@ async fn lists_of_shards_leave_out_what_expired_in_a_closed_file() {
     let shard = manager.get(&a()).await.unwrap();
     put_for(&shard, "k", 10).await;
     manager.close_shard(&shard).await.unwrap();
+    // The shard's count of keys, and whether it has any value.
     let listed = || (manager.figures(&a()).unwrap().unwrap().stats.keys, manager.is_filled(&a()));
     assert_eq!(listed(), (1, true));
     clock.advance(Duration::from_secs(10));
     assert_eq!(listed(), (0, false));
 }
 
-/// Rounds rely on the row that the size lookup leaves in the cache.
+/// `value_bytes` reads a value of up to 4,096 bytes in full, and caches its row. The Paxos round that follows relies on that cached row.
 #[tokio::test]
 async fn a_size_lookup_caches_a_small_row_and_does_not_read_a_large_one() {
     let (_dir, manager, shard) = opened();
@@ -129,6 +140,7 @@ async fn a_size_lookup_caches_a_small_row_and_does_not_read_a_large_one() {
         let row = shard.stored(&key(name)).unwrap();
         shard.overlay().file_changed();
         assert_eq!(shard.value_bytes(&key(name)), bytes);
+        // The row cache now has the row, unless it is the large one.
         assert_eq!(
             shard.overlay().in_file(shard.overlay().moment(), &key(name)).known(),
             (name != "large").then_some(row)
@@ -136,8 +148,8 @@ async fn a_size_lookup_caches_a_small_row_and_does_not_read_a_large_one() {
     }
 }
 
-/// Values expire by the ballots' time, which may be ahead of the machine's clock. By that clock, a value of ten seconds would
-/// have expired at once.
+/// Values expire by the cluster's time, which may differ from the machine's clock. `set_time` takes a correction to add to that clock, and
+/// the highest known ballot, whose timestamp is a lower bound on the time.
 #[tokio::test]
 async fn time_follows_the_cluster() {
     let (_dir, _clock, manager) = store_at_noon();

@@ -19,10 +19,12 @@ async fn a_closed_shard_is_counted_once_and_again_after_each_change() {
         assert_eq!(figures().stats.keys, keys);
         manager.close_shard(&manager.open(&shard).unwrap()).await.unwrap();
         assert_eq!((figures().stats.keys, manager.open_shard_count()), (keys, 0));
+        // A second request must come from the cache. If it opened the file, the shard's time of last use would move to now.
         clock.advance(Duration::from_secs(1));
         assert_eq!(figures().stats.keys, keys);
         assert!(manager.shard(&shard).last_used() < clock.now().monotonic, "it was opened again");
     }
+    // A new time of the last scrub must replace the cached one too.
     let open = manager.open(&shard).unwrap();
     assert_eq!(figures().scrubbed, 0);
     open.set_scrubbed(7).unwrap();
@@ -30,13 +32,15 @@ async fn a_closed_shard_is_counted_once_and_again_after_each_change() {
     assert_eq!(figures().scrubbed, 7);
 }
 
-/// If scans took all readers of a shard, a read of one key would block a thread that serves all clients.
+/// A *reader* is one of a shard's SQLite read connections. If scans took them all, a read of one key would block a thread that serves
+/// all clients.
 #[test]
 fn scans_leave_a_reader_for_single_keys() {
     let (_dir, manager) = store();
     commit(&manager, &put(&id("acme", "a"), "k", "v", 1));
     let shard = manager.open(&id("acme", "a")).unwrap();
     let (gate, (begun, scanning)) = (parking_lot::RwLock::new(()), std::sync::mpsc::channel());
+    // Each scan reports its first row, and then keeps its reader until the test releases `gate`.
     let stall = |_| {
         begun.send(()).unwrap();
         drop(gate.read());
@@ -47,6 +51,7 @@ fn scans_leave_a_reader_for_single_keys() {
         for _ in 0..2 * READERS_MAX {
             threads.spawn(|| shard.walk(&ListQuery::default(), stall).unwrap());
         }
+        // Exactly `SCAN_READERS_MAX` scans begin, and the others wait. A reader is still free after that.
         assert_eq!(scanning.iter().take(SCAN_READERS_MAX).count(), SCAN_READERS_MAX);
         runtime().block_on(eventually("all other scans wait", || {
             assert!(scanning.try_recv().is_err(), "a scan has the last reader");

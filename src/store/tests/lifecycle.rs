@@ -1,13 +1,17 @@
 //! Tests of opening, closing and evicting shards.
 //!
 //! A shard is *held* while a caller has a handle on its file. Committed changes (*frames*) *gather* in memory for some seconds before an
-//! applier writes them, if the replicator is durable (the stub `Durable`). The helpers are in `mod.rs`.
+//! applier writes them, if the replicator is durable (the stub `Durable`). The *backlog* is the number of frames that wait.
+//!
+//! The helpers are in `mod.rs`. `manager` is the `Store`, and `a()` is the usual shard, whose file is `_/a.db`. A file's *log* is SQLite's
+//! write-ahead log. The last argument of `put` is the frame's ballot and version. `cached` returns a shard only if its file is open, and
+//! `open_others` evicts files by opening many other shards.
 
 use super::*;
 use crate::blocking;
 use crate::store::{Error, IDLE_EVICT_AFTER, PageQuery, Rejection};
 
-/// For appliers that run inline: a paused clock moves only once they have nothing left to do.
+/// Waits until appliers that run inline have nothing left to do: only then does tokio's paused clock move, and end this sleep.
 async fn appliers_are_idle() {
     tokio::time::sleep(Duration::from_millis(1)).await;
 }
@@ -70,6 +74,7 @@ async fn idle_shards_are_closed_and_others_are_not() {
     for namespace in ["idle", "used", "held"] {
         manager.get(&id("", namespace)).await.unwrap().put("k", "v").await.unwrap();
     }
+    // Mark the key as *unsettled*: its last write may or may not have been chosen, so local reads fail until it is settled.
     manager.cached(&id("", "idle")).unwrap().unsettle([key("k")]);
     let held = manager.get(&id("", "held")).await.unwrap();
     clock.advance(IDLE_EVICT_AFTER / 2);
@@ -85,7 +90,7 @@ async fn idle_shards_are_closed_and_others_are_not() {
     // A caller that held a shard across the eviction keeps using it.
     assert_eq!(value_of(&held, "k").unwrap(), b"v");
     assert!(Arc::ptr_eq(&held, &manager.get(&id("", "held")).await.unwrap()));
-    // What was unsettled stays so.
+    // The key is still unsettled after its file was closed and reopened.
     let reopened = manager.get(&id("", "idle")).await.unwrap();
     assert!(matches!(reopened.get("k").await, Err(Error::Unsettled)));
     reopened.settle(&key("k"));
@@ -115,6 +120,7 @@ async fn a_store_closes_its_idle_shards_by_itself_and_ends_with_its_owner() {
 async fn a_shard_with_frames_to_apply_is_not_evicted() {
     let (_dir, clock, manager) = store_at_noon();
     let shard = manager.get(&a()).await.unwrap();
+    // While this guard lives, the applier cannot write, so the frame stays in memory.
     let hold = shard.hold_applier();
     commit(&manager, &put(&a(), "k", "v", 5));
     clock.advance(IDLE_EVICT_AFTER * 2);
@@ -138,13 +144,14 @@ async fn open_files_are_bounded() {
     assert!(manager.cached(&name(0)).is_none(), "the least recently used goes first");
     assert!(manager.cached(&name(OPEN_SHARDS_MAX)).is_some());
 
+    // If all open shards are held, none can be evicted, and opening one more is refused.
     let mut held = Vec::new();
     for n in 0..OPEN_SHARDS_MAX {
         held.push(manager.get(&name(n)).await.unwrap());
     }
     let refused = manager.get(&name(OPEN_SHARDS_MAX)).await;
     assert!(matches!(refused, Err(Error::Rejected(Rejection::Busy(_)))), "{refused:?}");
-    // Frames still get through: the applier never stands still.
+    // Frames for that shard are still written, because the applier may open a file beyond the limit.
     commit(&manager, &put(&name(OPEN_SHARDS_MAX), "k", "v", 5));
     manager.sync_all().unwrap();
     drop(held);
@@ -171,7 +178,8 @@ async fn a_shard_with_waiting_frames_is_flushed_to_free_its_slot() {
     }
 }
 
-/// Otherwise the backlog would reach the limit at which clients are refused before the frames are due.
+/// One small frame waits, but many bytes or many frames are applied at once. Otherwise the backlog would reach the limit at which clients
+/// are refused before the frames are due.
 #[tokio::test(start_paused = true)]
 async fn frames_do_not_gather_once_there_are_many() {
     blocking::run_inline();
@@ -215,7 +223,7 @@ async fn frames_gather_for_five_seconds() {
     let (_dir, clock, manager) = store_at_noon();
     manager.with_replicator(Arc::new(Durable));
     let (early, late) = (id("", "early"), id("", "late"));
-    // Each frame has the appliers look at the time.
+    // The manual clock wakes nobody, but each new frame makes the appliers check the time.
     let write = |to: &ShardId, upd| commit(&manager, &put(to, "k", "v", upd));
     write(&early, 5);
     clock.advance(Duration::from_secs(4));
@@ -232,6 +240,7 @@ async fn frames_gather_for_five_seconds() {
 #[test]
 fn a_key_that_was_written_lately_is_known_while_its_file_is_closed() {
     let (_dir, manager) = store();
+    // `ballot` is what the store knows of a key without opening a file: the row's ballot, 0 if there is no row, or `None` if unknown.
     let known = |name| manager.known(&a(), &key(name)).unwrap();
     let ballot = |name| known(name).map(|known| known.ballot().0);
     assert_eq!(ballot("k"), Some(0), "there is no file");
@@ -247,10 +256,13 @@ fn a_key_that_was_written_lately_is_known_while_its_file_is_closed() {
     open_others(&manager);
     assert_eq!((ballot("k"), ballot("l")), (Some(5), Some(6)), "it was opened for a batch meanwhile");
     assert!(manager.cached(&a()).is_none());
+    // Once this node's copy of the shard is discarded, the key is known to have no row.
     assert!(manager.discard(&a(), || true).unwrap());
     assert_eq!(ballot("k"), Some(0));
 }
 
+/// Only one file may be open, so opening `b` evicts `a`. A read of a recent key needs no file. A listing reopens it, and the handle then
+/// keeps `b` from being opened.
 #[test]
 fn a_shard_opens_its_evicted_file_on_use_and_then_holds_it() {
     let dir = tempfile::tempdir().unwrap();
@@ -268,6 +280,7 @@ fn a_shard_opens_its_evicted_file_on_use_and_then_holds_it() {
     store.open(&id("", "b")).unwrap();
 }
 
+/// `give_up` marks the file as damaged, and `renew` replaces it with a new one. That fails while a handle still holds the old file.
 #[test]
 fn the_holder_of_a_file_that_is_replaced_is_told_to_try_again() {
     let (_dir, store, held) = opened();
@@ -299,6 +312,7 @@ fn an_evicted_file_keeps_its_log_until_it_is_idle() {
     open_others(&manager);
     assert!(manager.cached(&a()).is_none() && has_log());
     manager.sync_all().unwrap();
+    // `sync_all` has synced the log in place, without a checkpoint.
     assert!(has_log(), "synced where it is");
     let shard = manager.open(&a()).unwrap();
     assert_eq!(value_of(&shard, "k").unwrap(), b"v");
@@ -365,6 +379,7 @@ async fn sync_all_ends_while_keys_are_rewritten() {
     writer.join().unwrap();
 }
 
+/// Checkpoints let SQLite reuse its log, so the log stays well below the 48 MiB that are written.
 #[test]
 fn the_log_is_used_anew_instead_of_growing() {
     let (dir, manager, shard) = opened();
@@ -386,6 +401,7 @@ async fn a_file_that_was_closed_is_known_to_be_synced_and_one_left_by_a_crash_is
     let (dir, manager, shard) = opened();
     commit(&manager, &put(&a(), "k", "v", 1));
     shard.wait_applied();
+    // A copy of the files while the shard is open, as a crash would leave them.
     let crashed = left_with(&image(dir.path()));
     drop(shard);
     manager.close().await.unwrap();

@@ -74,10 +74,10 @@ fn fast_dir() -> TempDir {
     tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap()
 }
 
-/// The files of the org of [`a`], by their names.
+/// The contents of the files in `_`, the directory of the org of [`a`], by their names.
 type Image = BTreeMap<PathBuf, Vec<u8>>;
 
-/// The files as they are; without the index of the log, which is memory.
+/// A snapshot of the files. It leaves out SQLite's `-shm` files, which are only shared memory.
 fn image(root: &Path) -> Image {
     let files = fs::read_dir(root.join("_")).unwrap().map(|entry| entry.unwrap().path());
     let files = files.filter(|path| !path.to_string_lossy().ends_with("-shm"));
@@ -153,7 +153,7 @@ fn value_of(shard: &Shard, name: &str) -> Option<Vec<u8>> {
     shard.read(&key(name)).unwrap().map(|row| row.value.as_bytes().to_vec())
 }
 
-/// The digest that the rows themselves have, as reads see them.
+/// Computes the digest from scratch, from the rows that reads see, for comparison with the one that the shard maintains.
 fn digest_of_rows(shard: &Shard) -> Digest {
     let mut digest = Digest::new(shard.gc_floor());
     for (key, _) in shard.pairs(&Buckets::all(), None, usize::MAX).unwrap() {
@@ -175,7 +175,7 @@ async fn listed(shard: &Shard, prefix: &str) -> Vec<(String, Vec<u8>)> {
 }
 
 impl Shard {
-    /// Keeps frames in memory for as long as the guard lives.
+    /// Holds the file's writer, so that frames stay in the overlay for as long as the guard lives.
     fn hold_applier(&self) -> impl Sized {
         self.file().unwrap().writer().unwrap()
     }

@@ -13,7 +13,8 @@ use crate::store::sqlite::queries::{KeyRange, ScanFor, Snapshot};
 use crate::store::sqlite::schema;
 use crate::store::{PageQuery, StoredRow};
 
-/// Keys that touch every edge of the order: one byte, the ends of UTF-8's lengths, its gap and its last character.
+/// The characters that keys are made of. They cover the edge cases of key order: ASCII, the boundaries between UTF-8's encoded lengths,
+/// both sides of the surrogate gap, and the last code points.
 const PIECES: [&str; 12] = [
     "a",
     "b",
@@ -33,7 +34,7 @@ const PIECES: [&str; 12] = [
 enum Step {
     /// A frame: key, delete or not, how far its ballot is above its version.
     Commit(String, bool, u8),
-    /// A frame that came before, again.
+    /// Commits an earlier frame again. The number is its index, modulo the number of frames.
     Repeat(usize),
     /// Blocks the applier, so that frames stay in memory until the next `Apply`, `Reopen` or `Evict`.
     Hold,
@@ -41,7 +42,7 @@ enum Step {
     Apply,
     /// Closes the store, and opens it again.
     Reopen,
-    /// Closes the file, as another shard needs its slot.
+    /// Opens another shard, which closes this one's file, since only one may be open.
     Evict,
     /// Compares all reads with the model, listing this prefix in pages of this size.
     Check(String, usize),
@@ -101,6 +102,7 @@ fn check(shard: &Shard, model: &Model, prefix: &str, limit: usize) {
             .collect();
         assert_eq!(paged, expected, "prefix {prefix:?}");
     }
+    // `pairs` lists keys in order, tombstones included.
     let mut pairs = Vec::new();
     loop {
         let after = pairs.last().map(|(key, _): &(Key, Ballot)| key.clone());
@@ -113,9 +115,10 @@ fn check(shard: &Shard, model: &Model, prefix: &str, limit: usize) {
     }
     let expected: Vec<_> = model.iter().map(|(name, row)| (key(name), row.upd)).collect();
     assert_eq!(pairs, expected);
+    // `next_pairs` does the same for a set of digest buckets: try all, those of the first two keys, and all but those.
     let few: Buckets = expected.iter().take(2).map(|(key, _)| bucket_of(key.as_str())).collect();
     for some in [Buckets::all(), few.not(), few] {
-        // In any order, some in an older version, too: the newest is what counts.
+        // It returns keys in any order, and may return a key twice, once with an older version. So keep the newest of each.
         let (mut place, mut newest) = (ScanPosition::Start, BTreeMap::new());
         while place != ScanPosition::End {
             for (key, upd) in shard.next_pairs(&some, &mut place, limit).unwrap() {
@@ -127,6 +130,7 @@ fn check(shard: &Shard, model: &Model, prefix: &str, limit: usize) {
         let held = expected.iter().filter(|(key, _)| some.hold(key)).cloned();
         assert_eq!(newest, held.collect());
     }
+    // `versions` loads as many whole buckets as fit into `rows_max`. Every version that it has loaded must be right.
     for rows_max in [usize::MAX, 3] {
         let versions = shard.versions(&Buckets::all(), rows_max).unwrap();
         let known = expected.iter().filter_map(|(key, upd)| Some((versions.of(key)?, Some(*upd))));
@@ -166,7 +170,8 @@ proptest! {
         let mut frames: Vec<Frame> = Vec::new();
         let mut ballot = 0;
         let mut steps = steps.into_iter().peekable();
-        // What holds the applier lives for one round of this loop: until the next step that lets it go.
+        // Each round of this loop runs the steps up to the next `Hold`, `Apply`, `Reopen` or `Evict`. If it begins with `Hold`, the guard
+        // `hold` blocks the applier during those steps.
         while steps.peek().is_some() {
             let hold = matches!(steps.peek(), Some(Step::Hold)).then(|| shard.hold_applier());
             if hold.is_some() {
@@ -206,6 +211,7 @@ proptest! {
                     drop(shard);
                     manager.open(&id("other", "b")).unwrap();
                     assert!(manager.cached(&a()).is_none());
+                    // With the file closed, `known` answers from memory or not at all. Any answer must match the model.
                     for name in model.keys().map(String::as_str).chain(["absent"]) {
                         let known = manager.known(&a(), &key(name)).unwrap();
                         assert!(known.is_none_or(|known| known.row.as_ref() == model.get(name)), "{name:?}");
@@ -221,7 +227,8 @@ proptest! {
     }
 }
 
-/// Two keys rise in turn, the first ahead of the second. A page that mixes two moments shows the second ahead.
+/// One page of a list is a snapshot. A writer raises the versions of two keys in turn, so the first is always equal to the second or one
+/// ahead. A page that mixed two moments would show another difference. The second key sorts first.
 #[test]
 fn a_page_is_of_one_moment_while_frames_arrive_and_are_applied() {
     let (_dir, manager, shard) = opened();
@@ -256,6 +263,7 @@ fn a_page_is_of_one_moment_while_frames_arrive_and_are_applied() {
     });
 }
 
+/// A *revote* is a later round that chooses the same record again. The last two arguments of `frame` are version and ballot.
 #[test]
 fn a_revote_keeps_its_version_and_raises_its_ballot() {
     let (_dir, manager, shard) = opened();
@@ -274,14 +282,14 @@ fn a_revote_keeps_its_version_and_raises_its_ballot() {
     assert_eq!(shard.stored(&key("k")).unwrap(), row("v", 10, 30));
     shard.wait_applied();
     assert_eq!((shard.stored(&key("k")).unwrap(), beside()), (row("v", 10, 30), 1));
-    // Between version and ballot: chosen earlier, so it changes nothing. The same again: neither.
+    // A frame changes nothing if its ballot is below the row's (even if above the row's version), or equal to it.
     for late in [put(&a(), "k", "late", 20), frame(&a(), "k", Op::Del, 10, 30)] {
         commit(&manager, &late);
         assert_eq!(shard.stored(&key("k")).unwrap(), row("v", 10, 30));
         shard.wait_applied();
         assert_eq!(shard.stored(&key("k")).unwrap(), row("v", 10, 30));
     }
-    // A version never sinks, whatever its ballot.
+    // A frame with an older version changes nothing, even with a higher ballot.
     commit(&manager, &frame(&a(), "k", Op::Put(Value::from("old")), 5, 40));
     shard.wait_applied();
     assert_eq!(shard.stored(&key("k")).unwrap(), row("v", 10, 30));
@@ -297,6 +305,7 @@ fn pages_are_bounded_in_bytes() {
         let n = i64::try_from(n).unwrap() + 1;
         commit(&manager, &frame(&a(), name, Op::Put(Value::from(vec![0; 100])), n, n));
     }
+    // Each row counts 101 bytes, for its key and its value. A page has at least one row, however low the limit.
     let sized = |bytes_max| shard.page(&PageQuery { bytes_max, ..PageQuery::prefix("") }).unwrap();
     assert_eq!((sized(303).items.len(), sized(303).next), (3, None));
     assert_eq!((sized(302).items.len(), sized(302).next), (2, Some(key("b"))));
@@ -313,6 +322,7 @@ fn a_snapshot_newer_than_its_excerpt_is_opened_again() {
     let conn = schema::open_reader(&crate::disk::OsDisk, shard.path()).unwrap();
     let range = KeyRange::new("", None);
     let mut tries = 0;
+    // The closure takes the excerpt. On the first two tries a newer frame then reaches the file, so only the third try counts.
     let snapshot = Snapshot::open(&conn, shard.path(), i64::MIN, || {
         tries += 1;
         let excerpt = range.of(Visibility::Protocol, shard.overlay(), usize::MAX, || ());

@@ -1,4 +1,7 @@
 //! Tests with other programs in the shard files, which may open, read, checkpoint, vacuum and close them at any moment.
+//! Also tests of files that are damaged or locked, or have lost their *log*, SQLite's write-ahead log.
+//!
+//! The helpers are in `mod.rs`. `a()` is the usual shard, and the last argument of `put` is the frame's ballot and version.
 
 use rusqlite::Connection;
 
@@ -6,7 +9,7 @@ use super::*;
 use crate::store::directory::files;
 use crate::store::{Error, ListQuery};
 
-/// What an operator does with `sqlite3`, and what tools do that show databases.
+/// SQL that an operator may run with `sqlite3`, or that a database browser may run.
 pub(super) const DEEDS: [&str; 6] = [
     "SELECT key, upd, hex(value) FROM kv",
     "PRAGMA wal_checkpoint(TRUNCATE)",
@@ -28,7 +31,8 @@ pub(super) fn visit(file: &Path, deed: &str) {
     }
 }
 
-/// A store whose files a journal makes durable, and a shard in it.
+/// A store that relies on its replicator for durability, as a node's does. `file` is the file of shard `a()`, and `count` is the number of
+/// writes so far, which is also the latest version.
 struct Visited {
     _dir: TempDir,
     manager: Arc<Store>,
@@ -59,6 +63,7 @@ impl Visited {
         assert!(self.manager.cached(&a()).is_none());
     }
 
+    /// Asserts that no shard has failed, that each of the 50 keys has its latest write, and that the digest matches the rows.
     fn check(&self) {
         self.manager.sync_all().unwrap();
         assert_eq!(self.manager.failures().len(), 0);
@@ -80,7 +85,7 @@ fn closed_files_may_be_opened_by_anybody() {
         assert!(files::bytes(&crate::disk::OsDisk, &files::wal_path(&store.file)) > 0, "{deed}");
         visit(&store.file, deed);
         store.check();
-        // Nor does it matter if the log is known to be synced.
+        // The same again, but the store syncs the log before the other program comes.
         store.write();
         store.close();
         store.manager.sync_all().unwrap();
@@ -93,6 +98,7 @@ fn closed_files_may_be_opened_by_anybody() {
 fn other_programs_may_use_open_files() {
     let mut store = Visited::new();
     let _held = store.manager.open(&a()).unwrap();
+    // All but the last, which does not work on an open file.
     for deed in &DEEDS[..5] {
         store.write();
         visit(&store.file, deed);
@@ -109,6 +115,7 @@ async fn a_reader_that_ends_last_leaves_the_log() {
     (0..20).for_each(|n| commit(&store.manager, &frame(&a(), &format!("large {n}"), large.clone(), 1, 1)));
     store.manager.sync_all().unwrap();
     let shard = store.manager.get(&a()).await.unwrap();
+    // The list signals on `reads` that it has begun, and then waits for `ends`.
     let (reads, ends) = (std::sync::mpsc::channel(), std::sync::mpsc::channel());
     let reader = shard.share();
     let list = std::thread::spawn(move || {
@@ -125,6 +132,7 @@ async fn a_reader_that_ends_last_leaves_the_log() {
     reads.1.recv().unwrap();
     store.write();
     shard.flush().unwrap();
+    // Close the file unconditionally, and leave its log (`true`). The list's connection is now the last one.
     shard.close_file(true, |_| true).unwrap();
     drop(shard);
     let log = files::wal_path(&store.file);
@@ -157,6 +165,8 @@ fn an_unusable_file_is_replaced_by_a_new_one() {
     store.close();
     fs::write(&store.file, [0x5a; 9_000]).unwrap();
     assert!(matches!(store.manager.open(&a()), Err(Error::Sqlite { .. })));
+    // `lacks` makes local reads fail as `Unsettled` until `has_all_again`, as when a node waits for its peers to restore the shard. `renew`
+    // replaces a failed file, and returns false for a sound one.
     store.manager.lacks(&a());
     assert!(store.manager.renew(&a()).unwrap());
     assert!(!store.manager.renew(&a()).unwrap(), "that one is sound");
@@ -171,12 +181,14 @@ fn an_unusable_file_is_replaced_by_a_new_one() {
     assert_eq!((value_of(&shard, "k1"), value_of(&shard, "new").unwrap()), (None, b"v".to_vec()));
 }
 
-/// Batch numbers must continue from the file's last one, or the loss of the log would go unnoticed.
+/// The applier numbers the batches that it writes to a file. After a restart they must continue from the file's last one,
+/// or the loss of the log would go unnoticed.
 #[test]
 fn a_removed_log_is_detected_for_the_first_batch_after_a_start() {
     let mut store = Visited::new();
     (0..3).for_each(|_| store.write());
     let root = store.manager.root_dir().to_owned();
+    // Restart the store on the same files.
     store.manager = Store::new(root).unwrap();
     store.manager.with_replicator(Arc::new(Durable));
     commit(&store.manager, &put(&a(), "new", "v", 1_000));
@@ -196,7 +208,9 @@ async fn a_locked_file_leaves_memory_to_the_others() {
     (0..32).for_each(|n| commit(&manager, &frame(locked.id(), &format!("k{n}"), large.clone(), 1, 1)));
     locked.flush().unwrap_err();
     assert!(locked.put("more", "v").await.unwrap_err().to_string().contains("wait for this shard's file"));
+    // Only this shard has too many waiting frames (is *clogged*). The store as a whole is not overloaded.
     assert!(manager.is_clogged(locked.id()) && !manager.is_clogged(&id("", "b")) && !manager.is_overloaded());
+    // Supersede the large waiting frames with small ones.
     (0..32).for_each(|n| commit(&manager, &put(locked.id(), &format!("k{n}"), "small", 2)));
 }
 
@@ -206,6 +220,7 @@ fn a_file_that_opens_may_be_damaged_all_the_same() {
     let mut store = Visited::new();
     commit_many(&store.manager, &a());
     store.manager = Store::new(store.manager.root_dir()).unwrap();
+    // Overwrite the root page of the table of rows with garbage.
     let root = "SELECT rootpage FROM sqlite_schema WHERE name = 'kv'";
     let page: u32 = Connection::open(&store.file).unwrap().query_row(root, [], |row| row.get(0)).unwrap();
     let mut bytes = fs::read(&store.file).unwrap();

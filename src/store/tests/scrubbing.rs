@@ -1,7 +1,8 @@
 //! Tests of scrubbing one shard's file: reading, verifying and repairing it.
 //!
 //! A *scrub* finds rows that the disk or another program has changed. The *digest* holds the checksums of the rows, and "floor" is the
-//! GC floor, the ballot up to which tombstones may have been removed.
+//! GC floor, the ballot up to which tombstones may have been removed. `Shard::mend` repairs one row, and returns false if it refuses. The
+//! helpers are in `mod.rs`: the last argument of `put` is both version and ballot, and `frame` takes the two separately.
 
 use super::*;
 use crate::store::{RowRepair, Seen, StoredRow};
@@ -25,7 +26,8 @@ fn row(value: &'static str, upd: i64) -> StoredRow {
     StoredRow { op: Op::Put(value.into()), upd: Ballot(upd), ballot: Ballot(upd) }
 }
 
-/// The digest in memory does not notice rows that change in the file, until it is verified.
+/// When rows change in the file, the digest in memory no longer matches them. `verify_digest` corrects it and returns the buckets that were
+/// wrong, and commits before and after that keep it correct.
 #[test]
 fn a_digest_that_is_not_of_the_rows_is_corrected_while_the_shard_goes_on() {
     let (dir, manager, shard) = opened();
@@ -43,7 +45,7 @@ fn a_digest_that_is_not_of_the_rows_is_corrected_while_the_shard_goes_on() {
     assert!(shard.verify_digest().unwrap().is_empty());
     commit(&manager, &put(&a(), "a", "w", 10));
     assert_eq!(shard.digest().unwrap(), digest_of_rows(&shard));
-    // One that is in the file already is written anew.
+    // A digest that was already saved in the file is corrected there too, so it is right after a restart.
     manager.sync_all().unwrap();
     tamper(&shard, "DELETE FROM kv WHERE key = 'a'");
     assert_eq!(shard.verify_digest().unwrap().len(), 1);
@@ -63,16 +65,20 @@ fn a_row_is_repaired_only_if_unchanged_and_never_to_an_older_version() {
         seen: seen(&shard, name),
         to,
     };
+    // A valid repair: the same version with other contents. It becomes stale once it has been applied.
     let stale = mend("k", Some(row("good", 5)));
+    // Refused: an older version; a newer one, which ordinary replication will bring; the removal of a row above the floor; and a repair
+    // that was prepared under another floor.
     assert!(!shard.mend(&mend("k", Some(row("older", 4)))).unwrap(), "a version never sinks");
     assert!(!shard.mend(&mend("k", Some(row("newer", 6)))).unwrap(), "it comes as ever");
     assert!(!shard.mend(&mend("k", None)).unwrap(), "it is above the floor");
     assert!(!shard.mend(&RowRepair { floor: Ballot(3), ..stale.clone() }).unwrap(), "the floor is another");
     assert!(shard.mend(&stale).unwrap());
     assert_eq!(shard.read(&key("k")).unwrap().unwrap().value, "good".into());
+    // The same repair is refused the second time, because the row has changed since it was seen.
     assert!(!shard.mend(&stale).unwrap(), "it is not what was compared any more");
     assert_eq!(shard.digest().unwrap(), digest_of_rows(&shard));
-    // What waits in memory is newer than what was compared.
+    // A repair is also refused if the key was written after it was seen, whether or not that write has reached the file.
     let again = mend("k", Some(row("v", 5)));
     let held = shard.hold_applier();
     commit(&manager, &put(&a(), "k", "w", 9));
@@ -80,7 +86,7 @@ fn a_row_is_repaired_only_if_unchanged_and_never_to_an_older_version() {
     assert!(!shard.mend(&again).unwrap());
     shard.wait_applied();
     assert_eq!(shard.read(&key("k")).unwrap().unwrap().value, "w".into());
-    // Others may not have heard of the round that chose it again.
+    // This row has version 5, and was chosen again at ballot 9. A repair from replicas that missed that round keeps the higher ballot.
     commit(&manager, &frame(&a(), "again", Op::Put("bad".into()), 5, 9));
     shard.wait_applied();
     assert!(shard.mend(&mend("again", Some(row("good", 5)))).unwrap());
@@ -98,13 +104,15 @@ fn a_repair_restores_and_removes_rows_below_the_gc_floor() {
         seen: seen(&shard, name),
         to,
     };
+    // Below the floor, a repair removes a row that the other replicas lack, and restores one that only they have. A missing row above the
+    // floor is left to ordinary replication.
     assert!(shard.mend(&mend("added", None)).unwrap());
     assert!(shard.mend(&mend("gone", Some(row("v", 7)))).unwrap());
     assert!(!shard.mend(&mend("new", Some(row("v", 107)))).unwrap(), "it comes as ever");
     assert_eq!((shard.read(&key("added")).unwrap(), seen(&shard, "gone").unwrap().upd), (None, Ballot(7)));
     assert_eq!(shard.digest().unwrap(), digest_of_rows(&shard));
     assert!(shard.verify_digest().unwrap().is_empty());
-    // After a crash no digest is found that was of the rows before.
+    // Open a copy of the files, as after a crash. It must not use a digest that was saved before the repairs.
     let copy = left_with(&image(dir.path()));
     let (_crashed, shard) = opened_at(copy.path());
     assert_eq!(shard.digest().unwrap(), digest_of_rows(&shard));
@@ -116,6 +124,8 @@ fn committed_rows_are_read_in_chunks_without_local_writes() {
     for n in 0..10 {
         commit(&manager, &put(&a(), &format!("k{n}"), "v", n + 1));
     }
+    // A local write. `agreed` must return the committed row instead. Its arguments are the key to start after, the last key, and the limits
+    // on rows and on bytes.
     manager.show(&a(), &key("k3"), &Op::Put("own".into()), Ballot(99));
     let whole = shard.agreed(None, None, 100, u64::MAX).unwrap();
     assert_eq!((whole.rows.len(), &whole.next), (10, &None));
@@ -135,7 +145,8 @@ fn committed_rows_are_read_in_chunks_without_local_writes() {
     assert_eq!(shard.agreed(None, None, 100, 1).unwrap().rows.len(), 1, "by bytes");
 }
 
-/// SQLite reads on past a damaged page that nobody asks for.
+/// SQLite notices a damaged page only when it reads it, so `damage` checks the whole file. A finding is reported, and does not make the
+/// store fail.
 #[test]
 fn a_damaged_page_is_found() {
     let dir = tempfile::tempdir().unwrap();
@@ -150,8 +161,8 @@ fn a_damaged_page_is_found() {
         shard.path().to_owned()
     };
     let mut bytes = fs::read(&path).unwrap();
-    // The page of a row in the middle. Which page is in the middle of the file depends on how writes were batched, and one was
-    // needed to open it.
+    // Damage the 4 KiB page that holds the middle row. The page in the middle of the file would not do: which one that is depends on how
+    // writes were batched, and it may be needed to open the file.
     let row = memchr::memmem::find(&bytes, b"k010000123456789abcdef").unwrap();
     let at = row / 4096 * 4096;
     bytes[at..at + 64].fill(0xff);
@@ -161,6 +172,7 @@ fn a_damaged_page_is_found() {
     assert!(manager.failure().is_none(), "it is said, and not the end of the shard");
 }
 
+/// The time of the last scrub, in Unix seconds, is kept in the file. It is 0 before the first.
 #[test]
 fn when_it_was_scrubbed_outlives_the_process() {
     let (dir, manager, shard) = opened();
@@ -172,7 +184,8 @@ fn when_it_was_scrubbed_outlives_the_process() {
     assert_eq!(manager.open(&a()).unwrap().scrubbed().unwrap(), 1_700_000_000);
 }
 
-/// If values counted towards the limit, a scrub would miss the deletions at the end of a full page.
+/// `deleted(after, upto, limit)` lists tombstones. If live rows counted towards its limit, a scrub would miss the last deletions of a
+/// range.
 #[test]
 fn the_limit_of_deletions_counts_no_values() {
     let (_dir, manager, shard) = opened();

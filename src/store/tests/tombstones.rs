@@ -1,6 +1,8 @@
 //! Tests of tombstones and their garbage collection.
 //!
 //! A *tombstone* records a deletion. Raising the *GC floor* removes the tombstones with ballots up to it. Most tests raise it to 100.
+//! `raise_floor(floor, keys)` returns how many it removed; `keys` names live rows that other replicas have deleted and collected. In the
+//! file, the table `kv` has the live rows, and `outrigger_ballot` the ballots that are above their row's version.
 
 use super::*;
 use crate::store::digest::Summary;
@@ -37,6 +39,7 @@ fn tombstones_up_to_the_gc_floor_are_removed() {
     fill(&manager);
     let before = shard.digest().unwrap();
     assert_eq!(shard.raise_floor(Ballot(100), &[]).unwrap(), 2);
+    // The ballot decides, not the version: "again" has version 90, but stays because it was chosen again at 300.
     assert_eq!(rows_in_file(&shard, "tombstone"), ["again", "later"], "what was chosen again counts as that round");
     assert_eq!(rows_in_file(&shard, "outrigger_ballot"), ["again"]);
     assert_eq!(rows_in_file(&shard, "kv"), ["new", "old"]);
@@ -44,13 +47,15 @@ fn tombstones_up_to_the_gc_floor_are_removed() {
     assert_eq!(after, digest_of_rows(&shard));
     assert!(before.summary().agrees(&after.summary()), "live rows are the same");
     assert_eq!(manager.summaries().unwrap()[&a()], after.summary());
+    // The count goes by version instead, so it has only "later".
     let counted = shard.tombstones().unwrap();
     assert_eq!((counted.count, counted.oldest), (1, Some(Ballot(101))));
+    // A key without a row reports the floor as its ballot.
     let known = |name: &str| shard.known(&key(name)).unwrap();
     assert_eq!((known("gone").row, known("gone").ballot()), (None, Ballot(100)));
     assert_eq!(known("again").ballot(), Ballot(300));
     assert_eq!(known("old").ballot(), Ballot(5));
-    // What comes late does not bring it back.
+    // A late frame from below the floor does not bring a deleted key back.
     commit(&manager, &put(&a(), "gone", "late", 99));
     assert_eq!(value_of(&shard, "gone"), None);
     shard.wait_applied();
@@ -82,6 +87,7 @@ fn the_floor_and_the_digest_outlive_the_process() {
         if is_clean {
             close(&manager);
         }
+        // Open a copy of the files, which is like a crash if the store was not closed. `_` is the default org's directory.
         let copy = tempfile::tempdir().unwrap();
         fs::create_dir(copy.path().join("_")).unwrap();
         for entry in fs::read_dir(dir.path().join("_")).unwrap() {
@@ -100,7 +106,7 @@ fn what_lies_below_the_floor_is_not_compared() {
     let ((_dir, first, one), (_other_dir, second, other)) = (opened(), opened());
     fill(&first);
     fill(&second);
-    // There it was never chosen again.
+    // A late frame of the round that first chose this deletion. It changes nothing, since `fill` has committed a higher ballot.
     commit(&second, &del("again", 90, 90));
     let of = |shard: &Shard| -> Summary { shard.digest().unwrap().summary() };
     one.raise_floor(Ballot(100), &[]).unwrap();
@@ -123,7 +129,7 @@ fn more_tombstones_than_fit_into_one_transaction_are_removed() {
     assert_eq!(shard.digest().unwrap(), digest_of_rows(&shard));
 }
 
-/// What was deleted while this node was behind goes with the floor, unless it is newer here.
+/// Rows whose deletion this node has missed are removed as the floor rises, with their expiry times. A row above the floor stays.
 #[test]
 fn rows_that_were_deleted_elsewhere_go_if_they_are_not_newer() {
     let (_dir, manager, shard) = opened();
@@ -132,6 +138,7 @@ fn rows_that_were_deleted_elsewhere_go_if_they_are_not_newer() {
     commit(&manager, &frame(&a(), "lent", Op::Put(lent), 7, 7));
     let watch = manager.feed().watch(&a(), vec![String::new()], None, Arc::default()).unwrap();
     shard.raise_floor(Ballot(100), &["old", "new", "never", "lent"].map(key)).unwrap();
+    // The removals produce no events, so the shard's watchers are cut off.
     assert_eq!(watch.take(10, 1_000), Err(Cut::Lost), "nobody can tell who watches what went");
     assert_eq!(rows_in_file(&shard, "outrigger_expiry"), [""; 0]);
     assert_eq!((value_of(&shard, "old"), value_of(&shard, "new").is_some()), (None, true));
@@ -146,11 +153,12 @@ fn old_rows_are_compared_apart_from_new_ones() {
     fill(&second);
     commit(&second, &put(&a(), "newest", "v", 900));
     commit(&second, &del("deleted lately", 901, 901));
+    // The digest of the rows with versions up to 400. Tombstones count only if they are above `above`.
     let old = |shard: &Shard, above: i64| shard.digest_of_old(Ballot(above), Ballot(400)).unwrap();
     assert_eq!(old(&one, 0), old(&other, 0));
     commit(&second, &del("old", 399, 399));
     assert_eq!(old(&one, 0).differing(&old(&other, 0)).iter().collect::<Vec<_>>(), [bucket_of("old")]);
-    // One of them has raised its floor already.
+    // After only one replica has raised its floor, the digests agree only if the tombstones up to that floor are left out.
     commit(&first, &del("old", 399, 399));
     one.raise_floor(Ballot(100), &[]).unwrap();
     assert_ne!(old(&one, 0), old(&other, 0));
@@ -173,6 +181,7 @@ fn a_file_without_rows_shrinks() {
     let bytes = || fs::metadata(shard.path()).unwrap().len();
     assert!(bytes() > 100 * 64 * 1024);
     assert_eq!(shard.raise_floor(Ballot(1), &[]).unwrap(), 0);
+    // The tombstones, at ballot 2, are still there, so the file has not shrunk.
     assert!(bytes() > 100 * 64 * 1024, "deletions are remembered in it");
     assert_eq!(shard.raise_floor(Ballot(100), &[]).unwrap(), 100);
     assert!(bytes() < 256 * 1024, "{} bytes", bytes());

@@ -1,5 +1,8 @@
 //! Tests of the store on a full disk and after failed writes. A full disk loses nothing and is retried. A fatal error *spoils* (poisons)
 //! the shard, which then repeats that error to every caller.
+//!
+//! `commit` hands the store a chosen frame, as the replicator would; the numbers in `put` and `frame` are its version and ballot. `a()` is
+//! the usual test shard. `trouble()` is the store's public description of a fault, and `is_passing` says whether an error is transient.
 
 use std::process::Command;
 use std::sync::atomic::Ordering;
@@ -60,6 +63,7 @@ fn a_full_disk_loses_nothing_and_is_retried() {
     assert!(matches!(manager.sync_all(), Err(Error::Rejected(Rejection::DiskFull(_)))));
     assert!(matches!(manager.open(&id("other", "c")), Err(Error::Rejected(Rejection::DiskFull(_)))));
     let trouble = manager.trouble().unwrap();
+    // The description is public, so it must name neither a file nor an org.
     assert!(trouble.contains("disk full") && !trouble.contains(".db") && !trouble.contains("other"), "{trouble}");
     assert_eq!(value_of(&shard, "k299").unwrap().len(), 1_000);
     assert_eq!(value_of(&shard, "before").unwrap(), b"v");
@@ -76,6 +80,7 @@ fn a_full_disk_loses_nothing_and_is_retried() {
     runtime.block_on(shard.put("new", "v")).unwrap();
     runtime.block_on(manager.close()).unwrap();
     let manager = Store::new(disk.path().join("data")).unwrap();
+    // The 300 keys that were committed on the full disk, plus `before` and `new`.
     assert_eq!(manager.open(&a()).unwrap().stats().unwrap().keys, 302);
     assert_eq!(value_of(&manager.open(&id("other", "b")).unwrap(), "k").unwrap(), b"v");
 }
@@ -84,6 +89,7 @@ fn a_full_disk_loses_nothing_and_is_retried() {
 async fn a_failed_write_spoils_the_shard_with_its_first_error() {
     let (_dir, manager, shard) = opened();
     let sound = manager.get(&id("", "b")).await.unwrap();
+    // Another connection adds a trigger that makes every insert fail.
     let theirs = rusqlite::Connection::open(shard.path()).unwrap();
     theirs.execute_batch("CREATE TRIGGER no BEFORE INSERT ON kv BEGIN SELECT RAISE(ABORT, 'broken'); END").unwrap();
     let first = shard.put("k", "v").await.unwrap_err().to_string();
@@ -96,7 +102,7 @@ async fn a_failed_write_spoils_the_shard_with_its_first_error() {
     // It is shown at the admin port and to clients of other shards, so it must name neither the shard nor its file.
     assert!(trouble.contains("broken") && !trouble.contains("a.db") && !trouble.contains("_/a"), "{trouble}");
     assert!(first.contains("a.db"), "{first}");
-    // Neither closing nor opening it again cures it: what the lost frames left undone is not known here.
+    // Closing and reopening the shard do not clear the error, because the store cannot know which changes its file lacks.
     assert_eq!(manager.close_shard(&shard).await.unwrap_err().to_string(), first);
     assert_eq!(manager.get(&a()).await.unwrap_err().to_string(), first);
     sound.put("k", "v").await.unwrap();
@@ -106,16 +112,17 @@ async fn a_failed_write_spoils_the_shard_with_its_first_error() {
 #[tokio::test]
 async fn a_full_memory_refuses_writes() {
     let (_dir, manager, shard) = opened();
+    // Keep frames from reaching the file, and commit 257 MiB: more than the overlay's limit of 256 MiB.
     let hold = shard.hold_applier();
     let mib = Value::from(vec![0; 1024 * 1024]);
     for n in 0..=256_i64 {
         commit(&manager, &frame(&a(), &format!("k{n}"), Op::Put(mib.clone()), n + 1, n + 1));
     }
     assert!(manager.is_overloaded());
-    // The hold is a blocking lock, so nothing here may wait for the file: a refusal does not.
+    // `hold` is a blocking lock, so a write that waited for the file would hang here. This one is refused before that.
     assert!(matches!(shard.put("k", "v").await, Err(Error::Rejected(Rejection::Busy(_)))));
     assert_eq!(manager.apply_backlog(), 257);
-    // Rewriting counts once.
+    // Only a key's newest frame counts, so overwriting the keys with small values ends the overload.
     for n in 0..=256_i64 {
         commit(&manager, &put(&a(), &format!("k{n}"), "small", n + 1_000));
     }
@@ -149,7 +156,7 @@ async fn a_new_file_ignores_the_log_of_a_removed_one() {
     assert_eq!(super::crash::integrity(&db), "ok");
 }
 
-/// A sync that failed is never tried again: the pages that it lost count as written from then on.
+/// A failed sync is never retried. The kernel marks the pages that it could not write as clean, so a retry would falsely succeed.
 #[tokio::test]
 async fn a_failed_sync_spoils_the_shard() {
     let dir = tempfile::tempdir().unwrap();
@@ -159,6 +166,7 @@ async fn a_failed_sync_spoils_the_shard() {
     shard.put("k", "v").await.unwrap();
     let is_queued = || manager.resident(shard.id()).unwrap().state.is_queued.load(Ordering::Acquire);
     eventually("the applier lets go of it", || !is_queued()).await;
+    // Moving the org's directory away makes the sync fail. Moving it back must not clear the error.
     let [here, gone] = ["acme", "moved"].map(|name| dir.path().join(name));
     fs::rename(&here, &gone).unwrap();
     let first = manager.sync_all().unwrap_err().to_string();
@@ -182,7 +190,8 @@ fn a_sync_that_fails_on_a_full_disk_is_not_retried() {
     assert!(manager.is_passing(&full("creating")) && !manager.is_passing(&full(crate::store::error::SYNCING)));
 }
 
-/// SQLite calls a quota an I/O error, which must not cost the shard its file. `/dev/full` leaves an `errno` of that kind.
+/// SQLite reports an exceeded disk quota as a plain I/O error, so the store reads `errno` to tell it from a fatal one. A write to
+/// `/dev/full` sets the `errno` of a full disk, and a write to a directory sets another.
 #[test]
 fn errno_tells_a_full_disk_from_a_broken_one() {
     let (dir, manager) = store();
@@ -201,15 +210,18 @@ fn a_file_shrinks_with_almost_no_free_space() {
     let manager = Store::new(disk.path()).unwrap();
     manager.with_replicator(Arc::new(Durable));
     let (shard, large) = (a(), Op::Put(Value::from(vec![b'x'; 1 << 20])));
+    // Write two values of 1 MiB and delete the first, which leaves free pages in the middle of the file.
     for (n, (name, op)) in (1..).zip([("first", large.clone()), ("last", large), ("first", Op::Del)]) {
         commit(&manager, &frame(&shard, name, op, n, n));
         manager.sync_all().unwrap();
     }
     let open = manager.open(&shard).unwrap();
     open.with_writer(|writer| writer.checkpoint_truncate()).unwrap().unwrap();
+    // Fill the disk, except for 200 kB.
     fs::write(disk.path().join("little"), vec![1; 200_000]).unwrap();
     fill(&disk.path().join("ballast"));
     fs::remove_file(disk.path().join("little")).unwrap();
+    // Reserve space for deletions, and shrink every file as far as possible. Little more than the one value must remain.
     manager.keep_margin(1 << 20);
     manager.shrink_all_next().unwrap();
     while manager.shrink() {}

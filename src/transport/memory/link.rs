@@ -1,6 +1,8 @@
 //! One link (connection) of the in-memory network. Each of its two ends is run by a task on its own node's runtime.
 //!
 //! A link carries two *lanes*, ordered streams of protocol messages and of gossip, and *calls*: a request with a stream of answers.
+//! `Up` and `Down` are the events by which an end reports to its node that the link has begun or ended. The *network model*
+//! (`network_model.rs`) decides what is delayed or lost. A `NetworkState` is the state of one node on this network.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock, Weak};
@@ -75,6 +77,7 @@ impl LiveConnection for MemoryLink {
 }
 
 impl MemoryLink {
+    /// Creates the end that leads to `peer`.
     pub(super) fn to(peer: &Arc<NetworkState>, token: u64, wire: &Arc<Wire>) -> Arc<Self> {
         let dropped = metrics::counter!(crate::telemetry::MESSAGES_DROPPED);
         Arc::new(Self {
@@ -106,7 +109,7 @@ impl MemoryLink {
         self.gossip.close();
     }
 
-    /// What waits to be sent is lost with the process that meant to send it.
+    /// Drops the messages that wait to be sent, as the death of the sending process would.
     pub(super) fn abandon(&self) {
         self.protocol.abandon();
         self.gossip.abandon();
@@ -116,6 +119,7 @@ impl MemoryLink {
         self.peer.upgrade().is_none_or(|peer| peer.is_dead())
     }
 
+    /// The error for a call that has broken off: the reason why the wire was cut, or else that the peer has dropped the call.
     pub(super) fn broken(&self) -> CallError {
         let reason = self.wire.reason.get().cloned().unwrap_or_else(|| "it gave the call up".to_owned());
         CallError::Broken(self.node.clone(), reason)
@@ -186,7 +190,7 @@ async fn deliver(shared: &NetworkState, link: &MemoryLink, lane: Lane, message: 
     }
 }
 
-/// Shows the other end that this one is there.
+/// Sends keep-alives to the other end, if the network model closes idle links.
 async fn keep_alive(shared: &NetworkState, link: &MemoryLink, opposite: &MemoryLink) {
     let model = shared.model();
     while model.idle_limit().is_some() {
@@ -270,6 +274,7 @@ async fn bring_back(
     let (departing, mut arriving) = mpsc::channel::<(Option<Instant>, Bytes)>(CALL_ANSWERS_MAX);
     let depart = async move {
         while let Some(answer) = from_handler.recv().await {
+            // The model may rewrite the answer (`said`). `passage` resends until a packet gets through, and returns that one's delay.
             let answer = caller.model().said(&link.node, TrafficKind::Answer, answer);
             let delay = passage(caller.model(), &link.node, &caller.node).await;
             let due = (!delay.is_zero()).then(|| sleep(delay).deadline());

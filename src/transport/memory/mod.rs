@@ -4,6 +4,9 @@
 //! Each end of a link pulls from the other end's queues, so unread messages wait at the sender, as they would with
 //! QUIC. All of a node's work here runs on that node's runtime. So the nodes of one network may have separate runtimes
 //! and clocks, and pause or die with their runtime.
+//!
+//! A *hello* is the first message of a connection, by which a node accepts or refuses its peer. A *link* is one node's end of a connection,
+//! and both ends share a `Wire`. Each node's `Registry` holds its links, and its `Dialer` keeps dialling the addresses that it was given.
 
 mod link;
 mod network_model;
@@ -43,6 +46,7 @@ pub use network_model::NetworkModel as Weather;
 
 /// Short, because redialling costs nothing here and a test should not wait.
 const BACKOFF_MAX: Duration = Duration::from_millis(200);
+/// How long `close` waits for queued messages to be delivered.
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long to wait for a peer to answer a handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -187,6 +191,7 @@ impl Network {
 }
 
 impl World {
+    /// The address that this name had before, if it is free. Otherwise a new, made-up one.
     fn address_for(&mut self, node: &NodeId) -> SocketAddr {
         if let Some(addr) = self.addrs.get(node)
             && !self.nodes.contains_key(addr)
@@ -201,6 +206,7 @@ impl World {
     }
 }
 
+/// The two names in sorted order, so that a cut is found from either side.
 fn pair(a: &NodeId, b: &NodeId) -> (NodeId, NodeId) {
     (a.min(b).clone(), a.max(b).clone())
 }
@@ -246,6 +252,7 @@ impl NetworkState {
             pass(self.model(), &self.node, &peer.node).await;
             pass(self.model(), &peer.node, &self.node).await;
         }
+        // Note which node is at this address. Below, `to_peer` and `to_us` are the two hellos, and `theirs` and `ours` the verdicts.
         self.registry.found(addr, &peer.node);
         let to_peer = self.hello(&peer.node);
         // A paused peer does not answer.
@@ -295,6 +302,7 @@ fn connect_pair(
     to_larger: Bytes,
 ) -> DialOutcome {
     let wire = Arc::new(Wire::default());
+    // The connection's random id. 0 would mean none.
     let token = rand::random_range(1..=u64::MAX);
     // The two ends of the link: `down` belongs to the smaller node, and `up` to the larger.
     let (down, up) = (MemoryLink::to(larger, token, &wire), MemoryLink::to(smaller, token, &wire));
@@ -322,6 +330,7 @@ fn connect_pair(
 }
 
 impl MemoryTransport {
+    /// Leaves the network and ends all links at once, without waiting for queued messages as `close` does.
     fn shut(&self) {
         self.shared.dialer.close();
         if self.shared.is_dead() {

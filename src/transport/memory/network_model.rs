@@ -1,4 +1,7 @@
 //! Network fault injection. The owner of a [`Network`](super::Network) decides for each message whether it is delayed, duplicated or lost.
+//!
+//! A *link* is the connection between two nodes, and has an *end* at each. It carries one-way messages on several *lanes*, and *calls*,
+//! which are requests with an answer. `Transit` holds the delayed messages of one lane.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -86,7 +89,7 @@ pub(super) async fn passage(model: &dyn NetworkModel, from: &NodeId, to: &NodeId
     }
 }
 
-/// Waits until a packet has passed.
+/// Like `passage`, but also waits out the delay, so it returns when the packet has arrived.
 pub(super) async fn pass(model: &dyn NetworkModel, from: &NodeId, to: &NodeId) {
     let delay = passage(model, from, to).await;
     if !delay.is_zero() {
@@ -103,7 +106,7 @@ pub(super) struct Transit {
 }
 
 impl Transit {
-    /// Sends one message on its way; gives back what arrives at once.
+    /// Applies `fate` to a message. Returns the message if it arrives without delay. Delayed copies are queued for `next`.
     pub(super) fn send(&mut self, message: Bytes, fate: Fate) -> Option<Bytes> {
         match fate {
             Fate::Arrives(Duration::ZERO) => return Some(message),
@@ -119,6 +122,7 @@ impl Transit {
 
     fn put(&mut self, message: Bytes, delay: Duration) {
         self.sent += 1;
+        // The sleep is never awaited: it only yields the time of arrival on tokio's clock.
         self.arriving.insert((sleep(delay).deadline(), self.sent), message);
     }
 

@@ -30,6 +30,7 @@ pub(super) async fn ask(link: &Arc<QuicLink>, request: Bytes) -> Result<Answers,
         error = link.connection.closed() => return Err(broken(link, &CloseCause::of(&error).into_words())),
     };
     let (mut send, recv) = link.connection.open_bi().await.map_err(|error| broken(link, &error.to_string()))?;
+    // `head` is the length prefix that precedes every message on a stream.
     let mut chunks = [Bytes::copy_from_slice(&head(&request)), request];
     send.write_all_chunks(&mut chunks).await.map_err(|error| broken(link, &error.to_string()))?;
     let _ = send.finish();
@@ -53,6 +54,7 @@ async fn read_answers(
         };
         let answer = match answer {
             Ok(Some(answer)) => Ok(answer),
+            // The normal end: the stream has ended without an error, and not in the middle of a message.
             Ok(None) if answers.broken.is_none() && answers.is_between() => return,
             Ok(None) => Err(broken(&link, &why(answers.broken.take()))),
             Err(reason) => Err(broken(&link, &reason)),
@@ -78,7 +80,7 @@ fn broken(link: &QuicLink, reason: &str) -> CallError {
     CallError::Broken(link.node().clone(), reason.to_owned())
 }
 
-/// Takes calls until the connection ends; QUIC's own limit bounds how many are open.
+/// Accepts the peer's calls until the connection ends, and hands each to `calls`. QUIC's limit on streams bounds how many are open.
 pub(super) async fn serve(link: Arc<QuicLink>, calls: mpsc::Sender<Call>) {
     let mut open = JoinSet::new();
     while let Ok((send, recv)) = link.connection.accept_bi().await {
@@ -87,7 +89,8 @@ pub(super) async fn serve(link: Arc<QuicLink>, calls: mpsc::Sender<Call>) {
     }
 }
 
-/// The stream of answers. If it is cut short, even by a panic, that must not look like its normal end.
+/// The stream of answers. Dropping it before it is `complete`, even in a panic, resets the stream. So the caller cannot mistake answers
+/// that were cut short for all of them.
 struct Answering {
     send: SendStream,
     complete: bool,
@@ -101,7 +104,7 @@ impl Drop for Answering {
     }
 }
 
-/// Serves one incoming call: hands its request to the inbox, and writes the handler's answers to the stream.
+/// Serves one incoming call: hands its request to `calls`, and writes the handler's answers to the stream.
 async fn answer(link: Arc<QuicLink>, mut stream: Answering, recv: RecvStream, calls: mpsc::Sender<Call>) {
     let Some(request) = read_request(recv).await else { return };
     let (answers, mut from_handler) = mpsc::channel(CALL_ANSWERS_MAX);

@@ -18,9 +18,9 @@ pub(super) const MALFORMED: u32 = 5;
 pub(super) const REPLACED: u32 = 6;
 /// The limit on peers is reached.
 pub(super) const TOO_MANY: u32 = 7;
-/// A lane of the connection does not work any more.
+/// A lane (the stream of protocol messages, or that of gossip) does not work any more.
 pub(super) const BROKEN: u32 = 8;
-/// A call was cancelled before its end.
+/// A call (a request with a stream of answers) was cancelled before its end.
 pub(super) const CALL_CANCELLED: u32 = 9;
 
 /// TLS alerts travel as QUIC error codes from 0x100 on (RFC 9001, section 4.8).
@@ -31,9 +31,9 @@ const REASON_BYTES_MAX: usize = 1000;
 /// Why a connection ended, as far as it matters here.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum CloseCause {
-    /// One end's certificate is not of the other's CA.
+    /// The TLS handshake failed: one end did not accept the other's certificate.
     Tls(String),
-    /// The peer refused this node's hello.
+    /// The peer refused this node's hello, or has too many peers.
     Refused(String),
     /// The peer keeps another connection.
     Duplicate,
@@ -69,6 +69,7 @@ impl CloseCause {
         }
     }
 
+    /// The cause as text, in which "it" is the peer.
     pub(super) fn into_words(self) -> String {
         match self {
             Self::Tls(reason) | Self::Refused(reason) | Self::Broken(reason) => reason,

@@ -28,9 +28,9 @@ const KEEP_ALIVE: Duration = Duration::from_millis(700);
 const INITIAL_RTT: Duration = Duration::from_millis(50);
 /// What may be on its way in one stream, unread, in bytes.
 const STREAM_WINDOW_BYTES: u32 = 1024 * 1024;
-/// Bidirectional streams: the calls, and the hello.
+/// Bidirectional streams: one for each *call* (a request with its answers), and a few more for the *hello*, a connection's first message.
 const BIDI_STREAMS_MAX: u32 = CALLS_PER_PEER_MAX as u32 + 4;
-/// Unidirectional streams: the lanes.
+/// Unidirectional streams: one for each *lane*, so that protocol messages and gossip do not delay each other.
 const UNI_STREAMS_MAX: u32 = 2;
 /// How much one peer may send unread. Enough for every stream to be full, with requests one way and answers the other,
 /// so that unread bulk data cannot block votes.
@@ -47,7 +47,7 @@ const INCOMING_MAX: usize = 256;
 const INCOMING_BYTES_MAX: u64 = 16 * 1024;
 const INCOMING_BYTES_TOTAL_MAX: u64 = 1024 * 1024;
 
-/// Both ends' configuration.
+/// This node's QUIC configuration, for accepting connections and for dialling.
 pub(super) struct Configs {
     pub(super) server: quinn::ServerConfig,
     pub(super) client: quinn::ClientConfig,
@@ -55,7 +55,7 @@ pub(super) struct Configs {
     pub(super) expires: i64,
 }
 
-/// Makes both ends' configuration from what the identity's files hold.
+/// Builds both configurations from `sources`, the contents of the key and certificate files.
 pub(super) fn configure(sources: &Sources, node: &NodeId) -> Result<Configs, Error> {
     let tls = sources.configure(node)?;
     let expires = tls.expires;
@@ -130,6 +130,7 @@ fn bind(listen: SocketAddr) -> io::Result<UdpSocket> {
 /// A change is applied only after it was read twice. Files that belong together are written one after the other, and a
 /// half-written key would be a valid key that no other node has.
 pub(super) async fn reload(shared: Weak<QuicState>, identity: Identity, mut used: Sources, every: Duration) {
+    // `used` is the contents in use, and `seen` the changed contents that were read last.
     let mut seen: Option<Sources> = None;
     loop {
         tokio::time::sleep(every).await;

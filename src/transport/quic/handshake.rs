@@ -36,7 +36,8 @@ const HELLO_TIMEOUT: Duration = Duration::from_secs(3);
 const SERVER_NAME: &str = "node.outrigger";
 /// The size of the run id before each hello: a random number that identifies the process.
 const RUN_BYTES: usize = 8;
-/// The larger node's report on its former connection: the last token it learnt (8 bytes), and whether that is still open (1).
+/// The size of the report in step 3: the last token that the node received (`learnt`, 8 bytes), and whether that token's connection is
+/// still open (`stands`, 1 byte).
 const REPORT_BYTES: usize = 9;
 const TOKEN_BYTES: usize = 8;
 
@@ -90,7 +91,7 @@ impl Connector for QuicState {
     }
 }
 
-/// Both ends of a connection's first stream, and what was learnt on it.
+/// Both directions of a connection's first stream, with the peer's address and name.
 struct HandshakeStream<'a> {
     connection: &'a Connection,
     addr: SocketAddr,
@@ -109,7 +110,7 @@ enum HandshakeStop {
     Refuse(String),
     /// The limit on peers is reached.
     TooMany,
-    /// Close with this code, quietly.
+    /// Close with this code and return this outcome, without recording a refusal: the connection is a duplicate, or to this node itself.
     Quiet(u32, DialOutcome),
 }
 
@@ -245,6 +246,7 @@ impl QuicState {
         let token = rand::random_range(1..=u64::MAX);
         let link = Arc::new(self.link(&talk, run, token));
         let before = admitted(self.registry.admit(&link, Knowledge { learnt, stands: stands != 0 }))?;
+        // Run the link in place of `before`. Its task first sends the token to the peer, on the handshake's stream.
         lanes::start(Arc::clone(self), link, hello, before, Some((talk.send, token)));
         Ok(())
     }
@@ -260,6 +262,7 @@ impl QuicState {
         let token = talk.hear(TOKEN_BYTES).await?.try_get_u64();
         let token = token.map_err(|_| HandshakeStop::Malformed("a token that is cut short".to_owned()))?;
         let link = Arc::new(self.link(&talk, run, token));
+        // A token has arrived, so the peer keeps this connection. Register it here too.
         let before = admitted(self.registry.obey(&link))?;
         lanes::start(Arc::clone(self), link, hello, before, None);
         Ok(())
@@ -303,7 +306,7 @@ impl HandshakeStream<'_> {
     }
 }
 
-/// TLS has verified the certificate; here it is only read.
+/// The node name in the peer's certificate, which TLS has already verified.
 fn peer_name(connection: &Connection) -> Option<NodeId> {
     let chain = connection.peer_identity()?.downcast::<Vec<CertificateDer<'static>>>().ok()?;
     certificate::name_of(chain.first()?).ok()

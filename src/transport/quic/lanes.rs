@@ -1,4 +1,7 @@
 //! The tasks that run a link from start to end. They send and receive protocol messages and gossip, each in its own lane (a QUIC stream).
+//!
+//! A *link* is the connection to one peer, and the *registry* holds each peer's current link. `link.over` and `link.flushed` are
+//! cancellation tokens that serve as one-time signals: `cancel()` announces that the link has ended, or that its queues are written.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -149,7 +152,7 @@ async fn read_protocol(node: &NodeId, stream: RecvStream, events: &mpsc::Sender<
     Ok(())
 }
 
-/// Gossip is dropped if its reader is behind, since newer gossip always follows.
+/// Passes gossip on to the inbox. A message that finds the inbox full is dropped, since newer gossip always follows.
 async fn read_gossip(shared: &QuicState, addr: SocketAddr, stream: RecvStream) -> Result<(), String> {
     let mut messages = Messages::new(stream, MESSAGE_BYTES_MAX);
     while let Some(message) = messages.next().await? {
@@ -160,7 +163,7 @@ async fn read_gossip(shared: &QuicState, addr: SocketAddr, stream: RecvStream) -
     Ok(())
 }
 
-/// Tells the node with the larger name to keep the connection.
+/// Tells the peer to keep this connection. Of two nodes, the one with the smaller name decides that.
 async fn tell_to_keep(mut send: SendStream, token: u64) -> Result<(), quinn::WriteError> {
     say(&mut send, &token.to_be_bytes()).await?;
     let _ = send.finish();

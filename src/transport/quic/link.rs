@@ -1,4 +1,5 @@
 //! One link: a connection whose two ends have agreed to talk, with the send queues of its two lanes (protocol messages and gossip).
+//! Also reads (`Messages`) and writes (`say`) the length-prefixed messages of a stream.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
@@ -25,7 +26,7 @@ pub(super) struct QuicLink {
     pub(super) addr: SocketAddr,
     /// The random id of the peer's process.
     run: u64,
-    /// The connection's random number; see `registry.rs`.
+    /// The connection's random id, by which the two ends agree on which of two connections to keep (`transport/registry.rs`).
     token: u64,
     pub(super) protocol: SendQueue,
     pub(super) gossip: SendQueue,
@@ -35,7 +36,7 @@ pub(super) struct QuicLink {
     pub(super) closed_because: OnceLock<String>,
     /// Set once both lanes have been written to their end.
     pub(super) flushed: CancellationToken,
-    /// Set once `Down` has been reported.
+    /// Set once the link's end has been reported to the node, as a `Down` event.
     pub(super) over: CancellationToken,
 }
 
@@ -61,6 +62,7 @@ impl LiveConnection for QuicLink {
 }
 
 impl QuicLink {
+    /// `dropped` is the metric for what the two send queues drop, and `queue_bytes_max` the size limit of each.
     pub(super) fn new(
         connection: Connection,
         node: NodeId,
@@ -133,7 +135,7 @@ impl Messages {
         Self { stream, unpacker: Unpacker::new(message_bytes_max), chunks, broken: None }
     }
 
-    /// The next message; `None` at the stream's end, in whatever way that came. May be dropped and called again.
+    /// The next message. `None` once the stream has ended, whether cleanly or with the error in `broken`. Cancel-safe.
     pub(super) async fn next(&mut self) -> Result<Option<Bytes>, String> {
         loop {
             if let Some(message) = self.unpacker.next().map_err(|error| error.to_string())? {

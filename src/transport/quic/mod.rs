@@ -7,6 +7,9 @@
 //!   link.rs, shared.rs                  what all of these use
 //! ```
 //!
+//! A *hello* is the first message, in which a node describes itself. A *link* is a connection whose ends have accepted each other's hello.
+//! It has two *lanes* for one-way messages, one for the protocol and one for gossip. A *call* is a request with a stream of answers.
+//!
 //! Streams: the first bidirectional one carries the hellos; each lane is a unidirectional stream that begins with the
 //! lane's number; each further bidirectional one is a call. All carry messages as `wire.rs` frames them. Only
 //! the files under `quic/` know quinn's types.
@@ -62,6 +65,7 @@ impl QuicTransport {
         handshake: Arc<dyn Handshake>,
         queue_bytes_max: usize,
     ) -> Result<(Arc<Self>, Inbox), Error> {
+        // `sources` holds the contents of the key or certificate files, from which the TLS configurations are built.
         let sources = config.identity.read()?;
         sources.warn_of_oddities();
         let configs = endpoint::configure(&sources, &config.node)?;
@@ -155,6 +159,7 @@ impl Transport for QuicTransport {
     }
 
     async fn close(&self) {
+        // Stop dialing and accepting. Half of the timeout is for sending what is queued, and half for closing the connections.
         self.shared.dialer.close();
         self.shared.endpoint.set_server_config(None);
         let links = self.shared.registry.all();

@@ -1,4 +1,4 @@
-//! What every part of the transport shares: its settings, its socket, its links and its counts.
+//! What all parts of the QUIC transport share: its settings and start-up errors, its socket, its links and its metrics.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -44,7 +44,7 @@ impl fmt::Debug for Config {
 }
 
 impl Config {
-    /// With files compared every ten seconds.
+    /// Settings with which the key and certificate files are checked for changes every ten seconds.
     #[must_use]
     pub fn new(node: NodeId, listen: SocketAddr, identity: tls::Identity, reset_key: [u8; 32]) -> Self {
         Self { node, listen, identity, reset_key, reload_every: Duration::from_secs(10) }
@@ -65,25 +65,28 @@ pub enum Error {
     Setup(String),
 }
 
+/// The state that the transport's tasks share.
 pub(super) struct QuicState {
     pub(super) node: NodeId,
     /// A random id that distinguishes this process from others with the same name, including earlier runs of this node.
     pub(super) run: u64,
     pub(super) local_addr: SocketAddr,
     pub(super) endpoint: quinn::Endpoint,
-    /// What the next connection is dialled with; changes with the identity's files.
+    /// The settings for new outgoing connections. They are replaced when the key or certificate files change.
     pub(super) client: RwLock<quinn::ClientConfig>,
+    /// Supplies this node's hello, the first message on a connection, and checks the peer's.
     pub(super) handshake: Arc<dyn Handshake>,
+    /// The current connection (*link*) to each peer.
     pub(super) registry: Registry<QuicLink>,
     pub(super) dialer: Dialer,
     pub(super) refusals: Refusals,
-    /// How often changed files were taken into use.
+    /// How many times changed key or certificate files were loaded.
     pub(super) changes: AtomicU64,
     /// Why changed key or certificate files are not in use.
     pub(super) trouble: Mutex<Option<String>>,
     pub(super) inbox: InboxSender,
     pub(super) metrics: QuicMetrics,
-    /// The byte limit of each lane to each peer.
+    /// The byte limit of each send queue. A peer has one for each *lane*, a kind of traffic that must not delay the others.
     pub(super) queue_bytes_max: usize,
 }
 
@@ -92,6 +95,7 @@ pub(super) struct QuicMetrics {
     pub(super) dropped: metrics::Counter,
     pub(super) malformed: metrics::Counter,
     expiry: metrics::Gauge,
+    /// 1 while the current key or certificate files are unusable, and the previous ones stay in use.
     pub(super) outdated: metrics::Gauge,
     pub(super) changes: metrics::Counter,
 }
@@ -108,7 +112,7 @@ impl QuicMetrics {
         }
     }
 
-    /// Sets the expiry gauge. Unix seconds are small enough to be exact as floating-point numbers.
+    /// Sets the gauge of the certificate's expiry. Unix seconds are small enough to be exact as floating-point numbers.
     pub(super) fn expires(&self, at: i64) {
         self.expiry.set(at as f64);
     }

@@ -1,4 +1,11 @@
 //! The conformance suite: checks each transport against the contract in `transport/mod.rs`.
+//!
+//! A transport carries one-way *messages*, *calls* (a request that gets a stream of answers) and gossip. When two nodes connect, each sends
+//! a *hello*, which the other may refuse.
+//!
+//! The helpers are in `mod.rs`. `a.up("b")`, `a.down("b")` and `a.message("b")` expect that to be a's next event, and return b's hello, the
+//! reason for the disconnect, or the message. `a.meets(b)` connects the two, and `a.tells(b, text)` checks that a message arrives. `soon`
+//! and `until` wait with a timeout; their first argument only labels the failure.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -50,7 +57,7 @@ async fn both_ends_learn_of_each_other_over_memory() {
     both_ends_learn_of_each_other_and_of_the_end(OverMemory::default()).await;
 }
 
-/// In real time: on a paused clock a round trip takes none.
+/// Runs in real time, because the test expects a round-trip time above zero, which a paused clock would not show.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn both_ends_learn_of_each_other_over_quic() {
     both_ends_learn_of_each_other_and_of_the_end(OverQuic::default()).await;
@@ -77,6 +84,7 @@ async fn both_ends_learn_of_each_other_and_of_the_end(harness: impl Harness) {
 
 async fn messages_keep_their_order(harness: impl Harness) {
     let (mut a, mut b) = harness.connected("a", "b").await;
+    // The number `n`, padded to lengths that vary up to 3,000 bytes.
     let message = |n: usize| Bytes::from(format!("{n:>width$}", width = 1 + n * 37 % 3000));
     for n in 0..1000 {
         a.send(&b, message(n));
@@ -143,6 +151,7 @@ async fn a_slow_caller_slows_the_handler_and_delays_nobody_else(harness: impl Ha
     assert!(soon("the end", answers.recv()).await.is_none());
 }
 
+/// If the caller drops its receiver, the handler sees the call cancelled. If the handler drops the call, the caller sees a normal end.
 async fn either_end_of_a_call_may_let_go(harness: impl Harness) {
     let (a, mut b) = harness.connected("a", "b").await;
     let mut answers = a.transport.call(&b.node, Bytes::from_static(b"one")).await.unwrap();
@@ -179,12 +188,15 @@ async fn calls_beyond_the_bound_wait(harness: impl Harness) {
     let one_more = a.transport.call(&to, Bytes::from_static(b"more"));
     tokio::pin!(one_more);
     assert!(timeout(Duration::from_millis(200), &mut one_more).await.is_err());
+    // Ending one call frees a slot for the call that waits.
     open.pop();
     let _answers = soon("room", one_more).await.unwrap();
     assert_eq!(next_call(&mut b).await.request, "more");
 }
 
+/// If one end refuses the other's hello, neither reports a connection, and both record the reason.
 async fn a_refused_hello_brings_nobody_up(harness: impl Harness) {
+    // b's hello is "go away to a". a refuses it, as every node from `start` would, with that text plus "? no" as the reason.
     let rude = Arc::new(Words { says: "go away", refuses: "nothing" });
     let (mut a, mut b) = (harness.start("a").await, harness.start_greeting("b", rude).await);
     b.transport.dial(a.addr);
@@ -197,6 +209,7 @@ async fn a_refused_hello_brings_nobody_up(harness: impl Harness) {
     let mut c = harness.start("c").await;
     c.meets(&mut a).await;
     assert!(b.inbox.events.try_recv().is_err());
+    // Repeated refusals of the same peer for the same reason are recorded once.
     assert_eq!(a.transport.refusals().len(), 1, "one reason, however often it was tried");
 }
 
@@ -232,6 +245,7 @@ async fn a_restarted_peer_is_dialled_again(harness: impl Harness) {
 async fn a_forgotten_peer_is_not_dialled_again(harness: impl Harness) {
     let (mut a, mut b) = harness.connected("a", "b").await;
     a.transport.forget(b.addr);
+    // `forget` only stops further dials. The existing connection still works.
     a.tells(&mut b, "it stands").await;
     b.transport.close().await;
     drop(b);
@@ -240,6 +254,7 @@ async fn a_forgotten_peer_is_not_dialled_again(harness: impl Harness) {
     assert!(timeout(Duration::from_millis(700), b.inbox.events.recv()).await.is_err());
 }
 
+/// If the receiver reads nothing, `send` eventually fails with `QueueFull`. Every message accepted before that still arrives, in order.
 async fn a_full_queue_says_so_and_keeps_what_it_took(harness: impl Harness) {
     let (a, mut b) = harness.connected("a", "b").await;
     let message = |n: usize| Bytes::from(format!("{n:>2048}"));
@@ -247,7 +262,7 @@ async fn a_full_queue_says_so_and_keeps_what_it_took(harness: impl Harness) {
     let mut send = || {
         let refused = a.transport.send(&b.node, message(taken)).err();
         taken += usize::from(refused.is_none());
-        // Windows and buffers hold a few MiB more than the queue.
+        // Besides the send queue and the receiver's inbox, allow 16,384 messages for flow-control windows and buffers.
         assert!(taken < LANE_MESSAGES_MAX + INBOX_EVENTS_MAX + 16_384, "nothing stops the sender");
         refused
     };
@@ -260,8 +275,10 @@ async fn a_full_queue_says_so_and_keeps_what_it_took(harness: impl Harness) {
 
 async fn gossip_goes_by_address_both_ways(harness: impl Harness) {
     let (mut a, mut b) = harness.connected("a", "b").await;
+    // The address of a node to which a is not connected.
     let nowhere = harness.start("c").await.addr;
     assert_eq!(a.transport.gossip(nowhere, Bytes::from_static(b"x")), Err(SendError::NotConnected));
+    // The largest payload of a UDP datagram.
     let large = Bytes::from(vec![b'g'; 65_507]);
     a.transport.gossip(b.addr, large.clone()).unwrap();
     let (from, message) = soon("gossip", b.inbox.gossip.recv()).await.unwrap();
@@ -283,6 +300,7 @@ async fn closing_sends_what_was_queued(harness: impl Harness) {
     assert_eq!(b.down("a").await, "leaving");
 }
 
+/// Two nodes with the same name, at different addresses, do not connect.
 async fn twins_refuse_each_other(harness: impl Harness) {
     let mut a = harness.start("a").await;
     let mut twin = harness.twin("a").await;

@@ -1,4 +1,7 @@
 //! The test nodes and harnesses for the suite that every transport passes. The clock is paused, even over real sockets.
+//!
+//! A `Peer` is one node under test. A `Harness` starts peers on one transport: `OverMemory` in memory, `OverQuic` on loopback sockets.
+//! A *hello* is the first message on a connection. The receiver's `Handshake` accepts or refuses it.
 
 mod conformance;
 mod network_faults;
@@ -22,7 +25,7 @@ use super::quic::{Config, Error, QuicTransport};
 use super::{Event, Handshake, Inbox, Refusal, Transport, tls};
 use crate::types::NodeId;
 
-/// Longer than any of it takes on a busy machine; only a failing test waits so long.
+/// Longer than any awaited event takes on a busy machine. Only a failing test waits this long.
 pub(in crate::transport) const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(in crate::transport) fn node(name: &str) -> NodeId {
@@ -102,6 +105,7 @@ impl<T: Transport> Peer<T> {
         }
     }
 
+    /// Expects the next event to be a message from `peer`. Returns the message.
     pub(in crate::transport) async fn message(&mut self, peer: &str) -> Bytes {
         match self.event().await {
             Event::Message { node, message } if node.as_str() == peer => message,
@@ -118,19 +122,20 @@ impl<T: Transport> Peer<T> {
         self.meets_at(other.addr, other).await;
     }
 
+    /// Like `meets`, but dials `addr` instead of `other`'s own address.
     pub(in crate::transport) async fn meets_at(&mut self, addr: SocketAddr, other: &mut Self) {
         self.transport.dial(addr);
         self.up(other.node.as_str()).await;
         other.up(self.node.as_str()).await;
     }
 
-    /// Sends a message, which must be the next thing that happens to `other`.
+    /// Sends a message, and expects it to be the next event in `other`'s inbox.
     pub(in crate::transport) async fn tells(&self, other: &mut Self, message: &str) {
         self.send(other, message.to_owned());
         assert_eq!(other.message(self.node.as_str()).await, message);
     }
 
-    /// Waits for a refusal whose reason contains these words.
+    /// Waits until the transport has recorded a refused connection whose reason contains these words.
     pub(in crate::transport) async fn refusal(&self, words: &str) -> Refusal {
         let find = || self.transport.refusals().into_iter().find(|refusal| refusal.reason.contains(words));
         until(words, find).await
@@ -149,7 +154,7 @@ pub(in crate::transport) trait Harness: Default {
         self.start_greeting(name, polite()).await
     }
 
-    /// A second node of that name, elsewhere.
+    /// Starts a second node with the name of a running one, at another address.
     async fn twin(&self, name: &str) -> Peer<Self::Door> {
         self.start(name).await
     }
@@ -190,8 +195,10 @@ pub(in crate::transport) fn step_the_clock() {
 
 pub(in crate::transport) type QuicPeer = Peer<QuicTransport>;
 
+/// The harness for QUIC. All nodes share the cluster key in the file `key` of `dir`.
 pub(in crate::transport) struct OverQuic {
     pub(in crate::transport) dir: tempfile::TempDir,
+    /// The port on which each node name last listened, so that a restarted node gets it again.
     ports: Mutex<HashMap<String, u16>>,
 }
 
@@ -216,6 +223,7 @@ impl OverQuic {
         path
     }
 
+    /// A node's settings: its former port, or any free one. The key for stateless resets stays the same across restarts.
     pub(in crate::transport) fn config(&self, name: &str) -> Config {
         let port = self.ports.lock().get(name).copied().unwrap_or(0);
         let listen = SocketAddr::from(([127, 0, 0, 1], port));

@@ -21,6 +21,7 @@ const IDLE: Duration = Duration::from_secs(3);
 const MS: Duration = Duration::from_millis(1);
 
 /// A scripted fault model, which the test changes as it goes. Links time out after `IDLE`.
+/// A *message* is what `Transport::send` sends. A *packet* stands for all other traffic, such as that of dials and calls.
 #[derive(Default)]
 struct Told {
     /// What becomes of the next messages, in order.
@@ -128,6 +129,7 @@ fn messages_are_delayed_reordered_doubled_and_lost() {
     for n in 0..6 {
         a.transport.send(&b.node, Bytes::from(n.to_string())).unwrap();
     }
+    // By delay, the messages arrive in this order: 5, 3, then 1 and 4, 0, and the second copy of 3. Message 2 is lost.
     let mut heard = Vec::new();
     for _ in 0..7 {
         pass(&mut [&mut a, &mut b], ms(5));
@@ -155,6 +157,8 @@ fn equal_delays_keep_the_order_and_closing_delivers_what_was_queued() {
     assert_eq!(heard, (0..100).map(|n| n.to_string()).collect::<Vec<_>>());
 }
 
+/// After a cut from a to b, messages that way vanish without an error. The link times out at both ends after `IDLE`, and comes back only
+/// once the cut is over.
 #[test]
 fn a_link_cut_one_way_loses_in_silence_then_breaks_and_is_not_made_again() {
     let (told, _network, mut a, mut b) = connected();
@@ -168,7 +172,7 @@ fn a_link_cut_one_way_loses_in_silence_then_breaks_and_is_not_made_again() {
         (a.events(), b.events()),
         (vec!["b down: it is silent".to_owned()], vec!["a down: it is silent".into()])
     );
-    // Both ways are needed for another, whichever dials.
+    // A new link needs both directions, whichever node dials.
     dial(&b, &a);
     pass(&mut [&mut a, &mut b], 4 * IDLE);
     assert_eq!((a.events(), b.events()), (vec![], vec![]));
@@ -180,6 +184,7 @@ fn a_link_cut_one_way_loses_in_silence_then_breaks_and_is_not_made_again() {
 #[test]
 fn a_paused_machine_times_out_and_answers_no_dial() {
     let (_told, _network, mut a, mut b) = connected();
+    // Only a is ticked, so b is paused.
     pass(&mut [&mut a], 2 * IDLE);
     assert_eq!(a.events(), ["b down: it is silent"]);
     assert_eq!(b.events(), Vec::<String>::new());
@@ -188,6 +193,8 @@ fn a_paused_machine_times_out_and_answers_no_dial() {
     assert_eq!(b.events(), ["a down: it is silent", "a up"]);
 }
 
+/// With `Reset`, a peer notices the kill at once. With `Silent`, it notices after `IDLE`. Either way, a restarted node of the same name
+/// gets connected.
 #[test]
 fn a_killed_node_is_missed_at_once_or_after_a_while_and_its_successor_is_welcome() {
     for ending in [Ending::Reset, Ending::Silent] {
@@ -196,6 +203,7 @@ fn a_killed_node_is_missed_at_once_or_after_a_while_and_its_successor_is_welcome
         let addr = b.transport.local_addr();
         b.transport.send(&a.node, Bytes::from_static(b"on its way")).unwrap();
         pass(&mut [&mut a, &mut b], 2 * MS);
+        // No time passes between this message and the kill, so it never leaves b.
         b.transport.send(&a.node, Bytes::from_static(b"never sent")).unwrap();
         network.kill(&b.node, ending);
         drop(b);
@@ -213,7 +221,7 @@ fn a_killed_node_is_missed_at_once_or_after_a_while_and_its_successor_is_welcome
         assert_eq!((a.events(), b.events()), (vec!["b up".to_owned()], vec!["a up".to_owned()]));
         network.kill(&b.node, Ending::Silent);
         drop(b);
-        // The next one comes before anybody has missed this one.
+        // This time b restarts before a has noticed the kill, so the new connection replaces the old one.
         let mut b = Machine::new(&network, "b");
         dial(&b, &a);
         pass(&mut [&mut a, &mut b], 500 * MS);
@@ -232,6 +240,7 @@ fn call(a: &mut Machine, b: &mut Machine) -> (Answers, Call) {
     (a.done(answers).unwrap(), b.inbox.calls.try_recv().unwrap())
 }
 
+/// The answers to a call are delayed by the network. A short cut loses none of them, and the call then ends normally.
 #[test]
 fn a_call_takes_its_time_and_outlasts_a_short_cut() {
     let (told, _network, mut a, mut b) = connected();
@@ -253,7 +262,7 @@ fn a_call_takes_its_time_and_outlasts_a_short_cut() {
     assert!(matches!(answers.try_recv(), Err(mpsc::error::TryRecvError::Disconnected)));
 }
 
-/// The handler dies half-way: what it has sent must not pass for all that there was.
+/// The called node dies half-way through its answers. The caller must get an error, and not take the answers so far for complete.
 #[test]
 fn a_call_to_a_killed_node_breaks_and_never_ends_as_if_it_were_complete() {
     for ending in [Ending::Reset, Ending::Silent] {

@@ -30,7 +30,8 @@ use crate::types::{Key, ShardId, Value, ValueType};
 /// The most bytes of a collection that is read or written whole.
 pub(in crate::api) const ASSEMBLED_BYTES_MAX: usize = 64 * 1024 * 1024;
 
-/// The most bytes of paged collections that one transaction gets and replaces. Their pages take a little more.
+/// The most bytes of paged collections that one transaction both reads and overwrites. It is below the store's limit on retained pages,
+/// because pages take a little more space than their contents.
 const TAKEN_BYTES_MAX: usize = ReplacedRows::BYTES_MAX / 4 * 3;
 
 impl ApiError {
@@ -88,6 +89,7 @@ impl Service {
 
 /// Retains the pages of this collection that are replaced from now on. Does nothing if the value is not paged.
 fn keep_pages_of(head: &Value, pages: &mut Arc<PageSupply>) {
+    // `life` is the collection's generation, the number that the keys of all its pages contain.
     if let Some(life) = life_of(head) {
         Arc::make_mut(pages).keep_replaced(life);
     }
@@ -121,7 +123,7 @@ impl Caller {
             return Ok(assembler);
         }
         let branches = [&transaction.then, &transaction.otherwise];
-        // A caller that may not write is refused next.
+        // Retain nothing for the writes of a caller that may not write: its transaction is about to be refused.
         let taken =
             if self.may(Want::Write(shard)) { branches.map(|branch| taken_by(branch)) } else { Default::default() };
         // `taken` has, for each branch, the keys that it reads and then overwrites. Their old pages must be retained, so wait briefly for
@@ -133,7 +135,7 @@ impl Caller {
             service.open_shard(shard)
         };
         let Some(copy) = copy else { return Ok(assembler) };
-        // The pages of further keys are retained only from the end of the transaction.
+        // Start retaining for the reads among the first `SMALL_KEYS_MAX` operations. For other reads it starts only after the transaction.
         let first = branches.into_iter().flatten().take(SMALL_KEYS_MAX).filter(|(_, change)| *change == Change::Read);
         assembler.keep_all(&copy, first.map(|(key, _)| key).collect()).await;
         // Only one branch runs, so the larger one must fit into the memory for retained pages.
@@ -173,6 +175,7 @@ impl VersionAssembler<'_> {
     async fn keep_all(&mut self, copy: &Arc<Shard>, keys: Vec<&Key>) -> usize {
         let (mut bytes, mut slice) = (0, Slice::default());
         for key in keys {
+            // `pause` counts work, and yields to other tasks once a time slice is used up.
             slice.pause(READ_STEPS).await;
             let Ok(Some(Row { value, .. })) = copy.read_elsewhere(key).await else { continue };
             self.keep(&value);
@@ -203,7 +206,8 @@ impl VersionAssembler<'_> {
                 Err(stop) => return Err(stop.error("the read", deadline.within)),
             }
         };
-        // A page of another version means data loss only if this head is still the latest.
+        // The pages of this version could not be read. That is a real failure if the key still has this version. Otherwise a later write
+        // has replaced them.
         let now = self.service.get(Get { at, consistency: Consistency::Quorum, timeout: None }).await?;
         if now.is_some_and(|now| now.upd == row.upd) {
             return Err(failure);

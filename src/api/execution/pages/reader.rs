@@ -2,6 +2,8 @@
 //!
 //! Pages are the rows that hold the parts of a large collection. A page that is not available here is recorded as missing. `check` then
 //! fails, and the command runs again once the page has been fetched.
+//!
+//! Work is charged to a `Budget` in *steps*, units of processor time.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -26,7 +28,9 @@ const PAGES_IN_USUAL_TIME: usize = 512;
 const ANSWERED_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 pub(in crate::api) struct PageReader {
+    /// What the request keeps across runs of its commands: fetched pages, replaced ones, and its memory reservation.
     supply: Arc<PageSupply>,
+    /// This node's copy of the shard, if it has one.
     copy: Option<Arc<Shard>>,
     /// The pages written by the commands before this one.
     earlier: RefCell<WrittenPages>,
@@ -83,7 +87,8 @@ impl PageReader {
         Ok(self.writes.take())
     }
 
-    /// The page and its size in bytes. `None` if the wanted version is not available on this node.
+    /// The page and its size in bytes. Looks among the writes of earlier commands, then in the local copy, then among the supply's
+    /// fetched and replaced pages. `None` if none of these has the wanted version.
     fn find(&self, wanted: WantedPage) -> Result<Option<(TreeNode, usize)>, Stop> {
         self.budget.pay(PAGE_STEPS)?;
         if self.read.replace(self.read.get() + 1) >= PAGES_IN_USUAL_TIME && !self.supply.has_time_for_many {
@@ -94,6 +99,7 @@ impl PageReader {
             return Ok(Some(found));
         }
         if let Some(copy) = &self.copy {
+            // File reads are slow at the moment. Only a command with a budget of time, and not of steps, may wait for one.
             if copy.has_to_wait(&key) && !self.budget.has_time() {
                 return Err(Stop::Spent);
             }
@@ -105,7 +111,7 @@ impl PageReader {
         Ok(self.supply.other_versions(&key).find_map(|page| open(&page)))
     }
 
-    /// Reserves memory for a page that was read.
+    /// Reserves memory for a page that was read. `is_kept` says that the page stays in memory as long as its collection does.
     fn count(&self, bytes: usize, is_kept: bool) -> Result<(), Stop> {
         self.read_bytes.set(self.read_bytes.get() + bytes);
         self.kept_bytes.set(self.kept_bytes.get() + if is_kept { bytes } else { 0 });

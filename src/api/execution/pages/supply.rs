@@ -46,7 +46,7 @@ pub(in crate::api) struct PageSupply {
     gone: HashSet<WantedPage>,
     /// How many attempts have lacked pages.
     refills: usize,
-    /// The request may take as long as a large transaction.
+    /// The request has the longer timeout of a large transaction.
     pub(in crate::api) has_time_for_many: bool,
     /// An attempt has lost to a write of another node.
     pub(in crate::api) is_contended: bool,
@@ -78,7 +78,8 @@ impl PageSupply {
         self.service.memory()
     }
 
-    /// Whether collections may be paged, or `None` if the cluster has to be asked.
+    /// Whether collections may be paged, which needs the protocol level `PAGED_VALUES`. An error repeats the cluster's recent refusal of
+    /// that level. `None` if the cluster has to be asked.
     fn permission(&self) -> Option<Result<(), ApiError>> {
         let is_raised = self.service.replicator.protocol_level() >= ProtocolLevel::PAGED_VALUES;
         if is_raised { Some(Ok(())) } else { self.service.recent_refusal_of_pages().map(Err) }
@@ -86,6 +87,7 @@ impl PageSupply {
 
     /// The value that a key gets for a collection, and the pages to write with it.
     /// `form` is the collection after the command's change. No pages are returned if it needs none written.
+    /// `is_first_change` says that this is the first of the changes that go into one write.
     pub(in crate::api) fn stored(
         &self,
         form: &Form,
@@ -102,6 +104,7 @@ impl PageSupply {
         if form.wants_pages(kind, value_bytes_max) {
             // If the cluster refuses pages, the collection stays a single value for as long as it fits.
             match self.permission().ok_or(Stop::NeedsLevel)? {
+                // Charge the work of paging: eight steps of the command's budget for each byte of the collection.
                 Ok(()) => budget.pay(8 * form.weight())?,
                 Err(_) if form.weight() <= value_bytes_max => return Ok((value(form.bytes().clone()), None)),
                 Err(why) => return Err(why.into()),
@@ -122,7 +125,8 @@ impl PageSupply {
         replaced.into_iter().flatten().chain(self.fetched.get(key).cloned())
     }
 
-    /// Retains the pages of this generation that are replaced from now on, unless too many requests already retain pages.
+    /// Retains the pages that writers replace from now on in one large collection, unless too many requests already retain pages. `life` is
+    /// the collection's generation, from which the keys of its pages are made.
     pub(in crate::api) fn keep_replaced(&mut self, life: Generation) {
         if self.replaced.is_none() {
             self.replaced = self.service.store().shard(&self.shard).keep_replaced();
@@ -130,7 +134,8 @@ impl PageSupply {
         self.replaced.iter().for_each(|replaced| replaced.cover(life));
     }
 
-    /// The next heads come from this node's copy, and may point to pages that a quorum has no more.
+    /// Call this if the next heads are read from this node's copy. They may be stale, and name pages that a quorum has replaced. Such pages
+    /// must not be reported as lost, so `gone` is cleared.
     pub(in crate::api) fn expect_older_heads(&mut self) {
         self.gone.clear();
     }
@@ -145,8 +150,8 @@ impl PageSupply {
         self.refills > 1
     }
 
-    /// Prepares the next attempt of a read, named `what`, that lacked pages or memory. Sets `heads` to the consistency with which to read
-    /// them next. Any other stop is an error.
+    /// Prepares the next attempt of a read that was stopped for lack of pages or memory. Any other `stop` becomes an error, in which `what`
+    /// names the read. Sets `heads` to `Quorum` if the next attempt has to read the heads from a quorum.
     pub(in crate::api) async fn before_retry(
         self: &mut Arc<Self>,
         stop: Stop,

@@ -6,6 +6,9 @@
 //!
 //! No client sees any of the collection before the last step, which moves only the head. An abandoned upload expires, and its pages are
 //! swept like those of any deleted collection. Each step names the length that it expects, so no chunk is lost or applied twice.
+//!
+//! The code calls a chunk a `portion`, and the upload so far `staged`. A *flat* collection is a single value, without pages. The methods of
+//! `Service` do the work. Those of `Caller`, at the end, check rights and limits first.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -101,6 +104,7 @@ impl Service {
                         return Ok(length);
                     }
                 }
+                // The computation stopped for lack of pages or memory. Get them, and start again.
                 Err(Stop::NeedsPages(missing)) => Arc::make_mut(&mut pages).refill(*missing, &deadline).await?,
                 Err(Stop::NeedsMemory) => pages.memory.wait(&upload.shard.org, &deadline).await?,
                 Err(stop) => return Err(stop.error("the portion", deadline.within)),
@@ -244,6 +248,7 @@ fn extend(
         }
     }
     reader.check()?;
+    // The new head, and the pages to write with it. `true` says that this is the first change of the collection in this transaction.
     let (value, writes) = supply.stored(&form, kind, true, budget)?;
     reader.check()?;
     buffer.put(key, Some(value.expiring(Some(Expiry(buffer.time().saturating_add(nanos(UPLOAD_IDLE_MAX)))))));
@@ -253,7 +258,7 @@ fn extend(
     Ok((Some(transaction), form.len(kind)))
 }
 
-/// Each step counts as one write.
+/// Each step of an upload counts as one write against the org's rate limit.
 impl Caller {
     /// Checks rights, rate and quota for one step, which adds the value `more`, if any.
     async fn admit_upload(&self, shard: &ShardId, more: Option<&Value>) -> Result<&Arc<Service>, ApiError> {

@@ -1,7 +1,7 @@
 //! The pages that commands have written in a transaction buffer. Pure.
 //!
 //! Pages are the rows that hold the parts of a large collection. They are grouped by *generation*, the id that all pages of one collection
-//! share, so that only the pages of collections that still exist at the end are committed.
+//! share, so that only the pages of collections that still exist at the end are committed. Variables call a generation `life`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use crate::types::Key;
 /// Pages by key. `None` deletes the page.
 type PageRows = BTreeMap<Key, Option<Bytes>>;
 
-/// Cheap to copy.
+/// The written pages, with their number (`rows`) and total size. Cheap to clone: clones share the map until one of them writes.
 #[derive(Debug, Clone, Default)]
 pub(in crate::api) struct WrittenPages {
     /// The pages of each generation. `None` until the first is written.
@@ -35,10 +35,12 @@ impl WrittenPages {
         self.bytes
     }
 
+    /// The page as it was written here. `None` if it was not written, or was deleted.
     pub(super) fn get(&self, life: Generation, key: &Key) -> Option<&Bytes> {
         self.by_generation.as_ref()?.get(&life)?.get(key)?.as_ref()
     }
 
+    /// Records writes and deletions of pages. Fails if all pages together no longer fit into one transaction.
     pub(in crate::api) fn add(&mut self, PageWrites { life, rows }: PageWrites) -> Result<(), ApiError> {
         let of_generation = Arc::make_mut(self.by_generation.get_or_insert_default()).entry(life).or_default();
         let weight = |page: &Option<Bytes>| page.as_ref().map_or(0, Bytes::len);

@@ -13,7 +13,7 @@ use base64::engine::general_purpose::STANDARD;
 use ring::digest::{SHA256, digest};
 
 const STYLE: &str = include_str!("page.css");
-/// Each file uses only those before it.
+/// The page's script, joined from several files. Each file uses only those before it.
 const SCRIPT: &str = concat!(
     "\"use strict\";\n",
     include_str!("text.js"),
@@ -30,7 +30,7 @@ static PAGE: LazyLock<String> = LazyLock::new(|| {
         .replace("<script></script>", &format!("<script>{SCRIPT}</script>"))
 });
 
-/// Only this very script and style run, no text ever becomes markup, and no other page may frame this one.
+/// The content security policy. It allows only this script and style, forbids turning strings into markup, and forbids framing the page.
 static POLICY: LazyLock<String> = LazyLock::new(|| {
     // Browsers normalize line ends before they hash the text, so do the same, whichever line ends the checkout has.
     let hash = |text: &str| STANDARD.encode(digest(&SHA256, text.replace("\r\n", "\n").as_bytes()));
@@ -53,6 +53,6 @@ pub(super) fn answer() -> Response {
         (CACHE_CONTROL, "no-store"),
         (X_CONTENT_TYPE_OPTIONS, "nosniff"),
     ];
-    // A page that opens this one keeps no handle by which to steer it.
+    // The opener policy denies a page that opens this one a reference to its window.
     (headers, [("cross-origin-opener-policy", "same-origin")], PAGE.as_str()).into_response()
 }

@@ -1,4 +1,7 @@
 //! `BITFIELD`: integers of any width, at any bit offset in a value. Pure.
+//!
+//! A command is a list of `GET`, `SET` and `INCRBY` subcommands, each parsed into a `FieldStep`. `ITEM_STEPS` is unrelated to those: it is
+//! what one subcommand costs in the work budget.
 
 use std::ops::RangeInclusive;
 
@@ -86,6 +89,7 @@ struct FieldStep {
 }
 
 impl Field {
+    /// Parses a type, such as `i16` or `u8`, and an offset.
     fn parse(options: &mut OptionReader<'_>) -> Result<Self, Refusal> {
         let (kind, offset) = (options.word(), options.word());
         let is_signed = kind.first() == Some(&b'i');
@@ -131,6 +135,7 @@ impl Field {
         (number - first).rem_euclid(count) + first
     }
 
+    /// The number to store for `number`. `None` if it is out of range and the overflow mode is `Fail`.
     fn fit(self, number: i128, overflow: Overflow) -> Option<i128> {
         let range = self.range();
         match overflow {
@@ -143,13 +148,15 @@ impl Field {
 }
 
 impl FieldStep {
-    /// Returns the reply. `None` if the number did not fit.
+    /// Runs the subcommand, and returns its reply: the old number for `GET` and `SET`, the new one for `INCRBY`. `None` if the number did
+    /// not fit.
     fn run(self, bytes: &mut BytesMut) -> Option<i64> {
         let Self { field, does, overflow } = self;
         let before = field.get(bytes);
         let after = match does {
             FieldAction::Get => return Some(answer(before)),
             FieldAction::Set(number) if field.is_signed => field.fit(number.into(), overflow)?,
+            // For an unsigned field a negative argument counts as a large `u64`, so it saturates to the maximum and not to zero.
             FieldAction::Set(number) => field.fit(number.cast_unsigned().into(), overflow)?,
             FieldAction::Add(more) => field.fit(before + i128::from(more), overflow)?,
         };
@@ -158,6 +165,7 @@ impl FieldStep {
     }
 }
 
+/// Converts a field's number for the reply. It always fits, because `u64` is not a valid type.
 fn answer(number: i128) -> i64 {
     i64::try_from(number).unwrap_or(i64::MAX)
 }
@@ -169,6 +177,7 @@ fn length(steps: &[FieldStep]) -> usize {
 
 /// Parses the arguments of `BITFIELD` after the key.
 fn parse(args: Args<'_>) -> Result<Vec<FieldStep>, Refusal> {
+    // `takes(name, n)` consumes the next word if it is `name` and at least `n` words follow. `OVERFLOW` applies to the later subcommands.
     let (mut options, mut steps, mut overflow) = (OptionReader::new(args, 2), Vec::new(), Overflow::Wrap);
     while options.left() > 0 {
         let (field, does) = if options.takes("GET", 2) {
@@ -202,6 +211,7 @@ fn only_read(steps: &[FieldStep]) -> Option<Vec<Field>> {
 mod tests {
     use super::*;
 
+    /// A number that is put into a field is read back the same, and no bit outside the field changes.
     #[test]
     fn numbers_keep_to_their_bits() {
         let field = |is_signed, width, place| Field { is_signed, width, place };

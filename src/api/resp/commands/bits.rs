@@ -1,4 +1,8 @@
 //! Commands that treat a value as a bitmap, with the highest bit of each byte first. Pure.
+//!
+//! Each command's function parses its arguments into a `Request`: a `view` reads one key, an `edit` changes one, and an `atomic` request
+//! works on several. A `faulty` one has wrong arguments, but Redis reports that only if the key has a value. Otherwise the reply is the
+//! number in `Unless::Absent`.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -56,11 +60,13 @@ fn count_bits(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     })
 }
 
+/// Parses the optional range of `BITCOUNT`.
 fn counted_part(args: Args<'_>) -> Result<Part, Refusal> {
     match args.len() {
         2 => Ok(Part::ALL),
         4 | 5 => {
-            // Unlike `BITPOS`, this command checks the word after the numbers last, and only if it could matter.
+            // Unlike `BITPOS`, this command checks the unit (`BYTE` or `BIT`) after both numbers, and not at all if they are negative and
+            // in the wrong order.
             let span = Span { first: integer(args.at(2))?, last: integer(args.at(3))? };
             if span.is_backward() { Ok(Part::NONE) } else { part(args, 2) }
         }
@@ -119,7 +125,7 @@ enum BitQuery {
     At(usize),
     /// How many are set.
     Count(Part),
-    /// The offset of the first bit that is set, or clear.
+    /// The offset of the first bit that is set, or clear. `has_end`: the command gave the end of the range.
     First { is_set: bool, part: Part, has_end: bool },
 }
 
@@ -135,7 +141,8 @@ impl Part {
     const ALL: Self = Self { span: Span { first: 0, last: -1 }, is_in_bits: false };
     const NONE: Self = Self { span: Span { first: 1, last: 0 }, is_in_bits: false };
 
-    /// The offsets of the first and the last bit, in a value of `length` bytes. `cut` resolves a span to its positions.
+    /// The offsets of the first and the last bit, in a value of `length` bytes. `cut` resolves a span to its positions: it is
+    /// `Span::of` for `BITCOUNT` and `Span::cut` for `BITPOS`, which differ only for negative ends in the wrong order.
     fn of(
         self,
         length: usize,
@@ -149,7 +156,7 @@ impl Part {
 }
 
 impl View for BitQuery {
-    /// Two for each byte that it looks at.
+    /// The cost of the query, in steps of the work budget: two for each byte that it looks at.
     fn steps(&self, length: usize) -> usize {
         match *self {
             Self::At(_) => 0,
@@ -217,7 +224,7 @@ fn first(bytes: &[u8], places: RangeInclusive<usize>, is_set: bool) -> Option<us
         .map(|(at, byte)| (start + at) * 8 + zeros(byte))
 }
 
-/// Parses a number of units, each `step` bits wide, and returns the offset of the bit after them.
+/// Parses an offset that counts units of `step` bits, and returns it in bits. `step` is 1, except for `BITFIELD`'s `#N`.
 pub(super) fn place(argument: &[u8], step: usize) -> Result<usize, Refusal> {
     let count = integer(argument).ok().and_then(|count| usize::try_from(count).ok());
     count
@@ -259,6 +266,7 @@ impl Operator {
         }
         let length = named.values().map(|(value, _)| value.as_bytes().len()).max().unwrap_or_default();
         budget.pay(copy_steps(length))?;
+        // NOT is done as an XOR with all ones.
         let neutral = if matches!(self, Operator::And | Operator::Not) { 0xff } else { 0 };
         let mut combined = vec![neutral; length];
         for (value, times) in named.values() {
@@ -271,6 +279,7 @@ impl Operator {
                     beyond.fill(0);
                 }
                 Operator::Or => pairs.for_each(|(byte, other)| *byte |= other),
+                // A value that is named an even number of times cancels itself out.
                 Operator::Xor if times.is_multiple_of(2) => {}
                 Operator::Xor | Operator::Not => pairs.for_each(|(byte, other)| *byte ^= other),
             }

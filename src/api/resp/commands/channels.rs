@@ -1,4 +1,7 @@
 //! `PUBLISH`, `SUBSCRIBE` and related commands. `pubsub.rs` keeps the subscriptions and delivers their messages.
+//!
+//! A *shard channel* is Redis' name for a channel of `SSUBSCRIBE`, and has nothing to do with the store's shards. The `Hub` knows the
+//! subscriptions of all nodes. A *topic* is a channel or a pattern within one org and namespace, its `scope`.
 
 use bytes::{Bytes, BytesMut};
 
@@ -15,6 +18,8 @@ use crate::api::resp::reply::{Reply, Version, check_reply_bytes};
 use crate::api::resp::request::{Job, Request};
 use crate::types::ShardId;
 
+/// A row reads `Spec::new(name, arity, flag, key positions, parser)`. A negative arity means at least that many arguments, including the
+/// name. `costs` gives the work that a command is charged, and `in_scripts` whether scripts may call it.
 #[rustfmt::skip]
 pub(super) static COMMANDS: &[Spec] = &[
     Spec::new("publish", 3, "pubsub", NO_KEY, |a, l| publish(a, l, By::Channel))
@@ -60,6 +65,7 @@ pub(super) static COMMANDS: &[Spec] = &[
 const O_SUBSCRIBERS: &str = "O(N) where N is the number of subscribers";
 
 fn publish(args: Args<'_>, limits: Limits<'_>, by: By) -> Result<Request, Refusal> {
+    // `limits.pattern` copies a channel's name or a pattern, and refuses one that is too long.
     Ok(Request::Publish(Publish { by, channel: limits.pattern(args.at(1))?, payload: copy(args.at(2)) }))
 }
 
@@ -72,6 +78,7 @@ fn unsubscribe(args: Args<'_>, by: By) -> Request {
     Request::Pubsub(Pubsub::unsubscribe(by, args.from(1).map(copy).collect()))
 }
 
+/// `PUBSUB CHANNELS` and `PUBSUB SHARDCHANNELS`.
 fn channels(args: Args<'_>, limits: Limits<'_>, by: By) -> Result<Request, Refusal> {
     let glob = match args.len() {
         2 => Glob::new(b"*"),
@@ -79,6 +86,7 @@ fn channels(args: Args<'_>, limits: Limits<'_>, by: By) -> Result<Request, Refus
         _ => return Err(syntax()),
     };
     Ok(survey(move |hub, scope, budget, reply| {
+        // The array's length precedes its elements, so the matching names are encoded into a separate buffer first.
         let (mut names, mut count) = (BytesMut::new(), 0);
         for topic in hub.topics(scope, by) {
             if glob.matches(&topic.name, budget)? {
@@ -93,6 +101,7 @@ fn channels(args: Args<'_>, limits: Limits<'_>, by: By) -> Result<Request, Refus
     }))
 }
 
+/// `PUBSUB NUMSUB` and `PUBSUB SHARDNUMSUB`.
 fn subscribers(args: Args<'_>, by: By) -> Request {
     let names: Vec<Bytes> = args.from(2).map(copy).collect();
     survey(move |hub, scope, budget, reply| {
@@ -106,17 +115,21 @@ fn subscribers(args: Args<'_>, by: By) -> Request {
     })
 }
 
+/// `PUBSUB NUMPAT`.
 fn patterns(hub: &Hub, scope: &ShardId, budget: &Budget, reply: &mut Reply<'_>) -> Result<(), Stop> {
     reply.count(hub.topics(scope, By::Pattern).try_fold(0, |count, _| budget.pay(ITEM_STEPS).map(|()| count + 1))?);
     Ok(())
 }
 
-/// Answers from the subscriptions of the caller's namespace.
+/// Builds a read request whose reply `answer` writes from the subscriptions of the caller's namespace. `answer` pays for its work from the
+/// `Budget`, and stops if that is spent.
 fn survey(answer: impl Fn(&Hub, &ShardId, &Budget, &mut Reply<'_>) -> Result<(), Stop> + Send + 'static) -> Request {
     Request::from(Job::reading(|context| async move {
+        // `keyspace.home()` is the shard of database 0, so all Redis databases of a namespace share their channels.
         let (caller, scope, version) = (context.caller.clone(), context.keyspace.home(), context.version);
         caller.check(Want::Read(&scope))?;
         caller.charge_request(&scope.org)?;
+        // A reservation in the memory pool for replies. It is resized to the reply's length below.
         let mut share = caller.answer_share(&scope.org);
         let work = move |budget: &Budget| {
             Answered::unless_stopped(version, |reply| answer(caller.messages(), &scope, budget, reply))

@@ -1,4 +1,7 @@
-//! `CLIENT`: the name and settings of this connection, and the list of all connections.
+//! `CLIENT`: the name and settings of this connection, and listing, killing and unblocking connections.
+//!
+//! Each parser returns a `Request`: a `question` changes nothing, an `action` changes a connection or the server, and a `setting` changes
+//! this connection's session and replies `OK`. Arguments are numbered from 0, so the first one after the subcommand is 2.
 
 use bytes::Bytes;
 
@@ -10,6 +13,8 @@ use crate::api::resp::clients::{ClientFilter, ClientKind};
 use crate::api::resp::reply::Reply;
 use crate::api::resp::request::{HandlerContext, Request};
 
+/// Each row has the name, the number of arguments (negative: at least that many), the flag, the key's position and the parser. `costs`
+/// charges a command for going through all connections.
 #[rustfmt::skip]
 pub(super) static COMMANDS: &[Spec] = &[
     Spec::new("client", -2, "", NO_KEY, |_, _| Err(syntax()))
@@ -75,6 +80,7 @@ fn set_name(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
 }
 
 fn info(handler_context: &HandlerContext<'_>, reply: &mut Reply<'_>) {
+    // `false`: this connection is not blocked, since it is running this command.
     reply.verbatim(&handler_context.shared.clients.line(
         handler_context.client,
         false,
@@ -97,10 +103,12 @@ fn set_info(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
     ))
 }
 
+/// Accepts `ON` or `OFF`, and does nothing: for Redis settings that have no counterpart here.
 fn on_or_off(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
     if args.is(2, "ON") || args.is(2, "OFF") { Ok(Request::ok()) } else { Err(syntax()) }
 }
 
+/// `CLIENT WRITES`, which Redis does not have: whether this connection's writes are local writes, or wait for a quorum.
 fn writes(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
     let text = args.at(2).to_ascii_lowercase();
     let consistency = std::str::from_utf8(&text).ok().and_then(Consistency::parse);
@@ -140,6 +148,7 @@ fn list(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
 }
 
 fn kill(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
+    // The short form is `CLIENT KILL address`. The long one takes pairs of a filter's name and value, and replies with a count.
     if args.len() == 3 {
         let which = ClientFilter { address: Some(copy(args.at(2))), ..ClientFilter::default() };
         return Ok(Request::action(move |handler_context, reply| match end(&which, handler_context) {

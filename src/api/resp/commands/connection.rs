@@ -13,6 +13,8 @@ use crate::api::resp::request::{AtOnce, Login, Request};
 use crate::api::resp::session::Session;
 use crate::token::TokenDigest;
 
+/// The arguments of `Spec::new` are the name, the number of words (negative for "at least"), a flag, the positions of the keys, and the
+/// parser. Those of `about` are what `COMMAND DOCS` reports: the group, the first Redis version, the complexity and a summary.
 #[rustfmt::skip]
 pub(super) static COMMANDS: &[Spec] = &[
     Spec::new("ping", -1, "fast", NO_KEY, ping)
@@ -50,6 +52,7 @@ fn echo(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
     Ok(Request::constant(move |reply| reply.bulk(&text)))
 }
 
+/// A request that sets the consistency of the connection's reads, and answers `OK`.
 fn read_from(consistency: Consistency) -> Request {
     Request::setting(move |session| session.consistency = consistency)
 }
@@ -57,6 +60,8 @@ fn read_from(consistency: Consistency) -> Request {
 /// As a suffix of a user name, this has the effect of `READWRITE`. No name contains a `~`, and a URL need not escape one.
 const QUORUM_SUFFIX: &[u8] = b"~quorum";
 
+/// Parses the credentials of `AUTH` or `HELLO`. The user name selects the shard, and the password is the token. They are checked when the
+/// request runs.
 fn login(name: &[u8], password: &[u8]) -> Result<Login, Refusal> {
     let shorter = name.strip_suffix(QUORUM_SUFFIX);
     let keyspace = Keyspace::of_user(shorter.unwrap_or(name))?;

@@ -1,4 +1,7 @@
 //! Commands on values as numbers. Pure.
+//!
+//! An integer increment is a `Change::Add`, which is evaluated within a round. `INCRBYFLOAT` is a read-modify-write command (`edit`).
+//! CPU costs are in *steps* of about a nanosecond (`admission/budget.rs`).
 
 use bytes::Bytes;
 
@@ -13,6 +16,8 @@ use crate::api::resp::request::Request;
 use crate::store::update::{Change, Update};
 use crate::types::{Key, Value};
 
+/// Each entry has the name, the number of arguments including the name, the flag, the positions of the keys, and the parser. `about` adds
+/// the group, the Redis version that introduced the command, its complexity and a summary.
 #[rustfmt::skip]
 pub(super) static COMMANDS: &[Spec] = &[
     Spec::new("incr", 2, "write", ONE_KEY, |a, l| add(a, l, 1))
@@ -32,6 +37,7 @@ pub(super) static COMMANDS: &[Spec] = &[
 /// The bytes that a floating-point increment is assumed to add to the stored value.
 const FLOAT_BYTES: usize = 40;
 
+/// Replies with the key's value after the update, as an integer.
 const INTEGER_AFTER: &Answer =
     &Answer::of(|outcome, reply| match outcome.after.as_ref().and_then(|row| parse_i64(row.value.as_bytes())) {
         Some(number) => reply.integer(number),

@@ -1,4 +1,9 @@
 //! Commands on all keys of a database. They are *jobs*: asynchronous commands that each run alone on their connection.
+//!
+//! `KEYS` and `SCAN` each have a second, synchronous form (`…_in_script`) for Lua scripts. It reads this node's copy of the shard and
+//! the script's transaction buffer. A `Budget` limits processor work, which is counted in *steps*.
+//!
+//! `catch_up_to_list` does nothing with local reads. With quorum reads it first brings this node's copy up to date.
 
 use bytes::{Bytes, BytesMut};
 
@@ -41,8 +46,8 @@ async fn size(mut context: Context) -> Result<Answered, ApiError> {
     Ok(context.answer(|reply| reply.count(usize::try_from(count).unwrap_or(usize::MAX))))
 }
 
-/// Empties the selected database, and those of the `others` that the caller may write. The rest may be another tenant's namespaces.
-/// Replies once everything is deleted, with either `SYNC` or `ASYNC`.
+/// Empties the selected database, and those of the `others` that the caller may write. The rest are skipped, because they may be
+/// another tenant's namespaces. Replies once everything is deleted, with either `SYNC` or `ASYNC`.
 fn flush(args: Args<'_>, others: fn(&Keyspace) -> Vec<Keyspace>) -> Result<Request, Refusal> {
     if args.len() > 1 + usize::from(args.is(1, "SYNC") || args.is(1, "ASYNC")) {
         return Err(syntax());
@@ -114,6 +119,7 @@ pub(super) struct Scan {
 }
 
 impl Scan {
+    /// `takes_type` says whether the command has the option `TYPE`.
     pub(super) fn parse(mut options: OptionReader<'_>, limits: Limits<'_>, takes_type: bool) -> Result<Self, Refusal> {
         let mut scan = Self { pattern: None, count: 10, is_type_known: true, only: None };
         while options.left() > 0 {
@@ -153,7 +159,8 @@ pub(super) fn cursor(word: &[u8]) -> Result<u64, Refusal> {
 async fn scan_page(mut context: Context, cursor: u64, scan: Scan) -> Result<Answered, ApiError> {
     let pattern = scan.pattern.as_deref().unwrap_or(b"*");
     let ((shard, _), glob) = (context.keyspace.of_pattern(&literal_prefix(pattern))?, Glob::new(pattern));
-    // A scan has to return the keys that exist from its first page on, so a new scan catches up first.
+    // A scan has to return the keys that exist from its first page on, so a new scan catches up first. A scan is new here unless its
+    // cursor came from this node's file of the shard.
     if !context.caller.service().store().resident(&shard).is_some_and(|copy| copy.has_issued(cursor)) {
         context.catch_up_to_list(&shard).await?;
     }
@@ -190,6 +197,7 @@ fn matching(keys: &[Key], glob: &Glob, budget: &Budget) -> Result<Vec<Key>, Stop
 
 /// Appends the keys as an array to `out`, the start of the reply. Yields to other tasks in between.
 async fn answer_keys(context: &Context, mut out: BytesMut, keys: Vec<Key>) -> Result<Answered, ApiError> {
+    // Reserve the reply's memory. The reply carries the reservation with it.
     let mut share = context.caller.answer_share(&context.keyspace.shard.org);
     share.resize(keys.iter().map(|key| key.as_str().len()).sum())?;
     let (mut reply, mut slice) = (Reply::new(&mut out, context.version), Slice::default());

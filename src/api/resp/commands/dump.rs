@@ -1,7 +1,7 @@
 //! `DUMP` and `RESTORE`: exchange values with Redis, in the serialization format of its RDB files. Pure.
 //!
 //! ```text
-//!   type │ object │ version of the form, 2 bytes │ CRC-64 of all before it, 8 bytes
+//!   type │ object │ version of the format, 2 bytes │ CRC-64 of all before it, 8 bytes
 //! ```
 
 use super::collections::HELD_ELEMENT_BYTES;
@@ -39,6 +39,7 @@ const FRAME_BYTES_MAX: usize = 16;
 /// The first byte of the dump of a string.
 const STRING_TYPE: u8 = 0;
 
+/// The reply of a `RESTORE` without `REPLACE`, whose condition is that the key is absent.
 const OK_OR_BUSY_KEY: &Answer = &Answer::of(|outcome, reply| match outcome.verdict {
     Verdict::ConditionFailed => reply.error(BUSY_KEY),
     _ => reply.ok(),
@@ -49,11 +50,12 @@ const UNPACKED_TIMES_MAX: usize = 88;
 /// If its elements are short, unpacked data takes this multiple of its size in memory until it is split into pages.
 const UNPACKED_COPIES: usize = 6;
 
-/// The cost in steps of decoding a dump of this size. It is high because a dump may be compressed.
+/// The cost, in steps of the work budget, of decoding a dump of this size. It is high because a dump may be compressed.
 pub(super) fn restore_steps(bytes: usize) -> usize {
     ITEM_STEPS + 128 * bytes
 }
 
+/// The read that `DUMP` does. `View` answers from a value in one row, and `PagedView` from a large collection with its pages.
 struct Dump;
 
 impl View for Dump {
@@ -115,6 +117,7 @@ fn restore(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
             return Err(syntax());
         }
     }
+    // The outer result is that of parsing the time to live, and the inner one that of decoding the dump.
     let value = |expires| Ok((undump(args.at(3), limits.value_bytes_max), expires));
     let refusal = match expiry_of(args, since, limits).and_then(value) {
         Ok((Ok(value), expires)) => {
@@ -126,10 +129,12 @@ fn restore(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
         Ok((Err(why), _)) => refusal_of(why, limits.value_bytes_max),
         Err(refusal) => refusal,
     };
+    // Without `REPLACE`, Redis reports an existing key before a bad time to live or a bad dump, so the key has to be read first.
     if condition == Condition::Always { Err(refusal) } else { Ok(Request::faulty(key, refusal, Unless::Present)) }
 }
 
-/// Restores a collection that is too large for one value. This is not an edit, because a quota has to count the dump's expanded size.
+/// Restores a collection that is too large for one value. This is a `Request::atomic` and not a `Request::edit`, which states its growth
+/// in advance, because a quota has to count the dump's expanded size.
 fn restore_large(key: Key, dumped: Vec<u8>, expires: Option<Expiry>, replaces: bool) -> Request {
     Request::atomic(vec![key.clone()], move |work, reply| {
         let key = &key;
@@ -137,10 +142,12 @@ fn restore_large(key: Key, dumped: Vec<u8>, expires: Option<Expiry>, replaces: b
             reply.error(BUSY_KEY);
             return Ok(());
         }
+        // Have the command run again with the longer timeout of a large transaction, unless it has that already.
         work.take_time_for_many()?;
         work.budget.pay(restore_steps(dumped.len()))?;
         let MemoryBounds { transaction: max, held, .. } = *work.supply.memory_bounds();
-        // The dump of a stream names a field once for a hundred entries.
+        // Reserve memory for the worst case. A stream can expand beyond `UNPACKED_TIMES_MAX`, because its dump names a field only once
+        // for a hundred entries.
         let unpacked = if rdb::is_stream(&dumped) { max } else { max.min(UNPACKED_TIMES_MAX * dumped.len()) };
         work.hold(MemoryUse::Copies, UNPACKED_COPIES * unpacked)?;
         let names_max = held / HELD_ELEMENT_BYTES;
@@ -159,6 +166,7 @@ fn restore_large(key: Key, dumped: Vec<u8>, expires: Option<Expiry>, replaces: b
         };
         let form = Form::flat(&flat).unwrap_or_default();
         work.check_element(form.longest(flat.value_type()))?;
+        // Split the collection into pages, which are written when the command ends, and get its head. `note` names the keyspace event.
         let value = work.value_of(&form, flat.value_type(), true)?;
         work.buffer.put(key, Some(value.expiring(expires)));
         work.buffer.note(key, "restore");
@@ -243,10 +251,13 @@ mod tests {
         let line = |dumped: &[u8]| refusal_of(undump(dumped, 100).unwrap_err(), 100).line;
         assert_eq!(line(b""), "ERR DUMP payload version or checksum are wrong");
         assert_eq!(line(b"\x00\x01w\x06\x00\x07\xe5\xa62\xecm\xb6]"), "ERR DUMP payload version or checksum are wrong");
+        // Type 7 is a module's.
         assert_eq!(line(&sealed(b"\x07\x01\x01v")), "ERR Bad data format: this type cannot be restored here");
+        // Strings: no length, too few bytes, an unknown encoding, a back-reference before the start, and a cut-off compressed literal.
         for object in [&b"\x00"[..], b"\x00\x02v", b"\x00\xc4v", b"\x00\xc3\x02\x03\x20\x00", b"\x00\xc3\x01\x01\x05"] {
             assert_eq!(line(&sealed(object)), "ERR Bad data format", "{object:?}");
         }
+        // A compressed string that claims to expand to 4 GiB is refused before any memory is allocated for it.
         assert!(
             line(&sealed(b"\x00\xc3\x02\x80\xff\xff\xff\xff\x20\x00")).contains("more than value_size_max"),
             "no room is made for it"
@@ -258,6 +269,7 @@ mod tests {
     fn a_dump_is_refused_once_it_has_unpacked_to_the_bound() {
         // A list (type 1) or a set (type 2) of 256 elements, each the integer 1.
         let of_ones = |form: u8| sealed(&[&[form, 0x41, 0x00][..], &b"\xc0\x01".repeat(256)].concat());
+        // Each element counts 5 bytes. Reading stops at the first one over the limit: the 201st here, and the set's 11th below.
         assert_eq!(undump(&of_ones(1), 1_000), Err(Unreadable::TooLarge { bytes: 1_005 }));
         assert!(undump_within(&of_ones(1), MAX, 10).is_ok(), "a list has no names to sort");
         assert_eq!(undump_within(&of_ones(2), MAX, 10), Err(Unreadable::TooLarge { bytes: 55 }));

@@ -7,6 +7,8 @@ use crate::api::resp::request::Request;
 use crate::store::update::{Change, Condition, ExpiryIs, Update, Verdict};
 use crate::types::Expiry;
 
+/// Each entry has the name, the arity (negative for "at least"), a flag, the key positions and the parser. The parser gets the arguments,
+/// and the `Limits`, which also supply the current time.
 #[rustfmt::skip]
 pub(super) static COMMANDS: &[Spec] = &[
     Spec::new("expire", -3, "write", ONE_KEY, |a, l| expire("expire", a, l, Unit::Seconds, Since::Now))
@@ -81,7 +83,8 @@ pub(super) fn positive(
     if count <= 0 { Err(invalid(command)) } else { expiry(command, count, unit, since, limits) }
 }
 
-/// Redis counts in milliseconds, and refuses a time that overflows in that unit.
+/// Converts `count` units into an expiry, in nanoseconds of the cluster's time. Redis counts in milliseconds, so a time that overflows in
+/// that unit is refused. A Unix time is shifted by the clock offset: the difference between the cluster's time and the date.
 pub(super) fn expiry(
     command: &str,
     count: i64,
@@ -122,6 +125,7 @@ fn expire(command: &str, args: Args<'_>, limits: Limits<'_>, unit: Unit, since: 
         return Err(Refusal::new("ERR GT and LT options at the same time are not compatible"));
     }
     let expires = expiry(command, integer(args.at(2))?, unit, since, limits)?;
+    // The condition is on the value's current expiry, so `GT` (the new one is later) becomes `Before`. No expiry counts as infinitely late.
     let condition = match (nx, xx, gt, lt) {
         (true, ..) => Condition::Expires(ExpiryIs::Never),
         (_, _, true, _) => Condition::Expires(ExpiryIs::Before(expires)),
@@ -135,6 +139,7 @@ fn expire(command: &str, args: Args<'_>, limits: Limits<'_>, unit: Unit, since: 
 
 /// `TTL` and its relatives. The reply is -2 if the key has no value, and -1 if the value never expires.
 fn ask(args: Args<'_>, limits: Limits<'_>, unit: Unit, since: Since) -> Result<Request, Refusal> {
+    // The moment that the reply counts from, in the cluster's time: now, or the Unix epoch.
     let since = if since == Since::Now { limits.time() } else { limits.clock_offset().time_at(0) };
     Ok(Request::read(limits.key(args.at(1))?, move |value, reply| {
         let Some(value) = value else { return reply.integer(-2) };

@@ -11,7 +11,7 @@ use rustc_apfloat::{Float as _, Round, Status, StatusAnd};
 const TEXT_BYTES_MAX: usize = 5 * 1024 - 1;
 /// More digits than the largest number has.
 const DIGITS_MAX: usize = 5_000;
-/// 10 to the power of the decimals.
+/// 10 to the power of 17, the number of decimals that are printed.
 const UNIT: u128 = 100_000_000_000_000_000;
 
 /// A finite or infinite number, never NaN.
@@ -33,12 +33,12 @@ impl Float {
         Some(Self(if is_negative { -number } else { number }))
     }
 
-    /// Whether the number has few digits before its point, so that it is quick to format.
+    /// Whether the number is *modest*: below 2^128 in magnitude, at most 39 digits before the point, so that it is quick to format.
     pub(super) fn is_modest(self) -> bool {
         self.0.ilogb() < 128
     }
 
-    /// Whether a text is such a number, judged without parsing it.
+    /// Estimates without parsing whether a text is a modest number: it is short, and has no letter, so no exponent.
     pub(super) fn looks_modest(text: &[u8]) -> bool {
         text.len() <= 40 && !text.iter().any(u8::is_ascii_alphabetic)
     }
@@ -76,6 +76,7 @@ impl fmt::Display for Float {
         let significand = bits & u128::from(u64::MAX);
         // The x87 format has 15 bits of exponent with a bias of 16,383, and 63 bits of the significand are after the point.
         let exponent = i32::try_from(bits >> 64 & 0x7fff).unwrap_or_default() - 16_383 - 63;
+        // A whole number. The large precision and width make `rustc_apfloat` print all its digits, and not use scientific notation.
         if exponent >= 0 {
             return write!(f, "{:DIGITS_MAX$.DIGITS_MAX$}", self.0);
         }

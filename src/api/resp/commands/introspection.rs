@@ -1,4 +1,7 @@
 //! `COMMAND` and `HELP`: report the command tables, with the fields of Redis 7. Pure.
+//!
+//! `spec.rs` explains the rows of `COMMANDS`. An arity counts the command's name, and a negative one is a minimum.
+//! *Movable* keys are those whose positions depend on other arguments. A `place` is an index into the arguments.
 
 use bytes::Bytes;
 
@@ -31,6 +34,7 @@ pub(super) static COMMANDS: &[Spec] = &[
         .about("server", "7.0.0", O_NAMES, "The names of all commands"),
 ];
 
+/// A request that `answer` replies to, given the command names that follow the subcommand.
 fn of_names(args: Args<'_>, answer: fn(&[Bytes], &mut Reply<'_>)) -> Result<Request, Refusal> {
     let names = topics(args, 2)?;
     Ok(Request::constant(move |reply| answer(&names, reply)))
@@ -112,6 +116,8 @@ fn describe(spec: &Spec, reply: &mut Reply<'_>) {
 fn key_specs(spec: &Spec, reply: &mut Reply<'_>) {
     let (first, last, step) = spec.keys;
     reply.array(usize::from(first > 0) + usize::from(spec.movable.is_some()));
+    // Writes one key spec. Its two parts say where the search for keys begins, and how to find them from there. Each is a type with named
+    // numbers.
     let mut tell = |searches: [(&str, &[(&str, i64)]); 2]| {
         reply.map(3);
         reply.bulk(b"flags");
@@ -131,7 +137,7 @@ fn key_specs(spec: &Spec, reply: &mut Reply<'_>) {
         }
     };
     if first > 0 {
-        // Counted from the first key, or from the end.
+        // Redis counts `lastkey` from the first key or, if it is negative, from the end of the arguments.
         let last = if last < 0 { last } else { last - first };
         tell([("index", &[("index", first)]), ("range", &[("lastkey", last), ("keystep", step), ("limit", 0)])]);
     }
@@ -179,6 +185,7 @@ fn key_positions(spec: &Spec, args: Args<'_>) -> Option<Vec<usize>> {
             places.extend((count < args.len() - place).then(|| place + 1..=place + count)?);
         }
         Some(MovableKeys::Stored(from)) => {
+            // Walk through the options, skipping their operands. The key is the operand of the last `STORE` or `STOREDIST`.
             let stores = |place: &usize| args.is(*place, "STORE") || args.is(*place, "STOREDIST");
             let has_operand = |place: &usize| stores(place) || args.is(*place, "BY") || args.is(*place, "GET");
             let options = std::iter::successors(Some(from), |place| Some(place + 1 + usize::from(has_operand(place))));

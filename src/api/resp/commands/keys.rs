@@ -13,6 +13,7 @@ use crate::store::transaction::TRANSACTION_BYTES_MAX;
 use crate::store::update::Update;
 use crate::types::Value;
 
+/// Each entry has the name (`command|subcommand`), the arity (negative for "at least"), a flag, the key positions and the parser.
 #[rustfmt::skip]
 pub(super) static COMMANDS: &[Spec] = &[
     Spec::new("del", -2, "write", ALL_KEYS, del)
@@ -86,6 +87,7 @@ fn rename(args: Args<'_>, limits: Limits<'_>, replaces: bool) -> Result<Request,
         };
         let is_free = from != to && work.buffer.get(&to).is_none();
         if from != to && (replaces || is_free) {
+            // A rename only moves data, so a full quota allows it. `note` names the event for keyspace notifications.
             work.buffer.set_freeing(true);
             work.buffer.put(&from, None);
             work.buffer.put(&to, Some(value));
@@ -101,6 +103,7 @@ fn rename(args: Args<'_>, limits: Limits<'_>, replaces: bool) -> Result<Request,
 }
 
 fn copy(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
+    // The options begin at argument 3. The number in `takes` is how many operands an option needs.
     let (mut options, mut replaces, mut target) = (OptionReader::new(args, 3), false, None);
     while options.left() > 0 {
         if options.takes("REPLACE", 0) {
@@ -137,6 +140,7 @@ fn copy(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     }))
 }
 
+/// An `OBJECT` subcommand. Replies with `answer` if the key has a value, and with nil otherwise.
 fn object(args: Args<'_>, limits: Limits<'_>, answer: fn(&Value, &mut Reply<'_>)) -> Result<Request, Refusal> {
     Ok(Request::read(limits.key(args.at(2))?, move |value, reply| match value {
         Some(value) => answer(value, reply),

@@ -92,7 +92,7 @@ fn check(one: &[u8], other: &[u8]) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// The cost in steps of comparing two values.
+/// The cost of comparing two values, in steps of the CPU budget: four, or about four nanoseconds, for each pair of bytes.
 fn steps(one: &[u8], other: &[u8]) -> usize {
     (one.len() + 1).saturating_mul(other.len() + 1).saturating_mul(4)
 }
@@ -100,6 +100,7 @@ fn steps(one: &[u8], other: &[u8]) -> usize {
 impl Common {
     /// Takes time proportional to the number of byte pairs of `one` and `other`, and one bit of memory for each pair.
     fn of(one: &[u8], other: &[u8], form: LcsForm, budget: &Budget) -> Result<Self, Stop> {
+        // Charge the whole cost first, so that a budget that is too small stops the work before it begins.
         budget.pay(steps(one, other))?;
         // One bit for each pair of prefixes: whether dropping the last byte of the first leaves a longer common subsequence than
         // dropping the last byte of the second.
@@ -108,6 +109,7 @@ impl Common {
         let mut lengths = vec![0_u32; other.len() + 1];
         for (row, byte) in one.iter().enumerate() {
             budget.pay(steps(&[], other))?;
+            // `diagonal`, `left` and `above` are the neighbours of the current cell in the usual dynamic-programming table.
             let (mut diagonal, mut left) = (0, 0);
             for (column, (length, candidate)) in lengths.iter_mut().skip(1).zip(other).enumerate() {
                 let above = *length;

@@ -39,7 +39,7 @@ pub(super) use self::missing::explained;
 pub(super) use self::spec::Spec;
 pub(super) use self::transactions::EXEC;
 
-/// The most used come first.
+/// The tables of all families. Lookups search them in this order, so the most used come first.
 static FAMILIES: &[&[Spec]] = &[
     strings::COMMANDS,
     counters::COMMANDS,
@@ -99,6 +99,7 @@ pub(super) fn specs() -> impl Iterator<Item = &'static Spec> + Clone {
     FAMILIES.iter().copied().flatten()
 }
 
+/// The commands without their subcommands, whose names have a bar, as in `client|id`.
 fn commands() -> impl Iterator<Item = &'static Spec> + Clone {
     specs().filter(|spec| !spec.name.contains('|'))
 }
@@ -115,7 +116,8 @@ pub(super) fn parse(args: Args<'_>, limits: Limits<'_>) -> Parsed {
     Ok((spec, (spec.parse)(args, limits)?))
 }
 
-/// The steps spent on parsing a command of this many bytes. A refused command is charged as the most expensive kind.
+/// The CPU cost of parsing a command of this many bytes, in *steps* of about a nanosecond (`api/admission/budget.rs`). A refused command is
+/// charged as the most expensive kind, `RESTORE`.
 pub(super) fn parse_steps(parsed: &Parsed, bytes: usize) -> usize {
     parsed.as_ref().map_or_else(|_| dump::restore_steps(bytes), |(spec, _)| (spec.steps)(bytes))
 }
@@ -150,6 +152,8 @@ fn subcommand(spec: &Spec, args: Args<'_>) -> Result<&'static Spec, Refusal> {
     })
 }
 
+/// Redis' error for an unknown command, which quotes the first arguments. If Redis has the command, `explained` adds why it is missing
+/// here.
 fn unknown(args: Args<'_>) -> Refusal {
     let mut beginning = String::new();
     for argument in args.from(1) {

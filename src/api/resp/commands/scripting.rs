@@ -1,4 +1,7 @@
 //! `EVAL` and `SCRIPT`. Lua itself is in [`script`].
+//!
+//! `spec.rs` explains the rows of `COMMANDS`. An arity counts the command's name, and a negative one is a minimum.
+//! `counts_keys(2)` says that argument 2 is the number of keys. A *digest* is a script's SHA-1.
 
 use std::sync::Arc;
 
@@ -40,8 +43,10 @@ pub(super) static COMMANDS: &[Spec] = &[
 ];
 
 const O_SCRIPT: &str = "Depends on the script";
+/// The length of a SHA-1 in hexadecimal digits.
 const DIGEST_BYTES: usize = 40;
 
+/// Parses `EVAL script numkeys key... arg...` and its variants. With `is_digest`, the script is given by its SHA-1.
 fn eval(args: Args<'_>, limits: Limits<'_>, is_digest: bool) -> Result<Request, Refusal> {
     let script = copy(args.at(1));
     if is_digest && script.len() != DIGEST_BYTES {
@@ -85,6 +90,7 @@ fn flush(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
     }))
 }
 
+/// `SCRIPT LOAD`: checks the script on another thread, keeps it for the org, and replies with its digest.
 fn load(text: Bytes) -> Request {
     Request::from(Job::writing(|context| async move {
         let (caller, org) = (&context.caller, &context.keyspace.shard.org);

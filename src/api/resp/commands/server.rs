@@ -1,5 +1,5 @@
-//! What the node reports about itself in Redis' terms: `INFO`, `ROLE` and `CONFIG GET`. Only true values are reported, and fields that
-//! have no counterpart here are left out.
+//! What the node reports about itself in Redis' terms: `INFO`, `ROLE`, `TIME` and `CONFIG GET`. Only true values are reported, and fields
+//! that have no counterpart here are left out.
 
 use std::sync::atomic::Ordering;
 
@@ -36,6 +36,7 @@ pub(super) static COMMANDS: &[Spec] = &[
         .in_scripts(true),
 ];
 
+/// `INFO`. Replies at once, unless the keyspace section is included: counting keys may have to wait, so that takes a `Job`.
 fn info(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
     let sections = topics(args, 1)?;
     let names = |words: &[&str]| {
@@ -68,11 +69,13 @@ fn info(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
         let gap = if others.is_empty() { "" } else { "\r\n" };
         Ok(context.answer(|reply| reply.verbatim(&format!("{others}{gap}{}", section("Keyspace", &lines)))))
     });
+    // If the job cannot wait, as in a transaction, a plain `INFO` replies without the keyspace section.
     let at_once: Handler = Box::new(move |handler_context, reply| without_keyspace(handler_context, reply));
     Ok(Job { at_once: (!is_exact).then_some(at_once), ..job }.into())
 }
 
-/// The reply of `INFO` for these sections, or for none. Leaves out the keyspace section, whose keys have to be counted.
+/// The reply of `INFO` for these sections, or for the default ones if none is named. Leaves out the keyspace section, whose keys have to
+/// be counted.
 fn report(sections: &[Bytes], keyspace: &Keyspace, caller: &Caller, shared: &Shared) -> String {
     let is_asked = |name: &str| {
         let is_named = |word: &str| sections.iter().any(|section| word.as_bytes().eq_ignore_ascii_case(section));
@@ -119,6 +122,7 @@ fn server(cluster: &ClusterStatus, caller: &Caller, shared: &Shared) -> Vec<Stri
 fn clients(shared: &Shared) -> Vec<String> {
     let connected = shared.connections.load(Ordering::Relaxed);
     let max = shared.connections_max;
+    // The keys that blocked clients wait for, and how many of those an `XREADGROUP` waits for.
     let (keys, of_groups) = shared.executor.blocked.keys();
     vec![
         format!("connected_clients:{connected}"),
@@ -191,6 +195,7 @@ fn config_get(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
     Ok(Request::question(move |handler_context, reply| settings(&patterns, handler_context, reply)))
 }
 
+/// The reply of `CONFIG GET`: the names and values of the settings that match any of the glob `patterns`.
 fn settings(
     patterns: &[Bytes],
     HandlerContext { session, caller, shared, .. }: &HandlerContext<'_>,
@@ -230,7 +235,7 @@ fn settings(
     }
 }
 
-/// `ROLE`: a master without replicas, as `INFO` says. Clients would leave their node for one that is listed here.
+/// `ROLE`: a master without replicas, as `INFO` says. Peers are not listed, because clients would leave their own node for them.
 fn role(reply: &mut Reply<'_>) {
     reply.array(3);
     reply.bulk(b"master");

@@ -27,6 +27,7 @@ pub(super) static COMMANDS: &[Spec] = &[
         .about("server", "6.2.0", O_1, "The subcommands of SLOWLOG"),
 ];
 
+/// Up to `most` entries that the caller may see, each with its id.
 fn visible(handler_context: &HandlerContext<'_>, most: usize) -> Vec<(i64, SlowCommand)> {
     let log = handler_context.shared.slow_log.lock();
     log.entries()
@@ -37,6 +38,7 @@ fn visible(handler_context: &HandlerContext<'_>, most: usize) -> Vec<(i64, SlowC
 }
 
 fn get(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
+    // Without a count, ten entries are returned. A count of -1 means all.
     let most = match args.len() {
         2 => 10,
         3 => match integer(args.at(2)) {

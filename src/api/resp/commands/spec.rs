@@ -28,7 +28,8 @@ pub(super) enum MovableKeys {
     Streams(usize),
 }
 
-/// Redis calls these commands fast.
+// The complexities that `COMMAND DOCS` reports.
+/// Redis calls commands of this complexity fast.
 pub(super) const O_1: &str = "O(1)";
 pub(super) const O_LOG: &str = "O(log N) where N is the number of elements";
 pub(super) const O_ANSWERED: &str = "O(N) where N is the number of elements in the reply";
@@ -103,6 +104,7 @@ impl Spec {
         Self { about: About { group, since, complexity, summary }, ..self }
     }
 
+    /// Replaces the default cost. `steps` takes the command's size in bytes.
     pub(super) const fn costs(self, steps: fn(usize) -> usize) -> Self {
         Self { steps, ..self }
     }
@@ -130,7 +132,7 @@ impl Spec {
         Self { is_for_scripts, ..self }
     }
 
-    /// The second word of a subcommand of `command`.
+    /// If this row is a subcommand of `command`, its second word: `id` for `client|id`.
     pub(super) fn word_after(&self, command: &str) -> Option<&'static str> {
         self.name.strip_prefix(command)?.strip_prefix('|')
     }

@@ -1,4 +1,7 @@
 //! Commands on values as strings of bytes. Pure.
+//!
+//! Each function parses a command into a `Request`. `view` and `read` answer from one value. `write` is one `Update`, with an `Answer` that
+//! turns its outcome into the reply. `edit` and `atomic` run a closure on the transaction buffer, for one key and for several.
 
 use super::expiry::{self, Since, Unit};
 use super::span::Span;
@@ -12,6 +15,7 @@ use crate::api::resp::request::Request;
 use crate::store::update::{Change, Condition, Update};
 use crate::types::{Key, Value};
 
+/// `Spec::new` takes the name, the arity (negative: at least that many), the flag, the key positions (first, last, step) and the parser.
 #[rustfmt::skip]
 pub(super) static COMMANDS: &[Spec] = &[
     Spec::new("get", 2, "readonly", ONE_KEY, |a, l| Ok(Request::view(l.key(a.at(1))?, WholeValue)))
@@ -67,7 +71,7 @@ impl SetLifetime {
     }
 }
 
-/// The options come in any order.
+/// `SET`. The options come in any order.
 fn set(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     let key = limits.key(args.at(1))?;
     let value = limits.value(args.at(2))?;
@@ -88,6 +92,7 @@ fn set(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
             life.take(args, place, "KEEPTTL")?
         };
     }
+    // `IFEQ` and `IFNE` compare strings, so their reply is an error for a collection. With `GET` that is so already.
     if matches!(condition, Condition::ValueIs(_) | Condition::ValueIsNot(_)) && answer.needs != Needs::ValueBefore {
         answer = Answer::OK_IF_COMPARED;
     }
@@ -115,6 +120,7 @@ fn condition_at(args: Args<'_>, place: usize, limits: Limits<'_>) -> Result<Opti
     })
 }
 
+/// `GETEX`. An invalid time is an error only if the key has a value, and otherwise the reply is nil (`Request::faulty`).
 fn get_expiring(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     let key = limits.key(args.at(1))?;
     let (mut life, mut place) = (SetLifetime::default(), 2);
@@ -128,12 +134,14 @@ fn get_expiring(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> 
     })
 }
 
+/// `SETEX` and `PSETEX`.
 fn set_expiring(command: &str, args: Args<'_>, limits: Limits<'_>, unit: Unit) -> Result<Request, Refusal> {
     let expires = expiry::positive(command, integer(args.at(2))?, unit, Since::Now, limits)?;
     let value = limits.value(args.at(3))?.expiring(Some(expires));
     Ok(Request::write(limits.key(args.at(1))?, Update::put(value), Answer::OK_OR_NIL))
 }
 
+/// `SETNX` and `GETSET`.
 fn put(args: Args<'_>, limits: Limits<'_>, condition: Condition, answer: &'static Answer) -> Result<Request, Refusal> {
     let key = limits.key(args.at(1))?;
     Ok(Request::write(key, Update { condition, change: Change::Put(limits.value(args.at(2))?) }, answer))
@@ -179,6 +187,7 @@ fn set_range(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     if !bytes.is_empty() && offset.saturating_add(bytes.len()) > STRING_BYTES_MAX {
         return Err(Refusal::new("ERR string exceeds maximum allowed size (proto-max-bulk-len)"));
     }
+    // `end` is also the growth that counts against the quota. `patch` pads the value with zeros to that length.
     let end = if bytes.is_empty() { 0 } else { offset + bytes.len() };
     Ok(Request::edit(limits.key(args.at(1))?, end, move |key, work, reply| {
         if bytes.is_empty() {

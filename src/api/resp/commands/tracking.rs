@@ -11,6 +11,7 @@ use crate::api::resp::reply::Reply;
 use crate::api::resp::request::{HandlerContext, Request};
 use crate::api::resp::tracking::{Tracking, TrackingMode};
 
+/// Each entry has the name (`command|subcommand`), the arity (negative for "at least"), a flag, the key positions and the parser.
 #[rustfmt::skip]
 pub(super) static COMMANDS: &[Spec] = &[
     Spec::new("client|caching", 3, "", NO_KEY, |a, _| Ok(caching(a)))
@@ -155,11 +156,13 @@ fn caching(args: Args<'_>) -> Request {
             let why = format!("ERR CLIENT CACHING {word} is only valid when tracking is enabled in {name} mode.");
             return Err(Refusal::new(why));
         }
+        // `commands` counts the connection's commands, so this is the number of the next one.
         tracking.marked = handler_context.session.commands + 1;
         Ok(())
     })
 }
 
+/// `CLIENT TRACKINGINFO`.
 fn info(handler_context: &HandlerContext<'_>, reply: &mut Reply<'_>) {
     let redirect = handler_context.client.redirect();
     let state = handler_context.client.tracking.lock();
@@ -173,6 +176,7 @@ fn info(handler_context: &HandlerContext<'_>, reply: &mut Reply<'_>) {
         };
         // The second word applies only directly after `CLIENT CACHING`.
         flags.extend(words.iter().take(if tracking.marked == handler_context.session.commands { 2 } else { 1 }));
+        // `false` means that the connection that should get the invalidations no longer exists.
         flags.extend(matches!(tracking.redirect(), Some((_, false))).then_some("broken_redirect"));
     }
     let prefixes: Vec<_> = state.iter().flat_map(|tracking| &tracking.prefixes).collect();

@@ -24,7 +24,8 @@ use crate::api::resp::context::Answered;
 use crate::replication::register::crowded_out;
 use crate::types::Key;
 
-/// After this many refused attempts, the entries on the conflicting keys run alone, and a transaction is left to the proposer.
+/// After this many refused attempts, the entries on the conflicting keys run alone, and an HTTP transaction is left to the Paxos
+/// proposer (see step 4 of `run`).
 const SPLIT_AFTER_REFUSALS: usize = 2;
 
 pub(super) enum BatchEnd {
@@ -79,7 +80,8 @@ pub(super) async fn run(batch: &mut RunningBatch) -> BatchEnd {
         }
         let Some(lost) = lost else { return BatchEnd::Over };
         // Step 4: prepare the next attempt. After the first refusal, newly queued commands may join if half of the deadline is left.
-        // Rows that a majority reported before they arrived may be stale for them, so the next attempt has to ask the replicas again.
+        // The refusal has brought rows from a majority. Those were read before the new commands arrived, and may be stale for them. So
+        // `forget_proof` makes the next attempt ask the replicas again.
         if attempts.refusals() == 1 && attempts.deadline.left() > attempts.deadline.within / 2 && batch.fill() {
             attempts.forget_proof();
         }
@@ -151,6 +153,7 @@ async fn agree(
         // A client that has disconnected needs no reply.
         match (batch.take_first().map(|entry| entry.source), end) {
             (Some(EntrySource::Client(_, answer)), EntryEnd::Client(mut result)) => {
+                // An HTTP transaction reports the version that it wrote, which is known only now.
                 if let Ok(Some(Answered { transaction: Some(evaluated), .. })) = &mut result {
                     evaluated.set_version(version);
                 }
@@ -181,7 +184,8 @@ fn fail_first(batch: &mut RunningBatch, why: ApiError) -> BatchEnd {
         Some(EntrySource::Origin(_, answer)) if may_blame_command(&why) => {
             drop(answer.send(Err(ForwardError::Failed(why))));
         }
-        // This is not the home's fault. If it were reported as a failed batch, the origin would avoid this home.
+        // Contention is not the fault of this node, the home. If it were reported as a failed batch, the origin would avoid this home.
+        // `Returned` makes the origin run the command itself.
         Some(EntrySource::Origin(_, answer)) if why == crowded_out().into() => {
             drop(answer.send(Err(ForwardError::Returned)));
         }

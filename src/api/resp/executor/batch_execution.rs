@@ -8,6 +8,9 @@
 //! An *entry* of the batch is a local client's command, or the commands that another node (their *origin*) has forwarded. The replies to
 //! forwarded commands go into a *receipt*, a row that is part of the same write. An attempt also pops elements for *waiters*, the clients
 //! that are blocked in a command such as `BLPOP`. A *latch* is the lock on a key that keeps this node's other batches off it.
+//!
+//! A `Stop` says why a command could not finish: it has failed, or it needs something first, such as pages, memory or time. A *small*
+//! transaction has at most `SMALL_KEYS_MAX` keys.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -39,7 +42,8 @@ const ROWS_BYTES_MAX: usize = 2 * 1024 * 1024;
 const REPLIES_BYTES_MAX: usize = 256 * 1024;
 /// A forwarded command whose reply and messages are larger than this has to run at its origin.
 const RECORDED_BYTES_MAX: usize = 1_280 * 1024;
-/// After this many waits for keys that it had not named, a command runs without their latches. Its conditions keep it atomic.
+/// After this many waits for keys that it had not named, a command runs without their latches. It is still atomic, because its
+/// write is conditional on the rows that it has read.
 const REQUEUES_MAX: u8 = 2;
 
 pub(super) struct BatchExecution {
@@ -161,6 +165,7 @@ impl<'a, 'b> BatchEvaluator<'a, 'b> {
         };
         let (key, number, commands) =
             (forwarded_batch.receipt.clone(), forwarded_batch.number, forwarded_batch.commands.clone());
+        // `bytes_left` is what remains of the quota, according to the origin. `shared` has the keys that the origin considers hot.
         let (mut bytes_left, shared) = (forwarded_batch.bytes_left, forwarded_batch.hot.clone());
         // The receipt is one more row, and must not turn the earlier entries' write into a large transaction.
         if self.has_done_any && self.execution.buffer.rows() >= SMALL_KEYS_MAX {
@@ -238,6 +243,7 @@ impl<'a, 'b> BatchEvaluator<'a, 'b> {
             };
             let ready: Vec<_> = keys.iter().filter_map(ready).collect();
             let Some((waiter, source)) = self.batch.executor().blocked.reserve_first(&ready) else { return };
+            // The waiter's pop, as a non-blocking command on the key `source`. It is no entry of the batch, hence `is_extra`.
             let pop = waiter.try_at(source);
             let result = match self.try_command(&pop, true).await {
                 CommandRun::Done(answered, _) => Ok(answered),
@@ -282,7 +288,7 @@ impl<'a, 'b> BatchEvaluator<'a, 'b> {
             Err(Stop::Failed(why)) => CommandRun::Failed(why),
             Err(stop) if is_first => CommandRun::Needs(stop),
             Err(_) => CommandRun::Deferred,
-            // The command writes a row whose version an earlier transaction of this batch reports.
+            // An earlier transaction of this batch reports a row's version to its client, and this command would change that row.
             Ok(_) if self.execution.buffer.breaks_seal() => CommandRun::Deferred,
             Ok(_) if !is_first && self.has_outgrown(rows_before) => CommandRun::Deferred,
             // The command has used a key that another batch holds.
@@ -395,6 +401,7 @@ fn recorded(
 ) -> RecordedReply {
     let transaction = answered.as_mut().and_then(|answered| answered.transaction.take());
     let (error, out) = answered.map(|answered| (answered.error.map(str::to_owned), answered.out.freeze())).unzip();
+    // What the origin still has to count against the org's limits: the keys used beyond those named, the messages, and the added bytes.
     let operations = effect.keys.saturating_sub(command.keys.len()) + messages.len();
     let growth = command.growth_by(effect);
     RecordedReply { out, error: error.flatten(), messages, operations, growth, transaction }

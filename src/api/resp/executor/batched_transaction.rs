@@ -36,10 +36,12 @@ impl EvaluatedTransaction {
         let (gets, writes): (Vec<_>, Vec<_>) = branch.iter().enumerate().partition(|(_, (_, change))| is_get(change));
         let (mut outcomes, mut sealed) = (Vec::with_capacity(branch.len()), Vec::new());
         for (index, (key, change)) in gets.into_iter().chain(writes) {
-            // The transaction buffer keeps no expired value, so this value would get no version.
+            // The transaction buffer keeps no expired value, so this value would get no version. The error `crowded_out` makes the
+            // caller hand the transaction to the Paxos proposer instead.
             if matches!(change, Change::Put(value) if value.has_expired(buffer.time())) {
                 return Err(ApiError::from(crowded_out()).into());
             }
+            // `false`: the earlier value is not asked for, so a put does not make the batch depend on it.
             let Outcome { verdict, mut after, .. } = buffer.update(key, &Update::always(change.clone()), false);
             if let Verdict::Invalid(why) = verdict {
                 return Err(ApiError::Invalid(why.to_string()).into());
@@ -78,6 +80,7 @@ fn is_get(change: &Change) -> bool {
     *change == Change::Read
 }
 
+/// Whether the condition holds in the buffer. The key counts as read, so the batch is written only if its row is unchanged.
 fn holds(key: &Key, condition: &Condition, buffer: &mut TransactionBuffer) -> bool {
     if let Condition::UpdIs(version) = condition {
         return buffer.has_version(key, Some(*version));
@@ -119,7 +122,8 @@ mod tests {
             .prop_filter("a key is written twice", |transaction| transaction.check().is_ok())
     }
 
-    /// Executes a prefix of the waiting transactions, as a batch does, and commits it with this version.
+    /// Executes the waiting transactions as a batch does, up to the first that fails or writes a sealed key. Commits the result to `rows`
+    /// with this version.
     fn batch(rows: &mut BTreeMap<Key, Row>, waiting: &[Transaction], version: Ballot) -> Vec<Transacted> {
         let (mut buffer, mut all) = (TransactionBuffer::new(&*rows, version.0, ClockOffset::NONE, 100), Vec::new());
         for transaction in waiting {
@@ -144,6 +148,7 @@ mod tests {
         all
     }
 
+    /// The buffer's time is 10, so a value that expires at 11 is evaluated, and one that expires at 10 is refused.
     #[test]
     fn a_put_adds_no_condition_and_an_expired_put_is_left_to_the_proposer() {
         let key = Key::parse("k").unwrap();
@@ -169,7 +174,7 @@ mod tests {
                 let (before, results) = (rows.clone(), batch(&mut rows, waiting, version));
                 prop_assert_eq!(results.is_empty(), waiting.is_empty());
                 for (transaction, results) in waiting.iter().zip(&results) {
-                    // Nobody can know the version of a row before it is written.
+                    // No client can know this batch's version yet, so no condition may match it. The reference sees zero instead.
                     let hidden = |(key, row): (&Key, &Row)| {
                         let upd = if row.upd == version { Ballot::ZERO } else { row.upd };
                         (key.clone(), (Some(Row { upd, ..row.clone() }), upd))
@@ -180,6 +185,7 @@ mod tests {
                     for (((key, change), results), expected) in branch.iter().zip(&results.outcomes).zip(&expected.outcomes) {
                         prop_assert_eq!(results.after.is_some(), expected.after.is_some());
                         let (Some(results), Some(expected)) = (&results.after, &expected.after) else { continue };
+                        // Each reported version must be that of a row that was really stored, by this batch or before it.
                         let stored = if results.upd == version { rows.get(key) } else { before.get(key) };
                         prop_assert_eq!(stored, Some(&Row { upd: results.upd, value: expected.value.clone() }));
                         prop_assert!(!is_get(change) || results.value == expected.value);

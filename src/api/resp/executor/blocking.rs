@@ -4,6 +4,8 @@
 //! If a batch on this node leaves an element in a key, it serves the key's waiters in the same write. For elements that arrive in any
 //! other way, a task watches each key, and queues one *try* (a non-blocking attempt of the pop) for each element that it sees. Blocked
 //! readers of streams wait in the same queues, and are served by that task.
+//!
+//! `executor.blocked`, here often `table`, holds all waiters of this node (`waiters.rs`).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -57,6 +59,7 @@ impl Context {
     /// Tries the keys once. If all are empty, waits until the client is served, times out, hangs up or is unblocked, or the node stops.
     async fn take_or_wait(&self, pop: Arc<BlockingPop>, client: i64) -> Result<Answered, ApiError> {
         let table = &self.shared.executor.blocked;
+        // `begun` registers the pop: it has its ticket for the queues, and the handle by which the client can be unblocked.
         let (began, begun) = (self.caller.monotonic(), table.begin_pop(client, self.keyspace.shard.clone()));
         // Step 1: check rights. `XREAD` only reads; every other blocking command writes.
         let sources = self.sources(&pop)?;
@@ -99,7 +102,7 @@ impl Context {
             () = give_up => answer.await,
         };
         let ended = ended.unwrap_or_else(|_| Err(ended_early()));
-        // End the connection. Otherwise a pop pipelined after this one would take an element.
+        // If the client has hung up, end the connection (`is_last`). Otherwise a pop pipelined after this one would take an element.
         let is_last = matches!(&ended, Err(why) if *why == client_hung_up());
         let answered = match ended {
             Ok(Some(answered)) => answered,
@@ -117,6 +120,7 @@ impl Context {
         let mut consistency = self.consistency;
         for (key, id) in pop.wait.keys.iter().zip(&**ids) {
             let at = self.keyspace.address(key.clone())?;
+            // An id that is not set yet stands for `$`. With an explicit id and local reads, there is nothing to do.
             if id.get().is_some() && consistency == Consistency::Local {
                 continue;
             }
@@ -133,7 +137,8 @@ impl Context {
         Ok(())
     }
 
-    /// Tries the pop once. A try that may write is queued in the schedule before this function returns.
+    /// Tries the pop once. A try that may write is queued in the executor before this function returns. `has_blocked` is false for
+    /// the first tries, before the client waits.
     fn try_at(
         &self,
         source: Address,
@@ -166,6 +171,7 @@ impl Context {
         // A single try covers all the streams.
         let sources = if pop.wait.awaited.is_of_streams() { sources.get(..1).unwrap_or_default() } else { sources };
         let mut rest = sources;
+        // Pops are withheld, and take nothing, once the node is about to stop.
         while let Some(first) = rest.first().filter(|_| !executor.blocked.is_withheld()) {
             // `quiet` counts the next keys that are empty in the local copy and not in use. One quorum read can rule them all out.
             let many = rest.iter().take(if sources.len() > TRIED_KEYS_MAX { SMALL_KEYS_MAX } else { 0 });

@@ -60,10 +60,11 @@ pub(super) enum CommandWork {
     Pop { pop: Arc<BlockingPop>, has_blocked: bool },
     /// Commands that run atomically. The reply is nil unless the `watched` keys still have these versions.
     Atomic { batch: CommandBatch, watched: BTreeMap<Key, RowVersion> },
-    /// A transaction that is already charged to its org's limits. If it ends as crowded out (it has lost to other writers), the
-    /// proposer evaluates it instead.
+    /// A transaction over HTTP, already charged to its org's limits. If it loses to other writers (it is *crowded out*), it leaves the
+    /// executor, and the Paxos proposer evaluates it instead.
     Transaction { transaction: Transaction, permit: Arc<StartPermit> },
-    /// Only holds latches, on behalf of a batch on another node. They are held until the receiver of the reply is dropped.
+    /// Runs nothing, and only holds latches on behalf of a batch on another node. `granted` is notified once it has them. They are held
+    /// until the receiver of the reply is dropped.
     Lease { granted: Arc<Notify> },
 }
 
@@ -91,6 +92,7 @@ impl QueuedCommand {
         Self::with_rights(context, shard, keys, work, true)
     }
 
+    /// Like `new`, for a command whose client may lack the right to write.
     pub(super) fn with_rights(
         context: Context,
         shard: ShardId,
@@ -195,6 +197,7 @@ impl QueuedCommand {
 
     /// Checks rights and limits before the command is forwarded to another node.
     pub(super) async fn admit_to_forward(&self) -> Result<(), ApiError> {
+        // A command that is charged by its effect will run elsewhere, so it is also charged here, one operation for each key it names.
         self.admit().await?;
         if self.is_charged_by_effect() {
             self.charge(Want::Read(&self.shard), self.keys.len(), None).await
@@ -267,7 +270,7 @@ impl QueuedCommand {
         })?;
         // An error among the replies of a transaction is not an error of `EXEC` itself.
         answered.error.take_if(|_| matches!(&self.work, CommandWork::Atomic { batch, .. } if batch.is_multi));
-        // Reserve the memory now, so that a refusal comes before anything is written.
+        // Reserve memory for replication's copies of the rows and for the reply now, so that a refusal comes before anything is written.
         pages.memory.hold(MemoryUse::Agreement, AGREEMENT_COPIES * buffer.bytes())?;
         let mut share = caller.answer_share(&self.shard.org);
         share.resize(answered.out.len())?;
@@ -279,7 +282,8 @@ impl QueuedCommand {
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(super) enum LatchName {
     Key(Address),
-    /// Orders the commands of one connection's sequence. Every latch belongs to one shard, so that every batch does too.
+    /// Orders one connection's *sequence*: its scripts, transactions and moves in flight. The number identifies the connection. Every latch
+    /// belongs to one shard, so that every batch does too.
     Connection(ShardId, i64),
 }
 
@@ -294,12 +298,13 @@ pub(super) struct QueueEntry {
     pub(super) source: EntrySource,
     /// When the entry was queued, by the monotonic clock.
     pub(super) since: Duration,
+    /// Set if the command is part of its connection's sequence.
     pub(super) sequence: Option<Arc<SequenceTag>>,
     /// The size of an edit's value in bytes, if its connection has just read it.
     pub(super) found: Option<usize>,
     /// The trace span of the wait. It ends when a batch starts to run the entry.
     pub(super) waiting: Option<TraceSpan>,
-    /// The entry is proposed by itself, because a batch that contained it was refused, possibly because of it.
+    /// The entry gets a batch of its own: it is a lease, or it was in a refused batch and may have caused the refusal.
     pub(super) is_alone: bool,
     /// The entry cannot be forwarded.
     pub(super) is_local_only: bool,
@@ -326,7 +331,7 @@ pub(super) struct ArrivedBatch {
     pub(super) commands: Vec<Arc<QueuedCommand>>,
 }
 
-/// Why the home has, as far as it knows, written no receipt.
+/// Why a forwarded batch has left no receipt, as far as the home knows.
 pub(super) enum ForwardError {
     /// The first command failed, and none has run.
     Failed(ApiError),

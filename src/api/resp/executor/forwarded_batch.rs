@@ -7,6 +7,8 @@
 //!
 //! A parsed command holds closures, which cannot be sent. So a command is forwarded as the arguments that its client sent (its *words*),
 //! and the home parses them again.
+//!
+//! An origin that runs a batch itself may ask for a *lease* instead: the home then keeps other commands off those keys for a while.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -93,7 +95,8 @@ pub(super) enum HomeAnswer {
 pub(super) struct ForwardedCommand {
     keyspace: Keyspace,
     is_resp3: bool,
-    /// False for a script or `MULTI` whose client lacks the right to write or publish. If it does either, the home undoes and returns it.
+    /// False for a script or `MULTI` whose client lacks the right to write or publish. If the command does either, the home undoes it,
+    /// and returns it to the origin to run.
     may_write: bool,
     /// The keys that the command names.
     keys: Vec<Key>,
@@ -142,6 +145,7 @@ impl QueuedCommand {
     /// Whether the command's client may write to the shard and publish. Channels belong to database 0.
     fn has_all_rights(&self) -> bool {
         let Context { caller, keyspace, .. } = &self.context;
+        // `keyspace.home()` is the shard of database 0. It has nothing to do with the home node.
         caller.may(Want::Write(&self.shard)) && caller.may(Want::Write(&keyspace.home()))
     }
 
@@ -187,6 +191,7 @@ impl ForwardedCommand {
                 }
             }
         };
+        // `is_charged_by_effect` is true for `Atomic` work, of which it is known only afterwards whether it writes.
         Some(Self {
             keyspace: keyspace.clone(),
             is_resp3: *version == Version::Resp3,
@@ -212,6 +217,7 @@ impl ForwardedCommand {
             },
             ForwardedWork::Pop(words) => match (parsed(&words, &context)?, self.keys.into_iter().next()) {
                 (Request::Alone(Alone::Keys(Several::Blocking(pop))), Some(key)) => {
+                    // `false` is `has_blocked`: the home treats each try as a first one.
                     return Ok(QueuedCommand::pop(context, Address { shard: shard.clone(), key }, pop, false));
                 }
                 _ => return Err(UnpackError::Refused),

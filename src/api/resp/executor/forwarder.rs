@@ -6,6 +6,8 @@
 //!
 //! Each request has a number, which is written to the receipt exactly once. If the home falls silent, this node tries to write that
 //! number itself, with no replies. Either that write wins, and the commands can never run, or the home's has won, and lists what ran.
+//!
+//! The *origin* is the node that forwards, so here it is this node. An *outage* is a time in which it reaches no majority.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -135,6 +137,7 @@ impl Forwarder {
         hot: Vec<Key>,
         own: &mut Option<OwnReceipt>,
     ) -> Result<SentBatch, ApiError> {
+        // Count as a request in flight, or fail if the node is stopping.
         let _token = self.service.begin_unless_draining()?;
         // The result that makes the first command run on this node instead.
         let returned = || Ok(SentBatch { results: Vec::new(), is_returned: true });
@@ -154,9 +157,10 @@ impl Forwarder {
         let Some(forwarded) = commands.iter().map(|command| ForwardedCommand::of(command)).collect() else {
             return returned();
         };
-        // Step 2: send the commands under the next number. Scripts go by digest, and in full only if the home asks for them.
+        // Step 2: send the commands under the next number. Scripts are named by their hash; the text is sent only if the home asks.
         receipt.number += 1;
         let (key, number) = (&receipt.key.clone(), receipt.number);
+        // What is left of the quota. The home returns a command that would exceed it.
         let bytes_left = first.context.caller.bytes_left(&self.shard).await?;
         let (shard, scripts) = (self.shard.clone(), Vec::new());
         let mut request = PeerRequest::Run(ForwardedBatch {
@@ -173,7 +177,7 @@ impl Forwarder {
             forwarded_batch.scripts = texts_of(commands);
             end = self.call(&home, &request, commands, key, number).await;
         }
-        // Step 3: avoid a home that has failed for a while, or reset the back-off of one that has worked.
+        // Step 3: if the home has failed, do not use it for a while. If it has worked, reset its back-off.
         let (outbound, now) = (&self.shared.executor.outbound, self.service.monotonic());
         match end {
             CallEnd::Lost | CallEnd::Answered(HomeAnswer::Unfit | HomeAnswer::Closed) => {
@@ -195,7 +199,9 @@ impl Forwarder {
                 return Ok(SentBatch { results: vec![self.deliver(first, reply).await], is_returned: false });
             }
             CallEnd::Answered(HomeAnswer::Returned | HomeAnswer::NeedsScripts) => return returned(),
+            // That node cannot serve as a home at the moment.
             CallEnd::Answered(HomeAnswer::Unfit) => return Ok(SentBatch::default()),
+            // The receipt has expired, or already has this number. The next request creates a new one.
             CallEnd::Answered(HomeAnswer::Closed) => {
                 *own = None;
                 return Ok(SentBatch::default());
@@ -252,6 +258,7 @@ impl Forwarder {
             return CallEnd::Lost;
         };
         // The home keeps sending heartbeats for as long as it has the batch, so the wait needs a deadline of its own.
+        // `is_ended` is set once the home has reported that the batch is over, and only its receipt is still awaited.
         let (deadline, mut is_ended) = (self.service.deadline(3 * self.service.config().timeout_max), false);
         while !deadline.left().is_zero() {
             tokio::select! {
@@ -265,6 +272,7 @@ impl Forwarder {
                 }
                 answer = answers.recv(), if !is_ended => {
                     match answer.and_then(|answer| messagepack::decode(&answer.ok()?).ok()) {
+                        // A heartbeat. Keep waiting, unless the client of a blocking pop has left.
                         Some(HomeAnswer::Working) if commands.iter().all(|one| one.check_pop_client().is_ok()) => {}
                         // The receipt is on its way to this node's copy.
                         Some(HomeAnswer::SeeReceipt) => is_ended = true,

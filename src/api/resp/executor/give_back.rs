@@ -13,11 +13,12 @@ use crate::api::resp::parse::parse_i64;
 use crate::api::resp::request::Request;
 
 impl Context {
-    /// `command` is the name, followed by the options, of the command that pushes to the end that the pop took from. Does nothing if
-    /// `reply` has no elements.
+    /// Puts back the elements in `reply`, the pop's encoded reply. Does nothing if it has none. `command` is the name and the options of
+    /// the command that adds them where they were taken from, such as `LPUSH` or `ZADD NX`.
     pub(super) async fn give_back(&self, command: &str, reply: &[u8]) -> Result<(), ApiError> {
         let Some(words) = reversal(command, reply) else { return Ok(()) };
         let Ok(Request::OnKey(key, single)) = parsed(&words, self) else { return Ok(()) };
+        // `for_undoing` gives a caller that may act although its client has left, and that is not charged for it.
         let context = Context { caller: self.caller.for_undoing(), words: Some(Arc::new(words)), ..self.clone() };
         // The elements only take the space that the pop has freed, so no quota may refuse them.
         let (at, work) = (self.keyspace.address(key)?, CommandWork::Edit { single, growth: 0 });
@@ -62,6 +63,7 @@ mod tests {
 
     #[test]
     fn the_reply_of_each_pop_tells_how_to_reverse_it() {
+        // Each case has the command, the pop's reply with a space for each CRLF, and the expected command line, if any.
         for (command, reply, line) in [
             ("LPUSH", "*2 $1 l $3 a\r\n ", Some(r#"LPUSH l "a\r\n""#)),
             ("RPUSH", "*2 $1 l *2 $1 b $1 a ", Some("RPUSH l a b")),

@@ -1,6 +1,9 @@
 //! The *home* is the node that runs a shard's commands on hot keys for all nodes. This is its side of forwarding: it accepts forwarded
 //! batches from other nodes (the *origins*), and their requests to hold its latches for a while (*leases*). Each becomes one entry of the
 //! schedule, alongside the commands of this node's own clients.
+//!
+//! Each request is one *call*, with a stream of answers (`HomeAnswer`). The commands' replies are not among those. The home writes them to
+//! a *receipt*, an internal row that is committed together with the commands' effects (rule 18 of docs/protocol.md).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -30,13 +33,15 @@ use crate::types::{Key, NodeId, ShardId};
 /// How often the home reports to an origin that it is still working on the forwarded batch.
 const HEARTBEAT: Duration = Duration::from_millis(25);
 
-/// Makes this node serve as a home, and subscribes it to commits of its own receipts, for as long as `shared` lives.
+/// Makes this node serve as a home for as long as `shared` lives. Also subscribes the executor to commits, so that as an origin it sees its
+/// receipts arrive.
 pub(in crate::api::resp) fn serve_origins(shared: &Arc<Shared>, service: &Arc<Service>) {
     let Some(peers) = service.peers.get() else { return };
     service.replicator.subscribe(Arc::clone(&shared.executor.outbound.notifiers) as _);
     let (shared, service, authorizer) = (Arc::downgrade(shared), Arc::downgrade(service), Authorizer::open());
     peers.answer_with(move |call| {
         let Some((shared, service)) = shared.upgrade().zip(service.upgrade()) else { return };
+        // The authorizer allows everything, because the origin has checked the access rules.
         let caller = Caller::new(service, Arc::clone(&authorizer), None, Presence::InMemory);
         tokio::spawn(answer(Context::without_connection(caller, shared), call));
     });
@@ -52,6 +57,7 @@ async fn answer(context: Context, Call { node, request, answers }: Call) -> Opti
         }
         PeerRequest::Lease(..) => return send_answer(&answers, HomeAnswer::Unfit).await,
         PeerRequest::Ping => return send_answer(&answers, HomeAnswer::Working).await,
+        // The peer's writes of these keys are losing to this node's. It expects no answer.
         PeerRequest::Hot(shard, keys) => {
             context.shared.executor.mark_hot(context.caller.service(), &shard, &keys);
             return Some(());
@@ -68,8 +74,9 @@ async fn answer(context: Context, Call { node, request, answers }: Call) -> Opti
     context.caller.service().replicator.flush_to(&node);
     let answer = match ended {
         Ok(()) => HomeAnswer::SeeReceipt,
+        // The receipt has expired, or already has this batch's number or a later one, so nothing ran.
         Err(ForwardError::Closed) => HomeAnswer::Closed,
-        // The cause is local to this node, and may not apply at the origin.
+        // `Returned` makes the origin run the first command itself. The cause is local to this node, and may not apply there.
         Err(ForwardError::Returned | ForwardError::Failed(ApiError::Busy(_))) => HomeAnswer::Returned,
         Err(ForwardError::Failed(_)) if !has_resp_reply => HomeAnswer::Returned,
         Err(ForwardError::Failed(why)) => {
@@ -77,14 +84,15 @@ async fn answer(context: Context, Call { node, request, answers }: Call) -> Opti
             let (out, error) = (Some(answered.out.freeze()), answered.error.map(str::to_owned));
             HomeAnswer::Failed(RecordedReply { out, error, ..RecordedReply::default() })
         }
+        // The batch's write failed, and certainly wrote nothing. `Unfit` says that this node cannot be a home at the moment.
         Err(ForwardError::Batch(why)) if why.row().written == Written::No => HomeAnswer::Unfit,
-        // Without an answer, the origin cancels the forwarded batch and turns to another home.
+        // The write's outcome is unknown. Without an answer, the origin cancels the forwarded batch and turns to another home.
         Err(ForwardError::Batch(_)) => return None,
     };
     send_answer(&answers, answer).await
 }
 
-/// Holds the latches of these keys for the origin.
+/// Holds the latches of these keys for at most `period`, while the origin runs a batch on them itself.
 async fn grant_lease(
     context: Context,
     origin: &NodeId,

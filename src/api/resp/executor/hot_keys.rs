@@ -7,6 +7,7 @@ use crate::types::{KeyMap, NodeId};
 
 /// A key stays hot for this long after the last sign that another node uses it.
 const HOT_FOR: Duration = Duration::from_secs(1);
+/// The most keys with a mark. While the table is full, no further key becomes hot.
 const KEYS_MAX: usize = 4_096;
 
 /// The table of hot keys. Times are by the monotonic clock.
@@ -45,8 +46,8 @@ impl HotKeys {
     }
 
     /// Records a conflict: another node wrote the key between this node's read and its write. A single conflict may be due to a lagging
-    /// copy, so it takes two to make the key hot. The `losses` of one batch add up, however long its attempts take. Returns whether the
-    /// key is hot.
+    /// copy, so it takes two to make the key hot: either within `HOT_FOR`, or in one batch, however long its attempts take. `losses` counts
+    /// that batch's conflicts so far. Returns whether the key is hot.
     pub(super) fn on_lost(&mut self, at: Address, losses: usize, now: Duration) -> bool {
         self.mark_hot_if(at, now, |mark| std::mem::replace(&mut mark.has_lost, true) || losses > 1)
     }
@@ -54,6 +55,7 @@ impl HotKeys {
     /// Records that a command from `origin` (`None` for this node) runs here. Returns whether the key is hot, in which case the origin
     /// should keep forwarding.
     pub(super) fn on_run(&mut self, at: Address, origin: Option<&NodeId>, now: Duration) -> bool {
+        // This node's own commands create no mark. Otherwise the key becomes hot if the last command came from a different node.
         if origin.is_none() && self.marks.get(&at).is_none_or(|mark| mark.kept_until <= now) {
             return false;
         }
@@ -104,6 +106,7 @@ mod tests {
         assert_eq!([2_998, 2_999].map(|now| keys.is_hot(&at(0), ms(now))), [true, false]);
         assert_eq!([2_998, 2_999].map(|now| keys.has_any(ms(now))), [true, false]);
         assert!(!keys.is_hot(&at(1), ms(2_000)));
+        // Two losses of one batch are enough too.
         assert!(keys.on_lost(at(1), 2, ms(9_000)), "or of one batch");
     }
 
@@ -114,6 +117,7 @@ mod tests {
         assert!(!keys.on_run(at(0), None, ms(0)) && keys.is_empty());
         let runs = [(&b, 0), (&b, 500), (&c, 600), (&c, 1_500), (&c, 1_600)];
         assert_eq!(runs.map(|(node, now)| keys.on_run(at(0), Some(node), ms(now))), [false, false, true, true, false]);
+        // The home's own clients count as one more origin.
         assert!(keys.on_run(at(0), None, ms(1_700)), "its own clients count");
     }
 

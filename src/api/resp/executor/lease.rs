@@ -23,6 +23,7 @@ const ATTEMPTS: u32 = 3;
 
 /// A granted lease. Dropping it ends the lease.
 pub(super) struct HomeLease {
+    /// The answers of the request to the home. The lease lasts while this stream is open.
     call: mpsc::Receiver<Result<Bytes, CallError>>,
 }
 
@@ -32,7 +33,9 @@ impl HomeLease {
     pub(super) async fn take(batch: &RunningBatch, mut keys: Vec<Key>, attempt: Duration) -> Option<Self> {
         let RunningBatch { service, shard, .. } = batch;
         let (peers, outbound) = (service.peers.get()?, &batch.executor().outbound);
+        // A node is *avoided* for a while after it has failed a request, as below. It is then not chosen as the home.
         let home = peers.home(shard, |node| !outbound.is_avoided(node, service.monotonic()))?;
+        // How long to wait for each answer. While the home waits for its latches, it sends `Working` to show that it is alive.
         let silence_max = SILENCE_MAX + 2 * home.round_trip;
         keys.truncate(KEYS_MAX);
         let request = PeerRequest::Lease(shard.clone(), keys, silence_max + ATTEMPTS * attempt);

@@ -13,8 +13,8 @@
 //! A key that other nodes also write becomes *hot*. A batch with a hot key is forwarded from its *origin* (the node of its clients) to
 //! the shard's *home* node, and runs there together with the commands of all other nodes. Safety does not depend on this: if two nodes
 //! act as the home at once, their writes merely conflict. A *receipt*, which is a replicated row, gives the origin the outcome of its
-//! commands even if the home fails (rule 18). A batch that cannot be forwarded runs at its origin, with a *lease* on the home's latches
-//! (its per-key locks).
+//! commands even if the home fails (rule 18 of docs/protocol.md). A batch that cannot be forwarded runs at its origin, with a *lease* on the
+//! home's latches (its per-key locks).
 
 mod batch;
 mod batch_execution;
@@ -75,7 +75,8 @@ impl Context {
         async move { Ok(queued?.await?.unwrap_or_default()) }
     }
 
-    /// Runs commands atomically, unless a `watched` key has changed. They run after the earlier commands of their `sequence`.
+    /// Runs commands atomically, unless a `watched` key has changed. They run after the earlier commands of their `sequence`, which is the
+    /// connection's pipeline of scripts, transactions and moves.
     pub(super) fn atomically(
         self,
         batch: CommandBatch,
@@ -85,6 +86,7 @@ impl Context {
         let queued = self.check_quorum_writes().and_then(|()| {
             watched.failed.map_or(Ok(()), Err)?;
             let named = batch.keys().chain(watched.keys.keys().map(|at| &at.key)).collect();
+            // All keys must be in one shard. They come back sorted, without duplicates.
             let (shard, keys) = self.gather(named, batch.is_multi)?;
             // The connection may have logged in to another shard since `WATCH`.
             if watched.keys.keys().any(|at| at.shard != shard) {
@@ -97,6 +99,7 @@ impl Context {
         async move { Ok(queued?.await?.unwrap_or_default()) }
     }
 
+    /// Fails if the connection has chosen local writes, or may not write to the shard.
     fn check_edit(&self, at: &Address) -> Result<(), ApiError> {
         self.check_quorum_writes()?;
         self.caller.check(Want::Write(&at.shard))

@@ -10,6 +10,7 @@ use std::time::Duration;
 const RUN: Duration = Duration::from_millis(200);
 /// A gap is long enough for the batch in progress, and for an older node's read and write.
 const GAP_ROUND_TRIPS: u32 = 8;
+/// The shortest gap. Longer ones are this times a power of two, up to `GAP_MAX`.
 const GAP: Duration = Duration::from_millis(20);
 const GAP_MAX: Duration = Duration::from_millis(320);
 
@@ -18,6 +19,7 @@ pub(super) fn pause(time: i64, round_trip: Duration) -> Duration {
     // Rounded, so that nodes with slightly different round-trip times compute the same gap.
     let steps = (round_trip * GAP_ROUND_TRIPS).as_millis() / GAP.as_millis() + 1;
     let gap = GAP.saturating_mul(u32::try_from(steps.next_power_of_two()).unwrap_or(u32::MAX)).min(GAP_MAX);
+    // Time is divided into periods that each begin with a gap. Wait for what is left of the current gap, if anything.
     let period = u64::try_from((RUN + gap).as_nanos()).unwrap_or(u64::MAX);
     gap.saturating_sub(Duration::from_nanos(time.unsigned_abs() % period))
 }
@@ -29,7 +31,9 @@ mod tests {
     #[test]
     fn a_gap_follows_each_run_and_grows_with_the_distance() {
         let at = |millis: i64, round_trip| pause(millis * 1_000_000, Duration::from_millis(round_trip)).as_millis();
+        // With a round trip of 1 ms, a gap of 20 ms begins every 220 ms.
         assert_eq!([0, 19, 20, 219, 225].map(|millis| at(millis, 1)), [20, 1, 0, 0, 15]);
+        // Round trips of 10 and 12 ms round to the same gap. One of 50 ms gets the longest gap, which begins every 520 ms.
         assert_eq!([at(0, 10), at(0, 12), at(0, 50), at(320, 50), at(520, 50)], [160, 160, 320, 0, 320]);
     }
 }

@@ -3,6 +3,8 @@
 //!
 //! The rights and limits of this node apply. The home receives only whether a client may write, and how much of its quota remains. No
 //! access token is sent.
+//!
+//! A batch's *entries* are its queued commands, in the order in which they run.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -69,13 +71,14 @@ pub(super) async fn forward(batch: &mut RunningBatch, hot: Vec<Key>) {
             let _ = answer.send(result);
         }
     }
-    // If the home has returned the next command, it has to run on this node.
+    // The home may have handed the next command back without running it. That one must run on this node, and not be forwarded again.
     if let Some(next) = batch.entry_mut(0) {
         next.is_local_only |= forwarded.is_returned;
     }
 }
 
-/// Announces that the keys are hot to the nodes whose writes this node loses to. Nothing depends on the message arriving.
+/// Tells rival nodes that keys are hot. Each of `losses` is a node, and a key on which this node's write has lost to that node's.
+/// Nothing depends on the message arriving.
 pub(super) fn announce(batch: &RunningBatch, losses: Vec<(NodeId, Key)>) {
     let mut by_node = BTreeMap::<_, Vec<_>>::new();
     losses.into_iter().take(ANNOUNCED_KEYS_MAX).for_each(|(node, key)| by_node.entry(node).or_default().push(key));

@@ -38,8 +38,9 @@ pub(super) fn should_hold(batch: &RunningBatch, why: &ApiError) -> bool {
     is_outage(why) && wait_max(batch).is_some()
 }
 
-/// Whether a batch that was executed, but whose write was not agreed on, should be [held](hold). After `BUSY` only a light batch is: a
-/// heavy one would run out of time again, and meanwhile keep the workers from its keys.
+/// Whether a batch that was executed, but whose write was not agreed on, should be [held](hold). After `BUSY` only a *light* batch is: one
+/// that has the usual timeout, holds little memory and has not had to wait. Any other would run out of time again, and meanwhile keep the
+/// workers from its keys.
 pub(super) fn should_hold_write(batch: &RunningBatch, attempts: &Attempts<'_>, why: &ApiError) -> bool {
     let is_overload = matches!(why, ApiError::Busy(_)) && attempts.is_light();
     (is_outage(why) || is_overload) && wait_max(batch).is_some()
@@ -64,7 +65,8 @@ pub(super) fn note_wait(batch: &RunningBatch) {
     *batch.executor().last_outage.lock() = batch.service.monotonic();
 }
 
-/// Only local edits and atomic commands wait here. A blocking pop has its own way to wait, and forwarded commands wait at their origin.
+/// Only read-modify-write and multi-key atomic commands of this node's clients wait here. A blocking pop has its own way to wait, and
+/// forwarded commands wait at their origin.
 fn may_wait(entry: &QueueEntry) -> bool {
     matches!(&entry.source, EntrySource::Client(command, _) if matches!(command.work, CommandWork::Edit { .. } | CommandWork::Atomic { .. }))
 }

@@ -32,7 +32,7 @@ pub(super) struct Outbound {
 #[derive(Default)]
 struct ShardOutbound {
     waiting: VecDeque<OutboundBatch>,
-    /// The number of forwarder tasks. Each has its own receipt.
+    /// The number of forwarder tasks, which send batches to the home and wait for the results. Each has its own receipt.
     forwarders: usize,
     /// Receipts that no forwarder is using. Reusing one saves the write that creates its row.
     idle: Vec<OwnReceipt>,
@@ -42,6 +42,7 @@ struct ShardOutbound {
 pub(super) struct OutboundBatch {
     pub(super) commands: Vec<Arc<QueuedCommand>>,
     pub(super) bytes: usize,
+    /// The hot keys because of which the commands are forwarded.
     pub(super) hot: Vec<Key>,
     pub(super) done: oneshot::Sender<SentBatch>,
 }
@@ -76,6 +77,7 @@ impl Outbound {
         let mut by_shard = self.by_shard.lock();
         let outbound = by_shard.entry(shard.clone()).or_default();
         outbound.waiting.push_back(batch);
+        // If batches were waiting already, the task that takes them takes this one too, or comes back for it.
         let is_needed = outbound.waiting.len() == 1 && outbound.forwarders < FORWARDS_MAX;
         outbound.forwarders += usize::from(is_needed);
         is_needed
@@ -184,6 +186,8 @@ mod tests {
     #[test]
     fn a_home_that_keeps_failing_is_passed_over_for_longer_and_longer() {
         let (outbound, home, mut now) = (Outbound::default(), NodeId::parse("b").unwrap(), Duration::ZERO);
+        // Each step: for how long the home is expected to be avoided, and whether it then serves a batch, which resets the back-off.
+        // `avoid` is called twice, to check that simultaneous failures count as one.
         for (seconds, serves) in [(1, false), (2, false), (4, false), (8, false), (16, false), (16, true), (1, false)] {
             outbound.avoid(&home, now);
             outbound.avoid(&home, now);

@@ -28,6 +28,8 @@ pub(super) struct Readiness<'a> {
 }
 
 impl<'a> Readiness<'a> {
+    /// What the key at `at` offers, given its current `value`. `waits` says what its waiters wait for, and so which parts of a stream to
+    /// read.
     pub(super) fn new(
         service: &Arc<Service>,
         at: &Address,
@@ -59,8 +61,8 @@ impl<'a> Readiness<'a> {
                 Awaited::Element(_) => {}
             }
         }
-        // A page is missing, and a try will fetch it. Allow one try for each group, and one for every reader that the header does not
-        // rule out.
+        // If a page of the stream could not be read here, the counts are unreliable, and a try will fetch it. So allow one try for each
+        // group, and one for every reader that waits for an entry after an id below the last id in the stream's header.
         if pages.check().is_err() {
             let undelivered = groups.into_keys().map(|group| (group, 1)).collect();
             return Self { elements: None, last_entry: stream.header().last_id, undelivered };
@@ -73,6 +75,7 @@ impl<'a> Readiness<'a> {
     pub(super) fn serves(&self, wait: &Wait, key: &Key) -> bool {
         match &wait.awaited {
             Awaited::Element(wanted) => self.elements.is_some_and(|(kind, left)| kind == *wanted && left > 0),
+            // `XREAD`: the waiter has one id for each of its keys, and waits for a later entry.
             Awaited::EntryAfter(ids) => {
                 let is_passed = |id: &StreamId| *id < self.last_entry;
                 wait.keys.iter().zip(&**ids).any(|(named, id)| named == key && id.get().is_some_and(is_passed))
@@ -85,6 +88,7 @@ impl<'a> Readiness<'a> {
     pub(super) fn take(&mut self, wait: &Wait) {
         let (left, taken) = match &wait.awaited {
             Awaited::Element(_) => (self.elements.as_mut().map(|(_, left)| left), 1),
+            // A plain read leaves the entries for the other waiters.
             Awaited::EntryAfter(_) => return,
             Awaited::Undelivered { group, count } => (self.undelivered.get_mut(group.as_slice()), *count),
         };

@@ -36,10 +36,11 @@ pub(super) struct RecordedReply {
     pub(super) error: Option<String>,
     /// The messages that the origin has to publish.
     pub(super) messages: Vec<Publication>,
-    /// What the origin charges to the org's limits: the keys that were used without being named, and the bytes added.
+    /// The number of keys that the command used without naming them, which the origin charges to the org's limits.
     pub(super) operations: usize,
+    /// The bytes that the command added, which the origin also charges to the org.
     pub(super) growth: Option<u64>,
-    /// The result of a transaction. Its sealed rows have the same version as the receipt.
+    /// The result of a transaction. The rows that it reports as written by this batch have no version in it: theirs is the receipt's.
     pub(super) transaction: Option<Box<EvaluatedTransaction>>,
 }
 
@@ -95,21 +96,22 @@ mod tests {
     /// A part of the rule that is left out.
     #[derive(Debug, Clone, Copy, PartialEq)]
     enum Omission {
-        /// The origin reads the row and does not write it.
+        /// The origin treats an open batch as cancelled, without writing the row to cancel it.
         TakingBack,
         /// The home writes without checking the row's version.
         HomeCondition,
         /// The origin writes without checking the row's version.
         OriginCondition,
-        /// The home treats an absent row as an open one.
+        /// The home treats an absent row as an open one, and so creates the row.
         HomeNeverCreates,
-        /// The origin treats an absent row as one that lists no commands.
+        /// The origin concludes from an absent row that the command has not run, instead of reporting an unknown outcome.
         UnknownIfForgotten,
     }
 
     /// The receipt's row, with its version.
     type StoredReceipt = Option<(u8, Value)>;
 
+    /// How far the home is with one batch: it was sent the batch, has read this row and is about to write, or has finished.
     #[derive(Clone, PartialEq, Eq, Hash)]
     enum HomeStep {
         Sent,
@@ -117,6 +119,7 @@ mod tests {
         Over,
     }
 
+    /// The origin is `Waiting` for the outcome of its last batch, or has `Read` an open row and is about to cancel the batch.
     #[derive(Clone, PartialEq, Eq, Hash)]
     enum OriginStep {
         Waiting,
@@ -235,6 +238,7 @@ mod tests {
 
     #[test]
     fn a_command_runs_once_at_most_and_its_origin_knows_whether_it_did() {
+        // No state is wrong, and the search was not trivially small.
         assert!(states(None).is_some_and(|states| states > 100));
     }
 

@@ -33,6 +33,7 @@ pub(super) fn submit_with_size(
 ) -> impl Future<Output = CommandResult> + use<> {
     let (context, (answer, result)) = (&command.context, oneshot::channel());
     let keys = command.keys.iter().map(|key| LatchName::of(&command.shard, key));
+    // Commands of a sequence, a connection's pipeline, also share a latch for that connection, which keeps them in order.
     let connection =
         sequence.as_ref().map(|sequence| LatchName::Connection(command.shard.clone(), sequence.connection));
     let latches = keys.chain(connection).collect();
@@ -60,7 +61,8 @@ fn start(latched: LatchedBatch<LatchName, QueueEntry>) {
     }
 }
 
-/// May be called from a `Drop` while the runtime shuts down. `tokio::spawn` would then drop the task with the thread's context borrowed.
+/// Spawns the task if there is still a runtime. This may be called from a `Drop` while the runtime shuts down, when `tokio::spawn` would
+/// drop the task with the thread's context borrowed.
 pub(super) fn spawn_unless_stopped(task: impl Future<Output: Send> + Send + 'static) {
     if let Ok(runtime) = tokio::runtime::Handle::try_current() {
         runtime.spawn(task);
@@ -141,6 +143,7 @@ async fn serve_lease(batch: &mut RunningBatch) -> bool {
     };
     let CommandWork::Lease { granted } = &command.work else { return false };
     granted.notify_one();
+    // The lease ends when its holder drops the receiving end of `answer`.
     answer.closed().await;
     batch.take_first().is_some()
 }

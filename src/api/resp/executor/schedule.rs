@@ -154,7 +154,8 @@ impl<L: Clone + Eq + Hash, E> LatchTable<L, E> {
         self.waiting.insert(entry.ticket, entry);
     }
 
-    /// Adds to the batch the entries with these tickets that may run, and all runnable entries that are linked to them by latches.
+    /// Adds to the batch the entries with these tickets that may run, and all runnable entries that share latches with them, directly or
+    /// through other entries.
     ///
     /// No entry is stranded if the batch is full: an entry that is left out either waits for one of this batch's latches, or is among
     /// the `tickets` of [`LatchTable::finish`].
@@ -219,10 +220,12 @@ mod tests {
     #[test]
     fn entries_that_are_linked_run_as_one_batch_and_others_apart() {
         let mut schedule = LatchTable::default();
+        // Each letter is a latch, and an entry is named after the latches that it needs.
         let first = schedule.push("abcd".chars().collect(), "abcd").unwrap();
         for keys in ["a", "b", "c", "ab", "d", "ce"] {
             assert!(schedule.push(keys.chars().collect(), keys).is_none());
         }
+        // No batch holds `e`, but the entry `ce` waits for it, and must not be overtaken.
         assert!(schedule.push(vec!['e'], "e").is_none(), "it does not overtake");
         assert!(schedule.push(vec!['f'], "f").is_some());
         assert_eq!(done(&mut schedule, first), [vec!["a", "b", "ab"], vec!["c", "ce", "e"], vec!["d"]]);
@@ -236,6 +239,7 @@ mod tests {
             assert!(schedule.push(keys.chars().collect(), keys).is_none());
         }
         schedule.fill(&mut batch);
+        // No other batch can start: `ab` waits for `a`, and `bc` and `c` are queued behind it.
         assert!(schedule.keep_first(&mut batch).is_empty(), "they do not overtake");
         assert_eq!((entries(&batch), &batch.held[..]), (vec!["a"], &['a'][..]));
         assert_eq!(done(&mut schedule, batch), [["ab", "bc", "c"]]);
@@ -244,9 +248,11 @@ mod tests {
     #[test]
     fn a_batch_is_bounded() {
         let mut schedule = LatchTable::default();
+        // Entries that all need the same latch: the next batch stops at `ENTRIES_MAX`.
         let first = schedule.push(vec![0], 0).unwrap();
         (1..2_000).for_each(|n| assert!(schedule.push(vec![0], n).is_none()));
         assert_eq!(done(&mut schedule, first), [(1..=ENTRIES_MAX).collect::<Vec<_>>()]);
+        // Entries that each need one further latch: the next batch stops at `LATCHES_MAX`.
         let first = schedule.push(vec![1], 1).unwrap();
         (2..2_000).for_each(|n| assert!(schedule.push(vec![1, n], n).is_none()));
         assert_eq!(done(&mut schedule, first), [(2..=LATCHES_MAX).collect::<Vec<_>>()]);

@@ -92,6 +92,7 @@ pub(super) struct RunningBatch {
 }
 
 impl RunningBatch {
+    /// Takes the service and the shard from the batch's first command. `None` if there is none.
     pub(super) fn of(latched: LatchedBatch<LatchName, QueueEntry>) -> Option<Self> {
         let first = latched.entries.front()?.entry.commands().first()?;
         let (service, shared) = (Arc::clone(first.context.caller.service()), Arc::clone(&first.context.shared));

@@ -73,6 +73,7 @@ impl Shared {
     ) -> Result<Transacted, ApiError> {
         let context =
             Context { span: traces::current(), ..Context::without_connection(caller.clone(), Arc::clone(self)) };
+        // The permit decides the race between the transaction's first run and the timeout. `revoke` returns true if it has never run.
         let permit = Arc::<StartPermit>::default();
         let work = CommandWork::Transaction { transaction, permit: Arc::clone(&permit) };
         let mut ended = pin!(submit(&QueuedCommand::new(context, shard.clone(), keys, work), None));

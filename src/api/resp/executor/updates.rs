@@ -27,7 +27,7 @@ impl Shared {
         caller.get(get).await
     }
 
-    /// See [`Caller::get_to_send`].
+    /// Like `get`, but also reserves memory for the value until it is sent. See [`Caller::get_to_send`].
     pub(in crate::api) async fn get_to_send(
         self: &Arc<Self>,
         caller: &Caller,
@@ -54,7 +54,8 @@ impl Shared {
         caller.write(write).await
     }
 
-    /// Whether a request for this key should go through the schedule: the key is hot, and nothing stands against forwarding it.
+    /// Whether a request for this key should go through the schedule: it asks for a quorum, and the key is hot. It does not if a long
+    /// command is computing in the shard, if this node has no copy of the shard, or if the key has a local write (`has_own`).
     pub(in crate::api::resp) fn is_hot(&self, caller: &Caller, at: &Address, consistency: Consistency) -> bool {
         let (executor, service) = (&self.executor, caller.service());
         consistency == Consistency::Quorum
@@ -83,10 +84,12 @@ impl Shared {
                 Ok(Transacted { succeeded: false, .. }) => return Ok(None),
                 Ok(_) => {}
                 Err(why) if why == crowded_out().into() => break,
+                // A barrier changes nothing, so the timeout can say for sure that nothing was written.
                 Err(ApiError::Timeout(_)) => return Err(ApiError::Timeout(Written::No)),
                 Err(why) => return Err(why),
             }
-            // If the row is missing by now, it may have expired only by this node's clock (rule 15), so try again.
+            // The barrier found a value, so read it locally. If it is missing by now, it may have expired only by this node's clock
+            // (rule 15 of docs/protocol.md), so try again.
             if let Some(row) =
                 service.get(Get { consistency: Consistency::Local, timeout: left(), ..get.clone() }).await?
             {

@@ -62,7 +62,8 @@ pub(super) struct Waiter {
 }
 
 impl Waiter {
-    /// Call this with the table locked, because it would make a concurrent reservation fail.
+    /// Whether the waiter has no reply yet and is not reserved. Call this with `by_key` locked: it briefly locks `answer`, which would make
+    /// a concurrent reservation fail.
     fn is_free(&self) -> bool {
         self.answer.try_lock().is_ok_and(|answer| answer.is_some())
     }
@@ -89,6 +90,7 @@ pub(super) struct ReservedWaiter {
 }
 
 impl ReservedWaiter {
+    /// The command for a try on the key `source`.
     pub(super) fn try_at(&self, source: Address) -> Arc<QueuedCommand> {
         QueuedCommand::pop(self.waiter.context.clone(), source, Arc::clone(&self.waiter.pop), true)
     }
@@ -141,6 +143,7 @@ impl Unblocker {
 
 /// Methods that connections call.
 impl BlockedClients {
+    /// Registers a pop of the connection `client` for `CLIENT UNBLOCK`, and gives it its ticket.
     pub(super) fn begin_pop(&self, client: i64, shard: ShardId) -> BegunPop<'_> {
         let unblocker = Arc::new(Unblocker { shard, time_out: Notify::new(), fail: Notify::new() });
         self.unblockers.lock().insert(client, Arc::clone(&unblocker));
@@ -200,7 +203,7 @@ impl BlockedClients {
         self.count.load(Ordering::Relaxed)
     }
 
-    /// How many keys are waited for, and how many of these by a consumer of a group.
+    /// How many keys are waited for, and how many of these by a consumer of a stream's group (`XREADGROUP`).
     pub(in crate::api::resp) fn keys(&self) -> (usize, usize) {
         let by_key = self.by_key.lock();
         let is_consumer = |waiter: &Arc<Waiter>| matches!(waiter.pop.wait.awaited, Awaited::Undelivered { .. });
@@ -323,6 +326,7 @@ impl Drop for WaiterGuard<'_> {
         for at in &self.waiter.sources {
             let Some(line) = by_key.get_mut(at) else { continue };
             line.waiters.remove(&self.ticket);
+            // Wake the task that watches the key, so that it removes the empty queue and ends.
             if line.waiters.is_empty() {
                 line.notifier.notify_one();
             }

@@ -1,4 +1,4 @@
-//! `bit`: operations on the lowest 32 bits of numbers. Results are signed.
+//! The `bit` library of Lua scripts: bitwise operations on the lowest 32 bits of numbers. Results are signed.
 
 use super::native::{CallArguments, Library};
 
@@ -15,6 +15,7 @@ const SHIFTS: [(&str, Binary); 5] = [
     ("ror", |bits, by| bits.rotate_right(by.cast_unsigned())),
 ];
 
+/// Adds the functions to the library. Each gets the arguments of its Lua call as `given`.
 pub(super) fn fill(library: &Library<'_>) -> mlua::Result<()> {
     library.add("tobit", |given| bits(given, 1))?;
     library.add("bnot", |given| Ok(!bits(given, 1)?))?;
@@ -31,12 +32,16 @@ pub(super) fn fill(library: &Library<'_>) -> mlua::Result<()> {
     Ok(())
 }
 
-/// Adding 1.5 × 2^52 rounds a number and leaves it in the lowest bits. Hashes in scripts rely on what that does to larger numbers, too.
+/// The argument at position `place`, counted from 1, as a 32-bit integer.
+///
+/// Adding 1.5 × 2^52 to a double rounds it to an integer, which ends up in the lowest bits of the mantissa. For very large numbers the
+/// result differs from that of a cast, and hash functions in scripts rely on it.
 fn bits(given: CallArguments<'_>, place: usize) -> mlua::Result<i32> {
     Ok((given.number(place)? + (3_u64 << 51) as f64).to_bits() as i32)
 }
 
-/// The last digits of a number, as many as the second argument says. They are in upper case if that count is negative.
+/// `bit.tohex`: the last hexadecimal digits of a number, as many as the second argument says (8 by default). They are in upper case if that
+/// count is negative.
 fn hexadecimal(given: CallArguments<'_>) -> mlua::Result<String> {
     let number = bits(given, 1)?;
     let count = if given.values.len() < 2 { 8 } else { bits(given, 2)? };

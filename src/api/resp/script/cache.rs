@@ -31,9 +31,9 @@ impl Weighter<Name, Arc<Script>> for ScriptWeigher {
 /// The scripts of a node.
 #[derive(Debug)]
 pub(in super::super) struct Scripts {
-    /// Not sharded. The concurrent variant of this cache has four shards for each core, and rejects a script that is larger than one.
+    /// One cache under a lock. The concurrent variant is split into four parts for each core, and rejects a script larger than one part.
     known: Mutex<Cache<Name, Arc<Script>, ScriptWeigher>>,
-    /// The longest script that is kept. The cache takes nothing that would nearly fill it.
+    /// The longest script that is kept: 1 MiB below the cache's size, because the cache rejects an entry that would nearly fill it.
     script_bytes_max: usize,
 }
 
@@ -44,7 +44,7 @@ impl Scripts {
         Self { known, script_bytes_max: bytes_max.saturating_sub(1024 * 1024) }
     }
 
-    /// Caches a script, and returns its digest.
+    /// Caches a script, and returns its digest. Unlike `learn`, it refuses a script that is too long to cache.
     pub(in super::super) fn keep(&self, org: &Org, text: Bytes) -> Result<String, Refusal> {
         let max = self.script_bytes_max;
         if text.len() > max {
@@ -69,12 +69,14 @@ impl Scripts {
         script
     }
 
+    /// The cached script with this SHA-1 digest, which is in hexadecimal of either case.
     fn script(&self, org: &Org, digest: &[u8]) -> Option<Arc<Script>> {
         let mut digest = ScriptDigest::try_from(digest).ok()?;
         digest.make_ascii_lowercase();
         self.known.lock().get(&(org.clone(), digest)).cloned()
     }
 
+    /// The text of the cached script with this digest.
     pub(in super::super) fn find(&self, org: &Org, digest: &[u8]) -> Option<Bytes> {
         self.script(org, digest).map(|script| script.text.clone())
     }

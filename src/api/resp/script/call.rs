@@ -13,12 +13,12 @@ use crate::types::Key;
 pub(in super::super) struct ScriptCall {
     /// The script's text, or its SHA-1 as hexadecimal digits.
     pub(in super::super) script: Bytes,
-    /// False once `EVALSHA` has found its script, which is before it runs.
+    /// Whether `script` is a SHA-1. It becomes false when the script of an `EVALSHA` is looked up, which happens before it runs.
     pub(in super::super) is_digest: bool,
     pub(in super::super) keys: Vec<Key>,
     pub(in super::super) arguments: Vec<Bytes>,
     pub(in super::super) is_read_only: bool,
-    /// None until the call is resolved.
+    /// The cached script. `None` until `Context::find_script` has resolved the call.
     pub(super) found: Option<Arc<Script>>,
 }
 

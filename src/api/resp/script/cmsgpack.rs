@@ -1,4 +1,7 @@
-//! The Lua library `cmsgpack`: MessagePack as in Redis' scripts, without the types `bin` and `ext`. Each byte counts as an instruction.
+//! The Lua library `cmsgpack`: MessagePack as in Redis' scripts, without the types `bin` and `ext`. Each byte that is packed or unpacked
+//! counts as one of the script's instructions.
+//!
+//! Every value begins with a *marker* byte, which gives its type. The hexadecimal markers here are those of the MessagePack specification.
 
 use mlua::{LuaString, MultiValue, Table, Value};
 
@@ -9,6 +12,8 @@ use crate::api::resp::numbers::{signed, unsigned};
 const PACKED_DEPTH_MAX: usize = 16;
 const NIL: u8 = 0xc0;
 
+/// Adds the library's functions. In Lua they are `pack(...)`, `unpack(text)`, `unpack_one(text, offset)` and `unpack_limit(text, limit,
+/// offset)`. The offset is optional.
 pub(super) fn fill(library: &Library<'_>) -> mlua::Result<()> {
     library.add("pack", pack)?;
     library.add("unpack", |given| unpack(given, 0, 0))?;
@@ -33,7 +38,7 @@ struct Packer<'a> {
 }
 
 impl Packer<'_> {
-    /// A marker, and the lowest `width` bytes of a number.
+    /// Writes a marker, followed by the lowest `width` bytes of `number`, big-endian.
     fn head(&mut self, marker: u8, number: u64, width: usize) -> mlua::Result<()> {
         self.given.append(&mut self.out, &[marker])?;
         self.given.append(&mut self.out, number.to_be_bytes().get(8 - width..).unwrap_or_default())
@@ -90,6 +95,8 @@ impl Packer<'_> {
     }
 
     fn table(&mut self, table: &Table, depth: usize) -> mlua::Result<()> {
+        // A table whose keys are exactly 1 to n is an array, and any other is a map. `places` returns the highest key and the number of
+        // keys, if all keys are list indexes.
         if let Some((length, _)) = self.given.places(table)?.filter(|(last, count)| last == count) {
             self.count((0x90, 0xdc), length)?;
             return (1..=length).try_for_each(|place| self.value(&table.raw_get(place)?, depth));
@@ -143,6 +150,7 @@ enum Marked {
 struct UnpackingTable {
     table: Table,
     is_map: bool,
+    /// How many entries have been read so far, of the `length` that the input declares.
     entries: u64,
     length: u64,
     /// A map key whose value has not been read yet.
@@ -150,6 +158,7 @@ struct UnpackingTable {
 }
 
 impl UnpackingTable {
+    /// Adds the next decoded value: an array's element, or alternately a map's key and its value.
     fn take(&mut self, value: Value) -> mlua::Result<()> {
         match self.key.take() {
             None if self.is_map => {
@@ -172,7 +181,8 @@ struct LuaUnpacker<'a> {
 }
 
 impl<'a> LuaUnpacker<'a> {
-    /// Does not recurse, so nesting uses no space on the thread's stack.
+    /// Reads one complete value. It keeps the unfinished outer tables in `above` instead of recursing, so nesting uses no space on the
+    /// thread's stack.
     fn value(&mut self) -> mlua::Result<Value> {
         let (mut above, mut item) = (Vec::<UnpackingTable>::new(), self.item()?);
         loop {

@@ -14,7 +14,8 @@ const COMPILED: u8 = 0x1b;
 /// How many instructions are charged for compiling one byte of a short text.
 const BYTE_INSTRUCTIONS: usize = 16;
 
-/// Compiles a [`text`] within a run. A small run, which has a budget of steps and not of time, ends if the text is longer than a chunk.
+/// Like [`text`], for source that a running script compiles: the work is charged to its `meter`. A run on an async task has a budget of
+/// steps and none of time, so it is stopped if the text is longer than a chunk. It is then run again with a budget of time (`mod.rs`).
 pub(super) fn metered(
     lua: &Lua,
     source: &[u8],
@@ -35,12 +36,14 @@ pub(super) fn text(
     globals: Table,
     has_time: &dyn Fn() -> bool,
 ) -> mlua::Result<Result<Function, String>> {
+    // A short text is compiled in one go. Bytecode goes this way too, because `ChunkMode::Text` refuses it and Lua's `load` would not.
     if text.len() <= CHUNK_BYTES || text.first() == Some(&COMPILED) {
         return match lua.load(text).set_name(name).set_mode(ChunkMode::Text).set_environment(globals).into_function() {
             Err(mlua::Error::SyntaxError { message, .. }) => Ok(Err(message)),
             compiled => compiled.map(Ok),
         };
     }
+    // Lua's `load` calls `read` for each chunk. Once time is up, `read` reports the end of the text, and the result is discarded below.
     let load: Function = lua.globals().raw_get("load")?;
     let mut pieces = text.chunks(CHUNK_BYTES).take_while(|_| has_time());
     let (function, why): (Option<Function>, Option<LuaString>) = lua.scope(|scope| {

@@ -22,7 +22,7 @@ use crate::api::resp::commands::{Spec, explained, spec_of};
 use crate::api::resp::keyspace::{Keyspace, one_database, several_shards};
 
 const NOT_ALLOWED: &str = "ERR This Redis command is not allowed from script";
-/// The cost in steps of getting one argument from Lua, apart from its bytes.
+/// The cost of getting one argument from Lua, apart from its bytes. A step is the unit of a `Budget`: about a nanosecond of work.
 const ARGUMENT_STEPS: usize = 64;
 /// Larger buffers are not kept for the next run.
 const KEPT_BYTES_MAX: usize = 32 * 1024;
@@ -82,13 +82,14 @@ impl ScriptHost<'_> {
             Ok(Request::OnKey(key, single)) => self.apply(&Operation::Single(key, single), budget, &mut reply)?,
             Ok(Request::Alone(Alone::Keys(several))) => self.apply(&Operation::Several(several), budget, &mut reply)?,
             Ok(Request::Alone(Alone::Job(Job { in_script: Some(search), .. }))) => {
-                // Listing keys reads files, so it needs a budget of time.
+                // Listing keys reads files, at a cost that is unknown in advance. That needs a budget with a deadline, not one of steps.
                 if !budget.has_time() {
                     return Err(Stop::Spent);
                 }
                 search(self.copy, &Workspace::new(self.buffer, budget, self.keyspace, self.supply, None), &mut reply)?;
             }
             Ok(Request::Publish(publish)) => {
+                // The message is not sent now. It is kept in the buffer with the script's writes.
                 budget.pay(publish.defer(self.buffer, self.keyspace, self.caller, &mut reply)?)?;
             }
             Ok(Request::AtOnce(AtOnce::Constant(answer))) => answer(&mut reply),
@@ -137,6 +138,7 @@ impl ScriptHost<'_> {
                 }
             }
         }
+        // Lets the operation load further keys while it runs, which its arguments do not name.
         let fetch: Fetch<'_> = &|key, buffer| self.copy.load(key, self.caller, buffer, budget);
         let unnamed = Some((&self.copy.shard, fetch));
         operation.apply(&mut Workspace::new(self.buffer, budget, self.keyspace, self.supply, unnamed), reply)

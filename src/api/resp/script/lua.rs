@@ -23,11 +23,11 @@ use crate::api::resp::key_encoding::bytes_of;
 /// The cost in steps of starting and ending a run.
 const RUN_STEPS: usize = 8 * ITEM_STEPS;
 
-/// Runs the script of a resolved call on the transaction buffer, and writes its reply. Returns an error if the script was stopped, in
-/// which case none of its writes may take effect.
+/// Runs the script that was looked up for `call` on the transaction buffer, and writes its reply. Returns an error if the script was
+/// stopped, in which case none of its writes may take effect.
 ///
-/// A script first runs on its async task, on a budget of steps. If it is not small in every respect, it ends with [`Stop::Spent`], and the
-/// caller runs it again on another thread, on a budget of time.
+/// A script first runs on its async task, on a budget of *steps*, the unit in which work is counted. If it needs more steps or memory than
+/// that allows, it ends with [`Stop::Spent`], and the caller runs it again on another thread, on a budget of time.
 pub(in super::super) fn run(
     call: &ScriptCall,
     Workspace { buffer, budget, keyspace, supply, .. }: &mut Workspace<'_>,
@@ -70,6 +70,7 @@ pub(in super::super) fn run(
                 Ok(())
             }
         });
+    // Lua ran out of memory. On a budget of time, `ran_short` asks for another run if this one had only the low limit.
     let is_on_steps = state.meter.is_on_steps();
     if !is_on_steps && matches!(ended, Err(mlua::Error::MemoryError(_))) {
         state.meter.ran_short();
@@ -112,6 +113,7 @@ fn perform(
         // `redis.pcall` returns an error as a value, whereas `redis.call` raises it.
         let is_quiet = arguments.pop_front_if(|first| *first == tools::QUIET).is_some();
         let buffers = &mut *state.buffers.borrow_mut();
+        // The command charges the budget itself, so the meter lends it for that time.
         meter.lend(budget, || {
             // Lua would turn a panic into an error, which a script can catch.
             let served = catch_unwind(AssertUnwindSafe(|| host.serve(&arguments, version.get(), buffers, budget)));

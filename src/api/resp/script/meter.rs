@@ -16,7 +16,7 @@ use crate::api::access::caller::Caller;
 use crate::api::admission::budget::{Budget, Deadline, Stop};
 use crate::api::error::ApiError;
 
-/// The most instructions of one run. A step within a pattern counts as one.
+/// The most instructions of one run. Each step of matching a Lua string pattern counts as one.
 const INSTRUCTIONS_MAX: usize = 500_000_000;
 
 /// The most instructions between two checks of the time.
@@ -145,7 +145,7 @@ impl Meter {
     }
 
     /// Called after an error that may be due to a lack of memory. A run on a budget of steps has less memory than a script may use, and
-    /// so may a first run. Such a run must not continue after that error.
+    /// a first run may have less too. Such a run is stopped, to be repeated with more, because the error may not be the script's fault.
     pub(super) fn ran_short(&self) {
         if self.is_on_steps() {
             self.stop(Stop::Spent);
@@ -217,7 +217,7 @@ impl Meter {
         }
         let paid = self.charge(every as usize);
         let next = match paid {
-            // A script can catch one error, but not an error at every instruction.
+            // The run is stopped. A script can catch one error with `pcall`, so raise one at every instruction from now on.
             Err(_) => 1,
             Ok(()) if is_slow => INSTRUCTIONS_CHECKED_MIN,
             Ok(()) if self.is_on_steps() => every,
@@ -238,7 +238,7 @@ pub(super) fn exceeded(bound: &str) -> Stop {
 
 /// An error with the script's line number, formatted like Lua's own errors.
 pub(super) fn located(lua: &Lua, why: &impl Display) -> mlua::Error {
-    // Lua names the line of the caller, and `pcall` has none.
+    // Lua's own errors name the line of the calling function. A C function such as `pcall` has no line, so name none then.
     let has_line = lua.inspect_stack(1, |calling_frame| calling_frame.source().what != "C") == Some(true);
     match line(lua).filter(|_| has_line) {
         Some(line) => mlua::Error::runtime(format!("user_script:{line}: {why}")),

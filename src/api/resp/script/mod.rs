@@ -7,6 +7,9 @@
 //!                                   host ──► operation ──► values
 //! ```
 //!
+//! The names are modules: `cache` keeps scripts by their hash, `lua` runs one, `host` carries out its `redis.call`s, and `values` converts
+//! between Lua values and replies.
+//!
 //! A script works on a [`TransactionBuffer`](crate::api::execution::transaction_buffer::TransactionBuffer), a private copy of the rows
 //! that holds its declared keys and loads other keys as they are used. Its writes take effect as one transaction when it has ended. If
 //! other writers have changed its keys in the meantime, it runs again. So a script may run several times, and only the last run counts.
@@ -18,8 +21,8 @@
 //! Its instructions, time and memory are limited (`meter.rs`). Operations that Lua would run as a single instruction, however long they
 //! take, are done in interruptible chunks: patterns (`patterns.rs`), compiling (`compile.rs`), sorting and the like (`prelude.lua`).
 //!
-//! A run on a budget of steps (on an async task) has little memory, cannot list keys and compiles only short texts. If it needs more,
-//! it ends with its budget spent, and its caller runs it again with a budget of time.
+//! A run on an async task has a small budget of *steps*, units of counted work. It has little memory, cannot list keys and compiles only
+//! short texts. If it needs more, it ends with its budget spent, and its caller runs it again on another thread, with a budget of time.
 //!
 //! The libraries `cjson`, `cmsgpack`, `struct` and `bit` are written in Rust, and account for their work (`native.rs`).
 //!

@@ -1,5 +1,6 @@
 //! Support for Lua functions that are written in Rust. They read and refuse arguments as Lua's own functions do, and their work is
-//! metered.
+//! metered: `meter.charge(n)` counts `n` instructions against the script's limit, and fails if the script has to stop. A *run* is one
+//! execution of a script.
 
 use std::cell::Cell;
 use std::fmt::Display;
@@ -18,7 +19,7 @@ pub(super) const RESULTS_MAX: usize = 7_000;
 /// The instructions charged for iterating over a table, apart from its entries. A table that was emptied keeps its capacity.
 pub(super) const TABLE_INSTRUCTIONS: usize = 32;
 
-/// A Lua table of such functions.
+/// A Lua table of functions that are written in Rust, such as `cjson`.
 pub(super) struct Library<'a> {
     lua: &'a Lua,
     meter: &'a Rc<Meter>,
@@ -30,6 +31,7 @@ impl<'a> Library<'a> {
         Ok(Self { lua, meter, table: lua.create_table()? })
     }
 
+    /// Adds a function to the table. Each call is charged one instruction for each argument.
     pub(super) fn add<R: IntoLuaMulti>(
         &self,
         name: &str,
@@ -44,7 +46,7 @@ impl<'a> Library<'a> {
     }
 }
 
-/// State of a library that lasts for one run only.
+/// State of a library that lasts for one run only. A Lua state is reused, so the value is stored with the number of the run that set it.
 pub(super) struct PerRun<T>(Cell<Option<(u64, T)>>);
 
 impl<T: Copy> PerRun<T> {
@@ -115,13 +117,15 @@ impl<'a> CallArguments<'a> {
             Some((names.name?.into_owned(), names.name_what == Some("method")))
         });
         let (name, is_method) = called.flatten().unwrap_or_else(|| ("?".to_owned(), false));
-        // The error's traceback keeps the whole name, in memory that Lua does not count.
+        // The error's traceback keeps the whole name, in memory that Lua does not count. So charge for the name's length.
         if let Err(spent) = self.meter.charge(4 * name.len()) {
             return spent;
         }
+        // As in Lua, the `self` of a method call is not counted.
         self.error(format!("bad argument #{} to '{name:.128}' ({why})", place.saturating_sub(usize::from(is_method))))
     }
 
+    /// An error with the script's line number, formatted like Lua's own errors.
     pub(super) fn error(self, why: impl Display) -> mlua::Error {
         located(self.lua, &why)
     }
@@ -137,7 +141,7 @@ impl<'a> CallArguments<'a> {
         self.meter.charge(bytes.len())
     }
 
-    /// The highest key of a table and the number of its keys, if all of them are list indexes.
+    /// The highest key of a table and the number of its keys, if all of them are list indexes: integers from 1 up.
     pub(super) fn places(self, table: &Table) -> mlua::Result<Option<(usize, usize)>> {
         self.meter.charge(TABLE_INSTRUCTIONS)?;
         let (mut last, mut count) = (0, 0);

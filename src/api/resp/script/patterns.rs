@@ -1,7 +1,10 @@
 //! An interruptible matcher for Lua's patterns. Pure.
 //!
-//! Lua's own matcher counts as one instruction for the meter, yet may run for years or overflow the stack. This one follows the same
-//! algorithm (`match` in `lstrlib.c` of Lua 5.1), but charges for each step and limits its recursion depth.
+//! Lua's own matcher counts as one instruction towards a script's limit (`meter.rs`), yet may run for years or overflow the stack. This one
+//! follows the same algorithm (`match` in `lstrlib.c` of Lua 5.1), but charges for each step and limits its recursion depth.
+//!
+//! The *subject* is the text that is searched. Throughout, `s` is an index into the subject, and `p` an index into the pattern. A *class*
+//! is a part of the pattern that matches one byte: a literal, `.`, `%a` or `[set]`.
 
 /// The maximum recursion depth of backtracking within a pattern.
 const DEPTH_MAX: usize = 200;
@@ -21,6 +24,7 @@ pub(super) enum Fault {
 /// A part of the subject.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Capture {
+    /// A capture whose `)` has not been reached.
     Open {
         start: usize,
     },
@@ -206,7 +210,7 @@ impl Matcher<'_, '_> {
         Ok(found)
     }
 
-    /// `%bxy`
+    /// `%bxy`: matches from an `x` at `s` to the `y` that balances it, and returns the position after that. `p` points at the `x`.
     fn balanced(&mut self, s: usize, p: usize) -> Matched<Option<usize>> {
         let (Some(opens), Some(closes)) = (self.byte(p), self.byte(p + 1)) else {
             return Err(Fault::Malformed("unbalanced pattern"));
@@ -229,7 +233,8 @@ impl Matcher<'_, '_> {
         Ok(None)
     }
 
-    /// `%f[set]`: returns the position at which the pattern continues.
+    /// `%f[set]`: matches if the byte at `s` is in the set and the byte before it is not. Returns the position at which the pattern
+    /// continues.
     fn frontier(&mut self, s: usize, p: usize) -> Matched<Option<usize>> {
         if self.byte(p) != Some(b'[') {
             return Err(Fault::Malformed("missing '[' after '%f' in pattern"));
@@ -241,7 +246,7 @@ impl Matcher<'_, '_> {
         Ok(is_edge.then_some(end))
     }
 
-    /// `%1`: the same text again.
+    /// `%1` to `%9`: matches the text of that capture again, and returns the position after it.
     fn again(&mut self, s: usize, digit: u8) -> Matched<Option<usize>> {
         let capture = usize::from(digit).checked_sub(usize::from(b'1')).and_then(|place| self.captures.get(place));
         if let Some(Capture::Position(_)) = capture {
@@ -390,6 +395,7 @@ mod tests {
             left = left.saturating_sub(steps);
             left > 0
         };
+        // The subject has no `b`, so this pattern would try every way to split it in four.
         assert_eq!(find(subject.as_bytes(), b".-.-.-.-b", 0, true, &mut pay), Err(Fault::Stopped));
         assert_eq!(find_plain(subject.as_bytes(), subject.as_bytes(), 1, &mut |_| false), Err(Fault::Stopped));
         let found = find_plain(b"a.b.c", b".b", 0, &mut |_| true).unwrap().unwrap();

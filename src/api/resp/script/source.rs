@@ -1,4 +1,5 @@
-//! A script before it runs: its digest, its first line and its compiled code.
+//! A Lua script before it runs: its digest, its *shebang* (an optional first line `#!lua flags=…`) and its compiled code. Also the errors
+//! for a script that cannot be compiled or run.
 
 use std::sync::OnceLock;
 
@@ -38,13 +39,14 @@ pub(super) fn digest_of(text: &[u8]) -> ScriptDigest {
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Script {
     pub(super) digest: ScriptDigest,
+    /// The same digits as `digest`, in a form that is cheap to clone.
     pub(super) digest_text: Bytes,
     pub(super) text: Bytes,
-    /// The error is the line to reply with.
+    /// The parsed shebang. If it is malformed, the error reply for the client.
     pub(super) shebang: Result<Shebang, String>,
     /// Whether its text looks as if it calls commands.
     pub(super) may_call: bool,
-    /// Compiled by this process, for the states of all threads.
+    /// The bytecode, once this process has compiled it. The Lua states of all threads load it.
     code: OnceLock<Box<[u8]>>,
 }
 
@@ -78,7 +80,7 @@ impl Script {
         self.text.get(self.shebang.as_ref().map_or(0, |shebang| shebang.bytes)..).unwrap_or_default()
     }
 
-    /// The space reserved for the compiled code. Typical code is about as long as its source text.
+    /// The space reserved for the compiled code. Typical code is about as long as its source text, so this leaves a margin.
     pub(super) fn code_bytes_max(&self) -> usize {
         (4 * self.text.len() + 512).min(CODE_BYTES_MAX)
     }
@@ -100,6 +102,7 @@ pub(super) fn out_of_memory(bytes_max: usize) -> Stop {
     exceeded(&format!("{bytes_max} bytes of memory"))
 }
 
+/// The error for a failure of the Lua runtime itself: it is out of memory, or else the error is internal.
 pub(super) fn failed(why: &mlua::Error) -> Stop {
     match why {
         mlua::Error::MemoryError(_) => out_of_memory(MEMORY_BYTES_MAX),
@@ -113,6 +116,7 @@ pub(super) fn not_compiled(why: &str) -> Refusal {
     Refusal::new(format!("ERR Error compiling script (new function): {why}"))
 }
 
+/// Parses the shebang. A script without one gets the default.
 fn shebang(text: &[u8]) -> Result<Shebang, Refusal> {
     let Some(rest) = text.strip_prefix(b"#!") else { return Ok(Shebang::default()) };
     let end = rest.iter().position(|byte| *byte == b'\n').ok_or_else(|| Refusal::new("ERR Invalid script shebang"))?;
@@ -135,7 +139,8 @@ fn shebang(text: &[u8]) -> Result<Shebang, Refusal> {
     Ok(Shebang { bytes: 2 + end, only_reads })
 }
 
-/// Checks that a script compiles. The inner error says why it does not.
+/// Checks that a script compiles. The inner error says why it does not. The outer one means that the check itself failed,
+/// or ran out of time.
 pub(in super::super) fn check(text: &[u8], budget: &Budget) -> Result<Result<(), Refusal>, Stop> {
     let text = match shebang(text) {
         Ok(shebang) => text.split_at(shebang.bytes).1,

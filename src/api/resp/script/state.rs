@@ -17,7 +17,7 @@ use super::{compile, tools};
 use crate::api::resp::reply::Version;
 use crate::types::Org;
 
-/// The cost in steps of creating a state.
+/// The cost of creating a state, in steps (units of processor work).
 pub(super) const NEW_STATE_STEPS: usize = 1 << 18;
 /// The most states that a thread keeps.
 const STATES_MAX: usize = 64;
@@ -31,7 +31,8 @@ const ALLOWED_BYTES: usize = 512 * 1024;
 const LOADED_MAX: usize = 512;
 /// The approximate limit on the memory of those scripts.
 const LOADED_BYTES_MAX: usize = 3 * 1024 * 1024;
-/// How much a state may grow in a run on a budget of steps. With so little memory, no single instruction can take long.
+/// How much a state may grow in a run on an async task, which is limited by a budget of steps (see `meter.rs`). With so little memory, no
+/// single instruction can take long.
 const SMALL_GROWTH_BYTES_MAX: usize = 512 * 1024;
 
 thread_local! {
@@ -88,7 +89,7 @@ impl LuaState {
         Ok(Box::new(Self { org, guard, clean, globals, loaded, loaded_bytes: 0, meter, version, buffers, lua }))
     }
 
-    /// The state that this thread has kept for an org.
+    /// Takes the state that this thread has kept for an org, if any. `put_back` returns it.
     pub(super) fn take(org: &Org) -> Option<Box<Self>> {
         IDLE.with_borrow_mut(|idle| {
             let place = idle.iter().rposition(|idle| idle.state.org == *org)?;
@@ -141,7 +142,7 @@ impl LuaState {
                 Ok(function) => function,
                 Err(why) => return Ok(Err(why)),
             };
-            // The collector may have freed more meanwhile.
+            // Estimate the script's memory. A garbage collection may have hidden the growth, so count at least the length of its text.
             let bytes = self.lua.used_memory().saturating_sub(before).max(script.text.len());
             if self.loaded.len() >= LOADED_MAX || self.loaded_bytes + bytes > LOADED_BYTES_MAX {
                 self.loaded.clear();
@@ -162,6 +163,7 @@ impl LuaState {
         self.loaded.get(&script.digest).ok_or_else(|| mlua::Error::runtime("the script is not loaded"))
     }
 
+    /// Loads the script from its cached bytecode, or else compiles its text and caches the bytecode. The inner error is a syntax error.
     fn function_of(&self, script: &Script) -> mlua::Result<Result<Function, String>> {
         if let Some(code) = script.code() {
             self.meter.charge(code.len())?;
@@ -187,11 +189,14 @@ mod tests {
             assert!(LuaState::take(org).is_none());
             LuaState::new(org).unwrap().put_back(false, usize::MAX);
         }
+        // One state more than `STATES_MAX` was put back, so the oldest was dropped.
         assert!(LuaState::take(&orgs[0]).is_none(), "the oldest went");
+        // A state that has grown beyond `STATE_BYTES_MAX` is not kept.
         let grown = LuaState::take(&orgs[1]).unwrap();
         grown.lua.create_string(vec![0; STATE_BYTES_MAX]).unwrap();
         grown.put_back(false, usize::MAX);
         assert!(LuaState::take(&orgs[1]).is_none());
+        // After long work a thread keeps only one state.
         LuaState::take(&orgs[2]).unwrap().put_back(true, usize::MAX);
         assert_eq!(IDLE.with_borrow(Vec::len), 1);
     }
@@ -201,6 +206,7 @@ mod tests {
     #[test]
     fn beyond_the_bound_of_all_threads_one_small_state_is_kept() {
         let [a, b] = ["a", "b"].map(|org| Org::parse(org).unwrap());
+        // Puts back a state of org a, and then, with a total limit of 0, a state of org b that holds `text`. Returns which are kept.
         let kept = |text: &str| {
             LuaState::new(&a).unwrap().put_back(false, usize::MAX);
             let state = LuaState::new(&b).unwrap();

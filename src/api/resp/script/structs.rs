@@ -1,6 +1,7 @@
 //! The Lua library `struct`: packs numbers and strings in C layouts. Sizes and byte order are those of x86-64 on every node.
 //!
-//! Each byte of a format and of the data counts as an instruction.
+//! A *format* is a string with a letter for each field. Each byte of a format and of the data is charged to the script as one instruction.
+//! `given` holds the arguments of the Lua call, numbered from 1, and `given.bad(n, why)` is the error for argument `n`.
 
 use mlua::{LuaString, MultiValue, Value};
 
@@ -10,6 +11,7 @@ use crate::api::resp::numbers::{signed, unsigned};
 
 const INTEGER_BYTES_MAX: usize = 32;
 
+/// Adds the three functions to the library.
 pub(super) fn fill(library: &Library<'_>) -> mlua::Result<()> {
     library.add("pack", pack)?;
     library.add("unpack", unpack)?;
@@ -28,7 +30,7 @@ enum PackKind {
     Text,
     /// A string that ends with a zero byte.
     Terminated,
-    /// Says how the following fields are laid out.
+    /// Any other letter. It is not a field: `<` and `>` set the byte order of the following fields, and `!` sets their alignment.
     Setting(u8),
 }
 
@@ -53,7 +55,7 @@ impl<'a> PackFormat<'a> {
         Ok(Self { given, rest: until_nul(text), is_big_endian: false, alignment: 1 })
     }
 
-    /// The field that follows `offset` bytes of data.
+    /// Parses the format's next field, which follows `offset` bytes of data. `None` at the end of the format.
     fn field(&mut self, offset: usize) -> mlua::Result<Option<PackField>> {
         self.given.meter.charge(1)?;
         let Some(&letter) = self.rest.split_off_first() else { return Ok(None) };
@@ -108,10 +110,11 @@ impl<'a> PackFormat<'a> {
     }
 }
 
+/// `struct.pack(format, values...)`: returns the packed string.
 fn pack(given: CallArguments<'_>) -> mlua::Result<LuaString> {
     let text = given.text(1)?;
     let text = text.as_bytes();
-    // Redis calls a missing value nil here.
+    // With a nil appended, the error for a missing value calls it nil, as in Redis. Below, `place` is the last argument that was used.
     let values = [given.values, &[Value::Nil]].concat();
     let given = CallArguments { values: &values, ..given };
     let (mut format, mut out, mut place) = (PackFormat::new(given, &text)?, Vec::new(), 1);
@@ -140,6 +143,7 @@ fn pack(given: CallArguments<'_>) -> mlua::Result<LuaString> {
     given.lua.create_string(out)
 }
 
+/// Encodes a number in `size` bytes. Bytes beyond the eighth are zero.
 fn big_endian(number: f64, kind: PackKind, size: usize) -> Vec<u8> {
     let bits = match kind {
         PackKind::Float => (number as f32).to_bits().into(),
@@ -150,7 +154,7 @@ fn big_endian(number: f64, kind: PackKind, size: usize) -> Vec<u8> {
     (0..size).rev().map(|place| bits.to_le_bytes().get(place).copied().unwrap_or(0)).collect()
 }
 
-/// Returns the values, and the position after them.
+/// `struct.unpack(format, data, start)`: returns the values, and the position after them. Positions count from 1.
 fn unpack(given: CallArguments<'_>) -> mlua::Result<MultiValue> {
     let (text, data) = (given.text(1)?, given.text(2)?);
     let (text, data) = (text.as_bytes(), data.as_bytes());
@@ -161,6 +165,7 @@ fn unpack(given: CallArguments<'_>) -> mlua::Result<MultiValue> {
     while let Some(PackField { kind, size, padding }) = format.field(offset)? {
         let rest = data.get(offset.saturating_add(padding)..).ok_or_else(too_short)?;
         let size = match kind {
+            // `c0` takes its length from the value before it, which is then not returned.
             PackKind::Text if size == 0 => {
                 let size = given.lua.coerce_number(values.pop_back().unwrap_or_default())?;
                 let size = size.ok_or_else(|| given.error("format 'c0' needs a previous size"))?;
@@ -193,6 +198,7 @@ fn unpack(given: CallArguments<'_>) -> mlua::Result<MultiValue> {
     Ok(values)
 }
 
+/// `struct.size(format)`: the length of the packed string, if the format alone determines it.
 fn size(given: CallArguments<'_>) -> mlua::Result<usize> {
     let text = given.text(1)?;
     let text = text.as_bytes();

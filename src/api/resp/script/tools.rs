@@ -22,6 +22,7 @@ const UNFINISHED: Value = Value::Boolean(false);
 /// As the first argument of `redis.call`, this makes it behave as `redis.pcall`. No script can obtain this value.
 pub(super) const QUIET: Value = Value::LightUserData(LightUserData(std::ptr::dangling_mut()));
 
+/// Adds a library's functions to its table.
 type Fill = fn(&Library<'_>) -> mlua::Result<()>;
 
 const LIBRARIES: [(&str, Fill); 4] =
@@ -32,6 +33,7 @@ const LIBRARIES: [(&str, Fill); 4] =
 #[error("{0}")]
 struct ErrorReply(String);
 
+/// A Lua error whose text is the client's error reply.
 pub(super) fn refused(line: impl Into<String>) -> mlua::Error {
     mlua::Error::external(ErrorReply(line.into()))
 }
@@ -43,10 +45,12 @@ pub(super) fn all(lua: &Lua, meter: &Rc<Meter>, chosen: &Rc<Cell<Version>>) -> m
     let node = &library.table;
     node.raw_set("quiet", QUIET)?;
     node.raw_set("version", REDIS_VERSION)?;
+    // Redis 7.2.0, with one byte for each part.
     node.raw_set("version_number", 0x0007_0200)?;
     node.raw_set("line", lua.create_function(|lua, ()| Ok(line(lua)))?)?;
     let (explainer, starved, chosen) = (Rc::clone(meter), Rc::clone(meter), Rc::clone(chosen));
     node.raw_set("reason", lua.create_function(move |_, why: Value| Ok(reason(&why, &explainer)))?)?;
+    // The prelude calls this after Lua's "not enough memory". It stops a run that did not have the full memory limit.
     let ran_short = move |_: &Lua, ()| {
         starved.ran_short();
         Ok(())
@@ -97,6 +101,7 @@ fn reason(why: &Value, meter: &Meter) -> (String, bool) {
     match why {
         mlua::Error::RuntimeError(why) => (why.clone(), false),
         mlua::Error::ExternalError(why) if why.is::<ErrorReply>() => (why.to_string(), true),
+        // Any other error may be due to a lack of memory.
         why => {
             meter.ran_short();
             (why.to_string(), false)
@@ -104,7 +109,7 @@ fn reason(why: &Value, meter: &Meter) -> (String, bool) {
     }
 }
 
-/// `loadstring`. Lua gets the inner error as nil and its text.
+/// `loadstring`. The inner `Err` is a compile error, which the script receives as nil and a message.
 fn load(
     lua: &Lua,
     meter: &Meter,
@@ -164,7 +169,7 @@ fn finished(given: CallArguments<'_>, captures: MultiValue) -> mlua::Result<Mult
     if captures.contains(&UNFINISHED) { Err(given.error("unfinished capture")) } else { Ok(captures) }
 }
 
-/// For `gmatch` and `gsub`.
+/// One search for the prelude's `gmatch` and `gsub`. The fourth argument names the `SearchMode`.
 fn search_in(given: CallArguments<'_>) -> mlua::Result<MultiValue> {
     let how = match &*given.text(4)?.as_bytes() {
         b"plain" => SearchMode::Plain,
@@ -220,6 +225,7 @@ fn positions(lua: &Lua, text: &[u8], found: Option<Found>) -> mlua::Result<Multi
     Ok(values)
 }
 
+/// The captures of a match as Lua values.
 fn captured(lua: &Lua, text: &[u8], found: &Found) -> mlua::Result<MultiValue> {
     let value = |capture: &Capture| match *capture {
         Capture::Text { start, end } => Ok(Value::String(lua.create_string(text.get(start..end).unwrap_or_default())?)),

@@ -1,4 +1,7 @@
 //! Converts replies to Lua values, and a script's return value to a reply. Both conversions follow Redis.
+//!
+//! It also converts `KEYS`, `ARGV` and the arguments of `redis.call`. The `Meter` limits a script's work in Lua instructions. Conversions
+//! are charged to it too: one instruction for every eight bytes, plus a fixed cost per value.
 
 use std::borrow::Cow;
 
@@ -16,7 +19,7 @@ const DEPTH_MAX: usize = 64;
 /// The instructions charged for passing a value to Lua, apart from its bytes.
 const VALUE_INSTRUCTIONS: usize = 32;
 
-/// `KEYS` or `ARGV`.
+/// Builds the table `KEYS` or `ARGV`.
 pub(super) fn list<'a>(
     lua: &Lua,
     meter: &Meter,
@@ -38,6 +41,7 @@ pub(super) fn of_reply(lua: &Lua, meter: &Meter, reply: &[u8]) -> mlua::Result<V
     read(lua, meter, &mut &*reply)
 }
 
+/// Converts the RESP value at the start of `rest`, and advances `rest` past it.
 fn read(lua: &Lua, meter: &Meter, rest: &mut &[u8]) -> mlua::Result<Value> {
     meter.charge(VALUE_INSTRUCTIONS)?;
     let cut = || mlua::Error::runtime("a reply was cut off");
@@ -128,6 +132,7 @@ impl ValueWriter<'_, '_> {
         self.meter.charge(bytes / 8)
     }
 
+    /// Writes one value. `depth` is how many more levels of tables are allowed. Eight bytes are counted for each value's RESP framing.
     fn value(&mut self, value: &Value, depth: usize) -> mlua::Result<()> {
         self.take(8 + value.as_string().map_or(0, |text| text.as_bytes().len()))?;
         match value {
@@ -151,7 +156,8 @@ impl ValueWriter<'_, '_> {
         self.take(text.len()).map(|()| self.reply.line_of(kind, text))
     }
 
-    /// The first of these fields that has the right type decides what kind of reply the table becomes.
+    /// Writes a table. A field such as `err`, `ok` or `map` selects a kind of reply: the first one below that has the right type wins. A
+    /// table without any is a list.
     fn table(&mut self, table: &Table, depth: usize) -> mlua::Result<()> {
         if let Value::String(text) = table.raw_get("err")? {
             let text = text.as_bytes();
@@ -202,7 +208,7 @@ impl ValueWriter<'_, '_> {
             }
             written += 1;
         }
-        // A weak table may have lost entries since they were counted.
+        // Lua's garbage collector may have removed entries of a weak table since they were counted. Pad with nils to the announced length.
         (0..(count - written) * (1 + usize::from(is_map))).for_each(|_| self.reply.nil());
         Ok(())
     }

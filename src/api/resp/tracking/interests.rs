@@ -1,4 +1,5 @@
-//! Which connections have to be notified when a key of one shard changes. Pure.
+//! For client-side caching (`CLIENT TRACKING`): which connections have to be notified when a key of one shard changes. A connection is
+//! interested in the keys that it has read, or in all keys under some prefixes. Pure.
 
 use std::collections::BTreeSet;
 
@@ -16,6 +17,7 @@ pub(super) struct Interests {
     /// The recorded reads, each of which is notified once. Those of a closed connection stay until their key changes or memory runs
     /// short.
     reads: BTreeSet<(Key, i64)>,
+    /// The approximate memory that `reads` takes.
     bytes: usize,
     /// Eviction continues round-robin from this read, so that no key is always evicted first.
     evicted: Option<(Key, i64)>,

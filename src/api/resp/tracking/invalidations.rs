@@ -14,6 +14,7 @@ use crate::types::Key;
 
 /// The channel that a RESP2 connection subscribes to in order to get invalidations.
 pub(in crate::api::resp) const CHANNEL: &[u8] = b"__redis__:invalidate";
+/// Once the waiting keys take this much memory, they collapse into one invalidation of everything.
 const BYTES_MAX: usize = 128 * 1024;
 
 #[derive(Debug, Default)]
@@ -45,6 +46,7 @@ impl Invalidations {
         });
     }
 
+    /// Queues the notice that connection `id`, to which this one's invalidations were redirected, has closed.
     pub(super) fn put_broken_redirect(&self, id: i64) {
         self.change(|pending| pending.broken_redirect = Some(id));
     }
@@ -75,6 +77,7 @@ impl PendingInvalidations {
     pub(in crate::api::resp) fn write(self, version: Version, reply: &mut Reply<'_>) {
         let head: &[&[u8]] = if version == Version::Resp3 { &[b"invalidate"] } else { &[b"message", CHANNEL] };
         for key in self.keys.iter().map(Some).chain(self.is_everything.then_some(None)) {
+            // `push` begins an out-of-band message with this many elements. Nil in place of the keys invalidates everything.
             reply.push(head.len() + 1);
             head.iter().for_each(|part| reply.bulk(part));
             match key {

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   a read ─► Tracking ─► Tracker of the shard ◄─ the store's feed
-//!                              └─► Invalidations of the connection ─► behind its replies
+//!                              └─► Invalidations of the connection ─► sent after its replies
 //! ```
 //!
 //! `Tracking` is one connection's state, and records the keys that it reads with the `Tracker` of their shard. The tracker watches the
@@ -50,11 +50,14 @@ pub(super) enum TrackingMode {
 
 /// The tracking state of one connection, while tracking is on.
 pub(super) struct Tracking {
+    /// The connection's client id, by which the trackers know it.
     id: i64,
     pub(super) mode: TrackingMode,
+    /// The key prefixes of broadcast mode.
     pub(super) prefixes: BTreeSet<Bytes>,
     /// The number of the command that came right after the last `CLIENT CACHING`.
     pub(super) marked: u64,
+    /// What the trackers get of this connection: its caller, its own queue, and the queue to which it redirects, if any.
     follower: Follower,
     /// The tracker of each shard that the connection follows, and its prefixes there.
     shards: BTreeMap<ShardId, (Arc<Tracker>, Vec<Bytes>)>,
@@ -84,6 +87,7 @@ impl Tracking {
     /// Applies the current options, database and login. Shards that were tracked before remain tracked.
     pub(super) fn renew(&mut self, trackers: &Trackers, caller: &Caller, keyspace: &Keyspace) -> Result<(), ApiError> {
         self.follower.caller = caller.clone();
+        // Follow the shard that each prefix refers to, and list the prefix there. Then replace this connection's entry in every tracker.
         for prefix in self.prefixes.clone() {
             let (_, prefixes) = self.follow(trackers, &keyspace.of_pattern(&prefix)?.0)?;
             if !prefixes.contains(&prefix) {

@@ -26,8 +26,9 @@ const CHUNK_EVENTS: usize = 64;
 #[derive(Clone)]
 pub(super) struct Follower {
     pub(super) caller: Caller,
+    /// The connection's own queue of invalidations.
     pub(super) own: Arc<Invalidations>,
-    /// The connection that gets the invalidations instead.
+    /// The client id and the queue of the connection that gets the invalidations instead (`CLIENT TRACKING ... REDIRECT`).
     pub(super) redirect: Option<(i64, Weak<Invalidations>)>,
 }
 
@@ -58,6 +59,7 @@ impl Trackers {
             return Ok(tracker);
         }
         let notifier = Arc::new(Notify::new());
+        // The empty prefix matches every key of the shard.
         let watch = caller.subscribe(shard, vec![String::new()], &notifier)?;
         let (interests, followers) = Default::default();
         let state = TrackerState {
@@ -74,6 +76,7 @@ impl Trackers {
     }
 }
 
+/// The tracker's task: sends invalidations as changes arrive, until the tracker is dropped.
 async fn send_all_changes(tracker: Weak<Tracker>, notifier: Arc<Notify>) {
     while let Some(has_more) = tracker.upgrade().map(|tracker| tracker.send_changes()) {
         if has_more {
@@ -92,8 +95,11 @@ pub(super) struct Tracker {
 
 struct TrackerState {
     shard: ShardId,
+    /// Which follower has read which key, or tracks which prefix.
     interests: Interests,
+    /// By client id.
     followers: BTreeMap<i64, Follower>,
+    /// The memory that is reserved for `interests`.
     share: Share,
 }
 
@@ -148,7 +154,7 @@ impl Tracker {
         }
     }
 
-    /// Returns true if there are more changes.
+    /// Sends the invalidations for the next chunk of changes. Returns true if there are more changes.
     fn send_changes(&self) -> bool {
         let state = &mut *self.state.lock();
         // If the watch was cut off, changes were missed, so every follower has to drop its whole cache.

@@ -1,4 +1,8 @@
 //! Tests of a cluster whose digests are larger than a UDP datagram. Three nodes are real, and the rest exist only in injected gossip.
+//!
+//! Gossip uses the chitchat crate. Its *SYN* message carries a *digest*, which here is a list of all nodes that the sender knows. Its *ACK*
+//! carries their *cards*, the states that they publish. `at(n)` is the loopback address with port n, and `net.inject(from, to, bytes)`
+//! delivers a forged message. No real node is at port 9.
 
 use super::*;
 use crate::types::NAME_BYTES_MAX;
@@ -8,28 +12,30 @@ const TOLD: usize = PEERS_MAX - 2;
 /// How many are announced at a time, as if by nodes that know a part of the cluster.
 const TOLD_AT_ONCE: usize = 100;
 
-/// The SYN of a node that knows all these.
+/// The encoded SYN of a node that knows the nodes `names`.
 fn syn(names: &[String]) -> Bytes {
     let mut bytes = HEAD.to_vec();
+    // The message type: SYN.
     bytes.push(0);
     u16::try_from(names.len()).unwrap().serialize(&mut bytes);
     for name in names {
         ChitchatId::new(name.as_str(), 1 << RESTART_BITS, at(9)).serialize(&mut bytes);
-        // Heartbeat, and the versions of what is forgotten and what is known.
+        // The node's heartbeat, its last garbage-collected version and its highest version.
         [1_u64, 0, 0].iter().for_each(|number| number.serialize(&mut bytes));
     }
+    // The name of the test cluster.
     "blue".to_owned().serialize(&mut bytes);
     Bytes::from(bytes)
 }
 
-/// The ACK of a node that has the cards of all these.
+/// The encoded ACK that gives each of the nodes `names` a card.
 fn cards(names: &[String]) -> Bytes {
     let pairs = card(at(9), 1).pairs(false);
     let keys: Vec<_> = pairs.iter().zip(1..).map(|((key, value), version)| (*key, value.as_str(), version)).collect();
     ack(&names.iter().flat_map(|name| news(name, at(9), &keys)).collect::<Vec<_>>())
 }
 
-/// A slower gossip interval. The messages are large, and nodes that sent fifty a second would do nothing else.
+/// A node's settings with a slower gossip interval. The messages are large, and nodes that sent fifty a second would do nothing else.
 fn unhurried(name: &str, port: u16, seeds: &[&str]) -> Config {
     Config { interval: Duration::from_millis(300), ..config(name, at(port), 1, seeds) }
 }
@@ -43,11 +49,13 @@ async fn nodes_of_a_large_cluster_find_a_new_one() {
     let a = start(&net, unhurried("a", 1, &[])).await;
     let b = start(&net, unhurried("b", 2, &[&seed])).await;
     all_hear_each_other(&[&a, &b]).await;
+    // Names of the greatest length, which make the digests as large as possible.
     let names: Vec<_> = (0..TOLD).map(|n| format!("{n:0>NAME_BYTES_MAX$}")).collect();
     for some in names.chunks(TOLD_AT_ONCE) {
         assert!(net.inject(at(2), at(1), syn(some)));
     }
 
+    // A node that joins now must be found, and a change of its card must still spread.
     let c = start(&net, unhurried("c", 3, &[&seed])).await;
     all_hear_each_other(&[&a, &b, &c]).await;
     let said = GossipedState { open_shards: 7, ..card(at(3), 1) };

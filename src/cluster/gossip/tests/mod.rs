@@ -1,5 +1,9 @@
 //! Tests of gossip between complete nodes, over an in-memory network with a paused clock. The test over QUIC uses real time,
 //! and waits only for events. A *card* is the state that a node publishes about itself, and chitchat is the gossip library.
+//!
+//! A *seed* is a configured address or name that a node dials to find its first peers. An *incarnation* is one run of a node, from a start
+//! to its stop. `Gossip::say` publishes a new card. An *ACK* is a message of chitchat that carries updates of cards; some tests encode
+//! damaged ones themselves.
 
 mod large;
 mod older;
@@ -23,7 +27,7 @@ use crate::types::{Ballot, Slot, StorageId};
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 const INBOX_MESSAGES: usize = 256;
-/// What chitchat's messages begin with: its number, and the version of its protocol.
+/// What chitchat's messages begin with: its magic number in two bytes, and the version of its protocol.
 const HEAD: [u8; 3] = [0x53, 0xb0, 0];
 
 /// A fake network that records what is dialled and lets a test inject bytes. Two nodes are connected once one has dialled the other's
@@ -205,7 +209,7 @@ async fn two_nodes() -> (Arc<Net>, Arc<Gossip>, Arc<Gossip>) {
 #[tokio::test(start_paused = true)]
 async fn three_nodes_find_each_other_from_one_seed() {
     let net = Arc::new(Net::default());
-    // The seed of all, its own included: that is what one configuration for every node looks like.
+    // All nodes have a's address as their seed, even a itself, as when they share one configuration file.
     let seed = at(1).to_string();
     let [a, b, c] = [("a", 1), ("b", 2), ("c", 3)].map(|(name, port)| config(name, at(port), 1, &[&seed]));
     let (a, b, c) = (start(&net, a).await, start(&net, b).await, start(&net, c).await);
@@ -218,6 +222,7 @@ async fn three_nodes_find_each_other_from_one_seed() {
     assert_eq!(net.dialled(at(2)), [at(1), at(3)]);
     assert_eq!(net.dialled(at(3)), [at(1), at(2)]);
 
+    // A changed card reaches both peers.
     let said = GossipedState { ready: true, open_shards: 7, ceiling: Ballot(6), ..card(at(2), 1) };
     b.say(said.clone());
     until(&a, |peers| peers.iter().any(|peer| peer.card == said)).await;
@@ -236,6 +241,7 @@ async fn a_node_that_leaves_is_known_to_be_gone_and_its_next_incarnation_is_beli
 
     let _b = start(&net, config("b", at(2), 2, &[&seed])).await;
     let back = until(&a, |peers| live(peers) == ["b"] && peers[0].card.boot == 2).await;
+    // The restarted b replaces its earlier incarnation, and is not listed twice.
     assert_eq!(back.len(), 1, "one incarnation alone");
 }
 
@@ -249,7 +255,7 @@ async fn a_node_on_another_disk_is_another_incarnation() {
     until(&a, |peers| live(peers) == ["b"] && peers[0].card.position == 900).await;
     b.close().await;
     net.leave(at(2));
-    // Started later, and its first boot all the same.
+    // On its new disk, b's boot count is 1 again. Only its start time is later.
     let b = start(&net, Config { since_ms: 2, ..config("b", at(2), 1, &[&seed]) }).await;
     b.say(GossipedState { storage_id: StorageId(77), position: 3, ..card(at(2), 1) });
     let back = until(&a, |peers| peers.iter().any(|peer| peer.live && peer.card.storage_id == StorageId(77))).await;
@@ -265,7 +271,7 @@ async fn a_silent_node_is_dead_and_a_moved_one_is_dialled_where_it_went() {
     let b = start(&net, config("b", at(2), 1, &[&seed])).await;
     until(&a, |peers| live(peers) == ["b", "c"]).await;
     until(&c, |peers| live(peers) == ["a", "b"]).await;
-    // Killed: it says no goodbye.
+    // b stops without `leave`, as if killed, so its peers have to notice its silence.
     b.close().await;
     net.leave(at(2));
     until(&a, |peers| live(peers) == ["c"]).await;
@@ -289,6 +295,7 @@ async fn a_node_without_a_vote_is_shown_but_not_dialled() {
     until_true(|| net.dialled(at(1)) == [at(9)]).await;
 }
 
+/// b advertises port 22, but its connection has port 2. Once b is connected, gossip for port 22 must be routed to that connection.
 #[tokio::test(start_paused = true)]
 async fn gossip_to_an_advertised_address_takes_the_connection_that_its_node_has() {
     let net = Arc::new(Net::default());
@@ -306,6 +313,7 @@ async fn gossip_to_an_advertised_address_takes_the_connection_that_its_node_has(
 fn round_robin_reaches_every_node_once() {
     let mut turn = 0;
     assert!(round_robin(Vec::<usize>::new(), 10, &mut turn).is_empty());
+    // Each call picks up to `most` of 70 nodes, but at least one. After `turns` calls, every node was picked exactly once.
     for (most, turns) in [(100, 1), (10, 7), (1, 70), (0, 70)] {
         let mut told: Vec<_> = (0..turns).flat_map(|_| round_robin((0..70).collect(), most, &mut turn)).collect();
         told.sort_unstable();
@@ -319,6 +327,7 @@ async fn another_cluster_is_ignored() {
     let seed = at(1).to_string();
     let a = start(&net, config("a", at(1), 1, &[])).await;
     let c = start(&net, Config { cluster_id: "green".into(), ..config("c", at(3), 1, &[&seed]) }).await;
+    // Let a and c exchange several messages. Even then neither lists the other: a's only peer is b, and c has none.
     until_true(|| net.received(at(3), at(1)) >= 5 && net.received(at(1), at(3)) >= 5).await;
     let _b = start(&net, config("b", at(2), 1, &[&seed])).await;
     until(&a, |peers| live(peers) == ["b"]).await;
@@ -363,7 +372,7 @@ async fn names_are_looked_up_again_as_they_change() {
         names.known.lock().insert("pods:7117".to_owned(), addresses);
     };
     let dialled = || net.dialled(at(1));
-    // Two lookups begun after a change: the first of them is then through.
+    // Waits until two more lookups have begun. The first of them has then finished, and its result is applied.
     let looked_up = || async {
         let before = names.lookups.load(Ordering::SeqCst);
         until_true(|| names.lookups.load(Ordering::SeqCst) >= before + 2).await;
@@ -371,10 +380,12 @@ async fn names_are_looked_up_again_as_they_change() {
 
     looked_up().await;
     assert_eq!(dialled(), [], "the name is not known yet");
+    // The node's own address (port 1) and port 0 are never dialled.
     point_to(&[2, 3, 1, 0]);
     until_true(|| dialled() == [at(2), at(3)]).await;
     point_to(&[3, 4]);
     until_true(|| dialled() == [at(3), at(4)]).await;
+    // Neither a failed lookup nor an empty result changes what is dialled.
     names.known.lock().clear();
     looked_up().await;
     assert_eq!(dialled(), [at(3), at(4)], "a name server that is away moves nobody");
@@ -411,10 +422,11 @@ async fn a_seed_dials_no_more_addresses_than_its_bound() {
 async fn unreadable_gossip_does_no_harm() {
     let (net, a, b) = two_nodes().await;
 
-    // Of a node that nobody knows: a damaged message may well be readable, and then it is believed.
+    // The message to damage describes an unknown node, z: a damaged message may still parse, and must not overwrite the card of a or b.
     let valid = bad_ack("z", "key", 1, 1).to_vec();
     let mut random = SmallRng::seed_from_u64(7);
     let send = |bytes: Vec<u8>| assert!(net.inject(at(2), at(1), bytes), "the inbox has room");
+    // Send an oversized message, then random bytes, truncated messages, and messages with one byte changed.
     send(vec![0; GOSSIP_BYTES_MAX + 1]);
     for round in 0..200 {
         let mut bytes = valid.clone();
@@ -429,16 +441,19 @@ async fn unreadable_gossip_does_no_harm() {
         send(bytes);
         tokio::task::yield_now().await;
     }
+    // Gossip still works afterwards.
     let said = GossipedState { open_shards: 77, ..card(at(2), 1) };
     b.say(said.clone());
     until(&a, |peers| live(peers) == ["b"] && peers[0].card == said).await;
 }
 
+/// A *session* is one run of chitchat's server. If a message makes it panic, the node starts a new session, and cards flow in both
+/// directions again.
 #[tokio::test(start_paused = true)]
 async fn a_message_that_breaks_an_assertion_of_chitchat_ends_one_session_alone() {
     let (net, a, b) = two_nodes().await;
 
-    // A highest version below that of a key: chitchat panics on it.
+    // This ACK claims a highest version that is below the version of its own key, which makes chitchat panic.
     assert!(net.inject(at(2), at(1), bad_ack("b", "open_shards", 1_000_009, 1_000_007)));
     let said = GossipedState { open_shards: 78, ..card(at(1), 1) };
     a.say(said.clone());
@@ -486,7 +501,7 @@ fn ack(ops: &[u8]) -> Bytes {
     [&HEAD[..], &[ACK, UNCOMPRESSED], &length, ops, &[0]].concat().into()
 }
 
-/// An ACK that sets a key of the card of `name` to `bad` at this version.
+/// An ACK that sets `key` in the card of `name` to the text `bad` at `version`, and declares `max_version` as that node's highest version.
 fn bad_ack(name: &str, key: &str, version: u64, max_version: u64) -> Bytes {
     let mut ops = news(name, at(2), &[(key, "bad", version)]);
     ops.push(2);
@@ -525,6 +540,7 @@ fn only_gossip(inbox: Inbox) -> mpsc::Receiver<(SocketAddr, Bytes)> {
     gossip
 }
 
+/// Each `*_door` is a node's QUIC transport. b restarts on a new port, and a and c must find it there.
 #[tokio::test]
 async fn nodes_find_each_other_over_quic_and_one_that_moved_is_found_again() {
     let key = tempfile::NamedTempFile::new().unwrap();

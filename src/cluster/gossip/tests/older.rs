@@ -1,10 +1,12 @@
-//! Tests of gossip with a node of an earlier version, which leaves the whole exchange to chitchat.
+//! Tests of gossip with a node of an earlier version, which leaves the whole exchange to chitchat, the gossip library.
+//! The current version rewrites chitchat's messages on their way in and out. Plain chitchat stands in for the older node.
 
 use super::*;
 
 /// A chitchat transport that hands out one socket, which passes messages on without rewriting them.
 struct Untouched(Mutex<Option<PlainSocket>>);
 
+/// A chitchat socket on the test network. `port` is the node's sending end.
 struct PlainSocket {
     port: Arc<Port>,
     inbox: mpsc::Receiver<(SocketAddr, Bytes)>,
@@ -34,13 +36,16 @@ impl chitchat::transport::Socket for PlainSocket {
 async fn nodes_of_both_versions_learn_of_all_nodes() {
     let net = Arc::new(Net::default());
     let seed = at(1).to_string();
+    // a and c run the current version. `at(n)` is the loopback address with port n, and the 1 after it is the node's boot count.
     let a = start(&net, config("a", at(1), 1, &[])).await;
     let c = start(&net, config("c", at(3), 1, &[&seed])).await;
 
+    // b is the older node. Like c, it knows only a at first.
     let (port, inbox) = net.join(&node("b"), at(2));
     port.dial(at(1));
     let interval = Duration::from_millis(20);
     let detector = FailureDetectorConfig { initial_interval: interval * 2, ..FailureDetectorConfig::default() };
+    // The id's number is chitchat's generation: the start time, 1, above the bits that count restarts. "blue" is the cluster of a and c.
     let config = ChitchatConfig {
         chitchat_id: ChitchatId::new("b", 1 << RESTART_BITS, at(2)),
         cluster_id: "blue".into(),
@@ -52,12 +57,15 @@ async fn nodes_of_both_versions_learn_of_all_nodes() {
         catchup_callback: None,
         extra_liveness_predicate: None,
     };
+    // `card` makes the state that a node gossips about itself. `false` means that the node is not leaving.
     let pairs = card(at(2), 1).pairs(false).into_iter().map(|(key, value)| (key.to_owned(), value)).collect();
     let untouched = Untouched(Mutex::new(Some(PlainSocket { port, inbox })));
     let b = chitchat::spawn_chitchat(config, pairs, &untouched).await.unwrap();
 
+    // The current nodes learn of the older one, and of each other.
     until(&a, |peers| live(peers) == ["b", "c"]).await;
     until(&c, |peers| live(peers) == ["a", "b"]).await;
+    // The other direction: c changes its state. b must come to see the new state, and all three nodes as alive.
     let said = GossipedState { open_shards: 7, ..card(at(3), 1) };
     c.say(said.clone());
     let hears = async |chitchat: Arc<tokio::sync::Mutex<Chitchat>>| {

@@ -5,7 +5,8 @@ use std::io::{self, Read};
 use crate::collections::rdb::input::decompress;
 use crate::types::VALUE_BYTES_LIMIT;
 
-/// The longest string that is read. A node of a list or a stream is a little longer than its one element.
+/// The longest string that is read: the largest value, plus 1 MiB. RDB packs the elements of a list or a stream into strings, and such a
+/// string is a little longer than its content even if it holds only one element.
 const STRING_BYTES_MAX: u64 = VALUE_BYTES_LIMIT as u64 + 1024 * 1024;
 
 /// Why the input cannot be parsed any further.
@@ -17,6 +18,7 @@ pub enum DecodeError {
     Malformed,
     #[error("it has an entry of type {0}, which this version does not know")]
     UnknownType(u8),
+    /// The consumer of the parsed values has asked to stop.
     #[error("nobody takes what is read")]
     Abandoned,
     #[error("{0}")]
@@ -35,11 +37,12 @@ impl From<crate::collections::rdb::Unreadable> for DecodeError {
     }
 }
 
+/// A reader that counts its bytes, and can keep a copy of them. From that copy the caller builds an object's dump, as `DUMP` returns it.
 pub(super) struct FileInput<R> {
     reader: R,
     /// How many bytes were read.
     pub(super) offset: u64,
-    /// A copy of the bytes that are read. It is dropped if it would grow past `kept_bytes_max`.
+    /// The copy of the bytes read since the caller set this to `Some`. It becomes `None` if it would grow past `kept_bytes_max`.
     pub(super) kept: Option<Vec<u8>>,
     pub(super) kept_bytes_max: usize,
     /// The length of the longest string that was skipped for being too long.
@@ -51,6 +54,7 @@ impl<R: Read> FileInput<R> {
         Self { reader, offset: 0, kept: None, kept_bytes_max: 0, passed_over: 0 }
     }
 
+    /// Accounts for bytes that were just read: advances the offset, and appends them to `kept`.
     fn note(&mut self, bytes: &[u8]) {
         self.offset += bytes.len() as u64;
         match &mut self.kept {
@@ -59,7 +63,7 @@ impl<R: Read> FileInput<R> {
         }
     }
 
-    /// Leaves what `read` reads out of the copy.
+    /// Runs `read` without adding the bytes that it reads to `kept`.
     pub(super) fn unkept<T>(&mut self, read: impl FnOnce(&mut Self) -> T) -> T {
         let kept = self.kept.take();
         let read = read(self);
@@ -147,7 +151,7 @@ impl<R: Read> FileInput<R> {
         }
     }
 
-    /// What modules have attached to a key.
+    /// Skips the metadata that Redis modules have attached to a key.
     pub(super) fn skip_key_metadata(&mut self) -> Result<(), DecodeError> {
         (0..self.number()?).try_for_each(|_| self.array::<4>().and_then(|_| self.skip_module_values()))
     }

@@ -30,7 +30,7 @@ pub const CHECKSUM_VERSION_MIN: u16 = 5;
 /// The version of Redis 7.2, which has every type that an object kept as a dump can have.
 const KEPT_VERSION_MAX: u16 = 11;
 
-/// In Valkey's files this opcode means something else, which only a cluster writes.
+/// The first of the opcodes that begin a file's entries. In Valkey's files, 243 has another meaning, and only a cluster writes it.
 const KEY_METADATA: u8 = 243;
 const SLOT_INFO: u8 = 244;
 const FUNCTIONS: u8 = 245;
@@ -54,7 +54,7 @@ pub struct ObjectForm {
 /// What is known of an object once it is read.
 #[derive(Debug, Default)]
 pub struct DecodedObject {
-    /// The most serious omission.
+    /// The most serious kind of data that was left out of the object, if any was.
     pub omission: Option<Omission>,
     /// The object as a dump for `RESTORE`, unless that would be too long.
     pub dump: Option<Vec<u8>>,
@@ -130,6 +130,7 @@ impl<R: Read> RdbReader<R> {
                     self.has_key_metadata = true;
                 }
                 [form] => {
+                    // Any other byte is an object's type. `passed_over` is the length of the longest string of this key that is skipped.
                     input.passed_over = 0;
                     let (key, form) = (input.string()?, ObjectForm { form, version: self.version });
                     return Ok(FileEntry::Key { database: self.database, key, expires_at, form });
@@ -145,6 +146,7 @@ impl<R: Read> RdbReader<R> {
         dump_bytes_max: usize,
         sink: &mut dyn FnMut(ValuePart) -> ControlFlow<()>,
     ) -> Result<DecodedObject, DecodeError> {
+        // The input copies the bytes that it reads into `kept`. A dump is the type byte, those bytes, the version and a checksum.
         self.input.kept = (dump_bytes_max > 0).then(|| vec![streams::kept_form(form)]);
         self.input.kept_bytes_max = dump_bytes_max;
         let omission = std::mem::take(&mut self.has_key_metadata).then_some(Omission::KeyMetadata);

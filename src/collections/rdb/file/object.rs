@@ -14,12 +14,14 @@ use crate::collections::rdb::{
 };
 use crate::types::ValueType;
 
+/// The type byte of a value that belongs to a Redis module.
 const MODULE: u8 = 7;
 /// A type of Redis 8.8.
 const ARRAY: u8 = 28;
 /// Valkey's format versions start at this number. From type 22 on, its types differ from those of Redis.
 pub(super) const VALKEY_VERSION_MIN: u16 = 80;
 
+/// The decoder of one packed form: ziplist, listpack or intset.
 type Unpack = fn(&mut Unpacked, &[u8]) -> Result<(), Unreadable>;
 
 /// Reads one object from `input`, and passes each part to `sink`. `omission` is what it found that a node cannot store.
@@ -42,7 +44,7 @@ impl<R: Read> ObjectReader<'_, R> {
         self.omission = self.omission.take().max(Some(omission));
     }
 
-    /// Any type but a stream.
+    /// Reads an object of any type but a stream. `version` is the file's RDB version.
     pub(super) fn object(&mut self, form: u8, version: u16) -> Result<(), DecodeError> {
         match (form, version >= VALKEY_VERSION_MIN) {
             (STRING, _) => self.plain(ValuePart::Text),
@@ -102,7 +104,9 @@ impl<R: Read> ObjectReader<'_, R> {
 
     /// Unpacks the items of the next string. There are no items if the string is skipped for being too long.
     pub(super) fn unpack(&mut self, unpack: Unpack) -> Result<Unpacked, DecodeError> {
+        // A plain list without size limits collects the items, whatever the object's type.
         let (mut items, string) = (Unpacked::within(ValueType::List, usize::MAX, usize::MAX), self.input.string()?);
+        // A skipped string is read as empty, and sets `passed_over`.
         if !string.is_empty() || self.input.passed_over == 0 {
             unpack(&mut items, &string)?;
         }
@@ -134,6 +138,7 @@ impl<R: Read> ObjectReader<'_, R> {
             self.input.millis()?;
         }
         match form {
+            // A field that does not expire has the time 0 in Redis' two forms, and -1 in Valkey's, which is the last arm.
             HASH_LISTPACK_EXPIRING => self.tuples(Unpacked::listpack, |[name, value, time]| {
                 expires |= time != b"0";
                 field([name, value])
@@ -154,7 +159,8 @@ impl<R: Read> ObjectReader<'_, R> {
         Ok(())
     }
 
-    /// Skips a value of a Redis module, and records its type's name. The id begins with that name, in nine letters of six bits.
+    /// Skips a value of a Redis module, and records its type's name. The value starts with a 64-bit id, whose top 54 bits are that name:
+    /// nine letters of six bits each.
     fn module(&mut self) -> Result<(), DecodeError> {
         const LETTERS: &[u8] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
         let id = self.input.number()?;
@@ -170,7 +176,7 @@ impl<R: Read> ObjectReader<'_, R> {
         let has_insert_index = self.input.number()? != 0;
         self.input.skip_numbers(has_insert_index.into())?;
         for _ in 0..count {
-            // Its index, then whether it is a string or a number.
+            // Each element has its index, then a tag: 0 and 3 precede a string, 1 and 2 a number of eight bytes.
             self.input.number()?;
             match self.input.number()? {
                 0 | 3 => _ = self.input.string()?,

@@ -1,4 +1,6 @@
 //! A value of any type and size as a sequence of parts, independent of how Redis had encoded it.
+//!
+//! `ValuePart` is one such part, and `Omission` names what a node cannot store of a value.
 
 use std::fmt;
 
@@ -27,8 +29,11 @@ pub enum ValuePart {
     Text(Vec<u8>),
     /// An element of a list.
     Item(Vec<u8>),
+    /// A member of a set.
     Member(Vec<u8>),
+    /// A field of a hash, and its value.
     Field(Vec<u8>, Vec<u8>),
+    /// A member of a sorted set, and its score.
     Scored(Vec<u8>, f64),
     /// An entry of a stream, with its fields and values alternating.
     Entry(PartId, Vec<Vec<u8>>),
@@ -44,7 +49,7 @@ pub enum ValuePart {
         entries_read: Option<u64>,
     },
     Consumer(Vec<u8>),
-    /// `delivered_at` is in Unix milliseconds.
+    /// An entry that was delivered to a consumer, and is not acknowledged. `delivered_at` is in Unix milliseconds.
     Pending {
         id: PartId,
         consumer: Vec<u8>,
@@ -109,6 +114,7 @@ pub enum Omission {
     LongName(usize),
     /// An entry with more fields than this.
     ManyFields(usize),
+    /// Expiry times on single fields of a hash.
     ExpiringFields,
     /// An element of this many bytes, which no node can be configured to accept.
     HugeElement(u64),

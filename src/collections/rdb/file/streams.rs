@@ -1,5 +1,8 @@
 //! Decodes a stream in RDB, Redis' snapshot format, into its parts: entries, counters, and consumer groups. The entries come in *nodes*,
 //! each packed into one string (a listpack). `form` is the object's type byte, which is higher for newer versions of Redis.
+//!
+//! The reader also keeps the bytes that it reads, as the object's *dump*. `reader.emit` passes on a decoded part, and `reader.omit`
+//! records something that Outrigger cannot store.
 
 use std::io::Read;
 
@@ -46,7 +49,7 @@ pub(super) fn read<R: Read>(reader: &mut ObjectReader<'_, R>, form: u8) -> Resul
         let items = reader.unpack(Unpacked::listpack)?;
         entries(reader, base, items.iter())?;
     }
-    // The length.
+    // Skip the stream's length.
     reader.input.number()?;
     let (last_id, mut counters) = (id(reader.input)?, None);
     if form >= STREAM_COUNTED {
@@ -61,16 +64,19 @@ pub(super) fn read<R: Read>(reader: &mut ObjectReader<'_, R>, form: u8) -> Resul
     Ok(())
 }
 
+/// Reads an id that is stored as two numbers: milliseconds and sequence.
 fn id(input: &mut FileInput<impl Read>) -> Result<PartId, DecodeError> {
     Ok(PartId(input.number()?, input.number()?))
 }
 
+/// Decodes an id that is stored as 16 big-endian bytes.
 fn raw_id(bytes: [u8; 16]) -> PartId {
     let both = u128::from_be_bytes(bytes);
     PartId((both >> 64) as u64, both as u64)
 }
 
-/// A node begins with two counts, the fields that its entries may share, and a zero. Ids are stored as differences from `base`.
+/// Decodes one node. It begins with the counts of its live and deleted entries, the number and names of the fields that its entries may
+/// share, and a zero. Ids are stored as differences from `base`.
 fn entries<'a, R: Read>(
     reader: &mut ObjectReader<'_, R>,
     base: PartId,
@@ -96,7 +102,7 @@ fn entries<'a, R: Read>(
                 fields.extend([name.to_vec(), next()?.to_vec()]);
             }
         }
-        // The number of its items, for reading backward.
+        // Skip the entry's count of items, which Redis uses for reading backward.
         next()?;
         if flags & DELETED == 0 {
             let id = PartId(base.0.wrapping_add_signed(millis), base.1.wrapping_add_signed(sequence));
@@ -128,7 +134,7 @@ fn group<R: Read>(reader: &mut ObjectReader<'_, R>, form: u8) -> Result<(), Deco
     let mut owners = Vec::new();
     for _ in 0..reader.input.number()? {
         let name = reader.input.string()?;
-        // When it was seen, and when it was active.
+        // Skip when the consumer was last seen and, since Redis 7.2, last active: 8 bytes each.
         reader.input.bytes(if form >= STREAM_ACTIVE { 16 } else { 8 })?;
         let count = reader.input.number()?;
         for _ in 0..count {
@@ -154,7 +160,7 @@ fn group<R: Read>(reader: &mut ObjectReader<'_, R>, form: u8) -> Result<(), Deco
     Ok(())
 }
 
-/// Two settings, the producers with their recent ids, and two counters. Returns how many producers there are.
+/// Skips two settings, the producers with their recent ids, and two counters. Returns how many producers there are.
 fn skip_producers<R: Read>(input: &mut FileInput<R>) -> Result<u64, DecodeError> {
     input.skip_numbers(2)?;
     let producers = input.number()?;

@@ -1,4 +1,4 @@
-//! The cluster's time, by which ballots are numbered and values expire (rule 11). Pure: no clocks, no I/O.
+//! The cluster's time, by which ballots are numbered and values expire (rule 11 of docs/protocol.md). Pure: no clocks, no I/O.
 //!
 //! The *date* is what the node's clock shows. The cluster's time starts out as the date, and runs on steadily when clocks
 //! are set. The *clock offset* is how far the time is ahead of the date from then on:
@@ -31,8 +31,8 @@ const SLOWER_BY_ONE_IN: i64 = 32;
 pub struct Reading {
     /// Its date plus its clock offset, in nanoseconds.
     pub time: i64,
-    /// How far the node is ahead of that, because it follows or followed a faster clock. This decays on every node that
-    /// extrapolates it, or nodes would keep each other ahead for ever.
+    /// How many nanoseconds the node runs past `time`, because it follows or followed a faster clock. This decays on every node that
+    /// extrapolates it. Otherwise nodes would keep each other ahead for ever.
     pub past: i64,
     #[serde(rename = "lead")]
     pub clock_offset: ClockOffset,
@@ -62,14 +62,14 @@ pub struct TimeEvidence {
     pub is_voter: bool,
     /// How many voters are a majority.
     pub majority: usize,
-    /// The voters' disks have come this far, in nanoseconds: see `horizon.rs`.
+    /// How far the ballots on the voters' disks have advanced, in nanoseconds. That may be ahead of the clocks: see `horizon.rs`.
     pub horizon: i64,
     /// A node of an older version is connected, which numbers its ballots by the date. The cluster's time is then the date.
     pub has_older: bool,
 }
 
 impl TimeEvidence {
-    /// The nodes that have the cluster's time. A voter takes none from an observer, which may have stood still unnoticed.
+    /// The readings of the *running* nodes: those that are agreed. A voter ignores observers, which may have been paused unnoticed.
     fn running(&self) -> impl Iterator<Item = &Reading> {
         self.voters.iter().chain(self.observers.iter().filter(|_| !self.is_voter)).filter(|other| other.is_agreed)
     }
@@ -110,8 +110,8 @@ impl Timekeeper {
         nanos(now.monotonic.saturating_sub(self.last.monotonic))
     }
 
-    /// Learns that the date was set ahead by this many nanoseconds. The time follows only if this node has not found
-    /// the cluster's time yet.
+    /// Learns that the date was set ahead by this many nanoseconds. An agreed node changes its offset to cancel that. On any other node
+    /// the time follows the date.
     pub fn on_date_set(&mut self, by: i64) {
         if self.is_agreed {
             self.clock_offset = ClockOffset::nearest(self.clock_offset.nanos().saturating_sub(by));
@@ -207,7 +207,7 @@ impl Timekeeper {
         {
             self.clock_offset = clock_offset;
         }
-        // If the running time, this node's clock and the fastest clock are all below `earliest`, jump ahead to the horizon.
+        // If `time`, this node's clock and the fastest clock are all below `earliest`, jump ahead to the horizon.
         if time.max(self.clock_offset.time_at(date)).max(self.fastest(date, middle, seen)) < earliest {
             self.clock_offset = ClockOffset::nearest(seen.horizon.saturating_sub(date));
         }

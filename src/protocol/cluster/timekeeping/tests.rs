@@ -1,5 +1,9 @@
 //! Tests of `Timekeeper` on simulated voters whose clocks are wrong, are set, or change across a restart.
 //! The *date* is what a node's clock shows, and the *time* is the cluster's time, which must run on steadily.
+//! A node's *clock offset* is what it adds to its date to get the time.
+//!
+//! Most assertions are on `run`, which returns by how many whole seconds each node's time is ahead of the true time. So `[0, 0, 0]` means
+//! that all are right. Nodes follow the fastest clock within `MAX_SKEW`. When that falls back, they run slower by one second in 32.
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -7,6 +11,7 @@ use rand::{RngExt, SeedableRng};
 use super::*;
 
 const SECOND: i64 = 1_000_000_000;
+/// In seconds, unlike `SECOND`, which is in nanoseconds.
 const HOUR: i64 = 3_600;
 const MAX_SKEW: Duration = Duration::from_secs(10);
 
@@ -52,7 +57,8 @@ impl Voters {
         self.keepers[n] = Timekeeper::new(self.date(n), ClockOffset::nearest(clock_offset * SECOND), MAX_SKEW);
     }
 
-    /// How far one node's time is ahead of the true time, once it has heard readings that are `late`. Both are in nanoseconds.
+    /// Updates node `n` with the readings (reported times) of the voters that it reaches, each delayed by `late`. Returns how far its time
+    /// is then ahead of the true time. Both are in nanoseconds.
     fn look(&mut self, n: usize, late: i64) -> i64 {
         let count = self.keepers.len();
         let others = (0..count).filter(|other| *other != n && self.away.is_none_or(|away| away != n && away != *other));
@@ -104,6 +110,7 @@ fn set_clocks(length: u32) {
     }
     steps.extend([(0, HOUR * 2, true), (1, -HOUR, true)]);
     for away in [None, Some(2)] {
+        // Each digit of `number`, in base `steps.len()`, picks one step of the sequence.
         for number in 0..steps.len().pow(length) {
             let story: Vec<_> = (0..length).map(|place| steps[number / steps.len().pow(place) % steps.len()]).collect();
             let mut all = Voters { away, ..Voters::start(&[0, 0, 0]) };
@@ -119,6 +126,7 @@ fn set_clocks(length: u32) {
     }
 }
 
+/// Node 0's clock is set by less than `MAX_SKEW`. Then it, or node 1, restarts with its stored offset. The time does not move.
 #[test]
 fn a_restart_after_a_small_step_moves_nothing() {
     for (step, restarts) in [(9, 0), (-9, 1)] {
@@ -129,6 +137,7 @@ fn a_restart_after_a_small_step_moves_nothing() {
     }
 }
 
+/// All follow node 2, which is 9 s ahead. It restarts with the right date, but takes the others' time, and falls back slowly with them.
 #[test]
 fn a_starting_node_joins_the_others_while_they_are_still_ahead() {
     let mut all = Voters::start(&[0, 0, 9]);
@@ -137,7 +146,7 @@ fn a_starting_node_joins_the_others_while_they_are_still_ahead() {
     assert_eq!(all.run(300), [0, 0, 0]);
 }
 
-/// Whatever clocks they start with, in whatever order they meet.
+/// After any sequence of restarts, clock changes and partitions, the nodes agree on one time once all are connected.
 #[test]
 fn nodes_that_hear_each_other_have_one_time() {
     for seed in 0..5_000 {
@@ -153,6 +162,7 @@ fn nodes_that_hear_each_other_have_one_time() {
             }
         }
         all.away = None;
+        // Correct the date of a node that both others contradict by more than `MAX_SKEW`.
         for n in 0..3 {
             let ahead = [1, 2].map(|other| (all.wrong_by[(n + other) % 3] - all.wrong_by[n]) * SECOND);
             all.set(n, all.wrong_by[n] + crate::clock::correction(&ahead, 2, MAX_SKEW).unwrap_or(0) / SECOND);
@@ -168,6 +178,7 @@ fn nodes_that_hear_each_other_have_one_time() {
     }
 }
 
+/// A delayed reading looks like a clock that is behind. Delays of up to 30 s must not move the time.
 #[test]
 fn late_readings_move_nothing() {
     let (mut all, mut random) = (Voters::start(&[0, 0, 0]), StdRng::seed_from_u64(1));
@@ -187,6 +198,7 @@ fn all_follow_the_fastest_tolerated_clock_and_fall_back_slowly() {
     assert_eq!(all.run(300), [0, 0, 0]);
 }
 
+/// Node 2's date drifts an hour ahead without its noticing, unlike with `set`. The other two keep the right time.
 #[test]
 fn a_clock_that_runs_away_takes_no_other_along() {
     for away in [None, Some(1)] {
@@ -196,6 +208,7 @@ fn a_clock_that_runs_away_takes_no_other_along() {
     }
 }
 
+/// Node 0 loses a minute without noticing, as a suspended machine does. When its date is corrected, its time jumps to that of the others.
 #[test]
 fn a_machine_that_stood_still_catches_up_once_its_date_is_right() {
     for away in [None, Some(2)] {
@@ -207,6 +220,7 @@ fn a_machine_that_stood_still_catches_up_once_its_date_is_right() {
     }
 }
 
+/// The ballots on the disks are an hour ahead, and all nodes restart with the right date. The time continues from those ballots.
 #[test]
 fn time_runs_on_from_where_the_disks_are() {
     let mut all = Voters::start(&[HOUR, HOUR, HOUR]);
@@ -216,6 +230,7 @@ fn time_runs_on_from_where_the_disks_are() {
     assert_eq!(all.clock_offsets(), [HOUR - 1; 3]);
 }
 
+/// Two nodes start with stored offsets that differ by an hour. They take the lower one, which expires no lock early.
 #[test]
 fn of_two_offsets_that_nodes_start_with_the_lower_counts() {
     let mut all = Voters { away: Some(2), ..Voters::start(&[0, 0, 0]) };
@@ -224,6 +239,7 @@ fn of_two_offsets_that_nodes_start_with_the_lower_counts() {
     assert_eq!(all.run(1)[..2], [-HOUR, -HOUR]);
 }
 
+/// A node of an older version knows no clock offsets. While one is connected (`has_older`), the time is the plain date.
 #[test]
 fn beside_an_older_node_time_is_the_date() {
     let mut all = Voters::start(&[0]);

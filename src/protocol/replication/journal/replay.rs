@@ -12,9 +12,9 @@ pub struct Recovered {
     pub restored: Restored,
     /// Records known to be chosen that may not be in their shard files: to be applied again.
     pub chosen: Vec<(Address, Record)>,
-    /// Local writes for which no version as new is known to be chosen.
+    /// Local writes that still have to be proposed: neither their version nor a higher one is known to be chosen.
     pub outbox: Vec<(Address, LocalWrite)>,
-    /// Damage outside a torn tail: this node must not vote.
+    /// Describes damage to the journal, other than a partial write at its end. If there is any, this node must not vote.
     pub damage: Option<String>,
 }
 
@@ -50,11 +50,13 @@ impl Replay {
                         self.outbox.insert(address.clone(), write.clone());
                     }
                 }
+                // The record that was accepted at this ballot is chosen.
                 Entry::Committed(address, ballot) => {
                     if let Some(record) = self.pending.get(address).filter(|record| record.ballot == *ballot) {
                         self.choose(address, record.clone());
                     }
                 }
+                // Other replicas decide on this key now, so its votes up to this ballot no longer count, nor do bundles that include it.
                 Entry::Dropped(address, ballot) => {
                     if self.pending.get(address).is_some_and(|pending| pending.ballot <= *ballot) {
                         self.pending.remove(address);
@@ -66,6 +68,8 @@ impl Replay {
                     };
                     self.bundles.retain(|_, (bundle, _)| !is_gone(bundle));
                 }
+                // A bundle is accepted (`Bundled`), then known to be chosen (`Noted`), and once a majority has noted that, its records take
+                // effect (`Settled`).
                 Entry::Bundled(bundle) => {
                     let of = (bundle.shard.clone(), bundle.id);
                     let is_known = self.bundles.get(&of).is_some_and(|(_, is_known)| *is_known);
@@ -84,7 +88,8 @@ impl Replay {
                 }
                 Entry::Refused(shard, upto) => {
                     let refused = self.refused.entry(shard.clone()).or_default();
-                    // A refusal that follows the loss of a shard file means that the shard has been restored (rule 13).
+                    // The bound only rises, except from `EVERY`, which marks a lost shard file. A refusal after that means that the shard
+                    // has been restored, and replaces it (rule 13 of docs/protocol.md).
                     *refused = if *refused == EVERY { *upto } else { (*refused).max(*upto) };
                 }
             }

@@ -15,8 +15,8 @@ use crate::types::Ballot;
 pub enum Action {
     /// Look up what this node holds for the key and call [`Proposer::start`](super::Proposer::start).
     Start(Address),
-    /// Send to every replica of the key's shard, this node's own included; not before the ballot is under this node's durable ceiling,
-    /// except for a Read.
+    /// Send the message to every replica of the key's shard, this node included. Unless it is a Read, wait first until this node's
+    /// durable ceiling covers the ballot.
     Ask {
         /// The ballot that the message carries.
         ballot: Ballot,
@@ -28,7 +28,7 @@ pub enum Action {
         record: Record,
         /// False if another replica already knows that it is chosen.
         announce: bool,
-        /// The updates that wait for it.
+        /// The answers for the clients whose updates wait for this record.
         decisions: Vec<(OpId, Decision)>,
     },
     /// Answer a client.
@@ -44,7 +44,7 @@ pub enum Action {
     /// A bundle is chosen, and a majority has noted that. Make it visible here, notify the other replicas, then answer its client.
     Settled {
         bundle: Bundle,
-        /// The replicas that have it for certain.
+        /// The slots of the replicas that are known to have noted it.
         noted: BTreeSet<usize>,
         /// The transaction that it belongs to, and the answer for the client.
         ended: Option<(OpId, Transacted)>,
@@ -53,7 +53,7 @@ pub enum Action {
     Transacted(OpId, Decision<Transacted>),
 }
 
-/// Empties a list that is refilled often, and leaves it the capacity that it is likely to need next time.
+/// Moves all items out of a list that is refilled often. The list keeps its allocation, up to a capacity of `ROOM_MAX` items.
 pub(super) fn take_all<T>(list: &mut Vec<T>) -> Vec<T> {
     const ROOM_MAX: usize = 128;
     if list.capacity() > ROOM_MAX {

@@ -13,12 +13,12 @@ use crate::types::ShardId;
 pub enum OnLoss {
     /// It is retried until its deadline. An update may be forwarded to its key's home.
     Retry,
-    /// It ends as [`crowded_out`] once it has lost to a rival, unless a try may still take effect. The caller can then forward it
-    /// to a home.
+    /// It ends as [`crowded_out`] once it has lost to another node's round, unless one of its attempts may still take effect. The caller
+    /// can then forward it to a home.
     Return,
 }
 
-/// A moving average of how long a majority takes to promise.
+/// The duration of a *step*: one request to the replicas and the answers of a majority. It is a moving average over Prepares.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct StepTime(Duration);
 
@@ -36,8 +36,9 @@ impl StepTime {
         3 * self.0
     }
 
-    /// The longest back-off of a round over several keys: the time of three transactions. It doubles only after many losses, which
-    /// suggest many competing nodes. Among few nodes, faster growth would make a frequent loser leave the keys to the last winner.
+    /// The longest back-off of a round over several keys: the time of three transactions, but at least `least`. It doubles only
+    /// after every eight retries, which suggest many competing nodes, and six times at most. Among few nodes, faster growth would make
+    /// a frequent loser leave the keys to the last winner.
     pub(super) fn back_off(self, least: Duration, retries: u32) -> Duration {
         const DOUBLES_AFTER: u32 = 8;
         (3 * self.transaction()).max(least) * (1 << (retries / DOUBLES_AFTER).min(6))
@@ -48,10 +49,11 @@ impl StepTime {
 /// dead, only a new ballot helps. The wait grows to allow for slow links, so only steps that timed out make it grow.
 pub(super) fn wait_after(why: Refusal, step_timeout: Duration, timeouts: u32) -> Duration {
     const PART: u32 = 8;
+    // The step has lost to a higher ballot (`Outbid`), or to a transaction's write intent on the key (`Bundled`).
     if matches!(why, Refusal::Outbid | Refusal::Bundled) {
         step_timeout / PART * (1 << timeouts.min(8))
     } else {
-        // No shorter wait. Halved so that adding the current time cannot overflow.
+        // Any other refusal does not shorten the wait. The maximum is halved so that adding the current time cannot overflow.
         Duration::MAX / 2
     }
 }

@@ -1,4 +1,5 @@
-//! Direct rounds (rule 5): if this node wrote the key's last chosen record, its next round skips the Prepare and starts with the Accept.
+//! Direct rounds (rule 5 of docs/protocol.md): if this node wrote the key's last chosen record, its next round skips the Prepare and
+//! starts with the Accept.
 //!
 //! ```text
 //!   ballots of one key   … ──[ others' ]── b ─ b+1 ─ b+2 ─ … ──[ others' ]── …
@@ -25,6 +26,7 @@ impl Proposer {
     pub(super) fn next_direct(&self, now: Now, address: &Address, held: &Record, least: Ballot) -> Option<Ballot> {
         let updates = &self.keys.get(address)?.waiting;
         let only_reads = updates.iter().all(|pending| pending.update.is_read());
+        // Reads alone write nothing, so they have no Accept to start with. A key that a transaction is using is excluded too.
         let is_free = !only_reads && !self.transactions.is_busy(address);
         // The record must be this node's own, and from after the last `begin_with_prepares`, which sets `direct_after`.
         if !is_free || !self.clock.is_own(held.ballot) || held.ballot <= self.direct_after {
@@ -47,12 +49,14 @@ impl Proposer {
         (is_good && !expiries.any(|expiry| expiry.is_past(time))).then_some(next)
     }
 
-    /// Applies the round's updates to this node's record, and asks for votes on the result. Returns false if nothing would be
-    /// written: that record was chosen once, but this node cannot know whether it is still the latest.
+    /// Applies the round's updates to this node's record, and asks for votes on the result. Returns false if the updates would write
+    /// nothing, as after a failed condition. Without a vote, this node cannot know whether the record behind that answer is still the
+    /// latest.
     pub(super) fn begin_directly(&mut self, now: Now, address: &Address, round: &mut Round, next: Ballot) -> bool {
         let Some(base) = round.held.as_ref().map(Base::chosen) else { return false };
         // Ballots that are issued from now on must be above this one.
         let _ = self.clock.merge(next, now.wall);
+        // `fold` applies the updates in order, and yields the row to write and the outcome of each update.
         let folded = fold(round.updates.clone(), &base, next, self.config.value_bytes_max);
         let Some((upd, op)) = folded.written else { return false };
         self.counts.direct += 1;

@@ -1,4 +1,4 @@
-//! Shards whose file this disk has lost: the acceptor's part in rule 13.
+//! Shards whose file this disk has lost: the acceptor's part in rule 13 of docs/protocol.md.
 //!
 //! The file held chosen records, some with this acceptor's vote. If the acceptor went on voting, a majority that includes it could miss
 //! such a record. Its promises and open votes survive, in memory and in the journal. So it recovers in three steps:
@@ -55,21 +55,25 @@ mod tests {
     #[test]
     fn a_lost_shard_stays_so_over_restarts_until_it_is_regained() {
         let shard = ShardId::parse("acme", "a").unwrap();
+        // `disk` stands for the journal: it collects the acceptor's entries, and `restarted` builds a new acceptor from them.
         let mut disk = Replay::default();
         let restarted = |disk: &Replay| {
             let restored = Restored { refused: disk.refused.clone(), ..Restored::default() };
             Acceptor::new(AcceptorConfig::default(), restored)
         };
         let mut acceptor = restarted(&disk);
+        // An ordinary refusal is not a loss.
         acceptor.refuse_upto(&shard, Ballot(5));
         assert!(!acceptor.has_lost(&shard));
         acceptor.lose(&shard).unwrap();
+        // A later, lower refusal must not undo the loss.
         acceptor.refuse_upto(&shard, Ballot(6));
         disk.take(&acceptor.take_entries().0);
         let mut acceptor = restarted(&disk);
         assert_eq!(acceptor.lost(), BTreeSet::from([shard.clone()]));
         acceptor.regain(&shard, Ballot(7));
         disk.take(&acceptor.take_entries().0);
+        // With or without a restart, the shard is no longer lost, and the refusal up to 7 is kept when the journal is compacted.
         for acceptor in [acceptor, restarted(&disk)] {
             assert!(!acceptor.has_lost(&shard));
             assert!(acceptor.kept_entries().contains(&Entry::Refused(shard.clone(), Ballot(7))));

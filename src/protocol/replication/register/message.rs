@@ -28,7 +28,7 @@ impl Hash for Address {
     }
 }
 
-/// As a list, without the names of its fields: every write has a dozen addresses. All releases read both forms.
+/// Serialized as a list, without field names, to save space: every write involves a dozen addresses. All releases read both forms.
 impl Serialize for Address {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let Self { shard: ShardId { org, namespace }, key } = self;
@@ -39,7 +39,7 @@ impl Serialize for Address {
 /// Why an acceptor refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Refusal {
-    /// The acceptor has promised or accepted a higher ballot, or its floor is higher.
+    /// The acceptor has promised or accepted a higher ballot, or it refuses all ballots up to a floor that covers this one.
     Outbid,
     /// The ballot is further ahead of its clock than `max_skew`.
     ClockAhead,
@@ -47,7 +47,7 @@ pub enum Refusal {
     Barred,
     /// Its disk or one of its queues is full.
     Full,
-    /// The key has a write intent of a bundle, which has to be settled first (rule 14).
+    /// The key has a *write intent*: an accepted record of a bundle, which has to be settled first (rule 14 of docs/protocol.md).
     Bundled,
 }
 
@@ -57,7 +57,7 @@ pub enum Body {
     /// Asks for a promise.
     Prepare {
         ballot: Ballot,
-        /// The version that the asker holds, so that its value need not be sent.
+        /// The version that the sender already holds. The answer need not include the value of that version.
         holds: Option<Ballot>,
     },
     /// The promise that a `Prepare` asked for.
@@ -69,7 +69,7 @@ pub enum Body {
     /// Asks for a vote.
     Accept {
         record: Record,
-        /// A further ballot that nodes of 0.1.0 ask to have promised with this vote. An acceptor may ignore it.
+        /// A further ballot that nodes of release 0.1.0 ask to have promised with this vote. An acceptor may ignore it.
         next: Option<Ballot>,
     },
     /// The vote: the record is on the acceptor's disk.
@@ -191,6 +191,7 @@ impl Message {
         };
         let value = value.map_or(0, |value| value.as_bytes().len());
         let Address { shard, key } = &self.address;
+        // A flat estimate for everything but the address and the value.
         const REST: usize = 64;
         REST + shard.org.as_str().len() + shard.namespace.as_str().len() + key.as_str().len() + value
     }

@@ -1,4 +1,4 @@
-//! One key's protocol: per-key Paxos in the manner of CASPaxos (Rystsov, 2018), with clock ballots. Pure: time,
+//! Per-key Paxos in the manner of CASPaxos (Rystsov, 2018), with ballots that are derived from the clock. Pure: time,
 //! randomness and messages come in as arguments, effects go out as values; nothing here reads a clock, a file or a
 //! socket.
 //!
@@ -19,6 +19,10 @@
 //! * [`Acceptor`] keeps promises and pending records of all keys of a node; every answer that needs the disk comes out
 //!   as [`Sealed`], to be opened with the [`Durable`] that only a finished fsync yields.
 //! * [`Proposer`] runs at most one round per key; updates that wait for the same key are folded into one round.
+//! * `bundles/` extends both to transactions over several keys (rule 14), and `gaps/` tracks whether a copy may hold only part of
+//!   one (rule 17).
+//! * `direct.rs` skips the Prepare if this node wrote the key last (rule 5), and `settling.rs` completes open votes (rule 7).
+//! * `packed/` encodes messages and journal entries, `rules.rs` checks invariants at run time, and `model/` has the model checks.
 
 mod acceptor;
 mod action;

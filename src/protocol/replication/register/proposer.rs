@@ -4,7 +4,9 @@
 //! An update waits in its key's queue until the driver calls `start`. Answers then arrive through `on_message`, timeouts through `on_tick`,
 //! and all effects leave through `take_actions`. A round prepares, evaluates its updates on the *base* (the highest record that a majority
 //! reports), and asks for votes on the result, a *try*. Its tries together are its *attempt*. A *direct* round skips the Prepare. A
-//! `proven` base is certainly chosen. `round.rs` has a round's state.
+//! `proven` base is certainly chosen. `round.rs` has a round's state. A *step* is one request to the replicas and the wait for its
+//! answers. To *recall* a round is to abandon its step, so that it can retry with a new ballot. A round *loses* if other rounds keep it
+//! from a majority. Rule numbers refer to docs/protocol.md.
 
 use std::collections::BTreeSet;
 use std::collections::hash_map::Entry;
@@ -191,6 +193,7 @@ impl Proposer {
     /// writes a version above `own`, which is the version of a local write that waits here.
     pub fn start(&mut self, now: Now, address: &Address, acceptor: &mut Acceptor, stored: &Stored, own: Ballot) {
         let held = acceptor.peek(address, stored);
+        // The ballot of a direct round, if the proposer and this node's acceptor both allow one. The acceptor then promises it.
         let next = held.as_ref().and_then(|held| {
             let next = self.next_direct(now, address, held, own)?;
             acceptor.may_go_on(address, held.ballot, next, stored).then_some(next)
@@ -324,7 +327,7 @@ impl Proposer {
         }
     }
 
-    /// If a recalled round keeps losing, rejects the updates whose callers asked for that. Returns false if no update is left.
+    /// If a recalled round keeps losing, rejects the updates whose `OnLoss` forbids more retries. Returns false if no update is left.
     fn return_losers(&mut self, round: &mut Round) -> bool {
         if !round.has_lost || round.tries == 0 {
             return true;
@@ -372,9 +375,8 @@ impl Proposer {
         self.actions.push(Action::Ask { ballot: round.ballot, message });
     }
 
-    /// The step after a Prepare. If the base includes an earlier try, that try stands: evaluating again would apply the updates twice.
-    ///
-    /// Continues from the highest record in a majority's promises. Returns false if the round is over.
+    /// Continues after a Prepare, from the highest record in a majority's promises. If that base includes an earlier try, the try stands:
+    /// evaluating again would apply the updates twice. Returns false if the round is over.
     fn build_on(&mut self, now: Now, address: &Address, round: &mut Round, base: &Base) -> bool {
         let mut attempt = round.attempt.take().unwrap_or_default();
         match attempt.fate(base) {
@@ -411,10 +413,12 @@ impl Proposer {
                 self.actions.extend(ids.map(|id| Action::Decide(id, Decision::Timeout)));
                 false
             }
+            // The base may not be chosen yet, so have it voted on again before answering.
             WithoutWrite::Complete(record) => {
                 self.accept(now, address, round, record, Carried::Answers(outcomes));
                 true
             }
+            // Have a new record chosen, as one more try, so that no earlier try can take effect afterwards.
             WithoutWrite::Supersede(record) => {
                 let index = attempt.tries.len();
                 attempt.tries.push(Try { upd: ballot, ballots: vec![ballot], outcomes });
@@ -424,7 +428,7 @@ impl Proposer {
         }
     }
 
-    /// Completes a base that contains this round's own earlier try.
+    /// Asks for votes on a base that contains this round's own earlier try, number `index`, but is not known to be chosen.
     fn resume(
         &mut self,
         now: Now,
@@ -457,6 +461,7 @@ impl Proposer {
         self.accept(now, address, round, record, Carried::Write(attempt, index));
     }
 
+    /// Sends the Accept for `record`. `carried` has the answers that the clients get once it is chosen.
     fn accept(&mut self, now: Now, address: &Address, round: &mut Round, record: Record, carried: Carried) {
         let body = Body::Accept { record: record.clone(), next: None };
         round.phase = Phase::Accepting(RecordInVote {
@@ -468,9 +473,8 @@ impl Proposer {
         self.ask(now, address, round, |_, _| body);
     }
 
-    /// The step after a Read. It falls back to a Prepare unless the base is certainly chosen, as new as the readers need, and not expired.
-    ///
-    /// Answers quorum reads (rule 6). Returns false if the round is over.
+    /// Answers quorum reads after a Read (rule 6). It falls back to a Prepare unless the base is certainly chosen, as new as the readers
+    /// need, and not expired. Returns false if the round is over.
     fn answer_reads(&mut self, now: Now, address: &Address, round: &mut Round, base: &Base) -> bool {
         let is_old = round.updates.iter().any(|pending| base.ballot < pending.update.least());
         if !base.proven || is_old || base.has_expired(round.ballot) {
@@ -539,6 +543,7 @@ impl Proposer {
                 return false;
             }
         }
+        // Back off for a random time. The bound doubles with each try, up to 64 times the first.
         let longest = self.config.back_off * (1 << round.tries.min(6));
         round.tries += 1;
         round.step_deadline = now.monotonic + longest.mul_f64(self.next_random());
@@ -548,6 +553,7 @@ impl Proposer {
     /// Answers the clients from a base that is already chosen, and has that record committed here.
     pub(super) fn chosen(&mut self, address: &Address, base: &Base, outcomes: Vec<(Pending, Outcome)>) {
         let decisions = decisions(outcomes);
+        // Rebuild the base's record, if there is one. It is announced unless a replica already knows it as chosen (`flagged`).
         match base.again(base.ballot) {
             Some(record) => {
                 let record = Record { lineage: base.lineage.clone(), ..record };

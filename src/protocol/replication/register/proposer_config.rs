@@ -13,17 +13,19 @@ pub struct ProposerConfig {
     pub electorate: Electorate,
     /// The largest value, in bytes.
     pub value_bytes_max: usize,
-    /// A step unanswered for this long is begun anew with a fresh ballot; doubles with every try.
+    /// How long a round waits for answers to a Read, Prepare or Accept before it starts over with a new ballot. It doubles with every try.
     pub step_timeout: Duration,
-    /// How old the ballot of a direct round may be (rule 5).
+    /// How old the ballot of a *direct round* may be. Such a round skips the Prepare, because this node wrote the key last. Its ballot
+    /// follows on the previous one, so it is as old as the last Prepare (rule 5 of docs/protocol.md).
     pub direct_age_max: Duration,
-    /// The same limit while a replica is unreachable. That replica may take local writes, among which the higher version wins (rule 9).
+    /// The same limit while a replica is unreachable. That replica may take local writes, and the higher version wins, so a write with
+    /// an old ballot would lose to an earlier local write (rule 9 of docs/protocol.md).
     pub direct_age_max_apart: Duration,
     /// The longest first back-off after losing a round. It doubles with every try, up to 64 times this.
     pub back_off: Duration,
-    /// Updates folded into one round.
+    /// The most updates that one round evaluates and writes together.
     pub fold_max: usize,
-    /// Updates waiting for one key.
+    /// The most updates that may wait for one key. Further ones are rejected as busy.
     pub queue_max: usize,
     /// Seeds the back-off's randomness.
     pub seed: u64,

@@ -1,4 +1,5 @@
-//! Records, which acceptors vote on, with their lineages, and the votes that acceptors report to a proposer.
+//! Records, which acceptors vote on, with their lineages, and the votes that acceptors report to a proposer. Also local
+//! writes, which no acceptor has voted on yet.
 
 use std::sync::Arc;
 
@@ -71,7 +72,7 @@ pub struct Record {
     pub lineage: Lineage,
 }
 
-/// As a list, like an [`Address`](super::Address).
+/// Serialized as a list without field names, like an [`Address`](super::Address).
 impl Serialize for Record {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let Self { ballot, upd, op, lineage } = self;
@@ -98,7 +99,7 @@ impl Record {
     }
 }
 
-/// A write that a node accepted without a quorum (rule 9). It is not a vote.
+/// A write that a node accepted without a quorum (rule 9 of docs/protocol.md). It is not a vote.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct LocalWrite {
     /// Its version, which stays the same whichever round gets it chosen.
@@ -115,7 +116,7 @@ pub enum Vote {
     /// The acceptor has no record, and has everything that was chosen up to this GC floor.
     #[serde(rename = "a")]
     Absent(Ballot),
-    /// A record. Its `op` is left out if the asker already holds that version.
+    /// A record. Its `op` is left out if the proposer already holds that version.
     #[serde(rename = "r")]
     Record {
         #[serde(rename = "b")]
@@ -135,7 +136,7 @@ pub enum Vote {
 }
 
 impl Vote {
-    /// The vote for a pending or just chosen record.
+    /// The vote for a pending or just chosen record. `holds` is the version that the proposer has, whose value need not be sent.
     pub(super) fn of_record(record: &Record, chosen: bool, holds: Option<Ballot>) -> Self {
         Self::Record {
             ballot: record.ballot,
@@ -181,6 +182,7 @@ mod tests {
         for base in [10, 20, 30] {
             lineage = Lineage::on(Ballot(base), &lineage);
         }
+        // A record at ballot 40, built on 30, 20, 10 and the absent key. The lineage is complete, so any other lower ballot was bypassed.
         let descent = |ballot| lineage.descent(Ballot(40), Ballot(ballot));
         assert_eq!(descent(40), Descent::Descends);
         assert_eq!(descent(20), Descent::Descends);

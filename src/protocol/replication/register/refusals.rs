@@ -1,4 +1,4 @@
-//! Ballots that are refused permanently in a shard: the acceptor's part in garbage-collecting tombstones (rule 10).
+//! Ballots that are refused permanently in a shard: the acceptor's part in garbage-collecting tombstones (rule 10 of docs/protocol.md).
 //!
 //! A tombstone keeps an older, delayed write from bringing a deleted key back. The tombstones up to a ballot G are dropped in four steps:
 //!
@@ -36,14 +36,14 @@ impl Acceptor {
         true
     }
 
-    /// The shards that refuse something.
+    /// The shards that have a refusal which no GC floor has replaced yet.
     #[must_use]
     pub fn refusing(&self) -> Vec<ShardId> {
         self.refused.keys().cloned().collect()
     }
 
-    /// Whether everything up to `upto` is refused, and nothing of that is pending: what has been chosen up to there with
-    /// this acceptor's vote is in its shard.
+    /// The check for step 2: all ballots up to `upto` are refused, and no record up to `upto` is pending (accepted, but not yet a row).
+    /// Then the shard has everything that was chosen up to `upto` with this acceptor's vote.
     #[must_use]
     pub fn is_settled(&self, shard: &ShardId, upto: Ballot) -> bool {
         let is_refused = self.refused.get(shard).is_some_and(|refused| *refused >= upto);
@@ -84,6 +84,7 @@ mod tests {
     use crate::types::Key;
 
     const NOW: Now = Now { wall: 1_000_000, monotonic: Duration::ZERO };
+    /// The ballot G of these tests.
     const FLOOR: Ballot = Ballot(0x4fff);
 
     fn address(shard: &str) -> Address {
@@ -99,10 +100,12 @@ mod tests {
         Acceptor::new(AcceptorConfig::default(), restored)
     }
 
+    /// The answer, as if the whole journal were durable.
     fn open(sealed: crate::replication::register::Sealed<Body>) -> Body {
         sealed.open(Durable::synced(Lsn(u64::MAX))).unwrap()
     }
 
+    /// The acceptor's answer to a Prepare for the key "k" of this shard.
     fn prepared(acceptor: &mut Acceptor, shard: &str, ballot: i64, stored: &Stored) -> Body {
         open(acceptor.on_prepare(NOW, &address(shard), Ballot(ballot), None, stored).unwrap())
     }
@@ -118,6 +121,7 @@ mod tests {
         let promised = before.on_prepare(NOW, &address("a"), Ballot(0x2000), None, &nothing).unwrap();
         assert!(matches!(open(promised), Body::Promised { .. }));
         assert!(before.refuse_upto(&address("a").shard, FLOOR));
+        // Even the round that got the promise is refused now, in both its Prepare and its Accept.
         assert!(is_refused(&prepared(&mut before, "a", 0x2000, &nothing)), "not even to whom it was promised");
         let late = before.on_accept(NOW, &address("a"), record(0x2000, Op::Del), &nothing).unwrap();
         assert!(is_refused(&open(late)));
@@ -125,6 +129,7 @@ mod tests {
         assert_eq!(entries.iter().filter(|entry| matches!(entry, Entry::Refused(..))).count(), 1);
         let refused = std::collections::HashMap::from([(address("a").shard, FLOOR)]);
         let mut after = acceptor(Restored { refused, ..Restored::default() });
+        // The refusal is also written again before the journal deletes its old segments.
         assert!(after.kept_entries().contains(&Entry::Refused(address("a").shard, FLOOR)), "over segments, too");
         for acceptor in [&mut before, &mut after] {
             assert!(is_refused(&prepared(acceptor, "a", 0x3000, &nothing)));
@@ -137,11 +142,13 @@ mod tests {
     fn a_shard_is_settled_once_no_vote_up_to_its_refusal_is_pending() {
         let mut acceptor = acceptor(Restored::default());
         let (at, nothing) = (address("a"), Stored::default());
+        // Without a refusal, a shard never counts as settled.
         assert!(!acceptor.is_settled(&at.shard, FLOOR), "it refuses nothing");
         let vote = acceptor.on_accept(NOW, &at, record(0x2000, Op::Del), &nothing).unwrap();
         assert!(matches!(open(vote), Body::Accepted { .. }));
         acceptor.refuse_upto(&at.shard, FLOOR);
         assert!(!acceptor.is_settled(&at.shard, FLOOR));
+        // A vote that is known to be chosen is still pending until it has been applied to the shard.
         let learned = acceptor.on_commit(&at, Ballot(0x2000), &nothing);
         assert!(matches!(learned, Learned::Commit(_)) && !acceptor.is_settled(&at.shard, FLOOR), "not visible yet");
         acceptor.on_applied(&Commit { address: at.clone(), record: record(0x2000, Op::Del) });
@@ -150,12 +157,13 @@ mod tests {
         assert_eq!((acceptor.refusing(), acceptor.is_settled(&at.shard, FLOOR)), (Vec::new(), false));
     }
 
-    /// Rule 8: a chosen record is stored whatever was promised, unless the key's tombstone has been garbage-collected.
+    /// Rule 8 of docs/protocol.md: a chosen record is stored whatever was promised, unless the key's tombstone has been garbage-collected.
     #[test]
     fn an_absent_key_ranks_as_a_record_at_the_gc_floor() {
         let mut acceptor = acceptor(Restored::default());
         let (at, absent) = (address("a"), Stored { row: None, floor: FLOOR });
         assert!(acceptor.install(NOW, &at, record(0x2000, Op::Del), &absent).is_none());
+        // A commit below the floor counts as known, so its record is not fetched.
         assert_eq!(acceptor.on_commit(&at, Ballot(0x2000), &absent), Learned::Known, "nobody is asked for it");
         assert!(is_refused(&prepared(&mut acceptor, "a", 0x3000, &absent)));
         let vote = Vote::Absent(FLOOR);
@@ -178,10 +186,12 @@ mod tests {
         let shard = |n: usize| ShardId::parse("", &format!("s{n}")).unwrap();
         assert!((0..REFUSALS_MAX).all(|n| acceptor.refuse_upto(&shard(n), FLOOR)));
         assert!(!acceptor.refuse_upto(&shard(REFUSALS_MAX), FLOOR));
+        // At the limit, an existing refusal can still be raised. Neither a lower refusal nor a lower GC floor then replaces it.
         assert!(acceptor.refuse_upto(&shard(7), Ballot(0x5fff)), "one that is there may rise");
         acceptor.refuse_upto(&shard(7), FLOOR);
         acceptor.on_floor(&shard(7), FLOOR);
         assert!(acceptor.is_settled(&shard(7), Ballot(0x5fff)), "it does not sink, and goes with a floor as high");
+        // A GC floor that reaches a refusal removes it, which leaves space for another shard.
         acceptor.on_floor(&shard(0), FLOOR);
         assert!(acceptor.refuse_upto(&shard(REFUSALS_MAX), FLOOR));
     }

@@ -3,6 +3,8 @@
 //! A round reads or prepares, and then asks for votes. If it loses, it backs off and starts over with a higher ballot (`Phase`). It
 //! evaluates its updates on the *base*, the highest record that a majority reports. Each evaluation that is sent out is a *try*. A retry
 //! looks for its earlier tries in the base's *lineage*, the ballots that the base was built on, so that no update counts twice.
+//! All tries of the same updates form an *attempt*. A base *bypasses* a try if it was not built on it. Rule numbers refer to
+//! docs/protocol.md.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -28,7 +30,7 @@ pub(super) struct Pending {
     pub(super) update: Update,
     /// When its client stops waiting.
     pub(super) deadline: Duration,
-    /// Set if there is no client: the update settles an open vote of this replica, whose answer the quorum has to include.
+    /// Set if there is no client: the update settles an open vote of the replica in this slot, whose answer the quorum has to include.
     pub(super) settles: Option<usize>,
     pub(super) on_loss: OnLoss,
 }
@@ -40,7 +42,7 @@ pub(super) struct Base {
     pub(super) lineage: Lineage,
     /// The record's version and effect. `None` if the key was never written.
     pub(super) record: Option<(Ballot, Op)>,
-    /// Chosen for certain (rule 4).
+    /// It is certainly chosen: it is `flagged`, or a majority has reported this same ballot (rule 4).
     pub(super) proven: bool,
     /// Some replica already knows that it is chosen.
     pub(super) flagged: bool,
@@ -70,7 +72,7 @@ impl VoteTally {
         let ballot = highest.ballot();
         let alike = || self.votes.values().filter(|vote| vote.ballot() == ballot);
         let Vote::Record { upd, .. } = highest else {
-            // A majority without a record, at the highest floor: nothing is chosen above it.
+            // The highest vote is an absence, whose ballot is that replica's GC floor. No record is chosen above it.
             return Some(Base { ballot, lineage: Lineage::default(), record: None, proven: true, flagged: true });
         };
         let ops = alike().filter_map(|vote| match vote {
@@ -114,14 +116,14 @@ impl Base {
         Lineage::on(self.ballot, &self.lineage)
     }
 
-    /// The same mutation in a new round: completes it, keeping its version.
+    /// The base's record under a new ballot, with its version unchanged. Choosing it completes a write that may be unfinished.
     pub(super) fn again(&self, ballot: Ballot) -> Option<Record> {
         let (upd, op) = self.record.clone()?;
         Some(Record { ballot, upd, op, lineage: self.descendants() })
     }
 
     /// The next step of a round at `ballot` whose updates write nothing. Their answers are valid only once a record is chosen at
-    /// or above both this base and `least`, and no earlier try can take effect any more.
+    /// or above both this base and `least`, and no earlier try can take effect any more. `has_tried` says that one still may.
     pub(super) fn without_write(&self, ballot: Ballot, least: Ballot, has_tried: bool) -> WithoutWrite {
         // `is_old`: the base is chosen, but the caller needs a record chosen at `least` or above, so it has to be chosen once more.
         let is_old = self.proven && self.ballot < least;
@@ -236,7 +238,7 @@ pub(super) enum AttemptOutcome {
 }
 
 impl Attempt {
-    /// Checks every ballot that was sent out, not only the latest (rule 4).
+    /// Whether `base` builds on one of the tries. Checks every ballot that was sent out, not only the latest (rule 4).
     pub(super) fn fate(&self, base: &Base) -> AttemptOutcome {
         if let Some(index) = self.took_effect {
             return AttemptOutcome::TookEffect(index);
@@ -407,7 +409,8 @@ impl Round {
         }
     }
 
-    /// Takes out the updates that are [returned](OnLoss::Return), and of which no try can take effect.
+    /// After a loss, removes the updates that are to be [returned](OnLoss::Return) to their callers instead of retried, and gives their
+    /// ids. An update stays while one of its tries may still take effect.
     pub(super) fn take_returned(&mut self) -> Vec<OpId> {
         let is_returned = |pending: &Pending| pending.on_loss == OnLoss::Return;
         let is_over = |attempt: &&mut Attempt| attempt.took_effect.is_none() && !attempt.is_open();
@@ -433,7 +436,8 @@ impl Round {
         matches!(&self.phase, Phase::Preparing(tally) if tally.refused.is_empty())
     }
 
-    /// Whether a majority has answered, and only other rounds have kept it from agreeing. The other replicas may never answer.
+    /// Whether a majority has answered, some of it with refusals, and all refusals are due to other rounds. Waiting for the remaining
+    /// replicas is then risky, as they may never answer.
     pub(super) fn is_outvoted(&self) -> bool {
         let refused = match &self.phase {
             Phase::Preparing(tally) | Phase::Reading(tally) => &tally.refused,
@@ -499,12 +503,12 @@ pub(super) struct KeyQueue {
 }
 
 impl KeyQueue {
-    /// Most keys have one update at a time.
+    /// An empty queue with capacity for one update, since most keys have only one at a time.
     pub(super) fn for_one() -> Self {
         Self { round: None, waiting: VecDeque::with_capacity(1) }
     }
 
-    /// Whether a tick has work to do for this key.
+    /// Whether the proposer's timer has work to do for this key.
     pub(super) fn is_due(&self, now: Duration) -> bool {
         self.waiting.iter().any(|pending| pending.deadline <= now)
             || self.round.as_ref().is_none_or(|round| round.is_due(now))
@@ -529,6 +533,8 @@ mod tests {
             proven: true,
             flagged: true,
         };
+        // The try wrote version 5, that of a local write, under ballot 30. Only a 30 in the base's lineage shows that it took effect. In
+        // the last case the version is the try's own ballot, which is proof enough.
         assert_eq!(attempt(5, 30).fate(&base(5, &[20, 0])), AttemptOutcome::Bypassed, "written by round 20");
         assert_eq!(attempt(5, 30).fate(&base(5, &[30, 0])), AttemptOutcome::TookEffect(0));
         assert_eq!(attempt(5, 30).fate(&base(5, &[])), AttemptOutcome::Unknown);
@@ -544,6 +550,8 @@ mod tests {
             let ballot = Ballot(ballot);
             Base::chosen(&Record { ballot, upd: ballot, op: Op::Del, lineage: Lineage(ballots(of).into()) })
         };
+        // A try at ballot 30 first sees a record chosen at 40 with this lineage. Its fate is asked much later, at ballot 900, whose lineage
+        // no longer reaches back to it. Returns that fate, and whether the try still has a ballot that was not bypassed.
         let fate = |lineage: &[i64]| {
             let one = Try { upd: Ballot(30), ballots: ballots(&[30]), outcomes: Vec::new() };
             let mut attempt = Attempt { tries: vec![one], took_effect: None };

@@ -1,5 +1,5 @@
 //! Protocol invariants that a node checks at run time, in every build. A broken one means a bug, and the node stops
-//! voting so that the damage does not spread.
+//! voting so that the damage does not spread. The rule numbers are those of docs/protocol.md.
 
 use super::message::{Address, Body, Message};
 use super::record::Record;
@@ -14,7 +14,7 @@ pub enum BrokenRule {
     /// Two different bundles under one ballot (rule 14).
     #[error("two different records over several keys claim ballot {ballot}; this node stops rather than vote for both")]
     TwoBundles {
-        /// Of which shard.
+        /// The shard of the two bundles.
         shard: ShardId,
         ballot: Ballot,
     },
@@ -28,19 +28,21 @@ pub enum BrokenRule {
     /// A vote was about to be reported that a crash would lose (rules 1, 3 and 6).
     #[error("the vote for ballot {ballot} is not on the disk; this node stops rather than tell of it")]
     NotDurable { address: Address, ballot: Ballot },
-    /// A promise at or below the floor, which an earlier, forgotten promise may forbid (rule 2).
+    /// A promise at or below the promise floor, which an earlier, forgotten promise may forbid (rule 2).
     #[error("ballot {ballot} is not above the floor {floor}; this node stops rather than promise it")]
     BelowFloor { address: Address, ballot: Ballot, floor: Ballot },
 }
 
 /// Checks an outgoing message of a node with this durable ceiling. Any ballot that the message promises, accepts or
-/// issues must be under the ceiling, and no vote that it reports may still be `on_its_way` to the disk.
+/// issues must not be above the ceiling, and any vote that it reports must be on disk. `is_on_its_way` says whether the
+/// vote with this key and ballot still waits for a sync.
 pub(super) fn check_leaving(
     message: &Message,
     ceiling: Ballot,
     is_on_its_way: impl FnOnce(&Address, Ballot) -> bool,
 ) -> Result<(), BrokenRule> {
     let Message { address, body } = message;
+    // `ballot` is compared with the ceiling, and `told` is the ballot of the reported vote. `Held` answers a Read, and promises nothing.
     let (ballot, told) = match body {
         Body::Prepare { ballot, .. } | Body::Accept { record: Record { ballot, .. }, .. } => (*ballot, None),
         Body::Promised { ballot, vote } => (*ballot, Some(vote.ballot())),

@@ -12,7 +12,7 @@ pub struct Lsn(pub u64);
 pub struct Durable(Lsn);
 
 impl Durable {
-    /// For the journal alone, after its fsync of everything up to `lsn` returned without error.
+    /// Only the journal may call this, after its fsync of everything up to `lsn` returned without error.
     pub fn synced(lsn: Lsn) -> Self {
         Self(lsn)
     }

@@ -1,4 +1,6 @@
-//! Background rounds without a client, which find out whether an open vote was chosen and complete it if necessary (rule 7).
+//! Background rounds without a client, which find out whether an open vote was chosen and complete it if necessary (rule 7 of
+//! docs/protocol.md). An *open* vote is a record that a replica has accepted without learning the outcome. Such a round is queued as a
+//! read whose `settles` names that replica, which the quorum then has to include.
 
 use std::time::Duration;
 
@@ -12,7 +14,7 @@ use crate::store::update::Update;
 use crate::types::{Ballot, RoundKind};
 
 impl Proposer {
-    /// Finds out what became of a record that this node accepted and never heard of again (rule 7). No client waits for
+    /// Finds out what became of a record that this node accepted and never heard of again. No client waits for
     /// the result. If the record was chosen, or has to be completed, it is returned as [`Action::Chosen`].
     pub fn settle(&mut self, address: Address, id: OpId, deadline: Duration) {
         if self.find_quorum(&address.shard).is_err() || self.keys.contains_key(&address) {
@@ -29,8 +31,9 @@ impl Proposer {
         self.actions.push(Action::Start(address));
     }
 
-    /// The same for a vote at `ballot` of another replica, whose disk is ahead of the clock. The quorum includes that replica, so the
-    /// vote is completed if it may have been chosen. Otherwise the key's record is chosen once more, above the vote.
+    /// Like `settle`, for the vote at `ballot` of another replica, `voter`. That replica cannot run the round itself, because its ballots
+    /// are too far ahead of the other nodes' clocks. The quorum includes it, so the vote is completed if it may have been chosen.
+    /// Otherwise the key's record is chosen once more, above the vote.
     pub fn settle_for(
         &mut self,
         now: Now,

@@ -1,5 +1,5 @@
-//! Versions for local writes (rule 9), and access to the proposer's clock. Local writes take their versions from the same
-//! clock as rounds, so the two never share a number, and whatever this node proposes afterwards is newer.
+//! Versions for local writes (rule 9 of docs/protocol.md), and access to the proposer's clock. Local writes take their versions from the
+//! same clock as rounds, so the two never share a number, and whatever this node proposes afterwards is newer.
 
 use super::proposer::Proposer;
 use std::time::Duration;
@@ -15,7 +15,7 @@ impl Proposer {
         Ok(self.clock.issue(now.wall))
     }
 
-    /// The highest ballot that this proposer knows to have been reached. Values expire by its time (rule 15).
+    /// The highest ballot that this proposer knows to have been reached. Values expire by its timestamp (rule 15 of docs/protocol.md).
     #[must_use]
     pub fn reached(&self) -> Ballot {
         self.clock.reached()
@@ -26,7 +26,8 @@ impl Proposer {
         self.clock.set_horizon(horizon);
     }
 
-    /// By how much this proposer's ballots exceed what the other nodes admit, if they do.
+    /// How far this proposer's ballots are ahead of both the wall clock and the horizon, if that is more than the tolerated skew. Other
+    /// nodes then refuse its next ballot.
     #[must_use]
     pub fn overshoot(&self, now: Now) -> Option<Duration> {
         self.clock.overshoot(now.wall)

@@ -1,4 +1,5 @@
-//! Segments that are written in whole blocks hold the same bytes as those that are written through the page cache.
+//! Tests of the journal's direct writes: `write_blocks` writes whole, aligned blocks and bypasses the page cache. It returns false if the
+//! file does not support that. A segment must end up with the same bytes either way, even if such a write fails halfway.
 
 use std::io;
 use std::path::Path;
@@ -13,7 +14,7 @@ use crate::replication::journal::blocks::LastBlock;
 use crate::replication::journal::segment::Segment;
 use crate::replication::journal::{Durability, JournalError};
 
-/// Not a whole number of blocks.
+/// The size of a test's segment, on purpose not a whole number of blocks.
 const CAPACITY: usize = (1 << 20) + 1_000;
 
 /// A real file with injected faults. `fault` gets the number of each `write_blocks` call. If it returns a result, only the first block is
@@ -21,6 +22,7 @@ const CAPACITY: usize = (1 << 20) + 1_000;
 #[derive(Debug)]
 struct FaultyBlocks {
     file: Box<dyn File>,
+    /// Counts the calls of `write_blocks`.
     asked: Arc<AtomicUsize>,
     fault: fn(usize) -> Option<io::Result<bool>>,
 }
@@ -43,10 +45,11 @@ impl File for FaultyBlocks {
     }
 
     fn write_blocks(&self, blocks: &[u8], at: u64) -> io::Result<bool> {
+        // A direct write needs its length, its address in memory and its offset all aligned to blocks.
         assert_eq!([blocks.len(), blocks.as_ptr().addr(), at as usize].map(|number| number % BLOCK_BYTES), [0; 3]);
         let fault = (self.fault)(self.asked.fetch_add(1, Ordering::Relaxed));
         let blocks = if fault.is_some() { &blocks[..BLOCK_BYTES] } else { blocks };
-        // So that this runs on any file system.
+        // Fall back to an ordinary write, so that the tests run on file systems without direct writes too.
         if !self.file.write_blocks(blocks, at)? {
             self.file.write_at(blocks, at)?;
         }
@@ -60,7 +63,7 @@ impl File for FaultyBlocks {
     fn forget_cached(&self) {}
 }
 
-/// Fills a segment to its last byte, and compares the file now and then. Returns how often it was asked to write blocks.
+/// Fills a segment to its last byte, and compares the file now and then. Returns the number of `write_blocks` calls.
 fn fill(directory: &Path, seed: u64, fault: fn(usize) -> Option<io::Result<bool>>) -> usize {
     let (mut random, asked) = (StdRng::seed_from_u64(seed), Arc::new(AtomicUsize::new(0)));
     let segment = Segment::create(&OsDisk, directory, seed, CAPACITY as u64).unwrap();
@@ -68,6 +71,7 @@ fn fill(directory: &Path, seed: u64, fault: fn(usize) -> Option<io::Result<bool>
     let path = directory.join(format!("journal-{seed:016x}.log"));
     let mut expected = Vec::new();
     while expected.len() < CAPACITY {
+        // Mostly small batches. Some are large, end exactly at a block boundary, or are exactly one block long.
         let length = match random.random_range(0..100) {
             0 => 300_000,
             1..5 => 40_000,
@@ -80,7 +84,7 @@ fn fill(directory: &Path, seed: u64, fault: fn(usize) -> Option<io::Result<bool>
             assert!(matches!(error, JournalError::Full { .. }), "{error}");
         }
         expected.extend(batch);
-        // A reader brings the file into the page cache.
+        // The file must hold the batches so far, then zeros. Reading it also fills the page cache, which later direct writes bypass.
         if expected.len() == CAPACITY || random.random_range(0..20) == 0 {
             let found = std::fs::read(&path).unwrap();
             let (batches, rest) = found.split_at(expected.len());
@@ -94,17 +98,20 @@ fn fill(directory: &Path, seed: u64, fault: fn(usize) -> Option<io::Result<bool>
 fn a_segment_holds_its_batches_and_then_zeros() {
     let directory = tempfile::tempdir().unwrap();
     let asked: usize = (0..3).map(|seed| fill(directory.path(), seed, |_| None)).sum();
+    // Makes sure that direct writes were really used.
     assert!(asked > 100, "{asked}");
 }
 
 #[test]
 fn blocks_that_found_the_disk_full_are_written_again() {
+    // Every third call fails after its first block. `fill` retries the batch, and checks the contents.
     let full = |number| (number % 3 == 0).then(|| Err(io::ErrorKind::StorageFull.into()));
     assert!(fill(tempfile::tempdir().unwrap().path(), 3, full) > 3);
 }
 
 #[test]
 fn a_file_that_refuses_blocks_is_not_asked_again() {
+    // The sixth call (number 5) reports that direct writes are unsupported, and must be the last.
     assert_eq!(fill(tempfile::tempdir().unwrap().path(), 4, |number| (number == 5).then_some(Ok(false))), 6);
 }
 
@@ -118,5 +125,6 @@ fn ext4_and_xfs_take_blocks() {
     let is_taken = file.write_blocks(LastBlock::default().with(b"batch", 0), 0).unwrap();
     // The magic numbers of ext4 and XFS.
     assert_eq!(is_taken, matches!(kind, 0xEF53 | 0x5846_5342));
+    // An unaligned write must still work after a direct one.
     file.write_at(b"of any length", 1).unwrap();
 }

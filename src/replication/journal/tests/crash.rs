@@ -5,6 +5,9 @@
 //! disk that gives only the minimum guarantees: a file's bytes are durable after its sync, and a directory's entries after the directory's
 //! sync. Before that, each block of 512 bytes, each size and each entry may or may not have reached the disk, in any order, and one block
 //! may be half written.
+//!
+//! An *image* is the files that one crash leaves. A *step* is one call of the workload, such as an append, and a *moment* is a point
+//! between two of its disk operations. `recorded()` returns the operations since its last call. `accepted(key, ballot)` is a vote.
 
 use std::collections::BTreeMap;
 
@@ -46,7 +49,7 @@ struct Disk {
     inodes: Vec<Vec<u8>>,
     names: BTreeMap<PathBuf, usize>,
     pending: Vec<Atom>,
-    /// As the process sees it.
+    /// The directory as the running process sees it, including pending changes. `names` has only the durable entries.
     seen: BTreeMap<PathBuf, usize>,
 }
 
@@ -85,6 +88,7 @@ impl Disk {
         }
     }
 
+    /// Splits a write at block boundaries into pending changes.
     fn write(&mut self, inode: usize, mut at: usize, mut bytes: &[u8]) {
         while !bytes.is_empty() {
             let length = (BLOCK - at % BLOCK).min(bytes.len());
@@ -112,7 +116,7 @@ impl Disk {
             Atom::Link { name, inode } => drop(self.names.insert(name.clone(), *inode)),
             Atom::Unlink { name } => drop(self.names.remove(name)),
             Atom::Rename { from, to } => {
-                // If the first name never got there, neither does the second.
+                // If the old name never reached the disk, the rename has no effect.
                 if let Some(inode) = self.names.remove(from) {
                     self.names.insert(to.clone(), inode);
                 }
@@ -174,13 +178,17 @@ enum Kept {
 /// The files on a disk after a crash: paths and contents.
 type Image = Vec<(PathBuf, Vec<u8>)>;
 
-/// The state that a journal must report when it is opened.
+/// The test's model of the journal: all that the workload has written. `State::shown` derives what a journal must then report.
 #[derive(Debug, Clone, Default, PartialEq)]
 struct State {
     batches: BTreeMap<u64, Vec<Entry>>,
+    /// The number of the next batch.
     next: u64,
+    /// The ceiling that the journal reported when it was last opened.
     noted_ceiling: Ballot,
+    /// How often the journal was opened.
     boot: u64,
+    /// Why the disk is fenced (must not vote), if it is.
     barred: Option<String>,
     peers: PeerMemory,
 }
@@ -223,6 +231,7 @@ impl State {
     }
 }
 
+/// Collects what a real, just opened journal reports.
 fn shown(journal: &Journal, recovered: &Recovered) -> Shown {
     Shown {
         position: journal.position(),
@@ -299,7 +308,7 @@ impl Run {
     fn remember(&mut self, position: u64) {
         let figures = Figures { storage_id: StorageId(5), run: 1, ceiling: Ballot(7), position };
         let _ = self.state.peers.observe(&NodeId::parse("b").unwrap(), &figures);
-        // Which run it was is not written down.
+        // The header does not store `run`, the id of the peer's process. A round trip through the encoding drops it from the model too.
         self.state.peers = rmp_serde::from_slice(&rmp_serde::to_vec_named(&self.state.peers).unwrap()).unwrap();
         let peers = self.state.peers.clone();
         self.journal().header_mut().set_peers(peers).unwrap();
@@ -331,11 +340,12 @@ fn own(key: &str, upd: i64) -> Entry {
     Entry::Local(address(key), LocalWrite { upd: Ballot(upd), op: record(upd).op })
 }
 
+/// The workload of the crash test: appends of many kinds and sizes, restarts, compactions and changes of the header.
 fn workload() -> Run {
     let mut run = Run::start();
     run.append(vec![Entry::Ceiling(Ballot(1_000)), accepted("a", 10), accepted("b", 11)]);
     run.append(vec![Entry::Committed(address("a"), Ballot(10)), big("c", 12, 1_500)]);
-    // Local writes: one that is superseded, one that is drained, and one that stays to the end.
+    // Local writes: "a" is older than its chosen record, "d" is chosen later, and the second "h" stays to the end.
     run.append(vec![own("a", 9), own("d", 13), own("h", 14), own("h", 20)]);
     run.remember(3);
     run.append(vec![Entry::Refused(address("a").shard, Ballot(9))]);
@@ -390,7 +400,8 @@ fn every_disk_that_a_crash_could_leave_is_opened_with_all_that_was_acknowledged(
     assert!(images > 1_000, "only {images} images");
 }
 
-/// The journal is as it was before the step or after it, and goes on.
+/// Checks that the journal in `directory` reports the state `before` or `after` the interrupted step, and that a further batch survives
+/// the next restart. `at` labels failures.
 fn check(directory: &Path, before: &State, after: &State, at: &str) {
     let (mut journal, recovered) = open(directory);
     let found = shown(&journal, &recovered);
@@ -427,6 +438,7 @@ fn small() -> Run {
     run
 }
 
+/// The journal's files, sorted by name, without the lock file.
 fn files(run: &Run) -> Image {
     let list = fs::read_dir(run.dir.path().join(DIRECTORY)).unwrap();
     let mut image: Image =
@@ -454,7 +466,7 @@ fn verdict(run: &Run, directory: &Path, image: &Image, harmed: &str, cut: Option
 }
 
 /// Corrupts one bit of every byte, every block and every page of the synced data. Each is either reported or loses nothing. Only corruption
-/// that reaches the very last batch looks like an unfinished write. That case is detected by what peers remember.
+/// that reaches the very last batch looks like an unfinished write. Peers detect that case: they remember this journal's position.
 #[test]
 fn corruption_of_synced_data_is_reported_or_loses_nothing() {
     let run = small();
@@ -468,6 +480,8 @@ fn corruption_of_synced_data_is_reported_or_loses_nothing() {
         let name = path.file_name().unwrap().to_string_lossy().into_owned();
         let used = bytes.len() - bytes.iter().rev().take_while(|byte| **byte == 0).count();
         let starts = if file == newest { starts(bytes) } else { vec![usize::MAX] };
+        // Applies `change` to the bytes `from..to` of a copy, and checks the result. If that range reaches the journal's last batch, `cut`
+        // is the batch before the first one that it touches.
         let mut harm = |what: &str, from: usize, to: usize, change: &dyn Fn(&mut [u8])| {
             let mut image = whole.clone();
             change(&mut image[file].1[from..to]);
@@ -476,6 +490,7 @@ fn corruption_of_synced_data_is_reported_or_loses_nothing() {
             verdict(&run, directory.path(), &image, &format!("{name}: {what} {from}..{to}"), cut);
             reported_or_harmless += 1;
         };
+        // Flip one bit in each byte, and in 32 bytes past the data. Runs of zeros within the data are skipped.
         for at in (0..used + 32).filter(|at| bytes[*at..].iter().take(8).any(|byte| *byte != 0) || *at >= used) {
             harm("a bit in", at, at + 1, &|bytes| bytes[0] ^= 1 << (at % 8));
         }
@@ -489,7 +504,7 @@ fn corruption_of_synced_data_is_reported_or_loses_nothing() {
     assert!(reported_or_harmless > 1_500, "only {reported_or_harmless} harms");
 }
 
-/// Where the batches of a segment begin.
+/// The offsets at which the batches of a segment begin, found by their magic number.
 fn starts(bytes: &[u8]) -> Vec<usize> {
     (0..bytes.len()).filter(|at| bytes[*at..].starts_with(b"OUTJ")).collect()
 }
@@ -512,13 +527,14 @@ fn what_opening_relies_on_is_synced() {
     let mut run = Run::start();
     run.append(vec![accepted("a", 10)]);
     run.append(vec![accepted("b", 11)]);
-    // Everything but the last sync.
+    // Replay everything but the last sync, as if the process had been killed just before it.
     let mut killed: Vec<_> = run.steps.iter().flat_map(|(dids, _)| dids.clone()).collect();
     let mut disk = Disk::default();
     assert!(matches!(killed.pop(), Some(DiskOperation::Sync(_))));
     killed.iter().for_each(|did| disk.take(did));
     assert!(!disk.pending.is_empty());
     run.open();
+    // Opening the journal must sync that batch, so that both votes survive a power failure.
     run.steps.last().unwrap().0.iter().for_each(|did| disk.take(did));
     assert!(disk.pending.is_empty(), "{:?}", disk.pending);
     let lost_power = fast_dir();

@@ -1,4 +1,8 @@
 //! Tests of the journal. The crash tests are in [`crash`].
+//!
+//! Each `append` writes one batch; its `Lsn` is the caller's count of entries so far. Opening returns what was `Recovered`: the undecided
+//! votes (`restored.pending`), the chosen records, the local writes (`outbox`), and any `damage`. A damaged disk is *fenced*: it must not
+//! vote. The second argument of `Journal::open` is the id that a new disk gets. `rotate(0)` begins a new segment, with no minimum size.
 
 mod blocks;
 mod crash;
@@ -70,6 +74,7 @@ fn a_vote_that_was_dropped_stays_so() {
     let (_dir, mut journal) = fresh();
     journal.append(&[accepted("a", 10), accepted("b", 11), accepted("c", 12)], Lsn(3)).unwrap();
     let dropped = [("a", 10), ("b", 10)].map(|(key, ballot)| Entry::Dropped(address(key), Ballot(ballot)));
+    // The entry for "b" names another ballot than its vote, so only the vote on "a" is dropped.
     journal.append(&dropped, Lsn(5)).unwrap();
     let (_, recovered) = reopen(journal);
     assert_eq!(ballots(&recovered.restored.pending), [("b", 11), ("c", 12)]);
@@ -80,6 +85,7 @@ fn a_vote_that_was_dropped_stays_so() {
 fn a_late_entry_about_an_older_round_undoes_nothing() {
     let (_dir, mut journal) = fresh();
     let shard = || address("a").shard;
+    // `Refused` records the ballot up to which the shard refuses all rounds.
     let first = [
         accepted("a", 20),
         accepted("b", 20),
@@ -123,6 +129,7 @@ fn what_was_appended_is_there_again() {
     journal.append(&[Entry::Committed(address("a"), Ballot(10))], Lsn(4)).unwrap();
     journal.append(&[Entry::Chosen(address("c"), record(12)), accepted("a", 13)], Lsn(6)).unwrap();
     let (journal, recovered) = reopen(journal);
+    // This is the second start, and three batches were written.
     assert_eq!((journal.header().boot(), journal.position()), (2, 3));
     assert_eq!(recovered.restored.ceiling, Ballot(90));
     assert_eq!(ballots(&recovered.restored.pending), [("a", 13), ("b", 11)]);
@@ -137,6 +144,7 @@ fn rotating_twice_without_a_batch_between_is_harmless() {
     let (_dir, mut journal) = fresh();
     journal.append(&[accepted("a", 10)], Lsn(1)).unwrap();
     journal.rotate(0).unwrap();
+    // This batch is larger than a segment of 16 KiB.
     let entries: Vec<_> = (0..200).map(|n| accepted(&format!("k{n}"), 20 + n)).collect();
     journal.append(&entries, Lsn(201)).unwrap();
     journal.rotate(0).unwrap();
@@ -197,6 +205,7 @@ fn a_tail_cut_at_any_byte_loses_only_the_batch_that_was_never_acknowledged() {
     for cut in start..end {
         let mut torn = whole.clone();
         torn[usize::try_from(cut).unwrap()..].fill(0);
+        // If the bytes that were cut off were zeros anyway, the batch is intact.
         let kept = torn == whole;
         for entry in fs::read_dir(dir.path().join(DIRECTORY)).unwrap() {
             fs::remove_file(entry.unwrap().path()).unwrap();
@@ -222,6 +231,7 @@ fn damage_before_the_end_is_reported() {
         journal.append(&[accepted("a", 20 + n)], Lsn(2)).unwrap();
     }
     drop(journal);
+    // Corrupt the second of three batches. An intact batch follows it, so this is no torn tail.
     File::options().write(true).open(&path).unwrap().write_all_at(b"x", start + 60).unwrap();
     let (journal, recovered) = open(dir.path());
     assert!(recovered.damage.unwrap().contains("is damaged, yet batch"));
@@ -253,6 +263,7 @@ fn a_batch_of_a_later_version_is_refused_not_cut_off() {
     let (path, end) = tail(&journal);
     drop(journal);
     let mut later = segment::encode(2, &[]).unwrap();
+    // Forge a batch with a valid checksum that this version cannot decode.
     // After the 24 bytes of the prefix, replace the empty list with MessagePack's `true`, and correct the checksum.
     later[24] = 0xc3;
     let sum = crc32c::crc32c_append(crc32c::crc32c(&2_u64.to_le_bytes()), &[0xc3]);
@@ -284,6 +295,7 @@ fn segments_roll_over_and_old_ones_are_deleted() {
 #[tokio::test]
 async fn a_disk_whose_write_failed_stays_fenced() {
     let (dir, mut journal) = fresh();
+    // Pretend that a sync has failed with EIO.
     let lost = std::io::Error::from_raw_os_error(5);
     journal.poisoned = Some(io("sync", dir.path())(lost));
     let (events, mut told) = tokio::sync::mpsc::unbounded_channel();
@@ -304,6 +316,7 @@ fn a_fenced_disk_starts_over_with_a_new_id_and_without_its_votes() {
     let entries =
         [accepted("a", 10), Entry::Chosen(address("b"), record(20)), Entry::Local(address("c"), write.clone())];
     journal.append(&entries, Lsn(1)).unwrap();
+    // Fence the disk, with this reason.
     journal.header_mut().bar("it has forgotten").unwrap();
     drop(journal);
     let may_start_over = JournalConfig { may_start_over: true, ..config(dir.path()) };
@@ -314,8 +327,10 @@ fn a_fenced_disk_starts_over_with_a_new_id_and_without_its_votes() {
         assert_eq!(journal.header().displaced(), Some("it has forgotten"));
         assert_eq!((recovered.damage, recovered.restored.pending.len()), (None, 0));
         assert_eq!(recovered.outbox, [(address("c"), write.clone())]);
+        // Only the first start returns the chosen record. A real node has written it to the shard's file before the second.
         assert_eq!(recovered.chosen.len(), usize::from(opened == 1), "it is in the shard's file by then");
     }
+    // The old journal is kept in a subdirectory.
     let aside = dir.path().join(DIRECTORY).join(format!("given-up-{was}"));
     assert!(aside.join(Header::NAME).is_file());
 }
@@ -361,13 +376,13 @@ fn a_local_write_is_there_until_something_as_new_is_chosen() {
     journal
         .append(&[Entry::Chosen(address("c"), record(12)), Entry::Chosen(address("a"), record(10))], Lsn(7))
         .unwrap();
-    // One that was overtaken before it was written down.
+    // A local write that is journalled after a newer chosen record is not recovered either.
     journal.append(&[Entry::Chosen(address("d"), record(15)), own("d", 14)], Lsn(9)).unwrap();
     let (mut journal, recovered) = reopen(journal);
     let mut left: Vec<_> = recovered.outbox.iter().map(|(a, w)| (a.key.as_str(), w.upd.0)).collect();
     left.sort_unstable();
     assert_eq!(left, [("b", 11), ("c", 13)]);
-    // What is chosen from a vote counts as well.
+    // Committing an earlier vote also ends the local write on its key.
     journal.append(&[Entry::Committed(address("b"), Ballot(20))], Lsn(1)).unwrap();
     let (_, recovered) = reopen(journal);
     assert_eq!(recovered.outbox.len(), 1);

@@ -20,6 +20,7 @@ pub(super) enum DiskOperation {
 }
 
 thread_local! {
+    // The operations recorded so far. `None` until `recorded` is first called.
     static DONE: RefCell<Option<Vec<DiskOperation>>> = const { RefCell::new(None) };
     /// The current name of each renamed file, by the name under which it was opened.
     static RENAMED: RefCell<BTreeMap<PathBuf, PathBuf>> = const { RefCell::new(BTreeMap::new()) };
@@ -38,9 +39,11 @@ fn note(did: impl FnOnce() -> DiskOperation) {
     });
 }
 
+/// The disk that records.
 #[derive(Debug)]
 pub(super) struct Recorder;
 
+/// A file of that disk. `path` is the name under which it was opened.
 #[derive(Debug)]
 struct Recorded {
     file: Box<dyn File>,
@@ -120,7 +123,8 @@ impl File for Recorded {
         note(|| DiskOperation::Write(self.name(), at, bytes.to_owned()));
         Ok(())
     }
-    /// As on ext4, wherever the test runs. The simulated world has disks that refuse.
+    /// Always reports that direct writes of blocks are supported, as on ext4, whatever file system the test runs on. Disks that refuse them
+    /// are covered by the simulation.
     fn write_blocks(&self, blocks: &[u8], at: u64) -> io::Result<bool> {
         self.write_at(blocks, at).map(|()| true)
     }

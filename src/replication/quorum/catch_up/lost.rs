@@ -1,4 +1,4 @@
-//! Restores a shard from its other replicas after its local file has failed (rule 13).
+//! Restores a shard from its other replicas after its local file has failed (rule 13 of docs/protocol.md).
 //!
 //! ```text
 //!   durably stop voting on the shard ─► start a new file ─► fetch from a quorum without this node ─► vote again
@@ -22,6 +22,7 @@ const RETRY: Duration = Duration::from_secs(1);
 /// Restores the lost shards one after the other. Ends with the driver.
 pub(in crate::replication::quorum) async fn regain_lost(handles: Handles) {
     let mut lost = handles.lost.subscribe();
+    // The shards whose failure has been logged as a warning. Their further failures are logged only at debug level.
     let mut told_of = BTreeSet::new();
     loop {
         let shards = lost.borrow_and_update().clone();
@@ -46,6 +47,7 @@ pub(in crate::replication::quorum) async fn regain_lost(handles: Handles) {
     }
 }
 
+/// One attempt to restore a shard, in the steps of the diagram above. `handles.ask` sends an input to the driver and awaits its reply.
 async fn regain(shard: &ShardId, handles: &Handles) -> Result<(), HelperError> {
     // The loss must be durable before the journal may drop what was in the file.
     handles.ask(|done| Input::Lost(Lost::Noted { done })).await?.ok_or(HelperError::Stopping)?;
@@ -58,7 +60,9 @@ async fn regain(shard: &ShardId, handles: &Handles) -> Result<(), HelperError> {
         return Err(HelperError::NobodyElse);
     }
     let (manager, of) = (handles.manager.clone(), shard.clone());
+    // Set the unusable file aside, so that a new one is started.
     blocking(move || manager.renew(&of)).await?;
+    // The slots of the replicas that have sent all their rows, and the last error.
     let (mut told, mut why) = (BTreeSet::new(), None);
     // Ask all reachable replicas, because their files may lack rows too.
     for (slot, peer) in peers.into_iter().filter(|(slot, _)| replicas.contains(slot)) {
@@ -78,6 +82,7 @@ async fn regain(shard: &ShardId, handles: &Handles) -> Result<(), HelperError> {
 async fn fetch(peer: &crate::types::NodeId, shard: &ShardId, handles: &Handles) -> Result<(), HelperError> {
     let mut with = PeerComparison::new(peer, handles);
     with.catch_up_shard(shard).await?;
-    // A record that was chosen again keeps its version, but its higher ballot outranks the votes in between.
+    // A record that was chosen again keeps its version, so the comparison above misses its higher ballot. Fetch those ballots too, because
+    // they outrank the votes in between.
     with.fetch_raised(shard).await
 }

@@ -5,6 +5,9 @@
 //! majority. So every majority has a member that has committed the write, or has accepted it or a later record that
 //! builds on it. Each member of a majority, including this node, therefore first settles what it had accepted, and then
 //! this node fetches the newer rows. That costs one comparison of digests with each member.
+//!
+//! The same way of asking a majority also lists the cluster's shards (`shards`), and fetches those that a change of voters will assign to
+//! this node (`all`).
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -125,6 +128,7 @@ pub(super) async fn rows(shard: &ShardId, handles: &Handles) -> Result<Vec<NodeI
 /// Fetches from a majority all rows of the shards that this node newly replicates under `next`.
 pub(in crate::replication::quorum) async fn all(handles: &Handles, next: &Membership) -> Result<(), Rejection> {
     let me = handles.me();
+    // Record which shards are coming, then wait for any copy that is being dropped, so that none is half removed during the fetch.
     handles.copies.expect(next.clone());
     handles.copies.none_given_up().await;
     let next = Arc::new(next.clone());

@@ -13,7 +13,7 @@ use crate::replication::quorum::handles::{Handles, HelperError, blocking};
 use crate::store::digest::{Root, Summary};
 use crate::types::{NodeId, ShardId};
 
-/// How often a voter is asked.
+/// The interval between rounds of asking. A voter asks the other voters in every round.
 const ASK_EVERY: Duration = Duration::from_secs(2);
 /// In each of those rounds a voter asks this many observers, and is asked by about as many.
 const OBSERVERS_PER_ROUND: usize = 4;
@@ -58,8 +58,11 @@ pub(in crate::replication::quorum) async fn ask(handles: Handles) {
 fn due(handles: &Handles, round: usize) -> Vec<NodeId> {
     let holding = handles.holding();
     let links = handles.transport.links().into_iter().map(|link| link.node);
+    // A peer is *even* if both it and this node hold every shard. Their gossiped roots can then be compared, so it is not asked.
     let uneven: BTreeSet<NodeId> = links.filter(|peer| !holding.is_even(peer)).collect();
     let (voters, observers): (Vec<_>, Vec<_>) = uneven.into_iter().partition(|peer| holding.membership.has_vote(peer));
+    // A period is the number of rounds between two requests to the same peer. It grows with the number of observers, both for asking an
+    // observer and for an observer that asks voters.
     let period = holding.membership.observer_count().div_ceil(OBSERVERS_PER_ROUND).max(1);
     let is_voter = holding.me.is_some_and(|me| holding.membership.is_voter(me));
     let period_of_voters = if is_voter { 1 } else { period.min(ROUNDS_APART_MAX * voters.len()) };
@@ -72,6 +75,7 @@ fn due(handles: &Handles, round: usize) -> Vec<NodeId> {
     spread(voters, period_of_voters).chain(spread(observers, period)).collect()
 }
 
+/// Asks the peer for its root of the shards that both hold, and passes both roots to the driver, which decides whether to compare rows.
 async fn ask_one(handles: &Handles, shards: &BTreeMap<ShardId, Summary>, peer: &NodeId) {
     let mine = of_both(shards, handles, peer);
     match tokio::time::timeout(ASK_TIMEOUT, PeerComparison::new(peer, handles).root()).await {

@@ -46,7 +46,7 @@ const NEW_PEER_HEAD_START: Duration = Duration::from_millis(300);
 const APPLY_BACKLOG_POLL: Duration = Duration::from_millis(5);
 /// What the version of one row takes in memory during a comparison.
 const VERSION_BYTES: usize = 16;
-/// Maximum number of local rows that the peer may have deleted and garbage-collected while this node was behind.
+/// The most local rows that `adopt_floor` removes because the peer has deleted and garbage-collected them. With more, it fails.
 const FORGOTTEN_MAX: usize = 1 << 20;
 /// Maximum number of fetched chunks that are not durable yet.
 const INSTALLS_MAX: usize = 4;
@@ -97,6 +97,7 @@ pub(in crate::replication::quorum) struct PeerComparison<'a> {
     rows: u64,
     /// The fetched chunks that are not durable yet.
     installing: VecDeque<oneshot::Receiver<()>>,
+    /// Metrics: the bytes of the peer's answers, and the number of its rows that were compared.
     bytes: Counter,
     compared: Counter,
 }
@@ -126,6 +127,7 @@ impl<'a> PeerComparison<'a> {
             let shards = comparison.shards();
             next = self.run_pass(&mut comparison, shards).await?;
         }
+        // Shards that still differ may have a wrong digest here, which `suspect` checks.
         if next == Next::Different {
             suspect(self.handles, comparison.shards()).await;
         }
@@ -181,8 +183,8 @@ impl<'a> PeerComparison<'a> {
         self.fetch_newer(&mut Comparison::default(), shard).await
     }
 
-    /// For a change of voters: fetches all rows of the selected shards that the peer, as the voter in this slot, had stored or voted for
-    /// when it installed this *joint* epoch, in which old and new voters both vote. Returns the highest ballot that it may have promised.
+    /// For a change of voters. The peer is the old voter in `slot`, and `epoch` is the joint epoch. Fetches all rows of the selected shards
+    /// that the peer had stored or voted for when it installed that epoch. Returns the highest ballot that it may have promised.
     pub(in crate::replication::quorum) async fn scan(
         &mut self,
         epoch: u64,
@@ -256,7 +258,7 @@ impl<'a> PeerComparison<'a> {
         Ok(())
     }
 
-    /// The peer's root digest of the shards that both nodes hold.
+    /// The peer's *root*: one hash over all shards that both nodes hold.
     pub(super) async fn root(&self) -> Result<Root, HelperError> {
         match self.ask_once(&Request::Root).await? {
             Answer::Root(root) => Ok(Root(root)),
@@ -274,7 +276,7 @@ impl<'a> PeerComparison<'a> {
         self.send_acked(&Request::Register(disk)).await
     }
 
-    /// The disk with which `node` is connected to the peer.
+    /// The id of the disk that `node` has in its connection to the peer. `None` if the two are not connected.
     pub(in crate::replication::quorum) async fn disk_of(
         &self,
         node: &NodeId,
@@ -394,6 +396,7 @@ impl<'a> PeerComparison<'a> {
         // `theirs` drops whole buckets if their versions exceed its memory bound. The buckets that it dropped are `left` for the next
         // round.
         while !left.is_empty() {
+            // Collect the peer's keys and versions in the remaining buckets.
             let mut theirs = Versions::out_of(left.clone());
             let mut answers = self.ask(&Request::Pairs(open.id().clone(), left.clone())).await?;
             while let Some(answer) = answers.next().await? {
@@ -407,6 +410,7 @@ impl<'a> PeerComparison<'a> {
             if listed.is_empty() || forgotten.len() > FORGOTTEN_MAX {
                 return Err(HelperError::TooFarBehind);
             }
+            // Remove the buckets that are done.
             left = left.and(&listed.not());
         }
         floors::adopt(self.handles, open, floor, forgotten).await
@@ -448,6 +452,7 @@ impl<'a> PeerComparison<'a> {
         self.handles.manager.memory().compared_versions / VERSION_BYTES
     }
 
+    /// Fetches the peer's rows of these keys, and passes them to the driver. They may not be durable yet on return.
     async fn fetch(&mut self, shard: &ShardId, keys: Vec<Key>) -> Result<(), HelperError> {
         let mut answers = self.ask(&Request::Rows(shard.clone(), keys)).await?;
         while let Some(answer) = answers.next().await? {
@@ -539,6 +544,7 @@ fn deleted_since(open: &Shard, theirs: &Versions, floor: Ballot) -> Result<Vec<K
     let (mut position, mut deleted) = (ScanPosition::Start, Vec::new());
     while position != ScanPosition::End {
         for (key, _) in open.next_pairs(&theirs.buckets, &mut position, PAIRS_PER_SCAN_MAX)? {
+            // The outer `None` means that the key's bucket is not covered. An inner `None` means that the peer has no row of the key.
             let Some(theirs) = theirs.of(&key) else { continue };
             let live = open.stored(&key)?.filter(|row| row.op != Op::Del);
             if live.is_some_and(|row| is_forgotten(row.ballot, theirs, floor)) {
@@ -572,13 +578,14 @@ impl Drop for Fetching {
     }
 }
 
+/// The parts of the peer's answer to one request. `bytes` is the metric that counts their size.
 struct PeerAnswers {
     parts: mpsc::Receiver<Result<Bytes, CallError>>,
     bytes: Counter,
 }
 
 impl PeerAnswers {
-    /// There must be no further part.
+    /// Waits for the answer's end marker, and fails if another part comes first.
     async fn end(mut self) -> Result<(), HelperError> {
         self.next().await?.map_or(Ok(()), |_| Err(HelperError::Incomplete))
     }
@@ -603,7 +610,8 @@ pub(in crate::replication::quorum) struct ReplicaAnswer {
     pub(in crate::replication::quorum) rows: Option<BTreeMap<Key, Seen>>,
 }
 
-/// Notes shards that still differ after a comparison. A digest may be wrong, so this node verifies its own for those that are due.
+/// Notes shards that still differ after a comparison. The cause may be a wrong digest on this node. `handles.suspects` decides which of
+/// them are due for a check, and their digests are verified against their rows.
 pub(super) async fn suspect(handles: &Handles, shards: Vec<ShardId>) {
     let now = handles.clock.monotonic();
     let due = handles.suspects.lock().differ(now, shards);

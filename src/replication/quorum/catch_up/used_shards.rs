@@ -1,5 +1,12 @@
 //! Fetches a copy of each shard that this node's application uses, keeps it complete, and drops it once it is no longer
 //! needed.
+//!
+//! A shard's *first copy* is the initial fetch of its rows. Readers request it with `fetch` or `prefetch`, and the task `serve` carries it
+//! out. A node *follows* a shard that it uses but does not replicate: it asks its peers to announce that shard's commits. The task `follow`
+//! renews those requests when the epoch changes, and *gives up* (deletes) the copies that are not needed.
+//!
+//! `handles.holding()` is a snapshot of the configuration and this node's slot, which says what this node replicates. `handles.copies`
+//! records which shards are in use, and `handles.manager` is the store.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -44,8 +51,8 @@ pub(in crate::replication::quorum) struct CopyOrder {
 pub(in crate::replication::quorum) async fn begin(handles: &Handles) {
     handles.copies.set_replicates_all(&handles.holding());
     if !handles.handshake.was_caught_up() && handles.membership.borrow().voters().count() > 1 {
-        // The node may have got its vote just before the restart. Or only its configuration file makes it a voter: then the
-        // voter's real disk may be another one, and much may have been written since.
+        // Treat the copies as incomplete until the node has caught up. It may have got its vote just before the restart. Or only its
+        // configuration file makes it a voter: then the voter's real disk may be another one, and much may have been written since.
         handles.copies.has_gained();
     }
     keep_for_now(handles).await;
@@ -67,7 +74,7 @@ async fn keep_for_now(handles: &Handles) {
     };
     for shard in kept {
         let (manager, of, disk) = (handles.manager.clone(), shard.clone(), handles.handshake.figures().storage_id);
-        // If that is unknown, keep the copy anyway. It is fetched again when it is used.
+        // If the copy's completeness cannot be read, keep it as incomplete. It is fetched again when it is used.
         let is_complete = blocking(move || manager.is_whole(&of, disk)).await.unwrap_or_else(|error| {
             tracing::warn!(%shard, %error, "could not find out whether this copy is complete");
             false
@@ -77,6 +84,7 @@ async fn keep_for_now(handles: &Handles) {
     }
 }
 
+/// The shards on this disk, except the system shard.
 fn stored(manager: &Store) -> Result<Vec<ShardId>, crate::store::Error> {
     let mut shards = Vec::new();
     for org in manager.orgs()? {
@@ -121,6 +129,7 @@ pub(in crate::replication::quorum) async fn serve(mut wanted: mpsc::Receiver<Cop
                 let Some(CopyOrder { shard, reply }) = next else { return };
                 let is_new = !waiting.contains_key(&shard);
                 let readers = waiting.entry(shard.clone()).or_default();
+                // Before the list has to grow, drop the readers that have stopped waiting.
                 if readers.len() == readers.capacity() {
                     readers.retain(|reader| !reader.is_closed());
                 }
@@ -145,6 +154,8 @@ pub(in crate::replication::quorum) async fn follow(
 ) {
     let mut changes = handles.membership.subscribe();
     let mut known = changes.borrow_and_update().clone();
+    // Two timers: `look_over` unmarks the shards that were not used since its last tick, and `look` fetches the watched shards and drops
+    // unneeded copies.
     let mut look_over = tokio::time::interval(unused_drop_after / 2);
     look_over.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     look_over.tick().await;
@@ -159,6 +170,7 @@ pub(in crate::replication::quorum) async fn follow(
                 let before = std::mem::replace(&mut known, changes.borrow_and_update().clone());
                 handles.copies.on_membership(&before, &known, |node| handles.handshake.connected(node).is_some());
                 handles.copies.set_replicates_all(&handles.holding());
+                // This node has missed a step between the two configurations, so other nodes may have decided without it.
                 if !known.follows_on(&before) {
                     keep_for_now(&handles).await;
                 }
@@ -180,6 +192,7 @@ pub(in crate::replication::quorum) async fn follow(
     }
 }
 
+/// Marks the shard as used, and makes its copy complete within `TIME_SLICE_MAX`.
 async fn first_copy(shard: &ShardId, handles: &Handles) -> Result<(), Rejection> {
     // Mark the shard before asking any peer, so that a configuration change in the meantime asks the peers again.
     if !handles.copies.use_from_now_on(shard) {
@@ -191,6 +204,8 @@ async fn first_copy(shard: &ShardId, handles: &Handles) -> Result<(), Rejection>
     Ok(())
 }
 
+/// Fetches the rows that a majority of the replicas has, unless this node is a replica that has caught up. Then records on disk that the
+/// copy is complete.
 async fn make_complete(shard: &ShardId, handles: &Handles) -> Result<(), Rejection> {
     let no_copy = |why: String| Rejection::NoQuorum(format!("this node has no copy of {shard} yet: {why}"));
     let (replicates, is_alone) = {
@@ -224,6 +239,7 @@ async fn tell_all(handles: &Handles, shards: &[ShardId]) {
     let peers: Vec<NodeId> =
         handles.transport.links().into_iter().map(|link| link.node).filter(|node| members.contains(node)).collect();
     let told = peers.iter().map(async |peer| {
+        // `false` adds these shards to those that are already followed, instead of replacing them.
         match tokio::time::timeout(ANNOUNCE_WITHIN, PeerComparison::new(peer, handles).follow(shards, false)).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => {
@@ -248,6 +264,7 @@ async fn give_up(handles: &Handles, known: &Membership) {
         let (handles, known) = (handles.clone(), known.clone());
         move |listed: Vec<ShardId>| vain(&handles, &known, &epochs, listed)
     };
+    // `discard` repeats the check through its closure, because the shard may have been used again in the meantime.
     for shard in vain(listed) {
         let _giving_up = handles.copies.giving_up.lock().await;
         let (manager, of, vain) = (handles.manager.clone(), shard.clone(), vain.clone());
@@ -262,7 +279,8 @@ async fn give_up(handles: &Handles, known: &Membership) {
     }
 }
 
-/// The listed shards that this node does not need under `known`. Empty if the configuration has changed since.
+/// The listed shards that this node does not need under the configuration `known`. Empty if that is joint, or no longer current. `epochs`
+/// has each peer's last known epoch, by slot.
 fn vain(
     handles: &Handles,
     known: &Membership,
@@ -278,8 +296,9 @@ fn vain(
     listed
 }
 
-/// Whether the local copy is redundant: under `known` other nodes replicate the shard and know that, so none will ask this node for
-/// it, and no upcoming change assigns it to this node again.
+/// Whether the local copy is redundant. That takes two things. A majority of the shard's replicas has installed `known` or a later epoch,
+/// so they no longer count on this node, whose slot is `me`. And `expected`, the configuration of an upcoming change, does not assign the
+/// shard to this node again.
 fn is_spare(
     shard: &ShardId,
     me: usize,
@@ -302,17 +321,21 @@ mod tests {
         ShardId::parse("acme", name).unwrap()
     }
 
-    /// A copy was dropped while the shard's new replicas still used the old configuration, in which this node voted, or just
+    /// Regression: a copy was dropped while the shard's new replicas still used the old configuration, in which this node voted, or just
     /// before the shard was assigned to this node again.
     #[test]
     fn a_copy_is_redundant_once_a_majority_of_the_replicas_has_the_configuration() {
+        // Five voters in epoch 1, of which three replicate each shard. `me` is not one of this shard's replicas.
         let five = cluster(5, Some(3));
         let replicas: Vec<usize> = five.old_replicas(&shard("x")).into_iter().collect();
         let me = (0..5).find(|slot| !replicas.contains(slot)).unwrap();
+        // Builds `epochs`: these slots have installed this epoch.
         let go_by_it = |slots: &[usize], epoch| slots.iter().map(|slot| (*slot, epoch)).collect::<BTreeMap<_, _>>();
         let is_spare = |epochs: &BTreeMap<usize, u64>, next| is_spare(&shard("x"), me, &five, epochs, next);
+        // Two replicas in epoch 1 or later are enough. One is not, and neither are all three in an earlier epoch.
         assert!(is_spare(&go_by_it(&replicas[..2], 1), None) && is_spare(&go_by_it(&replicas[..2], 2), None));
         assert!(!is_spare(&go_by_it(&replicas[..1], 1), None) && !is_spare(&go_by_it(&replicas, 0), None));
+        // The copy stays if an upcoming change moves the shard to this node.
         let back = VoterChange::Move { shard: shard("x"), to: vec![node(NAMES[me])] };
         let next = five.begin(&back).unwrap().unwrap();
         assert!(!is_spare(&go_by_it(&replicas, 1), Some(&next)) && is_spare(&go_by_it(&replicas, 1), Some(&five)));

@@ -1,4 +1,4 @@
-//! Routes the messages of multi-key transactions and commits their *bundles* (rule 14). A bundle is the records of one
+//! Routes the messages of multi-key transactions and commits their *bundles* (rule 14 of docs/protocol.md). A bundle is the records of one
 //! transaction, voted on together.
 //!
 //! A round sends `Prepare` and `Accept` as for a single key. Then `Learn` has the replicas note that the bundle is chosen. Once a
@@ -23,11 +23,11 @@ use crate::types::{Ballot, Key, NodeId};
 /// From this size on, a `Learn` carries only its bundle's ID, without the records.
 const LEARN_BY_NAME_BYTES_MIN: usize = 8 * 1024;
 
-/// From this cost on, a step takes milliseconds.
+/// From this cost on, handling one message of a bundle (a *step*) takes milliseconds.
 const LONG_STEP_BYTES_MIN: usize = 1 << 20;
 
-/// Runs one step of a bundle, whose cost is given in bytes. During a long step, another thread serves reads, probes and peer
-/// connections.
+/// Runs one step, whose cost is given in bytes. Before a long step, this thread hands its other tasks (reads, probes and peer connections)
+/// to another thread.
 pub(super) fn step<T>(cost: usize, work: impl FnOnce() -> T) -> T {
     if cost >= LONG_STEP_BYTES_MIN { crate::blocking::in_place(work) } else { work() }
 }
@@ -58,7 +58,8 @@ impl Core {
         }
     }
 
-    /// A large `Learn` without its records: a majority has just accepted them.
+    /// For a large `Learn`, the same message without its records, which a majority has just accepted. The code calls such a bundle a
+    /// `name`. `None` for other messages, or if the protocol level does not allow it yet.
     fn learn_by_id(&self, message: &BundleMessage) -> Option<BundleMessage> {
         let BundleBody::Learn(bundle) = &message.body else { return None };
         let is_known = self.handles.handshake.protocol_level() >= ProtocolLevel::LARGE_TRANSACTIONS;
@@ -91,7 +92,9 @@ impl Core {
         ended: Option<(OpId, Transacted)>,
     ) {
         self.traced.on_chosen(|id| ended.as_ref().is_some_and(|(chosen, _)| *chosen == id));
+        // Observers are not connected to each other, so an observer asks a replica to relay its bundle.
         self.members.have_bundle_relayed(now, &bundle);
+        // The two patches are each computed at most once. They differ, because nodes that only hold a copy got no `Accept`.
         let (mut for_replicas, mut for_copies) = (None, None);
         for to in self.members.told_of(&bundle.shard, &self.rounds) {
             let shard = bundle.shard.clone();
@@ -116,7 +119,8 @@ impl Core {
         }
     }
 
-    /// Handles a chunked message. Its clock reading is ignored, because it was in transit for too long.
+    /// Handles a batch that was so large that it came in chunks. Its clock reading is ignored, because it was in transit for too long. From
+    /// another epoch, only announcements count.
     pub(super) fn on_chunked(&mut self, now: Now, from: &NodeId, batch: Batch) {
         let Some(from) = self.members.slot_of(from) else { return };
         let is_same_epoch = batch.epoch == self.members.epoch();
@@ -158,7 +162,8 @@ impl Core {
     /// Passes a replica's answer to the proposer. A *claim* reserves keys on this acceptor for one round, so that others back off.
     fn on_bundle_answer(&mut self, now: Now, from: usize, message: BundleMessage) {
         self.trace_answer(from, || RoundMessage::of_bundle(&message));
-        // If this node's own acceptor outbids the Prepare, the refusal names a ballot, and the claim is kept.
+        // Release the claim if the proposer's own acceptor refused without naming a higher ballot. If it names one, the round was only
+        // outbid, and the claim is kept.
         if matches!(message.body, BundleBody::Refused { ballot, above: Ballot::ZERO, .. } if ballot.slot().replica() == from)
         {
             self.rounds.release_claim(message.ballot());
@@ -174,6 +179,7 @@ impl Core {
 
     /// Handles another node's report that a majority has noted the bundle as chosen.
     fn on_bundle_announced(&mut self, now: Now, from: usize, bundle: Bundle) {
+        // The shard's home relays an observer's bundle if the observer cannot ask for that itself.
         self.members.pass_on_bundle(now, from, &bundle);
         let ended = self.rounds.on_settled_elsewhere(now, &bundle);
         self.traced.on_chosen(|id| ended.as_ref().is_some_and(|(chosen, _)| *chosen == id));
@@ -260,8 +266,8 @@ impl Core {
         }
     }
 
-    /// Settles the bundles that a chosen bundle builds on, if their announcement has not arrived yet. This avoids a
-    /// gap.
+    /// Settles the bundles that a chosen bundle builds on, if their announcement has not arrived yet. Otherwise the copy would hold part of
+    /// a transaction, a gap.
     fn settle_beneath(&mut self, now: Now, chosen: &Bundle) {
         for beneath in self.rounds.acceptor().known_beneath_all(chosen) {
             self.on_settled(now, beneath, None);

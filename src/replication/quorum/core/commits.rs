@@ -18,7 +18,7 @@ use crate::store::Stored;
 use crate::store::transaction::KEY_COST_BYTES;
 
 impl Core {
-    /// Commits a record that is chosen, from this node's own vote or from what the round brought.
+    /// Commits a chosen record. If this node has voted for it, only the commit is journalled. Otherwise `install` journals the record.
     pub(super) fn learn(&mut self, now: Now, address: &Address, record: Record, stored: &Stored) {
         match self.rounds.on_commit(address, record.ballot, stored) {
             Learned::Commit(commit) => self.take_commit(now, commit, stored),
@@ -28,10 +28,11 @@ impl Core {
         }
     }
 
-    /// Commits a record that other nodes know to be chosen. Returns false if it is already here.
+    /// Journals and commits a chosen record without a vote for it here. Returns false if it is already here.
     pub(super) fn install(&mut self, now: Now, address: &Address, record: Record, stored: &Stored) -> bool {
         let settled = self.rounds.acceptor().known_beneath(address, record.ballot).cloned().and_then(|bundle| {
-            // Settle the bundle that the record builds on first, to avoid a gap.
+            // The record builds on a chosen bundle that still has a write intent on the key. Apply that bundle first, to avoid a gap,
+            // and read the row again.
             self.on_settled(now, bundle, None);
             self.files.stored(address).ok()?
         });
@@ -40,6 +41,7 @@ impl Core {
         commit.map(|commit| self.take(now, commit)).is_some()
     }
 
+    /// `take` for the commit of one record, which replaces the row `stored`.
     pub(super) fn take_commit(&mut self, now: Now, commit: Sealed<Commit>, stored: &Stored) {
         let sealed = self.rounds.seal_commit(commit, stored, &self.files);
         self.take(now, sealed);
@@ -73,12 +75,13 @@ impl Core {
                 self.committed(now, &commit);
             }
             Effect::Together(group) => {
+                // `step` runs the closure here. If the cost is high, another thread serves the other async tasks meanwhile.
                 step(group.commits.len() * KEY_COST_BYTES, move || self.commit_together(now, &group));
             }
             Effect::Answer(id, transacted) => self.requests.answer(now, id, Decision::Accept(transacted)),
             Effect::Accepted(accepted) => self.requests.accepted(now, accepted, &mut self.members, &mut self.files),
             Effect::Done(done) => {
-                // A helper that has gone needs no answer.
+                // The background task that waited for this may have ended.
                 let _ = done.send(());
             }
         }
@@ -89,7 +92,7 @@ impl Core {
         self.files.publish(commit);
     }
 
-    /// Makes a group of records visible at once. A *gap* is a part of a transaction that this copy lacks (`rounds/gaps.rs`).
+    /// Makes a group of records visible at once. Gaps that it leaves are recorded before, and those that it fills after (`rounds/gaps.rs`).
     fn commit_together(&mut self, now: Now, group: &Group) {
         self.rounds.open_gaps(now, group, self.members.me(), &self.files);
         group.commits.iter().for_each(|commit| self.requests.on_chosen(commit));
@@ -119,6 +122,7 @@ impl Core {
         let Self { files, rounds, members, requests, .. } = self;
         let former = members.begin_install(now, membership, rounds);
         members.enforce_protocol_level(files);
+        // `meet_members` returns the peers that are members no more. Updates that were forwarded to them end with an unknown outcome.
         for gone in members.meet_members(now, rounds, files) {
             requests.home_lost(now, gone, members, rounds, files);
         }

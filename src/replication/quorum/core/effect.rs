@@ -45,8 +45,11 @@ impl Effect {
 pub(super) struct Group {
     pub(super) shard: ShardId,
     pub(super) commits: Vec<Commit>,
-    /// The ballots of the bundle that these commits complete on this node.
+    /// The ballots of the rounds that voted on this group's bundle. All their records arrive with this group, so a record that builds on
+    /// one of them leaves no gap. Empty for a single record.
     pub(super) whole: Vec<Ballot>,
+    /// A commit may build on a transaction that has not arrived here. The copy would then have a *gap*: it would hold only part of that
+    /// transaction (`rounds/gaps.rs`).
     pub(super) may_leave_gap: bool,
 }
 

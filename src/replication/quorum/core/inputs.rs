@@ -1,5 +1,9 @@
 //! Routes the requests of this node's clients and of the driver's helper tasks. A request that cannot be served now is
 //! dropped, which the caller sees as a closed reply channel. Replies to callers that have gone are ignored.
+//!
+//! `quorum/input.rs` says what each input means. The core's parts are `requests` (the clients' updates), `rounds` (proposer and acceptor),
+//! `members` (peers and configuration) and `files` (shard files). `rounds.confirm(done)` replies once everything that was handed to the
+//! journal so far is durable and visible.
 
 use tokio::sync::oneshot;
 
@@ -19,6 +23,7 @@ impl Core {
                 requests.propose(now, (proposal, on_loss), reply, members, rounds, files);
             }
             Input::Transact { shard, transaction, timeout, on_loss, reply } => {
+                // If the transaction is large, `step` lets another thread take over this thread's other tasks meanwhile.
                 step(transaction.cost(), || {
                     match requests.unfit_to_transact(&shard, &transaction, members, rounds, files) {
                         Some(rejection) => requests.tell(reply, Decision::Reject(rejection)),
@@ -26,11 +31,13 @@ impl Core {
                     }
                 });
             }
+            // A local write, not the Accept of Paxos.
             Input::Accept { proposal, reply } => {
                 if let Some(task) = requests.accept(now, proposal, reply, members, rounds, files) {
                     self.run(now, task);
                 }
             }
+            // Handle the wrapped input. If that admits an update, which shows as a new operation id, start tracing it.
             Input::Traced(traced) => {
                 let ((input, update), before) = (*traced, requests.latest_op());
                 self.on_input(now, input);
@@ -50,8 +57,9 @@ impl Core {
             // The caller needs every record that was chosen with this node's vote, which a lost file cannot supply.
             Input::Settle { shard, .. } if rounds.acceptor().has_lost(&shard) => {}
             Input::Inherited { .. } if files.has_lost_any() => {}
+            // The highest ballot stands for all undecided votes on the shard.
             Input::Settle { shard, done } => rounds.settle_upto(&shard, Ballot(i64::MAX), done),
-            // Reply once the votes from before the joint epoch are decided, but only as the voter that the caller means.
+            // Reply once the votes from before the joint epoch are decided, but only if this node still has that slot in that epoch.
             Input::Inherited { epoch, slot, done } => {
                 if members.active_slot() == Some(slot) && members.epoch() == epoch && members.membership().is_joint() {
                     rounds.settle_inherited(done);
@@ -73,6 +81,7 @@ impl Core {
             Input::Synced { result: Err(error), .. } if error.is_of_disk() => self.fence(error.without_path()),
             Input::Synced { before, result } => files.on_synced(now, before, result),
             Input::Connected { reply } => drop(reply.send(members.live().chain(members.me()).collect())),
+            // Raise the protocol level, if this node has never had a peer.
             Input::RaiseIfLone(level, reply) => {
                 let _ = reply.send(handles.handshake.raise_if_lone(level));
                 members.enforce_protocol_level(files);
@@ -99,7 +108,7 @@ impl Core {
         }
     }
 
-    /// This replica's part in garbage-collecting tombstones (rule 10): it refuses old ballots, settles its votes, and
+    /// This replica's part in garbage-collecting tombstones (rule 10 of docs/protocol.md): it refuses old ballots, settles its votes, and
     /// confirms both. Every floor here is a GC floor: the ballot up to which tombstones are dropped.
     fn on_floors(&mut self, now: Now, asked: Floors) {
         let Self { files, rounds, members, requests, .. } = self;
@@ -112,7 +121,8 @@ impl Core {
             }
             Floors::Refuse { shard, floor, epoch, done } => {
                 let is_known = epoch.is_none_or(|epoch| epoch == members.epoch());
-                // A local write that is still in the outbox would lose to a deletion that no replica remembers.
+                // Refuse only once no local write up to the floor is left in the outbox. It would lose to a deletion that no replica
+                // remembers.
                 let is_handed_on = epoch.is_none() || requests.outbox().oldest().is_none_or(|oldest| oldest > floor);
                 if is_known && is_handed_on && !files.is_journal_dead() {
                     rounds.refuse_upto(now, &shard, floor, done);
@@ -129,11 +139,12 @@ impl Core {
         }
     }
 
-    /// Handles requests about lost files and disks (rule 13).
+    /// Handles requests about lost files and disks (rule 13 of docs/protocol.md).
     fn on_lost(&mut self, asked: Lost) {
         let Self { files, rounds, members, .. } = self;
         match asked {
             Lost::Noted { done } => rounds.confirm(done),
+            // The replicas in `told` have sent all their rows of a lost shard. That suffices if they still vote, in the same epoch.
             Lost::Regained { shard, epoch, told, done } => {
                 if epoch == members.epoch() && told.iter().all(|slot| members.peer_votes(*slot)) {
                     rounds.vote_again(&shard, files);
@@ -141,11 +152,13 @@ impl Core {
                 }
             }
             Lost::Journal { why } => members.stop_voting(why, rounds),
+            // The operator has declared these old voters lost. Stop waiting for earlier votes on shards that have lost their majority.
             Lost::Voters { epoch, slots } => {
                 if epoch == members.epoch() {
                     rounds.give_up_inherited(|address| members.membership().has_lost_majority(&address.shard, &slots));
                 }
             }
+            // The operator has declared that the local rows of the lost shards are all that is left.
             Lost::TakenAsIs { done } => {
                 for shard in rounds.acceptor().lost() {
                     tracing::warn!(%shard, "what is here of this shard counts as all there is, as it was told to");

@@ -1,5 +1,5 @@
-//! Routes transport events and single-key messages: answers to the proposer, requests to the acceptor, chosen records to the
-//! learner, forwarded updates to the requests.
+//! Routes transport events and single-key messages: answers to the proposer, requests to the acceptor, chosen records to the code that
+//! commits them, and forwarded updates to `requests`, which tracks clients' updates.
 //!
 //! A peer's batch goes from `on_event` to `on_batch`, and each of its messages to `receive`. All but answers then wait for their key's
 //! row (`stored`) and continue in `on_message`. `ask` is the other direction: it sends this node's own requests.
@@ -28,6 +28,7 @@ impl Core {
                 tracing::debug!(peer = %node, reason, "peer lost");
                 self.rounds.on_peer_down(&node);
                 let Some(slot) = self.members.on_down(&node) else { return };
+                // Updates that were forwarded to this peer end as unknown. Commits that it was sending to observers may be lost.
                 self.requests.home_lost(now, slot, &mut self.members, &mut self.rounds, &mut self.files);
                 self.members.update_reachable(&mut self.rounds);
                 self.members.repair_after_loss_of(now, slot);
@@ -64,6 +65,7 @@ impl Core {
     pub(super) fn on_batch(&mut self, now: Now, from: usize, mut batch: Batch) {
         self.members.on_batch_header(now, from, &batch, &mut self.rounds);
         if batch.epoch != self.members.epoch() {
+            // Votes count only within one epoch. The rest of the batch is valid in any.
             let Some(rest) = self.members.on_other_epoch(now, from, batch) else { return };
             batch = rest;
         }
@@ -71,7 +73,8 @@ impl Core {
         self.members.judge_promptness(from, &batch.messages, &self.rounds);
         let mut bundles = batch.bundles.into_iter().peekable();
         for message in batch.messages {
-            // A record that came before the bundles that it builds on would leave a gap.
+            // A batch has separate lists for single keys and for bundles. Take the bundles with lower ballots before a chosen record: it
+            // may build on them, and would otherwise leave the copy with part of a transaction.
             while let Body::Chosen { record } = &message.body
                 && let Some(earlier) = bundles.next_if(|bundle| bundle.ballot() < record.ballot)
             {
@@ -96,8 +99,7 @@ impl Core {
         }
     }
 
-    /// Sends a request to every replica of the shard, including this node, which answers at once if the key's row is at
-    /// hand.
+    /// Sends a request to every replica of the shard, including this node. This node votes at once if `stored` has the key's row.
     pub(super) fn ask(&mut self, now: Now, ballot: Ballot, question: &Message, stored: Option<&Stored>) {
         let (me, epoch) = (self.members.me(), self.members.epoch());
         // A read promises nothing and its number never becomes a ballot, so it need not wait for the disk.
@@ -156,6 +158,7 @@ impl Core {
             _ => return self.run(now, Task::Message { from, epoch: self.members.epoch(), message }),
         };
         self.trace_answer(from, || RoundMessage::of_key(&message));
+        // Only the answers of nodes that vote count.
         if self.members.admit_answer(now, from, voted) {
             self.rounds.on_answer(now, from, message);
         }
@@ -233,6 +236,7 @@ impl Core {
         if let Body::Accept { record, .. } = &message.body
             && members.me() == Some(from)
         {
+            // Send without delay if blocked clients on other nodes may be waiting for this write.
             members.hurry_for(record, stored);
         }
         let epoch = members.epoch();
@@ -248,6 +252,7 @@ impl Core {
         if !self.wants(&address) {
             return;
         }
+        // The shard's home relays the commit of an observer whose version is too old to ask for a relay.
         self.members.pass_on(now, from, &address, ballot);
         match self.rounds.on_commit(&address, ballot, stored) {
             Learned::Known => {}
@@ -264,7 +269,8 @@ impl Core {
 
     /// Whether to store records chosen for this address. The sender may not know yet that the shard is no longer used here.
     fn wants(&self, address: &Address) -> bool {
-        // An observer that deregisters keeps its slot on its own disk, so that it accepts local writes if it restarts without peers.
+        // An observer that is leaving ignores the configuration that removes it. So its disk keeps its slot, and it accepts local writes if
+        // it restarts without peers.
         if self.requests.is_leaving() && self.members.is_configuration(address) {
             return self.rounds.is_replica(self.members.me(), &address.shard);
         }

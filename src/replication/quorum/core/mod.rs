@@ -18,6 +18,10 @@
 //! [`Core`] routes between the parts: `inputs` handles this node's requests, `messages` and `bundles` the members' messages,
 //! `tasks` work that needs a stored row, and `commits` chosen records and effects that waited for the journal. `patches`
 //! delta-encodes messages, and `traces` only observes.
+//!
+//! A *register* is the Paxos state of one key. A *sealed* effect is held back until the journal entries that it depends on are on disk.
+//! A *fenced* node must not vote, for example because its disk failed or lost data. A copy of a shard is *inconsistent* while it may hold
+//! only part of a transaction. The *outbox* holds the local writes that wait for a quorum.
 
 mod bundles;
 mod commits;
@@ -60,6 +64,7 @@ use crate::types::{Ballot, ShardId};
 
 pub(super) struct Core {
     handles: Handles,
+    /// How far ahead of the clock the ceiling is set.
     ceiling_lead: Duration,
     files: Files,
     rounds: Rounds,
@@ -110,13 +115,16 @@ impl Core {
         for (address, record) in chosen {
             self.publish(&Commit { address, record });
         }
+        // A joint epoch has to wait for the votes that are undecided now. Local reads of their keys wait in any epoch (`unsettle`).
         self.rounds.inherit_votes(self.members.membership());
         self.files.unsettle(open);
+        // Drop the votes on shards that this node no longer replicates, and note the shards whose files the journal lists as lost.
         self.rounds.let_votes_go(self.members.me(), self.members.membership(), &mut self.files);
         self.rounds.recover_lost(&mut self.files);
         self.members.start(&mut self.rounds, &mut self.files);
     }
 
+    /// Marks a copy that the previous process left inconsistent.
     pub(super) fn recover_inconsistent(&mut self, now: Now, shard: &ShardId) {
         self.rounds.recover_inconsistent(now, shard, &self.files);
     }
@@ -137,6 +145,7 @@ impl Core {
         self.members.now(&mut self.rounds)
     }
 
+    /// True once the node is closing and all requests from before that have ended.
     pub(super) fn is_finished(&self) -> bool {
         self.requests.is_finished()
     }
@@ -146,7 +155,7 @@ impl Core {
         self.requests.under_way()
     }
 
-    /// Whether the fast tick is needed.
+    /// Whether the driver's fast timer is needed: the proposer has work in flight, or messages are held back that must leave soon.
     pub(super) fn is_busy(&self) -> bool {
         self.rounds.proposer().is_busy() || self.members.holds_back()
     }
@@ -159,12 +168,12 @@ impl Core {
             && !self.rounds.has_inconsistent()
     }
 
-    /// Whether announcements wait for [`Core::flush_paced`].
+    /// Whether announcements of commits to observers wait for [`Core::flush_paced`].
     pub(super) fn has_paced(&self) -> bool {
         self.members.has_paced()
     }
 
-    /// Returns the pause before the next call.
+    /// Sends the observers their announcements. Returns the pause before the next call, which grows with the number of observers.
     pub(super) fn flush_paced(&mut self, now: Now) -> Duration {
         self.members.flush_paced(now)
     }
@@ -174,6 +183,7 @@ impl Core {
         self.members.take_news() | self.files.take_news()
     }
 
+    /// Whether a reachable voter whose rows have not been compared with this node's yet may have rows that this node lacks.
     pub(super) fn has_to_compare(&self) -> bool {
         self.members.has_to_compare()
     }
@@ -212,13 +222,15 @@ impl Core {
                 for effect in released {
                     self.effect(now, effect);
                 }
-                // Sync only now, because the records just committed may be in an old segment.
+                // If it is due, sync the shard files, so that the journal can drop its batches before `before`. That comes after the
+                // effects, because the records that they have just committed may be in those batches.
                 if let Some(before) = synced_before {
                     self.files.sync(before);
                 }
             }
             WriterEvent::Full(error) => self.files.on_journal_full(now, &error),
             WriterEvent::RoomAgain => self.files.on_journal_space(),
+            // What this node knows of its peers' disks is now saved. The votes of the peers that waited for that count from now on.
             WriterEvent::Remembered => self.members.on_remembered(self.files.on_remembered(), &mut self.rounds),
             WriterEvent::Failed(error) => {
                 self.files.on_journal_failed();
@@ -238,17 +250,21 @@ impl Core {
         let Self { files, rounds, members, requests, handles, .. } = self;
         let reachable = members.reachable();
         rounds.on_tick(now);
+        // Time out overdue requests and reservations of keys (claims), and complete votes that have been undecided for too long.
         requests.end_overdue(now, members, files);
         rounds.expire_claims(now, &reachable);
         requests.settle_stale(now, members, rounds);
         rounds.note_repaired();
         rounds.repair_inconsistent(now, &reachable, handles);
+        // Chosen records were dropped for lack of space, and now there is space: get them by comparing rows with every peer.
         if rounds.has_capacity(files) && files.take_missed() {
             members.compare_anew(files);
         }
+        // An observer that has missed commits compares its rows with the voters'.
         members.compare_if_missed(files);
         rounds.on_slow_tick(now);
         members.on_slow_tick(now, rounds);
+        // If it is due, save the peers' ceilings and journal positions. They reveal a disk that was rolled back.
         members.save_figures(Some(now), files);
         files.on_slow_tick(now);
         members.announce_free_space(now, files);
@@ -264,6 +280,7 @@ impl Core {
     /// Processes everything that follows from the inputs so far, until only work that waits for the disk or a peer is
     /// left.
     pub(super) fn pump(&mut self, now: Now) {
+        // Propose the local writes that are due. Then run the proposer's actions and this node's messages to itself until none is left.
         self.requests.drain(now, &self.members, &mut self.rounds, &mut self.files);
         loop {
             let actions = self.rounds.take_actions();
@@ -282,12 +299,14 @@ impl Core {
         }
         self.trace_answered();
         let Self { files, rounds, members, requests, handles, .. } = self;
+        // Submit the new journal entries. The ceiling advances with the clock only if the clock is trusted.
         rounds.append(Some(now).filter(|_| !handles.clock.is_in_doubt()), || requests.outbox().entries(), files);
         // A node that is leaving may get no later chance to send delayed messages.
         match requests.is_leaving() {
             true => members.flush(now),
             false => members.flush_due(now),
         }
+        // Updates that were to be forwarded but never left are proposed here instead, which yields new actions.
         if requests.take_back_unsent(members, rounds) {
             return self.pump(now);
         }
@@ -312,7 +331,9 @@ impl Core {
             }
             Action::Decide(id, decision) => self.decide(now, id, decision, Ballot::ZERO),
             Action::Contended(address) => self.requests.on_contended(now, address),
+            // The remaining actions belong to transactions. A node without a slot cannot run their rounds.
             Action::AskAll { .. } if self.members.me().is_none() => {}
+            // If the message is costly, `step` lets another thread take over the runtime's other tasks meanwhile.
             Action::AskAll { ballot, message } => step(message.cost(), || self.ask_all(now, ballot, &message)),
             Action::Settled { bundle, noted, ended } => self.settled_bundle(now, bundle, &noted, ended),
             Action::Transacted(id, Decision::Accept(transacted)) => {
@@ -338,6 +359,7 @@ impl Core {
             // A voter that answered at first may have stopped since. A voter without the shard is not asked, so its silence means
             // nothing.
             (None, Some(started)) if why == unanswered() && self.members.membership().is_everywhere() => {
+                // If enough voters have answered other requests in the second half of this one's wait, the cause is overload.
                 self.members.why_unanswered(started + now.monotonic.saturating_sub(started) / 2)
             }
             (None, _) => why,

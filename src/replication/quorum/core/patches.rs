@@ -1,5 +1,8 @@
 //! Decides which messages are sent as [patches](crate::replication::patch) (deltas against *base* values that the receiver has) and
 //! against which bases. Also finds the bases of the patches that peers send.
+//!
+//! A base is named by its key and its version, `upd`. Only rows *at hand* serve as bases: those that can be read without waiting for a
+//! file. A *question* is a round's request to the replicas. Each `patch_*` function returns `None` if the message is to be sent in full.
 
 use std::sync::Arc;
 
@@ -20,8 +23,8 @@ const ENTRIES_BYTES_MAX: usize = 16 << 20;
 const BUNDLE_BASES_BYTES_MIN: usize = 4 << 10;
 
 impl Core {
-    /// Patches an Accept of a collection, which is usually close to its previous version. A string may change
-    /// arbitrarily.
+    /// Patches a single-key Accept against the key's row, which is `stored` if the caller has it. Only for a collection, which is usually
+    /// close to its previous version, whereas a string may change arbitrarily.
     pub(super) fn patch_question(
         &mut self,
         question: &Message,
@@ -33,14 +36,14 @@ impl Core {
             return None;
         }
         let row = stored.map_or_else(|| self.files.row_at_hand(address), |stored| stored.row.clone());
-        // This node may be behind, in which case the others no longer have that row.
+        // Use the row only if the record builds directly on it. Otherwise this node is behind, and the others no longer have that row.
         let row = row.filter(|row| record.follows(row.ballot))?;
         let base = PatchBase::new(&address.key, row.upd, &row.op)?;
         self.patcher.patch(|| AnyMessage::OfKey(question.clone()), &[base]).map(Arc::new)
     }
 
-    /// An `Accept` is patched against the rows that it replaces. Later steps are patched against its records, which the
-    /// replicas hold.
+    /// Patches a bundle for the replicas. An `Accept` is patched against the rows that it replaces. `Learn` and `Chosen` are patched
+    /// against the bundle's own records, which the replicas hold since the `Accept`.
     pub(super) fn patch_bundle(&mut self, message: &BundleMessage) -> Option<Arc<PatchedMessage>> {
         let (BundleBody::Accept(bundle) | BundleBody::Learn(bundle) | BundleBody::Chosen(bundle)) = &message.body
         else {
@@ -72,7 +75,7 @@ impl Core {
     ) -> Option<Arc<PatchedMessage>> {
         let (mut rows, mut room) = (Vec::new(), PATCHED_BYTES_MAX);
         for (key, record) in bundle.records.iter().filter(|(key, _)| may_be_base(key)) {
-            // A value that was only read keeps its version.
+            // Likely to be similar: a page, a collection, or a value that the transaction only read, whose version stays below its ballot.
             let is_near = |value: &Value| key.is_internal() || value.is_collection() || record.upd < record.ballot;
             if record.op.value().is_some_and(is_near)
                 && let Some(row) = self.files.row_at_hand(&Address { shard: bundle.shard.clone(), key: key.clone() })
@@ -99,6 +102,7 @@ impl Core {
         self.patch_bundle_on(answer, &bases.collect::<Vec<_>>())
     }
 
+    /// Patches the message against `bases`, unless they are too small to be worth it. Pages always are worth it.
     fn patch_bundle_on(&mut self, message: &BundleMessage, bases: &[PatchBase<'_>]) -> Option<Arc<PatchedMessage>> {
         let has_pages = bases.iter().any(|base| base.key.is_internal());
         if !has_pages && bases.iter().map(PatchBase::bytes).sum::<usize>() < BUNDLE_BASES_BYTES_MIN {
@@ -121,10 +125,12 @@ impl Core {
         self.rounds.proposer().electors(shard).replicas.iter().any(|replica| self.members.takes_patches(*replica))
     }
 
-    /// Expands the patches in a member's batch, and resends in full the messages whose bases the member lacked.
+    /// Handles the *enclosure* of a member's batch: its patches, and its report on the patches that this node sent. Expands the former into
+    /// `batch`, and resends in full the messages whose bases the member lacked.
     pub(super) fn on_enclosure(&mut self, now: Now, from: usize, enclosure: &Enclosure, batch: &mut Batch) {
         let Self { patcher, rounds, files, members, .. } = self;
         let is_behind = rounds.acceptor().entries_bytes() >= ENTRIES_BYTES_MAX;
+        // Finds a base among this node's votes and rows.
         let held = |address: &Address, upd| {
             if is_behind {
                 return None;
@@ -135,6 +141,7 @@ impl Core {
         let lacked = patcher.restore(enclosure, batch, held, |round| rounds.proposer().awaits_votes(round));
         members.report_lacked(from, lacked);
         members.send_whole(now, from, &enclosure.lacked);
+        // The member reports that commits for this node were lost, so rows have to be compared.
         if enclosure.has_missed {
             members.on_missed_commits(files);
         }

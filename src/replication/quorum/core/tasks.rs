@@ -10,7 +10,7 @@ use crate::store::{self, Rejection, Stored};
 use crate::types::{Ballot, ShardId};
 
 impl Core {
-    /// Runs a task with the row that its shard file holds, unless it has to wait for that.
+    /// Runs a task with its key's row, or parks it if the shard's file is closed or slow.
     pub(super) fn run(&mut self, now: Now, task: Task) {
         if self.files.has_to_wait(&task) {
             return self.park(now, task);
@@ -40,12 +40,15 @@ impl Core {
             // This node's own round has succeeded. `decisions` are the answers for its clients, which may leave only once the record is
             // visible here: at once if the row is that new already, and otherwise after the commit.
             Task::Chosen { address, record, decisions } => {
+                // If the record may wake blocked clients on other nodes, send the next batches to the peers without delay.
                 self.members.hurry_for(&record, stored);
                 let ballot = record.ballot;
                 if stored.ballot() >= ballot {
                     self.rounds.on_stored(&address, ballot, &mut self.files);
                     return decisions.into_iter().for_each(|(id, decision)| self.decide(now, id, decision, ballot));
                 }
+                // If no single-key client waits for the record, the answer to a read-only transaction may rest on it. `note_read_ahead`
+                // makes the next such answer wait for the journal.
                 if decisions.is_empty() {
                     self.rounds.note_read_ahead();
                 } else {
@@ -54,11 +57,12 @@ impl Core {
                 self.learn(now, &address, record, stored);
             }
             Task::Bundle { epoch, .. } if epoch != self.members.epoch() => {}
+            // `step` runs its closure here. If the cost is high, another thread serves the other async tasks meanwhile.
             Task::Bundle { from, address, message, .. } => {
                 step(message.cost(), || self.on_bundle(now, from, address, message));
             }
             Task::Settle { bundle, ended, .. } => step(bundle.cost(), || self.on_settled(now, bundle, ended)),
-            // A local write (rule 9), not a Paxos `Accept`: it is journalled now, and proposed later.
+            // A local write (rule 9 of docs/protocol.md), not a Paxos `Accept`: it is journalled now, and proposed later.
             Task::Accept { address, op, id } => {
                 match self.requests.write_down(now, &address, op, id, stored, &mut self.rounds) {
                     Ok(sealed) => self.take(now, sealed),
@@ -130,14 +134,14 @@ impl Core {
         }
     }
 
-    /// Handles a shard file that has become unusable (rule 13). This node keeps voting on all other shards. The shard is named only
-    /// in the log, because any client may be sent the reason for a refusal.
+    /// Handles a shard file that has become unusable (rule 13 of docs/protocol.md). This node keeps voting on all other shards. The shard
+    /// is named only in the log, because any client may be sent the reason for a refusal.
     pub(super) fn on_file_failed(&mut self, shard: &ShardId, error: &store::Error) {
         // Nothing new: this node is *fenced* (has stopped voting on all shards), or the file is known to be lost and the disk is sound.
         if self.members.fenced().is_some() || (self.rounds.acceptor().has_lost(shard) && !error.is_of_disk()) {
             return;
         }
-        // Without the cluster's own file the voters are unknown.
+        // Stop voting altogether if the whole disk is at fault, or if the file is the cluster's own, without which the voters are unknown.
         if error.is_of_disk() || shard.is_system() {
             tracing::error!(%shard, %error, "a shard file cannot be used");
             return self.fence(error.without_path());
@@ -152,6 +156,7 @@ impl Core {
         );
         // This node no longer has all the rows that it had compared for a change of voters.
         self.handles.caught_up_with.lock().with.clear();
+        // Notify the background task that fetches lost shards again.
         self.files.show_lost();
     }
 

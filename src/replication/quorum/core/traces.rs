@@ -8,7 +8,8 @@ use crate::replication::register::OpId;
 use crate::types::ShardId;
 
 impl Core {
-    /// Starts tracing the update that the last input brought, if it was admitted. `before` is the newest ID before that input.
+    /// Starts tracing the update that the last input brought, if it was admitted. `before` is the newest update ID before that input, so an
+    /// unchanged ID means that it was not.
     pub(super) fn trace_admitted(&mut self, before: OpId, update: TracedUpdate) {
         let id = self.requests.latest_op();
         if id != before {
@@ -17,6 +18,8 @@ impl Core {
         }
     }
 
+    /// Reports that a round sends a request, such as `Prepare` or `Accept`, to the shard's replicas. `question` is called only while some
+    /// update is traced.
     pub(super) fn trace_question<'a>(
         &mut self,
         now: Now,
@@ -36,12 +39,14 @@ impl Core {
         });
     }
 
+    /// Reports the answer of the replica in slot `from`. `answer` is called only while a traced round waits for votes.
     pub(super) fn trace_answer<'a>(&mut self, from: usize, answer: impl FnOnce() -> Option<RoundMessage<'a>>) {
         if let Some(answer) = self.traced.awaits_votes().then(answer).flatten() {
             self.traced.on_answer(from, answer);
         }
     }
 
+    /// Ends the spans of the updates whose clients have been answered.
     pub(super) fn trace_answered(&mut self) {
         self.traced.end_answered(|id| self.requests.is_waiting(id));
     }

@@ -1,4 +1,5 @@
-//! Coordinates the garbage collection of old tombstones, the rows that deletions leave, on all replicas of a shard (rule 10).
+//! Coordinates the garbage collection of old tombstones, the rows that deletions leave, on all replicas of a shard (rule 10 of
+//! docs/protocol.md).
 //!
 //! A tombstone keeps an older write from bringing its key back. So it is kept for a *grace period*, and then dropped only once no such
 //! write can take effect. A *collection* picks a ballot G from one grace period ago as the shard's new *GC floor*, and takes three steps:
@@ -12,7 +13,8 @@
 //! the floor when they next compare rows. The shard's home coordinates, but two nodes that do so at once do no harm either.
 //!
 //! Two tasks start collections, each one shard at a time. `collect` periodically counts tombstones and takes the shards that are due.
-//! `collect_early` serves caches, which ask for a shorter grace period. `floors.rs` has each replica's side of the steps.
+//! `collect_early` serves shards that are used as caches, which ask for a shorter grace period. `floors.rs` has each replica's side of the
+//! steps.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -85,7 +87,7 @@ pub(in crate::replication::quorum) async fn collect(handles: Handles, grace: Dur
     }
 }
 
-/// Requests to collect a shard's tombstones before the usual grace period is over, each with its own period. Caches use
+/// Requests to collect a shard's tombstones before the usual grace period is over, each with its own period. Shards that are caches use
 /// this.
 #[derive(Debug, Default)]
 pub(in crate::replication::quorum) struct EarlyOrders {
@@ -188,8 +190,9 @@ async fn forget(handles: &Handles, collection: &Collection, peers: &[NodeId]) ->
     if above >= collection.floor {
         return Ok(Collected::Waiting);
     }
-    // Step 2: compare digests. New writes replace old rows at a different moment on each replica, so all buckets seldom agree at once.
-    // `agreement` remembers the buckets that have agreed in any pass, and returns true once that is all of them.
+    // Step 2: compare digests. New writes replace old rows at a different moment on each replica, so all buckets (a digest has one sum for
+    // each bucket of keys) seldom agree at once. `agreement` remembers the buckets that have agreed in any pass, and returns true once that
+    // is all of them.
     let mut agreement = Agreement::default();
     let mut passes = 0;
     while {

@@ -1,6 +1,6 @@
-//! Deletes expired values (rule 15), in the background. Reads already hide them.
+//! Deletes expired values in the background (rule 15 of docs/protocol.md). Reads already hide them.
 //!
-//! A key's home deletes it. That is only a hint: two nodes that do it at once do no harm, as the second finds nothing.
+//! Each key is deleted by its home. Safety does not depend on that: if two nodes delete a key at once, the second finds nothing.
 //!
 //! Like any round, a transaction deletes those of its keys that have expired. So an empty transaction on a *group* of keys does the
 //! work, at half the cost of one round per key. A *turn* is one time slice of this work on one shard.
@@ -47,7 +47,7 @@ const FIRST_GROUPS_MAX: usize = 3;
 const FIRST_REST_MAX: Duration = Duration::from_millis(50);
 /// How many backlogs keep their list of keys between turns. The others are scanned again in each turn.
 const KEPT_MAX: usize = 8;
-/// How many values one scan of such a backlog returns.
+/// How many values one scan of a backlog returns, if its list can be kept.
 pub(super) const SCANNED_MAX: usize = 5_000;
 /// Maximum number of keys in one deletion. Each deletion briefly delays other requests, so at the same rate of keys, large groups
 /// disturb fewer of them: with 24 keys per group the p99 of reads rose by 80%, with 100 by 25%.
@@ -79,8 +79,11 @@ pub(super) struct ExpiredKeys {
 /// Deletes what has expired, until the driver ends.
 pub(in crate::replication::quorum) async fn delete_expired(handles: Handles) {
     let handles = &handles;
+    // `due` queues shards for their first turn, and `backlogs` for later turns, one at a time. `begin` returns a shard whose turn may
+    // start, and `end` finishes that turn.
     let (mut due, mut backlogs) = (RoundRobin::from_both_ends(FIRST_TURNS_MAX), RoundRobin::in_order());
     let (mut first_turns, mut backlog_turns) = (FuturesUnordered::new(), FuturesUnordered::new());
+    // The shards that are queued or in a turn, and the scan results that are kept for a backlog's next turn.
     let (mut in_round_robin, mut kept) = (BTreeSet::new(), BTreeMap::new());
     let mut looks = tokio::time::interval(CHECK_EVERY);
     looks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -94,6 +97,8 @@ pub(in crate::replication::quorum) async fn delete_expired(handles: Handles) {
             let limit = if kept.len() < KEPT_MAX { SCANNED_MAX } else { 2 * BACKLOG_MIN };
             backlog_turns.push(async move { (backlog_turn(handles, &shard, found, limit).await, shard) });
         }
+        // Queue the shards that have become due, or wait for a turn to end. `left` is what that turn found and did not delete. A first turn
+        // that only scanned was cheap, and `discount` tells the queue so.
         let (left, shard) = tokio::select! {
             biased;
             _ = looks.tick() => {
@@ -199,12 +204,13 @@ async fn pause(handles: &Handles, rest: Duration) {
 /// How long to sleep after a deletion, given its duration, its number of keys, and how long ago the first one expired.
 fn rest(took: Duration, keys: usize, age: Duration) -> Duration {
     let share = keys as f64 / KEYS_MAX as f64;
+    // Falls from 1 for values that have just expired to 0 at the age `LATE`.
     let patience = 1.0 - age.div_duration_f64(LATE).min(1.0);
     took.mul_f64(REST * share * patience).min(REST_MAX)
 }
 
-/// A transaction that changes nothing: it deletes a key only if that is absent. As a possible write it starts with a Prepare,
-/// which a read would send only after it had seen that values have expired.
+/// A transaction on these keys that changes nothing itself: it deletes the first key only if all are absent. That deletion makes it a
+/// write, which starts with a Prepare. A read would send the Prepare only after it had seen that values have expired.
 fn nothing_on(keys: Vec<Key>) -> Transaction {
     let then = keys.first().map(|key| (key.clone(), Change::Del)).into_iter().collect();
     let when = keys.into_iter().map(|key| (key, Condition::Absent)).collect();

@@ -2,6 +2,8 @@
 //!
 //! While a shard has a backlog and gets more such values, its replicas delete without pausing. If the backlog still grows to twice
 //! the threshold, every node throttles its writers. A backlog that nobody adds to is left to `expire`.
+//!
+//! Throttled writers wait for *credit*, in bytes, which is granted as values are deleted. Each node deletes only the keys whose home it is.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -26,6 +28,7 @@ const DELETIONS_MAX: usize = 4;
 
 /// Finds the shards whose backlog is growing, and works on a few at once. Ends with the driver.
 pub(in crate::replication::quorum) async fn keep_up(handles: Handles) {
+    // `due` has the shards that wait for their turn, and `begun` those that are being worked on. `looks` times the search for more.
     let (handles, mut due, mut running) = (&handles, BTreeSet::new(), FuturesUnordered::new());
     let (mut begun, mut looks) = (BTreeSet::new(), tokio::time::interval(CHECK_EVERY));
     looks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -53,6 +56,7 @@ pub(in crate::replication::quorum) async fn keep_up(handles: Handles) {
     }
 }
 
+/// Whether the shard has recently got a value with a time to live. `manager` is the store.
 fn is_added_to(handles: &Handles, shard: &ShardId) -> bool {
     handles.manager.resident(shard).is_some_and(|shard| shard.has_got_expiring_within(ADDED_WITHIN))
 }
@@ -72,10 +76,11 @@ async fn work_off(handles: &Handles, shard: &ShardId) -> Result<(), HelperError>
             1 => throttle = None,
             _ => drop(throttle.get_or_insert_with(|| handles.manager.throttles().begin(shard))),
         }
+        // Scan for the expired keys whose home is this node. Each of the `groups` is deleted in one transaction.
         let ExpiredKeys { groups, bytes, .. } = look(handles, shard, SCANNED_MAX).await?;
         let keys: usize = groups.iter().map(Vec::len).sum();
         let Some(mean_bytes) = bytes.checked_div(keys) else {
-            // Other nodes are the homes of all these keys.
+            // Other nodes are the homes of all these keys. Grant credit for their deletions for a moment (`false`: of keys, not pages).
             let Some(throttle) = &throttle else { break };
             follow_deletions(&open, throttle, false, bytes_each).await;
             continue;
@@ -83,6 +88,7 @@ async fn work_off(handles: &Handles, shard: &ShardId) -> Result<(), HelperError>
         let throttle = throttle.as_ref();
         let deletion = |keys: Vec<_>| async move {
             let freed = keys.len() as u64 * (mean_bytes as u64 + ROW_OVERHEAD_BYTES);
+            // `None` means that the transaction was not accepted.
             delete(handles, shard, keys).await?.ok_or(HelperError::TooFewAsked)?;
             // Grant less than was freed, so that the backlog shrinks.
             throttle.iter().for_each(|throttle| throttle.grant(freed * 3 / 4));

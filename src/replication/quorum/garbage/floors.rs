@@ -1,8 +1,14 @@
-//! A replica's part in garbage-collecting tombstones (rule 10). `collect.rs` coordinates the replicas. Every *floor* here is a GC
-//! floor: the ballot up to which a shard's tombstones are dropped. This file also adopts a peer's floor if that is higher.
+//! A replica's part in garbage-collecting tombstones (rule 10 of docs/protocol.md). Every *floor* here is a GC floor: the ballot up to
+//! which a shard's tombstones are dropped. This file also adopts a peer's floor if that is higher.
 //!
-//! No step ever has to be undone. An unused refusal costs nothing, and a floor is raised only on a replica that had all rows,
-//! whatever happens to the others. Every request may be repeated.
+//! A coordinator (`collect.rs`) proposes a new floor in a `Collection`, and has every replica take three steps:
+//!
+//! 1. `refuse`: journal a *refusal*, a promise never to vote in the shard on a ballot up to the new floor.
+//! 2. `old_rows_digest`: report a digest of the rows up to the new floor. The coordinator goes on once all digests agree.
+//! 3. `forget`: raise the floor, and drop the tombstones up to it.
+//!
+//! No step ever has to be undone. A refusal does no harm if the floor is never raised, and a floor is raised only on a replica that had all
+//! rows, whatever happens to the others. Every request may be repeated.
 
 use std::sync::Arc;
 
@@ -15,7 +21,8 @@ use crate::store::digest::Digest;
 use crate::telemetry;
 use crate::types::{Ballot, Key, ShardId, StorageId};
 
-/// Refuses everything up to the floor, for good, and settles what was accepted up to there.
+/// Step 1: permanently refuses all ballots up to the new floor, and settles the open votes among them. Returns the shard's current floor
+/// and this disk's id.
 pub(in crate::replication::quorum) async fn refuse(
     handles: &Handles,
     Collection { shard, floor, epoch }: &Collection,
@@ -25,12 +32,13 @@ pub(in crate::replication::quorum) async fn refuse(
     Ok(Refused { floor, storage_id: handles.handshake.figures().storage_id })
 }
 
+/// Has the driver make the refusal durable and settle the open votes. If an `epoch` is given, it must be the current one.
 async fn refuse_upto(handles: &Handles, shard: &ShardId, floor: Ballot, epoch: Option<u64>) -> Result<(), HelperError> {
     let asked = |done| Input::Floors(Floors::Refuse { shard: shard.clone(), floor, epoch, done });
     handles.settled(asked, HelperError::NotRefused).await
 }
 
-/// The digest of the local rows up to the floor, without the tombstones up to `above`.
+/// Step 2: the digest of the local rows with versions up to the new floor. Tombstones with versions up to `above` are left out.
 pub(in crate::replication::quorum) async fn old_rows_digest(
     handles: &Handles,
     collection: &Collection,
@@ -44,8 +52,8 @@ pub(in crate::replication::quorum) async fn old_rows_digest(
     }
 }
 
-/// Raises the floor. The coordinator has verified, after this disk began to refuse older ballots, that it holds everything
-/// chosen up to there.
+/// Step 3: raises the floor. After the disk `storage_id` began to refuse older ballots, the coordinator has verified that it holds
+/// everything chosen up to the new floor. So this fails if the node now runs on another disk.
 pub(in crate::replication::quorum) async fn forget(
     handles: &Handles,
     collection: &Collection,
@@ -62,8 +70,8 @@ pub(in crate::replication::quorum) async fn forget(
     Ok(())
 }
 
-/// Adopts a peer's floor. All of the peer's rows up to it are here. `forgotten` are the live local keys that the peer no
-/// longer has.
+/// Adopts a peer's floor. The caller has fetched all of the peer's rows up to that floor. `forgotten` are the keys that still have a value
+/// here, but that the peer no longer has.
 pub(in crate::replication::quorum) async fn adopt(
     handles: &Handles,
     open: Arc<Shard>,
@@ -84,6 +92,7 @@ async fn confirm(handles: &Handles, Collection { shard, floor, epoch }: &Collect
     handles.ask(asked).await?.ok_or(HelperError::NotRefused)
 }
 
+/// Writes the floor into the shard's file, which drops the tombstones up to it and the `forgotten` keys, and then notifies the driver.
 async fn raise(handles: &Handles, open: Arc<Shard>, floor: Ballot, forgotten: Vec<Key>) -> Result<(), HelperError> {
     let shard = open.id().clone();
     let dropped = blocking(move || open.raise_floor(floor, &forgotten)).await?;

@@ -29,6 +29,7 @@ use crate::store::{FreeSpace, Item, ROW_OVERHEAD_BYTES, Shard, Throttle, owner_i
 use crate::telemetry;
 use crate::types::{Ballot, Key, ShardId, Value};
 
+/// How often the task asks the store which shards have something to sweep.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 /// Before it scans the next shard, the task sleeps this many times as long as the last scan took, unless there is a
 /// backlog or little disk space.
@@ -36,17 +37,19 @@ const SCAN_PAUSE_FACTOR: u32 = 20;
 const SCAN_PAUSE_MAX: Duration = Duration::from_secs(10);
 /// When to recheck work that was left to another node, or that failed.
 const RECHECK_AFTER: Duration = Duration::from_secs(10);
-/// How many anchors one scan returns, and how many are swept at once.
+/// The most anchors that one scan returns.
 const ANCHORS_MAX: usize = 1_024;
+/// The most sweeps that run at once. As many failures end a shard's time slice.
 const AT_ONCE_MAX: usize = 8;
 /// With at least this many anchors, the sweep does not pause, and the shard's writers are throttled to its pace.
 const BACKLOG_MIN: usize = 256;
-/// The time slice of one shard.
+/// The longest time spent on one shard before the next is taken.
 const TIME_SLICE_MAX: Duration = Duration::from_secs(10);
 /// A deletion takes no further pages once it has this many bytes, because votes carry them.
 const GROUP_BYTES: u64 = 256 * 1024;
-/// The bytes that a node assumes to be freed when it only hears of a page's deletion.
+/// The assumed size of a deleted page, on a node that is no replica and only sees the deletions arrive.
 const PAGE_BYTES_USUAL: u64 = 4 * 1024;
+/// The timeout of each quorum read and each deletion.
 const STEP_WITHIN: Duration = Duration::from_secs(5);
 /// After a deletion the task sleeps this many times as long as it took, unless there are many anchors or little disk
 /// space.
@@ -93,7 +96,7 @@ async fn turn(handles: &Handles, shard: &ShardId) -> Result<SweepOutcome, Helper
         return without_scan(None);
     }
     let membership = handles.handshake.membership();
-    // Only a replica is a home. This node may become one.
+    // Only a replica can be a home, and so sweep. Any other node throttles its writers, and checks again later: it may become a replica.
     if !handles.me().is_some_and(|me| membership.is_replica(shard, me)) {
         return slow_writers(handles, shard).await;
     }
@@ -145,6 +148,7 @@ async fn slow_writers(handles: &Handles, shard: &ShardId) -> Result<SweepOutcome
             return Ok(SweepOutcome { again_after: Some(Duration::ZERO), ..turn });
         }
         let throttle = throttle.get_or_insert_with(|| handles.manager.throttles().begin(shard));
+        // For a moment, let writers go on at the pace at which deletions of pages (`true`) arrive from the replicas.
         follow_deletions(&open, throttle, true, PAGE_BYTES_USUAL).await;
     }
     Ok(turn)
@@ -153,7 +157,7 @@ async fn slow_writers(handles: &Handles, shard: &ShardId) -> Result<SweepOutcome
 /// The sweep of one anchor, or of one note about pages that were trimmed off.
 ///
 /// Each deletion is a transaction that includes the anchor, and the first one also includes the owner's key. So a copy that has a
-/// deletion but still shows the collection counts as inconsistent (rule 17), and is not backed up.
+/// deletion but still shows the collection counts as inconsistent (rule 17 of docs/protocol.md), and is not backed up.
 struct Sweep<'a> {
     handles: &'a Handles,
     open: &'a Arc<Shard>,
@@ -179,6 +183,7 @@ impl Sweep<'_> {
                 let Some(owner) = owner_in(&value) else { return Ok(()) };
                 // The order matters: the anchor must name this owner both before and after the owner is read. A
                 // `RENAME` rewrites the anchor.
+                // `life_of` is the generation that a value holds, if it is the head of a paged collection.
                 let is_owned =
                     self.read(owner.clone()).await?.is_some_and(|row| life_of(&row.value) == Some(generation));
                 if is_owned || self.read(anchor.clone()).await?.is_none_or(|row| row.upd != version) {
@@ -243,7 +248,8 @@ impl Sweep<'_> {
         }
     }
 
-    /// Deletes these keys in one transaction, provided that the anchor is unchanged. Then grants the throttle credit, or pauses.
+    /// Deletes these keys in one transaction, provided that the anchor is unchanged. Then lets throttled writers write some more
+    /// bytes or, without a backlog, pauses.
     async fn delete(&mut self, keys: Vec<Key>) -> Result<(), SweepError> {
         let (began, (anchor, version)) = (self.handles.clock.monotonic(), self.anchor.clone());
         let pages = keys.iter().filter(|key| **key != anchor).count();
@@ -274,6 +280,7 @@ impl Sweep<'_> {
         Ok(())
     }
 
+    /// A quorum read of one key.
     async fn read(&self, key: Key) -> Result<Option<Row>, SweepError> {
         let proposal =
             Proposal { shard: self.open.id().clone(), key, update: Update::read(), timeout: Some(STEP_WITHIN) };

@@ -10,10 +10,12 @@ use crate::types::{Org, ShardId};
 pub(super) struct RoundRobin {
     /// The orgs that have a shard waiting, the next one first.
     orgs: VecDeque<Org>,
+    /// Each org's queue of waiting shards.
     lines: BTreeMap<Org, OrgQueue>,
+    /// The shards whose turn has begun and not ended.
     running: Vec<ShardId>,
     running_max: usize,
-    /// Every second turn of an org goes to its newest shard, so that this need not wait behind a long queue.
+    /// Every second turn of an org goes to the shard that joined its queue last, so that a new shard need not wait behind a long queue.
     serves_both_ends: bool,
 }
 
@@ -30,12 +32,13 @@ impl RoundRobin {
         Self { running_max: 1, ..Self::default() }
     }
 
-    /// Up to this many turns at a time, half of them for one org. An org's shards are taken from both ends of its
-    /// queue.
+    /// Up to `running_max` turns at a time, of which one org gets at most half, rounded up. An org's shards are taken alternately from the
+    /// front and the back of its queue.
     pub(super) fn from_both_ends(running_max: usize) -> Self {
         Self { running_max, serves_both_ends: true, ..Self::default() }
     }
 
+    /// Queues the shard for one turn.
     pub(super) fn join(&mut self, shard: ShardId) {
         let line = self.lines.entry(shard.org.clone()).or_default();
         if line.shards.is_empty() {
@@ -64,7 +67,8 @@ impl RoundRobin {
         Some(shard)
     }
 
-    /// Records that a turn of `org` cost almost nothing, so that its newest shard need not let another go first.
+    /// Records that a turn of `org` cost almost nothing. If both ends are served, the org's next turn then goes to its newest shard, even
+    /// if the front of its queue was due.
     pub(super) fn discount(&mut self, org: &Org) {
         if let Some(line) = self.lines.get_mut(org) {
             line.is_last_next = self.serves_both_ends;
@@ -80,7 +84,8 @@ impl RoundRobin {
 mod tests {
     use super::*;
 
-    /// The turns that begin where one org has four shards and another has one.
+    /// Queues four shards of org `a` and one of org `b`, and returns the shards in the order in which their turns begin. With
+    /// `do_they_end`, each turn ends at once. Otherwise none ever ends.
     fn turns(mut round_robin: RoundRobin, do_they_end: bool) -> Vec<String> {
         for (org, namespace) in [("a", "1"), ("a", "2"), ("a", "3"), ("a", "4"), ("b", "1")] {
             round_robin.join(ShardId::parse(org, namespace).unwrap());
@@ -101,6 +106,7 @@ mod tests {
         assert_eq!(turns(RoundRobin::from_both_ends(4), true), ["a/1", "b/1", "a/4", "a/2", "a/3"]);
     }
 
+    /// No turn ends. With a limit of four running turns, `a` gets only two. With a limit of one, the first turn blocks all others.
     #[test]
     fn an_org_whose_turns_hang_has_half_of_them() {
         assert_eq!(turns(RoundRobin::from_both_ends(4), false), ["a/1", "b/1", "a/4"]);

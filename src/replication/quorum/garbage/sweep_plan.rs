@@ -7,7 +7,8 @@ use std::time::Duration;
 use super::round_robin::RoundRobin;
 use crate::types::ShardId;
 
-/// A scan reads all anchors of a shard. The shard's next scan waits this many times as long as that took.
+/// A scan reads all of a shard's *anchors*, the rows that name the key of each paged collection. The shard then rests this many times as
+/// long as the scan took.
 const SCAN_REST_FACTOR: u32 = 100;
 const SCAN_REST_MAX: Duration = Duration::from_secs(5 * 60);
 
@@ -18,8 +19,9 @@ pub(super) struct SweepPlan {
 
 #[derive(Default)]
 struct NextScan {
+    /// The end of the rest after the last scan.
     not_before: Duration,
-    /// None until the shard changes again.
+    /// When a scan is wanted. `None` until the shard changes again.
     due: Option<Duration>,
     is_queued: bool,
 }
@@ -28,11 +30,12 @@ struct NextScan {
 #[derive(Clone, Copy)]
 pub(super) struct SweepOutcome {
     pub(super) scan_took: Duration,
-    /// How soon it needs another, even if it does not change.
+    /// How soon the shard needs another time slice, even if it does not change.
     pub(super) again_after: Option<Duration>,
 }
 
 impl SweepOutcome {
+    /// Whether the time slice left a backlog, so that the shard goes on without a rest.
     pub(super) fn has_left_some(self) -> bool {
         self.again_after == Some(Duration::ZERO)
     }
@@ -57,7 +60,7 @@ impl SweepPlan {
         });
     }
 
-    /// The shard whose turn begins now. No [update](Self::update) may come before its end.
+    /// The shard whose time slice begins now. Do not call [update](Self::update) before the matching `end`.
     pub(super) fn begin(&mut self) -> Option<ShardId> {
         self.round_robin.begin()
     }
@@ -92,6 +95,7 @@ mod tests {
 
     #[test]
     fn changes_during_a_pause_get_one_scan_after_it() {
+        // A scan of 0.1 s is followed by a rest of 10 s. After one of 60 s, the rest is capped at 300 s.
         assert_eq!(looks(&[1, 2, 3], SECOND / 10, None, 100), (vec![1, 11], false));
         assert_eq!(looks(&[1, 2], SECOND * 60, None, 400), (vec![1, 301], true));
     }

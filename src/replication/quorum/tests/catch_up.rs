@@ -1,4 +1,7 @@
 //! Tests of catching a copy up with every acknowledged write: what this node has missed is fetched first.
+//!
+//! Nodes 0, 1 and 2 are the voters a, b and c. `accepted` runs an update through a quorum, and `local` is a local read. `weather` holds
+//! the limits on a's messages.
 
 use std::sync::atomic::AtomicI32;
 
@@ -30,6 +33,7 @@ async fn limited_cluster() -> (Cluster, Arc<MessageLimit>) {
     (cluster, weather)
 }
 
+/// c gets none of a's protocol messages, so it misses two writes. Catching up brings both, even in a shard that c has never seen.
 #[tokio::test(start_paused = true)]
 async fn catching_up_fetches_rows_that_peers_have_committed() {
     let (cluster, weather) = limited_cluster().await;
@@ -53,7 +57,7 @@ async fn catching_up_fetches_rows_that_peers_have_committed() {
 async fn catching_up_fetches_a_record_that_a_peer_had_only_accepted() {
     let (cluster, weather) = limited_cluster().await;
     weather.to_c.store(0, Ordering::Relaxed);
-    // One prepare and one accept.
+    // b gets the Prepare and the Accept, but not the Commit.
     weather.to_b.store(2, Ordering::Relaxed);
     cluster.nodes[0].accepted("k", put("v")).await;
     cluster.isolate(0);
@@ -62,6 +66,7 @@ async fn catching_up_fetches_a_record_that_a_peer_had_only_accepted() {
     unaware.wait_reachable(2).await;
     unaware.replicator.catch_up(&shard()).await.unwrap();
     assert!(unaware.local("k").await.is_some());
+    // Without a majority, catching up is refused.
     cluster.isolate(1);
     unaware.wait_reachable(1).await;
     assert!(matches!(unaware.replicator.catch_up(&shard()).await, Err(Rejection::NoQuorum(_))));

@@ -5,6 +5,11 @@
 //!
 //! A disk that was rolled back to an earlier state is *fenced* (`status.barred`): it must not vote. `recover()` is the operator's command
 //! that makes one node the only voter when a majority is lost for good.
+//!
+//! `Cluster` and `Node` are in `mod.rs`. A cluster starts with the voters `NAMES`: a, b and c, at indexes 0 to 2. `cut` and `heal` act on
+//! one link, and `isolate(n)` and `rejoin(n)` on the links to the other initial voters. `start_with_skew(n, 0)` starts a stopped node with
+//! a correct clock. `accepted` runs an update that must succeed, `has` waits for a value in a local read, and `has_changed_to` waits for an
+//! epoch. The text passed to `wait_for_status` and `until` only labels a failure.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize};
 
@@ -35,7 +40,7 @@ impl Load {
                     written.push(name);
                     count.fetch_add(1, Ordering::Relaxed);
                 } else {
-                    // A refusal takes no time.
+                    // A rejection returns at once. Without this pause the loop would spin, and the paused clock would never advance.
                     tokio::time::sleep(Duration::from_millis(5)).await;
                 }
             }
@@ -77,7 +82,7 @@ impl Node {
 }
 
 impl Cluster {
-    /// Adds two observers that use the shard and are not connected to each other.
+    /// Adds two observers, d and e, that use the shard and are not connected to each other. Returns their indexes.
     pub(super) async fn join_apart(&mut self) -> (usize, usize) {
         let (d, e) = (self.join("d", &NAMES).await, self.join("e", &NAMES).await);
         self.cut("d", "e");
@@ -162,7 +167,8 @@ async fn an_observer_that_knows_only_addresses_reads_and_writes() {
 async fn unconnected_observers_get_each_others_writes() {
     let mut cluster = Cluster::start().await;
     let (d, e) = cluster.join_apart().await;
-    // A comparison of rows takes seconds each time.
+    // The voters must pass each commit on. If e learnt of them only by comparing rows, which takes seconds each time, the 20 writes would
+    // exceed the timeout.
     let told = tokio::time::timeout(TEST_TIMEOUT, async {
         for n in 0..20 {
             let name = format!("k{n}");
@@ -197,7 +203,7 @@ async fn a_lost_disk_is_replaced_automatically_each_time() {
 #[tokio::test(start_paused = true)]
 async fn a_new_voter_s_local_reads_wait_for_its_rows() {
     const KEYS: usize = 64;
-    /// Rows travel in calls, and votes in messages.
+    /// Delays calls, in which rows are fetched, but not messages, which carry votes. So the new disk gets its vote before its rows.
     struct SlowCalls;
 
     impl NetworkModel for SlowCalls {
@@ -266,10 +272,11 @@ async fn a_duplicate_node_gets_no_slot_from_a_voter_that_has_not_met_the_origina
     let start = async |n: usize, name| Node::start(&network, dirs[n].path(), name, &NAMES).await;
     let (a, b, c) = (start(0, "a").await, start(1, "b").await, start(2, "c").await);
     a.dial([&b, &c]);
-    // Which disk is c's is written down once one node has seen all.
+    // The configuration records c's disk once one node, here a, is connected to all initial voters.
     let disk_of_c = |membership: &Membership| membership.newest_disk(&node("c"));
     let disk = async |node: &Node| disk_of_c(&node.wait_for_config(|membership| disk_of_c(membership).is_some()).await);
     let first = disk(&b).await;
+    // A second process named c connects only to b, which has never been connected to the original.
     let twin = start(3, "c").await;
     twin.dial([&b]);
     twin.wait_not_member("a node called c is connected to a already").await;
@@ -292,6 +299,7 @@ async fn a_node_is_not_ready_before_its_new_disk_has_its_vote() {
                 let membership = node.replicator.membership().borrow().clone();
                 membership.voters().filter(|voter| voter.node.as_str() == *name).map(Member::replica).collect()
             };
+            // Once the node is ready, it must vote with exactly one slot, that of its new disk.
             let before = slots(&cluster.nodes[n]);
             cluster.wipe(n).await;
             cluster.nodes[n].ready().await;
@@ -335,7 +343,7 @@ async fn with_rolled_back_disk(since: &str) -> Cluster {
     let mut cluster = Cluster::start().await;
     cluster.nodes[0].accepted("k", put("old")).await;
     cluster.nodes[2].has("k", "old").await;
-    // A copy made within a moment of the write has no more than a vote for it.
+    // Flush the row to the shard file. Otherwise the copy might hold only a vote for it.
     cluster.nodes[2].open().await.checkpoint().await.unwrap();
     let yesterday = tempfile::tempdir().unwrap();
     copy(cluster.dirs[2].path(), yesterday.path());
@@ -362,6 +370,7 @@ async fn a_rolled_back_disk_is_detected_after_its_peer_has_restarted() {
     cluster.nodes[2].open().await.checkpoint().await.unwrap();
     let yesterday = tempfile::tempdir().unwrap();
     copy(cluster.dirs[2].path(), yesterday.path());
+    // After the copy, c votes on a write with a alone. Then a restarts, and c comes back on the copy. a must still detect that.
     tokio::time::sleep(Duration::from_secs(2)).await;
     cluster.isolate(1);
     cluster.nodes[0].wait_reachable(2).await;
@@ -387,6 +396,7 @@ async fn a_rolled_back_disk_does_not_vote_and_restarts_with_a_new_id() {
     cluster.heal("a", "b");
     cluster.nodes[0].wait_reachable(2).await;
     cluster.restart(2).await;
+    // After the restart, c has a new disk id, and one change of voters gives it back its vote.
     cluster.nodes[2].has_changed_to(3).await;
     cluster.nodes[2].has("k", "new").await;
     cluster.cut("a", "b");
@@ -427,7 +437,7 @@ async fn with_two_of_three_disks_lost_the_last_one_decides_alone_when_it_is_told
 #[tokio::test(start_paused = true)]
 async fn a_fenced_disk_can_recover_alone_only_after_a_restart_with_a_new_id() {
     let mut cluster = with_rolled_back_disk("other").await;
-    // It also has no quorum before it has connected to them.
+    // Wait until c has connected to its peers, so that the lack of a quorum below comes from the isolation, not from its start.
     cluster.nodes[2].wait_for_status("in reach", |status| status.no_quorum.is_none()).await;
     cluster.isolate(2);
     cluster.nodes[2].wait_for_status("nobody there", |status| status.no_quorum.is_some()).await;
@@ -442,7 +452,7 @@ async fn a_fenced_disk_can_recover_alone_only_after_a_restart_with_a_new_id() {
     cluster.nodes[2].accepted("k", put("w")).await;
 }
 
-/// The node that began a change may be gone before it is done: another ends it.
+/// The node that began a change is cut off before the change is done. Another voter finishes it.
 #[tokio::test(start_paused = true)]
 async fn a_change_whose_driver_is_gone_is_ended_by_another() {
     let mut cluster = Cluster::start().await;
@@ -475,6 +485,7 @@ async fn a_majority_with_empty_disks_founds_no_cluster_while_a_voter_is_away() {
         cluster.start_with_skew(n, 0).await;
     }
     for n in [0, 1] {
+        // Founding a cluster needs all initial voters, and the status names the missing one.
         cluster.nodes[n].wait_not_member(": waiting for c, or").await;
         assert!(matches!(cluster.nodes[n].update("k", put("w")).await, Decision::Reject(Rejection::NoQuorum(_))));
         assert!(!cluster.nodes[n].replicator.has_copy(&shard()), "it would answer that there is no such key");
@@ -482,7 +493,7 @@ async fn a_majority_with_empty_disks_founds_no_cluster_while_a_voter_is_away() {
 
     cluster.rejoin(2);
     for n in [0, 1] {
-        // It is not a member of the existing cluster.
+        // The node has learnt of the existing cluster from c. Its status now says that it waits to register, which takes a majority.
         cluster.nodes[n].wait_not_member("registers").await;
     }
     cluster.nodes[2].replicator.recover().await.unwrap();
@@ -492,7 +503,7 @@ async fn a_majority_with_empty_disks_founds_no_cluster_while_a_voter_is_away() {
     }
 }
 
-/// Disks that are lost before a new cluster was founded had promised nothing.
+/// Before the cluster is founded no disk has promised anything, so b may come back on another disk (directory 3).
 #[tokio::test(start_paused = true)]
 async fn a_cluster_is_founded_once_all_initial_voters_connect_even_on_replaced_disks() {
     let (network, dirs) = (Network::new(), [(); 4].map(|()| tempfile::tempdir().unwrap()));
@@ -505,7 +516,7 @@ async fn a_cluster_is_founded_once_all_initial_voters_connect_even_on_replaced_d
     a.wait_not_member(": waiting for b, c, or").await;
     let (b, c) = (start(3, "b").await, start(2, "c").await);
     a.dial([&b, &c]);
-    // The last two have not met, and hear of it from the first.
+    // b and c are not connected to each other, and learn of the founding from a.
     for node in [&a, &b, &c] {
         node.ready().await;
     }
@@ -513,7 +524,7 @@ async fn a_cluster_is_founded_once_all_initial_voters_connect_even_on_replaced_d
     b.accepted("k", put("v")).await;
     c.has("k", "v").await;
 
-    // A node that was in it votes at once after a restart, with as few as make a majority.
+    // Once the cluster is founded, a majority is enough after a restart: b and c do not wait for a.
     a.stop().await;
     b.stop().await;
     c.stop().await;

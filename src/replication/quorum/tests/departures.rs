@@ -11,6 +11,7 @@ async fn an_update_that_a_stopping_home_refuses_is_proposed_at_its_origin() {
     let voters = Membership::epoch_one(NAMES.iter().map(|name| node(name)).collect()).unwrap();
     let home = voters.home(&shard(), &key("n"), |_| true).unwrap().clone();
     let home = NAMES.iter().position(|name| *name == home.node.as_str()).unwrap();
+    // Eight clients on each node increment one key, so that it is contended. Only the clients of the stopping home may be refused.
     let stop = tokio_util::sync::CancellationToken::new();
     let mut clients = tokio::task::JoinSet::new();
     for client in 0..24 {
@@ -30,12 +31,16 @@ async fn an_update_that_a_stopping_home_refuses_is_proposed_at_its_origin() {
     }
     let forwarded = |n: usize| cluster.nodes[n].replicator.status().forwarded;
     let others: Vec<usize> = (0..3).filter(|n| *n != home).collect();
+    // Wait until both other nodes forward to the home. Then `retire` it: it takes no new updates, and must finish those in flight although
+    // more keep arriving.
     until("both others go home", async || others.iter().all(|n| forwarded(*n) > 0)).await;
     let within = tokio::time::timeout(TEST_TIMEOUT, cluster.nodes[home].replicator.retire()).await;
     assert!(within.is_ok(), "what is under way ends, whatever comes on");
-    // It still votes and still answers: one of the others can go without a write being lost.
+    // The retired home still votes, and refuses forwarded updates explicitly. Wait until more are forwarded: their origins must then
+    // propose them, or a client above panics.
     let before = others.iter().map(|n| forwarded(*n)).sum::<u64>();
     until("they still try it", async || others.iter().map(|n| forwarded(*n)).sum::<u64>() > before).await;
+    // Tell the others to stop forwarding to the home. Then check that every accepted increment was counted exactly once.
     for n in &others {
         cluster.nodes[*n].replicator.avoid(vec![node(NAMES[home])]).await;
     }

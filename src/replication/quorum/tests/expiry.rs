@@ -1,4 +1,5 @@
-//! Values that expire on all nodes, whatever their clocks show.
+//! Tests that values expire on all nodes, whatever their clocks show. `accepted` runs an update through a quorum and expects it to be
+//! accepted, `stored` is a node's own row or tombstone, and clock skews are in seconds.
 
 use super::*;
 use crate::store::feed::Taken;
@@ -22,12 +23,13 @@ async fn expired_values_are_deleted_everywhere_and_watchers_are_told_why() {
     cluster.nodes[0].accepted("kept", put("v")).await;
     for node in &cluster.nodes {
         for n in 0..30 {
-            // Nobody reads them.
+            // No client reads the keys, so the tombstones must come from the background deletion.
             let name = format!("k{n}");
             until(&name, async || node.stored(&name).await.is_some_and(|row| row.op == Op::Del)).await;
         }
         node.has("kept", "v").await;
     }
+    // The watcher sees all 30 deletions as expirations. The limits of `take` are a number of events and of bytes.
     let mut deleted = 0;
     while deleted < 30 {
         watch.changed().await;
@@ -35,6 +37,7 @@ async fn expired_values_are_deleted_everywhere_and_watchers_are_told_why() {
         let of_expiry = events.iter().filter(|event| event.op == Op::Del);
         deleted += of_expiry.inspect(|event| assert!(event.has_expired, "{event:?}")).count();
     }
+    // A client's deletion is not reported as an expiration.
     let removed = cluster.nodes[0].accepted("kept", Update::del()).await;
     assert_eq!(removed.verdict, Verdict::Written);
     until("the last event", async || {
@@ -70,6 +73,7 @@ async fn a_quiet_shard_waits_for_no_backlog() {
         until("the quiet shard's turn", async || left(shard, 1).await == 0).await;
     }
     until("the second backlog's turn", async || left(&busy[1], 20).await < 20).await;
+    // The other three shards were served while much of the first backlog was still left.
     assert!(left(&busy[0], 4_000).await > 1_000);
 }
 
@@ -82,6 +86,7 @@ async fn an_expired_value_is_not_seen_again_by_a_clock_that_is_behind() {
     cluster.restart_with_skew(1, 5).await;
     let (behind, ahead) = (&cluster.nodes[0], &cluster.nodes[1]);
     ahead.ready().await;
+    // The lock lives for 3 s and this clock is 5 s ahead, so the read finds it expired. From then on the other node must too.
     let seen = ahead.accepted("lock", Update::read()).await;
     assert_eq!((seen.after, seen.verdict), (None, Verdict::Unchanged), "it has expired by the time of who reads");
     assert_eq!(behind.accepted("lock", Update::read()).await.after, None, "and so for everybody");

@@ -4,6 +4,9 @@
 //! `cluster.wipe(n)` restarts node `n` on an empty disk. The cluster then replaces the lost disk in two steps: epoch 2 is *joint* (the old
 //! and the new voters both count), and in epoch 3 the change is complete. `has_copy` says whether one shard can be read locally without
 //! fetching it first, and `holds_every_shard` says so of all shards.
+//!
+//! Nodes 0, 1, 2 … are named a, b, c …. `deaf.are(names)` keeps those nodes from comparing rows. The first argument of `until` and
+//! `wait_for_status` only labels the wait: "level" means caught up, and "barred" means fenced (not allowed to vote).
 
 use std::collections::BTreeSet;
 
@@ -118,16 +121,17 @@ async fn a_caught_up_voter_serves_local_reads_after_a_restart_without_peers() {
 #[tokio::test(start_paused = true)]
 async fn a_new_disk_is_caught_up_once_it_has_compared_with_a_majority() {
     let deaf = Arc::<CatchUpBlocker>::default();
+    // Without a replication factor, all five voters replicate every shard. Node a is cut off, and misses the write.
     let mut cluster = Cluster::start_five(Network::under(deaf.clone()), NodeOptions { factor: None, ..opts() }).await;
     cluster.isolate(0);
     cluster.nodes[4].wait_reachable(4).await;
     cluster.nodes[4].accepted("k", put("v")).await;
     for n in 1..5 {
-        // An undecided vote on any node would be completed, and the row would reach a that way.
+        // Wait until each of the others has the row. A vote left undecided would be completed later, and bring the row to node a.
         cluster.nodes[n].has("k", "v").await;
     }
 
-    // From here on a is in reach, and does not learn what it missed; e comes back on an empty disk, and meets a alone.
+    // Node a reconnects, but cannot compare rows, so it still lacks the write. Node e restarts on an empty disk, and reaches only a.
     deaf.are(&["a"]);
     cluster.rejoin(0);
     FIVE[1..4].iter().for_each(|other| cluster.cut("e", other));
@@ -154,12 +158,13 @@ async fn a_new_disk_is_caught_up_once_it_has_compared_with_a_majority() {
 #[tokio::test(start_paused = true)]
 async fn a_new_voter_is_ready_when_its_reads_do_not_wait() {
     let (mut cluster, deaf) = three().await;
-    // No other node can confirm that it has the old epoch's rows, so the epoch stays joint.
+    // Nodes a and b cannot compare rows, so they cannot confirm that they have the old epoch's rows, and the epoch stays joint.
     deaf.are(&["a", "b"]);
     cluster.wipe(2).await;
     let waiting = &cluster.nodes[2];
     waiting.wait_for_config(|membership| membership.epoch() == 2).await;
     until("level", async || !waiting.replicator.copies.awaits_catch_up()).await;
+    // Node c has caught up once, in the joint epoch. Now let the change complete, and keep c from comparing again.
     deaf.are(&["c"]);
     waiting.wait_for_config(|membership| membership.epoch() == 3).await;
     for _ in 0..CHECKS {
@@ -178,6 +183,7 @@ async fn a_new_voter_is_ready_when_its_reads_do_not_wait() {
 async fn a_copy_is_fetched_anew_on_another_disk() {
     let mut cluster = Cluster::start_five(Network::new(), opts()).await;
     let (replicas, others) = cluster.split();
+    // Node `n` is no replica of the shard. It gets a copy by reading it.
     let n = others[0];
     cluster.nodes[replicas[0]].accepted("k", put("old")).await;
     cluster.nodes[n].has("k", "old").await;

@@ -53,14 +53,15 @@ impl Cluster {
     }
 }
 
-/// Regression: no promise would report such a bundle, and one that did would not fit into a message, so its keys were blocked forever.
+/// A promise has to report the undecided bundle, but one of 40 MB does not fit into a single message. Regression: the bundle was never
+/// reported, so its keys were blocked forever.
 #[tokio::test(start_paused = true)]
 #[ignore = "long"]
 async fn a_bundle_is_completed_though_no_message_holds_its_promise() {
     Cluster::with_abandoned_bundle(Network::new(), 40, &[1, 2]).await.frees_its_keys().await;
 }
 
-/// At 4 MB/s each step takes longer than a round's usual timeout, while waiting clients compete with higher ballots.
+/// At 4 MB/s each transfer of the bundle outlasts a round's usual timeout, while waiting clients compete with higher ballots.
 #[tokio::test(start_paused = true)]
 async fn a_heavy_bundle_is_completed_on_a_slow_link() {
     struct Slow;
@@ -90,6 +91,7 @@ async fn a_node_that_refuses_chunks_gets_large_messages_in_one_piece() {
 async fn values_that_a_transaction_reads_count_toward_its_size_limit() {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::ready_alone(dir.path()).await;
+    // A bundle may have 72 MiB (75,497,472 bytes), so reading 73 values of 1 MiB is too much.
     for key in large_keys(73) {
         node.accepted(key.as_str(), Update::put(megabyte())).await;
     }
@@ -119,5 +121,6 @@ async fn large_transactions_of_all_nodes_get_through_beside_a_busy_key() {
         }
         _ = join_all(cluster.nodes.iter().map(keep_busy)) => {}
     }
+    // Each of the three transactions has added 1, exactly once.
     assert_eq!(cluster.nodes[0].accepted("large999", Update::read()).await.after.unwrap().value, "3".into());
 }

@@ -11,10 +11,11 @@ use tokio::time::timeout;
 
 use super::*;
 
-/// What a request has by default.
+/// The default timeout of a request.
 const TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a side with a majority may take to make progress, whatever happens to the rest.
 const PROGRESS_WITHIN: Duration = Duration::from_secs(10);
+/// The network's delay in one direction.
 const ONE_WAY: Duration = Duration::from_millis(1);
 
 /// Silently drops all traffic to and from one node.
@@ -25,6 +26,7 @@ struct Partition {
 }
 
 impl Partition {
+    /// Starts a cluster of a, b and c in which the node `name` can be cut off. Nothing is dropped until `begin`.
     async fn of(name: &str) -> (Arc<Self>, Cluster) {
         let partition = Arc::new(Self { node: node(name), is_deaf: false.into(), is_mute: false.into() });
         (partition.clone(), Cluster::start_on(Network::under(partition)).await)
@@ -47,13 +49,14 @@ impl NetworkModel for Partition {
         (!is_lost(to, &self.is_deaf) && !is_lost(from, &self.is_mute)).then_some(ONE_WAY)
     }
 
-    /// As QUIC's.
+    /// A connection closes after this much silence, as with QUIC.
     fn idle_limit(&self) -> Option<Duration> {
         Some(Duration::from_secs(3))
     }
 }
 
-/// Loses this share of the packets to and from `c`, or of all. What is lost is sent again, as QUIC does.
+/// Loses this share of the packets to and from node `c`, or on all links if `is_everywhere`. A lost packet is sent again after
+/// `again_after`, as QUIC does, so a loss only delays a message.
 struct Loss {
     share: f64,
     is_everywhere: bool,
@@ -90,6 +93,7 @@ async fn a_peer_that_falls_silent_delays_no_write() {
         let name = if n % 2 == 0 { "k".to_owned() } else { format!("new{n}") };
         timeout(AT_ONCE, writer.accepted(&name, put("v"))).await.expect("a write waited");
     }
+    // The test proves something only if c still counted as reachable during all the writes.
     assert_eq!(writer.replicator.status().reachable, 3, "the silence was noticed too early to prove anything");
 }
 
@@ -108,6 +112,7 @@ async fn a_node_without_a_majority_notices_within_twenty_seconds_and_then_refuse
 #[tokio::test(start_paused = true)]
 async fn a_clock_that_is_set_is_noticed_within_five_seconds() {
     let cluster = Cluster::start().await;
+    // Node a's wall clock jumps 300 s ahead. The node must begin to correct its time.
     cluster.nodes[0].clock.set_off(300);
     let corrected = cluster.nodes[0].wait_for_status("corrected", |status| status.clock_correction_us != 0);
     timeout(Duration::from_secs(5), corrected).await.expect("noticed in time");
@@ -139,11 +144,12 @@ async fn three_of_five_go_on_within_ten_seconds() {
     let cluster = Cluster::start_unconnected(Network::under(partition.clone()), opts).await.connected().await;
     join_all(cluster.nodes.iter().map(ten_writes)).await;
     partition.begin(true, true);
+    // Node a has fallen silent, and b (index 1) now loses its links. The other three are still a majority.
     cluster.isolate(1);
     timeout(PROGRESS_WITHIN, join_all(cluster.nodes[2..].iter().map(ten_writes))).await.expect("they go on");
 }
 
-/// One of the three is the key's home, whose loss costs the others most.
+/// Each of the three nodes is cut off in turn. One of them is the key's home, whose loss delays the others most.
 #[tokio::test(start_paused = true)]
 async fn a_majority_goes_on_with_a_contended_key_within_ten_seconds_of_a_partition() {
     for (n, name) in NAMES.into_iter().enumerate() {
@@ -159,7 +165,8 @@ async fn a_majority_goes_on_with_a_contended_key_within_ten_seconds_of_a_partiti
     }
 }
 
-/// With a back-off that is shorter than a transaction, one node wins all the time, and clients of the two others get no answer.
+/// Eight clients on each of three nodes run transactions that all write the key "same". Each node must complete more than a sixth of them,
+/// half of its fair share. If the back-off were shorter than a transaction, one node would always win.
 #[tokio::test(start_paused = true)]
 async fn every_node_gets_its_share_of_contended_transactions() {
     const ALL: usize = 300;

@@ -1,4 +1,6 @@
-//! Tests of a node that loses one shard's file (rule 13): it keeps voting on the other shards, and restores this one from its peers.
+//! Tests of a node that loses one shard's file (rule 13 of docs/protocol.md): it keeps voting on the other shards, and restores this one
+//! from its peers. The test shard's file is `acme/orders.db`. `accepted` runs an update through a quorum, `has` waits for a local read to
+//! return a value, `start_with_skew(n, 0)` starts node `n` again, and `recover` is the operator's `outrigger cluster recover`.
 
 use super::*;
 
@@ -36,10 +38,11 @@ async fn a_broken_file_costs_its_shard_alone_and_comes_back_from_the_others() {
         cluster.restart_after(n, |dir| std::fs::write(dir.join("acme/orders.db"), vec![0x5a; 40_000]).unwrap()).await;
         let node = &cluster.nodes[n];
         node.wait_reachable(NAMES.len()).await;
-        // A client that asks for a key of it finds out.
+        // A read of one of its keys makes the node notice the damage, and is still answered correctly.
         let read = node.accepted("k7", Update::read()).await.after.unwrap();
         assert_eq!(read.value, Value::from("v"));
         assert!(matches!(node.update_in(other_shard(), "k", put("w")).await, Decision::Accept(_)));
+        // The node as a whole is not fenced.
         assert_eq!(node.replicator.status().barred, None);
         let is_set_aside = || node.manager.shard_path(&shard()).with_file_name("orders.db.lost").exists();
         until("a new file", async || is_set_aside()).await;
@@ -63,6 +66,7 @@ async fn a_broken_file_costs_its_shard_alone_and_comes_back_from_the_others() {
 #[tokio::test(start_paused = true)]
 async fn a_node_that_lost_a_file_does_not_vote_on_the_shard_until_it_is_restored() {
     let mut cluster = Cluster::start().await;
+    // Only nodes 0 and 1 get the write. Then node 0 stops, and node 1 loses its file.
     cluster.isolate(2);
     cluster.nodes[0].wait_reachable(2).await;
     cluster.nodes[0].accepted("k", put("only here and on the next")).await;
@@ -73,6 +77,7 @@ async fn a_node_that_lost_a_file_does_not_vote_on_the_shard_until_it_is_restored
     cluster.rejoin(2);
     break_file(&cluster.nodes[1]);
     cluster.nodes[1].manager.forget_cached(&shard());
+    // Nodes 1 and 2 are a majority without the value. A read may fail, but must not report the key as absent.
     for n in [2, 1] {
         let asked = cluster.nodes[n].update("k", Update::read()).await;
         assert!(!matches!(&asked, Decision::Accept(outcome) if outcome.after.is_none()), "{asked:?}");
@@ -86,7 +91,8 @@ async fn a_node_that_lost_a_file_does_not_vote_on_the_shard_until_it_is_restored
     .await;
 }
 
-/// If there is no other node, the other shards go on, also after a restart, and the operator decides.
+/// A single node has no peer to restore the shard from. Its other shards keep working, also after a restart, and the lost one is refused
+/// until the operator runs `recover`.
 #[tokio::test(start_paused = true)]
 async fn a_node_alone_goes_on_with_its_other_shards() {
     let dir = tempfile::tempdir().unwrap();
@@ -98,6 +104,7 @@ async fn a_node_alone_goes_on_with_its_other_shards() {
     std::fs::write(&secret, [0x5a; 9_000]).unwrap();
     for _ in 0..2 {
         let only = Node::ready_alone(dir.path()).await;
+        // The write is refused for lack of a quorum. The error mentions the file, but must not reveal the shard's name.
         until("refused for want of others", async || {
             let refused = only.update("k", put("w")).await;
             assert!(!matches!(refused, Decision::Accept(_)));
@@ -105,10 +112,11 @@ async fn a_node_alone_goes_on_with_its_other_shards() {
         })
         .await;
         assert!(matches!(only.update_in(other_shard(), "k", put("w")).await, Decision::Accept(_)));
-        // The journal kept all its segments for as long as the shard was lost.
+        // Regression: the journal kept all its segments for as long as the shard was lost.
         outlive_segments(&only, &[dir.path()]).await;
         let _ = only.close().await;
     }
+    // The damaged file is left untouched, since it is the only copy.
     assert_eq!(std::fs::read(&secret).unwrap(), [0x5a; 9_000], "nobody else has it");
     let only = Node::ready_alone(dir.path()).await;
     only.replicator.recover().await.unwrap();
@@ -129,12 +137,14 @@ async fn deleted_files_are_detected_and_recover_keeps_the_remaining_rows() {
     std::fs::write(cluster.dirs[2].path().join("acme/orders.db"), "").unwrap();
     for n in [1, 2] {
         cluster.start_with_skew(n, 0).await;
+        // The node reports the shard as lost.
         until("it is missed", async || cluster.nodes[n].replicator.lost.borrow().len() == 1).await;
     }
     let node = &cluster.nodes[1];
     node.wait_reachable(2).await;
     assert!(matches!(node.update("k", Update::read()).await, Decision::Reject(_)));
     assert!(matches!(node.update_in(other_shard(), "k", put("w")).await, Decision::Accept(_)));
+    // Recovery is refused while node 0 is down, because it may still have the rows.
     assert!(node.replicator.recover().await.is_err(), "the third may have it");
     cluster.start_with_skew(0, 0).await;
     until("recovered", async || cluster.nodes[1].replicator.recover().await.is_ok()).await;
@@ -156,6 +166,7 @@ async fn writes_that_wait_for_a_locked_file_survive_journal_compaction() {
     theirs.execute_batch("BEGIN EXCLUSIVE").unwrap();
     only.accepted("k", put("w")).await;
     outlive_segments(&only, &[dir.path()]).await;
+    // Closing fails, as the second write cannot reach the locked file. After the restart it must come from the journal.
     only.close().await.unwrap_err();
     drop(theirs);
     let only = Node::ready_alone(dir.path()).await;

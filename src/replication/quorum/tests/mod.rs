@@ -55,7 +55,7 @@ const NAMES: [&str; 3] = ["a", "b", "c"];
 const OUTBOX: OutboxBounds = OutboxBounds { entries_max: 100, bytes_max: 1 << 20 };
 /// The timeout after which a test fails.
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);
-/// On the paused clock: many round trips and syncs, and less than any of a node's timeouts.
+/// The time within which something counts as immediate on the paused clock: many round trips and syncs, but less than any node's timeout.
 const AT_ONCE: Duration = Duration::from_millis(100);
 /// The default grace period of tombstones in these tests.
 const GRACE: Duration = Duration::from_secs(60 * 60);
@@ -64,7 +64,7 @@ fn node(name: &str) -> NodeId {
     NodeId::parse(name).unwrap()
 }
 
-/// The journal of a node that does not run.
+/// Opens the journal of a node that is not running, so that a test can add entries. A new journal gets the arbitrary disk id 7.
 fn journal_at(dir: &Path) -> Journal {
     let config = JournalConfig { segment_bytes: 1 << 20, durability: Durability::Os, ..JournalConfig::at(dir) };
     Journal::open(config, 7).unwrap().0
@@ -185,6 +185,7 @@ impl Default for NodeOptions<'_> {
 }
 
 struct Node {
+    /// The node's store.
     manager: Arc<Store>,
     replicator: Arc<QuorumReplicator>,
     transport: Arc<MemoryTransport>,
@@ -196,7 +197,7 @@ impl Node {
         Self::start_as(network, dir, name, NodeOptions { voters, ..NodeOptions::default() }).await
     }
 
-    /// The only voter, which need not be ready yet.
+    /// Starts a node that is the only voter, without waiting until it is ready.
     async fn start_alone(dir: &Path) -> Self {
         Self::start(&Network::new(), dir, "a", &["a"]).await
     }
@@ -360,6 +361,7 @@ impl Node {
         self.wait_for_config(|membership| membership.epoch() >= epoch && !membership.is_joint()).await;
     }
 
+    /// The tests' usual shard, `shard()`, in this node's store.
     async fn open(&self) -> Arc<Shard> {
         self.manager.get(&shard()).await.unwrap()
     }
@@ -399,7 +401,7 @@ impl Cluster {
         Self::start_unconnected(network, NodeOptions::default()).await.connected().await
     }
 
-    /// Starts a cluster whose steps are far enough apart for a test to act between them.
+    /// Starts a cluster whose messages take this long, so that a test can act between the phases of a round.
     async fn start_with_latency(millis: u64) -> Self {
         Self::start_on(Network::under(Arc::new(Latency(Duration::from_millis(millis))))).await
     }
@@ -480,14 +482,14 @@ impl Cluster {
         self.start_with_skew(n, seconds).await;
     }
 
-    /// Restarts a node once something was done to its directory.
+    /// Restarts node `n`, and calls `meanwhile` with its data directory while it is stopped.
     async fn restart_after(&mut self, n: usize, meanwhile: impl FnOnce(&Path)) {
         self.stop(n).await;
         meanwhile(self.dirs[n].path());
         self.start_with_skew(n, 0).await;
     }
 
-    /// Stops all nodes, and starts them with clocks that were set meanwhile.
+    /// Stops all nodes, and starts them again with their clocks this many seconds ahead.
     async fn restart_all(&mut self, seconds: i64) {
         self.stop_all().await;
         for n in 0..NAMES.len() {
@@ -598,6 +600,7 @@ async fn a_contended_key_is_written_at_its_home() {
     }
     let (accepted, unknown) = count_once(clients, &cluster.nodes[0]).await;
     let forwarded = || cluster.nodes.iter().map(|node| node.replicator.status().forwarded).sum::<u64>();
+    // Check that some update was in fact forwarded to the home.
     until(&format!("a write goes home; {unknown} unknown of {accepted}"), async || forwarded() > 0).await;
 }
 
@@ -673,6 +676,7 @@ async fn old_journal_segments_are_removed_without_losing_rows() {
     let journal = cluster.dirs[0].path().join(crate::replication::journal::DIRECTORY);
     let segments = || std::fs::read_dir(&journal).unwrap().count();
     let node = &cluster.nodes[0];
+    // The 40 values alone fill at least 20 segments, so fewer than 15 files means that some were removed.
     until("old segments are removed", async || {
         node.accepted("tick", put("tock")).await;
         segments() < 15
@@ -688,6 +692,7 @@ async fn old_journal_segments_are_removed_without_losing_rows() {
 #[tokio::test(start_paused = true)]
 async fn nonsense_from_a_peer_does_no_harm() {
     let cluster = Cluster::start().await;
+    // Node b sends two bad messages to node a: bytes that do not decode, and a batch from an epoch (7) that does not exist.
     let garbage = Bytes::from_static(b"\xc1 this is no batch");
     cluster.nodes[1].transport.send(&node("a"), garbage).unwrap();
     let batch = wire::encode(&empty_batch(7, 0)).unwrap();

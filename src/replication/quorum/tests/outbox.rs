@@ -1,4 +1,8 @@
 //! Tests of local writes: they are kept without a quorum and across restarts, and later proposed or superseded.
+//!
+//! A *local write* is journalled and answered at once. It waits in its node's *outbox* until there is a quorum, and is then *drained*
+//! (chosen with the version that it already has) or *superseded* by a newer write. `node.local` reads as a client does, and sees such
+//! writes. `node.stored` sees only committed rows. `wait_for_status(label, condition)` uses the label only in its failure message.
 
 use std::ops::ControlFlow;
 
@@ -19,10 +23,12 @@ impl Node {
         self.accepted(name, put(value)).await.after.unwrap().upd
     }
 
+    /// The value that a local read returns.
     async fn value(&self, name: &str) -> Option<Value> {
         self.local(name).await.map(|row| row.value)
     }
 
+    /// All keys and values, as a client's list returns them.
     async fn listed(&self) -> Vec<(String, Value)> {
         let (open, mut rows) = (self.open().await, Vec::new());
         let walked = open.walk(&ListQuery::prefix(""), |item| {
@@ -40,13 +46,13 @@ impl Node {
 }
 
 impl Cluster {
-    /// Cuts the first node off, and waits until it knows.
+    /// Cuts the first node off, and waits until it has noticed that it reaches no peer.
     async fn leave_alone(&self) {
         self.isolate(0);
         self.nodes[0].wait_reachable(1).await;
     }
 
-    /// Waits until every node shows this.
+    /// Waits until a local read of the key `name` returns `value` on every node.
     async fn all_show(&self, name: &str, value: Option<&str>) {
         let value = value.map(|value| Value::from(value.as_bytes().to_vec()));
         for node in &self.nodes {
@@ -71,6 +77,7 @@ async fn a_local_write_needs_no_peer_and_is_proposed_once_there_is_a_quorum() {
     assert_eq!((cluster.nodes[0].local("new").await, cluster.nodes[0].value("old").await), (row, None));
     let later = cluster.nodes[0].own("new", Some("later")).await.unwrap();
     assert!(later > upd);
+    // The outbox has one entry per key: the second write of `new` has replaced the first.
     cluster.nodes[0].wait_for_status("two keys", |status| status.outbox.entries == 2).await;
 
     cluster.rejoin(0);
@@ -93,7 +100,7 @@ async fn a_local_write_outlives_the_segment_that_it_was_written_to() {
         files.filter(|name| name.ends_with(".log")).collect::<Vec<_>>()
     };
     let first = segments().into_iter().min().unwrap();
-    // One more segment with about every eight of these.
+    // Write values of 8,000 bytes until the journal has dropped its first segment. About eight of them fill a segment.
     let mut written = 0;
     until("the first segment is given up", async || {
         written += 1;
@@ -124,12 +131,13 @@ async fn the_later_of_a_local_write_and_a_quorum_write_wins() {
     cluster.all_show("overtaken", Some("newer")).await;
     cluster.all_show("gone", None).await;
     cluster.all_show("wins", Some("newer")).await;
-    // The published status lags, so a single check could see an earlier state.
+    // One local write was chosen (`wins`) and two were superseded. The published status lags, so wait for it.
     let counts = |status: &QuorumStatus| (status.outbox.counts.drained, status.outbox.counts.superseded);
     alone.wait_for_status("counted", |status| counts(status) == (1, 2)).await;
 }
 
-/// A deletion of a key that nobody had would have left nothing behind, and an older write of another node come after it.
+/// A local deletion must leave a tombstone even if no replica has the key. Otherwise another node's older local write, proposed later,
+/// would bring the key back.
 #[tokio::test(start_paused = true)]
 async fn a_local_deletion_is_remembered_against_older_local_writes() {
     let cluster = Cluster::start().await;
@@ -142,7 +150,8 @@ async fn a_local_deletion_is_remembered_against_older_local_writes() {
     cluster.all_show("k", None).await;
 }
 
-/// Regression: a later direct round (rule 5) got a lower version than the local write, so local reads kept showing the replaced value.
+/// Regression: a quorum write that skipped the Prepare (rule 5 of docs/protocol.md) got a lower version than the local write before it.
+/// So local reads kept showing the replaced value.
 #[tokio::test(start_paused = true)]
 async fn a_write_through_the_quorum_is_newer_than_a_local_one_before_it() {
     let cluster = Cluster::start().await;
@@ -170,7 +179,7 @@ async fn a_full_outbox_is_busy_and_a_key_in_it_can_be_written_again() {
     let refused = alone.own("one-more", Some("v")).await;
     assert!(matches!(refused, Err(Error::Rejected(Rejection::Busy(_)))), "{refused:?}");
     alone.own("k7", Some("again")).await.unwrap();
-    // What is shown is up to a tick old: it must have been full before it can be seen to be empty.
+    // The status is up to a tick old. Wait until it shows the full outbox, or `is_drained` could see the empty one from before.
     alone.wait_for_status("full", |status| status.outbox.entries == OUTBOX.entries_max).await;
     cluster.rejoin(0);
     alone.is_drained().await;
@@ -186,6 +195,7 @@ async fn a_watcher_is_told_of_a_local_write_once() {
     cluster.all_show("k", Some("before")).await;
     cluster.leave_alone().await;
     let (here, there) = (cluster.nodes[0].watch(""), cluster.nodes[2].watch(""));
+    // Waits for a watch's next events, and returns their values.
     let told = async |watch: &feed::Watch| {
         tokio::time::timeout(TEST_TIMEOUT, watch.changed()).await.unwrap();
         let events = watch.take(10, 1 << 20).unwrap().events;
@@ -196,6 +206,7 @@ async fn a_watcher_is_told_of_a_local_write_once() {
     cluster.rejoin(0);
     cluster.nodes[0].is_drained().await;
     assert_eq!(told(&there).await, [Value::from("own")]);
+    // The local write has been committed meanwhile. Its own node's watcher must not get a second event for that.
     cluster.nodes[0].written("k", "after").await;
     assert_eq!(told(&here).await, [Value::from("after")], "not the first one again");
 }
@@ -208,7 +219,8 @@ async fn a_stopping_node_proposes_its_local_writes_if_it_has_a_quorum() {
     for n in 0..50 {
         leaving.own(&format!("k{n}"), Some("v")).await.unwrap();
     }
-    // There is no peer to propose to, so retiring does not wait for the outbox.
+    // `retire` is the step of a shutdown that refuses new writes and finishes those in flight. Without a quorum it does not wait for the
+    // outbox. The second call, with a quorum, does.
     tokio::time::timeout(TEST_TIMEOUT, leaving.replicator.retire()).await.unwrap();
     leaving.wait_for_status("still there", |status| status.outbox.entries == 50).await;
     assert!(matches!(leaving.own("late", Some("v")).await, Err(Error::Rejected(Rejection::Busy(_)))));
@@ -221,10 +233,11 @@ async fn a_stopping_node_proposes_its_local_writes_if_it_has_a_quorum() {
 }
 
 /// Regression: a local write was chosen in a round with a ballot below its version. Later writes had lower versions, and lost to the same
-/// local write when it was proposed again. Found by the simulation, after a disk that was ahead of time had started over.
+/// local write when it was proposed again. It takes a node whose clock was ahead, and that has since started over with a new disk ID.
 #[tokio::test(start_paused = true)]
 async fn a_local_write_numbered_ahead_of_time_waits_until_a_round_can_be_above_it() {
     let mut cluster = Cluster::start().await;
+    // Put a local write whose version is an hour ahead into node 0's journal. Fence its disk (`bar`), so that it takes a new disk ID.
     let upd = Ballot(now() + 3_600_000_000_000);
     let own = LocalWrite { upd, op: Op::Put(Value::from("own")) };
     cluster
@@ -234,8 +247,9 @@ async fn a_local_write_numbered_ahead_of_time_waits_until_a_round_can_be_above_i
             journal.header_mut().bar("it starts over as another disk").unwrap();
         })
         .await;
+    // The node reaches all voters, and still keeps the write in its outbox.
     cluster.nodes[0].wait_for_status("whole", |status| status.reachable == 3 && status.outbox.entries == 1).await;
-    // By the second of these the first would have been overtaken.
+    // Quorum writes must stay readable. Two are made, because with the bug the local write would have replaced the first by then.
     for value in ["1", "2"] {
         let written = cluster.nodes[1].written("k", value).await;
         let read = cluster.nodes[2].accepted("k", Update::read()).await.after.unwrap();

@@ -1,4 +1,6 @@
 //! Tests of the pages of large collections: they are deleted once their collection is gone, but kept for a reader that needs them.
+//!
+//! A *generation* is the number that ties a collection's pages to its head. The *sweep* is the background deletion of pages without a head.
 
 use super::*;
 use crate::collections::paged::{Generation, upload_key};
@@ -26,6 +28,7 @@ fn puts(rows: &[(Key, Value)]) -> impl Iterator<Item = (Key, Op)> {
     rows.iter().map(|(key, value)| (key.clone(), Op::Put(value.clone())))
 }
 
+/// How many of these rows the node still has, not counting tombstones.
 async fn count_left(node: &Node, rows: &[(Key, Value)]) -> usize {
     let open = node.open().await;
     rows.iter().filter(|(key, _)| open.stored(key).unwrap().is_some_and(|row| row.op != Op::Del)).count()
@@ -44,8 +47,8 @@ async fn an_abandoned_upload_goes_with_its_pages() {
     }
 }
 
-/// Regression: each collection took one of a shard's 64 slots. A transaction that read and deleted more collections did not get their
-/// contents.
+/// One reader can have the replaced pages of any number of collections kept. Regression: a shard keeps pages for at most 64 readers, and
+/// each collection counted as one. A transaction that read and deleted more collections did not get their contents.
 #[tokio::test(start_paused = true)]
 async fn pages_of_many_deleted_collections_are_kept_for_one_reader() {
     let (cluster, lives) = (Cluster::start().await, (0..100).map(Generation));
@@ -55,6 +58,7 @@ async fn pages_of_many_deleted_collections_are_kept_for_one_reader() {
     let kept = cluster.nodes[0].open().await.keep_replaced().unwrap();
     lives.skip(1).for_each(|life| kept.cover(life));
     commit(&cluster, Ballot(2), rows.iter().map(|(key, _)| (key.clone(), Op::Del)));
+    // The old value is kept for exactly the pages of the covered generations, and for no head or anchor.
     for (key, value) in &rows {
         let is_covered = Generation::of_page(key).is_some_and(|life| life != Generation(0));
         assert_eq!(kept.versions(key), Vec::from_iter(is_covered.then(|| value.clone().into_bytes())), "{key:?}");

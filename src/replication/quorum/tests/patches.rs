@@ -1,4 +1,4 @@
-//! Tests of patches: what is sent to a peer that already has most of a value.
+//! Tests of delta compression. A *patch* sends a value as its difference to a *base*, an earlier value that the peer already has.
 
 use std::sync::atomic::AtomicUsize;
 
@@ -12,7 +12,7 @@ use crate::types::ValueType;
 const VALUE_BYTES: usize = 16 << 10;
 const WRITES: usize = 20;
 
-/// Counts the bytes of all batches.
+/// A network model that counts the bytes of all protocol messages. `said` sees all that a node sends, and `Words` is its kind.
 #[derive(Default)]
 struct ByteMeter(AtomicUsize);
 
@@ -31,7 +31,8 @@ fn value(seed: u64, number: usize) -> Value {
     Value::from(bytes).of_kind(ValueType::Set)
 }
 
-/// The first node writes one key in a round of its own, or two in a transaction. Each of `nodes` comes to have that.
+/// The first node writes one key, or two in a transaction if `is_bundle`. Waits until all `nodes` have the new values.
+/// The values for consecutive `number`s differ in at most one byte.
 async fn write(nodes: &[Node], number: usize, is_bundle: bool) {
     let rows = [("k", value(1, number)), ("l", value(2, number))];
     let rows = &rows[..=usize::from(is_bundle)];
@@ -49,11 +50,12 @@ async fn write(nodes: &[Node], number: usize, is_bundle: bool) {
     }
 }
 
-/// How many times its own size a write takes on the wire.
+/// The bytes sent for a series of small changes, divided by the full size of the values written. The nodes speak these protocol `versions`.
 async fn times_sent(versions: Versions, is_bundle: bool) -> f64 {
     let meter = Arc::<ByteMeter>::default();
     let opts = NodeOptions { versions, ..NodeOptions::default() };
     let cluster = Cluster::start_unconnected(Network::under(meter.clone()), opts).await.connected().await;
+    // The first write gives the peers their bases, and is not counted.
     write(&cluster.nodes, 0, is_bundle).await;
     meter.0.store(0, Ordering::Relaxed);
     for number in 1..=WRITES {
@@ -62,22 +64,25 @@ async fn times_sent(versions: Versions, is_bundle: bool) -> f64 {
     meter.0.load(Ordering::Relaxed) as f64 / (WRITES * VALUE_BYTES * (1 + usize::from(is_bundle))) as f64
 }
 
-/// Regression: each peer got all of a collection with every change, and the pages of a large one went five times.
+/// Regression: each peer got all of a collection with every change, and the pages of a large one were sent five times.
 #[tokio::test(start_paused = true)]
 async fn current_peers_get_patches_and_older_ones_full_values() {
     for is_bundle in [false, true] {
         let times = times_sent(PROTOCOL_VERSIONS, is_bundle).await;
         assert!(times < 0.5, "{times} in a bundle: {is_bundle}");
+        // Patches came with version 7. Without them, each of the two peers gets the full value.
         assert!(times_sent(Versions { min: 1, max: 6 }, is_bundle).await >= 2.0);
     }
 }
 
-/// The write needs the vote of a replica whose row has the right version and other bytes, as another program may leave it.
+/// The peer's row has the right version but other bytes, as if another program had changed the file, so the patch cannot be applied.
+/// With two voters the write needs that peer's vote, so it succeeds only if the value is then sent in full.
 #[tokio::test(start_paused = true)]
 async fn a_peer_with_another_base_gets_the_whole_value() {
     let cluster =
         Cluster::start_unconnected(Network::new(), NodeOptions { voters: &NAMES[..2], ..NodeOptions::default() }).await;
     let cluster = cluster.connected().await;
+    // Give both nodes a row of the same, arbitrary version, with bytes from different seeds.
     let upd = Ballot(1 << 12);
     for (node, seed) in cluster.nodes.iter().zip([1, 9]) {
         node.manager.on_commit(&frame("k", Op::Put(value(seed, 0)), upd));

@@ -18,10 +18,11 @@ use crate::disk::{File, Kind, Lock};
 
 /// How long a sync takes.
 const SYNC: Duration = Duration::from_millis(2);
-/// How long a step takes that is held up.
+/// How long a sync, or the opening of a file, takes while a test holds it.
 pub(super) const HELD_FOR: Duration = Duration::from_secs(1);
 
-/// True unless the test has asked for threads, in which case it has the operating system's clock and disk.
+/// Whether the test runs on the paused clock. If so, this call also makes blocking work run inline. A test on a multi-threaded runtime gets
+/// false, and uses the operating system's clock and disk.
 fn is_paused() -> bool {
     let is_paused = Handle::current().runtime_flavor() == RuntimeFlavor::CurrentThread;
     if is_paused {
@@ -30,7 +31,7 @@ fn is_paused() -> bool {
     is_paused
 }
 
-/// The right time, for all nodes of this test.
+/// The true time, without any skew. All nodes of a test share this clock.
 pub(crate) fn clock() -> Arc<dyn Clock> {
     thread_local! {
         static CLOCK: Arc<dyn Clock> = {
@@ -57,6 +58,7 @@ pub(super) async fn wait_for_writer() {
 #[derive(Debug)]
 struct PausedClock {
     os: Arc<dyn Clock>,
+    /// The real wall time when this clock was created, in Unix nanoseconds.
     began: i64,
 }
 
@@ -67,7 +69,7 @@ impl Clock for PausedClock {
     }
 }
 
-/// The operating system's files, whose syncs take the paused clock's time and no other.
+/// The operating system's files, except that a sync is not carried out: it only takes simulated time.
 #[derive(Debug, Clone, Default)]
 pub(super) struct PausedDisk(Arc<Mutex<Held>>);
 
@@ -142,7 +144,7 @@ impl Disk for PausedDisk {
         OsDisk.kind(path)
     }
 
-    /// The store asks this before SQLite opens a file.
+    /// The store calls this just before SQLite opens a file, so a delay here stands for a slow open.
     fn is_link(&self, path: &Path) -> io::Result<bool> {
         if self.0.lock().opening.as_deref() == Some(path) {
             blocking::owe(HELD_FOR);

@@ -4,8 +4,8 @@
 //! have no file for it until their application uses it. Then they fetch a *copy*, follow its changes, and drop it once it goes unused.
 //!
 //! Helpers from `mod.rs`: `accepted` runs an update through a quorum. `local` is a local read, which fetches a copy if needed and counts as
-//! a use; `has` repeats it until it returns a value. `stored` reads the node's store without fetching. `wait_reachable(n)` waits until the node is
-//! connected to `n` voters, counting itself. `until(label, condition)` polls.
+//! a use; `has` repeats it until it returns a value. `stored` reads the node's store without fetching. `wait_reachable(n)` waits until the
+//! node is connected to `n` voters, counting itself. `until(label, condition)` polls.
 
 use super::*;
 
@@ -173,6 +173,7 @@ async fn a_moved_shard_reaches_its_new_replicas_and_leaves_the_old_ones() {
         if *n != replicas[0] {
             until("given up", async || !node.holds_file()).await;
         }
+        // Whether it kept its copy or has to fetch one again, a local read finds the value.
         assert_eq!(node.local("k7").await.unwrap().value, Value::from("v"), "and fetched again where it is used");
     }
     cluster.nodes[left[0]].accepted("late", put("w")).await;
@@ -204,6 +205,7 @@ async fn the_factor_changes_and_nothing_is_lost() {
     }
 }
 
+/// A non-replica that is cut off keeps answering local reads from its stale copy, and catches up once it is reconnected.
 #[tokio::test(start_paused = true)]
 async fn a_copy_that_missed_commits_is_repaired() {
     let cluster = Cluster::start_five(Network::new(), opts()).await;
@@ -220,6 +222,7 @@ async fn a_copy_that_missed_commits_is_repaired() {
     cluster.all_in_sync().await;
 }
 
+/// The file of an unused copy is removed, and the next local read fetches the shard again.
 #[tokio::test(start_paused = true)]
 async fn a_copy_that_nobody_uses_is_given_up() {
     let cluster =

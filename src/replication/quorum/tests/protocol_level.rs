@@ -1,7 +1,11 @@
 //! Tests of raising the protocol level, the oldest protocol version that a member may speak, while members are older or away.
+//!
+//! `Cluster::start` runs the voters a, b and c, with the indexes 0 to 2. They begin at level 1 (`BASE`). An *older* node is one whose hello
+//! claims version 3.
 
 use super::*;
 
+/// Level 4, which allows transactions of more than 128 keys.
 const LEVEL: ProtocolLevel = ProtocolLevel::LARGE_TRANSACTIONS;
 
 impl Cluster {
@@ -15,6 +19,7 @@ impl Cluster {
 }
 
 impl Node {
+    /// Waits until this node is at `LEVEL`.
     async fn is_raised(&self) {
         until("the level is raised", async || self.replicator.protocol_level() == LEVEL).await;
     }
@@ -32,6 +37,7 @@ impl Node {
         self.wait_for_status(name, |status| status.peers.iter().any(is_so)).await;
     }
 
+    /// Waits until this older node has recorded a refused connection whose reason names level 4.
     async fn refuses_for_the_level(&self) {
         let has_refused = async || {
             let mut reasons = self.transport.refusals().into_iter().map(|refusal| refusal.reason);
@@ -47,10 +53,13 @@ async fn a_stopped_voters_version_is_learned_from_peers_even_after_their_restart
     cluster.stop(2).await;
     cluster.restart(0).await;
     cluster.restart(1).await;
+    // The observer d has never met the stopped voter c. Only a and b, which have restarted, can tell it c's version.
     let d = cluster.join("d", &NAMES).await;
     cluster.nodes[d].ready().await;
+    // The level does not rise by itself.
     assert_eq!(cluster.nodes[d].replicator.protocol_level(), ProtocolLevel::BASE, "not before it is needed");
     cluster.nodes[d].replicator.raise_protocol(LEVEL).await.unwrap();
+    // Start c again, with a correct clock. All nodes learn the level, and raising it has begun no new epoch.
     cluster.start_with_skew(2, 0).await;
     for node in &cluster.nodes {
         node.is_raised().await;
@@ -64,9 +73,11 @@ async fn an_older_observer_holds_the_level_back_while_it_is_connected_and_is_ref
     let (a, older) = (&cluster.nodes[0], cluster.start_older(dir.path(), "d").await);
     a.sees("d", true).await;
     a.is_held_back_by("d speaks version 3;").await;
+    // A transaction of 129 keys needs the higher level, so it is refused.
     let reads = |count: usize| Transaction::read((0..count).map(|n| key(&n.to_string())));
     assert!(matches!(a.transact(reads(128), TEST_TIMEOUT).await, Decision::Accept(_)));
     assert!(matches!(a.transact(reads(129), TEST_TIMEOUT).await, Decision::Reject(Rejection::Refused(_))));
+    // Once the observer has stopped, the level can be raised. When it returns, it is refused.
     older.ready().await;
     older.stop().await;
     a.sees("d", false).await;
@@ -77,6 +88,7 @@ async fn an_older_observer_holds_the_level_back_while_it_is_connected_and_is_ref
 #[tokio::test(start_paused = true)]
 async fn a_rollback_that_only_another_voter_saw_holds_the_level_back() {
     let mut cluster = Cluster::start().await;
+    // c is rolled back to version 3 while it is cut off from a, so only b sees that. a must refuse the raise all the same.
     cluster.cut("a", "c");
     cluster.stop(2).await;
     cluster.nodes[0].sees("c", false).await;
@@ -91,7 +103,7 @@ async fn an_older_node_that_connected_just_before_the_raise_is_disconnected() {
     let (cluster, dir) = (Cluster::start().await, tempfile::tempdir().unwrap());
     let (a, older) = (&cluster.nodes[0], cluster.start_older(dir.path(), "d").await);
     a.sees("d", true).await;
-    // Write it as a node would that had checked the members' versions a moment earlier.
+    // Write the raised level straight into the configuration, as a node would that had checked the versions before d connected.
     let update = Update::put(Value::from(a.replicator.membership().borrow().raised_to(LEVEL).encode()));
     let proposal =
         Proposal { shard: ShardId::system(), key: Key::configuration(), update, timeout: Some(TEST_TIMEOUT) };
@@ -108,6 +120,7 @@ async fn a_lone_node_keeps_its_level_without_a_configuration_and_hands_it_to_its
     lone.stop().await;
     let lone = Node::start(&network, dirs[0].path(), "a", &["a"]).await;
     assert_eq!(lone.replicator.protocol_level(), LEVEL);
+    // The level has survived the restart, although the configuration's register was never written.
     assert!(!lone.replicator.membership().borrow().is_written());
     let peer = Node::start(&network, dirs[1].path(), "b", &["a"]).await;
     peer.dial([&lone]);

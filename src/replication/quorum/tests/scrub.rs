@@ -2,7 +2,9 @@
 //!
 //! The ordinary comparison between nodes looks only at keys and versions. A *scrub* also reads the values, compares them with the other
 //! replicas', and repairs this node's rows by the majority. Its status counts the rows that it repaired (`mended`), and those on which no
-//! majority agrees (`unclear`). In the SQL below, `x'626164'` is "bad" and `x'6e6577'` is "new".
+//! majority agrees (`unclear`). In the SQL below, `x'626164'` is "bad" and `x'6e6577'` is "new". `upd` is a row's version, which
+//! the tests move a little up or down. `cluster.written` writes a key and waits until all nodes have it, `accepted` runs an update through
+//! a quorum, and `has` waits until a local read returns the value.
 
 use super::*;
 use crate::store::feed::Cut;
@@ -32,6 +34,7 @@ impl Node {
         assert_eq!(self.scrubbed().failed, 0);
     }
 
+    /// This node's scrub status.
     fn scrubbed(&self) -> ScrubStatus {
         *self.replicator.scrub_status().borrow()
     }
@@ -60,17 +63,21 @@ async fn a_value_that_was_changed_is_set_right_by_the_others() {
     let victim = &cluster.nodes[0];
     let watch = victim.watch("");
     victim.tamper(&shard(), "UPDATE kv SET value = x'626164' WHERE key = 'k'");
+    // Before the scrub, even a quorum read returns the changed value. That is a documented limit.
     let read = victim.accepted("k", Update::read()).await.before.unwrap();
     assert_eq!(read.value, Value::from("bad"), "what is not promised: docs/reliability.md says so");
+    // Another node's scrub repairs nothing, because a node repairs only its own file.
     cluster.nodes[1].scrub(&shard()).await;
     assert_eq!((cluster.nodes[1].scrubbed().mended, victim.scrubbed().mended), (0, 0), "each mends its own");
     victim.scrub(&shard()).await;
     assert_eq!(victim.local("k").await, Some(written.clone()));
     assert_eq!(victim.accepted("k", Update::read()).await.before, Some(written));
     assert_eq!((victim.scrubbed().mended, victim.scrubbed().unclear), (1, 0));
+    // The repair ends the watch, because the watcher may have seen the wrong value.
     assert_eq!(watch.take(10, 1000), Err(Cut::Lost), "who watched it begins again");
     cluster.agree().await;
     victim.scrub(&shard()).await;
+    // The counters are cumulative: the second scrub has repaired nothing more, and each scrub has read both rows.
     assert_eq!(victim.scrubbed().mended, 1, "nothing is left to mend");
     assert!(victim.scrubbed().rows >= 4);
 }
@@ -97,19 +104,21 @@ async fn rows_that_were_deleted_added_or_given_other_versions_are_found() {
         for name in ["deleted", "lowered", "stuck"] {
             node.has(name, "v").await;
         }
-        // A version above all others is a write that the others missed, for all that anybody can tell.
+        // A version above all others cannot be told from a write that the other nodes missed, so these two rows spread.
         node.has("raised", "new").await;
         node.has("added", "new").await;
     }
+    // Only "stuck" counts as repaired by the scrub. The ordinary comparison of versions has fetched "deleted" and "lowered".
     assert_eq!(victim.scrubbed().mended, 1, "the others were brought by the comparison of versions");
 }
 
-/// Regression: up to the floor, a missing row means "deleted". So no comparison fetched what one node lacked or removed its extra rows. The
-/// nodes differed forever, and tombstones were never collected again.
+/// Regression: up to the GC floor, a missing row means "deleted". So no comparison fetched what one node lacked or removed its extra rows.
+/// The nodes differed forever, and tombstones were never collected again.
 #[tokio::test(start_paused = true)]
 async fn rows_that_differ_below_the_gc_floor_are_repaired_and_collection_resumes() {
     let cluster = Cluster::start_with_grace(Duration::from_millis(200)).await;
     let kept = cluster.written("kept", "v").await;
+    // Collecting the tombstone of "k" raises the GC floor above the version of "kept".
     cluster.nodes[0].accepted("k", put("v")).await;
     cluster.nodes[0].accepted("k", Update::del()).await;
     let forgotten = async || {
@@ -132,6 +141,7 @@ async fn rows_that_differ_below_the_gc_floor_are_repaired_and_collection_resumes
         assert_eq!(node.local("added").await, None);
     }
     cluster.agree().await;
+    // Garbage collection works again: a new tombstone is removed on all nodes.
     cluster.nodes[2].accepted("l", put("v")).await;
     cluster.nodes[2].accepted("l", Update::del()).await;
     until("the next deletion is forgotten", async || {
@@ -145,14 +155,14 @@ async fn rows_that_differ_below_the_gc_floor_are_repaired_and_collection_resumes
     .await;
 }
 
-/// Regression: all rows were the same, and their digests were not: `IN STEP` said no for ever.
+/// Regression: the nodes had the same rows but different digests, so the status column `IN STEP` showed them as out of sync forever.
 #[tokio::test(start_paused = true)]
 async fn a_wrong_digest_over_equal_rows_is_corrected_without_a_scrub() {
     let cluster = Cluster::start().await;
     cluster.written("k", "v").await;
     cluster.agree().await;
     cluster.nodes[0].tamper(&shard(), "DELETE FROM kv WHERE key = 'k'");
-    // The digest takes in the new row, and goes on holding the old one.
+    // Node 0 finds no old row to subtract from its digest, which then counts both the old row and the new one.
     cluster.written("k", "w").await;
     assert_ne!(cluster.nodes[0].root(), cluster.nodes[1].root());
     cluster.agree().await;
@@ -164,6 +174,7 @@ async fn without_a_majority_a_row_is_left_and_reported() {
     let cluster = Cluster::start().await;
     cluster.written("k", "v").await;
     cluster.agree().await;
+    // Each node gets another value under the same version: "a", "b" and "c".
     for (node, value) in cluster.nodes.iter().zip(["61", "62", "63"]) {
         node.tamper(&shard(), &format!("UPDATE kv SET value = x'{value}' WHERE key = 'k'"));
     }
@@ -172,6 +183,7 @@ async fn without_a_majority_a_row_is_left_and_reported() {
         assert_eq!((node.scrubbed().unclear, node.scrubbed().mended), (1, 0));
         node.has("k", value).await;
     }
+    // A new write replaces all three values, so the row is no longer unclear.
     cluster.nodes[0].accepted("k", put("again")).await;
     for node in &cluster.nodes {
         node.has("k", "again").await;
@@ -191,6 +203,7 @@ async fn the_system_shard_is_scrubbed_too() {
     }
     let victim = &cluster.nodes[1];
     victim.tamper(&ShardId::system(), "UPDATE kv SET value = x'626164' WHERE key = 'x'");
+    // `None` scrubs all shards. There are two: the system shard and that of "k".
     victim.replicator.scrub(None).unwrap();
     until("every shard is scrubbed", async || victim.scrubbed().last_pass.is_some()).await;
     assert_eq!((victim.scrubbed().done, victim.scrubbed().mended), (2, 1), "{:?}", victim.scrubbed());

@@ -5,7 +5,9 @@
 //! ballots that it may have promised, so a clock that was ahead leaves its disk "ahead" even after it is set right. The status calls that
 //! `overshoot` for one disk, and `ahead_of_time` if the whole cluster runs on from such a time.
 //!
-//! `clock.set_off(seconds)` puts a running node's wall clock that far ahead of the true time, and `restart_with_skew` does so across a restart.
+//! `clock.set_off(seconds)` puts a running node's wall clock that far ahead of the true time, and `restart_with_skew` does so across a
+//! restart. The cluster has three nodes. `isolate(n)` cuts node `n` off, `wait_reachable(n)` waits until a node reaches `n` voters, itself
+//! included, and `accepted` runs an update that must succeed.
 
 use super::*;
 use crate::replication::register::Bundle;
@@ -19,8 +21,8 @@ fn seconds_ahead(upd: Ballot) -> i64 {
     (upd.nanos() - now()) / 1_000_000_000
 }
 
-/// A clock set by minutes, forward and back: the node goes on by the others' time, and its ceiling stays near theirs,
-/// so that it is of use again at once after a restart.
+/// One clock jumps forward and back, by up to a day. Its node keeps using the others' time, and its ceiling stays near theirs,
+/// so that it can vote again right after a restart.
 #[tokio::test(start_paused = true)]
 async fn a_clock_that_jumps_does_no_harm() {
     let mut cluster = Cluster::start().await;
@@ -33,6 +35,7 @@ async fn a_clock_that_jumps_does_no_harm() {
             assert!(since < Duration::from_secs(30), "set by {seconds} s, {name} wrote at +{since:?}");
         }
     }
+    // The clock was left a day (86,400 s) ahead, so the correction must be about minus one day.
     let corrected = |status: &QuorumStatus| status.clock_correction_us < -80_000_000_000;
     cluster.nodes[0].wait_for_status("corrected", corrected).await;
     cluster.restart(0).await;
@@ -119,6 +122,7 @@ async fn a_cluster_whose_clocks_were_ahead_goes_on_from_there() {
             node.ready().await;
             let upd = node.accepted("k", put("1")).await.after.unwrap().upd;
             assert!(upd > before, "versions only rise");
+            // Versions continue from the old, wrong time, and do not jump further ahead.
             assert!(seconds_ahead(upd) < seconds + 60, "and no faster than they must");
             node.accepted(&format!("new {n}"), put("2")).await;
             node.accepted("k", Update::read()).await;
@@ -168,6 +172,7 @@ async fn one_disk_that_is_ahead_is_served_by_the_others() {
     restart_ahead(&mut cluster, Vec::new()).await;
     for node in &cluster.nodes {
         let upd = node.accepted("k", put("1")).await.after.unwrap().upd;
+        // New versions have the true time, not that of the disk that is ahead.
         assert!(seconds_ahead(upd) < 60, "nobody follows it");
         assert_eq!(node.accepted("k", Update::read()).await.before.unwrap().upd, upd);
     }
@@ -204,8 +209,8 @@ async fn the_votes_on_a_disk_that_is_ahead_are_completed_by_the_others() {
     }
 }
 
-/// Regression: a node that started with its clock ahead moved its ceiling there, for a promise or a round of its own. It had no vote until
-/// then.
+/// Regression: a node that started with its clock ahead moved its ceiling there, for a promise or a round of its own. It then could not
+/// vote until that time had come, even with its clock set right.
 #[tokio::test(start_paused = true)]
 async fn a_clock_that_is_in_doubt_does_not_put_its_disk_ahead() {
     let mut cluster = Cluster::start().await;
@@ -242,7 +247,7 @@ async fn an_idle_cluster_knows_how_far_its_clocks_are_apart() {
         let status = cluster.nodes[1].replicator.status();
         status.peers.iter().any(|peer| peer.slot == 0 && peer.clock_skew_us.is_some_and(|us| apart.contains(&us)))
     };
-    // Less than what is taken for a clock that was set.
+    // Put node 0's clock 0.9 s ahead, too little to count as a jump. `sees` checks the skew that node 1 has measured, in microseconds.
     cluster.nodes[0].clock.off.store(900_000_000, Ordering::Relaxed);
     until("it is ahead", async || sees(500_000..900_001)).await;
     cluster.nodes[0].clock.set_off(0);

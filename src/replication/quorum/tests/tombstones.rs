@@ -4,6 +4,9 @@
 //! After a grace period the replicas raise the shard's *GC floor*, a ballot, and drop the tombstones up to it. From then on, a row at or
 //! below the floor that the peers lack counts as deleted. There is no gossip here: `cluster.look()` exchanges the nodes' digests in its
 //! place, which makes nodes that differ compare their rows.
+//!
+//! Of the shared helpers, `accepted` runs an update through a quorum, `local` is a local read, and `stored` returns a key's row even if it
+//! is a tombstone. `roots_agree` waits until all nodes have the same digest of their rows. *Forgotten* means garbage-collected.
 
 use super::*;
 use crate::store::feed::Cut;
@@ -27,6 +30,7 @@ impl Node {
 }
 
 impl Cluster {
+    /// Waits until every node has the key's tombstone.
     async fn deleted_everywhere(&self, name: &str) {
         for node in &self.nodes {
             until("it is deleted", async || node.stored(name).await.is_some_and(|row| row.op == Op::Del)).await;
@@ -44,6 +48,7 @@ fn put_if_absent(value: &str) -> Update {
     Update { condition: Condition::Absent, ..put(value) }
 }
 
+/// All nodes collect their tombstones. Watchers see nothing of that, and the deleted keys stay absent after a restart.
 #[tokio::test(start_paused = true)]
 async fn deletions_are_forgotten_everywhere_and_what_was_deleted_stays_so() {
     let mut cluster = Cluster::start_with_grace(SHORT).await;
@@ -61,10 +66,12 @@ async fn deletions_are_forgotten_everywhere_and_what_was_deleted_stays_so() {
     let floors = [0, 1, 2].map(|n| cluster.nodes[n].open());
     let floors: Vec<_> = futures_util::future::join_all(floors).await.iter().map(|open| open.gc_floor()).collect();
     assert!(floors.iter().all(|floor| *floor > Ballot::ZERO));
+    // Take up to 1,000 events, of any size.
     let seen = watch.take(1000, usize::MAX).unwrap().events;
     assert!(seen.iter().all(|event| event.op != Op::Del || event.key.as_str() != "kept"));
     // The 21 puts and 20 deletions at most: collecting a tombstone is no event.
     assert!(seen.len() <= 41, "nothing but puts and deletions was seen: {seen:?}");
+    // After a restart each node still has its floor, and neither a quorum read nor a local read finds a deleted key.
     for (n, floor) in floors.into_iter().enumerate() {
         cluster.restart(n).await;
         cluster.nodes[n].ready().await;
@@ -81,11 +88,12 @@ async fn deletions_are_forgotten_everywhere_and_what_was_deleted_stays_so() {
     cluster.has_everywhere("k7", "again").await;
 }
 
-/// One node holds the row and hears nothing of the deletion: it must find it when it comes back, however late.
+/// One node holds the row and misses its deletion. The others must keep the tombstone until that node is back, however late.
 #[tokio::test(start_paused = true)]
 async fn a_deletion_is_remembered_for_as_long_as_a_replica_is_away() {
     let mut cluster = Cluster::start_with_grace(SHORT).await;
     cluster.written("k", "old").await;
+    // Cut off the third node, and wait until each of the others reaches only two voters, itself included.
     cluster.isolate(2);
     for node in &cluster.nodes[..2] {
         node.wait_reachable(2).await;
@@ -97,6 +105,7 @@ async fn a_deletion_is_remembered_for_as_long_as_a_replica_is_away() {
         cluster.nodes[0].clock.now().wall - deleted > 15 * i64::try_from(SHORT.as_nanos()).unwrap()
     })
     .await;
+    // The third node still has the old value. Once it is back, it learns of the deletion, and all three collect the tombstone.
     assert_eq!(cluster.nodes[2].local("k").await.unwrap().value, Value::from("old"));
     cluster.restart(2).await;
     cluster.rejoin(2);
@@ -118,6 +127,7 @@ async fn a_replica_that_missed_a_collection_adopts_the_gc_floor() {
     cluster.deleted_everywhere("k").await;
     cluster.has_everywhere("kept", "v").await;
     cluster.all_in_sync().await;
+    // Raise the floor on two nodes only. The empty list says that no live rows are to be removed with it.
     let floor = floor_above(&cluster.nodes[0], "k").await;
     for node in &cluster.nodes[..2] {
         node.open().await.raise_floor(floor, &[]).unwrap();
@@ -132,14 +142,15 @@ async fn a_replica_that_missed_a_collection_adopts_the_gc_floor() {
     cluster.roots_agree().await;
 }
 
-/// A copy was away for longer than tombstones are kept, as on a node that becomes a replica again. Its deleted rows must
-/// neither spread nor stay.
+/// A copy was not updated for longer than tombstones are kept, as on a node that becomes a replica again. The rows that the others have
+/// deleted meanwhile must be removed from it, and must not spread to them.
 #[tokio::test(start_paused = true)]
 async fn a_stale_row_below_the_peers_gc_floor_is_removed() {
     let cluster = Cluster::start().await;
     cluster.written("kept", "v").await;
     cluster.all_in_sync().await;
     // Give the third node alone a row that is older than "kept". Then raise the other nodes' floor above both.
+    // The 4096 is only a small distance between ballots.
     let upd = Ballot(cluster.nodes[0].stored("kept").await.unwrap().upd.0 - 4096);
     let stale = &cluster.nodes[2];
     stale.manager.on_commit(&frame("k", Op::Put(Value::from("stale")), upd));
@@ -155,6 +166,7 @@ async fn a_stale_row_below_the_peers_gc_floor_is_removed() {
     })
     .await;
     assert_eq!(stale.floor().await, floor);
+    // The row vanished without an event, so its watcher is cut off and has to start again from a snapshot.
     assert_eq!(watch.take(10, 1000), Err(Cut::Lost), "who watched it begins again");
     for node in &cluster.nodes {
         assert_eq!(node.local("k").await, None);

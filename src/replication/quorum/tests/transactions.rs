@@ -1,4 +1,8 @@
 //! Tests of multi-key transactions on complete drivers.
+//!
+//! `Cluster` and `Node` are in `mod.rs`. A cluster starts with three voters. `local` is a local read, `has` waits until one returns the
+//! value, and `accepted` runs an update that must succeed. `isolate(n)` cuts voter `n` off from the others, and `rejoin(n)` undoes that.
+//! `join_apart` (`changes.rs`) adds two observers that are not connected to each other, and returns their indexes.
 
 use super::*;
 
@@ -18,13 +22,14 @@ impl Node {
         self.transact(Transaction { then, ..Transaction::default() }, timeout).await
     }
 
-    /// What both hold at one moment.
+    /// The values of both keys, read in one transaction.
     async fn reads_both(&self, names: [&str; 2]) -> [Option<Value>; 2] {
         let read = async {
             loop {
                 match self.transact(Transaction::read(names.map(key)), TEST_TIMEOUT).await {
                     Decision::Accept(read) => break read.outcomes,
-                    // After a cut both sides connect, and one of the two connections is closed: for a moment there may be too few.
+                    // After a cut is healed, both sides dial, and one of the two connections is closed again. For a moment there may be no
+                    // quorum, so retry.
                     Decision::Reject(Rejection::NoQuorum(why)) if why.starts_with("in reach") => {
                         tokio::time::sleep(Duration::from_millis(20)).await;
                     }
@@ -54,10 +59,11 @@ async fn a_transaction_is_everywhere_and_survives_a_restart() {
     }
 }
 
-/// The proposer is cut off at an arbitrary moment. The others finish what it left with them, completely or not at all.
+/// The proposer is cut off at an arbitrary moment. The other nodes then commit its transaction completely or not at all.
 #[tokio::test(start_paused = true)]
 async fn a_transaction_whose_proposer_is_cut_off_is_all_or_nothing() {
     let cluster = Cluster::start_with_latency(3).await;
+    // Round `n` cuts the proposer off after `n` ms, on links with a latency of 3 ms. `half_way` counts the unknown outcomes.
     let mut half_way = 0;
     for round in 0..24 {
         let names = [format!("k{round}"), format!("l{round}")];
@@ -72,13 +78,16 @@ async fn a_transaction_whose_proposer_is_cut_off_is_all_or_nothing() {
             Decision::Timeout => None,
         };
         half_way += u32::from(is_made.is_none());
+        // The majority sees both writes or neither, and agrees with the answer that the proposer gave, if any.
         let found = cluster.nodes[1].reads_both(names).await;
         assert_eq!(found[0], found[1], "round {round}: a half of it");
         assert!(is_made.is_none_or(|made| made == found[0].is_some()), "round {round}: {is_made:?}, and {found:?}");
         cluster.rejoin(0);
         cluster.nodes[0].wait_reachable(NAMES.len()).await;
+        // The proposer's return does not change the outcome.
         assert_eq!(cluster.nodes[0].reads_both(names).await, found, "round {round}: it came or went afterwards");
     }
+    // The test is only meaningful if the cut interrupted some transactions, but not all.
     assert!((1..24).contains(&half_way), "{half_way} of them were cut half way");
 }
 
@@ -86,7 +95,8 @@ async fn a_transaction_whose_proposer_is_cut_off_is_all_or_nothing() {
 async fn observers_hear_of_each_other_s_transactions() {
     let mut cluster = Cluster::start().await;
     let (d, e) = cluster.join_apart().await;
-    // A comparison of rows takes seconds each time.
+    // The voters must pass each commit on. If e learnt of them only by comparing rows, which takes seconds each time, the 20 transactions
+    // would exceed the timeout.
     let told = tokio::time::timeout(TEST_TIMEOUT, async {
         for n in 0..20 {
             let names = [format!("k{n}"), format!("l{n}")];

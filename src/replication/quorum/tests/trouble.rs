@@ -1,5 +1,8 @@
 //! Tests of restarts, full disks, locked files and connections at the wrong moment. A test's doc comment describes the fault that
 //! it guards against.
+//!
+//! In a node's status, `pending` counts its undecided votes, and `barred` says why it has stopped voting. `in_step` means that a comparison
+//! has found the same rows on a peer. A node's `manager` is its store.
 
 use super::*;
 
@@ -43,6 +46,7 @@ async fn slow_files_are_read_ahead() {
     assert!(first.manager.has_to_wait(&shard(), keys));
     first.manager.read_ahead(&shard(), keys()).await.unwrap();
     assert!(!first.manager.has_to_wait(&shard(), keys));
+    // Reads, writes and quorum reads still give the right results while the files count as slow.
     let row = second.open().await.read_elsewhere(&key("k2")).await.unwrap();
     assert_eq!(row.unwrap().value, Value::from("v"));
     let writes = (0..20).map(|n| async move {
@@ -64,6 +68,8 @@ async fn a_shard_file_locked_by_another_program_is_waited_for() {
     let again = Node::ready_alone(dir.path()).await;
     let other = other_shard();
     let path = again.manager.shard_path(&other);
+    // Lock the file of a shard that the node has not opened yet. A write is refused as busy, but the node keeps voting, and the write
+    // succeeds once the lock is gone.
     let locker = rusqlite::Connection::open(path).unwrap();
     locker.execute_batch("CREATE TABLE t(x); BEGIN EXCLUSIVE").unwrap();
     let timeout = Some(Duration::from_secs(8));
@@ -88,7 +94,7 @@ async fn gives_up(node: &Node, why: &str) {
     assert!(matches!(refused, Decision::Reject(Rejection::NoQuorum(_))), "{refused:?}");
 }
 
-/// Regression: nothing was written any more, and the node went on calling itself ready.
+/// Regression: after its journal had failed, a node wrote nothing more, but still reported itself as ready.
 #[tokio::test(start_paused = true)]
 async fn a_node_whose_journal_fails_is_not_ready_and_says_why() {
     let dir = tempfile::tempdir().unwrap();
@@ -98,7 +104,7 @@ async fn a_node_whose_journal_fails_is_not_ready_and_says_why() {
     let writes = async {
         for n in 0.. {
             only.update(&format!("k{n}"), Update::put(Value::from(vec![b'x'; 32 * 1024]))).await;
-            // A refusal takes no time.
+            // A refusal returns without waiting, so without this sleep the paused clock would never advance.
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
@@ -121,6 +127,7 @@ impl SmallDisk {
         mounted.is_ok_and(|output| output.status.success()).then_some(disk)
     }
 
+    /// Takes up all free space with a file, and returns that file's path.
     fn fill(&self) -> std::path::PathBuf {
         use std::io::Write;
         let path = self.0.path().join("ballast");
@@ -229,6 +236,7 @@ async fn a_comparison_waits_until_the_peer_has_noticed_the_connection() {
     let slow = Node::start_intercepted(&network, dirs[0].path(), "a", NodeOptions::default(), late).await;
     let quick = Node::start(&network, dirs[1].path(), "b", &NAMES).await;
     quick.dial([&slow]);
+    // b's `peers` are a and c, in that order. b must get in sync with c, but not with a until a has noticed the connection.
     quick.wait_for_status("connected", |status| status.peers[0].live).await;
     let third = Node::start(&network, dirs[2].path(), "c", &NAMES).await;
     third.dial([&quick]);
@@ -252,7 +260,7 @@ async fn one_node_alone_follows_its_own_clock() {
     only.stop().await;
 }
 
-/// Regression: two replicas at their bound of undecided values refused the very rounds that decide them, for good.
+/// Regression: two replicas had reached their memory bound for undecided votes, and so refused forever the rounds that would decide them.
 #[tokio::test(start_paused = true)]
 async fn replicas_with_too_many_open_votes_complete_them() {
     let opts = NodeOptions { memory: MemoryBounds::of(Some(64 << 20)), ..NodeOptions::default() };
@@ -262,7 +270,7 @@ async fn replicas_with_too_many_open_votes_complete_them() {
     // Give a and b eleven large undecided votes each, more than their memory bound allows. c stays down, so both are needed.
     for (n, dir) in cluster.dirs.iter().enumerate().take(2) {
         let ballot = Ballot(now()).next_of(Slot::new(2).unwrap());
-        // Settling those of the second node writes deletions.
+        // b's values have expired already, so settling them writes deletions.
         let value = Value::from(vec![0; 512 << 10]).expiring((n == 1).then(|| crate::types::Expiry(now())));
         let vote = |key| Entry::Accepted(at(&format!("{n}.{key}")), record(ballot, value.clone()));
         let mut journal = journal_at(dir.path());

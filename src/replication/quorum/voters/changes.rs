@@ -9,8 +9,13 @@
 //! 4. `finish` sees that enough of them have done so, and writes the next epoch, with the new voters alone.
 //!
 //! Each write of the register is a compare-and-swap, so two nodes that drive the same change, or different ones, do no harm.
-//! `serve` takes requests, also for recovery. Unasked, a node founds or joins the cluster if it is not a member, and otherwise runs the
-//! `MaintenanceTask` that is due. `say` reports a step in the status; its last argument is true for a failure.
+//!
+//! `serve` takes requests for a change, and for a recovery from the permanent loss of voters (`recovery.rs`). Without a request, a node
+//! founds or joins the cluster if it is not a member, and otherwise runs the `MaintenanceTask` that is due.
+//!
+//! `say` reports a step in the status; its last argument is true for a failure. `write` passes the current configuration to a closure,
+//! and stores the one that it returns, if any. `PeerComparison` makes the requests to a peer, of whatever kind. `replica()` is a member's
+//! slot as an index.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -38,9 +43,9 @@ use crate::types::{NodeId, ShardId, StorageId};
 pub(in crate::replication::quorum) const ORDERS_MAX: usize = 4;
 /// How often a node checks whether there is something to do.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// How long the losses of a recovery stay in the status at least, for its caller to read. The log keeps them.
+/// The least time for which the status shows what a recovery has lost, so that its caller can read that. It is also logged.
 const RECOVERY_SHOWN: Duration = Duration::from_secs(2);
-/// The extra delay per rank with which a voter leaves the work to the voters before it.
+/// How much longer a voter waits before a maintenance task, for each connected voter in a lower slot.
 const PRECEDENCE: Duration = Duration::from_secs(2);
 /// How long a node must be connected with a new disk, and its old disk absent, before the new one replaces it.
 const LOST_FOR: Duration = Duration::from_secs(2);
@@ -52,7 +57,7 @@ const TWIN_TIMEOUT: Duration = Duration::from_secs(1);
 pub(in crate::replication::quorum) enum VoterOrder {
     /// A change of voters; answered when it is begun, or with why it cannot be.
     Change(VoterChange, oneshot::Sender<Result<(), ChangeError>>),
-    /// To go on without what is lost for good.
+    /// A recovery: the cluster is to continue without the voters that are lost for good.
     Recover(oneshot::Sender<Result<(), ChangeError>>),
 }
 
@@ -119,7 +124,7 @@ enum MaintenanceTask {
     Finish(u64),
     /// Putting a new disk in a lost one's place.
     Replace(VoterChange),
-    /// Writing down which disks the voters of epoch 1 have.
+    /// Recording the disk ids of voters that the configuration so far knows only by name, as it may in epoch 1.
     Bind,
 }
 
@@ -202,12 +207,13 @@ fn task(membership: &Membership, connected: &BTreeSet<usize>) -> Option<Maintena
     (is_unbound && all_there && several && membership.epoch() >= FIRST_EPOCH).then_some(MaintenanceTask::Bind)
 }
 
-/// Writes the first configuration, if that is this node's job and no other node has heard of one since it connected. No node
-/// votes without a configuration, so this one can be treated as chosen.
+/// Founds the cluster: writes the first configuration, if that is this node's job (`Founding::Found`). It first fetches the system shards
+/// from the other voters, in case one of them has learnt of a configuration since it connected. No node votes without a
+/// configuration, so the first one is installed without a vote (`decree`).
 async fn found(handles: &Handles, membership: &Membership) {
     let (before, me) = (handles.handshake.founding(), handles.handshake.node());
     let voters = match &before {
-        // This includes a voter that disconnected a moment ago.
+        // Ask all other first voters, even one that disconnected a moment ago.
         Some(Founding::Found(first)) => first.voter_names().into_iter().filter(|voter| *voter != me).collect(),
         _ => known_voters(handles, membership),
     };
@@ -275,7 +281,7 @@ async fn refuse_twin(handles: &Handles, node: &NodeId, disk: StorageId) -> Resul
     }
 }
 
-/// Gives another node's disk a slot.
+/// Gives another node's disk a slot, by queueing the request for the `registrar`, which writes the register.
 pub(in crate::replication::quorum) async fn register(
     handles: &Handles,
     registrar: &Registrar,
@@ -312,7 +318,7 @@ async fn check_can_decide(handles: &Handles, next: &Membership) -> Result<(), Ch
     )))
 }
 
-/// Lets the new voter catch up, then starts the joint epoch.
+/// Steps 1 and 2 of a change: lets the voters that gain shards catch up, then starts the joint epoch.
 async fn begin(handles: Handles, change: VoterChange) {
     let say = |step: String, failed: bool| say(&handles, &change.to_string(), step, failed);
     let next = handles.membership.borrow().begin(&change);

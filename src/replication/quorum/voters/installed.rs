@@ -21,8 +21,8 @@ pub struct Installed {
 }
 
 impl Installed {
-    /// Reads the configuration from the shard file, or from the journal's chosen records if those are newer. Falls back to
-    /// `first`.
+    /// Reads the configuration from the shard file, or from the journal's chosen records if those are newer. If neither has one, uses
+    /// `first`, the membership that the configuration file names.
     pub async fn read(manager: &Store, recovered: &Recovered, first: Membership) -> Result<Self, StartError> {
         let Address { shard, key } = configuration_address();
         let stored = match manager.find(&shard).await? {

@@ -1,6 +1,10 @@
 //! Raises the *protocol level*, the oldest protocol version that a member may speak, when the first request needs it
 //! (docs/protocol.md, *The protocol level*).
 //!
+//! The level may rise only if every member's build knows it. A node announces its versions in its *hello*, the first message on a
+//! connection. A *survey* collects each member's last hello. An *order* is a request, from within this node, to raise the level:
+//! `order` queues it, and the task `serve` carries it out.
+//!
 //! ```text
 //!   hellos seen here ─► those seen by the voters, if a member is away ─► all know the level ─► one write of the configuration
 //! ```
@@ -31,7 +35,7 @@ const SURVEY_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(in crate::replication::quorum) type RaiseOrder = (ProtocolLevel, oneshot::Sender<Result<(), Rejection>>);
 
-/// The request of a call, answered by one [`HellosSeen`]. Versions before 4 refuse it.
+/// Asks a peer for the hellos that it has seen. Answered by one [`HellosSeen`]. Protocol versions before 4 refuse it.
 #[derive(Debug, Serialize, Deserialize)]
 pub(in crate::replication::quorum) enum SurveyRequest {
     HellosSeen,
@@ -49,12 +53,14 @@ impl HellosSeen {
         Self { hellos: handles.handshake.spoken() }
     }
 
+    /// Asks `voter` for the hellos that it has seen. `None` if the call fails.
     async fn by(voter: &NodeId, handles: &Handles) -> Option<Self> {
         let mut answers = handles.transport.call(voter, wire::encode(&SurveyRequest::HellosSeen).ok()?).await.ok()?;
         wire::decode(&answers.recv().await?.ok()?).ok()
     }
 
-    /// Boot counters of different disks do not compare, so only a node's newest disk counts.
+    /// Adds these hellos to the survey, which orders a node's hellos by its disk's boot counter. Counters of different disks do not
+    /// compare, so a hello counts only if it is from the node's newest disk.
     fn add_to(self, survey: &mut VersionSurvey, membership: &Membership) {
         for (node, disk, spoken) in self.hellos {
             if membership.slot_of(&node, disk).is_some() {
@@ -97,11 +103,13 @@ async fn raise(handles: &Handles, level: ProtocolLevel) -> Result<(), Rejection>
     if handles.handshake.protocol_level() >= level {
         return Ok(());
     }
+    // A single-node cluster raises its level locally. Any other surveys its members, and then writes the level into the configuration.
     if !matches!(handles.ask(|reply| Input::RaiseIfLone(level, reply)).await, Ok(Some(true))) {
         let survey = survey_versions(handles, level).await?;
         let raised =
             |now: &Membership| Ok(check(&survey, nodes(now, &survey), level).is_ok().then(|| now.raised_to(level)));
         let written = write(handles, raised).await.map_err(|why| Rejection::NoQuorum(why.to_string()))?;
+        // Nothing was written, because some member failed the check. Repeat the check to get its error.
         if written.protocol_level() < level {
             return check(&survey, nodes(&written, &survey), level);
         }
@@ -122,6 +130,7 @@ async fn survey_versions(handles: &Handles, level: ProtocolLevel) -> Result<Vers
     if away.is_empty() {
         return Ok(survey);
     }
+    // Some members are not connected to this node, so ask the connected voters what they have seen.
     let mut asked = FuturesUnordered::new();
     for voter in membership.voters().filter(|voter| slot_of(&voter.node) == Some(voter.slot)) {
         let seen = tokio::time::timeout(SURVEY_TIMEOUT, HellosSeen::by(&voter.node, handles));
@@ -132,7 +141,7 @@ async fn survey_versions(handles: &Handles, level: ProtocolLevel) -> Result<Vers
         let Ok(Some(seen)) = seen else { continue };
         seen.add_to(&mut survey, &membership);
         heard.insert(slot);
-        // A voter that has just died is not waited for.
+        // Stop once a majority has answered and nothing stands in the way, so as not to wait for a voter that has just died.
         if membership.quorums().is_met(|slot| heard.contains(&slot))
             && check(&survey, nodes(&membership, &survey), level).is_ok()
         {
@@ -142,7 +151,8 @@ async fn survey_versions(handles: &Handles, level: ProtocolLevel) -> Result<Vers
     Ok(survey)
 }
 
-/// The voters, and the observers that some node is connected to. One that has vanished most likely never comes back.
+/// The members that must know the new level: the voters, and the observers that some node is connected to. An observer that has vanished
+/// most likely never comes back.
 fn nodes<'a>(membership: &'a Membership, survey: &VersionSurvey) -> BTreeSet<&'a NodeId> {
     let nodes = membership.members().iter().map(|member| &member.node);
     nodes.filter(|node| membership.has_vote(node) || survey.has(node)).collect()

@@ -3,6 +3,8 @@
 //!
 //! The number of replicas is read again before each change, and all nodes read the same object. So no node acts on a setting
 //! that a rollout has yet to replace, and a node that cannot read the object requests nothing.
+//!
+//! In this file, *replicas* is the `StatefulSet`'s number of pods, and a *round* is one pass of the loop, not a Paxos round.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -19,7 +21,7 @@ use crate::types::{NodeId, Slot};
 /// The pause between two rounds: at rest, and while a change is due or the node stops.
 const PAUSE: Duration = Duration::from_secs(3);
 const BUSY_PAUSE: Duration = Duration::from_millis(500);
-/// The extra delay per rank with which a voter leaves a removal to the voters before it.
+/// Any voter may request a removal. So that they do not all ask at once, each waits this long for every voter that ranks before it.
 const PRECEDENCE: Duration = Duration::from_secs(2);
 /// How long a pod whose vote was removed by an operator or a hook waits before it asks again. It may be about to stop.
 const REMOVED_PAUSE: Duration = Duration::from_secs(20);
@@ -49,6 +51,7 @@ struct RoundMemory {
     failed_reads: usize,
     /// The change that is due, and for how long it has been.
     due: Option<(VoterChange, Duration)>,
+    /// This node has been a ready voter since it started. If it has no vote now, the vote was removed.
     has_voted: bool,
     /// This node has requested its own vote, which may arrive at any moment.
     awaits_vote: bool,
@@ -108,6 +111,7 @@ impl Reconciler {
         is_stopping: bool,
     ) -> bool {
         let (membership, slot) = (replicator.handshake.membership(), replicator.handshake.slot().map(Slot::replica));
+        // A peer whose disk has lost promises (`forgot`) cannot vote, so it does not count as connected.
         let peers = replicator.status().peers.into_iter().filter(|peer| peer.live && !peer.forgot);
         let connected: BTreeSet<_> = peers.map(|peer| peer.slot).chain(slot).collect();
         memory.replicas = *read.as_ref().unwrap_or(&memory.replicas);
@@ -121,6 +125,7 @@ impl Reconciler {
         memory.awaits_vote &= !votes && replicator.change_status().is_some_and(|change| !change.failed);
 
         let due_before = memory.due.take();
+        // A stopping node does not ask for a vote of its own.
         let may_order = read.is_ok() && (votes || !is_stopping);
         if let Some((change, precedence)) = wanted.next_change(me).filter(|_| may_order) {
             let waited = due_before.filter(|(due, _)| *due == change).map_or(Duration::ZERO, |(_, time)| time);
@@ -133,9 +138,11 @@ impl Reconciler {
             }
             memory.due = Some((change, waited + BUSY_PAUSE));
         }
+        // Stay while a scale-down needs this vote, while a requested vote may still arrive, or to retry a read of the `StatefulSet`.
         wanted.must_stay(me) || memory.awaits_vote || (votes && (1..FAILED_READS_MAX).contains(&memory.failed_reads))
     }
 
+    /// Updates the scaling status and its gauge, and logs the status if it has changed.
     fn show(&self, read: &Result<usize, String>, wanted: &WantedVoters<'_>) {
         let mut now = Scaling::default();
         now.replicas = read.as_ref().ok().map(|replicas| *replicas as u64);

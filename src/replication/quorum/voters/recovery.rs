@@ -6,6 +6,9 @@
 //!   a majority of a shard's replicas ─► a change of voters that ends once all survivors have compared their rows
 //!   files, here ──────────────────────► fetch what the others have ─► vote on those shards again
 //! ```
+//!
+//! A voter is *away* if it cannot vote now, and a *survivor* is a connected node with a voter's name. `handles.lost` has the shards whose
+//! file failed on this node. Every refusal to recover is a `ChangeError::NotLost`, with its reason.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -32,6 +35,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How many polls the driver gets to notice a failed file, and readers get to release it.
 const LOOKS_MAX: usize = 100;
 
+// The reasons for refusing a recovery, as the operator sees them.
 const IN_REACH: &str = "a majority of the voters is in reach; to replace a disk, see `cluster replace`. A node that was just \
     killed counts as in reach for some seconds, until `status` shows otherwise";
 const MAY_HAVE_MORE: &str = "a majority of the voters is in reach, and one that is away may have what the files held that failed \
@@ -41,7 +45,8 @@ const SEEN_BY_OTHERS: &str = "a voter that this node does not reach is connected
 const BARRED: &str = "this node's disk must not vote any more; restart the node, which makes it another disk with the same rows, \
     and ask it again";
 
-/// The request of a call: in this joint epoch these old voters will not answer. Earlier versions refuse it.
+/// A request that tells a peer that in this joint epoch the old voters with these slots will never answer. Nodes of earlier versions
+/// refuse it.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(in crate::replication::quorum) struct GivenUp {
     epoch: u64,
@@ -49,6 +54,7 @@ pub(in crate::replication::quorum) struct GivenUp {
 }
 
 impl GivenUp {
+    /// Passes this on to the local driver.
     pub(in crate::replication::quorum) async fn note(self, handles: &Handles) -> Result<(), HelperError> {
         let input = Input::Lost(Lost::Voters { epoch: self.epoch, slots: self.given_up });
         handles.inputs.send(input).await.map_err(|_| HelperError::Stopping)
@@ -60,6 +66,7 @@ pub(super) async fn recover(handles: &Handles) -> Result<(), ChangeError> {
     let mut recovery = Recovery { handles, losses: Vec::new() };
     let recovered = recovery.run().await;
     let has_begun = handles.progress.borrow().as_ref().is_some_and(|known| known.change == RECOVER);
+    // `say` publishes the status of the change; its last argument would mark it as failed. A refusal clears the status instead.
     let losses = recovery.losses.join(". ");
     match &recovered {
         Ok(()) => say(handles, RECOVER, format!("done. {losses}"), false),
@@ -101,22 +108,27 @@ impl Recovery<'_> {
     /// Chooses the kind of recovery, or refuses if the cluster can do without one.
     async fn way_out(&self, voters: &Voters) -> Result<RecoveryPlan, ChangeError> {
         let (handshake, membership, away) = (&self.handles.handshake, &voters.membership, voters.away());
+        // This node has a slot but may not vote: it is fenced.
         if voters.me.is_none() && handshake.slot().is_some() {
             return Err(ChangeError::NotLost(BARRED));
         }
         let is_there = |slot| !away.contains(&slot);
-        // New disks do not vote, though they are there.
+        // The voters have no majority. That includes this node being a first voter on a new disk (`founding`), since such disks are
+        // connected but do not vote.
         if handshake.founding().is_some() || !membership.quorums().is_met(is_there) {
             return self.refuse_if_seen(voters).await.map(|()| RecoveryPlan::Alone);
         }
+        // The voters have a majority, but some shard may have lost the majority of its replicas.
         if !membership.is_enough(is_there) {
             return self.refuse_if_seen(voters).await.map(|()| RecoveryPlan::Survivors);
         }
+        // Every shard has a majority, so only files can be lost. A voter that is away `may_come` back, unless it is here with a new disk.
         let has_other_disk =
             |voter: &Member| handshake.connected(&voter.node).is_some_and(|disk| !voter.is(&voter.node, disk));
         let may_come = membership.voters().any(|voter| !is_there(voter.replica()) && !has_other_disk(voter));
         let has_lost = !self.handles.lost.borrow().is_empty();
-        // Damage that is not yet detected would be repaired without loss (rule 13).
+        // `spare` is how many replicas a shard can do without. If fewer voters are away, damage that is not yet detected would be
+        // repaired without loss (rule 13 of docs/protocol.md).
         let would_heal = away.len() < membership.placement().spare();
         match (has_lost, may_come) {
             (true, true) => Err(ChangeError::NotLost(MAY_HAVE_MORE)),
@@ -136,16 +148,18 @@ impl Recovery<'_> {
         names.filter(|node| self.handles.handshake.connected(node).is_some()).collect()
     }
 
+    /// Shows the operator what the recovery is doing now.
     fn step(&self, step: String) {
         say(self.handles, RECOVER, step, false);
     }
 
+    /// Logs a possible loss of data, and keeps it for the final report.
     fn give_up(&mut self, loss: String) {
         tracing::warn!(loss, "recovering, as this node was told to");
         self.losses.push(loss);
     }
 
-    /// Marks damaged files as lost, because no new voter could copy them.
+    /// Marks damaged files as lost, because no new voter could copy them. Then waits until the driver lists them all in `handles.lost`.
     async fn find_damage(&self) -> Result<(), ChangeError> {
         self.step("checking this node's files".to_owned());
         let manager = self.handles.manager.clone();
@@ -165,6 +179,7 @@ impl Recovery<'_> {
         let alone = voters.membership.forced(&handles.handshake.node(), handles.handshake.figures().storage_id);
         let alone = alone.ok_or(ChangeError::NotLost("this node has not heard of any configuration"))?;
         self.renew_lost().await?;
+        // Keep the shards that are about to be fetched from being dropped as unneeded copies, and wait for a drop that is under way.
         handles.copies.expect(alone.clone());
         handles.copies.none_given_up().await;
         for peer in &self.survivors(voters) {
@@ -173,7 +188,7 @@ impl Recovery<'_> {
                 self.give_up(format!("Not all that {peer} has could be fetched ({error}): restore its backup"));
             }
         }
-        // The operator's decision takes the place of a vote.
+        // Install the configuration without a vote: the operator's decision takes its place.
         decree(handles, &alone, handles.clock.now().wall).await?;
         let mut away = voters.membership.names_of(&voters.away());
         away.retain(|node| *node != handles.handshake.node());
@@ -188,6 +203,7 @@ impl Recovery<'_> {
     async fn do_without(&mut self, voters: &Voters) -> Result<(), ChangeError> {
         let (handles, lost) = (self.handles, voters.away());
         let connected = connected(handles).await;
+        // `write` updates the configuration by compare-and-swap, and `now` is its current value. This begins the change of voters.
         let joint = write(handles, |now| Ok(now.without(&lost, |slot| connected.contains(&slot)))).await?;
         let shards = self.without_majority(voters).await;
         self.give_up(format!(
@@ -255,7 +271,7 @@ impl Recovery<'_> {
                 return Err(unavailable("another voter went away meanwhile; start it, and recover again"));
             }
             self.take_as_is(&now).await?;
-            // In each round: a peer may not have installed the epoch yet, or may have restarted.
+            // Announce the lost voters on every iteration, because a peer may not have installed the epoch yet, or may have restarted.
             given_up.clone().note(handles).await.map_err(unavailable)?;
             let send_acked = async |peer| {
                 tokio::time::timeout(ASK_TIMEOUT, PeerComparison::new(peer, handles).send_acked(&given_up)).await

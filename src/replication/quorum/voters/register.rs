@@ -1,4 +1,4 @@
-//! Reads and writes the Paxos register that holds the cluster configuration.
+//! Reads and writes the Paxos register that holds the cluster configuration. Also publishes the progress of a change of voters (`say`).
 
 use std::time::Duration;
 
@@ -22,12 +22,12 @@ const WRITES_MAX: usize = 8;
 /// What is written in the register.
 pub(super) struct Registered {
     pub(super) membership: Membership,
-    /// `None` if the register is empty.
+    /// The register's version, on which the next write is conditional. `None` if the register is empty.
     upd: Option<Ballot>,
 }
 
-/// Installs and spreads this configuration without a vote. Its ballot is of the given time, or above the stored one if
-/// that is higher.
+/// Installs and spreads this configuration without a vote, to found a cluster or to recover from the loss of a majority. Its ballot has the
+/// time `wall`, or is just above the stored ballot if that is higher.
 pub(super) async fn decree(handles: &Handles, membership: &Membership, wall: i64) -> Result<(), ChangeError> {
     let slot = membership.slot_of(&handles.handshake.node(), handles.handshake.figures().storage_id);
     let Some(slot) = slot else { return Err(ChangeError::NotLost("this node would have no slot")) };
@@ -65,6 +65,7 @@ pub(super) async fn write(
 ) -> Result<Membership, ChangeError> {
     for _ in 0..WRITES_MAX {
         let Registered { membership, upd } = read(handles).await?;
+        // Fill in the members' disk ids, as far as this node knows them.
         let known = membership.with_disks(|node| handles.handshake.disk_of(node));
         let next = match change(&known)? {
             Some(next) if next != membership => next,

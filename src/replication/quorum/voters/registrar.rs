@@ -1,6 +1,10 @@
 //! Maintains the list of observers: assigns slots, and removes observers that leave or have vanished.
 //!
 //! All queued requests go into one write, so a fleet that starts or stops at once does not contend for the register.
+//!
+//! The *register* is the key that holds the cluster's configuration. There are three tasks: `serve` writes the requests (*orders*),
+//! `deregister_vanished` looks for absent observers, and `leave` deregisters this node when it stops.
+//! `member.replica()` is a member's slot.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -21,6 +25,7 @@ use crate::types::{NodeId, StorageId};
 
 /// Capacity of the request queue: one for each member.
 pub(in crate::replication::quorum) const ORDERS_MAX: usize = MEMBERS_MAX;
+/// How often a voter looks for observers that have vanished.
 const CHECK_EVERY: Duration = Duration::from_secs(10);
 /// How long a voter may take to answer.
 const ASK_TIMEOUT: Duration = Duration::from_secs(1);
@@ -30,7 +35,7 @@ const PAUSE_PER_MEMBER: Duration = Duration::from_micros(500);
 pub(in crate::replication::quorum) type Registrar = mpsc::Sender<MemberOrder>;
 type MemberOrder = (MemberChange, oneshot::Sender<Result<(), ChangeError>>);
 
-/// The request of a call. Versions before 9 refuse it.
+/// A request to a voter, sent as a call. Nodes whose protocol version is below 9 refuse it.
 #[derive(Debug, Serialize, Deserialize)]
 pub(in crate::replication::quorum) enum MemberRequest {
     /// Removes the sender, which has this disk, from the member list.
@@ -39,7 +44,7 @@ pub(in crate::replication::quorum) enum MemberRequest {
     Present,
 }
 
-/// Waits until the change is written.
+/// Queues the change for `serve`, and waits until it is written.
 pub(in crate::replication::quorum) async fn order(
     registrar: &Registrar,
     change: MemberChange,
@@ -63,6 +68,7 @@ pub(in crate::replication::quorum) async fn serve(mut orders: mpsc::Receiver<Mem
         {
             absent.extend(known.observers().filter(|member| !present.contains(&member.replica())).cloned());
         }
+        // `write` applies the closure to the current configuration, `now`, and stores the result.
         let written = write(&handles, |now| Ok(Some(now.with_changes(&changes, &absent)))).await;
         for (change, reply) in changes.iter().zip(replies) {
             // A node that has gone needs no answer.
@@ -91,6 +97,7 @@ pub(in crate::replication::quorum) async fn deregister_vanished(handles: Handles
             absences = Absences::default();
             continue;
         }
+        // Check this node's own connections first. The other voters are asked only if some observer seems overdue.
         if absences.overdue(now, &known, &connected(&handles).await).is_empty() {
             continue;
         }
@@ -115,13 +122,15 @@ async fn present_anywhere(handles: &Handles, membership: &Membership) -> Option<
     Some(present)
 }
 
+/// The slots of the members that `voter` is connected to. `None` if it does not answer.
 async fn present_at(voter: NodeId, handles: &Handles) -> Option<Vec<usize>> {
     let mut answers = handles.transport.call(&voter, wire::encode(&MemberRequest::Present).ok()?).await.ok()?;
-    // An older voter cannot tell.
+    // An older voter refuses the request, which counts as an empty list.
     Some(wire::decode(&answers.recv().await?.ok()?).unwrap_or_default())
 }
 
-/// Deregisters this node once it `ends`, unless it has a vote. If that fails, it is later removed as vanished.
+/// Waits for the shutdown signal on `ends`, and then deregisters this node, unless it has a vote. Dropping `_done` lets the shutdown go on.
+/// If no voter confirms, the node is later removed as vanished.
 pub(in crate::replication::quorum) async fn leave(mut ends: mpsc::Receiver<oneshot::Sender<()>>, handles: Handles) {
     let Some(_done) = ends.recv().await else { return };
     let membership = handles.handshake.membership();
@@ -129,6 +138,7 @@ pub(in crate::replication::quorum) async fn leave(mut ends: mpsc::Receiver<onesh
         return;
     }
     let request = MemberRequest::Leave(handles.handshake.figures().storage_id);
+    // Try the voters in turn. `PeerComparison` serves here only to make a call and wait for its acknowledgement.
     for voter in membership.voter_names() {
         if let Ok(Ok(())) =
             tokio::time::timeout(ASK_TIMEOUT, PeerComparison::new(&voter, &handles).send_acked(&request)).await

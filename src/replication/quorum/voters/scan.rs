@@ -38,7 +38,7 @@ pub(in crate::replication::quorum) async fn follow(handles: Handles) {
             scan(&membership, me, &handles).await;
             std::future::pending::<()>().await;
         };
-        // A node that registers meanwhile changes nothing for the voters that compare.
+        // Start over only if the epoch or this node's slot changes. An observer that joins changes the configuration, but neither of these.
         let is_another = |now: &Membership| now.epoch() != membership.epoch() || handles.me() != me;
         tokio::select! {
             () = scanning => {}
@@ -51,10 +51,13 @@ pub(in crate::replication::quorum) async fn follow(handles: Handles) {
     }
 }
 
+/// Compares with all old voters at once, and records in `caught_up_with` each one that is done. `me` is the slot of this node. Does nothing
+/// unless the epoch is joint and this node is among the new voters.
 async fn scan(membership: &Membership, me: Option<usize>, handles: &Handles) {
     let epoch = membership.epoch();
     *handles.caught_up_with.lock() = CaughtUpWith { epoch, with: BTreeSet::new() };
     let Some(me) = me.filter(|me| membership.is_joint() && membership.will_vote(*me)) else { return };
+    // Wait until no copy of a shard is in the middle of being dropped.
     handles.copies.none_given_up().await;
     let old = membership.voters().filter(|voter| membership.old_voters().contains(&voter.replica()));
     let mut comparing: FuturesUnordered<_> = old.map(|old| compare(old, membership, me, handles)).collect();
@@ -64,7 +67,8 @@ async fn scan(membership: &Membership, me: Option<usize>, handles: &Handles) {
     }
 }
 
-/// Tries until it is done; returns the old voter's slot.
+/// Compares with one old voter, retrying until it succeeds, and returns that voter's slot. If the old voter is this node, it only has to
+/// settle its own earlier votes.
 async fn compare(old: &Member, membership: &Membership, me: usize, handles: &Handles) -> usize {
     let epoch = membership.epoch();
     loop {
@@ -145,6 +149,8 @@ mod tests {
         let four = cluster(3, None).register(&node("d"), StorageId(4)).unwrap().unwrap();
         let joint = four.begin(&VoterChange::Add(node("d"))).unwrap().unwrap();
         let with = |epoch, slots: &[usize]| CaughtUpWith { epoch, with: slots.iter().copied().collect() };
+        // By slot: the epoch, and the old voters compared with. The joint epoch is 2. Slots 0 and 3 have two of the three old voters. Slot
+        // 1 has too few, slot 2 reports an earlier epoch, and slot 9 is no voter.
         let caught_up_with = BTreeMap::from([
             (0, with(2, &[0, 2])),
             (1, with(2, &[1])),
@@ -153,6 +159,7 @@ mod tests {
             (9, with(2, &[0, 1, 2])),
         ]);
         let has = |new, old| has_compared(&caught_up_with, 2, new, old);
+        // `is_level` says whether a new voter is caught up.
         let level = joint.new_voters().iter().filter(|new| joint.is_level(**new, has));
         assert_eq!(level.copied().collect::<Vec<_>>(), [0, 3]);
     }

@@ -15,7 +15,7 @@ pub(crate) enum FileFault {
     Full,
     /// A transient error, such as another program's lock: try again.
     Passing,
-    /// The handle can no longer be trusted.
+    /// The open file can no longer be trusted, so the shard fails.
     Fatal,
 }
 
@@ -28,7 +28,9 @@ impl FileFault {
             Error::Io { source, path, .. } => match source.kind() {
                 std::io::ErrorKind::InvalidData => Self::Fatal,
                 _ if disk::is_full(source) => Self::Full,
+                // The process has too many open files.
                 _ if source.raw_os_error() == Some(rustix::io::Errno::MFILE.raw_os_error()) => Self::Passing,
+                // Any other error is put down to a full disk if almost no space is free.
                 _ if files::is_out_of_space(disk, path, 0) => Self::Full,
                 _ => Self::Fatal,
             },
@@ -41,6 +43,7 @@ impl FileFault {
     fn of_sqlite(disk: &dyn Disk, error: &rusqlite::Error, path: &Path) -> Self {
         let Some(error) = error.sqlite_error() else { return Self::Fatal };
         match (error.code, error.extended_code) {
+            // `SHMSIZE` means that SQLite could not enlarge the log's shared-memory file.
             (ErrorCode::DiskFull, _) | (_, ffi::SQLITE_IOERR_SHMSIZE) => Self::Full,
             (ErrorCode::DatabaseBusy | ErrorCode::DatabaseLocked | ErrorCode::OutOfMemory, _) => Self::Passing,
             (ErrorCode::SystemIoFailure | ErrorCode::CannotOpen, _) if files::is_out_of_space(disk, path, 0) => {

@@ -24,8 +24,8 @@ use crate::types::Key;
 const STEP_FRAMES_MAX: usize = 64;
 /// About the most bytes that one step writes, unless a single value has more.
 const STEP_BYTES: u64 = 512 * 1024;
-/// With plenty of space, a file keeps free pages for future rows: this many bytes, or this share of its used size if
-/// that is more.
+/// With plenty of space, a file keeps free pages for future rows: this many bytes, or its used size divided by `FREE_SHARE_KEPT` if that is
+/// more.
 const FREE_BYTES_KEPT: u64 = 4 * 1024 * 1024;
 const FREE_SHARE_KEPT: u64 = 8;
 /// A file without incremental vacuum is rewritten only if it uses at most this many bytes, which are held in memory
@@ -81,6 +81,7 @@ impl Writer {
             if !deletes && !may_use_margin && !budget.may_apply(bytes) {
                 return Err(Error::io("writing", &self.path, io::ErrorKind::StorageFull.into()));
             }
+            // `false`: the step need not be durable, because the journal has its frames.
             let applied = self.apply_together(batch.number, &step, &filed, false);
             self.end_step(applied)?;
             if self.log_file_bytes() >= STEP_BYTES {
@@ -107,11 +108,13 @@ impl Writer {
         let stored = filed(frame.key).or_read(|| queries::point(&self.conn, frame.key));
         let stored = stored.map_err(Error::sqlite("reading", &self.path))?;
         let lacks = frame.pending.supersedes(stored.as_ref(), self.gc_floor);
+        // Note in the frame whether the file is known to hold nothing newer.
         frame.pending.set_above_file(lacks);
         Ok(lacks)
     }
 
-    /// Releases some free pages to the disk. Also returns the bytes of the free pages that only this file can use.
+    /// Releases some free pages to the disk. Also returns the bytes of the free pages that cannot be released one by one, because the file
+    /// has no incremental vacuum. Only this file's future rows can use those.
     pub(crate) fn shrink(&mut self, budget: &DiskBudget) -> Result<(Shrunk, u64), Error> {
         let pages = self.conn.query_row(PAGES, [], |row| <(u32, u32, u32, bool)>::try_from(row));
         let (page, used, free, is_incremental) = pages.map_err(Error::sqlite("sizing", &self.path))?;

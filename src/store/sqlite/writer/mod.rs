@@ -4,6 +4,9 @@
 //! *Frames* are committed changes. The *GC floor* is the ballot up to which tombstones may be removed. The *log* is SQLite's write-ahead
 //! log, and a *checkpoint* copies it into the file. The writer also keeps the *digest*, the checksums of the rows that peers compare, up
 //! to date with every change.
+//!
+//! A *batch* is a numbered group of frames from the overlay, not a batch of the journal. A *meta key* is a row of the table
+//! `outrigger_meta`. A *scrub* checks the rows for outside changes.
 
 mod fault;
 mod low_space;
@@ -84,9 +87,9 @@ pub(crate) struct Writer {
     /// The number of the last batch in the file.
     batch: u64,
     digest: Tracked,
-    /// The file holds the current digest.
+    /// The file holds the current digest, so there is no need to save it.
     is_digest_saved: bool,
-    /// The file may hold a digest, which the next change of its rows has to remove.
+    /// The file may hold a digest, current or not, which the next change of its rows has to remove.
     may_hold_digest: bool,
     /// Whether the file's tables have rowids. Looked up on first use.
     has_rowids: Option<bool>,
@@ -114,7 +117,8 @@ impl Writer {
         }
     }
 
-    /// Applies a batch; durable on return if `durable`. `filed` looks up a key's row in the cache.
+    /// Applies a batch, which is durable on return if `durable` is set. That is for a store without a journal. `filed` says what the row
+    /// cache knows of a key's row in the file, which may save a read.
     pub(crate) fn apply(
         &mut self,
         batch: &FrameBatch,
@@ -202,6 +206,7 @@ impl Writer {
                 if placed.is_some() { Ok(placed) } else { queries::point(&tx, key) }
             })?;
             let change = apply_one(&tx, frame, stored, self.gc_floor)?;
+            // If the frame changed the row, record in the overlay that the file holds nothing newer.
             frame.pending.set_above_file(change.is_some());
             changes.push((bucket_of(key.as_str()), change.unwrap_or_default()));
         }
@@ -217,6 +222,7 @@ impl Writer {
         tx.commit().map(|()| (changes, small.is_some()))
     }
 
+    /// The batch's frames, sorted for writing: overwrites first, by rowid (`place`), and then new rows and deletions, by key.
     fn in_file_order<'a>(&mut self, batch: &'a FrameBatch) -> rusqlite::Result<Vec<PlacedFrame<'a>>> {
         let has_rowids = batch.frames.len() > 1 && self.has_rowids()?;
         upserts::in_file_order(&mut self.conn, &batch.frames, has_rowids)
@@ -257,9 +263,9 @@ impl Writer {
         (self.is_unsynced, self.logged) = (true, self.logged.max(1));
     }
 
-    /// Durably raises the GC floor to `floor`. The same transaction removes the live rows of `forgotten` that are not newer
-    /// than the floor, and the first of the tombstones that it covers. [`Writer::drop_tombstones`] continues after the
-    /// returned key.
+    /// Durably raises the GC floor to `floor`. `forgotten` names live rows whose deletion this node has missed, and whose tombstones the
+    /// other replicas have dropped. The same transaction removes those rows unless they are newer than the floor, and the first of the
+    /// tombstones that the floor covers. [`Writer::drop_tombstones`] continues after the returned key.
     pub(crate) fn raise_floor(&mut self, floor: Ballot, forgotten: &[Key]) -> Result<Dropped, Error> {
         self.is_unsynced = true;
         let raised = self.try_raise_floor(floor, forgotten);
@@ -326,13 +332,14 @@ impl Writer {
         &mut self.digest
     }
 
-    /// Corrects the digest after its snapshot `taken` turned out to be `found`. The stored digest will be rewritten.
+    /// Corrects the digest after a check against the rows: it was `taken` at that time, but the rows added up to `found`. The stored digest
+    /// will be rewritten.
     pub(crate) fn correct_digest(&mut self, taken: &Digest, found: &Digest) {
         self.digest.correct(taken, found);
         (self.is_digest_saved, self.is_unsynced) = (false, true);
     }
 
-    /// Repairs one row, if the file still holds what was `seen`. See `scrub.rs`.
+    /// Repairs one row, if the file still holds what the scrub has `seen`, under the same GC floor. Returns whether it did. See `scrub.rs`.
     pub(crate) fn mend(&mut self, mend: &RowRepair) -> Result<bool, Error> {
         if mend.floor != self.gc_floor {
             return Ok(false);
@@ -526,7 +533,7 @@ pub struct RowRepair {
     pub key: Key,
     /// The GC floor as of which it was compared.
     pub floor: Ballot,
-    /// What was here.
+    /// The row that the scrub found in this file.
     pub seen: Option<Seen>,
     /// The row that a majority of the replicas holds. `None` if they have no row, as of the floor.
     pub to: Option<StoredRow>,

@@ -1,4 +1,8 @@
 //! Tests of the QUIC handshake with bad peers: invalid certificates, replayed packets, and connections that stay silent.
+//!
+//! After the TLS handshake, each end sends its *hello*: a length of 4 bytes, the random id of its process in 8 bytes, and the content. A
+//! node closes a connection that brings no hello within 3 s. `soon(what, future)` awaits the future, and fails the test on a timeout.
+//! `a.inbox.events` is empty if node a has reported no connection and no message.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -86,6 +90,7 @@ fn client(papers: Option<&Papers>) -> quinn::ClientConfig {
     quinn::ClientConfig::new(Arc::new(QuicClientConfig::try_from(config).unwrap()))
 }
 
+/// A server that presents this certificate, asks for none, and allows early data.
 fn server(papers: &Papers) -> quinn::ServerConfig {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let mut config = rustls::ServerConfig::builder_with_provider(provider)
@@ -109,6 +114,7 @@ fn endpoint() -> quinn::Endpoint {
 
 /// Starts node a, which trusts only the authority `ours`.
 async fn guarded(harness: &OverQuic, ours: &Authority) -> QuicPeer {
+    // The arguments are the node's name, the name in its certificate, and the authorities that it trusts.
     harness.start_with(ours.config(harness, "a", "a", &ours.pem)).await
 }
 
@@ -140,6 +146,7 @@ async fn refused_when_dialled(what: &str, ours: &Authority, papers: &Papers) {
 #[tokio::test(start_paused = true)]
 async fn invalid_certificates_are_refused_whichever_side_dialled() {
     let (ours, others) = (Authority::new(), Authority::new());
+    // Certificates that are invalid for a client and for a server. The last one's common name is not a valid node name.
     let both = [
         ("of another CA", others.papers(|_| ())),
         ("expired", ours.papers(|params| params.not_after = date_time_ymd(2020, 1, 1))),
@@ -154,7 +161,7 @@ async fn invalid_certificates_are_refused_whichever_side_dialled() {
     let (servers, clients) = (only(ExtendedKeyUsagePurpose::ServerAuth), only(ExtendedKeyUsagePurpose::ClientAuth));
     refused_when_dialling("for servers only", guarded(&OverQuic::default(), &ours).await, Some(&servers)).await;
     refused_when_dialled("for clients only", &ours, &clients).await;
-    // A peer with everything in order gets as far as the hello.
+    // A peer with a valid certificate passes the TLS handshake. It is closed only because it sends no hello.
     let harness = OverQuic::default();
     let a = guarded(&harness, &ours).await;
     let endpoint = endpoint();
@@ -179,7 +186,7 @@ async fn a_node_neither_accepts_nor_sends_early_data() {
     soon("the close", first.closed()).await;
     assert!(endpoint.connect_with(client.clone(), a.addr, "x").unwrap().into_0rtt().is_err());
 
-    // A server that gives out tickets gets early data from that client, and from a node none.
+    // Now against a server that does issue tickets. The test's client can then send early data, but a node's client (`nodes`) cannot.
     let nodes = a.transport.shared.client.read().clone();
     for (config, is_early) in [(client, true), (nodes, false)] {
         // Each client gets its own server, or leftovers of one client's second connection would often arrive before the other's first.
@@ -188,7 +195,7 @@ async fn a_node_neither_accepts_nor_sends_early_data() {
         let (connecting, incoming) = (endpoint.connect_with(config.clone(), to, "x").unwrap(), eager.accept());
         let (first, theirs) = tokio::join!(connecting, async { incoming.await.unwrap().accept().unwrap().await });
         let (first, theirs) = (first.unwrap(), theirs.unwrap());
-        // What it sends comes after the tickets.
+        // The server's stream arrives after its tickets, so waiting for the stream waits for them too.
         theirs.open_uni().await.unwrap().write_all(b"x").await.unwrap();
         soon("a stream", first.accept_uni()).await.unwrap();
         assert_eq!(endpoint.connect_with(config, to, "x").unwrap().into_0rtt().is_ok(), is_early);
@@ -198,12 +205,14 @@ async fn a_node_neither_accepts_nor_sends_early_data() {
 /// A proxy that forwards packets, and keeps a copy of what the dialling end sent.
 struct Tap {
     addr: SocketAddr,
+    /// The socket that is connected to the server. `addr` is the address to dial instead of the server's.
     behind: Arc<UdpSocket>,
     heard: Arc<Mutex<Vec<Vec<u8>>>>,
     _tasks: JoinSet<()>,
 }
 
 impl Tap {
+    /// Starts a proxy in front of `server`.
     async fn before(server: SocketAddr) -> Self {
         let socket = async || Arc::new(UdpSocket::bind(loopback()).await.unwrap());
         let (front, behind) = (socket().await, socket().await);
@@ -253,6 +262,7 @@ async fn replayed_packets_have_no_effect() {
     let mut a = harness.start("a").await;
     let mut b = harness.start("b").await;
     let tap = Tap::before(b.addr).await;
+    // Node a connects to b through the proxy, and b receives the message "x". The replay must not deliver it a second time.
     a.meets_at(tap.addr, &mut b).await;
     a.tells(&mut b, "x").await;
     assert!(tap.says_it_again().await >= 3);
@@ -261,6 +271,7 @@ async fn replayed_packets_have_no_effect() {
     a.transport.close().await;
     b.down("a").await;
 
+    // Replay after the connection has closed. Node b must still accept c, and report no connection of a.
     tap.says_it_again().await;
     let mut c = harness.start("c").await;
     c.meets(&mut b).await;
@@ -295,6 +306,7 @@ async fn a_hello_that_is_too_large_or_takes_too_long_ends_the_connection() {
     let (harness, ours) = (OverQuic::default(), Authority::new());
     let mut a = guarded(&harness, &ours).await;
     let claims = |bytes: usize| u32::try_from(bytes).unwrap().to_be_bytes();
+    // Send only a length (`claims`) above the limit, which is the 8 bytes of the process id plus the largest content.
     for bytes in [8 + HELLO_BYTES_MAX + 1, u32::MAX as usize] {
         let ended = says(&a, &ours, &claims(bytes), Duration::ZERO).await;
         assert!(ended.contains(&format!("a message of {bytes} bytes")), "{ended}");
@@ -303,14 +315,15 @@ async fn a_hello_that_is_too_large_or_takes_too_long_ends_the_connection() {
     let slow = [claims(1200).as_slice(), &[0; 1200]].concat();
     let ended = says(&a, &ours, &slow, Duration::from_millis(50)).await;
     assert!(ended.contains("no hello within"), "{ended}");
-    // Too short to hold what comes before the hello.
+    // Three bytes are too few for the process id, which the error calls "a number".
     let ended = says(&a, &ours, &[claims(3).as_slice(), b"abc"].concat(), Duration::ZERO).await;
     assert!(ended.contains("a hello without a number"), "{ended}");
     assert!(a.inbox.events.try_recv().is_err());
 }
 
 /// Regression: one host took all handshake slots with silent connections, and other nodes got in only by luck.
-/// `a_flood_of_connections_is_bounded_and_passes` shows that it cannot. This test shows the same from outside.
+/// `a_flood_of_connections_is_bounded_and_passes` shows that it cannot. This test shows it by the effect: while one host
+/// keeps opening silent connections, a node on another host connects.
 #[tokio::test(start_paused = true)]
 async fn a_host_that_opens_connections_and_says_nothing_keeps_nobody_else_out() {
     const AT_ONCE: usize = 100;
@@ -330,6 +343,7 @@ async fn a_host_that_opens_connections_and_says_nothing_keeps_nobody_else_out() 
             }
         });
     }
+    // `open` counts the silent connections so far. Wait until there have been as many as one host may have at once.
     until("a crowd", || (open.available_permits() >= HANDSHAKES_PER_HOST_MAX).then_some(())).await;
     let elsewhere = SocketAddr::new(IpAddr::from([127, 0, 0, 2]), 0);
     let config = Config { listen: elsewhere, ..ours.config(&harness, "c", "c", &ours.pem) };

@@ -1,4 +1,9 @@
-//! Tests that need real QUIC: which peers are admitted, the effect of garbage packets, and how a restart looks to a peer.
+//! Tests that need real QUIC: which peers are admitted, the effect of garbage packets, how a restart looks to a peer, certificate files,
+//! and the limits on peers and handshakes.
+//!
+//! The helpers are from `transport::tests`. `a.meets(b)` dials and waits until both ends are connected. `a.tells(b, text)` sends a message
+//! and asserts that it arrives. `up` and `down` expect the next event to be that a peer has connected or disconnected. `refusal(words)`
+//! waits for a refused connection whose reason contains the words. `polite()` is the usual handshake, which sends "hello".
 
 mod handshakes;
 mod rotation;
@@ -18,6 +23,7 @@ use super::{Config, Error, QuicTransport};
 use crate::transport::tests::{Harness, OverQuic, QuicPeer, TEST_TIMEOUT, node, polite, soon, step_the_clock, until};
 use crate::transport::{Event, INBOX_EVENTS_MAX, PEERS_MAX, Transport as _, tls};
 
+/// Settings for node `name`, with `key` as the shared secret in its key file.
 fn with_key(harness: &OverQuic, name: &str, key: &str) -> Config {
     let identity = tls::Identity::KeyFile(harness.file(&format!("key of {name}"), key));
     Config { identity, ..harness.config(name) }
@@ -39,6 +45,7 @@ async fn a_peer_with_another_key_is_refused_on_both_ends() {
     b.transport.dial(a.addr);
     assert_eq!(a.refusal("same key_file").await.node, None, "a name that is not proven is not shown");
     b.refusal("same key_file").await;
+    // Dialling in the other direction connects nothing either, while a node with the right key is admitted.
     a.transport.dial(b.addr);
     let mut c = harness.start("c").await;
     c.meets(&mut a).await;
@@ -55,6 +62,7 @@ async fn white_space_around_the_secret_does_not_matter_but_its_length_does() {
         let config = with_key(&harness, "c", &key);
         QuicTransport::start(config, polite()).map(drop).unwrap_err().to_string()
     };
+    // The padding to 40 bytes is white space, and does not count.
     assert!(start(format!("{:>40}", "fifteen bytes..")).contains("holds 15 bytes, too few"));
     assert!(start("x".repeat(4097)).contains("more than 4096 bytes"));
     let missing = Config { identity: tls::Identity::KeyFile("/nowhere/key".into()), ..harness.config("c") };
@@ -76,6 +84,7 @@ async fn noise_on_the_port_does_nothing() {
     let harness = OverQuic::default();
     let (mut a, mut b) = harness.connected("a", "b").await;
     let noise = UdpSocket::bind(("127.0.0.1", 0)).unwrap();
+    // Random packets whose first byte looks like a short QUIC header (0x40), a long one (0xc0, 0xff), or neither.
     for size in [0, 1, 20, 40, 500, 1200, 1472] {
         for first in [0x00, 0x40, 0xc0, 0xff_u8] {
             let mut packet: Vec<u8> = (0..size).map(|_| rand::random()).collect();
@@ -90,7 +99,8 @@ async fn noise_on_the_port_does_nothing() {
 
 #[tokio::test(start_paused = true)]
 async fn a_message_that_cannot_be_read_closes_the_connection_with_the_reason() {
-    // The protocol lane (1) with a message of the largest length, and a lane that does not exist.
+    // A stream begins with the number of its lane, the kind of traffic that it carries. The cases are the protocol lane (1) with the
+    // largest possible length prefix, and a lane that does not exist.
     for (bytes, reason) in [(&[1_u8, 0xff, 0xff, 0xff, 0xff][..], "a message of 4294967295 bytes"), (&[9], "lane 9")] {
         let harness = OverQuic::default();
         let (mut a, mut b) = harness.connected("a", "b").await;
@@ -133,6 +143,8 @@ fn run_until(runtimes: [&Runtime; 2], what: &str, is_so: impl Fn() -> bool) {
     panic!("waited in vain for {what}");
 }
 
+/// Node b has a runtime of its own, `there`, so that it can be killed without closing its connection. `step_the_clock` advances the paused
+/// clock in small steps, so that it does not jump to a timeout.
 #[test]
 fn a_restart_of_a_killed_peer_is_noticed_before_the_idle_timeout() {
     let harness = OverQuic::default();
@@ -166,7 +178,7 @@ fn a_killed_peer_that_dials_first_replaces_its_former_connection() {
         run_until([&here, &there], "a connection", || !stays.inbox.events.is_empty() && !dies.inbox.events.is_empty());
         there.block_on(dies.up(name));
         here.block_on(stays.up(peer));
-        // More than the inbox holds: what the former connection brought comes before what the new one does.
+        // Send more than the inbox holds. The old connection's messages and its `Down` must still come before the new connection's `Up`.
         (0..2 * INBOX_EVENTS_MAX).for_each(|n| dies.send(&stays, format!("{n}")));
         run_until([&here, &there], "a full inbox", || stays.inbox.events.len() == INBOX_EVENTS_MAX);
         drop(there);
@@ -189,6 +201,7 @@ fn a_killed_peer_that_dials_first_replaces_its_former_connection() {
     }
 }
 
+/// A node that listens on `[::]` recognizes itself at its IPv4 address, and reports the addresses of IPv4 peers in IPv4 form.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_dual_stack_socket_knows_itself_and_its_ipv4_peers() {
     let harness = OverQuic::default();
@@ -246,6 +259,7 @@ impl Authority {
 async fn pem_files_are_read_again_and_broken_ones_do_no_harm() {
     let harness = OverQuic::default();
     let (old, new) = (Authority::new(), Authority::new());
+    // At first a trusts only the old CA, so it refuses b. The reason is worded as for a wrong key file.
     let both = format!("{}{}", old.pem, new.pem);
     let mut a = harness.start_with(old.config(&harness, "a", "a", &old.pem)).await;
     let mut b = harness.start_with(new.config(&harness, "b", "b", &both)).await;
@@ -253,11 +267,13 @@ async fn pem_files_are_read_again_and_broken_ones_do_no_harm() {
     a.refusal("same key_file").await;
     b.refusal("same key_file").await;
 
+    // A broken CA file is reported by `trouble`, and the previous one stays in use.
     harness.file("a-ca.pem", "-----BEGIN CERTIFICATE-----\nnonsense\n");
     until("the trouble", || a.transport.trouble()).await;
     let mut c = harness.start_with(old.config(&harness, "c", "c", &old.pem)).await;
     c.meets(&mut a).await;
 
+    // Once a trusts both CAs it admits b, and its existing connection to c survives the reload.
     harness.file("a-ca.pem", &both);
     until("the end of the trouble", || a.transport.trouble().is_none().then_some(())).await;
     b.transport.forget(a.addr);
@@ -275,6 +291,7 @@ async fn wrong_certificates_are_found_at_start() {
         Err(error) => panic!("{error}"),
         Ok(_) => panic!("it should not start"),
     };
+    // In turn: a certificate for another name, one from an untrusted CA, an empty CA file, and a key that does not match.
     let other_name = error(ours.config(&harness, "a", "b", &ours.pem));
     assert!(matches!(&other_name, tls::Error::OtherName { found, .. } if *found == node("b")), "{other_name}");
     assert!(matches!(error(ours.config(&harness, "a", "a", &others.pem)), tls::Error::Unfit(_)));
@@ -299,6 +316,7 @@ async fn a_peer_over_the_limit_is_told_the_limit() {
     let harness = OverQuic::default();
     let (b, a) = harness.connected("b", "a").await;
     let connection = a.transport.shared.registry.get(&b.node).unwrap().connection.clone();
+    // Fill a's table of peers with dummy links that all share the connection to b. `obey` registers a link unconditionally.
     for n in 1..PEERS_MAX {
         let other = node(&format!("n{n}"));
         let link = QuicLink::new(connection.clone(), other, b.addr, 1, 1, &metrics::Counter::noop(), 1);
@@ -317,7 +335,7 @@ async fn a_flood_of_connections_is_bounded_and_passes() {
     let harness = OverQuic::default();
     let a = harness.start("a").await;
     let mut b = harness.start("b").await;
-    // Each shows a good certificate, then says nothing, and is thus in progress until its time is over.
+    // Each connection shows a valid certificate but sends no hello, so its handshake stays in progress until it times out.
     let mut flood = tokio::task::JoinSet::new();
     for _ in 0..FLOOD {
         let connecting = a.connects_silently(b.addr);

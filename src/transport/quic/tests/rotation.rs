@@ -1,4 +1,7 @@
 //! Tests of key rotation: two nodes and a third that lags behind, with connections that stay open throughout.
+//!
+//! A key file has one secret per line. A node signs its own certificate with the first, and trusts certificates from all of them.
+//! `meets` connects two nodes, `tells` checks that a message arrives, and `refusal` waits for a refusal whose reason has the given words.
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::sync::Arc;
@@ -41,7 +44,7 @@ async fn a_key_is_rolled_node_by_node_while_connections_stand() {
     a.meets(&mut b).await;
     a.meets(&mut late).await;
 
-    // First: the new key as second everywhere. A node that comes with the old one still gets in, and one that is signed by the new one.
+    // First: `a` and `b` trust the new key, but still sign with the old one. They accept nodes that sign with either.
     a.turns_to(&harness, &[OLD, NEW]).await;
     b.turns_to(&harness, &[OLD, NEW]).await;
     for (name, keys) in [("guest", [OLD, NEW]), ("ghost", [NEW, OLD])] {
@@ -62,13 +65,13 @@ async fn a_key_is_rolled_node_by_node_while_connections_stand() {
     forgotten.transport.dial(a.addr);
     forgotten.refusal("key_file").await;
     assert!(forgotten.inbox.events.try_recv().is_err());
-    // It catches up while it runs, and gets in.
+    // Once its key file has the new key too, it connects without a restart.
     forgotten.turns_to(&harness, &[OLD, NEW]).await;
     forgotten.up("a").await;
     a.up("forgotten").await;
     forgotten.leaves(&mut a).await;
 
-    // Third: the old key goes. A node that has nothing else is out.
+    // Third: the old key is removed. A node that signs with it is refused, even if it trusts the new one.
     late.turns_to(&harness, &[NEW, OLD]).await;
     for member in [&a, &b, &late] {
         member.turns_to(&harness, &[NEW]).await;
@@ -78,6 +81,7 @@ async fn a_key_is_rolled_node_by_node_while_connections_stand() {
     b.refusal("key_file").await;
     b.meets(&mut late).await;
 
+    // The connections from the start have lasted through all three stages.
     a.tells(&mut b, "never interrupted").await;
     b.tells(&mut a, "nor I").await;
     a.tells(&mut late, "nor we").await;
@@ -93,6 +97,7 @@ async fn a_key_file_that_cannot_be_used_changes_nothing() {
     let mut a = start(&harness, "a", &[OLD]).await;
     let key = harness.dir.path().join("key of a");
     let raw = Arc::clone(&a.transport);
+    // Waits until the transport reports, in these words, why it cannot use the key file.
     let trouble = async |words: &str| until(words, || raw.trouble().filter(|trouble| trouble.contains(words))).await;
     harness.file("key of a", "");
     trouble("holds 0 bytes").await;

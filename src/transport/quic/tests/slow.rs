@@ -20,7 +20,8 @@ const TICK: Duration = Duration::from_millis(2);
 const ROUTER_PACKETS_MAX: usize = 86;
 const DATAGRAM_BYTES_MAX: usize = 65_536;
 
-/// Carries packets to one node and back.
+/// A UDP proxy in front of one node, which limits the speed in both directions. Its socket `near` faces the dialing node, and `far` the
+/// node behind it.
 struct SlowLink {
     /// Where to dial it.
     addr: SocketAddr,
@@ -87,7 +88,7 @@ async fn pass_on(mut router: mpsc::Receiver<Vec<u8>>, socket: Arc<UdpSocket>, pa
 const CALLS: usize = 16;
 const ANSWER_BYTES: usize = 1024 * 1024;
 
-/// Has `b` answer `a` without end.
+/// Saturates the link: `a` makes `CALLS` calls, and `b` sends an endless stream of large answers to each.
 async fn ask_for_bulk(a: &QuicPeer, b: &mut QuicPeer) {
     for _ in 0..CALLS {
         let mut answers = a.transport.call(&b.node, Bytes::from_static(b"bulk")).await.unwrap();
@@ -98,7 +99,7 @@ async fn ask_for_bulk(a: &QuicPeer, b: &mut QuicPeer) {
     }
 }
 
-/// What passes the link in 1.7 s. A write waits 2 s for its votes.
+/// The most bulk data that may arrive ahead of a small message. The link carries this much in 1.7 s, and a write waits 2 s for its votes.
 const PASSED_BYTES_MAX: usize = 2 * 1024 * 1024;
 
 /// Regression: sixteen answers of a mebibyte filled quinn's send window for the whole connection. A vote or a small call then
@@ -111,6 +112,7 @@ async fn votes_and_small_calls_do_not_wait_for_bulk_on_a_slow_link() {
     a.meets_at(link.addr, &mut b).await;
     ask_for_bulk(&a, &mut b).await;
     until("bulk", || (link.returned() > ANSWER_BYTES).then_some(())).await;
+    // Delay is measured in the bytes that cross the link meanwhile. `tells` sends a message and waits until it has arrived.
     for round in 0..10 {
         let before = link.returned();
         b.tells(&mut a, "a vote").await;

@@ -2,6 +2,9 @@
 //!
 //! Each command opens its keys as the *operands* of a `Combination`, which computes the result. `work` is the command's access to keys;
 //! its `pay` methods charge the command's budget of processor work, and stop a command that exceeds it.
+//!
+//! `program` (`typed.rs`) wraps the part of a command that runs once its keys are read, and `Ran` is that part's result.
+//! `work.check_collection` fails if elements of the given size are too much to hold in memory.
 
 use std::cmp::Ordering;
 use std::collections::HashMap;
@@ -20,6 +23,8 @@ use crate::api::resp::request::Request;
 use crate::collections::{Collection as _, Set, SortedSet};
 use crate::types::{Key, ValueType};
 
+/// A row reads `Spec::new(name, arity, flag, key positions, parser)`. A negative arity means at least that many arguments, including the
+/// name. `counts_keys(n)` says that argument `n` is the number of the keys that follow it.
 #[rustfmt::skip]
 pub(in crate::api::resp::commands) static COMMANDS: &[Spec] = &[
     Spec::new("sunion", -2, "readonly", ALL_KEYS, |a, l| of_sets(a, l, Union, None))
@@ -122,6 +127,7 @@ impl SetOperand {
         match self {
             Self::Plain(set) => Ok(names.map(|member| set.contains(member).then_some(1.0)).collect()),
             Self::Sorted(set) => {
+                // Also charge for the sorted set's own size, at eight steps of the budget per byte.
                 work.budget.pay(8 * set.bytes().len())?;
                 Ok(set.scores(names))
             }
@@ -202,6 +208,7 @@ impl Combination {
         let [(first, _), others @ ..] = operands.as_slice() else { return Ok(0) };
         let (mut count, mut seen) = (0, 0);
         while count < self.count_max && seen < first.len() {
+            // The next chunk is `seen..past`. The first has `count_max` members, and each later one as many as all before it.
             let past = seen.saturating_add(seen.max(self.count_max)).min(first.len());
             count += self.filter(first.members_at(seen..past, work)?, others, work)?.len();
             seen = past;
@@ -243,6 +250,7 @@ impl Combination {
     }
 }
 
+/// The function that an `AGGREGATE` option names.
 fn aggregate(name: &[u8]) -> Result<fn(f64, f64) -> f64, Refusal> {
     match &*name.to_ascii_lowercase() {
         b"sum" => Ok(|known, more| or_zero(known + more)),
@@ -252,6 +260,7 @@ fn aggregate(name: &[u8]) -> Result<fn(f64, f64) -> f64, Refusal> {
     }
 }
 
+/// Parses `LIMIT n`, in which 0 means no limit.
 fn limit(options: &mut OptionReader<'_>) -> Result<usize, Refusal> {
     if !options.takes("LIMIT", 1) {
         return Err(syntax());

@@ -25,7 +25,7 @@ pub(super) fn pop_count(args: Args<'_>) -> Result<Option<usize>, Refusal> {
     args.from(2).next().map(|word| at_least(0, word, "value is out of range, must be positive")).transpose()
 }
 
-/// How long a command waits. 0 is for ever.
+/// The timeout of a blocking command. 0 means no limit, and yields `None`. `limits` supplies the current time, in nanoseconds.
 pub(super) fn timeout_of_millis(millis: i64, limits: Limits<'_>) -> Result<Option<Duration>, Refusal> {
     match millis {
         ..0 => refuse("timeout is negative"),
@@ -56,6 +56,7 @@ pub(super) fn double(word: &[u8]) -> Result<f64, Refusal> {
     double_or(word, "value is not a valid float")
 }
 
+/// Parses a float, and refuses one that overflows or underflows. `otherwise` is the text of the error.
 pub(super) fn double_or(word: &[u8], otherwise: &str) -> Result<f64, Refusal> {
     whole_double(word).filter(|number| !is_out_of_range(word, *number)).map_or_else(|| refuse(otherwise), Ok)
 }
@@ -78,6 +79,7 @@ pub(super) fn is_out_of_range(word: &[u8], number: f64) -> bool {
     if number != 0.0 {
         return number.is_infinite() && word.iter().any(u8::is_ascii_digit);
     }
+    // The result is 0: look for a nonzero digit before the exponent, which begins with `p` in a hexadecimal float, or before a NUL.
     let letters = word.iter().map(u8::to_ascii_lowercase);
     let exponent = if letters.clone().any(|letter| letter == b'x') { b'p' } else { b'e' };
     letters.take_while(|letter| ![exponent, 0].contains(letter)).any(|digit| digit.is_ascii_hexdigit() && digit != b'0')
@@ -105,6 +107,7 @@ impl Indexes {
 
     /// The most indexes that the range can cover, in a collection of any length.
     pub(super) fn count_max(self) -> usize {
+        // Most ranges are longest in a huge collection. One such as `-5 2` is empty there, and covers at most 5 in a short one.
         self.of(u32::MAX as usize).len().max(if self.0 < 0 && self.1 >= 0 { magnitude(self.0) } else { 0 })
     }
 }

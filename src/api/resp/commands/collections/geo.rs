@@ -33,6 +33,7 @@ pub(super) fn read_point(options: &mut OptionReader<'_>) -> Result<GeoPoint, Ref
     }
 }
 
+/// How many meters one of this unit is.
 pub(super) fn unit_meters(unit: &[u8]) -> Result<f64, Refusal> {
     match &*unit.to_ascii_lowercase() {
         b"m" => Ok(1.0),
@@ -47,6 +48,7 @@ pub(super) fn point_of(set: &SortedSet, member: &[u8]) -> Option<GeoPoint> {
     set.scores([member].into_iter()).pop().flatten().map(GeoPoint::of_score)
 }
 
+/// Replies with the longitude and the latitude, each with up to 17 decimals.
 pub(super) fn coordinates(point: GeoPoint, reply: &mut Reply<'_>) {
     reply.array(2);
     for degrees in [point.longitude, point.latitude] {
@@ -65,6 +67,7 @@ fn geohash(point: GeoPoint, reply: &mut Reply<'_>) {
     reply.bulk(&point.geohash());
 }
 
+/// `GEOADD key [NX | XX] [CH] longitude latitude member ...`. It runs as a `ZADD` whose scores encode the points.
 fn add(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     let (mut options, mut scores) = (OptionReader::new(args, 2), Vec::new());
     let [only_new, only_old, counts_changed] = options.flags(["NX", "XX", "CH"]);
@@ -73,6 +76,7 @@ fn add(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     }
     while options.left() > 0 {
         scores.push(read_point(&mut options)?.score());
+        // Skip the member. `Scoring::request` finds it in `args`, as the last of each group of 3 words.
         options.word();
     }
     Scoring { only_new, only_old, counts_changed, ..Scoring::default() }.request(args, limits, scores, 3)
@@ -96,6 +100,7 @@ fn each(
     })
 }
 
+/// `GEODIST key member member [unit]`. The default unit is meters.
 fn distance(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     let unit = if args.len() > 5 { Err(syntax()) } else { args.from(4).next().map_or(Ok(1.0), unit_meters) }?;
     read(args, limits, Effort::Pass, move |set, args, reply| {

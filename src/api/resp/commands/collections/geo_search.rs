@@ -1,4 +1,5 @@
-//! `GEOSEARCH` and its older forms. A search looks at the members of a few squares around its area.
+//! `GEOSEARCH`, and its older forms `GEORADIUS` and `GEORADIUSBYMEMBER`. They search a sorted set whose scores encode positions
+//! (`geohash.rs`). A search reads a few ranges of scores that cover its area, and checks the distance of each member in them.
 
 use std::ops::ControlFlow;
 
@@ -53,16 +54,19 @@ struct GeoSearch<'a> {
     /// `None` if no order is asked for.
     is_descending: Option<bool>,
     count: Option<usize>,
-    /// The first that are found will do.
+    /// `ANY`: stop at the first `count` matches, instead of returning the nearest.
     takes_any: bool,
+    /// The key that the result is stored in.
     target: Option<&'a [u8]>,
+    /// `STOREDIST`: the stored scores are distances instead of positions.
     stores_distance: bool,
 }
 
 /// `writes` is true for the commands that store their result, or may do so.
 fn search(args: Args<'_>, limits: Limits<'_>, form: GeoSyntax, writes: bool) -> Result<Request, Refusal> {
     let source = limits.key(args.at(1 + usize::from(form == Keywords && writes)))?;
-    // Only the target matters at this point: a wrong type or an unknown member is reported before errors in later arguments.
+    // The arguments are parsed twice. This first pass only finds the target key, and ignores errors: a wrong type or an unknown member must
+    // be reported before errors in later arguments, and that needs the value.
     let mut early = GeoSearch::default();
     let target =
         early.parse(args, form, writes, false).ok().and(early.target).map(|key| limits.key(key)).transpose()?;
@@ -94,7 +98,8 @@ fn search(args: Args<'_>, limits: Limits<'_>, form: GeoSyntax, writes: bool) -> 
 }
 
 impl<'a> GeoSearch<'a> {
-    /// On an error, keeps the options that were parsed before it.
+    /// Parses the arguments after the source key. `has_members` says whether that key has a value. On an error, keeps the options that were
+    /// parsed before it.
     fn parse(&mut self, args: Args<'a>, form: GeoSyntax, writes: bool, has_members: bool) -> Result<(), Refusal> {
         let mut options = OptionReader::new(args, 2 + usize::from(form == Keywords && writes));
         match form {
@@ -117,6 +122,7 @@ impl<'a> GeoSearch<'a> {
         self.check(form, &String::from_utf8_lossy(args.at(0)))
     }
 
+    /// Reads a radius and its unit.
     fn circle(&mut self, options: &mut OptionReader<'_>) -> Result<(), Refusal> {
         let (radius, unit) = (options.word(), options.word());
         let radius = double_or(radius, "need numeric radius")?;
@@ -168,6 +174,7 @@ impl<'a> GeoSearch<'a> {
         Ok(())
     }
 
+    /// Refuses options that are missing or contradict each other.
     fn check(&self, form: GeoSyntax, command: &str) -> Result<(), Refusal> {
         if self.target.is_some() && self.extras() > 0 {
             let what = if form == Keywords { "GEOSEARCHSTORE" } else { "STORE option in GEORADIUS" };
@@ -193,6 +200,7 @@ impl<'a> GeoSearch<'a> {
         let within = |score| Some(self.area?.distance(center, GeoPoint::of_score(score))? / self.unit_meters);
         let count = self.count.unwrap_or(usize::MAX);
         let scores = self.area.map(|area| area.scores_around(center)).unwrap_or_default();
+        // A range excludes its end, unless that is infinite. With `true`, `rank_of_score` also counts the members with an equal score.
         let ranks_of =
             |(start, end): (f64, f64)| set.rank_of_score(start, false)..set.rank_of_score(end, end.is_infinite());
         let near: Vec<_> = scores.into_iter().map(ranks_of).collect();
@@ -211,6 +219,7 @@ impl<'a> GeoSearch<'a> {
             });
         }
         work.check_collection(found.len() * HELD_ELEMENT_BYTES)?;
+        // `COUNT` without `ANY` asks for the nearest members, so it sorts even if no order is given.
         match self.is_descending {
             None if self.count.is_none() || self.takes_any => {}
             Some(true) => found.sort_by(|one, other| other.0.total_cmp(&one.0)),

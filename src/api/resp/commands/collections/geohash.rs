@@ -1,6 +1,9 @@
 //! Points on the earth, and the scores that encode them: 26 bits each of longitude and latitude, interleaved.
 //!
 //! The constants are those of Redis, so that scores and distances are the same here and there.
+//!
+//! A score is that of a sorted set's member, and names one *cell* of a grid over the map. `GeoArea` turns the area of a search into ranges
+//! of scores. In the code, `across` is east to west, and `along` is north to south.
 
 use std::collections::BTreeSet;
 use std::f64::consts::FRAC_PI_2;
@@ -47,7 +50,7 @@ impl GeoPoint {
         interleaved(cell_of(self.longitude, LONGITUDE_MAX), cell_of(self.latitude, latitude_max))
     }
 
-    /// The standard geohash, whose map reaches the poles. There are bits for ten digits, and the last is 0.
+    /// The standard geohash, whose map reaches the poles. It has eleven digits, of which the last is always 0.
     pub(super) fn geohash(self) -> Vec<u8> {
         // 50 of the 52 bits make ten digits of five bits, and five zero bits make the eleventh.
         let bits = self.bits(90.0) >> 2 << 5;
@@ -94,7 +97,8 @@ impl GeoArea {
         let (west, east) = cells(center.longitude, across, LONGITUDE_MAX);
         let (south, north) = cells(center.latitude, along, LATITUDE_MAX);
         let (south, north) = (south.max(0), north.min((1 << CELL_BITS) - 1));
-        // The scores within a square of `1 << shift` cells a side are consecutive.
+        // The scores within an aligned square of `1 << shift` cells a side are consecutive. Find the smallest squares of which few enough
+        // cover the area.
         let is_few = |shift: &u32| {
             ((east >> shift) - (west >> shift)).max((north >> shift) - (south >> shift)) < SQUARES_ACROSS_MAX
         };
@@ -117,7 +121,7 @@ impl GeoArea {
             Self::Rectangle { width, height } => (width / 2.0, height / 2.0),
         };
         let along = (along / EARTH_RADIUS_METERS).to_degrees().min(2.0 * LATITUDE_MAX);
-        // By the haversine formula, where a degree of longitude is shortest.
+        // Solve the haversine formula for the longitude, at the area's latitude nearest to a pole, where a degree of longitude is shortest.
         let shortest = (center.latitude.abs() + along).min(LATITUDE_MAX).to_radians().cos();
         let sine = (across / (2.0 * EARTH_RADIUS_METERS)).min(FRAC_PI_2).sin() / shortest;
         (2.0 * sine.min(1.0).asin().to_degrees(), along)
@@ -147,7 +151,7 @@ mod tests {
     fn the_scores_around_a_center_have_all_points_of_the_area() {
         let (mut chance, mut inside) = (StdRng::seed_from_u64(1), 0);
         for _ in 0..5_000 {
-            // A third of the centers are on an edge of the map.
+            // Clamping puts about a third of the centers on an edge of the map.
             let mut place = |max: f64| chance.random_range(-1.2 * max..1.2 * max).clamp(-max, max);
             let center = GeoPoint { longitude: place(LONGITUDE_MAX), latitude: place(LATITUDE_MAX) };
             let meters = 10_f64.powf(chance.random_range(-1.0..7.7));
@@ -156,6 +160,7 @@ mod tests {
                 false => GeoArea::Rectangle { width: meters * chance.random_range(0.1..9.0), height: meters },
             };
             let ranges = area.scores_around(center);
+            // At most 3 by 3 squares, and the two ranges beyond the map.
             assert!(ranges.len() <= 11 && ranges.iter().flat_map(|(start, end)| [start, end]).is_sorted());
             let degrees = (meters / EARTH_RADIUS_METERS).to_degrees();
             for _ in 0..20 {
@@ -170,6 +175,7 @@ mod tests {
                 }
             }
         }
+        // Enough of the 100,000 random points were inside their area for the test to mean something.
         assert!(inside > 20_000, "{inside}");
     }
 

@@ -1,4 +1,7 @@
-//! Commands on hashes.
+//! Commands on hashes. Each function parses its arguments (0 is the command's name, 1 the key), and hands a closure to a helper of
+//! `typed.rs`. `read` is for a read whose cost, its `Effort`, is known beforehand. `query` is for one that is charged as it runs. `edit` is
+//! for a write, and `Adds` says what counts against the quota. The name given to `save` is the keyspace event. Costs are in *steps*, each
+//! about a nanosecond of CPU time.
 
 use super::arguments::refuse;
 use super::listing::{all_of, bounded_bulk, list_each};
@@ -12,6 +15,7 @@ use crate::api::resp::reply::Reply;
 use crate::api::resp::request::Request;
 use crate::collections::{Collection as _, Element, Hash};
 
+/// `Spec::new` takes the name, the arity (negative: at least that many), the flag, the key positions and the parser.
 #[rustfmt::skip]
 pub(in crate::api::resp::commands) static COMMANDS: &[Spec] = &[
     Spec::new("hget", 3, "readonly", ONE_KEY, get)
@@ -57,9 +61,10 @@ fn measure(args: Args<'_>, limits: Limits<'_>, of: fn(&[u8]) -> usize) -> Result
     read(args, limits, Effort::Lookup, move |hash: &Hash, args, reply| reply.count(hash.get(args.at(2)).map_or(0, of)))
 }
 
+/// `HMGET`.
 fn get_each(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     let (count, is_repeated) = (args.len() - 2, |place| args.from(place + 1).any(|field| field == args.at(place)));
-    // A field that is named many times makes the reply longer than the value.
+    // A field that is named many times can make the reply longer than the whole hash, so its size is checked as it is written.
     if count > COMPARED_FIELDS_MAX || (2..args.len()).any(is_repeated) {
         return query(args, limits, move |hash: &Hash, args, work, reply| {
             reply.array(count);
@@ -90,6 +95,7 @@ fn column(args: Args<'_>, limits: Limits<'_>, of: fn(Element<'_>) -> &[u8]) -> R
     })
 }
 
+/// `HSET` and `HMSET`. `answer` writes the reply, given the number of new fields.
 fn set(args: Args<'_>, limits: Limits<'_>, name: &str, answer: fn(usize, &mut Reply<'_>)) -> Result<Request, Refusal> {
     if !args.len().is_multiple_of(2) {
         return Err(wrong_arity(name));
@@ -126,6 +132,7 @@ fn add(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
 
 fn add_float(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     let Some(more) = Float::parse(args.at(3)) else { return refuse("value is not a valid float") };
+    // `plus` returns `None` if the sum is not finite.
     if Float::ZERO.plus(more).is_none() {
         return refuse("value is NaN or Infinity");
     }

@@ -1,4 +1,4 @@
-//! Writes the elements of a collection to a reply.
+//! Writes the elements of a collection to a reply. `places` are indexes of elements in the collection.
 
 use std::ops::{ControlFlow, Range};
 
@@ -22,7 +22,7 @@ pub(super) fn directed(places: Range<usize>, is_reverse: bool) -> impl ExactSize
     places.map(move |place| if is_reverse { end - 1 - (place - start) } else { place })
 }
 
-/// Writes each element at `places` to the reply. Stops once the reply is too long, which the caller has to
+/// Writes each element at `places` to the reply. For a paged collection it stops once the reply is too long, which the caller has to
 /// [check](super::typed::check_listed).
 pub(super) fn list_each(
     from: &impl Collection,
@@ -37,6 +37,7 @@ pub(super) fn list_each(
     });
 }
 
+/// Writes the elements in `span` as an array, without a hash's values or a sorted set's scores.
 pub(super) fn names(from: &impl Collection, span: Listed, reply: &mut Reply<'_>) {
     reply.array(span.0.len());
     list_each(from, span, reply, |element, reply| reply.bulk(element.name));
@@ -46,12 +47,14 @@ pub(super) fn names(from: &impl Collection, span: Listed, reply: &mut Reply<'_>)
 pub(super) fn bounded_bulk(element: Option<&[u8]>, work: &Workspace<'_>, reply: &mut Reply<'_>) -> Ran {
     let length = element.map_or(0, <[u8]>::len);
     check_reply_bytes(reply.bytes() + length)?;
+    // Account for the reply's memory, and charge the work to the command's CPU budget.
     work.hold(MemoryUse::Reply, reply.bytes() + length)?;
     work.budget.pay(ELEMENT_STEPS + copy_steps(length))?;
     reply.bulk_or_nil(element);
     Ok(())
 }
 
+/// Writes all members of a set. A small set of integers is listed in numeric order, as Redis does.
 pub(super) fn members(set: &Set, reply: &mut Reply<'_>) {
     reply.set(set.len());
     match set.as_few_integers() {
@@ -60,6 +63,7 @@ pub(super) fn members(set: &Set, reply: &mut Reply<'_>) {
     }
 }
 
+/// Writes the members of a sorted set in `span`, each with its score if `with_scores` is set.
 pub(super) fn scored(set: &SortedSet, span: Listed, with_scores: bool, reply: &mut Reply<'_>) {
     let answer = begin_scored(span.0.len(), with_scores, reply);
     list_each(set, span, reply, |member, reply| answer(member.score, member.name, reply));

@@ -1,4 +1,8 @@
 //! Commands on lists. Those that take from an end are in `pops.rs`.
+//!
+//! Each command's function parses its arguments, and returns a request with a closure that later runs on the list. `read` takes the
+//! read's cost class (`Effort`), and `edit` what the write counts against the quota (`Adds`). Argument 0 is the command, and 1 the key.
+//! A missing key is an empty list. As in all collections, an element's bytes are its *name*, and its index is its *place*.
 
 use std::ops::{ControlFlow, Range};
 
@@ -12,6 +16,8 @@ use crate::api::resp::reply::REPLY_BYTES_MAX;
 use crate::api::resp::request::Request;
 use crate::collections::{Collection as _, List};
 
+/// Each entry has the name, the arity (negative for "at least"), the flag, the positions of the keys, and the parser. `about` adds the
+/// group, the Redis version that introduced the command, its complexity and a summary.
 #[rustfmt::skip]
 pub(in crate::api::resp::commands) static COMMANDS: &[Spec] = &[
     Spec::new("lpush", -3, "write", ONE_KEY, |a, l| push(a, l, CollectionEnd::First, true))
@@ -55,7 +61,7 @@ pub(super) fn outermost(length: usize, end: CollectionEnd, count: usize) -> Rang
     if end == CollectionEnd::First { 0..count.min(length) } else { length.saturating_sub(count)..length }
 }
 
-/// The list once each of `elements` was pushed, and the name of the event.
+/// The list once each of `elements` was pushed, and the name of the keyspace event.
 pub(super) fn pushed<'a>(
     list: &List,
     end: CollectionEnd,
@@ -67,6 +73,7 @@ pub(super) fn pushed<'a>(
     }
 }
 
+/// `LPUSH` and `RPUSH`, or, if `creates` is false, `LPUSHX` and `RPUSHX`, which leave a missing key alone.
 fn push(args: Args<'_>, limits: Limits<'_>, end: CollectionEnd, creates: bool) -> Result<Request, Refusal> {
     edit(args, limits, Adds::Arguments, move |list: &List, editor, reply| {
         if list.is_empty() && !creates {
@@ -81,10 +88,12 @@ fn push(args: Args<'_>, limits: Limits<'_>, end: CollectionEnd, creates: bool) -
 fn range(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     let indexes = Indexes::parse(args.at(2), args.at(3))?;
     read(args, limits, Effort::Elements(indexes.count_max()), move |list: &List, _, reply| {
+        // Reply with these elements. `false`: not in reverse.
         names(list, (indexes.of(list.len()), false), reply);
     })
 }
 
+/// Parses an index, which counts from the end if it is negative. `None` if it is out of range.
 fn place_of(index: &[u8], list: &List) -> Result<Option<usize>, Refusal> {
     Ok(Indexes::parse(index, index)?.of(list.len()).next())
 }
@@ -92,6 +101,7 @@ fn place_of(index: &[u8], list: &List) -> Result<Option<usize>, Refusal> {
 fn get(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     read(args, limits, Effort::Elements(1), |list: &List, args, reply| match place_of(args.at(2), list) {
         Ok(Some(place)) => reply.bulk(list.name(place)),
+        // An invalid index is an error only if the key exists.
         Err(refusal) if !list.is_empty() => reply.refusal(&refusal),
         _ => reply.nil(),
     })
@@ -107,7 +117,8 @@ fn set(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     })
 }
 
-/// The indexes of the elements that equal `wanted`: up to `count` of them, after the first `skipped` matches.
+/// The indexes of the elements that equal `wanted`: up to `count` of them, after the first `skipped` matches. It searches the range
+/// `places`, backwards if `is_reverse`, and stops at `FOUND_MAX + 1`, so that the caller can tell that there are too many.
 fn places_of(list: &List, wanted: &[u8], (places, is_reverse): Listed, skipped: usize, count: usize) -> Vec<usize> {
     let (mut found, mut equal, mut each_place) = (Vec::new(), 0, directed(places.clone(), is_reverse));
     list.walk(places, is_reverse, |element| {
@@ -120,6 +131,7 @@ fn places_of(list: &List, wanted: &[u8], (places, is_reverse): Listed, skipped: 
 }
 
 fn insert(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
+    // The new element goes to the pivot's index plus `shift`: 0 for `BEFORE`, 1 for `AFTER`.
     let shift = ["BEFORE", "AFTER"].iter().position(|side| args.is(2, side)).ok_or_else(syntax)?;
     edit(args, limits, Adds::Arguments, move |list: &List, editor, reply| {
         let Some(pivot) = places_of(list, editor.args.at(3), all_of(list), 0, 1).pop() else {
@@ -146,6 +158,7 @@ fn trim(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
 fn remove(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     let count = integer(args.at(2))?;
     edit(args, limits, Adds::Nothing, move |list: &List, editor, reply| {
+        // A negative count removes from the tail, and 0 removes all matches.
         let places = places_of(list, editor.args.at(3), (0..list.len(), count < 0), 0, or_unlimited(magnitude(count)));
         if places.len() > FOUND_MAX {
             let why =
@@ -157,6 +170,7 @@ fn remove(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     })
 }
 
+/// `LPOS`. `RANK` is the first match to report, counted from the tail if negative. `MAXLEN` limits how many elements are compared.
 fn position(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     let (mut options, mut rank, mut count, mut compared) = (OptionReader::new(args, 3), 1, None, 0);
     while options.left() > 0 {

@@ -1,4 +1,7 @@
 //! Commands that take from an end of a list or of a sorted set, and their forms that wait for an element.
+//!
+//! In the table, `a` is a command's arguments and `l` the limits. A `Some(a.at(n))` is the timeout argument of a blocking form.
+//! `Ran` is the result of a command's body, whose error is either a refusal to reply with or a reason to stop the run.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -63,6 +66,7 @@ pub(in crate::api::resp::commands) static COMMANDS: &[Spec] = &[
         .counts_keys(2).blocking(),
 ];
 
+/// The keys are all arguments from the first to the last but one, in steps of 1. The last is the timeout.
 const ALL_BUT_LAST: KeyPositions = (1, -2, 1);
 
 /// A collection with two ends.
@@ -72,11 +76,13 @@ trait Poppable: Collection {
     /// How many reply items one element takes.
     const WIDTH: usize;
 
+    /// The name of the keyspace event for a pop at that end, which is also the command's name.
     fn event(end: CollectionEnd) -> &'static str;
     /// The command that adds at that end.
     fn adder(end: CollectionEnd) -> &'static str;
     /// The collection without the elements at these indexes.
     fn cut(&self, indexes: Range<usize>) -> Self;
+    /// Writes one element to the reply, as `WIDTH` items.
     fn answer(element: Element<'_>, reply: &mut Reply<'_>);
 }
 
@@ -143,6 +149,7 @@ fn take<C: Poppable>(from: &C, key: &Key, end: CollectionEnd, count: usize, work
     Ok((indexes, end == Last))
 }
 
+/// `LPOP` and `RPOP`.
 fn pop_list(args: Args<'_>, limits: Limits<'_>, end: CollectionEnd) -> Result<Request, Refusal> {
     let count = if args.len() > 3 { Err(wrong_arity(List::event(end))) } else { pop_count(args) }?;
     edit(args, limits, Adds::Nothing, move |list: &List, editor, reply| {
@@ -157,11 +164,13 @@ fn pop_list(args: Args<'_>, limits: Limits<'_>, end: CollectionEnd) -> Result<Re
     })
 }
 
+/// `ZPOPMIN` and `ZPOPMAX`.
 fn pop_sorted(args: Args<'_>, limits: Limits<'_>, end: CollectionEnd) -> Result<Request, Refusal> {
     let count = pop_count(args)?;
     edit(args, limits, Adds::Nothing, move |set: &SortedSet, editor, reply| {
         let taken = take(set, editor.key, end, count.unwrap_or(1), editor.work)?;
         if count.is_some() {
+            // `true`: with scores.
             scored(set, taken, true, reply);
         } else {
             reply.array(2 * taken.0.len());
@@ -188,10 +197,12 @@ fn pop_request<C: Poppable>(
     pop: impl Fn(&mut Workspace<'_>, &mut Reply<'_>) -> Ran<bool> + Send + Sync + 'static,
 ) -> Result<Request, Refusal> {
     let run = move |work: &mut Workspace<'_>, reply: &mut Reply<'_>| {
+        // An error reply counts as a result, so that a blocking command ends with it instead of waiting.
         pop(work, reply).or_else(|halt| halt.write_reply(reply).map(|()| true))
     };
     Ok(match seconds {
         Some(seconds) => {
+            // The command that returns the element to its key if the client has left by the time it is taken.
             let put_back = target.is_none().then(|| C::adder(end));
             Request::blocking(
                 Wait { keys, awaited: Awaited::Element(C::KIND), target, put_back, timeout: timeout(seconds, limits)? },
@@ -199,6 +210,7 @@ fn pop_request<C: Poppable>(
             )
         }
         None => Request::atomic(keys.into_iter().chain(target).collect(), move |work, reply| {
+            // The command only removes or moves data, so a full quota does not refuse it.
             work.buffer.set_freeing(true);
             run(work, reply).map(drop)
         }),

@@ -1,4 +1,5 @@
-//! Commands that pick fields or members at random.
+//! Commands that pick fields or members at random. `query` and `edit` (`typed.rs`) run a closure on the key's collection, to read or to
+//! change it. In the closure, `work` is the command's workspace: its transaction buffer and its CPU budget.
 
 use std::collections::HashMap;
 
@@ -24,7 +25,7 @@ pub(in crate::api::resp::commands) static COMMANDS: &[Spec] = &[
         .about("sorted-set", "6.2.0", O_ANSWERED, "Random members"),
 ];
 
-/// The size of the empty string in a reply.
+/// The size of the smallest element in a reply, the empty string `$0\r\n\r\n`.
 const BULK_BYTES_MIN: usize = 6;
 
 /// Writes the value or score that belongs to the name at an index.
@@ -35,8 +36,9 @@ fn below(bound: usize, work: &mut Workspace<'_>) -> usize {
     (work.buffer.random() as usize).checked_rem(bound).unwrap_or(0)
 }
 
-/// Up to `count` distinct random indexes: the start of a shuffle that stores only the indexes that it has swapped.
+/// Up to `count` distinct random indexes below `length`: the first steps of a Fisher-Yates shuffle that stores only the swapped indexes.
 fn distinct(length: usize, count: usize, work: &mut Workspace<'_>) -> Ran<Vec<usize>> {
+    // Check the memory, and charge the CPU budget, before anything is drawn.
     work.check_collection(count.min(length) * HELD_ELEMENT_BYTES)?;
     work.pay_each(2 * count.min(length))?;
     if count >= length {
@@ -82,7 +84,8 @@ fn random_scored(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal>
     pick(args, limits, args.is(3, "WITHSCORES").then_some(score))
 }
 
-/// `SRANDMEMBER`, `HRANDFIELD` and `ZRANDMEMBER`. With a negative count, the same element may come many times.
+/// `SRANDMEMBER`, `HRANDFIELD` and `ZRANDMEMBER`. With a negative count, the same element may come many times. `companion` is given for
+/// `WITHVALUES` and `WITHSCORES`.
 fn pick<C: Collection>(
     args: Args<'_>,
     limits: Limits<'_>,
@@ -101,6 +104,7 @@ fn pick<C: Collection>(
         return refuse("value is out of range");
     }
     query(args, limits, move |from: &C, _, work, reply| {
+        // For a negative count `places` is empty, and each index is drawn independently below.
         let places = distinct(from.len(), magnitude(count.max(0)), work)?;
         let count = if count < 0 && !from.is_empty() { magnitude(count) } else { places.len() };
         check_reply_bytes(count.saturating_mul(BULK_BYTES_MIN))?;

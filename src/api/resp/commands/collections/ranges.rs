@@ -11,6 +11,8 @@ use crate::api::resp::commands::spec::{O_ANSWERED, O_LENGTH, O_LOG, ONE_KEY, Spe
 use crate::api::resp::request::Request;
 use crate::collections::{Collection as _, SortedSet};
 
+/// Each row has a name, an arity (negative: at least that many words), a flag, the keys' positions and a parser (`spec.rs`). A parser takes
+/// the arguments `a` and the size limits `l`.
 #[rustfmt::skip]
 pub(in crate::api::resp::commands) static COMMANDS: &[Spec] = &[
     Spec::new("zrange", -4, "readonly", ONE_KEY, |a, l| range(a, l, None))
@@ -95,6 +97,7 @@ impl MemberRange {
         }
     }
 
+    /// The ranks of the members that are in this range.
     fn of(&self, set: &SortedSet) -> Range<usize> {
         match self {
             Self::Ranks(indexes) => indexes.of(set.len()),
@@ -111,15 +114,18 @@ struct RangeQuery {
     range: MemberRange,
     is_reverse: bool,
     with_scores: bool,
+    /// The offset of `LIMIT`.
     skipped: usize,
     count_max: usize,
 }
 
 impl RangeQuery {
-    /// `fixed` is what the command's name already determines: the kind of range, and whether it is reversed.
+    /// `fixed` is what the command's name already determines: the kind of range, and whether it is reversed. `stores` is true for
+    /// `ZRANGESTORE`, which has a second key before the range.
     fn parse(args: Args<'_>, fixed: Option<(RangeBy, bool)>, stores: bool) -> Result<Self, Refusal> {
         let mut options = OptionReader::new(args, 2 + usize::from(stores));
         let (from, to) = (options.word(), options.word());
+        // `limit` is the offset and the count of `LIMIT`. In `takes`, the number says how many operands must follow the option.
         let ((mut by, mut is_reverse), mut with_scores, mut limit) = (fixed.unzip(), false, (0, -1));
         while options.left() > 0 {
             if !stores && options.takes("WITHSCORES", 0) {
@@ -168,6 +174,7 @@ impl RangeQuery {
     }
 }
 
+/// `ZRANGE` and its older variants, such as `ZREVRANGEBYSCORE`. `fixed` is as in `RangeQuery::parse`.
 fn range(args: Args<'_>, limits: Limits<'_>, fixed: Option<(RangeBy, bool)>) -> Result<Request, Refusal> {
     let asked = RangeQuery::parse(args, fixed, false)?;
     read(args, limits, Effort::Elements(asked.count_max), move |set, _, reply| {
@@ -175,10 +182,12 @@ fn range(args: Args<'_>, limits: Limits<'_>, fixed: Option<(RangeBy, bool)>) -> 
     })
 }
 
+/// `ZRANGESTORE`.
 fn store(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     let (asked, to, from) = (RangeQuery::parse(args, None, true)?, limits.key(args.at(1))?, limits.key(args.at(2))?);
     let keys = vec![to.clone(), from.clone()];
     let run = program(args, move |_, work, reply| {
+        // The source is only read. Opening it and `pay_each` charge the command's work budget, and `check_collection` bounds its memory.
         let set = work.open_to_change(&from)?;
         let (ranks, _) = asked.span(&set);
         work.pay_each(ranks.len())?;
@@ -189,11 +198,13 @@ fn store(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     Ok(Request::atomic(keys, run))
 }
 
+/// `ZCOUNT` and `ZLEXCOUNT`.
 fn count(args: Args<'_>, limits: Limits<'_>, by: RangeBy) -> Result<Request, Refusal> {
     let range = MemberRange::parse(by, args.at(2), args.at(3))?;
     read(args, limits, Effort::Lookup, move |set, _, reply| reply.count(range.of(set).len()))
 }
 
+/// The `ZREMRANGEBY` commands. `event` is the name of the keyspace notification.
 fn remove(args: Args<'_>, limits: Limits<'_>, by: RangeBy, event: &'static str) -> Result<Request, Refusal> {
     let range = MemberRange::parse(by, args.at(2), args.at(3))?;
     edit(args, limits, Adds::Nothing, move |set: &SortedSet, editor, reply| {

@@ -2,6 +2,9 @@
 //!
 //! A page of a scan has the names whose checksums lie between two cursors. A name's checksum is the same on every node, whatever other
 //! elements are added or removed. So an element that exists throughout a scan is returned exactly once.
+//!
+//! Such a page is one reply. It is unrelated to the pages of a *paged* collection, a large one that is stored as a tree of rows. A *flat*
+//! collection is stored in one row.
 
 use std::ops::{ControlFlow, Range};
 
@@ -45,14 +48,17 @@ fn page(start: u64, count: usize, length: usize) -> Range<u64> {
     start..start.saturating_add(CURSORS.div_ceil(pages as u64)).min(CURSORS)
 }
 
+/// Parses `key cursor [MATCH pattern] [COUNT n]`. `companion` is `None` for a set, whose reply has only names.
 fn scan<C: Collection>(
     args: Args<'_>,
     limits: Limits<'_>,
     companion: Option<ScanCompanion>,
 ) -> Result<Request, Refusal> {
+    // `false`: these commands have no `TYPE` option.
     let (start, options) = (cursor(args.at(2))?, Scan::parse(OptionReader::new(args, 3), limits, false));
     let options = options.map(|scan| (scan.pattern.as_deref().map(Glob::new), scan.count));
     query(args, limits, move |from: &C, _, work, reply| {
+        // An error in the options is reported only if the collection has elements.
         let (glob, count) = if from.is_empty() { &(None, 1) } else { options.as_ref().map_err(Refusal::clone)? };
         let (mut found, mut bytes) = (Vec::new(), 0);
         let next = each_of_page(from, start, *count, work, |element| {
@@ -72,7 +78,8 @@ fn scan<C: Collection>(
     })
 }
 
-/// Passes the elements of the page at `start` to `each`, which returns whether the reply can take more. Returns the next cursor.
+/// Passes the elements of the page at `start` to `each`, which returns whether the reply can take more. Returns the next cursor,
+/// which is 0 after the last page.
 fn each_of_page<C: Collection>(
     from: &C,
     start: u64,
@@ -81,6 +88,7 @@ fn each_of_page<C: Collection>(
     mut each: impl FnMut(Element<'_>) -> Ran<bool>,
 ) -> Ran<u64> {
     let Form::Paged(paged) = from.form() else {
+        // A flat collection: compute the checksum of every name, and charge that work to the command's budget first.
         work.budget.pay(copy_steps(from.bytes().len()) + 32 * from.len())?;
         let page = page(start, count, from.len());
         let elements = (0..from.len()).map(|place| from.element(place));
@@ -89,6 +97,7 @@ fn each_of_page<C: Collection>(
         }
         return Ok(page.end % CURSORS);
     };
+    // A paged collection is ordered by checksum, so the scan continues at the cursor.
     let Ok(start) = u32::try_from(start) else { return Ok(0) };
     let (mut left, mut ended) = (count.min(COUNT_MAX), Ok(true));
     let next = paged.scan(start, |element| {

@@ -1,4 +1,8 @@
 //! Commands on the members of a set. Unions and the like are in `algebra.rs`, random members in `random_members.rs`.
+//!
+//! `spec.rs` explains the rows of `COMMANDS`. An arity counts the command's name, and a negative one is a minimum.
+//! `read` and `edit` (`typed.rs`) run a closure on the set that argument 1 names. `Effort` is the cost class of a read, and `Adds` is what
+//! an edit counts against the quota. The string passed when saving, such as `"sadd"`, names the keyspace notification.
 
 use super::listing::members;
 use super::typed::{Adds, Effort, edit, length, program, read};
@@ -49,14 +53,17 @@ fn contains_each(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal>
     })
 }
 
+/// `SMOVE source destination member`, as one transaction on both keys.
 fn move_member(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     let (from, to) = (limits.key(args.at(1))?, limits.key(args.at(2))?);
     let keys = vec![from.clone(), to.clone()];
     let run = program(args, move |args, work, reply| {
         let (source, member) = (work.open_to_change::<Set>(&from)?, args.at(3));
+        // If the source is empty, the destination is not read, so its type causes no error.
         let target = if source.is_empty() { Set::default() } else { work.open_to_change(&to)? };
         let is_member = source.contains(member);
         if is_member && from != to {
+            // These writes only move data, so a full quota allows them.
             work.buffer.set_freeing(true);
             if !target.contains(member) {
                 work.save(&to, &target.with([member]), "sadd")?;

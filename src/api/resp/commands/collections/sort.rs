@@ -1,4 +1,5 @@
-//! `SORT`. The keys that its patterns name join its transaction, like the keys that a script uses without declaring them.
+//! `SORT` and `SORT_RO`. The patterns of `BY` and `GET` name further keys, which are known only while the command runs. Those keys join its
+//! transaction, like the keys that a script uses without declaring them.
 
 use bytes::Bytes;
 
@@ -33,6 +34,7 @@ struct SortOptions {
     is_alpha: bool,
     /// The pattern of `BY` names no key, so the elements are not sorted.
     keeps_order: bool,
+    /// The offset and the count of `LIMIT`. A negative count means no limit.
     skipped: usize,
     count: Option<usize>,
     /// The pattern that gives the value to sort each element by.
@@ -42,6 +44,7 @@ struct SortOptions {
     target: Option<Key>,
 }
 
+/// Parses either command. `may_store` is false for `SORT_RO`, which has no `STORE`.
 fn sort(args: Args<'_>, limits: Limits<'_>, may_store: bool) -> Result<Request, Refusal> {
     let (options, key) = (SortOptions::parse(args, limits, may_store)?, limits.key(args.at(1))?);
     let keys = [&key].into_iter().chain(&options.target).cloned().collect();
@@ -124,7 +127,7 @@ impl SortOptions {
         let (mut rows, mut bytes) = (Vec::with_capacity(from.len()), 0);
         for (index, element) in from.names().enumerate() {
             let weight = look_up(self.by.as_deref().unwrap_or(b"#"), element, work)?;
-            // Many elements may name one long value, and sorting cannot be stopped once it has begun.
+            // The sort itself cannot be interrupted, and many elements may name the same long value. So bound and charge the bytes first.
             let length = weight.as_ref().map_or(0, Bytes::len);
             bytes += length;
             if bytes > REPLY_BYTES_MAX {

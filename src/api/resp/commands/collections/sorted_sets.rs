@@ -1,4 +1,8 @@
 //! Commands on single members of a sorted set. Those on ranges are in `ranges.rs`.
+//!
+//! `spec.rs` explains the rows of `COMMANDS`. An arity counts the command's name, and a negative one is a minimum.
+//! `read` and `edit` (`typed.rs`) run a closure on the sorted set that argument 1 names. `Effort` is the cost class of a read, and `Adds`
+//! is what an edit counts against the quota. *Steps* are the unit in which a connection's work is counted, so that it yields in time.
 
 use std::collections::BTreeMap;
 
@@ -61,7 +65,8 @@ impl Scoring {
         }
     }
 
-    /// The arguments end with a group of `width` words for each of `scores`, and each group ends with its member.
+    /// Builds the request that gives members these `scores`. The arguments end with a group of `width` words for each score, and each group
+    /// ends with its member: `score member` for `ZADD`, `longitude latitude member` for `GEOADD`.
     pub(super) fn request(
         self,
         args: Args<'_>,
@@ -73,6 +78,8 @@ impl Scoring {
         edit(args, limits, Adds::Arguments, move |set: &SortedSet, editor, reply| {
             let names = editor.args.from(first).step_by(width);
             pay_search(set, scores.len(), editor.work)?;
+            // `new` has the changed scores, so that a member named twice sees its first change. `counted` is the reply, or `last` with
+            // `INCR`.
             let (mut new, mut counted, mut last) = (BTreeMap::new(), 0, None);
             for ((old, member), given) in set.scores(names.clone()).into_iter().zip(names).zip(&scores) {
                 let before = new.get(member).copied().or(old);
@@ -96,11 +103,12 @@ impl Scoring {
     }
 }
 
-/// Charges the cost of finding this many members by name. An edit has already been charged for the first.
+/// Charges for finding this many members by name: one pass over the set for each, up to eight. `edit` has already charged for the first.
 fn pay_search(set: &SortedSet, names: usize, work: &Workspace<'_>) -> Result<(), Stop> {
     work.budget.pay(names.saturating_sub(1).min(8) * pass_steps(set))
 }
 
+/// Parses `ZADD`, or `ZINCRBY` if `increments` is set.
 fn add(args: Args<'_>, limits: Limits<'_>, increments: bool) -> Result<Request, Refusal> {
     let mut options = OptionReader::new(args, 2);
     let [only_new, only_old, counts_changed, only_up, only_down, incr] =

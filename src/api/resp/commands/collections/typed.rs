@@ -6,6 +6,9 @@
 //!
 //! A command gets a copy of its arguments when it runs, because Redis reports some errors in them only after it has read the key. A
 //! command first validates, then saves, then replies. So a refusal leaves neither a change nor half a reply.
+//!
+//! `read` is for replies whose cost can be estimated beforehand; it builds a *view*, which computes a reply from one value. `query` is for
+//! reads that pay as they go, and `edit` for writes. A `Workspace` is a running command's access to its transaction buffer and its budget.
 
 use std::marker::PhantomData;
 
@@ -36,6 +39,7 @@ const PAGED_ARGUMENTS_IN_USUAL_TIME: usize = 1_024;
 pub(super) enum Halt {
     /// The command replies with this error, and its transaction continues.
     Refused(Refusal),
+    /// The whole attempt stops, for example because its budget is spent or it lacks pages.
     Stopped(Stop),
 }
 
@@ -75,7 +79,7 @@ fn malformed(why: Malformed) -> Refusal {
     Refusal::new(format!("ERR {why}"))
 }
 
-/// The collection in a value, which `form` opens.
+/// The collection in `value`, or an empty one if there is no value. `form` decodes the value, and decides whether pages can be read.
 fn opened<C: Collection>(
     value: Option<&Value>,
     form: impl FnOnce(&Value) -> Result<Form, Malformed>,
@@ -88,6 +92,7 @@ fn opened<C: Collection>(
 }
 
 impl Workspace<'_> {
+    /// Opens a value that the caller has already read. `open` reads it from a key first.
     pub(super) fn opened<C: Collection>(&self, value: Option<&Value>) -> Result<C, Refusal> {
         opened(value, |value| self.form_of(value))
     }
@@ -257,7 +262,8 @@ pub(super) fn read<C: Collection>(
     effort: Effort,
     answer: impl Fn(&C, Args<'_>, &mut Reply<'_>) + Send + Sync + 'static,
 ) -> Result<Request, Refusal> {
-    // A view of a key without a value runs inline, whatever it costs. So a command with many arguments runs as a query.
+    // A view of a key without a value runs on the connection's task, whatever it costs. So a command with many arguments runs as a query
+    // instead, which is charged for them.
     if args.len() > SMALL_STEPS_MAX / ELEMENT_STEPS {
         return query(args, limits, move |collection: &C, args, work, reply| {
             work.budget.pay(8 * collection.bytes().len())?;

@@ -1,4 +1,5 @@
-//! Commands on HyperLogLogs, which are strings. Pure.
+//! Commands on HyperLogLogs. Pure. A HyperLogLog, or *sketch*, is a string value that estimates the number of distinct elements from 16,384
+//! small *registers* (`sketch.rs`). Commands charge their work to a budget of *steps*.
 //!
 //! `PFCOUNT` uses a count that Redis has cached in the value, but stores none. Storing one would make it a write, which needs a
 //! majority and the right to write.
@@ -55,6 +56,7 @@ fn save(key: &Key, sketch: Sketch, work: &mut Workspace<'_>, reply: &mut Reply<'
     fits
 }
 
+/// `PFADD`. Replies 1 if it has created the key or changed a register. The value grows by at most `DENSE_BYTES`.
 fn add(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     let (key, elements): (_, Vec<_>) = (limits.key(args.at(1))?, args.from(2).map(copy).collect());
     Ok(Request::edit(key, DENSE_BYTES, move |key, work, reply| {
@@ -83,6 +85,7 @@ fn refuse(refusal: &Refusal, reply: &mut Reply<'_>) -> Result<(), Stop> {
     Ok(())
 }
 
+/// Computes the reply to `PFCOUNT` of one key.
 struct Cardinality;
 
 impl View for Cardinality {
@@ -98,6 +101,7 @@ impl View for Cardinality {
     }
 }
 
+/// `PFCOUNT`. With one key it is a plain read. Several keys are read atomically, and their union is counted.
 fn count(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     if args.len() == 2 {
         return Ok(Request::view(limits.key(args.at(1))?, Cardinality));
@@ -112,6 +116,7 @@ fn count(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     }))
 }
 
+/// `PFMERGE`. The first key is the target, and is also one of the sources.
 fn merge(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     let (target, keys) = (limits.key(args.at(1))?, limits.keys(args.from(1))?);
     Ok(Request::atomic(keys.clone(), move |work, reply| {

@@ -1,4 +1,4 @@
-//! A HyperLogLog in Redis' byte format. Pure.
+//! A HyperLogLog *sketch*, which estimates the number of distinct elements added to it, in Redis' byte format. Pure.
 //!
 //! ```text
 //!   "HYLL" │ 0 dense, 1 sparse │ 3 unused │ cached count, 8 bytes, little-endian; the top bit says stale │ registers
@@ -30,6 +30,7 @@ pub(super) const DENSE_BYTES: usize = HEADER_BYTES + REGISTERS * REGISTER_BITS /
 
 /// A sparse sketch becomes dense when it would grow past this size: the default of Redis' `hll-sparse-max-bytes`.
 const SPARSE_BYTES_MAX: usize = 3000;
+/// The limits of the sparse encodings: the highest rank, the longest run of zeros in one byte, and the longest run of another rank.
 const SPARSE_RANK_MAX: u8 = 32;
 const SHORT_ZEROS_MAX: usize = 64;
 const RANKED_RUN_MAX: usize = 4;
@@ -83,7 +84,7 @@ impl Sketch {
         if self.is_dense { 0 } else { self.body.len() }
     }
 
-    /// True if a register has changed.
+    /// Adds an element. Returns true if a register has changed.
     pub(super) fn add(&mut self, element: &[u8]) -> Result<bool, Invalid> {
         let hash = murmur64a(element);
         let rank = (hash >> INDEX_BITS).trailing_zeros().min(RANK_BITS) + 1;
@@ -141,11 +142,13 @@ impl Sketch {
         Ok(rank > before)
     }
 
-    /// None, and no change, if the sparse form cannot hold the result.
+    /// `raise` for the sparse form. Returns `None`, and changes nothing, if that form cannot hold the result.
     fn raise_sparse(&mut self, index: usize, rank: u8) -> Result<Option<bool>, Invalid> {
         if rank > SPARSE_RANK_MAX {
             return Ok(None);
         }
+        // Find the run that has the register. `at` is its byte position, `previous` that of the run before it, and `offset` the register's
+        // index within it.
         let (mut previous, mut at, mut offset) = (0, 0, index);
         let (run, next) = loop {
             let (run, next) = RankRun::at(&self.body, at).ok_or(Invalid::Corrupted)?;
@@ -157,6 +160,7 @@ impl Sketch {
         if run.rank >= rank {
             return Ok(Some(false));
         }
+        // Split the run into three: the registers before this one, this one with its new rank, and those after it.
         let (before, after) = (RankRun { length: offset, ..run }, RankRun { length: run.length - offset - 1, ..run });
         let split = [before, RankRun { rank, length: 1 }, after].into_iter().flat_map(RankRun::bytes);
         let growth = split.clone().count().saturating_sub(next - at);

@@ -44,7 +44,9 @@ struct DecodingTable {
     entries: usize,
 }
 
+/// A parser without recursion: `begin` opens a table, and `resume` reads one entry of the innermost open table at a time.
 struct Decoder<'a> {
+    /// The Lua call, with its state and the meter that counts the script's work.
     given: CallArguments<'a>,
     settings: Settings,
     text: &'a [u8],
@@ -52,9 +54,11 @@ struct Decoder<'a> {
     at: usize,
     /// The offset to report in errors: where the last token began, or where it became invalid.
     blamed: usize,
+    /// The tables that are not closed yet, innermost last.
     open: Vec<DecodingTable>,
 }
 
+/// Decodes the whole text as one Lua value.
 pub(super) fn value(given: CallArguments<'_>, settings: Settings, text: &[u8]) -> mlua::Result<Value> {
     given.meter.charge(text.len())?;
     if matches!(text, [0, _, ..] | [_, 0, ..]) {
@@ -178,7 +182,7 @@ impl<'a> Decoder<'a> {
     }
 }
 
-/// The number that a text begins with, and its length.
+/// The number that a text begins with, and its length. `reads_any` also allows a leading `+` or zeros, hexadecimal, `inf` and `nan`.
 fn number(text: &[u8], reads_any: bool) -> (JsonToken, usize) {
     let digits = text.strip_prefix(b"-").unwrap_or(text);
     // Forms that C's `strtod` reads, and JSON does not allow.

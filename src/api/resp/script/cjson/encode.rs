@@ -1,4 +1,6 @@
-//! `cjson.encode`
+//! `cjson.encode` for scripts: turns a Lua value into JSON, with the settings and error messages of Redis' `cjson` library.
+//!
+//! The encoder does not recurse. It keeps a stack of the tables that are partly written, and always continues with the innermost.
 
 use mlua::{Function, LuaString, Table, Value};
 
@@ -21,14 +23,17 @@ enum EncodingTable {
 }
 
 struct Encoder<'a> {
+    /// The call from Lua. It builds errors, and charges the script for the work done.
     given: CallArguments<'a>,
     settings: Settings,
     /// Lua's `next`.
     next: Function,
+    /// The partly written tables, outermost first.
     open: Vec<EncodingTable>,
     out: Vec<u8>,
 }
 
+/// The JSON text of `value`.
 pub(super) fn text(given: CallArguments<'_>, settings: Settings, value: &Value) -> mlua::Result<LuaString> {
     let next = given.lua.globals().raw_get("next")?;
     let mut encoder = Encoder { given, settings, next, open: Vec::new(), out: Vec::new() };
@@ -87,12 +92,15 @@ impl Encoder<'_> {
         }
     }
 
+    /// Opens a table: as an array if all its keys are positive integers, and as an object if not, or if it is empty. An array with too many
+    /// holes is an error, or becomes an object if the settings say so.
     fn table(&mut self, table: Table) -> mlua::Result<()> {
         let Settings { converts_sparse, sparse_ratio, sparse_safe, encode_depth_max, .. } = self.settings;
         let depth = self.open.len() + 1;
         if depth > encode_depth_max.min(DEPTH_MAX) {
             return Err(self.given.error(format!("Cannot serialise, excessive nesting ({depth})")));
         }
+        // The highest index and the number of entries. Both are 0 if any key is not a positive integer.
         let (length, count) = self.given.places(&table)?.unwrap_or_default();
         let is_sparse = sparse_ratio > 0 && length > sparse_safe.max(count.saturating_mul(sparse_ratio));
         if is_sparse && !converts_sparse {

@@ -1,4 +1,5 @@
-//! The Lua library `cjson`, with which Redis' scripts read and write JSON. Each byte of JSON counts as an instruction.
+//! The Lua library `cjson`, with which Redis' scripts read and write JSON. Each byte of JSON counts as one of the script's
+//! instructions.
 //!
 //! Neither direction recurses, so nesting uses no space on the thread's stack.
 
@@ -13,7 +14,8 @@ use mlua::Value;
 use self::settings::{SETTERS, Settings};
 use super::native::{CallArguments, Library, PerRun};
 
-/// Each instance of the library has its own settings, which are reset for each run.
+/// Adds the library's functions. Each instance, such as one from `cjson.new()`, has its own settings. They last for one run of a script: in
+/// the next, `PerRun::get` returns `None` again, and the defaults apply.
 pub(super) fn fill(library: &Library<'_>) -> mlua::Result<()> {
     let settings = PerRun::new();
     let (writing, reading) = (Rc::clone(&settings), Rc::clone(&settings));
@@ -24,6 +26,7 @@ pub(super) fn fill(library: &Library<'_>) -> mlua::Result<()> {
         only(given)?;
         decode::value(given, reading.get(given).unwrap_or(Settings::DEFAULT), &given.text(1)?.as_bytes())
     })?;
+    // The functions that change settings, such as `encode_max_depth`.
     for (name, arguments_max, setter) in SETTERS {
         let settings = Rc::clone(&settings);
         library.add(name, move |given| {

@@ -52,7 +52,8 @@ impl Settings {
 
 type Setter = fn(CallArguments<'_>, &mut Settings) -> mlua::Result<MultiValue>;
 
-/// Each setter, with its name and the most arguments that it takes.
+/// Each setter, with its name and the most arguments that it takes. In the closures, `g` is the given arguments and `s` the settings.
+/// `count` takes the position of its argument, from 1, and the allowed range.
 pub(super) const SETTERS: [(&str, usize, Setter); 7] = [
     ("encode_sparse_array", 3, sparse),
     ("encode_max_depth", 1, |g, s| count(g, 1, (1, COUNT_MAX), &mut s.encode_depth_max)?.into_lua_multi(g.lua)),

@@ -1,5 +1,5 @@
 //! A cache of the lineages of recently committed records: the ballots that each record was built on. A proposer that retries
-//! needs them to learn whether its earlier try took effect (rule 4). The rows in a shard file do not store them.
+//! needs them to learn whether its earlier try took effect (rule 4 of docs/protocol.md). The rows in a shard file do not store them.
 
 use std::time::Duration;
 

@@ -5,6 +5,8 @@
 //!
 //! A record is *pending* until it is applied to its shard. An answer is *sealed* until the journal is durable up to a position (an `Lsn`).
 //! `stored` is what the shard holds of a key. A key `is_covered` while an unsettled transaction has a write intent on it.
+//! That is unrelated to `cover`, which raises the ceiling over a ballot. A vote is *open* while it is not known to be chosen. All rule
+//! numbers in this file refer to docs/protocol.md.
 
 mod ahead;
 mod lineages;
@@ -36,7 +38,7 @@ const COUNTING_LEAD: Duration = Duration::from_millis(16);
 pub struct AcceptorConfig {
     /// How far ahead of the clock the durable ceiling is set.
     pub ceiling_lead: Duration,
-    /// A ballot is refused if it is more than this ahead of both the clock and the voters' horizon.
+    /// A ballot is refused if it is more than this ahead of both the clock and the *horizon*, how far the voters' ballots have advanced.
     pub max_skew: Duration,
     /// How many promises are kept for keys without a pending record. Beyond that, the older half is dropped and the floor is raised.
     pub promises_max: usize,
@@ -165,7 +167,7 @@ pub struct Acceptor {
     /// How many of `keys` have a pending record.
     pending: usize,
     pending_bytes: usize,
-    /// No open vote was given before this time.
+    /// A lower bound on when the oldest open vote was cast, by the monotonic clock.
     oldest_open: Duration,
     /// Until when the limit on promises is raised, after a wide round (one over very many keys).
     wide_until: Option<Duration>,
@@ -292,7 +294,7 @@ impl Acceptor {
         Sealed::new(self.cover(ballot, now), inner)
     }
 
-    /// Refuses every ballot up to this from now on, as if it had promised so for all keys; sealed until that is durable.
+    /// Refuses every ballot up to `ballot` from now on, for all keys. `inner` is sealed until the durable ceiling has reached that ballot.
     pub fn raise_floor<T>(&mut self, ballot: Ballot, now: Now, inner: T) -> Sealed<T> {
         self.floor = self.floor.max(ballot);
         self.seal(ballot, now, inner)
@@ -381,6 +383,8 @@ impl Acceptor {
             state.promised == ballot && state.pending.as_ref().is_none_or(|pending| pending.record.ballot < ballot)
         }) && stored.ballot() < ballot
             && ballot > self.refused_upto(address, stored);
+        // One Prepare is answered although it is not above the floor: if the floor is far ahead of the clock, nothing else refuses the
+        // ballot, and the key has an open vote that the proposer has to hear of (`promises_below_floor`, in `ahead.rs`).
         if ballot > effective || again {
             self.promise(address, ballot)?;
         } else if !self.promises_below_floor(now, ballot, std::iter::once((address, stored))) {
@@ -391,8 +395,8 @@ impl Acceptor {
         Ok(Sealed::new(covered.max(on_disk), Body::Promised { ballot, vote }))
     }
 
-    /// Whether this node may begin a direct round (rule 5) at `next`, right after the record at `held`, which [`Acceptor::peek`]
-    /// returned. That record has to be chosen, and nothing higher may have been promised since. On success the ballot is
+    /// Whether this node may skip the Prepare (a *direct round*, rule 5) at ballot `next`, right after the record at `held`, which
+    /// [`Acceptor::peek`] returned. That record has to be chosen, and nothing higher may have been promised since. On success `next` is
     /// promised, which is how the node remembers that it has used it.
     pub(super) fn may_go_on(&mut self, address: &Address, held: Ballot, next: Ballot, stored: &Stored) -> bool {
         let pending = self.keys.get(address).and_then(|state| state.pending.as_ref());
@@ -430,6 +434,7 @@ impl Acceptor {
         let lsn = self.append(Entry::Accepted(address.clone(), record.clone()));
         self.promise(address, ballot)?;
         self.set_pending(address, PendingVote { record, lsn, chosen: false, since: now.monotonic });
+        // `granted` says that the proposer's next ballot was promised too, which only nodes of 0.1.0 do.
         Ok(Sealed::new(lsn, Body::Accepted { ballot, granted: false }))
     }
 
@@ -492,6 +497,7 @@ impl Acceptor {
     /// Learns that the shard holds a record as new as `ballot`, and drops the older state of the key. After a restart,
     /// this is what removes a pending record whose commit reached the shard file but not the journal.
     pub fn on_stored(&mut self, address: &Address, ballot: Ballot) {
+        // Remove the key's write intent, unless it is newer than the stored record.
         self.lift(address, ballot);
         let Some(state) = self.keys.get_mut(address) else { return };
         if state.pending.as_ref().is_some_and(|pending| pending.record.ballot <= ballot) {
@@ -593,8 +599,8 @@ impl Acceptor {
             return Lsn(0);
         }
         let appended = self.ceilings_appended.iter().find(|(ceiling, _)| ballot <= *ceiling).map(|(_, lsn)| *lsn);
-        // The new ceiling is usually `usual_ceiling`, ahead of the clock. If the ballot is beyond that, or the clock is in doubt, it is `counting`,
-        // only just above the ballot.
+        // The new ceiling is usually `usual_ceiling`, ahead of the clock. If the ballot is beyond that, or the clock is in doubt, it is
+        // `counting`, only just above the ballot.
         let counting = Ballot(ballot.0.saturating_add(nanos(COUNTING_LEAD.min(self.config.ceiling_lead))));
         let usual_ceiling = self.usual_ceiling(now);
         appended.unwrap_or_else(|| {

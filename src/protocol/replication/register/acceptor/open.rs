@@ -1,4 +1,5 @@
-//! Open votes: records that the acceptor has accepted and does not know to be chosen. Lists them, finds stale ones, and drops them.
+//! Open votes: records that the acceptor has accepted and does not know to be chosen. Lists them, finds stale ones, and drops them. A
+//! record is *pending* from the vote until it has been applied to its shard, so that term also covers records that are known to be chosen.
 
 use std::time::Duration;
 
@@ -7,9 +8,9 @@ use crate::replication::register::message::Address;
 use crate::types::{Ballot, ShardId};
 
 impl Acceptor {
-    /// Drops the open votes in shards that this node no longer decides on. The new replicas know what became of those votes. If one
-    /// were still here when this node becomes a replica again, it might outrank what was chosen meanwhile. Returns the keys and
-    /// ballots of the dropped votes. Records that are known to be chosen stay until they are applied.
+    /// Drops the open votes in shards of which this node is no longer a replica, as `decides` says. The new replicas know what became of
+    /// those votes. If one were still here when this node becomes a replica again, it might outrank what was chosen meanwhile. Returns the
+    /// keys and ballots of the dropped votes. Records that are known to be chosen stay until they are applied.
     pub fn let_go(&mut self, decides: impl Fn(&ShardId) -> bool) -> Vec<(Address, Ballot)> {
         let is_obsolete = |address: &Address, pending: &PendingVote| !pending.chosen && !decides(&address.shard);
         let mut gone = self.drop_bundles(&decides);
@@ -25,7 +26,8 @@ impl Acceptor {
         gone
     }
 
-    /// Some keys whose record has been pending since before `before`, at most `limit`, and its ballot (rule 7).
+    /// At most `limit` keys whose vote has been open since the monotonic time `before` or longer, each with its ballot. The caller has to
+    /// settle them (rule 7 of docs/protocol.md).
     pub fn stale(&mut self, before: Duration, limit: usize) -> Vec<(Address, Ballot)> {
         if before < self.oldest_open {
             // Skip the scan: there may be very many keys, and this is called often.
@@ -52,12 +54,14 @@ impl Acceptor {
         self.open().map(|(address, ballot)| (address.clone(), ballot))
     }
 
+    /// The key and ballot of every pending record, chosen or not, and of every key of an unsettled bundle (`covered`).
     fn open(&self) -> impl Iterator<Item = (&Address, Ballot)> {
         let pending = |(address, state): (_, &KeyState)| Some((address, state.pending.as_ref()?.record.ballot));
         self.keys.iter().filter_map(pending).chain(self.covered())
     }
 
-    /// Every pending record and every refusal, as entries to write again before the journal deletes its old segments.
+    /// Every pending record and bundle, and every permanent refusal (`refusals.rs`), as entries to write again before the journal deletes
+    /// its old segments.
     pub fn kept_entries(&self) -> Vec<Entry> {
         let entry = |(address, state): (&Address, &KeyState)| {
             let PendingVote { record, chosen, .. } = state.pending.as_ref()?;

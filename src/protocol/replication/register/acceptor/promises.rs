@@ -1,5 +1,8 @@
 //! The acceptor's promises, which are kept in memory only. If there are too many, the older ones are dropped, and the *promise floor* is
-//! raised to cover them: every ballot up to it is refused, for all keys (rule 2).
+//! raised to cover them: every ballot up to it is refused, for all keys (rule 2 of docs/protocol.md).
+//!
+//! A key is *pending* while it has an accepted record that is not committed yet. Its promise is never dropped, and does not count
+//! toward the limit.
 
 use std::time::Duration;
 
@@ -37,6 +40,7 @@ impl Acceptor {
         Ok(())
     }
 
+    /// Records one promise, without enforcing the limit. A ballot at or below the promise floor breaks the rule.
     fn note_promise(&mut self, address: &Address, ballot: Ballot) -> Result<(), BrokenRule> {
         if ballot <= self.floor {
             return Err(BrokenRule::BelowFloor { address: address.clone(), ballot, floor: self.floor });
@@ -49,6 +53,7 @@ impl Acceptor {
     /// Drops the older half of the promises if there are too many.
     fn bound_promises(&mut self) {
         let usual = self.config.promises_max;
+        // After a wide round the limit is higher, and also allows for the keys of unsettled bundles.
         let capacity = self
             .wide_until
             .map_or(usual, |_| usual.saturating_mul(WIDE_TIMES).saturating_add(self.bundles.covered_keys()));

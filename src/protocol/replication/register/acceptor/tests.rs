@@ -1,7 +1,8 @@
 //! Unit tests of what one acceptor remembers, and for how long. The model checker covers the consequences for whole clusters.
 //!
 //! Ballots are arbitrary numbers here: only their order matters. An acceptor refuses every ballot up to its *promise floor* (`floor`), and
-//! has promised none above its durable *ceiling*. A vote is *pending* until its record is in the shard file.
+//! has promised none above its durable *ceiling*. A vote is *pending* until its record is in the shard file, and *open* until it is known
+//! to be chosen. The *horizon* is how far the voters' ballots have advanced.
 
 use super::*;
 use crate::replication::register::record::Lineage;
@@ -88,6 +89,7 @@ fn dropping_old_promises_raises_the_promise_floor_and_keeps_votes() {
     acceptor.prepared("other", 0x6000, &ABSENT);
     assert_eq!(acceptor.floor(), Ballot(0x6000), "the older ones are forgotten");
     assert!(is_refused(&acceptor.prepared("new", 0x5800, &ABSENT)));
+    // The promise of 0x7000 was kept: it still refuses a ballot that is above the floor.
     assert!(is_refused(&acceptor.prepared("young", 0x6800, &ABSENT)), "the latest is not");
     assert_eq!(told(&acceptor.prepared("voted", 0x8000, &ABSENT)), Ballot(0x2000));
 }
@@ -118,6 +120,7 @@ fn storing_an_older_record_keeps_a_higher_promise() {
 #[test]
 fn no_answer_can_be_opened_before_the_journal_is_synced() {
     let mut acceptor = acceptor(AcceptorConfig::default());
+    // No journal entry is durable yet. That must hold back the answers to a local write (`note`), an Accept, a read and a Prepare.
     let nothing = Durable::synced(Lsn(0));
     let own = LocalWrite { upd: Ballot(0x1000), op: Op::Del };
     assert!(acceptor.note(NOW, &address("own"), own, ()).open(nothing).is_err());
@@ -133,7 +136,7 @@ fn a_ballot_too_far_ahead_of_the_clock_and_the_horizon_is_refused() {
     let ahead = Ballot(NOW.wall + nanos(AcceptorConfig::default().max_skew) + Ballot::TICK);
     let is_early = |body| matches!(body, Body::Refused { why: Refusal::ClockAhead, .. });
     assert!(is_early(acceptor.prepared("k", ahead.0, &ABSENT)) && is_early(acceptor.accepted("k", ahead.0, &ABSENT)));
-    // The horizon is how far the voters' ballots have advanced. It counts as the time if it is later than the clock.
+    // The horizon counts as the time if it is later than the clock.
     acceptor.set_horizon(Ballot(NOW.wall + 2 * Ballot::TICK));
     assert!(!is_early(acceptor.prepared("k", ahead.0, &ABSENT)), "the voters have come that far");
 }
@@ -154,14 +157,17 @@ fn a_chosen_record_is_installed_without_replacing_a_later_vote() {
     let mut acceptor = acceptor(AcceptorConfig::default());
     let at = address("k");
     acceptor.accepted("k", 0x3000, &ABSENT);
+    // A commit names only a ballot. This acceptor has not voted for that one, so the record has to be fetched.
     assert_eq!(acceptor.on_commit(&at, Ballot(0x4000), &ABSENT), Learned::Missing, "it has to be asked for");
+    // An older chosen record is installed, and the vote for 0x3000 is still reported.
     assert!(acceptor.install(NOW, &at, record(0x2000), &ABSENT).is_some());
     assert_eq!(told(&acceptor.prepared("k", 0x5000, &ABSENT)), Ballot(0x3000), "the later vote stands");
+    // The record that was voted for is installed once, and ignored the second time.
     assert!(acceptor.install(NOW, &at, record(0x3000), &ABSENT).is_some(), "voted for, and chosen now");
     assert!(acceptor.install(NOW, &at, record(0x3000), &ABSENT).is_none(), "that is known");
 }
 
-/// Whether a vote is still open decides what is asked about, and what a restart has to settle.
+/// Only open votes are reported as stale, and only they have to be settled after a restart.
 #[test]
 fn a_vote_is_open_until_it_is_chosen() {
     let mut acceptor = acceptor(AcceptorConfig::default());
@@ -170,6 +176,7 @@ fn a_vote_is_open_until_it_is_chosen() {
     let stale = |acceptor: &mut Acceptor, seconds| acceptor.stale(Duration::from_secs(seconds), 9).len();
     // The vote was given at second 5 (`NOW`). Each is asked twice, because a call caches the time of the oldest open vote.
     assert_eq!([4, 5, 4, 5].map(|seconds| stale(&mut acceptor, seconds)), [0, 1, 0, 1]);
+    // `kept_entries` is what a new journal segment must repeat. `peek` is the key's latest record, chosen or not.
     assert!(matches!(acceptor.kept_entries()[..], [Entry::Accepted(..)]));
     assert_eq!(acceptor.peek(&address("k"), &stored(0x1000)), Some(record(0x2000)));
     assert!(matches!(acceptor.on_commit(&address("k"), Ballot(0x2000), &ABSENT), Learned::Commit(_)));
@@ -179,6 +186,7 @@ fn a_vote_is_open_until_it_is_chosen() {
     // A proposer that missed the acknowledgement repeats its Accept, after the record has reached the shard.
     acceptor.on_applied(&Commit { address: address("k"), record: record(0x2000) });
     assert!(matches!(acceptor.accepted("k", 0x2000, &stored(0x2000)), Body::Accepted { .. }));
+    // A new open vote is found, although the previous call of `stale` found none.
     acceptor.accepted("l", 0x3000, &ABSENT);
     assert_eq!(stale(&mut acceptor, 5), 1, "a later one is not overlooked");
 }

@@ -1,6 +1,6 @@
-//! The acceptor's side of rounds over several keys (rule 14). It promises or accepts all keys of a *bundle*, the records of one
-//! transaction, or none. It keeps a *write intent* on each key, which blocks single-key rounds, until the bundle is *settled*: a majority
-//! has noted that it is chosen. In the code, a key with an intent is `covered`, and `lying` is an unsettled bundle.
+//! The acceptor's side of rounds over several keys (rule 14 of docs/protocol.md). It promises or accepts all keys of a *bundle*, the
+//! records of one transaction, or none. It keeps a *write intent* on each key, which blocks single-key rounds, until the bundle is
+//! *settled*: a majority has noted that it is chosen. In the code, a key with an intent is `covered`, and `lying` is an unsettled bundle.
 //!
 //! The handlers come first, in the order of a round: Read, Prepare, Accept, Learn. Each returns a `Sealed` answer, which may be sent only
 //! once the journal is durable up to a given position (an `Lsn`). Then follow settling, which turns a bundle into rows, and queries about
@@ -165,7 +165,7 @@ impl Acceptor {
     pub fn on_learn(&mut self, now: Now, bundle: &Bundle, stored: &[Stored]) -> Result<Sealed<BundleBody>, BrokenRule> {
         let (shard, id, ballot) = (bundle.shard.clone(), bundle.id, bundle.ballot);
         let barriers = self.barriers(bundle, stored);
-        // A restart forgets promises, so any ballot up to the floor may have been promised.
+        // A restart forgets promises, so any ballot up to the promise floor, which `refused` includes, may have been promised.
         if ballot < barriers.top() || ballot <= barriers.refused {
             return Ok(refuse(ballot, Refusal::Outbid, barriers.top()));
         }
@@ -215,7 +215,7 @@ impl Acceptor {
         (lying.noted.is_some() && lying.bundle.ballot <= ballot).then_some(&lying.bundle)
     }
 
-    /// The bundles with intents here that a chosen bundle was built on, over all its keys.
+    /// `known_beneath` for all keys of a chosen bundle: the other bundles that it was built on, each once, in ballot order.
     pub fn known_beneath_all(&self, chosen: &Bundle) -> Vec<Bundle> {
         let beneath = chosen.keys().filter_map(|key| self.known_beneath(&address(&chosen.shard, key), chosen.ballot));
         let others: BTreeMap<_, _> =
@@ -263,7 +263,8 @@ impl Acceptor {
         self.bundles.lift(address, ballot);
     }
 
-    /// Drops all unsettled bundles of the shards that this node no longer decides on. Returns their keys and ballots.
+    /// Drops all unsettled bundles of the shards of which this node is no longer a replica, as `decides` says. Returns their keys and
+    /// ballots.
     pub(in crate::replication::register) fn drop_bundles(
         &mut self,
         decides: impl Fn(&ShardId) -> bool,
@@ -276,12 +277,14 @@ impl Acceptor {
         .collect()
     }
 
-    /// The keys of at most `limit` bundles that have been unsettled here since before `before`. Heavy bundles get more time.
+    /// The keys of at most `limit` bundles that have been unsettled here since before `before`. A heavy bundle gets extra time, its
+    /// `grace`.
     pub fn stale_bundles(&self, before: Duration, limit: usize) -> Vec<(ShardId, Vec<Key>)> {
         self.unattended_bundles(before, limit, |_, _| false)
     }
 
-    /// The same, without bundles whose first key `is_attended` by some round. This is called often, and listing many keys is expensive.
+    /// Like `stale_bundles`, but skips a bundle if `is_attended` says that a round is already running on its first key. That saves listing
+    /// its keys, which is expensive, and this is called often.
     pub fn unattended_bundles(
         &self,
         before: Duration,
@@ -320,6 +323,7 @@ impl Acceptor {
     }
 }
 
+/// A refusal, which may be sent at once. `above` is the ballot that the next try must exceed, or zero if there is none to name.
 fn refuse(ballot: Ballot, why: Refusal, above: Ballot) -> Sealed<BundleBody> {
     Sealed::new(Lsn(0), BundleBody::Refused { ballot, above, why })
 }

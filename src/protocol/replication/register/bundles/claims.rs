@@ -3,6 +3,9 @@
 //!
 //! A heavy bundle takes seconds to send, and a Prepare a millisecond. Without claims, each client that waits for one of the keys
 //! would outbid the round that is about to free it. A claim only makes an acceptor refuse, which is always safe.
+//!
+//! A bundle is *heavy* from 1 MiB on (`heavy.rs`). A round claims its keys by using a ballot of the kind `RoundKind::Claim`. Each of its
+//! *steps*, such as the Prepare and the Accept, renews the claim.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -108,8 +111,10 @@ mod tests {
     fn a_node_defers_to_an_active_claim_and_a_released_claim_is_not_renewed() {
         let (shard, keys) = (ShardId::parse("", "s").unwrap(), [Key::parse("k").unwrap()]);
         let (mut claims, [own, other]) = (Claims::default(), [0, 1].map(|slot| ballot(RoundKind::Claim, slot)));
+        // Another node claims the key. This node defers at first, but no longer once `ACTIVE_FOR` has passed.
         claims.on_step(Duration::ZERO, &shard, keys.to_vec(), other, 0);
         assert!(claims.defers(Duration::ZERO, &shard, &keys, own) && !claims.defers(ACTIVE_FOR, &shard, &keys, own));
+        // A step that arrives after the release does not bring the claim back.
         claims.release(other);
         claims.on_step(Duration::ZERO, &shard, keys.to_vec(), other, 0);
         assert!(!claims.is_held_by(other));
@@ -126,11 +131,14 @@ mod tests {
             claims
         };
         let refuses = |claims: &Claims, key, kind, slot| claims.refuse(&shard, &keys(&[key]), ballot(kind, slot));
+        // An ordinary bundle claims nothing. A claim refuses ordinary rounds of any slot, but only on its own keys.
         assert!(!refuses(&after(RoundKind::Bundle), "k", RoundKind::Single, 0));
         let claims = after(RoundKind::Claim);
         assert!(refuses(&claims, "k", RoundKind::Single, 0) && refuses(&claims, "l", RoundKind::Bundle, 1));
         assert!(!refuses(&claims, "m", RoundKind::Single, 0));
+        // Of rival claims, only the one from a slot above 1 is refused.
         assert_eq!([0, 1, 2].map(|slot| refuses(&claims, "k", RoundKind::Claim, slot)), [false, false, true]);
+        // Each case: the time that has passed, whether the claiming node is reachable, and whether the claim still holds.
         for (seconds, is_in_reach, holds) in [(1, true, true), (1, false, false), (60, true, false)] {
             let mut claims = after(RoundKind::Claim);
             claims.expire(Duration::from_secs(seconds), |_| is_in_reach);

@@ -1,5 +1,7 @@
 //! The size limit of a bundle, and the extra time that a round gets for a heavy one (1 MiB or more). The size includes
 //! the values that the transaction only read, since the bundle holds them too.
+//!
+//! A *step* is one phase of the round, such as Prepare or Accept: a request to the replicas, and the wait for their answers.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -9,14 +11,14 @@ use crate::store::transaction::{FOUND_BYTES_MAX, SMALL_BYTES_MAX, SMALL_KEYS_MAX
 use crate::store::update::Change;
 use crate::types::Key;
 
-/// The size limit of a client's bundle: the largest transaction or the largest reply, plus 8 MiB of the other. A bundle that was
-/// already accepted is completed whatever its size.
+/// The size limit of a client's bundle. It fits the largest transaction with 8 MiB of values read, or the largest reply with 8 MiB of
+/// writes. A bundle that was already accepted is completed whatever its size.
 pub(super) const BUNDLE_BYTES_MAX: usize = 72 << 20;
 /// From this size on, the timeout of a step grows with its size.
 pub(super) const HEAVY_BYTES: usize = 1 << 20;
 /// The lowest throughput that a step is expected to have.
 const USUAL_BYTES_PER_SECOND: f64 = (16 << 20) as f64;
-/// The slowest link on which a heavy bundle is completed while clients ask for its keys.
+/// The throughput of the slowest link that is allowed for. On such a link a heavy bundle still completes while clients ask for its keys.
 const SLOWEST_BYTES_PER_SECOND: f64 = (1 << 20) as f64;
 
 /// The extra time for a step that carries this many bytes.
@@ -35,7 +37,8 @@ pub(super) fn processing_time(keys: usize, bytes: usize) -> Duration {
     }
 }
 
-/// The time until the next step on the slowest link. It allows for that step to also carry the writes of a small transaction.
+/// How long a step with this many bytes takes on the slowest link, and so how long it may be until the round's next step. It allows for the
+/// writes of a small transaction on top of `bytes`.
 pub(super) fn slowest_transfer(bytes: usize) -> Duration {
     Duration::from_secs_f64((bytes + SMALL_BYTES_MAX) as f64 / SLOWEST_BYTES_PER_SECOND)
 }
@@ -53,6 +56,8 @@ pub fn weigh(
     }
     let changes = transaction.then.iter().chain(&transaction.otherwise);
     let written: BTreeSet<_> = changes.filter(|(_, change)| *change != Change::Read).map(|(key, _)| key).collect();
+    // `found` sums the current values of all keys, which every replica sends with its promise. `read` sums those of the keys that are only
+    // read, which go into the bundle unchanged. A transaction that writes nothing has no bundle, so only `found` limits it.
     let (mut found, mut read) = (0, 0);
     for key in keys {
         let bytes = held(key).unwrap_or(0);
@@ -91,8 +96,10 @@ mod tests {
                 Transaction { then: (0..reads + deletions).map(change).collect(), ..Transaction::default() };
             weigh(&transaction, bytes, |_| Some(bytes)).is_ok()
         };
+        // Values that are only read may total 72 MiB. Deleted values do not count towards that.
         assert!(passes(71, 57, 1 << 20) && !passes(73, 1, 1 << 20));
         assert!(passes(128, 0, 1 << 20), "reads alone are not voted on");
+        // The values of all keys, deleted ones included, may total 256 MiB (`FOUND_BYTES_MAX`).
         assert!(passes(0, 4, 64 << 20) && !passes(0, 5, 64 << 20));
     }
 }

@@ -19,8 +19,9 @@ pub(super) struct WriteIntent {
     pub(super) lsn: Lsn,
     /// The journal position of the note that the bundle is chosen. `None` if this node does not know that.
     pub(super) noted: Option<Lsn>,
+    /// When this node took in the bundle. Zero for one that was restored after a restart.
     pub(super) since: Duration,
-    /// The extra time that the proposer of a heavy bundle gets before this node settles the bundle itself.
+    /// The extra time that the proposer of a bundle with many keys or bytes gets before this node settles the bundle itself.
     pub(super) grace: Duration,
     /// How many of its keys still have its intent.
     covers: usize,
@@ -37,7 +38,7 @@ impl WriteIntent {
 #[derive(Debug, Default)]
 #[cfg_attr(test, derive(Clone))]
 pub(in crate::replication::register) struct Bundles {
-    /// By shard and bundle id.
+    /// By shard and bundle id. The id is the ballot of the round that first proposed the bundle, and stays the same in later rounds.
     pub(super) by_id: HashMap<(ShardId, Ballot), WriteIntent>,
     /// For each key with an intent, the id of its bundle.
     pub(super) on_key: KeyMap<Address, Ballot>,
@@ -65,6 +66,7 @@ impl Bundles {
         restored
     }
 
+    /// The bundle whose intent is on this key, if any.
     pub(super) fn intents_on(&self, address: &Address) -> Option<&WriteIntent> {
         // The map is nearly always empty, and a lookup in an empty map does no hashing.
         let id = self.on_key.get(address)?;
@@ -81,6 +83,7 @@ impl Bundles {
         let (shard, id, ballot) = (intent.bundle.shard.clone(), intent.bundle.id, intent.bundle.ballot);
         for key in intent.bundle.keys() {
             let address = address(&shard, key);
+            // `beneath` is another bundle that has its intent on this key. It keeps the key only if its ballot is higher.
             let beneath = self.on_key.get(&address).copied().filter(|beneath| *beneath != id);
             if beneath.is_some() && self.ballot_on(&address) > ballot {
                 continue;
@@ -105,6 +108,7 @@ impl Bundles {
         bundle.keys().filter(|key| Some(*key) == superseded || has_intent(key)).cloned().collect()
     }
 
+    /// How many keys have an intent.
     pub(in crate::replication::register) fn covered_keys(&self) -> usize {
         self.on_key.len()
     }
@@ -128,6 +132,7 @@ impl Bundles {
         }
     }
 
+    /// Removes a bundle with all the intents that it still has.
     pub(super) fn remove(&mut self, shard: &ShardId, id: Ballot) -> Option<WriteIntent> {
         let intent = self.by_id.remove(&(shard.clone(), id))?;
         for key in intent.bundle.keys() {

@@ -15,6 +15,8 @@
 //! From the Accept until it is settled, a bundle leaves a *write intent* on each of its keys. The acceptor keeps the key's previous
 //! record beneath the intent, so a bundle that never gets a majority needs no undo. A proposer that finds an intent completes or
 //! supersedes that bundle, whether or not the bundle's own proposer is alive. There are no locks and no coordinator.
+//!
+//! This file defines the bundle and its messages.
 
 mod acceptor;
 mod claims;
@@ -79,6 +81,7 @@ impl Bundle {
         Self { shard: self.shard.clone(), id: self.id, ballot, records }
     }
 
+    /// Whether the bundle is well-formed, and belongs to `shard`.
     fn is_sound(&self, shard: &ShardId) -> bool {
         self.shard == *shard
             && self.id <= self.ballot
@@ -151,7 +154,8 @@ pub enum BundleBody {
     Learn(Bundle),
     /// The acceptor has noted that the bundle is chosen, and had promised no higher ballot on any of its keys.
     Noted(Ballot),
-    /// Refuses one of the requests above. If the round's own proposer sends it, it releases the round's claim.
+    /// Refuses one of the requests above. If the round's own proposer sends it, it releases the round's *claim*: the
+    /// reservation of its keys on the acceptors (`claims.rs`).
     Refused {
         /// The round that was refused.
         ballot: Ballot,
@@ -176,7 +180,8 @@ pub struct BundleMessage {
 }
 
 impl BundleMessage {
-    /// True for what asks for a vote or is one: see [`Body::is_of_epoch`](super::Body::is_of_epoch).
+    /// Whether the message is valid only between nodes in the same epoch, as requests for votes and their answers are. See
+    /// [`Body::is_of_epoch`](super::Body::is_of_epoch).
     #[must_use]
     pub fn is_of_epoch(&self) -> bool {
         !matches!(self.body, BundleBody::Settled(_) | BundleBody::Chosen(_))
@@ -210,7 +215,7 @@ impl BundleMessage {
         }
     }
 
-    /// The estimated cost of handling the message, in bytes.
+    /// Like `weight`, but at least `KEY_COST_BYTES` for each key. So a message about many short keys counts as expensive to handle.
     pub fn cost(&self) -> usize {
         let keys = match &self.body {
             BundleBody::Read { keys, .. } | BundleBody::Prepare { keys, .. } => keys.len(),
@@ -239,6 +244,7 @@ impl BundleMessage {
     /// The estimated cost of sending and handling the message, in bytes. Its size on the wire is smaller.
     #[must_use]
     pub fn weight(&self) -> usize {
+        // A flat estimate for the message's fixed fields, and for a vote that carries no operation.
         const REST: usize = 64;
         let vote = |vote: &Vote| match vote {
             Vote::Record { op: Some(op), .. } => KEY_COST_BYTES + op.weight(),

@@ -1,11 +1,16 @@
-//! The proposer's side of rounds over several keys (rule 14). A round either runs a client's transaction or settles a *bundle*, the records
-//! of one transaction, that was left unfinished. A read-only transaction tries a plain Read first. Otherwise the steps are:
+//! The proposer's side of rounds over several keys (rule 14 of docs/protocol.md). A round either runs a client's transaction or settles a
+//! *bundle*, the records of one transaction, that was left unfinished. A read-only transaction tries a plain Read first. Otherwise the
+//! *steps*, each a request to the replicas and their answers, are:
 //!
 //! 1. Prepare: a majority promises, and reports each key's record (its *base*) and any unsettled bundle on it (a *write intent*).
 //! 2. Accept: it votes for such a bundle, if that may be chosen, or else for a *try*: one evaluation of the transaction on the bases.
 //! 3. Learn: it notes on disk that the bundle is chosen. The bundle is then *settled*, and its records become rows.
 //!
 //! A round that loses backs off and prepares again. A *heavy* round, one with messages of 1 MiB or more, gets longer timeouts.
+//! A round of a *large* transaction (over 128 keys or 4 MiB) also *claims* its keys: acceptors refuse other rounds on them (`claims.rs`).
+//!
+//! `round.rs` has a round's state: `wanted` is the work that it is to do, `load` its message size and claim, and `electors` the shard's
+//! replicas. A handler takes the round out of `transactions.running`, and puts it back unless it has ended.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -38,7 +43,7 @@ const WAITING_MAX: usize = 4_096;
 /// How many Reads a read-only transaction sends before it falls back to a Prepare, which holds up writers.
 const READS_MAX: u32 = 4;
 
-/// For how many steps on the slowest link a heavy round goes on after its deadline.
+/// A heavy round may go on after its deadline for this many times the transfer time of its largest message on the slowest link.
 const PROLONGED_STEPS: u32 = 8;
 
 impl Proposer {
@@ -79,7 +84,7 @@ impl Proposer {
         self.begin_settling(now, PendingTransaction::settling(shard, keys, here.then_some(self.config.me), deadline));
     }
 
-    /// The same, for the bundle that has an intent on this key on another replica.
+    /// Like `settle_bundles`, for the bundle that has an intent on this key on the replica `voter`. The quorum has to include its answer.
     pub(in crate::replication::register) fn settle_bundle_of(
         &mut self,
         now: Now,
@@ -127,6 +132,7 @@ impl Proposer {
         }
     }
 
+    /// Marks the keys as busy, and starts a round: with a Read for a client's read-only transaction, and otherwise with a Prepare.
     fn begin(&mut self, now: Now, wanted: PendingTransaction) {
         let keys = wanted.keys.to_vec();
         self.transactions.busy.extend(wanted.addresses());
@@ -159,6 +165,7 @@ impl Proposer {
         self.ask_all(now, number, round, body);
     }
 
+    /// Starts the round over: gives up its claim, if it has one, and sends a Prepare.
     fn prepare_all(&mut self, now: Now, mut round: BundleRound) {
         self.release_claim(&mut round);
         self.send_prepare(now, round);
@@ -170,7 +177,7 @@ impl Proposer {
         let kind = if round.may_claim() { RoundKind::Claim } else { RoundKind::Bundle };
         let is_rival = |other: &BundleRound| other.load.claim.is_some() && other.shares_a_key_with(&round);
         if kind == RoundKind::Claim && self.transactions.running.values().any(is_rival) {
-            // Acceptors cannot tell two claims of one node apart.
+            // Another round of this node claims one of the keys. Wait for it, because acceptors cannot tell two claims of one node apart.
             self.back_off(now, &mut round);
             self.transactions.running.insert(self.clock.issue(now.wall), round);
             return;
@@ -277,19 +284,22 @@ impl Proposer {
     fn on_step_refused(&mut self, now: Now, ballot: Ballot, mut round: BundleRound, why: Refusal, above: Ballot) {
         let is_first_claim = round.load.claim.is_some() && round.load.outbid_claim.is_none();
         if why == Refusal::Outbid && is_first_claim && matches!(round.phase, BundlePhase::Preparing(_)) {
-            // On a busy key a long Prepare is always outbid by the time it arrives.
+            // On a busy key a long Prepare is always outbid by the time it arrives. Its claim still keeps other rounds away, so prepare
+            // again at once, without giving the claim up.
             round.load.outbid_claim = round.load.claim.take();
             return self.send_prepare(now, round);
         }
         round.has_lost = matches!(why, Refusal::Outbid | Refusal::Bundled);
+        // A try that may still take effect forbids a rejection, which would tell the client that nothing was written.
         let is_open = round.tries.iter().any(|one| one.took_effect != Some(false));
-        // A first loss need not mean a rival: the floor of a restarted replica is ahead of the clock, and also outbids.
+        // A first loss need not mean a rival: the promise floor of a restarted replica is ahead of the clock, and also outbids.
         let has_rival = round.retries > 0 || (above.kind() == RoundKind::Bundle && above.nanos() <= now.wall);
         if round.has_lost && has_rival && round.wanted.on_loss == OnLoss::Return && !is_open {
             return self.end(now, &round, Some(Decision::Reject(crowded_out())));
         }
         if !round.has_lost {
-            // A claim does not help against such a refusal, and another node may do better.
+            // The refusal was not caused by another round, so a claim does not help, and another node may do better. Resetting the size
+            // makes the round no longer heavy, so a settling round stops claiming.
             round.load.bytes = 0;
         }
         self.back_off(now, &mut round);
@@ -302,7 +312,7 @@ impl Proposer {
         let bases = snapshot(&round.keys, held, &round.electors.quorums);
         if let Some(bases) = bases {
             if bases.values().any(|base| base.has_expired(ballot)) {
-                // The deletion of an expired value has to be written (rule 15).
+                // The deletion of an expired value has to be written (rule 15 of docs/protocol.md).
                 return self.prepare_all(now, round);
             }
             let transacted = self.evaluate(&round, &bases, ballot);
@@ -369,9 +379,9 @@ impl Proposer {
         }
     }
 
-    /// Whether the round may yield to one that settles this bundle. Only a round that has sent no try can start over. A round
-    /// that is itself clearing a bundle backs off first: if different majorities report two bundles, it would alternate between
-    /// them without a pause.
+    /// Whether the round may yield to a *clearing* round, which only settles this bundle (`wanted.clears`). Only a round that has sent no
+    /// try can start over. A round that is itself clearing a bundle backs off first: if different majorities report two bundles, it would
+    /// alternate between them without a pause.
     fn may_yield(&self, round: &BundleRound, bundle: &Bundle) -> bool {
         let is_free = |key: &Key| round.wanted.has(key) || !self.is_bundling(&round.wanted.shard, key);
         round.tries.is_empty() && (round.wanted.clears.is_none() || round.retries > 0) && bundle.keys().all(is_free)
@@ -510,6 +520,7 @@ impl Proposer {
         self.begin_waiting(now);
     }
 
+    /// Gives up the round's claim, and lets this node's other rounds use its keys.
     fn free_keys(&mut self, now: Now, round: &BundleRound) {
         self.actions.extend(end_of_claim(round));
         for address in round.wanted.addresses() {
@@ -552,6 +563,7 @@ impl Proposer {
                 };
                 self.end_late(now, ballot, round, decision);
             } else {
+                // Either a back-off has ended, or a step got too few answers in time. Only the latter counts as a timeout.
                 if !matches!(round.phase, BundlePhase::BackingOff) {
                     round.retries += 1;
                     round.has_lost = false;

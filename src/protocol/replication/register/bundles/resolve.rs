@@ -1,5 +1,5 @@
-//! Interprets a majority's answers to a Prepare or Read of several keys (rule 14): what each key holds, and whether an unsettled bundle has
-//! to be completed before the proposer may evaluate its transaction.
+//! Interprets a majority's answers to a Prepare or Read of several keys (rule 14 of docs/protocol.md): what each key holds, and whether an
+//! unsettled bundle has to be completed before the proposer may evaluate its transaction.
 //!
 //! A replica reports two things: each key's own record, and the *write intents* on the keys, which are bundles that it has accepted and
 //! that are not settled. The highest own record of a key is its *base*. A bundle above the bases may have been chosen, so it is completed
@@ -26,6 +26,7 @@ pub(super) struct Promise {
 /// The state of several keys at one moment, if a majority reports the same record for each key and knows all of them to be
 /// chosen. That moment is when the first of these replicas answered. All the records were chosen by then, and no newer one
 /// was: a newer record needs the vote of one of these replicas, and none had given it when it answered.
+/// `held` has each replica's votes by its slot, in the order of `keys`.
 pub(super) fn snapshot(
     keys: &[Key],
     held: &BTreeMap<usize, Vec<Vote>>,
@@ -124,6 +125,8 @@ struct Reports<'a> {
 /// Decides the next step from a majority's promises on `keys`. Returns `None` if no replica sent a value that is needed.
 pub(super) fn resolve(keys: &[Key], promises: &BTreeMap<usize, Promise>, quorums: &Quorums) -> Option<Resolved> {
     // Step 1: find each key's base, leaving intents aside.
+    // `base` takes the highest vote. Its two `None`s mean that no particular replica must have answered, and that no local record supplies
+    // the value.
     let mut bases = BTreeMap::new();
     for (index, key) in keys.iter().enumerate() {
         let votes = promises.iter().filter_map(|(voter, promise)| Some((*voter, promise.votes.get(index)?.clone())));

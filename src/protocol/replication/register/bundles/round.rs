@@ -5,6 +5,9 @@
 //! completed by another node, so a retry must find out what became of it, or the transaction could take effect twice. It looks at each
 //! key's *base*, the highest record that a majority reports, and at that record's *lineage*, the ballots that it was built on. The base
 //! either descends from the try, or has bypassed it, or its lineage is too short to tell (`Descent`).
+//!
+//! A *step* is one phase of a round: a request to the replicas, and their answers. An accepted bundle leaves a write *intent* on each of
+//! its keys until it is settled. A round that finds one *widens*: it prepares that bundle's keys too, in order to settle it.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
 use std::sync::Arc;
@@ -26,13 +29,14 @@ use crate::types::{Ballot, Key, ShardId};
 #[derive(Debug, Default)]
 #[cfg_attr(test, derive(Clone))]
 pub(in crate::replication::register) struct Transactions {
-    /// By their latest ballot.
+    /// The rounds in flight, by their latest ballot.
     pub(super) running: BTreeMap<Ballot, BundleRound>,
     pub(super) waiting: VecDeque<PendingTransaction>,
     /// The keys of the running rounds.
     pub(super) busy: HashSet<Address>,
+    /// A moving average of how long a majority takes to promise.
     pub(super) step_time: StepTime,
-    /// For the model's small worlds: no round widens beyond this many keys.
+    /// For model checks, which have few keys: no round widens beyond this many.
     #[cfg(test)]
     pub(super) width_max: Option<usize>,
 }
@@ -72,8 +76,8 @@ impl Transactions {
         }
     }
 
-    /// How many keys a round may prepare after it has found a bundle with this many keys. Large bundles exist only from
-    /// protocol level 4 on.
+    /// How many keys a round may prepare after it has found a bundle with `met_keys` keys. Nodes before protocol level 4 can read only
+    /// `NARROW_KEYS_MAX`. A large transaction or bundle exists only from that level on, so it allows the higher limit.
     pub(super) fn width_for(&self, wanted: &PendingTransaction, met_keys: usize) -> usize {
         #[cfg(test)]
         if let Some(width) = self.width_max {
@@ -102,7 +106,9 @@ pub(super) struct PendingTransaction {
     pub(super) deadline: Duration,
     /// The keys of the transaction, sorted.
     pub(super) keys: Arc<[Key]>,
+    /// It exceeds the limits of a small transaction, in keys or in bytes.
     pub(super) is_large: bool,
+    /// Whether a round that loses to a rival retries, or returns to its caller, which can forward the work to a home.
     pub(super) on_loss: OnLoss,
     /// The ballot of a bundle that this round is to clear away. The majority that answers may not know that bundle, so keys with a
     /// lower ballot are written again.
@@ -147,6 +153,7 @@ pub(super) enum Purpose {
 pub(super) struct BundleAttempt {
     /// Every ballot under which it was sent. The first is the id of its bundle.
     pub(super) ballots: Vec<Ballot>,
+    /// The result of the evaluation, which answers the client if this try takes effect.
     pub(super) transacted: Transacted,
     /// Whether it took effect, if a chosen record showed that while its lineage still reached back far enough.
     pub(super) took_effect: Option<bool>,
@@ -184,7 +191,7 @@ pub(super) struct Payload {
     pub(super) bytes: usize,
     /// Steps that got no answer in time.
     pub(super) timeouts: u32,
-    /// The ballot under which it has claimed its keys: see `claims.rs`.
+    /// The ballot under which the round has *claimed* its keys, so that acceptors refuse other rounds on them: see `claims.rs`.
     pub(super) claim: Option<Ballot>,
     /// The previous claim, whose Prepare was outbid. It keeps other rounds away until the next Prepare arrives.
     pub(super) outbid_claim: Option<Ballot>,
@@ -193,6 +200,7 @@ pub(super) struct Payload {
 }
 
 impl Payload {
+    /// Whether the messages are so large that a step's timeout has to grow with their size.
     pub(super) fn is_heavy(&self) -> bool {
         self.bytes >= HEAVY_BYTES
     }
@@ -299,8 +307,10 @@ impl BundleRound {
         self.electors.quorums.is_met(may_agree)
     }
 
-    /// The round's client and its answer, if the round is backing off and this bundle is one of its tries. Does not apply to a round whose
-    /// caller cannot forward to a home: this node's next round would start at once, and outbid the node that has just done its work.
+    /// The round's client and its answer, if `settled` is one of its tries, which another node has completed while this round backs off.
+    ///
+    /// Only for `OnLoss::Return`, whose caller can forward further work to a home. Otherwise an early answer would start this node's next
+    /// round at once, and that would outbid the other node.
     pub(super) fn ended_by(&self, settled: &Bundle) -> Option<(OpId, Transacted)> {
         let PendingTransaction { purpose: Purpose::Client(id), on_loss: OnLoss::Return, .. } = self.wanted else {
             return None;
@@ -312,7 +322,8 @@ impl BundleRound {
         Some((id, own.transacted.clone()))
     }
 
-    /// Finds out what became of the tries. Checks every key: all keys agree, but some lineages may no longer reach back far enough.
+    /// Finds out what became of the tries. A try takes effect on all of its keys or on none, so one key would be enough. All are checked,
+    /// because some lineages may no longer reach back far enough.
     pub(super) fn fate(&self, bases: &BTreeMap<Key, Base>) -> BundleOutcome {
         let mut fate = BundleOutcome::Passed;
         for (index, one) in self.tries.iter().enumerate() {
@@ -334,6 +345,7 @@ impl BundleRound {
     /// Draws the final conclusions about earlier tries now, before further writes push them out of the lineages. Drops the tries
     /// that can never take effect. If one took effect, returns its answer.
     pub(super) fn resolve_earlier_tries(&mut self, bases: &BTreeMap<Key, Base>) -> Option<Transacted> {
+        // A `proven` base is known to be chosen, and not merely accepted.
         let chosen = || bases.values().filter(|base| base.proven);
         let took_effect = |one: &&BundleAttempt| chosen().any(|base| one.descent(base) == Descent::Descends);
         if chosen().count() == bases.len()

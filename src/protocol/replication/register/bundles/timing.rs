@@ -1,5 +1,8 @@
 //! When a round over several keys times out, backs off and gives up its *claim*: a reservation of its keys on the acceptors, which keeps
 //! rivals from outbidding a large round. These are hints: safety rests on none of them.
+//!
+//! A *step* is one exchange with the acceptors: Prepare, Accept or Learn. A *try* is one evaluation of the transaction that was sent out
+//! for votes.
 
 use std::time::Duration;
 
@@ -13,7 +16,8 @@ use crate::replication::register::message::Refusal;
 use crate::replication::register::proposer::Proposer;
 use crate::types::Ballot;
 
-/// A round over very many keys backs off longer, by up to the time of a step divided by this. Each try costs the driver about that much.
+/// A round over very many keys backs off longer: by up to the transfer time of its keys, divided by this. That is about how long each
+/// retry keeps the driver busy.
 const WIDE_BACK_OFF_PART: u32 = 8;
 
 impl Proposer {
@@ -46,14 +50,16 @@ impl Proposer {
         // The wait is a fixed part, `shortest`, plus a random part of up to `longest`. `step_time` is the measured time of one step.
         // `OnLoss::Return` means that a losing transaction goes back to its caller, which can forward it to the keys' home.
         let (shortest, longest) = match round.wanted.on_loss {
+            // Nothing was sent out for votes yet, so the minimum wait is enough.
             OnLoss::Return if round.tries.is_empty() => (Duration::ZERO, least),
-            // The winner completes or supersedes this round's try, and the keys are about to get a home.
+            // Wait at least as long as a transaction takes. Meanwhile the winning round completes or supersedes this round's try.
             OnLoss::Return => (step_time.transaction(), step_time.transaction().max(least)),
             OnLoss::Retry => (Duration::ZERO, step_time.back_off(least, round.retries)),
         };
         let longest = longest + transfer_time(round.key_cost()) / WIDE_BACK_OFF_PART;
         if round.keys.len() > NARROW_KEYS_MAX {
-            // Drop the extra keys: the bundle that this round found may be settled by then, and many rounds may have found it.
+            // Go back to the transaction's own keys. The others were added to complete a bundle whose write intents this round found.
+            // That bundle may be settled by the next Prepare, and many rounds may have found it.
             round.keys = round.wanted.keys.to_vec();
         }
         round.retries += 1;

@@ -9,9 +9,12 @@ use super::round::PendingTransaction;
 use crate::replication::register::message::Address;
 use crate::types::{Key, ShardId};
 
+/// The keys of the transactions that are ahead in the queue, and still have to wait.
 #[derive(Default)]
 pub(super) struct Reserved {
+    /// The keys of small transactions, copied one by one. An `Address` is a shard and a key.
     of_small: HashSet<Address>,
+    /// The sorted key list of each large transaction, shared instead of copied.
     of_large: Vec<(ShardId, Arc<[Key]>)>,
 }
 
@@ -24,7 +27,8 @@ impl Reserved {
         }
     }
 
-    /// Whether one of the transaction's keys is reserved or `busy`. The search resumes where the last one ended.
+    /// Whether `wanted` has to wait, because one of its keys is reserved, or is `busy` in a running transaction. The search starts at
+    /// `wanted.held_at`, the index of the key that blocked it last time, and wraps around.
     pub(super) fn holds_up(&self, wanted: &mut PendingTransaction, busy: &HashSet<Address>) -> bool {
         let is_held = |key: &Key| {
             let address = address(&wanted.shard, key);

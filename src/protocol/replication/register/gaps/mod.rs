@@ -1,11 +1,12 @@
-//! Tracks whether a node's copy of a shard is inconsistent: whether it may hold only a part of a transaction (rule 17).
+//! Tracks whether a node's copy of a shard is inconsistent: whether it may hold only a part of a transaction (rule 17 of
+//! docs/protocol.md).
 //!
 //! Chosen records arrive in any order, and some never arrive. A record that directly follows the local row is harmless. A record
 //! that skips versions includes what their bundles did to this key, but not what they did to other keys. That is a *gap*.
 //!
 //! ```text
 //!   key a   ── 1 ── T ── 3        here: a is at 3, whose lineage names T, and b at 2.
-//!   key b   ── 2 ── T             The gap closes when T comes, or all that a majority has.
+//!   key b   ── 2 ── T             The gap closes when T arrives, or after a fetch from a majority.
 //! ```
 //!
 //! T is a transaction on both keys, whose records form a *bundle*. A record's *lineage* lists the ballots that it was built on.
@@ -40,10 +41,10 @@ impl Gap {
     pub fn left_by(record: &Record, stored: &Stored, complete: &[Ballot]) -> Self {
         let mut gap = Self::default();
         if stored.row.as_ref().is_some_and(|row| row.upd == record.upd) {
-            // Chosen again, or only read.
+            // The row has this version already: it was chosen again, or only read.
             return gap;
         }
-        // The copy has all that was chosen up to its floor (rule 10).
+        // The copy has all that was chosen up to its GC floor (rule 10 of docs/protocol.md).
         let here = stored.ballot().max(stored.floor);
         // Walk back from the record to the local row. Each bundle on the way was skipped here, so its other keys may lack it.
         for ballot in record.history() {
@@ -137,8 +138,10 @@ impl Entry {
 
 impl Acceptor {
     /// The GC floor that this replica is about to set, if the record builds on it. In that case another replica has already set the
-    /// floor, which requires that all replicas have everything up to it (rule 10).
+    /// floor, which requires that all replicas have everything up to it (rule 10 of docs/protocol.md).
     pub fn floor_named_by(&self, shard: &ShardId, record: &Record) -> Option<Ballot> {
+        // Before a floor is set, each replica refuses all ballots up to it. A record built on an absent key ends its lineage with the
+        // floor.
         self.refused.get(shard).copied().filter(|floor| record.lineage.0.last() == Some(floor))
     }
 
@@ -147,6 +150,7 @@ impl Acceptor {
         self.append(Entry::inconsistent(shard))
     }
 
+    /// Journals that the copy is consistent again, by settling the mark of `Entry::inconsistent`.
     pub fn note_repaired(&mut self, shard: &ShardId) {
         self.append(Entry::Settled(shard.clone(), Ballot::ZERO));
     }

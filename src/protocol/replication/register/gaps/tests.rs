@@ -1,4 +1,5 @@
-//! An exhaustive check of rule 17: every history of four writes on three keys, and every order in which a copy may receive the records.
+//! An exhaustive check of rule 17 of docs/protocol.md: every history of four writes on three keys, and every order in which a copy may
+//! receive the records.
 //!
 //! Rule 17 says that a copy which holds only a part of a transaction has a *gap*, and so knows that it is inconsistent.
 
@@ -20,11 +21,14 @@ const SHAPES: [&[usize]; 5] = [&[0], &[1], &[0, 1], &[1, 2], &[0, 1, 2]];
 /// The records of one round, with their keys.
 type Write = Vec<(usize, Record)>;
 
-/// A part of the rule that is left out.
+/// A deliberate bug, which the search must find. This shows that each part of the rule is needed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Fault {
+    /// Every record is taken to build directly on the local row.
     LineageIgnored,
+    /// A lineage that does not reach back to the local row is taken to have skipped nothing.
     ShortLineageTrusted,
+    /// A fetch also closes the gaps that opened after it began.
     FetchClosesItsOwnGaps,
 }
 
@@ -33,6 +37,7 @@ enum Fault {
 struct Copy {
     /// How many writes are chosen.
     chosen: usize,
+    /// The ballot of each key's row in this copy.
     rows: [Ballot; KEYS],
     gaps: Gaps,
     /// Set while a fetch is under way: how many writes were chosen when it began.
@@ -47,6 +52,7 @@ fn histories() -> impl Iterator<Item = Vec<Write>> {
         let mut write = || {
             let keys = SHAPES[number % SHAPES.len()];
             number /= SHAPES.len();
+            // A ballot shows whether its round is a bundle. `1 << 40` is an arbitrary, fixed wall-clock time.
             let ballot = clock.issue_for(if keys.len() == 1 { RoundKind::Single } else { RoundKind::Bundle }, 1 << 40);
             let record = |&key: &usize| {
                 last[key] = (ballot, Lineage::on(last[key].0, &last[key].1));
@@ -59,6 +65,7 @@ fn histories() -> impl Iterator<Item = Vec<Write>> {
 }
 
 impl Copy {
+    /// Whether the copy has this record, or a newer one of its key.
     fn has(&self, (key, record): &(usize, Record)) -> bool {
         self.rows[*key] >= record.ballot
     }
@@ -98,6 +105,7 @@ impl Copy {
         // A fetch may also begin in place of one that failed.
         let mut begun = Self { fetching: Some(self.chosen), ..self.clone() };
         begun.gaps.begin_fetch();
+        // A fetch can end once the copy has every write that was chosen when the fetch began.
         if self.fetching.is_some_and(|chosen| history[..chosen].iter().flatten().all(|part| self.has(part))) {
             let ending = if fault == Some(Fault::FetchClosesItsOwnGaps) { &begun } else { self };
             let mut ended = Self { fetching: None, ..ending.clone() };
@@ -109,7 +117,8 @@ impl Copy {
     }
 }
 
-/// The number of states visited. It is an error if the last state shows a part of a transaction.
+/// Visits every reachable state, and returns their number. Stops with `Err` and the number so far at a copy that holds only part of a
+/// transaction but has no gap.
 fn search(fault: Option<Fault>) -> Result<usize, usize> {
     let mut states = 0;
     for history in histories() {
@@ -135,6 +144,7 @@ fn a_copy_without_gaps_holds_no_part_of_a_transaction() {
     }
 }
 
+/// All writes arrive complete, but in reverse order. The gaps that this opens must close by themselves.
 #[test]
 fn writes_that_overtake_each_other_need_no_fetch() {
     for history in histories() {
@@ -142,6 +152,7 @@ fn writes_that_overtake_each_other_need_no_fetch() {
         let mut copy = Copy::default();
         for write in history.iter().rev() {
             copy = copy.take(write, &[write[0].1.ballot], None);
+            // A history without transactions never opens a gap.
             assert!(has_bundles || !copy.gaps.is_inconsistent(), "single writes tear nothing");
         }
         assert!(!copy.gaps.is_inconsistent(), "{history:?}");

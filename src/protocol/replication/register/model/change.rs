@@ -57,7 +57,8 @@ impl World {
     }
 }
 
-/// Does `work` with these quorums in place of those that the proposer's rounds began with.
+/// Does `work` with these quorums in place of those that the proposer's rounds began with, and then puts those back.
+/// `Fault::ReadsOnTheOldMajority` uses it to let the old voters alone decide a read in the joint epoch.
 pub(super) fn as_if_decided(proposer: &mut Proposer, quorums: Quorums, work: impl FnOnce(&mut Proposer)) {
     let electors = Arc::new(Electors::from(quorums));
     let rounds = |proposer: &mut Proposer| -> Vec<Arc<Electors>> {
@@ -76,6 +77,7 @@ fn old(scenario: &Scenario) -> u8 {
     (1 << scenario.voters) - 1
 }
 
+/// The old and the new voters of an epoch. They differ only in the joint one. `scenario.next` is the voters after the change.
 fn voters(scenario: &Scenario, epoch: u8) -> Voters {
     let (old, next) = (old(scenario), scenario.next.unwrap_or_default());
     let (old, new) = match epoch {
@@ -95,6 +97,7 @@ pub(super) fn quorums(scenario: &Scenario, epoch: u8) -> Quorums {
 pub(super) fn next_epoch(world: &World) -> Option<u8> {
     let fault = world.scenario.fault;
     world.scenario.next?;
+    // `DirectSwap` skips the joint epoch, and `NoScan` the comparisons. `is_level` says that enough pairs have compared their rows.
     match world.published {
         OLD if fault == Some(Fault::DirectSwap) => Some(NEW),
         OLD => Some(JOINT),
@@ -119,6 +122,7 @@ pub(super) fn can_compare(world: &World, new: usize, old: usize) -> bool {
 
 /// The pairs that are to compare rows: new with old.
 pub(super) fn pairs(scenario: &Scenario) -> impl Iterator<Item = (usize, usize)> + use<> {
+    // The scenario says which of the new voters, and which of the old, take part.
     let (of_new, of_old) = scenario.scan;
     let (old, new) = (old(scenario) & of_old, scenario.next.unwrap_or_default() & of_new);
     nodes(new).flat_map(move |new| nodes(old).map(move |old| (new, old)))

@@ -1,5 +1,6 @@
-//! The model of garbage collection of tombstones (rule 10). "Floor" here is always the *GC floor*, G: the ballot up to which tombstones are
-//! dropped. One driver takes these steps in order, one replica at a time, and may stop for good at any point:
+//! The model of garbage collection of tombstones (rule 10 of docs/protocol.md), on the model's single key. "Floor" here is always the
+//! *GC floor*, G: the ballot up to which tombstones are dropped. The *driver* here is whoever runs a collection, not a node's driver task.
+//! There is one. It takes these steps in order, one replica at a time, and may stop for good at any point:
 //!
 //! 1. `Refusing`: each replica durably refuses all ballots up to G and settles its open votes, so nothing more is chosen up to G.
 //! 2. `Looking`: the driver reads each replica's row up to G. If two differ, a replica has missed a write, and the reading starts over.
@@ -20,7 +21,7 @@ use crate::types::Ballot;
 /// A replica's row up to G: its version, and whether it is live.
 type Old = Option<(Ballot, bool)>;
 
-/// The driver's current step.
+/// The driver's current step. The ballot is the new floor, G.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(super) enum Driver {
     Idle,
@@ -37,7 +38,7 @@ fn floor_at(upd: Ballot) -> Ballot {
     Ballot(upd.0 | 1)
 }
 
-/// Whether a ballot is a floor's.
+/// Whether this ballot has the form of a GC floor, and so belongs to no round.
 pub(super) fn is_floor(ballot: Ballot) -> bool {
     floor_at(ballot) == ballot
 }
@@ -73,7 +74,7 @@ fn beginnings(world: &World) -> Vec<Ballot> {
     floors
 }
 
-/// Whether the driver can go on.
+/// Whether the driver can take its next step. It waits for the replica that refused last, or else for the one that it turns to next.
 fn goes_on(world: &World) -> bool {
     match &world.driver {
         Driver::Idle => false,
@@ -83,7 +84,8 @@ fn goes_on(world: &World) -> bool {
     }
 }
 
-/// The pairs of nodes in which the second may adopt the first's floor.
+/// The pairs of nodes in which the second may adopt the first's higher floor: it has not missed the first's row, and has no open vote up
+/// to that floor.
 fn adoptions(world: &World) -> impl Iterator<Item = (usize, usize)> {
     pairs(world).filter(|(from, to)| {
         let (from, to) = (&world.nodes[*from], &world.nodes[*to]);
@@ -174,7 +176,7 @@ impl World {
         }
     }
 
-    /// A replica adopts a higher floor. If it has a row up to that floor which the other replica lacks, that row was deleted since.
+    /// A replica adopts a higher floor. If `to` has a row up to that floor which `from` lacks, that row was deleted, and is dropped.
     pub(super) fn adopt(&mut self, from: usize, to: usize) {
         let (floor, theirs) = (self.nodes[from].gc_floor, self.nodes[from].row());
         let node = self.node(to);

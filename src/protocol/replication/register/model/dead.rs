@@ -1,4 +1,7 @@
 //! Detects messages that can no longer change anything, whenever they arrive. Dropping them leaves far fewer states to search.
+//!
+//! `is_dead` judges answers to a proposer, and `is_moot` requests and announcements. The model has one key, so a proposer has at most one
+//! round. `node.known()` is what a node has stored of that key.
 
 use std::rc::Rc;
 
@@ -9,7 +12,8 @@ use crate::replication::register::round::Phase;
 use crate::types::Ballot;
 
 impl World {
-    /// An answer to a request that its proposer has abandoned never changes anything, because a ballot is never used again.
+    /// Whether `body` is an answer to a request that the proposer on node `to` has abandoned. Such an answer never changes anything,
+    /// because a ballot is never used again.
     pub(super) fn is_dead(&self, to: usize, body: &Body) -> bool {
         let queue = self.nodes[to].proposer.keys.values().next();
         let round = queue.and_then(|queue| queue.round.as_ref());
@@ -30,8 +34,10 @@ impl World {
     /// forget.
     fn is_moot(&self, packet: &Packet) -> bool {
         let Packet { from, to, message, .. } = packet;
+        // Whether the receiver may yet lose state: the scenario has crashes left, or a fault that makes it forget.
         let forgetful = self.left.crashes > 0 || self.scenario.fault.is_some_and(Fault::forgets);
         let node = &self.nodes[*to];
+        // `effective` is the highest ballot that the acceptor has promised, voted on or stored for the key.
         let refuses = |ballot: Ballot| !forgetful && node.acceptor.effective(&message.address, &node.known()) > ballot;
         let asks = |ballot: Ballot| {
             let round = self.nodes[*from].proposer.keys.values().next().and_then(|queue| queue.round.as_ref());

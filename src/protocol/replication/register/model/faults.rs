@@ -22,7 +22,7 @@ use crate::types::Ballot;
 /// How much later a renumbered round is, in nanoseconds.
 const LATER: i64 = 4_000_000;
 
-/// A broken rule.
+/// A broken rule, with its number in docs/protocol.md. A vote is *open* until it is known to be chosen, and *settled* once that is decided.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) enum Fault {
     /// Rule 1: a Prepare is answered with what the disk holds while an accept is on its way there.
@@ -39,7 +39,7 @@ pub(super) enum Fault {
     BaseAlone,
     /// Rule 4: a retry looks only for the last ballot that it sent out.
     LatestAttemptAlone,
-    /// Rule 4: a try that a majority bypassed is dropped, although another proposer may still find it on a minority.
+    /// Rule 4: a retry forgets all tries but its last, although another proposer may still find an earlier one on a minority.
     BypassedTryForgotten,
     /// Rule 4: an answer is given on a base that may not be chosen.
     UnprovenBase,
@@ -47,7 +47,7 @@ pub(super) enum Fault {
     DirectTwice,
     /// Rule 5: a direct round follows another node's record.
     DirectOfAnother,
-    /// Rule 5: a direct round uses a later ballot than the adjacent one.
+    /// Rule 5: a direct round uses a later ballot than the one right after its record's.
     DirectRenumbered,
     /// Rule 6: a Read is answered with what is not yet on disk.
     UnflushedRead,
@@ -65,9 +65,9 @@ pub(super) enum Fault {
     VotesWithoutFile,
     /// Rule 13: a disk that lost its file counts itself towards the quorum that restores it.
     RegainedFromOne,
-    /// Rule 13: a replica sends it rows before that replica's open votes are settled.
+    /// Rule 13: a replica sends rows to the node that lost its file before its own open votes are settled.
     RegainedUnsettled,
-    /// Rule 13: it votes again before the restored rows are on its disk.
+    /// Rule 13: the node that lost its file votes again before the restored rows are on its disk.
     RegainedUnsynced,
     /// Rule 15: an expired value is answered as absent, and its deletion is not written.
     ExpiredUnsettled,
@@ -140,7 +140,8 @@ impl Fault {
         (Self::CollectedUnseen, "15", "deleting an expired value whatever is there by now"),
     ];
 
-    /// Whether an acceptor may later accept what it refuses now. If so, `dead.rs` must keep refused requests in the network.
+    /// Whether, with this fault, an acceptor may later accept what it refuses now. If so, `dead.rs`, which drops messages that can no
+    /// longer have an effect, must keep refused requests in the network.
     pub(super) fn forgets(self) -> bool {
         matches!(
             self,
@@ -217,7 +218,8 @@ pub(super) fn read(
     }
 }
 
-/// What a node proposes for a client that asked for `update`.
+/// What a node proposes for a client that asked for `update`. `collect()` is the update that only triggers the deletion of an expired
+/// value, and `CollectedUnseen` turns it into a plain delete.
 pub(super) fn asked(fault: Option<Fault>, update: &Update) -> Update {
     if fault == Some(Fault::CollectedUnseen) && *update == collect() { Update::del() } else { update.clone() }
 }
@@ -274,6 +276,7 @@ pub(super) fn forget_attempts(fault: Option<Fault>, proposer: &mut Proposer) {
 /// rule 5 begin a direct round on the node's row without asking its acceptor, which would remember the ballot as used.
 pub(super) fn start(fault: Option<Fault>, node: &mut Node, address: &Address, own: Ballot) {
     let (now, known) = (node.now(), node.known());
+    // Turn the node's row into a record. Without a row, or without one of these faults, start the round as usual.
     let row = known.row.as_ref().map(|row| chosen(row).body);
     let (Some(Fault::DirectTwice | Fault::DirectOfAnother | Fault::DirectRenumbered), Some(Body::Chosen { record })) =
         (fault, row)

@@ -1,6 +1,9 @@
-//! State fingerprints, by which the search recognises states that behave the same in every future. A fingerprint is a
+//! Fingerprints, by which the model checker's search recognises states that behave the same in every future. A fingerprint is a
 //! 128-bit hash of everything that decides behaviour. It leaves out deadlines, counters and back-off, and takes journal
 //! positions relative to what is on disk.
+//!
+//! There is one function for each part of the state. Small constants such as `0_u8` tag enum variants or end a list, so that different
+//! states do not hash the same bytes.
 
 use std::collections::HashMap;
 use std::hash::{Hash, Hasher};
@@ -89,7 +92,7 @@ fn by_key<V, S>(map: &HashMap<Address, V, S>, into: &mut Fingerprint, mut each: 
     }
 }
 
-/// Hashes a node whose disk syncs instantly.
+/// Hashes an acceptor and a proposer with their bundles, for a node whose disk syncs instantly: every journal position counts as durable.
 pub(in crate::replication::register) fn cores(acceptor: &Acceptor, proposer: &Proposer, into: &mut Fingerprint) {
     self::acceptor(acceptor, Lsn(u64::MAX), into);
     acceptor.bundles.hash(into);
@@ -97,7 +100,7 @@ pub(in crate::replication::register) fn cores(acceptor: &Acceptor, proposer: &Pr
     proposer.transactions.hash(into);
 }
 
-/// What a restart would find.
+/// Hashes what a restart would find in the journal.
 pub(in crate::replication::register) fn replay(disk: &Replay, into: &mut Fingerprint) {
     disk.ceiling.hash(into);
     by_key(&disk.pending, into, |record, into| record.hash(into));
@@ -107,6 +110,7 @@ pub(in crate::replication::register) fn replay(disk: &Replay, into: &mut Fingerp
     bundles.hash(into);
 }
 
+/// The fingerprint of a node in the model of a single key. It has no bundles, but its journal may have unsynced entries.
 pub(super) fn of_node(node: &Node) -> u128 {
     let mut into = Fingerprint::default();
     let durable = node.sealed.durable.lsn();
@@ -184,7 +188,7 @@ fn refused(refused: &HashMap<ShardId, Ballot>, into: &mut Fingerprint) {
 }
 
 fn proposer(proposer: &Proposer, into: &mut Fingerprint) {
-    // The next ballot captures the clock's whole state.
+    // The next ballot that the clock would issue stands for the clock's whole state.
     proposer.clock.clone().issue(0).hash(into);
     proposer.direct_after.hash(into);
     by_key(&proposer.keys, into, |KeyQueue { round, waiting }, into| {

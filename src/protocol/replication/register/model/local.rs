@@ -1,4 +1,8 @@
-//! The model of local writes (rule 9): accepted, drained and replayed as the driver does it, with the outbox's own code.
+//! Local writes (rule 9 of docs/protocol.md) in the model checker's `World`, handled as the driver does it, with the real outbox.
+//!
+//! A local write is *accepted* into its node's *outbox* without a quorum, and later *drained*: proposed as an ordinary conditional write.
+//! The model has one key, `address()`. The *oracle* is told what happens, and checks the invariants. A `Fault` is a deliberate bug that
+//! the checker has to find.
 
 use super::faults::{self, Fault};
 use super::node::{Effect, WALL, address};
@@ -19,9 +23,11 @@ impl World {
         let write = LocalWrite { upd, op: Op::Put(value.clone()) };
         let chosen = node.row().map_or(Ballot::ZERO, |row| row.upd);
         node.outbox.put(address(), write.clone(), chosen);
+        // This fault stores the local write as a vote, whatever the node has promised.
         if fault == Some(Fault::MergedPastPromises) {
             faults::merge(node, &write);
         }
+        // Journal the write. `take` holds the effect back until the sync, and then it leads to `World::accepted`.
         let accepted = Effect::Accepted(OpId(number as u64), upd);
         let sealed = node.acceptor.note(now, &address(), write.clone(), accepted);
         self.oracle().on_local(n, write);
@@ -38,6 +44,7 @@ impl World {
     /// Proposes the local writes that are due in the node's outbox, each on the condition that the key's version is lower.
     pub(super) fn drain(&mut self, n: usize) {
         let fault = self.scenario.fault;
+        // `full_outboxes` models a backlog so long that these writes are never proposed.
         if self.scenario.full_outboxes || fault == Some(Fault::MergedPastPromises) {
             return;
         }
@@ -56,7 +63,8 @@ impl World {
         }
     }
 
-    /// Whether the decision is for a proposal from an outbox. The ids of those are their versions, far above all other ids.
+    /// If the decision is for a drained write, passes it to that write's outbox and returns true. Such a proposal's id is its version,
+    /// which is at least `WALL`, the model's initial time. All other ids are far lower.
     pub(super) fn drained(&mut self, id: OpId, decision: &Decision) -> bool {
         let upd = Ballot(id.0 as i64);
         if upd.0 < WALL {
@@ -68,7 +76,7 @@ impl World {
         true
     }
 
-    /// An acknowledged local write is in the outbox, or something as new is chosen.
+    /// Has the oracle check that each acknowledged local write of node `n` is still in its outbox, unless a version as new is chosen.
     pub(super) fn check_outbox(&mut self, n: usize) {
         let held = self.nodes[n].outbox.get(&address()).map(|write| write.upd);
         self.oracle().on_outbox(n, held);

@@ -1,4 +1,4 @@
-//! The model of a disk that loses its shard's file, and restores the content from other replicas (rule 13).
+//! The model of a disk that loses its shard's file, and restores the content from other replicas (rule 13 of docs/protocol.md).
 //!
 //! After `Step::Lose` the node stops voting. In each `Step::Regain`, one other replica that has no open vote sends it its row. Once a
 //! quorum has done so and the rows are on disk, `Step::Resume` lets it vote again. Each `Fault` here leaves out one of these conditions on
@@ -23,6 +23,7 @@ impl World {
     /// Adds all steps of losing and restoring a file that can happen next.
     pub(super) fn losing_steps(&self, steps: &mut Vec<Step>) {
         let nodes = || 0..self.nodes.len();
+        // `left` counts how many more events of each kind the scenario allows. The model has one key, so a node has at most one row.
         if self.left.losses > 0 {
             steps.extend(nodes().filter(|n| self.nodes[*n].row().is_some()).map(Step::Lose));
         }
@@ -36,16 +37,18 @@ impl World {
         }
     }
 
-    /// Whether all that was chosen with this replica's vote is a row there.
+    /// Whether node `n` may send its row: it has its file and no open vote, so the row reflects all that was chosen with its vote.
     fn has_all_as_rows(&self, n: usize) -> bool {
         let is_settled = self.nodes[n].acceptor.pending_of(&address().shard).next().is_none();
         self.lost[n].is_none() && (is_settled || self.scenario.fault == Some(Fault::RegainedUnsettled))
     }
 
+    /// `Step::Lose`: node `n` loses its row and its GC floor, and stops voting.
     pub(super) fn lose_file(&mut self, n: usize) {
         self.left.losses -= 1;
         let goes_on = self.scenario.fault == Some(Fault::VotesWithoutFile);
         let node = self.node(n);
+        // The highest of the node's promise, vote, row and floors.
         let upto = node.acceptor.effective(&address(), &node.known());
         node.stored.clear();
         node.gc_floor = Ballot::ZERO;
@@ -65,6 +68,7 @@ impl World {
         }
     }
 
+    /// `Step::Regain`: `from` sends its row, if it has one, to `to` as a chosen record.
     pub(super) fn regain(&mut self, from: usize, to: usize) {
         if let Some(row) = self.nodes[from].row() {
             self.receive(from, to, chosen(&row));
@@ -84,6 +88,7 @@ impl World {
         is_durable && quorums.is_met(|slot| (lost.senders | itself) & 1 << slot != 0)
     }
 
+    /// `Step::Resume`: node `n` votes again. Its acceptor is given the highest ballot at which it may have voted before.
     pub(super) fn vote_again(&mut self, n: usize) {
         if let Some(lost) = self.lost[n].take() {
             self.node(n).acceptor.regain(&address().shard, lost.upto);

@@ -1,6 +1,6 @@
-//! The model checker: runs the register's own code in small *worlds*, in every possible order of events. A world has
-//! three nodes and one key. Messages are delivered in any order, late, twice or never. Disks are slow, nodes crash and
-//! restart, and clients and nodes time out. After every step an [`oracle`] that sees everything checks the invariants.
+//! The model checker: runs the real code of the *register*, Paxos on one key, in small *worlds*, in every possible order of events. A world
+//! has three nodes and one key. Messages are delivered in any order, late, twice or never. Disks are slow, nodes crash and restart, and
+//! clients and nodes time out. After every step an [`oracle`] that sees everything checks the invariants.
 //!
 //! ```text
 //!   worlds       the scenarios that are searched      scenario     the size of a world
@@ -37,12 +37,12 @@ use faults::Fault;
 use scenario::Scenario;
 use search::{Order, Report, explore};
 
-/// More than any small world has; reaching it is a failure.
+/// More states than any small world has. A search that reaches this limit fails.
 const SMALL_STATES_MAX: usize = 400_000;
 /// The most states that a search for a fault may visit.
 const FAULT_STATES_MAX: usize = 100_000;
 
-/// The faults that `MODEL_FAULT` picks.
+/// The faults that `MODEL_FAULT` picks, each with the rule of docs/protocol.md that it breaks, and its title.
 fn picked_faults() -> impl Iterator<Item = (Fault, &'static str, &'static str)> {
     let name = std::env::var("MODEL_FAULT").unwrap_or_default();
     Fault::ALL.into_iter().filter(move |(_, _, title)| title.contains(&name))
@@ -73,6 +73,7 @@ fn search_small(part: usize) {
             let report = explore(scenario, Order::DepthFirst, SMALL_STATES_MAX);
             must_hold(&report);
             assert!(report.exhausted, "{} is not small any more: {} states", report.name, report.states);
+            // In a world with a change of voters, some path must reach the epoch after the change.
             assert!(!is_change || report.epoch == change::NEW, "{}: the change never ends", report.name);
         }
     }
@@ -98,12 +99,15 @@ fn clients_are_served_although_disks_are_ahead_of_the_clocks() {
         let report = explore(scenario.clone(), Order::DepthFirst, SMALL_STATES_MAX);
         must_hold(&report);
         assert!(report.exhausted && report.is_served, "{}: {} states", report.name, report.states);
+        // If ballots are judged by clocks alone, ignoring how far the voters' disks are ahead, clients are served only if just one disk is
+        // ahead.
         let by_clocks = explore(Scenario { by_clock_alone: true, ..scenario }, Order::DepthFirst, SMALL_STATES_MAX);
         must_hold(&by_clocks);
         assert_eq!(by_clocks.is_served, one_is_ahead, "{}: judged by clocks alone", by_clocks.name);
     }
 }
 
+/// Each fault must lead to a violated invariant. If `MODEL_STORIES` is set, the steps that lead to it are printed.
 #[test]
 fn every_fault_is_caught() {
     println!("| rule | fault | states | steps | seconds | what is wrong |\n|---|---|---|---|---|---|");

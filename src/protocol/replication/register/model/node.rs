@@ -1,4 +1,6 @@
-//! One node of the model, with the content of its disk.
+//! One node of the model (`world.rs`), with the content of its disk. The model has only one key, `address()`.
+//!
+//! A *pull* is a peer's request for a chosen record. A *fingerprint* is a hash by which the search recognizes a state that it has seen.
 
 use std::time::Duration;
 
@@ -21,7 +23,7 @@ use crate::store::update::Op;
 use crate::store::{Stored, StoredRow};
 use crate::types::{Ballot, Expiry, Key, ShardId, Slot, Value};
 
-/// The initial wall clock time. Time passes only in steps that say so. Otherwise ballots rise by counting alone.
+/// The initial wall clock time, in nanoseconds. It advances only when a timeout fires. In between, ballots rise by counting alone.
 pub(super) const WALL: i64 = 1 << 30;
 /// The expiry of values that expire: half a millisecond later.
 pub(super) const EXPIRY: Expiry = Expiry(WALL + 500_000);
@@ -35,7 +37,7 @@ pub(super) fn address() -> Address {
     ADDRESS.with(Clone::clone)
 }
 
-/// What waits for a node's disk.
+/// An action that is held back until the node's journal is synced.
 #[derive(Debug, Clone)]
 pub(super) enum Effect {
     Send(usize, Message),
@@ -76,6 +78,7 @@ impl Node {
     pub(super) fn new(scenario: &Scenario, slot: usize) -> Self {
         let ceiling = scenario.first_ceiling(slot);
         let (acceptor, proposer) = cores(scenario, slot, Restored { ceiling, ..Restored::default() }, ceiling);
+        // `scenario.ahead` applies to node 1's clock alone.
         let mut node = Self {
             acceptor,
             proposer,
@@ -93,8 +96,9 @@ impl Node {
             monotonic: Duration::ZERO,
             print: 0,
         };
+        // `seeded` has a bit for each node that starts with the record of `seed`.
         if scenario.seeded & 1 << slot != 0 {
-            // All clocks are past what was chosen before.
+            // Show the record's ballot to the proposer, so that it issues only higher ones.
             let record = seed(scenario);
             node.proposer.observe(node.now(), record.ballot);
             node.stored.insert(address(), row_of(record.clone()));
@@ -117,7 +121,7 @@ impl Node {
         Stored { row: self.row(), floor: self.gc_floor }
     }
 
-    /// The stored state that the acceptor is given when it votes.
+    /// `known`, as the acceptor is given it for a vote. The injected bug `AbsentLowest` hides the GC floor.
     pub(super) fn known_by(&self, fault: Option<Fault>) -> Stored {
         let floor = if fault == Some(Fault::AbsentLowest) { Ballot::ZERO } else { self.gc_floor };
         Stored { floor, ..self.known() }
@@ -130,10 +134,12 @@ pub(super) fn cores(scenario: &Scenario, slot: usize, restored: Restored, floor:
     let slot_number = Slot::new(u16::try_from(slot).unwrap()).unwrap();
     let mut proposing = ProposerConfig::new(slot, change::quorums(scenario, OLD), 1);
     proposing.value_bytes_max = VALUE_BYTES_MAX;
+    // A *direct round* skips the `Prepare` (rule 5 of docs/protocol.md). A scenario allows these at any age of the last write, or never.
     proposing.direct_age_max = if scenario.direct { FOREVER } else { Duration::ZERO };
     let mut proposer = Proposer::new(proposing, HybridClock::new(slot_number, Duration::from_secs(10), floor));
     proposer.set_reachable((0..scenario.nodes()).collect());
     let mut acceptor = Acceptor::new(config, restored);
+    // Ballots are admitted if they are near the clock or the horizon, unless the scenario judges them by the clock alone.
     if !scenario.by_clock_alone {
         proposer.set_horizon(horizon(scenario));
         acceptor.set_horizon(horizon(scenario));

@@ -8,6 +8,9 @@
 //! * **Linearizability** of the clients' answers, whatever became of the unanswered updates: no acknowledged write is
 //!   lost, no increment counts twice, reads never go back, a Reject never took effect. Each newly chosen value counts as
 //!   one more read at that moment, so that a wrong value is detected before a client reads it.
+//!
+//! The model has a single key. It reports each event to an `on_*` method, in which `n` is a node's index. The first broken invariant is
+//! kept in `violation`.
 
 use std::hash::Hash;
 use std::rc::Rc;
@@ -33,6 +36,7 @@ enum Status {
     Rejected,
 }
 
+/// One update of a client.
 #[derive(Debug, Clone)]
 struct Call {
     /// The update's number in the scenario.
@@ -41,11 +45,11 @@ struct Call {
     status: Status,
     /// The updates that had been answered before this one was asked for, as bits.
     after: u32,
-    /// The highest version of a local write that its node had acknowledged by then.
+    /// The highest version of a local write that the client's node had acknowledged by then. The update must not write a lower one.
     above: Ballot,
 }
 
-/// A local write.
+/// A local write on node `n`.
 #[derive(Debug, Clone)]
 struct Own {
     n: usize,
@@ -65,7 +69,8 @@ struct Asked {
 
 #[derive(Debug, Clone, Default)]
 pub(super) struct Oracle {
-    /// Whether internal invariants are checked. False if a fault must be caught by what clients are told, or would read at that moment.
+    /// Whether internal invariants are checked. False if an injected fault has to be caught from outside: by what clients are told, or
+    /// would read at that moment.
     watches_inside: bool,
     calls: Vec<Call>,
     own: Vec<Own>,
@@ -84,13 +89,14 @@ impl Oracle {
         Self { watches_inside, ..Self::default() }
     }
 
-    /// This was chosen before, and is on these disks.
+    /// Starts the model with a record that is chosen already. `disks` has a bit for each node that holds it.
     pub(super) fn begin_with(&mut self, record: Record, deciding: Quorums, disks: u8) {
         let row = |value: &Value| Row { value: value.clone(), upd: record.upd };
         self.first = record.op.value().map(row);
         self.asked.push(Asked { record: Rc::new(record), deciding, disks });
     }
 
+    /// Adds the oracle's state to the fingerprint by which the search recognizes states that it has visited.
     pub(super) fn hash(&self, into: &mut Fingerprint) {
         for call in &self.calls {
             (call.number, call.after, call.above).hash(into);
@@ -121,7 +127,7 @@ impl Oracle {
         }
     }
 
-    /// A client asks.
+    /// A client sends the scenario's update `number` to node `n`.
     pub(super) fn on_call(&mut self, number: usize, n: usize, update: Rc<Update>) {
         let done = self.calls.iter().filter(|call| matches!(call.status, Status::Done(_)));
         let after = done.fold(0, |bits, call| bits | 1 << call.number);
@@ -240,6 +246,7 @@ impl Oracle {
         }
     }
 
+    /// Checks a record that has just become chosen: later records build on it, and its version and value fit the history.
     fn on_chosen(&mut self, record: &Record) {
         let (ballot, value) = (record.ballot, record.op.value().cloned());
         for later in self.asked.iter().map(|asked| asked.record.ballot).filter(|b| *b > ballot).collect::<Vec<_>>() {
@@ -253,13 +260,13 @@ impl Oracle {
         }
     }
 
-    /// A record is taken for chosen.
+    /// A node believes that the record of this ballot is chosen. Checks that it is.
     pub(super) fn on_learnt(&mut self, ballot: Ballot) {
         let is_chosen = self.is_chosen(ballot);
         self.inside(is_chosen, || format!("local state: {ballot} is taken for chosen, and is not"));
     }
 
-    /// Node `n` makes a record visible.
+    /// Node `n` makes a record visible, in place of the row `before`. The version must not fall, and must rise if the value changes.
     pub(super) fn on_commit(&mut self, n: usize, record: &Record, before: Option<&StoredRow>) {
         self.on_learnt(record.ballot);
         let Some(row) = before.filter(|row| row.ballot <= record.ballot) else { return };
@@ -269,6 +276,8 @@ impl Oracle {
 
     /// A message leaves node `n`, whose disk is `disk`.
     pub(super) fn on_sent(&mut self, n: usize, body: &Body, disk: &Replay) {
+        // What the disk backs up: a promise if the ceiling covers its ballot, and a vote if the disk has held it or has a chosen record
+        // that is at least as new.
         let covered = |ballot: Ballot| ballot <= disk.ceiling;
         let knows_chosen = |ballot: Ballot| disk.chosen.values().any(|record| record.ballot >= ballot);
         let holds = |ballot: Ballot| {
@@ -315,7 +324,7 @@ impl Oracle {
         while let Some(ballot) = at.filter(|ballot| *ballot > chosen && !is_floor(*ballot)) {
             at = base_of(ballot);
         }
-        // What builds on absence as of a floor builds on all that came before that.
+        // A record that was built on a missing row names the GC floor as its base. That counts as building on all records below the floor.
         let builds_on = later <= chosen || at.is_some_and(|at| at == chosen || at > chosen && is_floor(at));
         self.inside(builds_on, || format!("agreement: {chosen} is chosen, and {later} does not build on it"));
     }
@@ -335,7 +344,7 @@ impl Oracle {
         if answered & !placed == 0 && seen.is_none_or(|seen| seen.as_ref() == row.map(|row| &row.value)) {
             return true;
         }
-        // It may have expired by now; once it has, nobody sees it again.
+        // A value with an expiry may vanish at any point, so also try to go on without it.
         if row.is_some_and(|row| row.value.expires().is_some()) && self.explain(placed, None, seen) {
             return true;
         }

@@ -12,18 +12,21 @@ use crate::store::update::Op;
 use crate::types::Ballot;
 
 impl World {
-    /// Power loss and restart. Memory and unsynced writes are gone, and the node's clients never get an answer.
+    /// Power loss and restart of node `n`. Memory and unsynced writes are gone, and the node's clients never get an answer.
     pub(super) fn crash(&mut self, n: usize) {
         let scenario = self.scenario.clone();
         let node = self.node(n);
+        // In some scenarios the node comes back with a ceiling far ahead of all clocks, which stand at about `WALL`.
         if scenario.restarts_ahead {
             node.disk.ceiling = Ballot(WALL + AHEAD_OF_TIME);
         }
         // Rebuild the acceptor, the proposer and the rows from what the journal had made durable.
         let ceiling = node.disk.ceiling;
         let recovered = node.disk.clone().finish(Ballot::ZERO);
+        // A scenario may inject a bug here, the loss of the promise floor.
         let restored = faults::restored(scenario.fault, recovered.restored);
         (node.acceptor, node.proposer) = cores(&scenario, n, restored, ceiling);
+        // An undecided vote in the journal counts as one that was open when the node installed its epoch.
         node.installed.inherited = node.disk.pending.values().map(|record| record.ballot).max();
         node.proposer.set_electorate(node.now(), change::quorums(&scenario, node.installed.epoch));
         node.stored = recovered.chosen.into_iter().map(|(address, record)| (address, row_of(record))).collect();
@@ -33,11 +36,13 @@ impl World {
         (node.sealed, node.lsn) = (SealedQueue::default(), Lsn(0));
         node.unsynced.clear();
         node.waiting.clear();
+        // Other nodes' waiting requests for a committed row are lost too.
         node.pulls.clear();
         self.restore_outbox(n, recovered.outbox);
+        // If the node had lost its shard file, restoring that starts over.
         self.find_lost(n);
         for (client, state) in scenario.clients.iter().zip(&mut self.clients) {
-            // This node's clients stop waiting.
+            // `state.1` says whether a client waits for an answer. This node's clients stop waiting.
             state.1 &= client.node != n;
         }
     }

@@ -1,4 +1,5 @@
-//! Scenarios: the parameters of a small world. They say which client asks for what, and how often each fault may happen.
+//! Scenarios: the parameters of the small simulated clusters (*worlds*) that the model checker explores. They say which client asks for
+//! what, and how often each fault may happen. The functions at the end build the updates that clients ask for.
 //!
 //! A set of nodes is a `u8` with bit n for node n: `0b101` means nodes 0 and 2.
 
@@ -13,7 +14,7 @@ use crate::types::{Ballot, Value};
 /// The largest value of these worlds.
 pub(super) const VALUE_BYTES_MAX: usize = 1 << 10;
 
-/// By how much a disk that is ahead of the clock is ahead: an hour, in nanoseconds.
+/// A disk is *ahead* if its ceiling is later than the clocks show. This is by how much: an hour, in nanoseconds.
 pub(super) const AHEAD_OF_TIME: i64 = 3_600_000_000_000;
 
 /// How often each optional event may happen. Message loss needs no budget: a lost message is one that is never delivered.
@@ -21,13 +22,13 @@ pub(super) const AHEAD_OF_TIME: i64 = 3_600_000_000_000;
 pub(super) struct Budget {
     /// SIGKILL or power loss, with an immediate restart.
     pub(super) crashes: u8,
-    /// A node's timeouts fire: unanswered steps start over, and back-offs end.
+    /// A node's timeouts fire: Prepares and Accepts that got no answer start over, and back-offs end.
     pub(super) ticks: u8,
     /// A message is delivered and stays to be delivered again.
     pub(super) duplicates: u8,
     /// The clients of a node give up.
     pub(super) expiries: u8,
-    /// A node asks about what it accepted and never heard of again.
+    /// A node settles a record that it accepted, and whose outcome it never learned.
     pub(super) settles: u8,
     /// A node's memory of promises is full, and it forgets.
     pub(super) forgets: u8,
@@ -50,9 +51,9 @@ pub(super) struct Client {
 pub(super) struct Scenario {
     pub(super) name: &'static str,
     pub(super) voters: usize,
-    /// The voters that take their place, as bits, if there is a change; nodes of higher numbers are new.
+    /// The set of voters after a change of voters, if there is one. The first voters are nodes `0..voters`, and higher numbers are new.
     pub(super) next: Option<u8>,
-    /// Of the new voters, and of the old, those that compare rows, as bits.
+    /// Two sets, of new and of old voters. During the change, each node of the first compares rows with each of the second.
     pub(super) scan: (u8, u8),
     pub(super) clients: Vec<Client>,
     /// The nodes whose fsync takes time, as bits; that of the others is over at once.
@@ -65,7 +66,8 @@ pub(super) struct Scenario {
     pub(super) ahead_disks: u8,
     /// Whether the disk of a node that crashes is that far ahead afterwards.
     pub(super) restarts_ahead: bool,
-    /// Whether ballots are judged by clocks alone, ignoring the horizon of the voters' disks (rule 11).
+    /// Whether a ballot is refused for being too far ahead of the clock alone. Normally it must also be too far ahead of the *horizon*,
+    /// which is how far the voters' ballots have advanced (rule 11 of docs/protocol.md).
     pub(super) by_clock_alone: bool,
     /// Which messages are never delivered: from whom, to whom, what.
     pub(super) lost: fn(usize, usize, &Body) -> bool,
@@ -76,11 +78,11 @@ pub(super) struct Scenario {
     pub(super) impatient: u8,
     /// How far ahead of the clock ceilings are set.
     pub(super) ceiling_lead: Duration,
-    /// Whether nodes use direct rounds (rule 5).
+    /// Whether nodes use *direct rounds*, in which the last writer of a key skips the Prepare (rule 5 of docs/protocol.md).
     pub(super) direct: bool,
-    /// Whether the outboxes are so backlogged that these writes are never proposed.
+    /// Whether the outboxes, in which local writes wait, are so backlogged that those writes are never proposed.
     pub(super) full_outboxes: bool,
-    /// Whether others are told of what is chosen.
+    /// Whether a proposer announces its chosen records to the other nodes.
     pub(super) commits: bool,
     /// The nodes that hold the value "5" in the beginning, as bits: it was chosen before.
     pub(super) seeded: u8,
@@ -89,6 +91,7 @@ pub(super) struct Scenario {
     /// Whether a node may adopt another's higher GC floor.
     pub(super) adopts: bool,
     pub(super) budget: Budget,
+    /// A rule of the protocol that is broken on purpose, to show that the checker notices.
     pub(super) fault: Option<Fault>,
 }
 
@@ -133,7 +136,7 @@ impl Scenario {
         Self { next: Some(next), ..self }
     }
 
-    /// Only these of the new voters compare rows, with these of the old.
+    /// Only the new voters in `new` compare rows, and only with the old voters in `old`.
     pub(super) fn scan(self, new: u8, old: u8) -> Self {
         Self { scan: (new, old), ..self }
     }
@@ -199,7 +202,7 @@ impl Scenario {
         Self { commits: false, ..self }
     }
 
-    /// These hold the value "5" in the beginning.
+    /// The nodes in this set hold the value "5" in the beginning.
     pub(super) fn seeded(self, seeded: u8) -> Self {
         Self { seeded, ..self }
     }

@@ -47,16 +47,16 @@ pub(super) struct Report {
     pub(super) depth: usize,
     /// Some path leaves every client with what it asked for.
     pub(super) is_served: bool,
-    /// The last epoch that was published.
+    /// The highest epoch that any path reached. It shows whether a change of voters can complete.
     pub(super) epoch: u8,
 }
 
 /// The order in which states are visited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Order {
-    /// Little memory.
+    /// Needs little memory.
     DepthFirst,
-    /// Shortest ways first.
+    /// Finds the shortest path to a violation.
     BreadthFirst,
 }
 

@@ -2,7 +2,12 @@
 //! run the register's own code, driven as the quorum driver does: a node receives its own messages at once, answers that
 //! need the disk wait for it, and a restart replays the journal with the journal's own code.
 //!
-//! `n` is always a node's index. A set of nodes is a `u8` with bit n for node n.
+//! `n` is always a node's index. A set of nodes is a `u8` with bit n for node n. There is only one key, `address()`.
+//!
+//! `steps` lists the events that can happen next, and `after` applies one. Each event is reported to the *oracle*, which checks the
+//! invariants. A *fault* is a deliberate bug that a scenario injects, to show that the oracle finds it. A *fingerprint* is a hash by which
+//! the search recognizes a state that it has seen. An *open* vote is one that is not known to be chosen. A *pull* is a request for a
+//! chosen record. More methods of `World` are in the sibling files.
 
 use std::hash::Hash;
 use std::rc::Rc;
@@ -25,7 +30,7 @@ use crate::types::Ballot;
 
 /// How far the wall clock advances with every tick, in nanoseconds.
 const TICK_ON_THE_WALL: i64 = 1_000_000_000;
-/// Longer than every back-off and every step's timeout, and shorter than a client's timeout.
+/// How far the monotonic clock advances with a tick: beyond every back-off and every timeout of a round, but not a client's timeout.
 const TICK: Duration = Duration::from_secs(60);
 pub(super) const CLIENT_TIMEOUT: Duration = Duration::from_secs(1_000_000);
 /// The id of a node's own settling requests.
@@ -50,7 +55,7 @@ pub(super) enum Step {
     Call(usize),
     /// The message at this index of the network arrives.
     Deliver(usize),
-    /// It arrives, and will again.
+    /// The message at this index arrives, and stays in the network to arrive again.
     Duplicate(usize),
     /// A node's fsync returns.
     Sync(usize),
@@ -60,9 +65,9 @@ pub(super) enum Step {
     Tick(usize),
     /// A node's clients time out.
     Expire(usize),
-    /// A node begins a round that finds out whether its open vote was chosen (rule 7).
+    /// A node begins a round that finds out whether its open vote was chosen (rule 7 of docs/protocol.md).
     Settle(usize),
-    /// The first completes the open vote of the second, whose disk is ahead.
+    /// The first node completes the open vote of the second, whose ballots are so far ahead of the clocks that others refuse them.
     SettleFor(usize, usize),
     /// A node forgets its promises.
     Forget(usize),
@@ -76,7 +81,7 @@ pub(super) enum Step {
     Compare(usize, usize),
     /// A node starts to garbage-collect tombstones up to this ballot.
     Begin(Ballot),
-    /// The collection takes its next step.
+    /// The garbage collection takes its next step.
     Collect,
     /// The first node sends a row that the second has missed.
     Repair(usize, usize),
@@ -106,9 +111,9 @@ pub(super) struct World {
     pub(super) published: u8,
     /// With whom each node has compared rows in the joint epoch, as bits.
     pub(super) compared: Vec<u8>,
-    /// The state of the node that drives garbage collection.
+    /// The progress of the garbage collection. This is not the quorum driver.
     pub(super) driver: Driver,
-    /// The nodes that have lost their shard's file.
+    /// For each node, `Some` while it has lost its shard's file.
     pub(super) lost: Vec<Option<Lost>>,
 }
 
@@ -165,6 +170,8 @@ impl World {
             steps.extend(nodes().filter(has_promised).map(Step::Forget));
         }
         if self.left.settles > 0 {
+            // A node with an open vote (`is_stale`) settles it itself. But if its ballots are so far ahead that peers refuse them
+            // (`is_ahead`), another idle node, `home`, does that for it.
             let is_open = |key: &KeyState| key.pending.as_ref().is_some_and(|pending| !pending.chosen);
             let is_stale = |n: &usize| self.nodes[*n].acceptor.keys.values().any(is_open);
             let is_ahead = |n: &usize| self.nodes[*n].proposer.overshoot(self.nodes[*n].now()).is_some();
@@ -187,7 +194,7 @@ impl World {
             steps.extend(pairs.map(|(new, old)| Step::Compare(new, old)));
         }
         for (at, packet) in self.network.iter().enumerate() {
-            // What a node of a later epoch says waits until that is installed.
+            // Skip duplicates. A packet from a later epoch waits until its receiver has installed that epoch.
             if seen.contains(&packet.print) || packet.epoch > self.nodes[packet.to].installed.epoch {
                 continue;
             }
@@ -484,6 +491,7 @@ impl World {
         if from == to && scenario.deaf & 1 << from == 0 {
             return self.receive(from, to, message);
         }
+        // Drop what the scenario never delivers, and *dead* messages: answers to a request that the receiver has abandoned.
         if (scenario.lost)(from, to, &message.body) || self.is_dead(to, &message.body) {
             return;
         }
@@ -529,7 +537,7 @@ impl World {
         let number = id.0 as usize;
         let scenario = self.scenario.clone();
         for (client, state) in self.clients.iter_mut().enumerate() {
-            // A client whose node has died meanwhile may be on to its next question.
+            // Match the update's number: a client whose node has crashed meanwhile may already be waiting for a later update.
             if scenario.first_number(client) + usize::from(state.0) == number + 1 && state.0 > 0 {
                 state.1 = false;
             }
@@ -557,8 +565,8 @@ impl World {
         }
     }
 
-    /// An acceptor ignores requests of an older epoch. The real refusal has no effect on the sender, which retries once
-    /// it has the new epoch.
+    /// Hands a packet to its receiver, and returns that node's index. A request from an older epoch is dropped. A real node sends a
+    /// refusal, but that has no effect on the sender, which retries once it has the new epoch.
     fn deliver(&mut self, packet: &Packet) -> usize {
         let Packet { from, to, message, epoch, .. } = packet;
         if !message.body.asks_acceptor() || *epoch == self.nodes[*to].installed.epoch {

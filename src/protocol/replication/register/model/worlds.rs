@@ -1,7 +1,20 @@
 //! The scenarios that the model checker searches: small ones before every change lands, larger ones on request, and for
 //! every fault the smallest known one in which it does harm.
 //!
-//! `scenario.rs` explains the builder's methods. A set of nodes is written as bits: `0b101` means nodes 0 and 2. The functions that are
+//! A *world* is a scenario: one key, three voters unless it changes them, their clients, and a `budget` of the failures that may happen.
+//! A *fault* is a deliberate bug in the protocol (`faults.rs`), which the checker must catch. `scenario.rs` has the builder's methods:
+//!
+//! - `mortal`, `slow_disks`, `impatient`, `deaf`: the nodes that may crash, whose syncs take time, whose timeouts may fire, and whose
+//!   messages to themselves are delayed.
+//! - `ahead`: node 1's clock is this many milliseconds ahead. `seeded`: these nodes begin with the value "5".
+//! - `without_commits`: no node is told what another has chosen. `tight_ceilings`: every round has to raise the ceiling.
+//! - `next`: the voters after a change. `scan(new, old)`: which new voters compare rows with which old ones.
+//! - In the budget, `ticks` are timeouts that fire, `expiries` clients that give up, `forgets` promises dropped from memory, `repairs` rows
+//!   sent to a node that missed them, and `losses` lost shard files.
+//!
+//! `take` writes only if the key is absent, and `local` is a local write. A *direct round* skips the Prepare (rule 5 of docs/protocol.md).
+//!
+//! A set of nodes is written as bits: `0b101` means nodes 0 and 2. The functions at the end of the file that are
 //! passed to `lost` return true for a message that is never delivered. They often name a pair of nodes by its sum: of three nodes, `from +
 //! to == 1` means 0 and 1, in either direction. In the scenarios' names, a "forgotten" deletion is a garbage-collected tombstone.
 
@@ -231,7 +244,7 @@ pub(super) fn large() -> Vec<Scenario> {
     ]
 }
 
-/// Two nodes that write on their own.
+/// Nodes 0 and 1 each make a local write.
 fn two_local_writes(name: &'static str) -> Scenario {
     Scenario::new(name).client(0, [local("10")]).client(1, [local("20")])
 }
@@ -243,6 +256,7 @@ fn local_write(name: &'static str) -> Scenario {
 
 /// The world in which `fault` is to be caught.
 pub(super) fn of(fault: Fault, name: &'static str) -> Scenario {
+    // The two starting points: a scenario without clients, and one with two increments.
     let nobody = || Scenario::new(name).without_commits();
     let two = || two_increments(name).without_commits();
     let world = match fault {
@@ -324,7 +338,7 @@ fn collected_beside_a_put(name: &'static str) -> Scenario {
     both.without_commits()
 }
 
-/// A disk loses its shard's file beside an increment and a read of nodes that do not hear of each other.
+/// A node loses its shard's file while nodes 0 and 1, which cannot reach each other, both increment, and node 1 then reads.
 fn file_lost(name: &'static str) -> Scenario {
     let asked = Scenario::new(name).client(0, [increment()]).client(1, [increment(), read()]);
     asked.ahead(1).lost(apart).budget(|left| left.losses = 1)
@@ -351,7 +365,7 @@ fn read_with_two(from: usize, to: usize, body: &Body) -> bool {
     }
 }
 
-/// These nodes hold a value, and tombstones are garbage-collected.
+/// The nodes in `seeded` begin with a value, and tombstones may be garbage-collected once.
 fn collected(name: &'static str, seeded: u8) -> Scenario {
     Scenario::new(name).seeded(seeded).budget(|left| left.collections = 1)
 }
@@ -385,7 +399,8 @@ fn deletion_chosen_again(name: &'static str) -> Scenario {
         .budget(|left| (left.settles, left.repairs) = (1, 1))
 }
 
-/// Node 2 takes part in nothing; it is sent rows, and asked by node 0 what it has. Node 1 is asked for votes alone.
+/// Node 2 never votes: it only gets rows (`Chosen`) from node 0, and answers its Reads. Node 1 gets all of node 0's messages but Reads,
+/// and node 0 gets all of node 1's. Nodes 1 and 2 cannot reach each other.
 fn two_hears_rows(from: usize, to: usize, body: &Body) -> bool {
     match (from, to) {
         (0, 2) => !matches!(body, Body::Read { .. } | Body::Chosen { .. }),
@@ -396,7 +411,8 @@ fn two_hears_rows(from: usize, to: usize, body: &Body) -> bool {
     }
 }
 
-/// Node 0 asks node 1 alone, and that one asks node 2 alone; all are sent rows.
+/// Nodes 0 and 2 cannot reach each other, and node 1's Prepares and Accepts do not reach node 0. So node 0's rounds need node 1, and node
+/// 1's rounds need node 2.
 fn zero_asks_one(from: usize, to: usize, body: &Body) -> bool {
     match (from, to) {
         (1, 0) => matches!(body, Body::Prepare { .. } | Body::Accept { .. }),
@@ -409,7 +425,7 @@ fn in_a_row(from: usize, to: usize, _: &Body) -> bool {
     from + to == 2 && from != to
 }
 
-/// Node 0 writes with node 1 and reads with node 2; node 1 asks node 2 alone.
+/// Node 0 writes with node 1 and reads with node 2. Node 1's rounds and rows reach only node 2.
 fn one_settles_with_two(from: usize, to: usize, body: &Body) -> bool {
     match (from, to) {
         (0, 1) => matches!(body, Body::Read { .. }),
@@ -420,12 +436,12 @@ fn one_settles_with_two(from: usize, to: usize, body: &Body) -> bool {
     }
 }
 
-/// Node 3 hears of node 1 alone, and node 0 of all others.
+/// The new node 3 exchanges messages only with node 1. Nodes 0, 1 and 2 all reach each other.
 fn new_hears_one(from: usize, to: usize, _: &Body) -> bool {
     from != to && (from == 3 || to == 3) && from + to != 4
 }
 
-/// As in two halves, but node 2 hears of node 1 too.
+/// Like `in_two_halves`, but nodes 1 and 2 also reach each other, and so do nodes 0 and 3.
 fn in_two_halves_but_for_two(from: usize, to: usize, body: &Body) -> bool {
     in_two_halves(from, to, body) && from + to != 3
 }
@@ -455,7 +471,7 @@ fn apart(from: usize, to: usize, _: &Body) -> bool {
     from + to == 1
 }
 
-/// Node 2 hears of node 0 only what it is to vote for, and is not heard. Node 1 asks nothing of node 0.
+/// Node 2 gets only Accepts from node 0, and none of its messages reach node 0. Node 1's Prepares and Accepts do not reach node 0.
 fn votes_unheard(from: usize, to: usize, body: &Body) -> bool {
     match (from, to) {
         (0, 2) => !matches!(body, Body::Accept { .. }),

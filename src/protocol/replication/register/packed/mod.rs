@@ -1,6 +1,6 @@
 //! Encodes and decodes messages and journal entries as MessagePack, with fast paths for the kinds that every write produces.
 //!
-//! The types' `Serialize` and `Deserialize` define the format. Their general way costs a fifth of a write, so the usual forms are
+//! The types' `Serialize` and `Deserialize` define the format. Going through serde costs a fifth of a write, so the usual forms are
 //! spelled out here, byte for byte the same. All other forms are left to rmp-serde.
 
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use crate::messagepack;
 use crate::store::update::Op;
 use crate::types::{Ballot, Key, Namespace, Org, ShardId, Value};
 
-/// Markers that have a small length added.
+/// MessagePack's markers for short maps, lists and strings. The length is added to the marker, so both take one byte.
 const SHORT_MAP: u8 = 0x80;
 const SHORT_LIST: u8 = 0x90;
 const SHORT_TEXT: u8 = 0xa0;
@@ -116,6 +116,7 @@ impl PackedWriter<'_> {
         }
     }
 
+    /// Writes the header of a list. The caller writes the elements.
     fn list(&mut self, length: usize) -> Result<(), Error> {
         match u32::try_from(length).map_err(|_| Error::UnknownLength)?.to_be_bytes() {
             [0, 0, 0, short @ ..16] => self.put(&[SHORT_LIST + short]),
@@ -136,7 +137,7 @@ impl PackedWriter<'_> {
 /// the whole batch again with rmp-serde.
 pub(in crate::replication) struct PackedReader<'a> {
     rest: &'a [u8],
-    /// The last message's shard and its bytes. The next message is most often of the same.
+    /// The last message's shard and its bytes. The next message is usually for the same shard, which then needs no parsing.
     shard: Option<(&'a [u8], ShardId)>,
 }
 
@@ -150,7 +151,7 @@ impl<'a> PackedReader<'a> {
         self.rest
     }
 
-    /// Reads a small value: the bytes of a large one would be copied twice.
+    /// Reads any value through rmp-serde. Meant for small values: the bytes of a large one would be copied twice.
     pub(in crate::replication) fn any<T: DeserializeOwned>(&mut self) -> Option<T> {
         messagepack::decode_next(&mut self.rest).ok()
     }
@@ -218,7 +219,7 @@ impl<'a> PackedReader<'a> {
     }
 
     /// Reads a deletion or a put. The forms are those of [`Value`]'s `Serialize`: a pair of bytes and expiry, a map from the value's type
-    /// to its bytes, expiry and causes, or just the bytes.
+    /// to its bytes, expiry and causes (the keyspace events that a collection's write stands for), or just the bytes.
     fn op(&mut self) -> Option<Op> {
         if self.skip(PUT).is_none() {
             return self.any();
@@ -265,6 +266,7 @@ impl<'a> PackedReader<'a> {
         std::str::from_utf8(self.rest.split_off(..length?)?).ok()
     }
 
+    /// Reads the header of a list, and returns its length.
     fn list(&mut self) -> Option<usize> {
         match self.byte()? {
             short @ SHORT_LIST..SHORT_TEXT => Some(usize::from(short - SHORT_LIST)),

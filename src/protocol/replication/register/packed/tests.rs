@@ -1,4 +1,5 @@
-//! Checks the fast paths against rmp-serde: they write the same bytes, and read any bytes in the same way.
+//! Checks the hand-written MessagePack code (`PackedWriter` and `PackedReader`) against rmp-serde: both write the same bytes, and read any
+//! bytes in the same way. That code has fast paths for the common kinds of messages and journal entries.
 
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -41,7 +42,7 @@ fn record() -> impl Strategy<Value = Record> {
     )
 }
 
-/// With a shortcut or without, but in the forms that this release sends.
+/// Messages in the forms that this release sends, both of kinds that have a fast path and of kinds that do not.
 fn message() -> impl Strategy<Value = Message> {
     let promised =
         |record: Record| Body::Promised { ballot: record.ballot, vote: Vote::of_record(&record, true, None) };
@@ -77,7 +78,8 @@ fn packed(messages: &[Message]) -> Vec<u8> {
 proptest! {
     #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(32), failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// Compared as bytes, since equal values may differ in their causes.
+    // Messages are compared as bytes, because `==` on values ignores their `Causes` (the keyspace events that travel with a record). The
+    // reader's argument, 17, is the most messages that it accepts.
     #[test]
     fn messages_have_the_bytes_of_serde_and_are_read_back(messages in vec(message(), 0..18)) {
         let bytes = packed(&messages);
@@ -100,6 +102,7 @@ proptest! {
         changes in vec((any::<Index>(), any::<u8>()), 32),
     ) {
         let whole = packed(&messages);
+        // With one byte changed, whatever the reader accepts must equal what serde reads. Input that is cut off there is always rejected.
         for (place, byte) in changes {
             let (mut changed, place) = (whole.clone(), place.index(whole.len()));
             changed[place] = byte;

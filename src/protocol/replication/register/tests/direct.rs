@@ -1,6 +1,7 @@
-//! Tests of when a round is direct (rule 5), and when it needs a Prepare first.
+//! Tests of when a round is direct (rule 5 of docs/protocol.md), and when it needs a Prepare first.
 //!
-//! A direct round skips the Prepare, because this node wrote the key's last chosen record. `ms` is always the time of the call.
+//! A direct round skips the Prepare, because this node wrote the key's last chosen record. `ms` is always the time of the call, in
+//! milliseconds after the first write. The node under test is slot 0 of three voters, and the test makes up the answers of voters 1 and 2.
 
 use super::*;
 
@@ -34,6 +35,7 @@ impl Writer {
         self.asked()
     }
 
+    /// The request that the proposer has just queued. There must be exactly one.
     fn asked(&mut self) -> Body {
         match &self.proposer.take_actions()[..] {
             [Action::Ask { message, .. }] => message.body.clone(),
@@ -41,7 +43,7 @@ impl Writer {
         }
     }
 
-    /// Makes a majority agree to the node's request, and stores the record in its shard.
+    /// Completes a round that has sent a Prepare: a majority promises and then accepts, and the record is stored.
     fn finish(&mut self, ms: u64) {
         let ballot = self.proposer.clock.latest();
         self.answer(ms, &Body::Promised { ballot, vote: Vote::Absent(Ballot::ZERO) });
@@ -49,6 +51,7 @@ impl Writer {
         self.accept(ms, record);
     }
 
+    /// Completes a round that has sent an Accept: a majority accepts, and the record is stored.
     fn accept(&mut self, ms: u64, record: Record) {
         self.answer(ms, &Body::Accepted { ballot: record.ballot, granted: false });
         assert!(matches!(&self.proposer.take_actions()[..], [Action::Chosen { .. }]));
@@ -71,6 +74,7 @@ fn is_direct(body: &Body) -> bool {
     matches!(body, Body::Accept { .. })
 }
 
+/// This holds for half an hour, the default of `direct_age_max`.
 #[test]
 fn a_key_that_this_node_was_the_last_to_write_needs_no_promise() {
     let half_an_hour = 30 * 60_000;
@@ -80,7 +84,8 @@ fn a_key_that_this_node_was_the_last_to_write_needs_no_promise() {
     }
 }
 
-/// One tick has ballots for 24 rounds of a node on a single key.
+/// A ballot consists of a *tick* (0.26 ms of time), a slot and a count. Direct rounds keep the tick of the last Prepare, and only count up.
+/// Of the 32 counts, 24 are for single-key rounds, and the Prepare has used one.
 #[test]
 fn a_prepare_is_needed_once_the_ballots_of_a_tick_are_used_up() {
     let mut writer = Writer::new();
@@ -96,6 +101,7 @@ fn a_prepare_is_needed_once_the_ballots_of_a_tick_are_used_up() {
 /// that version may be at most 250 ms old meanwhile.
 #[test]
 fn direct_rounds_need_a_recent_prepare_while_a_replica_is_away_and_a_new_one_after() {
+    // Replica 1 becomes unreachable. That change needs a new Prepare, at 1 ms.
     let apart = || {
         let mut writer = Writer::new();
         writer.proposer.set_reachable([0, 2].into());
@@ -108,12 +114,13 @@ fn direct_rounds_need_a_recent_prepare_while_a_replica_is_away_and_a_new_one_aft
     writer.accept(200, record);
     assert!(!is_direct(&writer.write(300)));
 
+    // When the replica returns, a Prepare is needed at once, because it may have taken local writes while it was away.
     let mut whole = apart();
     whole.proposer.set_reachable([0, 1, 2].into());
     assert!(!is_direct(&whole.write(200)), "it may have taken some meanwhile");
 }
 
-/// Two records under one ballot would be taken for one another.
+/// Otherwise two different records could share a ballot, and be mistaken for each other. The client's deadline is 2 s.
 #[test]
 fn the_ballot_of_a_timed_out_direct_round_is_not_used_again() {
     let mut writer = Writer::new();
@@ -125,26 +132,32 @@ fn the_ballot_of_a_timed_out_direct_round_is_not_used_again() {
 
 #[test]
 fn a_prepare_is_needed_after_another_nodes_round_or_a_change_of_voters() {
+    // This node has promised a ballot of another node.
     let mut promised = Writer::new();
     let later = Ballot::at(at(1).wall, Slot::new(1).unwrap());
     let _ = promised.acceptor.on_prepare(at(1), &address(), later, None, &promised.stored).unwrap();
     assert!(!is_direct(&promised.write(2)));
 
+    // The stored row is another node's record.
     let mut overtaken = Writer::new();
     overtaken.stored.row.as_mut().unwrap().ballot = later;
     assert!(!is_direct(&overtaken.write(2)), "that is another node's record");
 
+    // A configuration was installed since the last write. That counts as a change even with the same voters.
     let mut changed = Writer::new();
     changed.proposer.set_electorate(at(1), Quorums::majority_of(0..3));
     assert!(!is_direct(&changed.write(2)), "others decide now");
 }
 
+/// A direct round's ballot is just above the row's, so it could be below the version of a newer local write.
 #[test]
 fn no_direct_round_is_numbered_below_a_local_write() {
     let version = |writer: &Writer| writer.stored.row.as_ref().unwrap().upd;
+    // A local write waits on this node while another update is proposed.
     let mut own = Writer::new();
     let local = Ballot(version(&own).0 + 10);
     assert!(!is_direct(&own.ask(1, Update::always(Change::Add(1)), local)), "a local write is newer");
+    // The local write itself is proposed. With `Condition::Below` it keeps its version, so the round's ballot has to be above that.
     let mut kept = Writer::new();
     let update = Update { condition: Condition::Below(local), change: Change::Put(Value::from("7")) };
     assert!(!is_direct(&kept.ask(1, update, Ballot::ZERO)), "one that keeps its version");

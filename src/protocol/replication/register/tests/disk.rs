@@ -5,11 +5,15 @@ use crate::replication::register::model::fingerprint::{self, Fingerprint};
 use crate::replication::register::{Acceptor, Durable, Entry, Lsn, Sealed, SealedQueue};
 use crate::types::Ballot;
 
+/// `T` is the type of the effects, such as messages to send.
 #[derive(Clone)]
 pub(in crate::replication::register) struct Disk<T> {
+    /// The effects that wait for a sync.
     sealed: SealedQueue<T>,
     unsynced: Vec<Entry>,
+    /// The log sequence number of the last entry written, synced or not.
     lsn: Lsn,
+    /// The state that replaying the synced entries gives.
     synced: Replay,
 }
 
@@ -43,10 +47,11 @@ impl<T> Disk<T> {
     /// SIGKILL: memory and what was not synced are gone. Returns what the next process finds.
     pub(in crate::replication::register) fn crash(&mut self) -> Recovered {
         *self = Self { synced: std::mem::take(&mut self.synced), ..Self::default() };
+        // There is no node header here, so the ceiling that it would add is zero.
         self.synced.clone().finish(Ballot::ZERO)
     }
 
-    /// Whether nothing waits for it.
+    /// Whether no entry and no effect waits for a sync.
     pub(in crate::replication::register) fn is_idle(&self) -> bool {
         self.unsynced.is_empty() && self.sealed.waiting.is_empty()
     }

@@ -1,6 +1,9 @@
 //! Randomized and regression tests of the pure register. Several nodes share one key, which clients increment, compare and read. A seed
 //! decides the order, loss and duplication of messages, and the crashes. Checked at the end: one value per ballot, no acknowledged write
 //! lost, no increment counted twice, and no read older than what was acknowledged before it began.
+//!
+//! The tests after the randomized ones mostly drive a single acceptor or proposer by hand. `node(0, Restored::default(), 3)` makes those of
+//! a new node 0 among three voters. A `Sealed` answer opens only with a `Durable` that shows its journal entries to be synced.
 
 mod direct;
 mod disk;
@@ -55,11 +58,13 @@ struct Node {
     waiting: Vec<(Ballot, Vec<(OpId, Decision)>)>,
 }
 
+/// What a node does once the journal entries that it depends on are synced.
 enum Effect {
     Send(usize, Message),
     Commit(Commit),
 }
 
+/// The nodes, the network between them, and what their clients have seen.
 struct World {
     nodes: Vec<Node>,
     /// The messages on their way: sender, receiver and message.
@@ -68,9 +73,11 @@ struct World {
     decided: HashMap<OpId, Decision>,
     /// For each request, how many increments had been acknowledged when it was made.
     asked: HashMap<OpId, i64>,
+    /// The increments that clients know to be written. The counter must end between this and `attempted`.
     acknowledged: i64,
     attempted: i64,
     next_op: u64,
+    /// Every chosen record, to check that no ballot has two values.
     chosen: HashMap<Ballot, Record>,
 }
 
@@ -103,6 +110,7 @@ impl World {
         }
     }
 
+    /// A client of node `n` sends an update, with a timeout of 3 s.
     fn propose(&mut self, n: usize, update: Update) -> OpId {
         self.next_op += 1;
         let id = OpId(self.next_op);
@@ -129,12 +137,14 @@ impl World {
         node.disk.write(&mut node.acceptor);
     }
 
+    /// Carries out one action of node `n`'s proposer, as the driver would.
     fn act(&mut self, n: usize, action: Action) {
         let now = self.now;
         let voters = self.nodes.len();
         let node = &mut self.nodes[n];
         match action {
             Action::Start(address) => {
+                // The last argument is the version of a waiting local write. There is none in these tests.
                 node.proposer.start(now, &address, &mut node.acceptor, &node.stored, Ballot::ZERO);
             }
             Action::Ask { ballot, message } => {
@@ -163,6 +173,7 @@ impl World {
         }
     }
 
+    /// Node `n` learns that the record is chosen. It commits its own vote for it, or else stores the record as received.
     fn learn(&mut self, n: usize, record: Record) {
         let now = self.now;
         let node = &mut self.nodes[n];
@@ -201,6 +212,7 @@ impl World {
         }
     }
 
+    /// Answers the waiting clients of node `n` whose records its row has reached.
     fn answer(&mut self, n: usize) {
         let stored = self.nodes[n].stored.ballot();
         let ready: Vec<_> = self.nodes[n].waiting.extract_if(.., |(ballot, _)| *ballot <= stored).collect();
@@ -209,6 +221,7 @@ impl World {
         }
     }
 
+    /// Records a client's answer. Checks that it is not stale, and that it is the only one.
     fn decide(&mut self, id: OpId, decision: Decision) {
         if let Decision::Accept(outcome) = &decision {
             assert!(
@@ -294,7 +307,7 @@ impl World {
         }
     }
 
-    /// Heals everything and lets it come to rest.
+    /// Syncs, delivers and lets time pass without any loss, until no node has work left. This is unrelated to settling a vote.
     fn settle(&mut self) {
         for _ in 0..20_000 {
             for n in 0..self.nodes.len() {
@@ -311,7 +324,7 @@ impl World {
         panic!("a healed world does not come to rest");
     }
 
-    /// What a linearizable read on `n` finds in a healed world.
+    /// What a quorum read on node `n` finds once all other work has ended.
     fn read(&mut self, n: usize) -> i64 {
         self.settle();
         let id = self.propose(n, Update::read());
@@ -347,6 +360,7 @@ fn event(voters: usize) -> impl Strategy<Value = Event> {
     ]
 }
 
+/// Plays the events. Then every node must read a count between the acknowledged and the attempted increments.
 fn run(voters: usize, events: &[Event]) {
     let mut world = World::new(voters);
     for event in events {
@@ -392,6 +406,7 @@ fn a_lone_node_agrees_with_itself() {
     run(1, &[Event::Increment(0), Event::Crash(0), Event::Increment(0), Event::Sync(0), Event::Deliver(0)]);
 }
 
+/// A node that wrote the key last can skip the Prepare. Such a round is called *direct*.
 #[test]
 fn a_key_rewritten_by_one_node_costs_one_round_trip() {
     let mut world = World::new(3);
@@ -402,7 +417,7 @@ fn a_key_rewritten_by_one_node_costs_one_round_trip() {
     assert!(world.nodes[0].proposer.counts().direct >= 1, "{:?}", world.nodes[0].proposer.counts());
 }
 
-/// Syncs all that the acceptor wants written down.
+/// Treats all of the acceptor's new journal entries as synced.
 fn sync(acceptor: &mut Acceptor) -> Durable {
     let durable = Durable::synced(acceptor.take_entries().1);
     acceptor.on_durable(durable);
@@ -413,6 +428,7 @@ fn sync(acceptor: &mut Acceptor) -> Durable {
 fn begin_increment(proposer: &mut Proposer, ms: u64) {
     proposer.propose(address(), OpId(1), Update::always(Change::Add(1)), at(ms).monotonic);
     proposer.take_actions();
+    // The node has no record of the key, and no ballot for a direct round, so the round begins with a Prepare.
     proposer.begin_round(at(0), &address(), None, None);
 }
 
@@ -431,15 +447,16 @@ fn an_accept_that_arrives_after_its_row_is_no_conflict() {
     let late = acceptor.on_accept(NOW, &address(), record(4096), &Stored::default()).expect("no conflict");
     let durable = Durable::synced(acceptor.take_entries().1);
     assert_eq!(late.open(durable), Ok(Body::Accepted { ballot: Ballot(4096), granted: false }));
-    // And the other way round.
+    // The other order: the row arrives again after the Accept, and changes nothing.
     assert!(acceptor.install(NOW, &address(), row, &Stored::default()).is_none());
+    // A record that really differs under the same ballot is still a conflict.
     let other = Record { op: Op::Del, ..record(4096) };
     assert!(acceptor.on_accept(NOW, &address(), other, &Stored::default()).is_err(), "what differs is still noticed");
     assert!(installed.open(durable).is_ok());
 }
 
-/// Rules 1 to 3, as they are checked where messages leave: nothing above the durable ceiling gets out, and no vote that is
-/// not on the disk, whichever caller forgot to wait.
+/// The check of outgoing messages for rules 1 to 3 of docs/protocol.md. It stops any ballot above the durable ceiling, and any vote that
+/// is not on disk yet, even if a caller forgot to wait for the sync.
 #[test]
 fn nothing_leaves_that_a_crash_would_take_back() {
     let (mut acceptor, _) = node(0, Restored::default(), 3);
@@ -489,8 +506,10 @@ fn a_round_that_could_not_begin_is_begun_again() {
     assert!(!proposer.is_busy());
     proposer.take_actions();
     proposer.settle(address(), OpId(2), at(50).monotonic);
+    // The first request has expired, so the second must ask for a round again.
     assert_eq!(proposer.take_actions(), [Action::Start(address())], "asked about again");
 
+    // If the start is reported as failed, both waiting requests are rejected, and the next one asks for a round again.
     let why = Rejection::Busy("no file".to_owned());
     proposer.propose(address(), OpId(3), Update::read(), at(90).monotonic);
     proposer.not_begun(&address(), &why);
@@ -529,13 +548,14 @@ fn a_write_that_another_overwrote_in_the_same_round_has_a_version_of_its_own() {
 fn a_change_of_voters_drops_the_requests_that_are_not_yet_sent() {
     let (_, mut proposer) = node(0, Restored::default(), 3);
     begin_increment(&mut proposer, 1000);
+    // A new epoch begins. The unsent Prepare is dropped, and the next tick starts the round over.
     proposer.set_electorate(at(1), Quorums::majority_of(0..3));
     assert_eq!(proposer.take_actions(), []);
     proposer.on_tick(at(2));
     let actions = proposer.take_actions();
     assert!(matches!(&actions[..], [Action::Ask { message, .. }] if matches!(message.body, Body::Prepare { .. })));
 
-    // Now with a question about several keys.
+    // The same for a transaction.
     let (_, mut proposer) = node(0, Restored::default(), 3);
     let then = ["k", "l"].map(|name| (Key::parse(name).unwrap(), Change::Add(1))).to_vec();
     let transaction = Transaction { then, ..Transaction::default() };
@@ -584,8 +604,8 @@ fn a_no_quorum_error_counts_the_replicas_as_of_the_moment_of_the_loss() {
     assert!(why.starts_with("in reach: 1 of 3"), "{why}");
 }
 
-/// What an old voter may have promised binds a new one that compared its rows with it: nothing below is voted for any more,
-/// and not after a restart either.
+/// A new voter must keep the promises that an old voter may have made, so it raises its promise floor. It then refuses every ballot up to
+/// that floor, also after a restart.
 #[test]
 fn a_raised_floor_is_a_promise_for_every_key() {
     let (mut acceptor, _) = node(0, Restored::default(), 3);
@@ -608,6 +628,7 @@ fn a_former_replica_drops_its_open_votes_and_keeps_chosen_records() {
     let (mut acceptor, _) = node(0, Restored::default(), 3);
     let _ = acceptor.on_accept(NOW, &address(), record(4096), &Stored::default()).unwrap();
     let _ = acceptor.take_entries();
+    // The closure says whether this node still replicates the shard. `let_go` returns the votes that it dropped.
     assert!(acceptor.let_go(|_| true).is_empty());
     assert_eq!(acceptor.let_go(|_| false), [(address(), Ballot(4096))]);
     assert_eq!((acceptor.pending(), acceptor.pending_bytes(), acceptor.kept_entries()), (0, 0, Vec::new()));
@@ -618,6 +639,7 @@ fn a_former_replica_drops_its_open_votes_and_keeps_chosen_records() {
     let promised = acceptor.on_prepare(NOW, &address(), Ballot(8192), None, &Stored::default()).unwrap();
     assert!(matches!(promised.open(durable), Ok(Body::Promised { vote: Vote::Absent(_), .. })));
 
+    // A record that is known to be chosen stays until it is applied.
     let _ = acceptor.on_accept(NOW, &address(), record(12288), &Stored::default()).unwrap();
     let _ = acceptor.on_commit(&address(), Ballot(12288), &Stored::default());
     assert!(acceptor.let_go(|_| false).is_empty());
@@ -634,7 +656,7 @@ fn a_round_does_not_wait_for_a_replica_that_was_not_asked() {
         proposer.set_reachable(reachable.into_iter().collect());
         begin_increment(&mut proposer, 5_000);
         let [Action::Ask { ballot, .. }] = proposer.take_actions()[..] else { panic!("one question") };
-        // Replica 2 comes, or goes and comes back.
+        // Replica 2 becomes reachable after the Prepare was sent: for the first time, or `again` after a disconnection.
         proposer.set_reachable([0, 1].into());
         proposer.set_reachable([0, 1, 2].into());
         let body = Body::Refused { ballot, above: ballot, why: Refusal::Outbid };
@@ -654,6 +676,7 @@ fn a_write_fails_for_clock_skew_only_after_several_tries() {
     proposer.propose(address(), OpId(1), Update::always(Change::Add(1)), Duration::from_secs(60));
     proposer.begin_round(now, &address(), None, None);
     let mut refused = 0;
+    // Both peers refuse every ballot as too far ahead of their clocks, until the proposer gives up.
     let decided = loop {
         let mut decided = None;
         for action in proposer.take_actions() {
@@ -682,6 +705,8 @@ fn a_write_fails_for_clock_skew_only_after_several_tries() {
 /// Regression: with one replica paused, a read of a hot key waited for that replica after each refusal, and never counted as lost.
 #[test]
 fn a_refused_round_counts_as_lost_only_once_a_majority_has_answered() {
+    // Replica 0 refuses every Prepare, replica 1 promises if `has_second_answer`, and replica 2 is silent. With `OnLoss::Return`, an update
+    // whose rounds count as lost is rejected with `crowded_out()`.
     for (has_second_answer, is_returned) in [(true, true), (false, false)] {
         let (mut acceptor, mut proposer) = node(0, Restored::default(), 3);
         proposer.propose_with(address(), OpId(1), Update::put("v".into()), Duration::from_secs(9), OnLoss::Return);

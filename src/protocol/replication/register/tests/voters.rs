@@ -1,9 +1,10 @@
-//! The voters in the test worlds, and the condition for finishing a change of voters, as in docs/protocol.md (*Epochs*). Choosing the
-//! configuration itself is not modelled.
+//! The voters of the simulated clusters in these tests, and the condition for finishing a change of voters (docs/protocol.md, *Epochs*).
+//! Choosing the configuration itself is not modelled.
 
 use crate::cluster::membership::Quorums;
 
-/// The voters of one epoch, as bits. In a joint one the old and the new ones differ, and decide together.
+/// The voters of one epoch, as bit masks: bit n stands for node n. In a joint epoch `old` and `new` differ, and a decision needs a majority
+/// of each.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(in crate::replication::register) struct Voters {
     pub(in crate::replication::register) epoch: u8,
@@ -21,13 +22,13 @@ fn majority_of(bits: u8) -> Quorums {
 }
 
 impl Voters {
-    /// The first epoch, whose voters are the first nodes, this many of them.
+    /// The first epoch, with the first `count` nodes as voters.
     pub(in crate::replication::register) fn first(count: usize) -> Self {
         let voters = (1 << count) - 1;
         Self { epoch: 1, old: voters, new: voters }
     }
 
-    /// The epoch after this one, which begins a change to `next`, or ends one.
+    /// The next epoch. It begins a change to the voters `next`, or ends the current change if `next` equals `self.new`.
     pub(in crate::replication::register) fn then(self, next: u8) -> Self {
         Self { epoch: self.epoch + 1, old: self.new, new: next }
     }
@@ -44,8 +45,8 @@ impl Voters {
         if self.is_joint() { majority_of(self.old).and(majority_of(self.new)) } else { majority_of(self.new) }
     }
 
-    /// Whether each of a majority of the new voters has compared its rows with some majority of the old ones. `compared` has, for
-    /// each node, the nodes that it has compared with, as bits.
+    /// Whether the change may finish: a majority of the new voters has caught up, each by comparing its rows with some majority of the old
+    /// voters. `compared[n]` is the mask of the nodes that node n has compared with.
     pub(in crate::replication::register) fn is_level(self, compared: &[u8]) -> bool {
         let (of_old, of_new) = (majority_of(self.old), majority_of(self.new));
         of_new.is_met(|new| of_old.is_met(|old| compared[new] & 1 << old != 0))

@@ -1,5 +1,8 @@
 //! Appends to the journal and compacts it. Only one append is in flight, so entries that arrive meanwhile share the
 //! next sync (group commit). *Compaction* removes old segments once the shard files hold their contents.
+//!
+//! A compaction has three steps: an append *rotates* (begins a new segment), the caller syncs the shard files, and the old segments are
+//! dropped. The `Appender` also tracks whether the disk is full, and submits changes of the node header.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -16,7 +19,7 @@ const COMPACT_RETRY: Duration = Duration::from_secs(10);
 
 /// How often the journal is compacted while disk space is tight.
 const COMPACT_TIGHT_EVERY: Duration = Duration::from_secs(1);
-/// How long deletions are still taken behind a batch that found the disk full, while the store releases the space
+/// How long deletions are still accepted after a batch has found the disk full. Meanwhile the store releases the space that is
 /// reserved for them.
 const BLOCKED_AFTER: Duration = Duration::from_millis(1_500);
 
@@ -26,7 +29,7 @@ enum Compaction {
     Idle,
     /// The next append starts a new segment, and copies into it what is still needed from the old ones.
     Due,
-    /// That append is on its way; then the shard files are being synced.
+    /// That append is in flight, or the sync of the shard files that follows it.
     Running,
     /// The shard files could not be synced. The retry reuses the segment that began with this batch.
     Failed(u64),
@@ -38,7 +41,7 @@ pub(in crate::replication::quorum) struct Appender {
     journal: JournalWriter,
     /// The journal has the [`mark`] that says that this data directory has held values that expire.
     is_marked: bool,
-    /// The store has met such a value.
+    /// The store has seen a value that expires, so the journal needs that mark.
     pub(super) needs_mark: bool,
     in_flight: bool,
     compaction: Compaction,
@@ -91,7 +94,8 @@ impl Appender {
         self.full().filter(|_| self.is_blocked)
     }
 
-    /// If `space_is_wanted`, compacts however few old segments there are. Returns the same as [`Appender::on_durable`].
+    /// Updates `is_blocked`. If `space_is_wanted`, compacts even if there are few old segments. Returns the same as
+    /// [`Appender::on_durable`].
     pub(super) fn on_slow_tick(&mut self, now: Now, space_is_wanted: bool) -> Option<u64> {
         self.is_blocked = self.full.as_ref().is_some_and(|(_, since)| now.monotonic >= *since + BLOCKED_AFTER);
         let is_time = space_is_wanted && now.monotonic >= self.compacted_at + COMPACT_TIGHT_EVERY;
@@ -152,8 +156,8 @@ impl Appender {
         }
     }
 
-    /// Handles a durable batch. If the batch began a segment, the older segments are needed only until the shard files
-    /// are synced. If that sync is due, returns the number of the batch before which the journal can then be dropped.
+    /// Handles a durable batch. `rotated_at` is its number if it began a compaction's new segment. `Some(n)` tells the caller to sync the
+    /// shard files and then call `on_synced` with `n`: the segments before batch `n` can be dropped after that sync.
     pub(super) fn on_durable(&mut self, now: Now, rotated_at: Option<u64>, closed_segments: usize) -> Option<u64> {
         self.in_flight = false;
         if rotated_at.is_some() {
@@ -165,7 +169,7 @@ impl Appender {
         self.compact(closed_segments >= COMPACT_AT_SEGMENTS)
     }
 
-    /// Goes on with a compaction that failed, or begins one that `is_worth_it`.
+    /// Retries a compaction that failed, or schedules a new one if `is_worth_it`. Returns the same as `on_durable`.
     fn compact(&mut self, is_worth_it: bool) -> Option<u64> {
         match self.compaction {
             Compaction::Failed(before) => {
@@ -178,7 +182,7 @@ impl Appender {
         None
     }
 
-    /// The shard files hold everything of the segments before that batch, or could not be synced.
+    /// Handles the end of the shard files' sync. On success, drops the segments before batch `before`. Otherwise schedules a retry.
     pub(super) fn on_synced(&mut self, now: Now, before: u64, result: Result<(), store::Error>) {
         self.compacted_at = now.monotonic;
         match result {
@@ -241,8 +245,8 @@ mod tests {
     use crate::store::update::Op;
     use crate::types::{Ballot, Key, ShardId, Value};
 
-    /// A ceiling, vote or refusal that was only in an old segment was removed with it. After the next start the node promised again
-    /// what it had already promised to others.
+    /// Regression: a ceiling, vote or refusal that was only in an old segment was removed with it, so a restarted node broke its
+    /// promises. The test journals one of each and a local write, compacts, and expects all four after reopening.
     #[tokio::test]
     async fn what_is_needed_of_old_segments_is_in_the_new_one() {
         let dir = tempfile::tempdir().unwrap();
@@ -272,7 +276,7 @@ mod tests {
         assert_eq!((recovered.restored.pending.len(), recovered.outbox.len()), (1, 1));
     }
 
-    /// A shard file that could not be synced cost a new segment every ten seconds, until the disk was full.
+    /// Regression: a shard file that could not be synced cost a new segment every ten seconds, until the disk was full.
     #[test]
     fn a_compaction_that_failed_is_tried_again_with_the_segment_it_has() {
         let dir = tempfile::tempdir().unwrap();
@@ -286,6 +290,8 @@ mod tests {
         assert_eq!(disk.on_durable(at(0), None, COMPACT_AT_SEGMENTS), None);
         disk.append(&mut acceptor, Vec::new(), Some(at(0)));
         assert_eq!(disk.on_durable(at(0), Some(7), COMPACT_AT_SEGMENTS), Some(7));
+        // The new segment began at batch 7. After each failed sync, nothing is retried within `COMPACT_RETRY`. Then the sync is requested
+        // again for the same batch, and not a second time while it runs.
         for round in 1..4 {
             disk.on_synced(at(round * 20), 7, Err(store::Error::Timeout));
             assert_eq!(disk.on_durable(at(round * 20 + 1), None, COMPACT_AT_SEGMENTS), None, "not at once");

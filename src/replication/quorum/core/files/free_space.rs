@@ -1,5 +1,8 @@
 //! Decides which writes this node's disk has space for. A full disk still takes deletions, and writes to the cluster's
-//! own shard.
+//! own shard. Also says when too many frames wait in memory for the shard files.
+//!
+//! There are two sources. `self.manager` is the store, which measures `FreeSpace`: from `Short` on, clients' values are refused, and at
+//! `Exhausted` peers' values too. `self.disk` is the journal's appender, which knows whether a batch has found the disk full.
 
 use super::Files;
 use crate::clock::Now;
@@ -15,22 +18,25 @@ impl Files {
         if self.disk.full().is_some() {
             manager.on_disk_full();
         }
-        // Old segments go only after a new one is begun, and once all frames are in their files.
+        // A compaction of the journal takes space before it frees any: it begins a new segment, and needs all frames in their files.
+        // So on an exhausted disk it runs only if no frame waits and a small segment fits.
         let may_compact = match manager.free_space() {
             FreeSpace::Plenty => false,
             FreeSpace::Tight | FreeSpace::Short => true,
             FreeSpace::Exhausted => manager.apply_backlog() == 0 && manager.free_bytes() >= 2 * SEGMENT_BYTES_MIN,
         };
         if let Some(before) = self.disk.on_slow_tick(now, may_compact) {
+            // Sync the shard files, so that the journal's segments before this batch can be dropped.
             self.sync(before);
         }
     }
 
+    /// Whether clients' values are refused for lack of disk space.
     pub(crate) fn is_full(&self) -> bool {
         self.disk.full().is_some() || self.manager.free_space() >= FreeSpace::Short
     }
 
-    /// Why this node takes no values from its clients.
+    /// The error message for clients, if `is_full`.
     pub(crate) fn full(&self) -> Option<String> {
         self.is_full().then(|| self.disk.blocked().unwrap_or(DISK_FULL_MESSAGE).to_owned())
     }
@@ -40,7 +46,7 @@ impl Files {
         self.disk.full().is_some()
     }
 
-    /// Why not even deletions are taken.
+    /// The error message, if the journal has been full for so long that even deletions are refused.
     pub(crate) fn blocked(&self) -> Option<&str> {
         self.disk.blocked()
     }
@@ -69,7 +75,7 @@ impl Files {
         (!self.is_exhausted(shard) || ops.into_iter().all(|op| *op == Op::Del)) && !self.is_clogged(shard)
     }
 
-    /// Records that a chosen record was dropped.
+    /// Records that a chosen record was dropped because it did not fit, so that it has to be fetched later.
     pub(crate) fn note_missed(&mut self) {
         self.missed = true;
     }

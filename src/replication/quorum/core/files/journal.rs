@@ -1,5 +1,8 @@
 //! Submits entries to the journal and handles the replies of its thread. All shard files are synced before old segments are
 //! removed. A stalled or lost file cannot take its frames, so those are carried over into the new segment.
+//!
+//! Beginning a new segment is a *rotation*. `self.disk` is the driver's side of the journal, and `self.manager` is the store. `has_news`
+//! says that the node's readiness may have changed. The last methods have the journal's thread record facts about this disk and its peers.
 
 use std::collections::BTreeSet;
 
@@ -13,8 +16,8 @@ use crate::store::{self, StoredRow};
 use crate::types::ShardId;
 
 impl Files {
-    /// Submits the acceptor's entries to the journal. `to_keep` yields what the other parts still need from old segments. `now`
-    /// is `None` while the time is in doubt.
+    /// Submits the acceptor's entries to the journal. `to_keep` yields what the rest of the driver still needs from old segments. It is
+    /// called only for a rotation. `now` is `None` while the node is unsure of the cluster's time.
     pub(crate) fn append(&mut self, now: Option<Now>, acceptor: &mut Acceptor, to_keep: impl FnOnce() -> Vec<Entry>) {
         let mut kept = Vec::new();
         if self.disk.is_about_to_rotate() {
@@ -27,6 +30,7 @@ impl Files {
                 }
             }
         }
+        // Once the store has seen a value that expires, the journal gets a mark that this data directory has held such values.
         self.disk.needs_mark = self.manager.has_met_expiring();
         self.disk.append(acceptor, kept, now);
     }
@@ -36,16 +40,19 @@ impl Files {
         self.disk.append_last(acceptor);
     }
 
+    /// The shards whose file is stalled or lost, so that a new segment has to repeat their unapplied frames.
     fn to_carry(&self) -> BTreeSet<ShardId> {
         self.manager.stalled().into_iter().chain(self.lost.keys().cloned()).collect()
     }
 
-    /// A batch is durable. Returns the batch to call [`Files::sync`] with, if that is due.
+    /// Handles a batch that has become durable. If it is time to sync the shard files, returns the batch number to pass to
+    /// [`Files::sync`].
     pub(crate) fn on_durable(&mut self, now: Now, rotated_at: Option<u64>, closed_segments: usize) -> Option<u64> {
         self.disk.on_durable(now, rotated_at, closed_segments)
     }
 
-    /// Syncs the shard files, so that the journal can give up what is before that batch.
+    /// Syncs the shard files on another thread, so that the journal can drop the batches numbered below `before`. The result comes back
+    /// to `on_synced`.
     pub(crate) fn sync(&self, before: u64) {
         let (manager, inputs) = (self.manager.clone(), self.inputs.clone());
         let carried = self.disk.carried.clone();
@@ -69,6 +76,7 @@ impl Files {
         self.has_news = true;
     }
 
+    /// Handles the news that the journal has disk space again, after `on_journal_full`.
     pub(crate) fn on_journal_space(&mut self) {
         self.disk.on_free_space();
         self.has_news = true;
@@ -98,10 +106,12 @@ impl Files {
         self.disk.note(Submission::Displace(why));
     }
 
+    /// Records durably that this disk has caught up, as of this epoch, on all shards that its node replicates.
     pub(crate) fn note_caught_up(&mut self, epoch: u64) {
         self.disk.note(Submission::Level(epoch));
     }
 
+    /// Records durably that this disk must not vote any more, and why.
     pub(crate) fn note_fenced(&mut self, why: &str) {
         self.disk.note(Submission::Bar(why.to_owned()));
     }

@@ -1,4 +1,4 @@
-//! The core's access to the journal and the shard files: it reads rows, makes commits visible, and tracks free space. It
+//! The access of the driver's `Core` to the journal and the shard files: it reads rows, makes commits visible, and tracks free space. It
 //! depends on no other part of the core.
 
 mod disk;
@@ -24,13 +24,17 @@ use crate::telemetry;
 use crate::types::{Ballot, Key, KeyMap, ShardId};
 
 pub(super) struct Files {
+    /// The store.
     manager: Arc<Store>,
+    /// The receivers of every committed frame.
     subscribers: Subscribers,
     /// Work on other threads reports its end here.
     inputs: mpsc::Sender<Input>,
+    /// Writes to the journal.
     disk: Appender,
     /// The number of the last frame.
     seq: u64,
+    /// Tasks that wait while another thread opens or reads their shard's file, and their total number.
     parked: KeyMap<ShardId, Parked>,
     parked_tasks: usize,
     /// A chosen record was dropped for lack of space. Rows are compared again once there is space.
@@ -39,6 +43,7 @@ pub(super) struct Files {
     unsettled: KeyMap<Address, Ballot>,
     /// Shards whose file failed here, each with the highest ballot on which this node may have voted.
     lost: BTreeMap<ShardId, Ballot>,
+    /// The shards of `lost`, for the task that fetches their rows again.
     shown_lost: watch::Sender<BTreeSet<ShardId>>,
     lost_shards: Gauge,
     has_news: bool,
@@ -74,7 +79,7 @@ impl Files {
         self.manager.known(&address.shard, &address.key)
     }
 
-    /// The key's row, if it can be had without waiting for a file.
+    /// The key's row, if it can be read without waiting for a closed or slow file.
     pub(crate) fn row_at_hand(&self, address: &Address) -> Option<StoredRow> {
         let has_to_wait = self.manager.has_to_wait(&address.shard, || vec![address.key.clone()]);
         if has_to_wait { None } else { self.stored(address).ok()??.row }
@@ -85,8 +90,8 @@ impl Files {
         self.manager.value_bytes(shard, key).or_else(|| Some(self.manager.known(shard, key).ok()??.row?.op.weight()))
     }
 
-    /// Whether the keys hold more bytes than a transaction and one conflicting bundle together may. A proposer without a copy cannot
-    /// check that itself.
+    /// Whether the keys' rows are larger than twice `FOUND_BYTES_MAX`: the most that a transaction and one conflicting bundle may read
+    /// together. A proposer without a copy cannot check that itself. Up to `SMALL_KEYS_MAX` keys always pass.
     pub(crate) fn hold_too_much(&self, shard: &ShardId, keys: &[Key]) -> bool {
         let mut bytes = 0;
         keys.len() > SMALL_KEYS_MAX
@@ -128,11 +133,12 @@ impl Files {
         }
     }
 
+    /// Hides the key's local write of version `upd`, which has lost to something that is not a row here.
     pub(crate) fn hide_local(&mut self, address: &Address, upd: Ballot) {
         self.manager.hide(&address.shard, &address.key, upd);
     }
 
-    /// The flag that marks the store's copy of the shard as inconsistent.
+    /// The flag that marks the store's copy of the shard as inconsistent: it may hold only part of a transaction.
     pub(crate) fn inconsistency_flag(&self, shard: &ShardId) -> InconsistencyFlag {
         self.manager.inconsistency_flag(shard)
     }
@@ -145,7 +151,7 @@ impl Files {
         }
     }
 
-    /// The key is decided up to this ballot.
+    /// Learns that the key is decided up to this ballot. If that covers the vote that `unsettle` named, its local reads stop waiting.
     pub(crate) fn settle(&mut self, address: &Address, ballot: Ballot) {
         if self.unsettled.get(address).is_some_and(|open| *open <= ballot) {
             self.unsettled.remove(address);
@@ -167,6 +173,7 @@ impl Files {
         !self.lost.is_empty()
     }
 
+    /// Records that the shard's file is lost, and that this node may have voted in it up to the ballot `upto`.
     pub(crate) fn note_lost(&mut self, shard: &ShardId, upto: Ballot) {
         self.manager.lacks(shard);
         self.lost.insert(shard.clone(), upto);
@@ -184,6 +191,7 @@ impl Files {
         self.lost.get(shard).copied()
     }
 
+    /// Records that the rows of a lost file are back.
     pub(crate) fn note_regained(&mut self, shard: &ShardId) {
         self.lost.remove(shard);
         self.manager.has_all_again(shard);

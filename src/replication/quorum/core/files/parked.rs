@@ -13,7 +13,7 @@ use crate::store::update::Op;
 use crate::store::{self, Rejection};
 use crate::types::{Key, ShardId};
 
-/// Tasks that wait for shard files.
+/// The most tasks that may wait for shard files.
 const PARKED_TASKS_MAX: usize = 65_536;
 /// How long a shard file that cannot be used is left alone before the next try.
 const OPEN_RETRY: Duration = Duration::from_millis(200);
@@ -21,7 +21,7 @@ const OPEN_RETRY: Duration = Duration::from_millis(200);
 /// Work that needs a key's stored row.
 #[derive(Debug)]
 pub(crate) enum Task {
-    /// A message to this node's acceptor or learner, from that replica, as of that epoch.
+    /// A message to this node's acceptor or learner, from the member in slot `from`, as of `epoch`.
     Message { from: usize, epoch: u64, message: Message },
     /// A round to begin.
     Start(Address),
@@ -31,9 +31,9 @@ pub(crate) enum Task {
     Install(Address, Record),
     /// A message to this node's acceptor about several keys; the address is that of the first.
     Bundle { from: usize, epoch: u64, address: Address, message: BundleMessage },
-    /// A bundle that is settled, and the transaction of this node that ends with it.
+    /// A settled bundle to commit. If it is a transaction of this node, `ended` has the id and the result for its client.
     Settle { address: Address, bundle: Bundle, ended: Option<(OpId, Transacted)> },
-    /// A write for this node alone.
+    /// A local write: journalled and answered here, and proposed later. This is not the Accept of Paxos.
     Accept { address: Address, op: Op, id: OpId },
 }
 
@@ -66,7 +66,7 @@ impl Task {
         matches!(&message.body, BundleBody::Read { keys, .. } | BundleBody::Prepare { keys, .. } if keys.len() > NARROW_KEYS_MAX)
     }
 
-    /// Whether the task carries a chosen record, which is announced only once.
+    /// Whether the task carries a chosen record. Such a task should not be dropped, because the record is announced only once.
     pub(crate) fn is_chosen(&self) -> bool {
         match self {
             Self::Message { message, .. } => matches!(message.body, Body::Commit { .. } | Body::Chosen { .. }),

@@ -7,6 +7,9 @@
 //!                                 └─► one replica, the relay ──► other observers: the record
 //! ```
 //!
+//! Replicas were sent the record for their vote, so its ballot is enough for them. *Copies* here are the nodes that hold the shard without
+//! being its replicas. Peers are named by their slots (`from`, `to`).
+//!
 //! A packet costs far more than a record in it. So announcements to observers are *paced*: after one batch to each observer comes
 //! a pause that grows with their number. Lost announcements are made up for by comparing rows.
 
@@ -71,6 +74,7 @@ impl Members {
         self.send(now, to, message);
     }
 
+    /// Queues the announcement of a bundle for a node that holds a copy. `patched` is its delta-compressed form, if there is one.
     pub(crate) fn announce_bundle_to(
         &mut self,
         now: Now,
@@ -159,6 +163,7 @@ impl Members {
         self.peers.iter().filter(|(slot, peer)| **slot != from && follows(peer)).map(|(slot, _)| *slot).collect()
     }
 
+    /// Whether any observer has only announcements queued, which wait for `flush_paced`.
     pub(crate) fn has_paced(&self) -> bool {
         self.peers.values().any(PeerState::is_paced)
     }
@@ -174,6 +179,7 @@ impl Members {
     }
 }
 
+/// Whether the bundle is so large that it is sent in chunks.
 fn is_chunked(bundle: &Bundle) -> bool {
     bundle.cost() >= CHUNKED_BYTES_MIN
 }

@@ -1,5 +1,8 @@
 //! Starts row comparisons with each peer and tracks their results: whether this node has *caught up* with the peer
 //! (fetched all that the peer had), and whether the two are *in sync* (their digests are equal).
+//!
+//! Peers are given by their slots. One whose link is `Forgot` has lost promises from its disk, and is not compared with. Setting `has_news`
+//! makes the driver publish the node's status again.
 
 use std::time::Duration;
 
@@ -49,7 +52,8 @@ impl Members {
     }
 
     /// Repairs after a peer has disconnected: commits that it was sending to observers may be lost. The other voters
-    /// have them.
+    /// have them. An observer that has lost a voter therefore compares rows. A voter that has just relayed a write for the lost peer
+    /// asks its observers to compare rows.
     pub(crate) fn repair_after_loss_of(&mut self, now: Now, lost: usize) {
         if self.is_observer() {
             self.has_missed |= self.membership().is_voter(lost);
@@ -147,7 +151,7 @@ impl Members {
         self.not_compared().is_some() || (!self.membership().is_enough(has) && self.membership().voters().any(is_left))
     }
 
-    /// All rows were compared: both have the same, or the peer has missed some.
+    /// Records the end of a comparison of all rows. `same` is true if both nodes have the same rows, and false if the peer lacks some.
     pub(crate) fn on_compared(&mut self, peer: usize, task: Id, same: bool) {
         let Some(peer) = self.compared_by(peer, task) else { return };
         tracing::debug!(peer = %peer.node, same, "all rows were compared");
@@ -172,6 +176,7 @@ impl Members {
         theirs: &[(NodeId, Option<Root>)],
         files: &Files,
     ) {
+        // The peers that hold every shard, if this node does too.
         let even: Vec<NodeId> = {
             let holding = self.handles.holding();
             self.voting_peers().map(|(_, peer)| peer.node.clone()).filter(|node| holding.is_even(node)).collect()
@@ -197,8 +202,8 @@ impl Members {
         if peer.is_comparing() || peer.caught_up == CaughtUp::No {
             return;
         }
-        // Under load, roots that keep changing are excused: the observer checks for what it has missed, and the voters
-        // ask each other.
+        // Under load the roots keep changing and are seldom equal. That alone starts no comparison with an observer: it checks for
+        // missed commits itself, and the voters compare with each other.
         if peer.is_observer {
             peer.doubt.excuse_moving();
         }

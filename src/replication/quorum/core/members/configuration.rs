@@ -5,7 +5,8 @@
 //!
 //! The configuration is an ordinary row. When a newer one is committed here, the core calls `begin_install`, `meet_members`,
 //! `end_install` and `spread_configuration`, in that order. A *slot* is a member's number in the configuration, and `me` this node's.
-//! *Helpers* are the driver's background tasks.
+//! *Helpers* are the driver's background tasks. `Rounds` and `Files` are other parts of the core: this node's Paxos roles, and its access
+//! to the journal and the shard files.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -90,9 +91,9 @@ impl Configuration {
 /// What a node has gained with a new configuration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum GainedShards {
-    /// A vote, and with it all that a voter replicates.
+    /// It has become a voter, so all the shards that it replicates are new to it.
     Vote,
-    /// More shards, at least possibly.
+    /// It was a voter already, and may now replicate more shards.
     Shards,
 }
 
@@ -140,9 +141,11 @@ impl Members {
         let was_new = self.handles.handshake.founding().is_some();
         self.handles.handshake.set_membership(self.membership().clone());
         if epoch != former.epoch() {
+            // Drop the queued votes and vote requests of the old epoch, both those for peers and those for this node itself (`local`).
             self.peers.values_mut().for_each(PeerState::forget_votes);
             self.local.retain(|message| !message.body.is_of_epoch());
             self.local_bundles.retain(|message| !message.is_of_epoch());
+            // A joint epoch has to wait for the votes that are undecided now.
             rounds.inherit_votes(self.membership());
             tracing::info!(epoch, voters = ?self.membership().voter_names(), joint = self.membership().is_joint(), "configuration installed");
         }
@@ -167,7 +170,7 @@ impl Members {
             peer.set_role(!membership.is_voter(member.replica()), observers, &self.handles.handshake);
             match disk {
                 None if peer.is_live() => peer.down(),
-                // If a peer whose disk had lost state is still a member, it counts as a different disk by now.
+                // `Forgot` means that the peer's disk had lost promises. If it is still a member, it counts as a different disk by now.
                 Some(disk) if matches!(peer.link, LinkState::Down | LinkState::Forgot) => {
                     unmet.push((&member.node, disk));
                 }
@@ -193,6 +196,7 @@ impl Members {
         self.find_own_slot(rounds);
         if is_new_epoch {
             rounds.set_electorate(now, self.membership());
+            // Drop this node's votes on shards that it no longer replicates.
             rounds.let_votes_go(self.me, self.membership(), files);
         }
         self.update_reachable(rounds);
@@ -237,6 +241,7 @@ impl Members {
     /// Compares rows with the peers after this node has gained shards. Peers announce only future commits, and this node may
     /// not have been among those whose comparison the change waited for.
     fn compare_after_gain(&mut self, gained: GainedShards, files: &Files) {
+        // `compare_anew` first resets every peer to "not caught up". `catch_up` only starts a comparison with one peer.
         if gained == GainedShards::Vote {
             self.compare_anew(files);
         } else {
@@ -272,7 +277,7 @@ impl Members {
         Some(batch)
     }
 
-    /// Sends our configuration to a node with an older one. A node with a newer one is shown our epoch, and answers
+    /// Sends our configuration to a node with an older one. A node with a newer one is sent an empty batch with our epoch, and answers
     /// with its configuration.
     pub(crate) fn see_epoch(&mut self, now: Now, node: &NodeId, theirs: u64) {
         let ours = self.membership().epoch();
@@ -301,7 +306,7 @@ impl Members {
         }
     }
 
-    /// On a voter, sends the configuration to the remaining nodes, a few per tick.
+    /// On a voter, sends the configuration to the nodes that `spread_configuration` left out, a few per slow tick.
     pub(super) fn update_some_observers(&mut self, now: Now) {
         let Some(row) = self.configuration.row.as_ref().filter(|_| self.membership().has_vote(&self.config.node))
         else {
@@ -378,6 +383,7 @@ mod tests {
                 Batch { epoch: 9, wall: 0, correction: 0, messages: vec![big()], bundles: Vec::new() },
             );
         }
+        // Each value is a third of the byte limit, so with the messages' overhead only two fit. Small batches then reach the count limit.
         assert_eq!(configuration.early.len(), 2);
         for _ in 0..2 * EARLY_BATCHES_MAX {
             configuration.keep_early(

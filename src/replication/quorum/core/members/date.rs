@@ -1,6 +1,9 @@
-//! The *date*: the wall-clock time that a majority's clocks show (rule 11). If this machine's clock is stepped, the date
-//! continues as before until more peers agree with the new reading than with the old. A clock that differs from a majority of
+//! The *date*: the wall-clock time that a majority's clocks show (rule 11 of docs/protocol.md). If this machine's clock is stepped,
+//! the date continues as before until more peers agree with the new reading than with the old. A clock that differs from a majority of
 //! the voters by more than `max_skew` is corrected by theirs.
+//!
+//! So the date is the system's clock plus a *correction*. The *cluster's time*, which ballots follow, is the date plus a clock offset, and
+//! runs on steadily when the date is set. A peer's *skew* is how far its clock is ahead of this node's date.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +21,7 @@ pub(super) struct Date {
     clock: Arc<CorrectedClock>,
     /// The date minus the monotonic clock at the last reading, in nanoseconds.
     origin: i64,
-    /// `origin` when the date was last set.
+    /// `origin` as of the start, moved along with each deliberate shift of the date. Steps of the system's clock are measured against it.
     set_origin: i64,
 }
 
@@ -37,17 +40,19 @@ impl Date {
         self.at(self.clock.monotonic())
     }
 
-    /// How far it is ahead of the system's clock, in nanoseconds.
+    /// How far the date is ahead of the system's clock, in nanoseconds.
     pub(super) fn correction(&self) -> i64 {
         self.clock.correction()
     }
 
+    /// Moves both origins by this many nanoseconds, so that a deliberate shift of the date is not taken for a step.
     fn move_on(&mut self, by: i64) {
         self.origin = self.origin.saturating_add(by);
         self.set_origin = self.set_origin.saturating_add(by);
     }
 }
 
+/// The wall-clock time at which the monotonic clock showed zero, in nanoseconds.
 fn origin(now: Now) -> i64 {
     now.wall.saturating_sub(nanos(now.monotonic))
 }
@@ -87,6 +92,8 @@ impl Members {
         let quorum = majority(self.membership().voters().count());
         let is_voter = self.me.is_some_and(|me| self.membership().is_voter(me));
         let corrected = self.time.date.correction();
+        // Three cases: a majority agrees with the uncorrected system clock; a majority is far from the date, in the same direction; or more
+        // peers agree with the system clock than with the corrected one.
         if is_system_clock_right(&skews, corrected, is_voter, quorum, max_skew) {
             self.believe_own_clock(
                 "a majority agrees with this machine's clock as it is now; it is believed again",
@@ -120,6 +127,7 @@ impl Members {
         // This node's clock went ahead: each peer's is that much less ahead of it.
         for peer in self.peers.values_mut() {
             if let (Some(skew), Some(system)) = (peer.skew, peer.system_skew) {
+                // The second argument is the peer's correction of its own clock, which stays the same.
                 peer.set_skew(skew.saturating_sub(by), skew.saturating_sub(system));
             }
         }

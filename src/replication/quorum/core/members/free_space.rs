@@ -33,6 +33,7 @@ impl Members {
         }
     }
 
+    /// Handles the announcement of the member in slot `from`.
     pub(crate) fn on_peer_full(&mut self, now: Now, from: usize) {
         if let Some(peer) = self.peers.get_mut(&from) {
             peer.full_until = Some(now.monotonic + FULL_FOR);
@@ -41,6 +42,7 @@ impl Members {
 
     /// A rejection if a quorum of the shard is reachable, but no quorum with free space is.
     pub(crate) fn full_elsewhere(&self, shard: &ShardId, rounds: &Rounds, files: &Files) -> Option<Rejection> {
+        // Return early in the usual case that no peer is full.
         let mut full = self.peers.values().filter(|peer| peer.full_until.is_some()).peekable();
         full.peek()?;
         if shard.is_system()
@@ -63,7 +65,7 @@ impl Members {
             .is_met(|slot| here == Some(slot) || self.peers.get(&slot).is_some_and(has_space))
     }
 
-    /// Whether this node may vote for these operations, as far as disk space goes.
+    /// Whether this node may vote for these operations, as far as disk space goes: they fit, or no quorum with space exists.
     pub(crate) fn may_vote_for<'a>(
         &self,
         shard: &ShardId,

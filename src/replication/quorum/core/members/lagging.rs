@@ -9,8 +9,8 @@ use crate::cluster::placement::Electors;
 use crate::replication::register::{Body, Message};
 
 impl Members {
-    /// Judges a peer by the oldest vote in its batch: it is lagging if that round has ended without it, and the next one
-    /// can too.
+    /// Judges the peer in slot `from` by the oldest vote in its batch. It is lagging if that vote's round has already ended, and the other
+    /// prompt replicas form a quorum without it.
     pub(crate) fn judge_promptness(&mut self, from: usize, messages: &[Message], rounds: &Rounds) {
         let oldest = messages.iter().find_map(|message| match message.body {
             Body::Accepted { ballot, .. } => Some((&message.address, ballot)),

@@ -2,7 +2,7 @@
 //!
 //! They count only once the peer's disk is durably recorded in the *peer memory*. That holds each disk's *figures*: its ID, its
 //! journal position and its ceiling (the highest ballot that it may have promised). A disk that comes back with lower figures has
-//! lost promises.
+//! lost promises. A *hello* is what a node says of itself in a connection's handshake, such as its disk, slot, epoch and protocol versions.
 
 use std::time::Duration;
 
@@ -26,6 +26,7 @@ impl Members {
         if let Some(accused) = self.handles.handshake.accused() {
             self.fence(accused, rounds, files);
         }
+        // This node had a slot, but the handshake no longer finds one for its disk.
         if self.me.is_some() && self.handles.handshake.slot().is_none() {
             self.displaced(rounds, files);
         }
@@ -86,17 +87,19 @@ impl Members {
         (peer.version, peer.connected_at) = (self.versions.get(node).copied().unwrap_or(0), now.monotonic);
         peer.patches.agree(peer.version >= VERSION_WITH_PATCHES);
         peer.label_metrics(&self.handles.handshake);
-        // The peer followed shards before it was a member here, so it has missed their commits.
+        // An observer that subscribed to shards before it was a member here has missed their commits. It is asked to compare rows.
         peer.note_missed(wall.is_none() && self.handles.copies.follows_any(node));
         if let Some(wall) = wall {
             peer.hear_date(self.time.date.at(now.monotonic), wall, 0);
         }
+        // Earlier comparisons of rows with this peer no longer count.
         peer.not_compared();
         peer.link = match (standing, memories) {
             (Standing::Forgot { reason }, _) => {
                 tracing::error!(peer = %node, reason, "the votes of this peer do not count: its disk has forgotten");
                 LinkState::Forgot
             }
+            // The peer's votes count only once `needed` saves of the peer memory are durable; see `on_remembered`.
             (Standing::Good, Some(needed)) => LinkState::Meeting(needed),
             (Standing::Good, None) => LinkState::Up,
         };
@@ -127,7 +130,7 @@ impl Members {
         Some(slot)
     }
 
-    /// This many saves of the peer memory are durable. The votes of the peers that waited for them count from now on.
+    /// Learns that `durable` saves of the peer memory are on disk. The votes of the peers that waited for them count from now on.
     pub(crate) fn on_remembered(&mut self, durable: u64, rounds: &mut Rounds) {
         for peer in self.peers.values_mut() {
             if matches!(peer.link, LinkState::Meeting(needed) if needed <= durable) {
@@ -137,7 +140,7 @@ impl Members {
         self.update_reachable(rounds);
     }
 
-    /// Learns a peer's date and epoch from its batch.
+    /// Learns a peer's wall-clock time and epoch from the header of its batch of messages.
     pub(crate) fn on_batch_header(&mut self, now: Now, from: usize, batch: &Batch, rounds: &mut Rounds) {
         if let Some(peer) = self.peers.get_mut(&from) {
             peer.hear_date(self.time.date.at(now.monotonic), batch.wall, batch.correction);
@@ -153,7 +156,7 @@ impl Members {
         true
     }
 
-    /// Records each peer's highest vote, which its disk must still know in the future.
+    /// Records each peer's highest vote in the peer memory. A disk that later comes back with a ceiling below that vote has lost data.
     pub(super) fn note_votes(&mut self) {
         for peer in self.peers.values_mut() {
             if let (Some(at), Some(disk)) = (peer.voted.take(), peer.storage_id) {
@@ -163,7 +166,7 @@ impl Members {
     }
 
     /// Saves the ceilings and journal positions of the peers' disks, if that is due at `now` or the node is stopping. After a restart,
-    /// this node can then still detect that one of them was rolled back (rule 12).
+    /// this node can then still detect that one of them was rolled back (rule 12 of docs/protocol.md).
     /// `now` is `None` when the node stops.
     pub(crate) fn save_figures(&mut self, now: Option<Now>, files: &mut Files) {
         if self.peers.is_empty() || now.is_some_and(|now| now.monotonic < self.figures_due) {
@@ -188,8 +191,8 @@ impl Members {
         self.update_reachable(rounds);
     }
 
-    /// Replies once all records chosen so far are visible and the peer is connected, so that later ones are announced
-    /// to it.
+    /// Signals `met` once the peer is connected and all records chosen so far are visible. Later records are then announced to the peer.
+    /// The peer's calls wait for this (`serve.rs`). If the driver has not seen its connection yet, the signal is parked in `unmet`.
     pub(crate) fn meet(&mut self, node: &NodeId, met: oneshot::Sender<()>, rounds: &mut Rounds, files: &Files) {
         if files.is_journal_dead() {
             return;

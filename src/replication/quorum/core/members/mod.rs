@@ -50,21 +50,22 @@ pub(super) struct Members {
     connected: BTreeMap<NodeId, StorageId>,
     /// The newest version of the protocol that each of them speaks.
     versions: BTreeMap<NodeId, u16>,
-    /// Nodes that compare rows with this one before the driver has heard of their connection; bounded by the calls served at once.
+    /// Nodes whose calls to compare rows arrived before the driver heard of their connection, each with a channel to wake the waiting call.
+    /// The limit on concurrent calls bounds this list.
     unmet: Vec<(NodeId, oneshot::Sender<()>)>,
     /// Messages of this node to itself.
     local: VecDeque<Message>,
     local_bundles: VecDeque<BundleMessage>,
     /// The epoch since which this node is caught up, according to the node header.
     caught_up_epoch: Option<u64>,
-    /// What [`Members::save_figures`] wrote last, and when it checks again.
+    /// What [`Members::save_figures`] wrote last (the ceilings and journal positions of the peers' disks), and when it checks again.
     saved_figures: Option<PeerMemory>,
     figures_due: Duration,
     time: Time,
     peers_live: Gauge,
     /// The node's readiness may have changed, so the status has to be published again.
     has_news: bool,
-    /// This observer has to compare rows with the voters.
+    /// This node is an observer that may have missed commits, so it has to compare rows with the voters.
     has_missed: bool,
 }
 
@@ -136,7 +137,7 @@ impl Members {
         self.membership().slot_of(node, *self.connected.get(node)?).map(Slot::replica)
     }
 
-    /// Fences this node (rule 12): it stops voting permanently, and records why.
+    /// Fences this node (rule 12 of docs/protocol.md): it stops voting permanently, and records why.
     pub(crate) fn fence(&mut self, why: String, rounds: &mut Rounds, files: &mut Files) {
         if self.fenced.is_none() {
             files.note_fenced(&why);
@@ -144,7 +145,7 @@ impl Members {
         self.stop_voting(why, rounds);
     }
 
-    /// Stops voting until the next start, which finds out what the disk still knows.
+    /// Stops voting until the next start, which checks the disk again. Unlike `fence`, this records nothing on disk.
     pub(crate) fn stop_voting(&mut self, why: String, rounds: &mut Rounds) {
         if self.fenced.is_some() {
             return;
@@ -156,12 +157,17 @@ impl Members {
 
     pub(crate) fn on_slow_tick(&mut self, now: Now, rounds: &mut Rounds) {
         for peer in self.peers.values_mut() {
+            // Try a full send queue again.
             peer.unblock();
             peer.patches.on_slow_tick();
         }
+        // Stop delaying requests to lagging replicas, to find the fastest peers anew.
         self.ask_all_promptly();
+        // Remember each peer's highest vote, to detect a disk that later forgets it.
         self.note_votes();
+        // Send the configuration to a few of the nodes that were not sent it at once.
         self.update_some_observers(now);
+        // Follow the majority's date if this machine's clock is wrong, and then recompute the cluster's time.
         self.correct_date(now, rounds);
         self.keep_time(rounds);
         self.peers_live.set(self.live().count() as f64);

@@ -1,4 +1,8 @@
 //! Queues and flushes outgoing messages to the members, including this node itself.
+//!
+//! A member is addressed by its slot (`to`, `member`). Messages to a peer collect in a batch until it is flushed. A *patch* is a
+//! delta-compressed form of a message (`replication/patch/`). A receiver that *lacks* the value on which a patch is based reports the
+//! patch's number, and is sent the full message.
 
 use std::sync::Arc;
 
@@ -12,6 +16,7 @@ use crate::store::{Stored, StoredRow};
 use crate::types::{Ballot, NodeId, Value, ValueType};
 
 impl Members {
+    /// Queues a message about one key. `send_bundle` does the same for a message about a transaction's keys.
     pub(crate) fn send(&mut self, now: Now, to: usize, message: Message) {
         self.send_patched(now, to, message, None);
     }
@@ -76,6 +81,7 @@ impl Members {
         }
     }
 
+    /// The header of each batch to a peer: this node's epoch, its time, and its clock correction.
     pub(super) fn batch_header(&self, now: Now) -> BatchHeader {
         let date = &self.time.date;
         BatchHeader {
@@ -85,7 +91,7 @@ impl Members {
         }
     }
 
-    /// Whether messages of this node to itself can be taken.
+    /// Whether this node has a slot, and messages to itself are waiting.
     pub(crate) fn has_local(&self) -> bool {
         self.me.is_some() && !(self.local.is_empty() && self.local_bundles.is_empty())
     }
@@ -118,7 +124,7 @@ impl Members {
         }
     }
 
-    /// True while something is held back that has to leave soon.
+    /// True while `flush_due` is delaying messages, so that another flush has to follow soon.
     pub(crate) fn holds_back(&self) -> bool {
         self.peers.values().any(PeerState::holds_back)
     }
@@ -149,7 +155,8 @@ mod tests {
     use super::*;
     use crate::types::Expiry;
 
-    /// Every push was sent to all peers at once, so no peer got its questions in larger batches.
+    /// Regression: every push onto a list flushed the batches to all peers at once, so requests to a lagging replica were never collected
+    /// into larger batches.
     #[test]
     fn only_writes_that_may_wake_a_blocked_client_are_urgent() {
         let [list, hash] = [ValueType::List, ValueType::Hash].map(|kind| Op::Put(Value::from("v").of_kind(kind)));
@@ -157,6 +164,8 @@ mod tests {
         let own = Ballot(1 << 40);
         let foreign = (1..).map(|less| Ballot(own.0 - less)).find(|other| other.slot() != own.slot()).unwrap();
         let row = |op: &Op, ballot| Some(StoredRow { op: op.clone(), upd: ballot, ballot });
+        // Each case is this node's write, the key's row before it, and whether the write is urgent. `own` is a ballot of this node, and
+        // `foreign` one of another node.
         for (op, before, is_hurried) in [
             (&list, None, true),
             (&list, row(&Op::Del, own), true),

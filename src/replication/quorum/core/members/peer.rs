@@ -8,6 +8,9 @@
 //! - *Paced*: the peer is an observer and all of them are announcements, which leave on the timer of `announcements.rs`.
 //! - *Blocked*: the transport refused the last batch. Nothing is sent until the next slow tick (the driver's 100 ms timer).
 //!   Commits and chosen bundles are kept, within bounds, because they are sent only once. The rest is dropped: rounds retry.
+//!
+//! An *announcement* reports a chosen record to a node that holds a copy of the shard but did not vote. A *patch* is a message in
+//! delta-compressed form. A message's `weight()` is its estimated size in bytes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,22 +31,21 @@ use crate::types::{Ballot, NodeId, StorageId};
 
 /// Bytes of keys and values after which a batch is closed and another begun.
 const BATCH_BYTES: usize = 1 << 20;
-/// Roughly the bytes that a message's size estimate leaves out, assuming that every second message has a record.
+/// Added per message when a batch's size is estimated. `weight()` leaves out a record's lineage, and about every second message has one.
 const LINEAGE_BYTES: usize = 80;
 /// After a flush, the queue keeps capacity for this many messages.
 const KEPT_MESSAGES_MAX: usize = 256;
 
-/// Commits that wait for a peer whose queue is full.
+/// The most commits that are kept for a blocked peer.
 const UNSENT_COMMITS_MAX: usize = wire::BATCH_MESSAGES_MAX / 2;
 
-/// Bytes of chosen bundles that wait for such a peer. They leave in one batch, which has to fit into a message.
+/// The most bytes of chosen bundles that are kept for a blocked peer. They leave in one batch, which has to fit into a message.
 const UNSENT_BUNDLES_BYTES_MAX: usize = 2 * CHUNKED_BYTES_MIN;
 
 /// How long a commit waits for other messages to share its batch. No client waits for it, and a batch costs more than its
 /// contents.
 const COMMITS_HELD_MAX: Duration = Duration::from_millis(2);
-/// If this many messages gather for a lagging replica in that time, more are likely to follow, and the batch waits
-/// longer.
+/// If this many messages gather for a lagging replica within `COMMITS_HELD_MAX`, more are likely to follow, and the batch waits longer.
 const STREAM_MESSAGES_MIN: usize = 4;
 /// How long the batch waits in that case.
 const STREAM_HELD_MAX: Duration = Duration::from_millis(6);
@@ -69,7 +71,7 @@ pub(super) struct PeerState {
     pub(super) in_step: bool,
     /// The peer's last known epoch.
     pub(super) epoch: u64,
-    /// Decides when to compare rows again, from how the two nodes' root digests (hashes of all rows) have differed since.
+    /// Decides when to compare rows again, from how the two nodes' root digests (hashes of all rows) have differed since the last time.
     pub(super) doubt: Doubt,
     /// The ID of the peer's disk. `None` until it has connected.
     pub(super) storage_id: Option<StorageId>,
@@ -80,7 +82,7 @@ pub(super) struct PeerState {
     pub(super) answered: Option<Duration>,
     /// The comparison of rows with it that is under way, or was last.
     pub(super) comparing: Option<AbortHandle>,
-    /// How far its clock is ahead of ours, in nanoseconds, corrections of both included.
+    /// How far its clock is ahead of ours, in nanoseconds. Each clock includes its node's `correction`: see `BatchHeader`.
     pub(super) skew: Option<i64>,
     /// How far its system's clock is ahead, without its own correction.
     pub(super) system_skew: Option<i64>,
@@ -104,7 +106,7 @@ pub(super) struct PeerState {
     pub(super) patches: PatchLink,
     /// The chunk sender. It lives from the first large message until the connection ends.
     chunk_sender: Option<ChunkSender>,
-    /// The IDs of forwarded updates that were dropped before they left this node.
+    /// The IDs of updates that were to be forwarded to the peer, as their key's home, but were dropped before they left this node.
     unsent: Vec<u64>,
     /// Since when the queued messages have been delayed, if they are.
     held_since: Option<Duration>,
@@ -421,7 +423,7 @@ impl PeerState {
         self.held_since.is_some() && !self.is_blocked
     }
 
-    /// Sends what waits.
+    /// Sends the queued messages now, as one batch, unless the peer is blocked. If the send fails, the peer becomes blocked.
     pub(super) fn flush(&mut self, batch_header: BatchHeader, transport: &dyn Transport) {
         if (self.outbox.is_empty() && self.bundles.is_empty() && !self.patches.has_to_tell()) || self.is_blocked {
             return;
@@ -551,7 +553,7 @@ mod tests {
         (peer, transport)
     }
 
-    /// A peer whose queue was full never heard of what was committed meanwhile, and had old rows until it reconnected.
+    /// After a failed send, commits stay queued and other messages are dropped. Without the commits, the peer would keep stale rows.
     #[tokio::test]
     async fn a_commit_that_could_not_be_sent_is_kept() {
         let (mut peer, transport) = connected();
@@ -563,11 +565,12 @@ mod tests {
         queue(&mut peer, Body::Commit { ballot: Ballot(2) });
         let kept: Vec<_> = peer.outbox.iter().map(|message| message.body.clone()).collect();
         assert_eq!(kept, [Body::Commit { ballot: Ballot(1) }, Body::Commit { ballot: Ballot(2) }]);
+        // A disconnect may drop the commits, because the nodes compare rows when they reconnect.
         peer.down();
         assert!(peer.outbox.is_empty(), "a lost connection ends with a comparison of rows");
     }
 
-    /// Chosen bundles piled up for a slow peer until they no longer fit into a message. From then on it got no batch, not even votes.
+    /// The chosen bundles kept for a slow peer must fit into one message. Otherwise no batch could be sent to it, not even votes.
     #[tokio::test]
     async fn what_is_kept_for_a_slow_peer_fits_into_a_message() {
         let (mut peer, transport) = connected();
@@ -590,6 +593,8 @@ mod tests {
 
     #[tokio::test]
     async fn only_requests_to_a_lagging_peer_are_delayed() {
+        // Each case: whether the peer lags, how many Prepares are queued, and after how many milliseconds they leave. The delays are
+        // `COMMITS_HELD_MAX` and `STREAM_HELD_MAX`.
         for (is_lagging, questions, millis) in [(false, 100, 0), (true, 1, 2), (true, 100, 6)] {
             let (mut peer, transport) = connected();
             peer.is_lagging = is_lagging;

@@ -2,7 +2,8 @@
 //! why this node cannot serve. The file ends with the peers' rows for the status report.
 //!
 //! Members are named by *slot*, their number in the configuration; `me` is this node's, or `None` until it has registered. A node is
-//! *fenced* once it has stopped voting. A peer has *forgotten* if its disk has lost votes or was replaced, so it may not vote (rule 12).
+//! *fenced* once it has stopped voting. A peer has *forgotten* if its disk has lost votes or was replaced, so it may not vote
+//! (rule 12 of docs/protocol.md).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -17,11 +18,12 @@ use crate::replication::register::Address;
 use crate::store::Rejection;
 use crate::types::{Key, NodeId, ShardId, StorageId};
 
-/// The key that stands for a whole shard when the shard's home is computed.
+/// The key that stands for a whole shard when the shard's home is computed. The text has no meaning, but all nodes must use the same.
 const ALL_KEYS: &str = "tombstones";
 
 impl Members {
-    /// Tells the proposer which replicas it can ask.
+    /// Tells the proposer which replicas it can ask: none if this node is fenced, has no slot, or its time is too far ahead. Also has the
+    /// node's status published again.
     pub(crate) fn update_reachable(&mut self, rounds: &mut Rounds) {
         self.has_news = true;
         let may_ask = self.fenced.is_none() && self.me.is_some() && !self.time.is_too_far_ahead;
@@ -44,8 +46,8 @@ impl Members {
         self.peers.get(&slot).is_some_and(PeerState::votes)
     }
 
-    /// Whether the peer's version answers a Prepare below its promise floor, which is high if its clock was once ahead. If it does
-    /// not, its undecided votes can only be overwritten.
+    /// Whether the peer in this slot is new enough to answer a Prepare below its promise floor. That floor is high if the peer's clock
+    /// was once ahead. The undecided votes of an older peer can only be overwritten.
     pub(crate) fn promises_below_floor(&self, slot: usize) -> bool {
         let older = self.handles.handshake.older_than(VERSION_WITH_PROMISES_BELOW_FLOOR);
         self.peers.get(&slot).is_some_and(|peer| !older.contains(&peer.node))
@@ -68,11 +70,12 @@ impl Members {
         Voters { me: self.active_slot(), peers, membership: self.membership().clone() }
     }
 
-    /// All other replicas of a shard, if this node is the shard's home and all of them are reachable.
+    /// All other replicas of a shard, if this node is the shard's home and all of them are reachable. Garbage collection needs that to
+    /// raise the shard's GC floor.
     pub(crate) fn all_replicas(&self, shard: &ShardId, rounds: &Rounds) -> Option<Replicas> {
         let membership = self.membership();
         let is_home = self.is_home(shard, |_| true);
-        // Observers adopt the GC floor when they compare rows.
+        // Only the replicas are needed. Observers adopt the GC floor later, when they compare rows.
         let electors = rounds.proposer().electors(shard);
         let others = electors.replicas.iter().filter(|slot| Some(**slot) != self.me);
         let peers: Option<Vec<&PeerState>> =
@@ -96,7 +99,8 @@ impl Members {
         self.membership().home(shard, &Key::parse(ALL_KEYS).ok()?, is_fit).map(Member::replica)
     }
 
-    /// The key's home proposer, unless that is this node. A node whose own ballots are too far ahead is not eligible.
+    /// The slot of the key's home, unless that is this node. `is_ahead` means that this node's ballots are so far ahead of the clock that
+    /// peers refuse them. It then cannot be the home itself.
     pub(crate) fn other_home(&self, address: &Address, is_ahead: bool) -> Option<usize> {
         // If the home is unreachable or leaving, all nodes use the next best. Proposing locally would make them
         // collide.
@@ -108,7 +112,7 @@ impl Members {
         Some(home).filter(|home| self.me != Some(*home))
     }
 
-    /// Records the peers to which nothing should be forwarded.
+    /// Marks exactly these peers as leaving, so that `other_home` does not choose them.
     pub(crate) fn avoid(&mut self, nodes: &[NodeId]) {
         for peer in self.peers.values_mut() {
             peer.is_leaving = nodes.contains(&peer.node);
@@ -184,8 +188,8 @@ impl Members {
         Some(format!("this node is no member yet: it registers as soon as a majority of the voters is in reach{why}"))
     }
 
-    /// [`Members::not_joined`], plus the outcome of the request for a slot. It is only for this node's users, because peers pass on
-    /// the reasons that they are sent.
+    /// [`Members::not_joined`], plus the answer to this node's request for a slot. Show it only to this node's users, and do not send it
+    /// to peers. That answer comes from a peer, and peers pass on the reasons that they are sent.
     pub(crate) fn not_registered(&self) -> Option<String> {
         let why = self.not_joined()?;
         Some(match self.handles.handshake.unregistered() {

@@ -1,5 +1,5 @@
-//! Maintains the cluster's time (rule 11): the *date*, which a majority's clocks show, plus a *clock offset* that keeps the time
-//! steady when clocks are set. Each node sends its peers *readings* of its time. They go to the `Timekeeper`
+//! Maintains the cluster's time (rule 11 of docs/protocol.md): the *date*, which a majority's clocks show, plus a *clock offset* that keeps
+//! the time steady when clocks are set. Each node sends its peers *readings* of its time. They go to the `Timekeeper`
 //! (`protocol/cluster/timekeeping/`), and its result goes to the ballot clock, the store and the peers.
 //!
 //! Ballots are timestamps too. The *horizon* is how far the voters' ballots have come, judged by the ceilings on their disks. It is
@@ -46,9 +46,11 @@ pub(in crate::replication::quorum) struct Time {
     last_broadcast: Duration,
     /// The clock offset, for the task that saves it.
     clock_offset: watch::Sender<ClockOffset>,
+    /// See `Members::ahead_of_date`.
     ahead_of_date: Option<Duration>,
     /// See [`Timekeeper::is_too_far_ahead`].
     pub(super) is_too_far_ahead: bool,
+    /// The metrics of `ahead_of_date` and of the clock offset.
     ahead_seconds: Gauge,
     lead_seconds: Gauge,
 }
@@ -94,7 +96,7 @@ impl Time {
 }
 
 impl Members {
-    /// How far new versions are ahead of the date, if that exceeds the allowed skew.
+    /// How far the ballots of new writes are ahead of the date, if that exceeds the allowed skew.
     pub(crate) fn ahead_of_date(&self) -> Option<Duration> {
         self.time.ahead_of_date
     }
@@ -104,10 +106,10 @@ impl Members {
         self.time.is_too_far_ahead
     }
 
-    /// Takes the reading that follows a hello or an empty batch.
+    /// Takes the reading, if any, that is appended to the message `said`: a peer's hello (its first message), or an empty batch.
     pub(crate) fn on_reading(&mut self, node: &NodeId, said: &[u8], rounds: &mut Rounds) {
         let Some(reading) = messagepack::decode_second::<Reading>(said) else { return };
-        // Read the clock after the message has arrived. With an earlier reading, the sender would seem ahead.
+        // Read the clock after the message has arrived. With an earlier timestamp, the sender would seem ahead.
         let before = self.time.heard.insert(node.clone(), (reading, self.time.date.now().monotonic));
         if before.is_none_or(|(before, _)| has_changed(before, reading)) {
             self.keep_time(rounds);
@@ -162,7 +164,7 @@ impl Members {
         let mut seen = TimeEvidence {
             is_voter: is_voter(self.me),
             majority: majority(self.membership().voters().count()),
-            // Ceilings are reserved ahead of time.
+            // A ceiling is set `ceiling_lead` ahead of the ballots in use, so subtract that.
             horizon: horizon.nanos().saturating_sub(nanos(self.config.ceiling_lead)),
             has_older: !self.time.older.is_empty(),
             ..TimeEvidence::default()

@@ -35,8 +35,9 @@ impl Requests {
         let within = timeout.unwrap_or(self.propose_timeout);
         let (id, deadline) = self.admit(now, ReplyTo::Here(reply), within, update.is_read());
         let address = Address { shard, key };
-        // A home does not know this node's local write of the key, and might give this update a lower version.
+        // Do not forward while the key has a local write here. The home does not know it, and might give this update a lower version.
         let is_free = self.outbox.get(&address).is_none();
+        // Reads, and updates that are returned on a loss, are not forwarded merely because the key is contended.
         let stays = update.is_read() || on_loss == OnLoss::Return;
         match self.better_home(now, &address, stays, members, rounds).filter(|_| is_free) {
             Some(home) => members.send(now, home, self.forward(home, address, id, update, within)),
@@ -67,7 +68,7 @@ impl Requests {
         (id, deadline)
     }
 
-    /// Why this node can take no update just now.
+    /// Why this node can take no update just now, if there is a reason. The `unfit_to_*` functions add further checks to these.
     pub(super) fn unfit(
         &self,
         shard: &ShardId,
@@ -88,6 +89,7 @@ impl Requests {
         if self.clients.is_full() {
             return Some(Rejection::Busy(format!("{CLIENTS_MAX} updates are under way already; try again soon")));
         }
+        // A nearly full disk (`full`) refuses clients' values. Deletions and the cluster's own shard are refused only once it is `blocked`.
         let full = match writes {
             Writes::Nothing => return None,
             Writes::Values if !shard.is_system() => files.full(),
@@ -97,7 +99,8 @@ impl Requests {
         full.map(Rejection::DiskFull).or_else(|| rounds.is_overloaded(files).then(busy))
     }
 
-    /// Why this node can take no update that needs a quorum.
+    /// Why this node can take no update that needs a quorum. Beyond `unfit`: its clock is too far ahead, its file of the shard is lost and
+    /// too few other replicas are reachable, or too few replicas have free space for values.
     fn unfit_to_propose(
         &self,
         shard: &ShardId,
@@ -113,7 +116,7 @@ impl Requests {
             .or_else(elsewhere)
     }
 
-    /// Why this node cannot take this transaction.
+    /// Why this node cannot take this transaction. Beyond `unfit_to_propose`: it is too large (`weigh`), or is for the cluster's own shard.
     pub(crate) fn unfit_to_transact(
         &self,
         shard: &ShardId,

@@ -16,13 +16,14 @@ const GRACE: Duration = Duration::from_millis(100);
 /// Updates under way at once, peers' included.
 pub(super) const CLIENTS_MAX: usize = 65_536;
 
+/// Where the decision on an update is sent.
 #[derive(Debug)]
 pub(super) enum ReplyTo {
     /// A client of this node.
     Here(oneshot::Sender<Decision>),
     /// A client of this node with a multi-key transaction.
     Several(oneshot::Sender<Decision<Transacted>>),
-    /// Another replica, which forwarded the update under its own number.
+    /// Another replica, which forwarded the update to this node. `number` is that replica's own id for the update.
     Peer {
         peer: usize,
         number: u64,
@@ -50,6 +51,7 @@ pub(super) struct AtHome {
     pub(super) update: Update,
 }
 
+/// The client of each update in flight, by the id under which the proposer knows the update.
 #[derive(Debug, Default)]
 pub(super) struct Requesters(KeyMap<OpId, Requester>);
 
@@ -66,7 +68,7 @@ impl Requesters {
         self.0.get_mut(&id)
     }
 
-    /// The updates that are at `home`, as far as is known.
+    /// The updates that were forwarded to `home`, and that it has not answered yet.
     pub(super) fn at_home(&self, home: usize) -> Vec<OpId> {
         let is_there = |client: &Requester| client.at_home.as_ref().is_some_and(|at| at.home == home);
         self.0.iter().filter(|(_, client)| is_there(client)).map(|(id, _)| *id).collect()

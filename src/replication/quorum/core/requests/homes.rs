@@ -1,6 +1,8 @@
-//! Forwarding for contended keys (the end of rule 4). If many nodes write a key at once, its updates go to one *home*
-//! proposer, where they queue and share rounds instead of colliding. This is only a hint: safety never depends on which
-//! node proposes.
+//! Forwarding for contended keys (the end of rule 4 of docs/protocol.md). If many nodes write a key at once, its updates go to one *home*
+//! proposer, where they queue and share rounds instead of colliding. This is only a hint: safety never depends on which node proposes.
+//!
+//! A node also forwards updates while its ballots are *too far ahead* of the other nodes' clocks, because those nodes refuse its rounds.
+//! This file has both sides: the origin's (`better_home`, `forward`, `decided_at_home`) and the home's (`propose_for`, `answer_peer`).
 
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
@@ -44,6 +46,7 @@ impl Mark {
 }
 
 impl Contended {
+    /// Marks the key as contended from `now` on. If the table is full of marks that still matter, a new key is not recorded.
     fn mark(&mut self, now: Duration, address: Address) {
         if self.0.len() >= CONTENDED_KEYS_MAX {
             self.0.retain(|_, mark| mark.forgotten() > now);
@@ -68,7 +71,8 @@ impl Contended {
 pub(super) struct Forwarded(HashMap<usize, BTreeSet<u64>>);
 
 impl Forwarded {
-    /// Whether it was not seen before. A peer's numbers rise, restarts included.
+    /// Records the update with this `number` from the peer in slot `from`, and returns whether it was not seen before. A peer's numbers
+    /// only rise, even across its restarts.
     fn is_new(&mut self, from: usize, number: u64) -> bool {
         let seen = self.0.entry(from).or_default();
         if seen.len() >= FORWARDED_MAX && seen.first().is_some_and(|oldest| number < *oldest) {
@@ -99,6 +103,7 @@ impl Requests {
         members: &Members,
         rounds: &Rounds,
     ) -> Option<usize> {
+        // `overshoot` is the amount by which this node's ballots exceed what the other nodes accept, if they do.
         let is_ahead = rounds.proposer().overshoot(now).is_some();
         let is_contended = !stays_if_contended && self.contended.is_marked(now.monotonic, address);
         if !is_ahead && !is_contended {
@@ -134,7 +139,7 @@ impl Requests {
         }
     }
 
-    /// Proposes here what was to be forwarded and never left this node.
+    /// Proposes locally the forwarded updates that were never sent. Returns whether there were any.
     pub(crate) fn take_back_unsent(&mut self, members: &mut Members, rounds: &mut Rounds) -> bool {
         let unsent = members.take_unsent();
         unsent.iter().for_each(|id| self.take_back(OpId(*id), rounds));
@@ -171,11 +176,14 @@ impl Requests {
         if !self.forwarded.is_new(from, number) {
             return;
         }
+        // `unfit` says why this node can take no update at the moment, if there is a reason.
         if let Some(rejection) = self.unfit(&address.shard, update.change.may_write(), members, rounds, files) {
             return answer_peer(now, from, number, address, Decision::Reject(rejection), Ballot::ZERO, members);
         }
         let within = Duration::from_millis(u64::from(within_ms));
-        // The sender asks this node to complete one of its undecided votes, because its own ballots are too far ahead.
+        // `least` is nonzero only for `Update::read_above`. With that, the sender asks this node to complete its undecided vote at that
+        // ballot, because its own ballots are too far ahead. The round has to hear that vote, so the sender must run a version that
+        // answers a Prepare below its promise floor (`promises_below_floor`). For an older sender, it is proposed like any other update.
         if update.least() > Ballot::ZERO && members.promises_below_floor(from) {
             // No reply is needed: the sender gets the commit like any replica, and asks again while its vote is
             // undecided.
@@ -239,6 +247,7 @@ mod tests {
             now += seconds(period);
             assert!(!contended.is_marked(now, &address), "{period}");
         }
+        // After a further period without contention, the next mark lasts only one second again.
         now += seconds(60);
         contended.mark(now, address.clone());
         assert!(!contended.is_marked(now + seconds(1), &address), "long ago is forgotten");
@@ -251,6 +260,7 @@ mod tests {
         assert!(forwarded.is_new(1, 7) && forwarded.is_new(2, 7) && forwarded.is_new(1, 6));
         assert!(!forwarded.is_new(1, 7) && !forwarded.is_new(1, 6));
         assert!((10..10 + FORWARDED_MAX as u64).all(|number| forwarded.is_new(1, number)));
+        // Number 7 has dropped out of the set by now. It is still refused, because it is below all that the set holds.
         assert!(!forwarded.is_new(1, 7), "nor when it comes so late that it was forgotten");
         assert!(forwarded.is_new(1, 100_000));
     }

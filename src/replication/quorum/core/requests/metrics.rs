@@ -1,4 +1,5 @@
-//! The metrics of requests: handles looked up once.
+//! The metrics of the requests that the driver decides, and of its *outbox*: the local writes that still wait to be agreed on. The metrics'
+//! handles are looked up once, and kept here.
 
 use std::time::Duration;
 
@@ -10,19 +11,23 @@ use crate::replication::quorum::status::OutboxStatus;
 use crate::telemetry;
 
 pub(super) struct RequestMetrics {
+    /// The counts of the next three metrics, as plain numbers that can be read back.
     pub(super) decisions: DecisionCounts,
     accepted: Counter,
     rejected: Counter,
     timed_out: Counter,
     write_seconds: Histogram,
     read_seconds: Histogram,
+    /// How many updates were forwarded to their key's home. `show` copies it to `forwarded_total`.
     pub(super) forwarded: u64,
     forwarded_total: Counter,
     outbox_writes: Gauge,
     outbox_bytes: Gauge,
     outbox_oldest: Gauge,
     outbox_drained: Counter,
+    /// Local writes that lost to a newer version that was chosen.
     outbox_superseded: Counter,
+    /// Local writes that lost to a later local write of the same key.
     outbox_replaced: Counter,
 }
 
@@ -58,10 +63,12 @@ impl RequestMetrics {
         *count += 1;
     }
 
+    /// Records how long a request took.
     pub(super) fn took(&self, is_read: bool, time: Duration) {
         if is_read { &self.read_seconds } else { &self.write_seconds }.record(time.as_secs_f64());
     }
 
+    /// Publishes the count of forwarded updates, and the state of the outbox.
     pub(super) fn show(&self, outbox: &OutboxStatus) {
         self.forwarded_total.absolute(self.forwarded);
         self.outbox_writes.set(outbox.entries as f64);

@@ -1,5 +1,8 @@
 //! The requests in flight on this node: its clients' updates, updates that peers forwarded, and local writes that wait for a
 //! quorum. This part admits them, passes them to [`Rounds`] or to another member, and answers them.
+//!
+//! An *op* is one such request, and the *outbox* holds the local writes. `Rounds` runs Paxos, `Members` sends messages to peers, and
+//! `Files` is the core's access to the store.
 
 mod admission;
 mod clients;
@@ -37,10 +40,13 @@ struct Withheld {
 pub(super) struct Requests {
     propose_timeout: Duration,
     value_bytes_max: usize,
+    /// The last `OpId` that was given out.
     last_op: u64,
+    /// The local clients and the peers that wait for a decision, by op.
     clients: Requesters,
     outbox: Outbox,
     withheld: KeyMap<Address, Vec<Withheld>>,
+    /// The keys that are marked as contended, whose updates are forwarded to their home.
     contended: Contended,
     forwarded: Forwarded,
     /// Takes no more updates.
@@ -106,7 +112,7 @@ impl Requests {
         members: &mut Members,
         files: &mut Files,
     ) {
-        // Neither background completions nor what comes out of the outbox have a client.
+        // An op without a client is the completion of a stale vote, or a local write from the outbox. `drained` handles the latter.
         let Some(client) = self.clients.remove(id) else { return self.drained(now, id, &decision, files) };
         match client.reply {
             ReplyTo::Here(reply) => {
@@ -124,7 +130,7 @@ impl Requests {
         }
     }
 
-    /// Tells a transaction's client how it ended.
+    /// Like `decide`, for a transaction: its decision carries the outcome for each key.
     pub(crate) fn answer(&mut self, now: Now, id: OpId, decision: Decision<Transacted>) {
         let Some(Requester { reply: ReplyTo::Several(reply), started, is_read, .. }) = self.clients.remove(id) else {
             return;
@@ -169,6 +175,7 @@ impl Requests {
         }
     }
 
+    /// Answers the requests whose deadline has passed with a timeout.
     pub(crate) fn end_overdue(&mut self, now: Now, members: &mut Members, files: &mut Files) {
         for id in self.clients.overdue(now.monotonic) {
             self.decide(now, id, Decision::Timeout, Ballot::ZERO, members, files);

@@ -1,5 +1,8 @@
-//! Local writes, which need only this node (rule 9). They are journalled, made visible to local clients, and kept in
+//! Local writes, which need only this node (rule 9 of docs/protocol.md). They are journalled, made visible to local clients, and kept in
 //! the *outbox* until they can be proposed to a quorum.
+//!
+//! A write goes through `accept` (checks), `write_down` (version and journal), `accepted` (the reply, once durable), `drain` (the proposal)
+//! and `drained` (its decision). "Accept" here means taking a client's write, and is not the Paxos message.
 
 use std::time::Duration;
 
@@ -34,6 +37,7 @@ impl Requests {
     ) -> Option<Task> {
         let Proposal { shard, key, update, timeout } = proposal;
         let address = Address { shard, key };
+        // `unfit` says why this node can take no update now. `blind` yields the operation only if it does not depend on the current row.
         let fit = match (self.unfit(&address.shard, update.change.may_write(), members, rounds, files), update.blind())
         {
             (Some(rejection), _) => Err(rejection),
@@ -53,7 +57,8 @@ impl Requests {
         }
     }
 
-    /// Gives a local write a version above the key's visible one, and journals it.
+    /// Gives a local write a version above the key's visible one, and journals it. `known` is what the store holds of the key. The
+    /// returned effect is released once the journal is synced, and leads to `accepted`.
     pub(crate) fn write_down(
         &mut self,
         now: Now,
@@ -69,6 +74,8 @@ impl Requests {
         let upd = rounds.issue(now, shown).map_err(|ahead| {
             Rejection::Refused(format!("this node's clock is too far behind the version that is there: {ahead}"))
         })?;
+        // `before` is the row that clients have seen so far: an earlier local write if that is newer than the stored row, or else the
+        // stored row.
         let earlier = self.outbox.get(address).filter(|earlier| stored.is_none_or(|row| row.upd < earlier.upd));
         let before = match earlier {
             Some(earlier) => earlier.op.value().map(|value| Row { value: value.clone(), upd: earlier.upd }),
@@ -85,8 +92,8 @@ impl Requests {
     pub(crate) fn accepted(&mut self, now: Now, accepted: AcceptedWrite, members: &mut Members, files: &mut Files) {
         let AcceptedWrite { address, write, before, id } = accepted;
         if self.outbox.on_durable(&address, write.upd) {
-            // Any vote that a restart left undecided on the key is older, because this write got its version
-            // afterwards.
+            // `true`: reads need no longer wait for a vote that a restart left undecided on the key. Any such vote is older, because
+            // this write got its version afterwards.
             files.show_local(&address, &write, true);
         }
         let after = write.op.value().map(|value| Row { value: value.clone(), upd: write.upd });
@@ -104,6 +111,7 @@ impl Requests {
         files: &mut Files,
     ) {
         if stored < write.upd {
+            // If the key has an undecided vote that is newer than this write, reads must go on waiting for it.
             let undecided = rounds.acceptor().peek(address, &Stored::default());
             files.show_local(address, &write, undecided.is_none_or(|record| record.upd <= write.upd));
             self.outbox.restore(address, write);
@@ -135,6 +143,7 @@ impl Requests {
                 Op::Put(value) => Change::Put(value),
                 Op::Del => Change::Del,
             };
+            // Write only if the key's version is still below that of the local write. So retries are harmless, and a newer write wins.
             let update = Update { condition: Condition::Below(write.upd), change };
             rounds.propose(address, id, update, now.monotonic + DRAIN_TIMEOUT);
         }
@@ -151,7 +160,7 @@ impl Requests {
         self.outbox.addresses().take(looks).any(has_quorum)
     }
 
-    /// Handles the decision on a proposal from the outbox.
+    /// Handles the decision on a proposal from the outbox. A write that a newer one has overtaken is hidden from local reads.
     pub(super) fn drained(&mut self, now: Now, id: OpId, decision: &Decision, files: &mut Files) {
         if let Some(Overtaken { address, upd }) = self.outbox.decided(now.monotonic, id, decision) {
             files.hide_local(&address, upd);

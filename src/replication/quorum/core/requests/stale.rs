@@ -1,4 +1,4 @@
-//! Completes stale votes (rule 7). If this node voted for a record and has not learned the outcome, it runs a round
+//! Completes stale votes (rule 7 of docs/protocol.md). If this node voted for a record and has not learned the outcome, it runs a round
 //! itself to decide it.
 
 use std::time::Duration;
@@ -17,13 +17,17 @@ const STALE_AFTER: Duration = Duration::from_secs(1);
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Requests {
+    /// Starts a round for each vote that has been undecided for `STALE_AFTER`: first for single keys, then for bundles. Does nothing if
+    /// this node has no vote or is fenced.
     pub(crate) fn settle_stale(&mut self, now: Now, members: &mut Members, rounds: &mut Rounds) {
         if members.active_slot().is_none() {
             return;
         }
-        // Votes that a restart left undecided are completed at once, because local reads of those keys wait for them.
+        // Votes cast before `before` are stale. Those that a restart left undecided are dated at time zero, so they are completed at once:
+        // local reads of their keys wait for them.
         let (before, deadline) = (now.monotonic.saturating_sub(STALE_AFTER), now.monotonic + SETTLE_TIMEOUT);
         for (address, ballot) in rounds.stale(before, SETTLE_AT_ONCE) {
+            // This node does not vote on a shard whose file it has lost.
             if rounds.acceptor().has_lost(&address.shard) {
                 continue;
             }
@@ -32,6 +36,7 @@ impl Requests {
             }
         }
         for (shard, keys) in rounds.stale_bundles(now, before) {
+            // To hand a bundle over, use the first of its keys on which this node still holds a bundled vote.
             let mut addresses = keys.iter().map(|key| Address { shard: shard.clone(), key: key.clone() });
             let vote = addresses.find_map(|address| Some((rounds.acceptor().bundled_at(&address)?, address)));
             if !vote.is_some_and(|(ballot, address)| self.hand_over(now, &address, ballot, members, rounds)) {
@@ -40,7 +45,8 @@ impl Requests {
         }
     }
 
-    /// Asks another replica to complete the vote, if this node's own ballots are too far ahead. False if nobody was asked.
+    /// Asks another replica to complete the vote, if peers refuse this node's ballots as too far ahead of their clocks. Returns false if no
+    /// replica was asked.
     fn hand_over(
         &mut self,
         now: Now,
@@ -49,8 +55,10 @@ impl Requests {
         members: &mut Members,
         rounds: &Rounds,
     ) -> bool {
+        // `true`: contention on the key is no reason to hand the vote over.
         let Some(home) = self.better_home(now, address, true, members, rounds) else { return false };
         let id = self.next_op();
+        // This read completes only once a ballot at least as high as the vote's is chosen, which settles the vote.
         members.send(now, home, self.forward(home, address.clone(), id, Update::read_above(ballot), SETTLE_TIMEOUT));
         true
     }

@@ -1,4 +1,4 @@
-//! Tracks and repairs inconsistent copies (rule 17): copies of a shard that hold only part of a transaction.
+//! Tracks and repairs inconsistent copies (rule 17 of docs/protocol.md): copies of a shard that hold only part of a transaction.
 //!
 //! Commits can arrive out of order. If a record builds on a bundle (a transaction's records) that has not arrived, one key shows the
 //! transaction's effect while its other keys do not. That is a *gap*. While a copy has one, a flag in the store makes lists, watches and
@@ -7,7 +7,8 @@
 //!
 //! A record is checked twice. When it goes to the journal (`seal_commit`, `seal_bundle`), a possible gap is marked there too, for a
 //! restart. When it becomes visible (`open_gaps`), it is checked again: by then, what it builds on is usually visible too.
-//! To *seal* an effect is to hold it back until the journal is durable up to a given position.
+//! To *seal* an effect is to hold it back until the journal is durable up to a given position (an `Lsn`). A *group* is a set of
+//! commits of one shard that become visible at the same moment.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -44,7 +45,8 @@ pub(super) struct InconsistentCopies {
     fetches: JoinSet<()>,
     /// The number of fetches that have not reported their end.
     fetching: usize,
-    /// Connected nodes of an older version. Every fourth write of theirs would look like part of a transaction.
+    /// Connected nodes of an older version. Newer ones reserve every fourth ballot for bundles, and these do not. So every fourth write of
+    /// theirs would look like part of a transaction.
     older: BTreeSet<NodeId>,
 }
 
@@ -113,7 +115,8 @@ impl Rounds {
         !shard.is_system() && self.inconsistent.older.is_empty()
     }
 
-    /// Seals the effect that replaces `stored` with a chosen record once that is durable.
+    /// Turns the sealed commit of one record into its effect. `stored` is the row that it replaces. If that may leave a gap, the effect
+    /// also waits until the journal's mark of the copy is durable.
     pub(crate) fn seal_commit(&mut self, commit: Sealed<Commit>, stored: &Stored, files: &Files) -> Sealed<Effect> {
         let mut inconsistent = None;
         let effect = commit.map(|commit| {
@@ -127,7 +130,8 @@ impl Rounds {
         effect.not_before(noted.unwrap_or_default())
     }
 
-    /// Seals the effect that replaces `stored` with the records of a settled bundle once they are durable.
+    /// Like `seal_commit`, for a settled bundle. `stored` has the rows that its records replace. `None` if there is nothing to commit, and
+    /// no gap that it could close.
     pub(crate) fn seal_bundle(
         &mut self,
         now: Now,
@@ -162,6 +166,7 @@ impl Rounds {
         copy.noted
     }
 
+    /// The shard's entry. Creating it also writes the mark to the journal.
     fn inconsistent_copy(&mut self, shard: &ShardId, files: &Files) -> &mut InconsistentCopy {
         self.inconsistent.by_shard.entry(shard.clone()).or_insert_with(|| InconsistentCopy {
             noted: self.acceptor.note_inconsistent(shard),
@@ -179,7 +184,7 @@ impl Rounds {
         self.inconsistent_copy(shard, files).open(now, Gap::unknown());
     }
 
-    /// The group is about to become visible: notes the gaps that it leaves.
+    /// The group is about to become visible: notes the gaps that it leaves. `me` is this node's slot.
     pub(crate) fn open_gaps(&mut self, now: Now, group: &Group, me: Option<usize>, files: &Files) {
         if group.may_leave_gap {
             for Commit { address, record } in &group.commits {

@@ -1,4 +1,7 @@
 //! The learner: commits chosen records through the journal, and serves them to peers that pull them.
+//!
+//! A peer *pulls* a record if it has learned that the record is chosen, but does not have it. Peers are given by their slots. `stored` is
+//! always what this node's store has of the key: its committed row, and the shard's GC floor.
 
 use super::Rounds;
 use crate::clock::Now;
@@ -9,11 +12,11 @@ use crate::replication::wire::ROWS_BYTES_PER_ANSWER;
 use crate::store::{self, Stored, StoredRow};
 use crate::types::{Ballot, Key, ShardId};
 
-/// Keys for which peers wait while their record is not committed here yet.
+/// The most keys with pulls that wait for their record to be committed here. Further pulls are dropped.
 const PULLS_MAX: usize = 65_536;
 
 impl Rounds {
-    /// The key's record of this ballot is chosen. A commit goes on through [`Rounds::seal_commit`].
+    /// Learns that the key's record of this ballot is chosen. The caller passes a resulting `Learned::Commit` to [`Rounds::seal_commit`].
     pub(crate) fn on_commit(&mut self, address: &Address, ballot: Ballot, stored: &Stored) -> Learned {
         self.acceptor.on_commit(address, ballot, stored)
     }
@@ -31,20 +34,21 @@ impl Rounds {
         Some(self.seal_commit(commit, stored, files))
     }
 
-    /// A chosen record has become visible.
+    /// Called when a chosen record has reached the store, so that reads see it.
     pub(crate) fn on_visible(&mut self, commit: &Commit) {
         self.acceptor.on_applied(commit);
         self.proposer.on_chosen(&commit.address, &commit.record);
         self.inherited_settled(&commit.address, commit.record.ballot);
     }
 
-    /// The record chosen at this ballot, or a later one, was visible before.
+    /// Called if the store already has the record chosen at this ballot, or a later one. Closes the votes up to that ballot.
     pub(crate) fn on_stored(&mut self, address: &Address, ballot: Ballot, files: &mut Files) {
         self.acceptor.on_stored(address, ballot);
         self.settled(address, ballot, files);
     }
 
     /// Reads the stored row of each key. A stored row is settled, even if the journal left its vote undecided at a restart.
+    /// Returns `None` if the shard's file has to be opened first.
     pub(crate) fn stored_all(
         &mut self,
         shard: &ShardId,
@@ -86,7 +90,7 @@ impl Rounds {
         None
     }
 
-    /// The peers whose pulls a record of this ballot answers.
+    /// Removes the waiting pulls that a record of this ballot answers, and returns their peers.
     pub(crate) fn take_pulls(&mut self, address: &Address, ballot: Ballot) -> Vec<usize> {
         let Some(pulling) = self.pulls.get_mut(address) else { return Vec::new() };
         let answered = pulling.extract_if(.., |_, pulled| *pulled <= ballot).map(|(to, _)| to).collect();
@@ -96,8 +100,8 @@ impl Rounds {
         answered
     }
 
-    /// Adds lineages to rows for a peer, so that it can detect gaps. If a row was overwritten after it was read, only the newer
-    /// row's lineage is known.
+    /// Adds lineages to rows for a peer, so that it can detect writes that it has missed. If a row was overwritten after it was read, only
+    /// the newer row's lineage is known. That row is then sent instead, unless the answer would grow by more than `ROWS_BYTES_PER_ANSWER`.
     pub(crate) fn records(&self, shard: &ShardId, rows: Vec<(Key, StoredRow)>, files: &Files) -> Vec<(Key, Record)> {
         let mut room = ROWS_BYTES_PER_ANSWER;
         let record = |(key, mut row): (Key, StoredRow)| {

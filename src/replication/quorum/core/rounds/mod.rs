@@ -1,5 +1,8 @@
 //! This node's roles in Paxos (proposer, acceptor and learner), and their effects that wait for the journal. This part uses
 //! [`Files`] but knows nothing of peers or clients: it returns the messages that it wants sent.
+//!
+//! A *sealed* effect, such as an answer, is held back until the journal entries that it depends on are on disk. A record is *visible*
+//! once the store has it, so that local reads return it. A copy of a shard is *inconsistent* while it may hold only part of a transaction.
 
 mod gaps;
 mod learner;
@@ -21,7 +24,7 @@ use crate::replication::register::{Acceptor, Address, Claims, Durable, Entry, Pr
 use crate::telemetry;
 use crate::types::{Ballot, KeyMap, ShardId};
 
-/// Accepted frames not known to be chosen, beyond which this node takes no more.
+/// The limit on undecided votes: records that this node has accepted and does not know to be chosen. At the limit it is overloaded.
 const PENDING_FRAMES_MAX: usize = 65_536;
 
 pub(super) struct Rounds {
@@ -30,20 +33,23 @@ pub(super) struct Rounds {
     sealed: SealedQueue<Effect>,
     /// The keys that multi-key rounds have reserved on this acceptor, so that competing rounds back off.
     claims: Claims,
-    /// The peers that wait for a record that is chosen but not on this disk yet, each with the lowest ballot that it
+    /// The peers, by slot, that have asked for a record that is chosen but not on this disk yet. Each has the lowest ballot that it
     /// needs.
     pulls: KeyMap<Address, BTreeMap<usize, Ballot>>,
     inconsistent: InconsistentCopies,
     /// The votes that were undecided when the joint epoch (a change of voters) was installed, and still are.
     inherited: BTreeMap<Address, Ballot>,
+    /// Callers that wait until certain undecided votes are decided (`open.rs`).
     waiters: Waiters,
-    /// A round has found a record that was not visible here, and no single-key client waits for it.
+    /// A round has found a chosen record that is not visible here yet, and no single-key client waits for it. The next answer that
+    /// passes `hold_for_reads` may rest on that record, and so has to wait for the journal.
     has_read_ahead: bool,
     metrics: RoundMetrics,
 }
 
 struct RoundMetrics {
     prepared: Counter,
+    /// Rounds that skipped the Prepare, because this node wrote the key last (rule 5 of docs/protocol.md).
     direct: Counter,
     refused: Counter,
     clock_refused: Counter,
@@ -140,16 +146,17 @@ impl Rounds {
         self.hold(sealed)
     }
 
-    /// Signals `done` [after all](Rounds::after_all).
+    /// Signals `done` once all that is on its way to the journal now is durable.
     pub(crate) fn confirm(&mut self, done: oneshot::Sender<()>) {
         let sealed = self.after_all(Effect::Done(done));
         if let Some(Effect::Done(done)) = self.hold(sealed) {
-            // A helper that has gone needs no answer.
+            // A caller that has gone needs no answer.
             let _ = done.send(());
         }
     }
 
-    /// Submits the pending entries to the journal. `outbox` is called if a new segment has to repeat the local writes.
+    /// Submits the pending entries to the journal. `outbox` is called if a new segment has to repeat the local writes. `now` is
+    /// `None` while the clock is not trusted.
     pub(crate) fn append(&mut self, now: Option<Now>, outbox: impl FnOnce() -> Vec<Entry>, files: &mut Files) {
         files.append(now, &mut self.acceptor, || self.inconsistent.entries().chain(outbox()).collect());
     }
@@ -160,17 +167,20 @@ impl Rounds {
         self.sealed.release(durable)
     }
 
-    /// Sets how far the voters' ballots have come. If that is ahead of the clock, ballots are judged by it instead.
+    /// Sets the *horizon*: how far the voters' ballots have come. Ballots follow the time, and one too far ahead of the clock is refused.
+    /// If the horizon is ahead of the clock, ballots are compared with the horizon instead.
     pub(crate) fn set_horizon(&mut self, horizon: Ballot) {
         self.acceptor.set_horizon(horizon);
         self.proposer.set_horizon(horizon);
     }
 
+    /// While the clock is not trusted, the ceiling follows the ballots in use and not the clock (rule 11 of docs/protocol.md).
     pub(crate) fn set_time_in_doubt(&mut self, is_in_doubt: bool) {
         self.acceptor.set_time_in_doubt(is_in_doubt);
     }
 
     pub(crate) fn on_slow_tick(&mut self, now: Now) {
+        // Have the journal write the entries that nothing waits for, too.
         self.acceptor.hasten();
         self.acceptor.on_slow_tick(now);
     }

@@ -1,5 +1,7 @@
 //! Tracks this node's undecided (*open*) votes, and the helper tasks that wait until they are committed here. Waiting speeds
 //! nothing up: a record's proposer commits it, and if the proposer is gone, it is completed like any stale vote.
+//!
+//! The votes that are open when this node installs a joint epoch are *inherited*: the change of voters waits until they are decided.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
@@ -27,7 +29,7 @@ struct OpenVotes {
 }
 
 impl Waiters {
-    /// Ends each wait for such a record, without saying that it is settled.
+    /// Drops each waiter that waits for a key that `is_stuck`. Its helper sees a closed channel instead of a confirmation.
     fn turn_away(&mut self, is_stuck: impl Fn(&Address) -> bool) {
         self.0.retain(|open| !open.records.keys().any(&is_stuck));
     }
@@ -54,6 +56,7 @@ impl Rounds {
     /// Replies once each of these records, or a later one of its key, is visible.
     fn settle_records(&mut self, records: HashMap<Address, Ballot>, done: oneshot::Sender<()>) {
         self.waiters.0.retain(|open| !open.done.is_closed());
+        // `confirm` signals `done` once all that is on its way to the journal is durable. Beyond the limit, `done` is dropped.
         if records.is_empty() {
             self.confirm(done);
         } else if self.waiters.0.len() < WAITERS_MAX {
@@ -61,12 +64,12 @@ impl Rounds {
         }
     }
 
-    /// Some open votes that were given `before` that moment.
+    /// Up to `limit` votes that have been open since before the time `before`.
     pub(crate) fn stale(&mut self, before: Duration, limit: usize) -> Vec<(Address, Ballot)> {
         self.acceptor.stale(before, limit)
     }
 
-    /// No vote on the key up to this ballot is open any more.
+    /// Records that the key is decided up to this ballot. Answers the helpers that waited only for that, and notifies the store.
     pub(crate) fn settled(&mut self, address: &Address, ballot: Ballot, files: &mut Files) {
         for done in self.waiters.settled(address, ballot) {
             self.confirm(done);
@@ -92,13 +95,14 @@ impl Rounds {
         }
     }
 
-    /// The joint epoch no longer waits for votes that are stuck. They stay open, and the new replicas settle them (rule 7).
+    /// The joint epoch no longer waits for votes that are stuck. They stay open, and the new replicas settle them
+    /// (rule 7 of docs/protocol.md).
     pub(crate) fn give_up_inherited(&mut self, is_stuck: impl Fn(&Address) -> bool) {
         self.inherited.retain(|address, _| !is_stuck(address));
         self.waiters.turn_away(is_stuck);
     }
 
-    /// Drops this node's votes on shards that it no longer replicates. The new replicas know their outcome.
+    /// Drops this node's votes on shards that it no longer replicates. The new replicas know their outcome. `me` is this node's slot.
     pub(crate) fn let_votes_go(&mut self, me: Option<usize>, membership: &Membership, files: &mut Files) {
         let Some(me) = me else { return };
         let gone = self.acceptor.let_go(|shard| membership.is_replica(shard, me));

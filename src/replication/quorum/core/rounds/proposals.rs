@@ -1,5 +1,8 @@
 //! The proposer's operations that the other parts of the core may call. The resulting actions come out of
 //! [`Rounds::take_actions`].
+//!
+//! Most only forward to the `Proposer`, which documents them. To *complete* an open vote is to settle it: to find out whether it was
+//! chosen, and finish it if need be. Deadlines are times on the monotonic clock.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -15,7 +18,7 @@ use crate::store::update::Update;
 use crate::store::{Rejection, Stored};
 use crate::types::{Ballot, Key, ShardId, Slot};
 
-/// Bundles completed in the background at once.
+/// The most bundles that `stale_bundles` returns, to be completed in the background.
 const BUNDLES_AT_ONCE: usize = 64;
 
 impl Rounds {
@@ -27,6 +30,8 @@ impl Rounds {
         self.proposer.propose(address, id, update, deadline);
     }
 
+    /// Like `propose`, which retries until the deadline. Here `on_loss` says whether an update that loses to other nodes is retried or
+    /// returned.
     pub(crate) fn propose_with(
         &mut self,
         address: Address,
@@ -50,12 +55,12 @@ impl Rounds {
         self.proposer.transact_with(now, shard, id, transaction, deadline, on_loss);
     }
 
-    /// Completes this node's open vote on a key (rule 7).
+    /// Completes this node's open vote on a key (rule 7 of docs/protocol.md).
     pub(crate) fn complete(&mut self, address: Address, id: OpId, deadline: Duration) {
         self.proposer.settle(address, id, deadline);
     }
 
-    /// Completes the open vote of a replica that can begin no round.
+    /// Completes the open vote of the replica `voter`, which can begin no round itself because its ceiling is ahead of the clock.
     pub(crate) fn complete_for(
         &mut self,
         now: Now,
@@ -69,10 +74,12 @@ impl Rounds {
 
     /// Completes a bundle that this node has voted for, by its keys.
     pub(crate) fn complete_bundle(&mut self, now: Now, shard: &ShardId, keys: Vec<Key>, deadline: Duration) {
+        // `true`: the write intents are on this node, so the quorum has to include its answer.
         self.proposer.settle_bundles(now, shard, keys, true, deadline);
     }
 
-    /// Some bundles that this node voted for `before` that moment, and that no round is completing.
+    /// The shards and keys of some bundles that this node voted for earlier than `before`, and that no round is completing. Shards whose
+    /// file is lost are left out.
     pub(crate) fn stale_bundles(&self, now: Now, before: Duration) -> Vec<(ShardId, Vec<Key>)> {
         let is_attended = |shard: &ShardId, key: &Key| {
             self.proposer.is_bundling(shard, key)
@@ -105,7 +112,7 @@ impl Rounds {
         self.proposer.issue(now, above)
     }
 
-    /// Later ballots of this node are above this one.
+    /// Takes note of another proposer's ballot, so that this node issues no ballot with an earlier time.
     pub(crate) fn observe(&mut self, now: Now, ballot: Ballot) {
         self.proposer.observe(now, ballot);
     }

@@ -1,5 +1,6 @@
-//! The acceptor's votes, and the reasons to refuse one: another round's *claim*, which reserves keys for a transaction (rule 14); the
-//! GC floor, the ballot up to which a shard's tombstones are dropped (rule 10); and lost files (rule 13).
+//! The acceptor's votes, and the reasons to refuse one: another round's *claim*, which reserves keys for a transaction (rule 14 of
+//! docs/protocol.md); the GC floor, the ballot up to which a shard's tombstones are dropped (rule 10 there); and lost files (rule 13
+//! there). This file also has the acceptor journal local writes and raise its promise floor.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -29,7 +30,8 @@ impl Rounds {
         (files.blocked().is_some() || is_overloaded || files.is_clogged(shard)).then_some(Refusal::Full)
     }
 
-    /// Answers a `Prepare`, an `Accept` or a `Read`; no other message has an answer.
+    /// Answers a `Prepare`, an `Accept` or a `Read`; no other message has an answer. `stored` is the key's committed row and its shard's GC
+    /// floor.
     pub(crate) fn vote(
         &mut self,
         now: Now,
@@ -70,6 +72,8 @@ impl Rounds {
         };
         Ok(answer.map(|body| {
             let message = BundleMessage { shard, body };
+            // A `Prepare` that was promised or merely outbid may take a claim, and any step of the round that holds a claim renews it.
+            // `on_step` ignores ballots of rounds that do not ask for a claim.
             let may_claim =
                 matches!(message.body, BundleBody::Promised { .. } | BundleBody::Refused { why: Refusal::Outbid, .. });
             if (is_prepare && may_claim) || self.claims.is_held_by(ballot) {
@@ -99,18 +103,19 @@ impl Rounds {
         self.claims.release(ballot);
     }
 
+    /// Ends the claims that have run out. `reachable` has the slots of the members that this node can reach.
     pub(crate) fn expire_claims(&mut self, now: Now, reachable: &BTreeSet<usize>) {
         self.claims.expire(now.monotonic, |slot| reachable.contains(&slot));
     }
 
-    /// Has a local write journalled (rule 9).
+    /// Has a local write journalled (rule 9 of docs/protocol.md). The returned effect makes it visible and answers its client.
     pub(crate) fn note_local(&mut self, now: Now, address: &Address, accepted: AcceptedWrite) -> Sealed<Effect> {
         self.acceptor.note(now, address, accepted.write.clone(), Effect::Accepted(accepted))
     }
 
-    /// Stops promising ballots up to this one, and signals `done` once that is durable. A ballot that is further ahead than any
-    /// ceiling may be comes from a wrong clock. Then `done` is dropped, because this node could otherwise promise nothing for a long
-    /// time.
+    /// Raises the promise floor to `ballot`, and signals `done` once that is durable. `ceiling_lead` is how far a ceiling may be ahead of
+    /// the clock. A ballot that is still too far ahead after allowing for that comes from a wrong clock. Then nothing is raised and `done`
+    /// is dropped, because this node could otherwise promise nothing for a long time.
     pub(crate) fn promise_above(
         &mut self,
         now: Now,
@@ -140,6 +145,7 @@ impl Rounds {
     /// Stops voting on a shard whose file failed. An error says why the node has to stop voting altogether.
     pub(crate) fn lose_shard(&mut self, shard: &ShardId, files: &mut Files) -> Result<(), String> {
         let lost = self.acceptor.lost().len();
+        // `upto` is the highest ballot at which this node may have voted in the shard.
         let Some(upto) = self.acceptor.lose(shard).filter(|_| lost < LOST_MAX) else {
             return Err(format!("the files of more than {lost} shards cannot be used"));
         };

@@ -10,6 +10,9 @@
 //! - `Scanned`: with which voters has the node finished that, and compared rows, in this epoch?
 //! - `Refuse`, `Old`, `Forget`: the three steps of garbage collection. Refuse ballots up to a floor, report a digest of the rows up to it,
 //!   and drop the tombstones.
+//!
+//! `b.asks` sends such a request to the real node, and returns its answers. `b.obtain_vote` leaves an open vote there. `b.behavior` records
+//! what the real node has asked of `b`. Ballots are timestamps in nanoseconds, so `Ballot(n << 20)` is a very old one, ordered by `n`.
 
 use super::*;
 use crate::replication::register::Refusal;
@@ -28,6 +31,7 @@ async fn an_old_voter_confirms_its_votes_only_once_they_are_settled() {
         let inherited = |epoch| Request::Inherited { epoch, slot: 0 };
         if !is_restarted {
             open = b.obtain_vote("k", "open").await;
+            // The node refuses the request until it has installed the joint epoch.
             assert!(b.asks(inherited(1)).await.is_err() && b.asks(inherited(2)).await.is_err(), "it is not there yet");
             b.install_config(&real, &second()).await;
         }
@@ -64,6 +68,7 @@ async fn a_new_voter_outbids_what_the_old_ones_may_have_voted_for() {
     let [old, again] = [1, 2].map(|n| Ballot(n << 20));
     let real = RealNode::start(second(), vec![Entry::Chosen(at("k"), record(old, "v"))]).await;
     let ceiling = Ballot(now() + 5_000_000_000);
+    // b has the same version of `k`, but voted for again at a higher ballot, and a ceiling that is 5 s ahead.
     let raised = Record { ballot: again, ..record(old, "v") };
     let mut b = ScriptedPeer::join_as(
         &real,
@@ -80,10 +85,12 @@ async fn a_new_voter_outbids_what_the_old_ones_may_have_voted_for() {
     };
     until("compared with b", async || compared().await.contains(&1)).await;
     let is_inherited = |request: &Request| matches!(request, Request::Inherited { .. });
+    // The comparison with c is retried, and never counts as done.
     until("c was asked twice over", async || c.behavior.count_requests(is_inherited) > 2).await;
     assert!(!compared().await.contains(&2));
     assert_eq!(real.node.stored("k").await.unwrap().ballot, again, "the same version, voted for again");
     {
+        // The node must have b settle its votes before it asks for the rows that were voted for again (`Raised`), or it could miss some.
         let asked = b.behavior.asked.lock();
         let fetches = asked.iter().position(|request| matches!(request, Request::Raised(_)));
         assert!(asked.iter().position(is_inherited) < fetches, "what is settled first is among the rows");
@@ -101,6 +108,7 @@ async fn a_change_is_not_ended_before_the_new_voters_have_compared() {
     let real = RealNode::start(second(), Vec::new()).await;
     let mut b = ScriptedPeer::join(&real, 1).await;
     let _c = ScriptedPeer::join(&real, 2).await;
+    // The node keeps asking b for its progress, and b always answers that it has compared with nobody.
     let is_asked = || b.behavior.count_requests(|request| matches!(request, Request::Scanned));
     until("b is asked how far it is, and says that it has compared with nobody", async || is_asked() > 3).await;
     b.prepares("k");
@@ -167,6 +175,7 @@ async fn a_floor_is_adopted_once_the_votes_below_it_are_settled() {
     let [open, newer] = [(1, "open"), (3, "newer")].map(|(n, value)| record(Ballot(n << 20), value));
     let floor = Ballot(2 << 20).overwritten();
     let real = RealNode::start(first(), vec![Entry::Accepted(at("k"), open.clone())]).await;
+    // b's GC floor is above the node's open vote. The node fetches b's newer row, but adopts the floor only after that vote is committed.
     let role = PeerScript { floor, rows: vec![(key("newer"), newer)], ..PeerScript::default() };
     let b = ScriptedPeer::join_as(&real, 1, role).await;
     until("what is newer there is here", async || real.node.stored("newer").await.is_some()).await;
@@ -192,6 +201,7 @@ async fn tombstones_are_not_collected_while_a_replica_differs() {
     let real = RealNode::start_as(first(), vec![deleted], PeerMemory::default(), opts).await;
     let b = ScriptedPeer::join(&real, 1).await;
     let _c = ScriptedPeer::join(&real, 2).await;
+    // The node keeps asking b for its digest, which differs from its own. So it must never tell b to drop tombstones.
     let looks = |request: &Request| matches!(request, Request::Old(..));
     let forgets = |request: &Request| matches!(request, Request::Forget(..));
     until("b was looked at again and again", async || {
@@ -209,6 +219,7 @@ async fn catching_up_waits_for_this_nodes_own_undecided_votes() {
     let mut b = ScriptedPeer::join(&real, 1).await;
     real.node.wait_reachable(2).await;
     let open = b.obtain_vote("k", "v").await;
+    // The catch-up starts while the vote is open. It must end only after the commit, and so with the record in the store.
     let levels = async {
         real.node.replicator.catch_up(&shard()).await.unwrap();
         assert_eq!(real.node.stored("k").await.map(|row| row.upd), Some(open.upd));
@@ -227,6 +238,7 @@ async fn listing_all_shards_needs_a_majority_of_every_shards_replicas() {
     let real = RealNode::start(first().with_replication_factor(Some(2)).unwrap(), Vec::new()).await;
     let _b = ScriptedPeer::join(&real, 1).await;
     real.node.wait_reachable(2).await;
+    // With two replicas for each shard, a majority is both of them. So the list needs all three voters.
     let listed = real.node.replicator.shards().await;
     assert!(matches!(listed, Err(Rejection::NoQuorum(_))), "{listed:?}");
     let _c = ScriptedPeer::join(&real, 2).await;
@@ -238,6 +250,7 @@ async fn listing_all_shards_needs_a_majority_of_every_shards_replicas() {
 #[tokio::test(start_paused = true)]
 async fn a_scrub_without_a_majority_is_not_done() {
     let real = RealNode::start(first(), vec![Entry::Chosen(at("k"), record(Ballot(1 << 20), "v"))]).await;
+    // Runs one scrub (a comparison of the rows with the other replicas), and returns whether it succeeded.
     let is_done = async || {
         let mut status = real.node.replicator.scrub_status();
         let before = *status.borrow_and_update();

@@ -1,5 +1,8 @@
-//! Tests of a node that learns of transactions out of order, or of their rows one by one (rule 17). While its copy may hold only
-//! part of a transaction it is *inconsistent*, and lists, watches and backups must not use it.
+//! Tests of a node that learns of transactions out of order, or of their rows one by one (rule 17 of docs/protocol.md). While its copy
+//! may hold only part of a transaction it is *inconsistent*, and lists, watches and backups must not use it.
+//!
+//! Node `a` is real, and the test scripts its peers `b` (slot 1) and `c` (slot 2). `RealNode::start` takes the configuration, here that of
+//! epoch 1 (`first()`), and the entries that the node's journal begins with.
 
 use super::*;
 use crate::replication::register::{Bundle, BundleBody, BundleMessage};
@@ -37,7 +40,7 @@ impl ScriptedPeer {
 }
 
 impl RealNode {
-    /// The listed keys, or `None` if the copy is inconsistent.
+    /// The listed keys joined into one string, or `None` if the copy is inconsistent.
     async fn listed(&self) -> Option<String> {
         match self.node.open().await.page(&PageQuery::prefix("")) {
             Ok(page) => Some(page.items.iter().map(|item| item.key.as_str()).collect()),
@@ -58,17 +61,20 @@ async fn no_list_backup_or_watch_shows_a_transaction_before_the_one_it_builds_on
     let (real, [one, two]) = (RealNode::start(first(), Vec::new()).await, two_transactions());
     let watch = real.node.watch("");
     let b = ScriptedPeer::join_mute(&real).await;
-    // With only the second transaction, lists and backups (`copy`) fail, a salvage reports the gap, and watches get nothing.
+    // With only the second transaction, lists and backups (`copy`) fail, and watches get nothing. `salvage`, which copies whatever is
+    // there, reports the gap as `Torn`. The arguments of `take` are just limits on events and bytes.
     b.announce(&two);
     real.node.has("m", "v").await;
     assert_eq!(real.listed().await, None);
     assert!(real.node.open().await.copy(&|| true).is_err());
     assert_eq!(real.node.manager.shard(&shard()).salvage(false, &|| true).unwrap().1, Some(Flaw::Torn));
     assert_eq!(watch.take(9, 999).unwrap().events, []);
+    // The first transaction closes the gap. The watch then gets an event for each of the three keys.
     b.announce(&one);
     tokio::time::timeout(TEST_TIMEOUT, watch.changed()).await.unwrap();
     assert_eq!(watch.take(9, 999).unwrap().events.len(), 3);
     assert_eq!(real.listed().await.unwrap(), "klm");
+    // The repair is recorded on disk, so the copy is still consistent after a restart.
     assert_eq!(real.restart().await.listed().await.unwrap(), "klm", "that it is mended is written down");
 }
 
@@ -76,16 +82,18 @@ async fn no_list_backup_or_watch_shows_a_transaction_before_the_one_it_builds_on
 async fn a_copy_stays_inconsistent_across_a_restart_until_fetched_from_a_majority() {
     let (real, [one, _]) = (RealNode::start(first(), Vec::new()).await, two_transactions());
     let b = ScriptedPeer::join_mute(&real).await;
+    // Only one row of the transaction arrives. Its ballot shows that it is part of a bundle.
     b.sends(at("k"), Body::Chosen { record: record(one.ballot, "v") });
     real.node.has("k", "v").await;
     let real = real.restart().await;
     assert_eq!(real.listed().await, None);
+    // `c` has the complete transaction, and forms a majority with the real node.
     let _c = ScriptedPeer::join_as(&real, 2, PeerScript { rows: one.records, ..PeerScript::default() }).await;
     real.node.manager.wait_for_repair(&shard(), TEST_TIMEOUT).await.unwrap();
     assert_eq!(real.listed().await.unwrap(), "kl");
 }
 
-/// Regression: the part whose key had a later vote here was left out.
+/// Regression: if the node had an undecided vote with a higher ballot on one key of a transaction, that key's row was left out.
 #[tokio::test(start_paused = true)]
 async fn a_later_vote_hides_no_part_of_a_transaction() {
     let ([one, _], real) = (two_transactions(), RealNode::start(first(), Vec::new()).await);
@@ -99,12 +107,14 @@ async fn a_later_vote_hides_no_part_of_a_transaction() {
 #[tokio::test(start_paused = true)]
 async fn a_part_that_a_crash_left_in_the_file_is_in_no_backup() {
     let [one, _] = two_transactions();
+    // The journal has a vote for the whole bundle, but only the record of `k` as chosen. A backup (`copy`) must fail.
     let part = Entry::Chosen(at("k"), one.records[0].1.clone());
     let real = RealNode::start(first(), vec![Entry::Bundled(one), part]).await;
     assert!(real.node.open().await.copy(&|| true).is_err());
 }
 
-/// A node of version 1 does not mark transactions in its ballots, so its single write must not be taken for part of one.
+/// A node of protocol version 1 (`is_older`) does not mark transactions in its ballots. So its write of a single key must not be taken for
+/// part of one, even if the ballot looks like a bundle's.
 #[tokio::test(start_paused = true)]
 async fn lists_go_on_beside_a_node_of_protocol_version_1() {
     let (real, [one, _]) = (RealNode::start(first(), Vec::new()).await, two_transactions());

@@ -6,6 +6,8 @@
 //!
 //! Whole clusters rarely reach the states that these tests cover, and hide many faults: another node has the data, or a retry succeeds. To
 //! check that something has not happened *yet*, a test waits for the answer to a later message, not for some time.
+//!
+//! A *hello* is the first message of a connection, in which a node describes itself and its disk.
 
 mod assurances;
 mod inconsistent;
@@ -50,7 +52,7 @@ struct RealNode {
 }
 
 impl RealNode {
-    /// Starts on a disk that holds this configuration and these entries, and remembers this of its peers.
+    /// Starts on a new disk whose journal holds `membership` and `entries`. `peers` is what the node remembers of its peers' disks.
     async fn start_as(membership: Membership, entries: Vec<Entry>, peers: PeerMemory, opts: NodeOptions<'_>) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let config = JournalConfig { segment_bytes: 64 * 1024, ..JournalConfig::at(dir.path()) };
@@ -64,6 +66,7 @@ impl RealNode {
         Self::start_on(dir, membership, opts).await
     }
 
+    /// Starts on an existing data directory.
     async fn start_on(dir: TempDir, membership: Membership, opts: NodeOptions<'_>) -> Self {
         let network = Network::new();
         let node = Node::start_as(&network, dir.path(), "a", opts).await;
@@ -74,7 +77,7 @@ impl RealNode {
         Self::start_as(membership, entries, PeerMemory::default(), NodeOptions::default()).await
     }
 
-    /// In the first configuration, on a disk that the test can hold up.
+    /// Starts in the configuration `first()`, on a disk whose operations the test can delay.
     async fn start_with_disk(entries: Vec<Entry>) -> (Self, PausedDisk) {
         let disk = PausedDisk::default();
         let shared: Arc<dyn Disk> = Arc::new(disk.clone());
@@ -96,7 +99,7 @@ struct PeerScript {
     is_slow: bool,
     /// What its hello says that it last saw of the real node's disk.
     remembers: Option<Remembered>,
-    /// Rows of the one shard.
+    /// Its rows, which are all in the tests' usual shard, `shard()`.
     rows: Vec<(Key, Record)>,
     /// The GC floor of that shard.
     floor: Ballot,
@@ -188,8 +191,10 @@ impl PeerScript {
             Request::Raised(of) if *of == shard() => Some(pairs(|record| record.ballot)),
             Request::Rows(..) => Some(Answer::Rows(self.rows.clone())),
             Request::Inherited { .. } => Some(Answer::Ceiling(self.ceiling)),
+            // The first two steps of collecting tombstones: refuse old ballots, and report a digest of old rows. It reports no old rows.
             Request::Refuse(_) => Some(Answer::Refused(Refused { floor: Ballot::ZERO, storage_id: StorageId(9) })),
             Request::Old(..) => Some(Answer::Digest(Digest::new(Ballot::ZERO))),
+            // Asks with which old voters the peer has compared rows in a joint epoch. The answer is none.
             Request::Scanned => Some(Answer::Scanned(0, BTreeSet::new())),
             _ => None,
         }
@@ -202,6 +207,7 @@ impl ScriptedPeer {
         Self::join_as(real, n, PeerScript::default()).await
     }
 
+    /// Like `join`, for a peer that behaves as `role` says.
     async fn join_as(real: &RealNode, n: usize, role: PeerScript) -> Self {
         let slot = Slot::new(u16::try_from(n).unwrap()).unwrap();
         let epoch = real.membership.epoch();
@@ -259,7 +265,7 @@ impl ScriptedPeer {
         self.transport.send(&node("a"), wire::encode(&batch).unwrap()).unwrap();
     }
 
-    /// Asks for a promise.
+    /// Sends a `Prepare` with a fresh ballot for the key `name`.
     fn prepares(&self, name: &str) {
         self.sends(at(name), Body::Prepare { ballot: self.ballot(), holds: None });
     }
@@ -312,7 +318,7 @@ impl ScriptedPeer {
 
     /// Waits for the answer to an unrelated request, so that all earlier requests have had time to be handled.
     async fn let_node_run(&self) {
-        // Longer than a sync, and over only once all tasks have done what they can.
+        // This is longer than a simulated sync. The clock is paused, so the sleep ends only once all other tasks are idle.
         tokio::time::sleep(Duration::from_millis(10)).await;
         for _ in 0..3 {
             self.asks(Request::Settle(other_shard())).await.unwrap();

@@ -5,6 +5,10 @@
 //!
 //! Nodes remember each peer's disk: its id, its highest ballot (`ceiling`) and its journal position. A disk that comes back with less has
 //! lost data, and is *fenced*: it may not vote any more.
+//!
+//! `RealNode::start` takes a configuration and the entries that its journal holds at the start. `at(name)` is a key's address in the tests'
+//! usual shard. The strings passed to `receive`, `until` and `wait_for_status` only label the wait if it times out. In a status, `pending`
+//! counts undecided votes, and `unsettled` the keys whose vote from before the start is undecided.
 
 use futures_util::FutureExt as _;
 
@@ -22,6 +26,8 @@ async fn a_node_that_learns_its_disk_lost_promises_is_fenced_durably() {
     let more = Remembered { storage_id: StorageId(1), ceiling: Ballot(i64::MAX / 2), position: 0 };
     let mut b = ScriptedPeer::join_as(&real, 1, PeerScript { remembers: Some(more), ..PeerScript::default() }).await;
     real.node.wait_for_status("barred", |status| status.barred.is_some()).await;
+    // The fenced node must not answer the read with a value. It refuses promises and votes, a new voter's call for its highest promise
+    // (`Inherited`), and local writes.
     b.sends(at("read"), Body::Read { round: b.ballot(), holds: None });
     b.prepares("k");
     let (name, answer) = b.next_answer().await;
@@ -33,11 +39,12 @@ async fn a_node_that_learns_its_disk_lost_promises_is_fenced_durably() {
     assert!(own.write_local(&key("own"), put("v"), None).await.is_err());
     drop(own);
     real.node.stop().await;
+    // The journal records the damage, so the next process is fenced too. 9 is the id that a new disk would get, and is unused here.
     let (_, recovered) = Journal::open(JournalConfig::at(real.dir.path()), 9).unwrap();
     assert!(recovered.damage.is_some(), "it is written down");
 }
 
-/// Regression: two of three were enough though one of the two had forgotten what it had promised others.
+/// Regression: two of three votes counted as a majority, although one of the two came from a disk that had lost its promises.
 #[tokio::test(start_paused = true)]
 async fn votes_of_a_disk_that_forgot_do_not_count() {
     let mut peers = PeerMemory::default();
@@ -73,8 +80,8 @@ async fn votes_of_a_disk_that_forgot_do_not_count() {
     }
 }
 
-/// Regression: a disk that had lost state passed for a new one after a peer's restart, or even without a restart if it had lost only its
-/// last vote.
+/// Regression: a disk that had lost state went unnoticed once the peer that knew its earlier state had restarted. If it had lost only its
+/// last vote, it went unnoticed even without a restart.
 #[tokio::test(start_paused = true)]
 async fn a_peers_disk_and_highest_vote_are_remembered_and_sent_in_the_hello() {
     let real = RealNode::start(first(), Vec::new()).await;
@@ -104,17 +111,19 @@ async fn a_peers_disk_and_highest_vote_are_remembered_and_sent_in_the_hello() {
     let told = again.node_hello.lock().clone().unwrap().remembered.unwrap();
     assert!(told.storage_id == StorageId(2) && told.ceiling >= voted, "{told:?}, {voted}");
     real.node.stop().await;
+    // What the node knows of b is in its journal's header, so it survives a restart.
     let (journal, _) = Journal::open(JournalConfig::at(real.dir.path()), 9).unwrap();
     assert!(journal.header().peers().remembered(&node("b")).is_some());
 }
 
-/// Regression: a vote that was requested under another epoch made a majority that had no node in common with the next one.
+/// Regression: a vote that was requested in another epoch was counted, and made a majority that had no node in common with a majority of
+/// the next epoch.
 #[tokio::test(start_paused = true)]
 async fn a_request_counts_only_in_its_epoch_but_a_cast_vote_survives_the_change() {
     let real = RealNode::start(first(), Vec::new()).await;
     let mut b = ScriptedPeer::join(&real, 1).await;
     let voted = b.obtain_vote("voted", "v").await;
-    // It has the new configuration before this node.
+    // b has the new configuration before the real node. Its request of epoch 2 is held, and answered once the node has that epoch too.
     b.epoch = 2;
     b.prepares("early");
     b.install_config(&real, &second()).await;
@@ -130,11 +139,12 @@ async fn a_request_counts_only_in_its_epoch_but_a_cast_vote_survives_the_change(
     }
 }
 
-/// Regression: what was asked while a shard's file was being opened was answered as of the epoch that had begun meanwhile.
+/// Regression: a request that waited for a shard's file to open was answered in the new epoch that had begun meanwhile.
 #[tokio::test(start_paused = true)]
 async fn a_request_that_waited_for_a_file_is_dropped_if_the_epoch_changed() {
     let (real, disk) = RealNode::start_with_disk(vec![Entry::Chosen(at("k"), record(Ballot(1 << 20), "v"))]).await;
     let mut b = ScriptedPeer::join(&real, 1).await;
+    // The chosen row has made the node create the org's directory. Put a second shard's file there, and make opening it slow.
     assert!(real.node.stored("k").await.is_some(), "its directory is there");
     let other = other_shard();
     let path = real.node.manager.shard_path(&other);
@@ -144,18 +154,20 @@ async fn a_request_that_waited_for_a_file_is_dropped_if_the_epoch_changed() {
         let address = Address { shard: other.clone(), key: key(name) };
         b.sends(address, Body::Prepare { ballot: b.ballot(), holds: None });
     };
+    // Both requests wait for the file. `before` is of the old epoch and must be dropped, so the first answer is for `after`.
     asks(&b, "before");
     b.install_config(&real, &second()).await;
     asks(&b, "after");
     drop(held);
     assert_eq!(b.next_answer().await.0, key("after"));
+    // `before` is not answered late either: well after the delay in opening the file, the next answer is for a new request.
     tokio::time::sleep(2 * paused::HELD_FOR).await;
     asks(&b, "last");
     assert_eq!(b.next_answer().await.0, key("last"));
 }
 
-/// Regression: votes of a voter that does not replicate the shard were counted, and its votes from before it lost the shard kept it from
-/// ever being ready.
+/// Regression: a voter's votes were counted in a shard that it does not replicate. And its undecided votes from the time when it was a
+/// replica kept it from ever being ready.
 #[tokio::test(start_paused = true)]
 async fn only_replicas_vote_and_their_votes_leave_with_the_shard() {
     let everywhere = first();
@@ -169,6 +181,7 @@ async fn only_replicas_vote_and_their_votes_leave_with_the_shard() {
     let real = RealNode::start(everywhere, vec![open]).await;
     let mut b = ScriptedPeer::join(&real, 1).await;
     real.node.wait_for_status("open", |status| status.unsettled == 1 && status.pending == 1).await;
+    // Once the node is no longer a replica, it refuses to vote in that shard, and drops its undecided vote.
     b.install_config(&real, &alone).await;
     b.sends(address, Body::Prepare { ballot: b.ballot(), holds: None });
     assert!(matches!(b.next_answer().await.1, Body::Refused { why: Refusal::Barred, .. }));
@@ -208,12 +221,13 @@ async fn after_a_start_chosen_records_are_visible_and_undecided_keys_block_reads
     let real = RealNode::start(first(), entries).await;
     assert_eq!(real.node.stored("chosen").await.unwrap().upd, old);
     let mut b = ScriptedPeer::join(&real, 1).await;
-    // Older than what may have been chosen since.
+    // A chosen record that is older than the undecided vote is stored, but does not settle the key: the vote may have been chosen since.
     b.sends(at("open"), Body::Chosen { record: record(older, "older") });
     until("it is here", async || real.node.stored("open").await.is_some()).await;
     b.prepares("later");
     assert_eq!(b.next_answer().await.0, key("later"));
     let shard = real.node.open().await;
+    // Reads of both keys fail until their votes are committed, even though `own` also has a local write.
     for name in ["open", "own"] {
         assert!(matches!(shard.read(&key(name)), Err(store::Error::Unsettled)), "{name}");
         b.sends(at(name), Body::Commit { ballot: open });
@@ -221,7 +235,7 @@ async fn after_a_start_chosen_records_are_visible_and_undecided_keys_block_reads
     }
 }
 
-/// Regression: a local write that the journal still had was shown in the place of what had been chosen since, which only the file had.
+/// Regression: after a restart, reads showed an old local write from the journal instead of the newer chosen value in the shard's file.
 #[tokio::test(start_paused = true)]
 async fn a_local_write_is_not_shown_over_what_is_newer_in_the_file() {
     let dir = tempfile::tempdir().unwrap();
@@ -238,9 +252,10 @@ async fn a_local_write_is_not_shown_over_what_is_newer_in_the_file() {
     assert_eq!(only.replicator.status().outbox.entries, 0);
 }
 
-/// Regression: a clock that was behind numbered a local write below the row that it was to replace, and the row stayed.
+/// Regression: a clock that was behind gave a local write a lower version than the row that it was to replace, so the row stayed.
 #[tokio::test(start_paused = true)]
 async fn a_local_write_is_newer_than_what_its_key_shows() {
+    // The row's version is five seconds ahead of the node's clock.
     let ahead = Ballot(now() + 5_000_000_000);
     let real = RealNode::start(first(), vec![Entry::Chosen(at("k"), record(ahead, "chosen"))]).await;
     let own = real.node.open().await;
@@ -257,9 +272,11 @@ async fn a_node_leaves_once_its_clients_are_answered() {
     real.node.wait_reachable(2).await;
     let timeout = Some(Duration::from_millis(500));
     let mut write = real.node.replicator.propose(Proposal { shard: shard(), key: key("k"), update: put("v"), timeout });
+    // Poll the write once, so that it is proposed. b receives its request, but never votes.
     let mut ended = write.as_mut().now_or_never();
     b.receive("the question", |said| (said.address == at("k")).then_some(())).await;
     real.node.replicator.retire().await;
+    // By the time `retire` returns, the write must have its decision. Without votes, that cannot be an acceptance.
     ended = ended.or_else(|| write.now_or_never());
     assert!(!matches!(ended.expect("its client is answered"), Decision::Accept(_)), "no peer votes");
 }

@@ -1,6 +1,7 @@
 //! Tests of effects that must wait for the disk, and of what happens to them when the disk answers.
 //!
 //! One real node, `a`, talks to a scripted peer, `b`. `disk.hold_syncs()` stalls the real node's syncs until its guard is dropped.
+//! `ScriptedPeer::join(&real, 1)` connects `b`, the voter with index 1.
 
 use super::*;
 use crate::replication::patch::{self, AnyMessage, PatchBase, PatchLink, Patcher};
@@ -20,14 +21,15 @@ async fn a_peer_s_votes_count_once_its_disk_is_remembered() {
     real.node.wait_reachable(2).await;
 }
 
-/// Regression: a vote that had waited for the disk while the configuration changed left in the new epoch, whose voters had not asked for
-/// it.
+/// Regression: a vote waited for the disk while the configuration changed. It was then sent in the new epoch, whose voters had not asked
+/// for it.
 #[tokio::test(start_paused = true)]
 async fn a_vote_that_waited_for_the_disk_does_not_leave_in_the_next_epoch() {
     let (real, disk) = RealNode::start_with_disk(Vec::new()).await;
     let mut b = ScriptedPeer::join(&real, 1).await;
     real.node.wait_reachable(2).await;
     let held = disk.hold_syncs();
+    // Announce the configuration of epoch 2 (`second()`). It waits for the disk, so the next Accept is still taken in epoch 1.
     b.sends(configuration_address(), Body::Chosen { record: record(b.ballot(), second().encode()) });
     real.node.wait_for_status("the configuration waits for the disk", |status| status.pending == 1).await;
     b.sends(at("before"), Body::Accept { record: record(b.ballot(), "v"), next: None });
@@ -68,10 +70,12 @@ async fn a_stalled_journal_makes_the_node_refuse_patches_and_then_votes() {
     };
     let (name, mut link) = (key("k"), PatchLink::default());
     let bases = Vec::from_iter(PatchBase::new(&name, base.upd, &base.op));
+    // Enable patches on the link, and have message 0 of the next batch sent as one.
     link.agree(true);
     link.offer(0, Patcher::default().patch(|| AnyMessage::OfKey(accept.clone()), &bases).map(Arc::new).as_ref());
     let (bytes, _) = link.encode(&Batch { messages: vec![accept], ..empty_batch(b.epoch, now()) }, 0).unwrap();
     b.transport.send(&node("a"), bytes).unwrap();
+    // The node's answer comes in an enclosure before a batch. `lacked` has the numbers of the patches that it did not expand.
     let lacked = async {
         loop {
             if let Some(Event::Message { message, .. }) = b.events.recv().await

@@ -1,5 +1,8 @@
 //! The *pending* entries of a stream's consumer group, which were delivered but not yet acknowledged: acknowledging them (`XACK`), listing
 //! them (`XPENDING`), and giving them to another consumer (`XCLAIM`, `XAUTOCLAIM`).
+//!
+//! `work.pay_pending(count, name_bytes)` and `work.pay_each(elements)` charge work to the command's budget before it is done. A pending
+//! entry counts as four elements. `check_listed` fails once the reply is too large.
 
 use super::super::arguments::refuse;
 use super::super::typed::{Adds, Editor, Ran, check_listed, edit, program, query};
@@ -15,6 +18,7 @@ use crate::api::resp::request::Request;
 use crate::collections::stream::{ConsumerGroup, PendingEntry, Stream, StreamEdit, StreamId};
 use crate::types::Causes;
 
+/// Each entry has the name, the number of arguments (negative: at least that many), the flag, the key positions and the parser.
 #[rustfmt::skip]
 pub(in crate::api::resp::commands) static COMMANDS: &[Spec] = &[
     Spec::new("xack", -4, "write", ONE_KEY, |a, l| edit(a, l, Adds::Nothing, acknowledge))
@@ -39,6 +43,7 @@ fn acknowledge(stream: &Stream, editor: &mut Editor<'_, '_>, reply: &mut Reply<'
         let (ids, mut edit) = (strict_ids(editor.args, 3)?, stream.edit());
         editor.work.pay_pending(ids.len(), group.len())?;
         acknowledged = ids.into_iter().filter(|id| edit.remove_pending(group, *id)).count();
+        // Redis has no keyspace notification for `XACK`.
         editor.work.save_edit(editor.key, edit, Causes::UNANNOUNCED)?;
     }
     reply.count(acknowledged);
@@ -107,16 +112,18 @@ fn summary(stream: &Stream, args: Args<'_>, work: &mut Workspace<'_>, reply: &mu
     Ok(check_listed(reply)?)
 }
 
+/// Whether the entry was last delivered at least `idle_min` milliseconds ago.
 fn is_idle(pending: &PendingEntry, idle_min: i64, now: i64) -> bool {
     idle_min == 0 || now.saturating_sub(pending.delivered_at) >= idle_min
 }
 
+/// Parses an integer, or refuses the command with the message `otherwise`.
 fn integer_or(word: &[u8], otherwise: &str) -> Result<i64, Refusal> {
     parse_i64(word).map_or_else(|| refuse(otherwise), Ok)
 }
 
-/// Builds the request of a claim. It is an atomic command and not an edit: an edit's growth is estimated in advance, whereas here the quota
-/// counts the bytes that are actually added.
+/// Builds the request of a claim. It is an atomic command, and not an *edit* (a read-modify-write command on one key) like `XACK`. An
+/// edit's growth is estimated in advance, whereas here the quota counts the bytes that are actually added.
 fn claim_request(
     args: Args<'_>,
     limits: Limits<'_>,

@@ -1,4 +1,7 @@
 //! What the commands on streams share: ids in arguments, entries in replies, and finding a group or a consumer.
+//!
+//! It also extends `Workspace`, a running command's access to keys, with methods that save changes of streams and charge for them. A
+//! *pending* entry was delivered to a consumer and is not acknowledged yet.
 
 use std::ops::{ControlFlow, Range, RangeInclusive};
 
@@ -17,7 +20,7 @@ use crate::types::{Causes, Key};
 /// The longest id that Redis parses.
 const ID_BYTES_MAX: usize = 127;
 
-/// Parses an id. If its sequence number is left out, it defaults to `sequence`.
+/// Parses an id, and refuses `-` and `+`. If its sequence number is left out, it defaults to `sequence`.
 pub(super) fn strict_id(word: &[u8], sequence: u64) -> Result<StreamId, Refusal> {
     let id = StreamId::parse(word, sequence).filter(|_| word.len() <= ID_BYTES_MAX);
     id.map_or_else(|| refuse("Invalid stream ID specified as stream command argument"), Ok)
@@ -42,6 +45,7 @@ pub(super) fn range_start(word: &[u8]) -> Result<StreamId, Refusal> {
     strict_id(excluded, 0)?.next().map_or_else(|| refuse("invalid start ID for the interval"), Ok)
 }
 
+/// Parses both ends of a range. An id after `(` is exclusive. An end without a sequence number includes its whole millisecond.
 pub(super) fn id_range(start: &[u8], end: &[u8]) -> Result<RangeInclusive<StreamId>, Refusal> {
     let start = range_start(start)?;
     let Some(excluded) = end.strip_prefix(b"(") else { return Ok(start..=id_or_end(end, u64::MAX)?) };
@@ -107,7 +111,8 @@ impl AskingConsumer {
         Ok(Self { state, is_new: known.is_none() })
     }
 
-    /// Records the consumer in `edit`, and returns the keyspace event for the whole change.
+    /// Records the consumer in `edit`, and returns the keyspace event for the whole change. `UNANNOUNCED` means that Redis has no event for
+    /// it.
     pub(super) fn finish(mut self, group: &[u8], has_got_entries: bool, edit: &mut StreamEdit<'_>) -> &'static str {
         self.state.active_at = has_got_entries.then_some(self.state.seen_at).or(self.state.active_at);
         edit.set_consumer(group, self.state);
@@ -126,8 +131,8 @@ impl Workspace<'_> {
         edit.changed().map_or(Ok(()), |after| self.save(key, &after, event))
     }
 
-    /// The stream after a consumer has taken entries, or `None` if it is unchanged. New consumers and pending entries may use the
-    /// quota's margin, so that an org at its quota can still drain its streams.
+    /// The stream after a consumer has taken entries, or `None` if it is unchanged. The write is marked as one that frees data, although it
+    /// may add a consumer and pending entries. So it may use the quota's margin, and an org at its quota can still drain its streams.
     pub(super) fn taken(&mut self, before: &Stream, edit: StreamEdit<'_>) -> Option<Stream> {
         let (bytes, after) = (edit.bytes(), edit.changed()?);
         self.buffer.set_freeing(true);
@@ -135,7 +140,8 @@ impl Workspace<'_> {
         Some(after)
     }
 
-    /// Charges for `count` pending entries that a command reads or changes, with names of `name_bytes`. Each entry has two cells.
+    /// Charges memory and work for `count` pending entries that a command reads or changes. `name_bytes` is the size of the names that each
+    /// repeats. An entry is stored as two cells (`collections/stream/records.rs`), and is charged as four elements.
     pub(super) fn pay_pending(&self, count: usize, name_bytes: usize) -> Ran {
         self.check_collection(count.saturating_mul(4 * (HELD_ELEMENT_BYTES + name_bytes)))?;
         self.pay_each(count.saturating_mul(4))

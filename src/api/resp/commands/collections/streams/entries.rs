@@ -1,4 +1,10 @@
 //! Adding, listing, deleting and trimming the entries of a stream.
+//!
+//! Each function parses a command, and passes a closure to `read` or `edit` (`typed.rs`), which run it on the key's stream.
+//! `stream.is_empty()` means that the key does not exist: a stream without entries still has its header.
+//!
+//! `options.takes(name, n)` consumes the next argument if it is `name` and at least `n` more follow. In `strict_id(word, 0)`, 0 is the
+//! sequence number of an id that has none. The string passed to `save` names the keyspace notification.
 
 use super::super::arguments::{or_unlimited, refuse};
 use super::super::typed::{Adds, Effort, edit, length, read};
@@ -10,6 +16,8 @@ use crate::api::resp::request::Request;
 use crate::collections::Collection as _;
 use crate::collections::stream::{STREAM_FIELDS_MAX, Stream, StreamId};
 
+/// A row reads `Spec::new(name, arity, flag, key positions, parser)`. A negative arity means at least that many arguments, including the
+/// name.
 #[rustfmt::skip]
 pub(in crate::api::resp::commands) static COMMANDS: &[Spec] = &[
     Spec::new("xadd", -5, "write", ONE_KEY, add)
@@ -28,10 +36,11 @@ pub(in crate::api::resp::commands) static COMMANDS: &[Spec] = &[
         .about("stream", "5.0.0", O_LOG, "Sets the last id of a stream, and its counts"),
 ];
 
-/// Trimming with `~` removes entries in steps of this many, or of as many as take about the following number of bytes.
+/// Approximate trimming (`~`) removes entries in whole *steps*. A step is this many entries, or fewer if they would take more than about
+/// `TRIM_STEP_BYTES`.
 const TRIM_STEP_ENTRIES: usize = 100;
 const TRIM_STEP_BYTES: usize = 4 * 1024;
-/// An id takes this many more bytes here than in Redis.
+/// An id takes this many more bytes here than in Redis. They are left out when the size of a step is estimated.
 const ID_BYTES: usize = 16;
 /// The most entries that trimming with `~` removes without a `LIMIT`.
 const TRIM_LIMIT_DEFAULT: usize = 100 * TRIM_STEP_ENTRIES;
@@ -116,6 +125,7 @@ impl TrimOptions {
         Ok(true)
     }
 
+    /// Refuses invalid combinations of options. `is_required` is for `XTRIM`, which needs `MAXLEN` or `MINID`.
     fn check(&self, is_required: bool) -> Result<(), Refusal> {
         match (self.to, self.limit) {
             (None, Some(1..)) => refuse("syntax error, LIMIT cannot be used without specifying a trimming strategy"),

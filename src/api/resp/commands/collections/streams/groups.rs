@@ -1,4 +1,7 @@
-//! `XGROUP`: making, moving and removing the groups of a stream and their consumers.
+//! `XGROUP`: creates and removes a stream's consumer groups and their consumers, and sets a group's position.
+//!
+//! Arguments are numbered from 0: `XGROUP`, the subcommand, the key (2), the group (3), an id or a consumer (4), and options (from 5).
+//! The id `$` means the stream's last id. The string passed to `save` or `save_edit` names the keyspace event.
 
 use super::super::arguments::refuse;
 use super::super::typed::{Adds, Editor, Ran, edit_at};
@@ -11,6 +14,7 @@ use crate::api::resp::request::Request;
 use crate::collections::Collection as _;
 use crate::collections::stream::{ConsumerGroup, Stream};
 
+/// Each row has the name, the number of arguments (negative: at least that many), the flag, the key's position and the parser.
 #[rustfmt::skip]
 pub(in crate::api::resp::commands) static COMMANDS: &[Spec] = &[
     Spec::new("xgroup", -2, "", NO_KEY, |_, _| Err(syntax()))
@@ -32,7 +36,7 @@ pub(in crate::api::resp::commands) static COMMANDS: &[Spec] = &[
 const NO_STREAM: &str = "The XGROUP subcommand requires the key to exist. Note that for CREATE you may want to use the MKSTREAM \
                          option to create an empty stream automatically.";
 
-/// A change of a stream that has to exist.
+/// A request that runs `run` on the stream, or fails if the key does not exist. `adds` says what counts against the org's quota.
 fn change(
     args: Args<'_>,
     limits: Limits<'_>,
@@ -50,7 +54,7 @@ fn change(
     )
 }
 
-/// `ENTRIESREAD`, and whether there is `MKSTREAM`.
+/// Parses the options. Returns the value of `ENTRIESREAD` (`None` if absent or -1), and whether `MKSTREAM` was given.
 fn options_of(args: Args<'_>, is_create: bool) -> Result<(Option<i64>, bool), Refusal> {
     let (mut options, mut entries_read, mut may_create) = (OptionReader::new(args, 5), None, false);
     while options.left() > 0 {
@@ -69,6 +73,7 @@ fn options_of(args: Args<'_>, is_create: bool) -> Result<(Option<i64>, bool), Re
     Ok((entries_read, may_create))
 }
 
+/// `XGROUP CREATE key group id [MKSTREAM] [ENTRIESREAD n]`: at most 8 arguments.
 fn create(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     let (entries_read, may_create) = options_of(args, true)?;
     edit_at(2, args, limits, Adds::Arguments, move |stream: &Stream, editor, reply| {
@@ -90,6 +95,7 @@ fn create(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     })
 }
 
+/// `XGROUP SETID key group id [ENTRIESREAD n]`: at most 7 arguments.
 fn set_id(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     let (entries_read, _) = options_of(args, false)?;
     change(args, limits, Adds::Nothing, move |stream, editor, reply| {
@@ -119,6 +125,7 @@ fn create_consumer(stream: &Stream, editor: &mut Editor<'_, '_>, reply: &mut Rep
     let asking = AskingConsumer::new(stream, &group, editor.args.at(4), editor.work.millis())?;
     let (is_new, mut edit) = (asking.is_new, stream.edit());
     if is_new {
+        // Record the consumer in `edit`. `false`: it has received no entries.
         let event = asking.finish(&group, false, &mut edit);
         editor.work.save_edit(editor.key, edit, event)?;
     }
@@ -129,6 +136,7 @@ fn create_consumer(stream: &Stream, editor: &mut Editor<'_, '_>, reply: &mut Rep
 fn delete_consumer(stream: &Stream, editor: &mut Editor<'_, '_>, reply: &mut Reply<'_>) -> Ran {
     let (group, name) = (group_of_subcommand(stream, editor.args)?.name, editor.args.at(4));
     let (pending, mut edit) = (stream.pending(&group, Some(name)).len(), stream.edit());
+    // Charge the command's work budget for the consumer's pending entries, which are removed with it.
     editor.work.pay_pending(pending, group.len())?;
     edit.remove_consumer(&group, name);
     editor.work.save_edit(editor.key, edit, "xgroup-delconsumer")?;

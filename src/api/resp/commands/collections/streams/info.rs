@@ -1,4 +1,7 @@
 //! `XINFO`: the state of a stream, its groups and their consumers.
+//!
+//! The stream's methods return ranges of indexes (`places`), which `group_at`, `consumer_at`, `pending_at` and `entry` look up. A *pending*
+//! entry was delivered to a consumer and is not acknowledged yet.
 
 use super::super::arguments::{or_unlimited, refuse};
 use super::super::typed::{Ran, check_listed, program};
@@ -31,8 +34,10 @@ const FULL_COUNT_DEFAULT: usize = 10;
 /// There is no radix tree here. The reported figures approximate those of Redis, assuming this many entries in each node.
 const NODE_ENTRIES: usize = 100;
 
+/// Writes the reply of one subcommand. `Ran` is its result: success, or why it has stopped.
 type Describe = fn(&Stream, Args<'_>, &Workspace<'_>, &mut Reply<'_>) -> Ran;
 
+/// Builds a read-only request that opens the stream and calls `answer`.
 fn describe(args: Args<'_>, limits: Limits<'_>, answer: Describe) -> Result<Request, Refusal> {
     let key = limits.key(args.at(2))?;
     let keys = [key.clone()];
@@ -49,7 +54,8 @@ fn field<'r, 'b>(reply: &'r mut Reply<'b>, name: &str) -> &'r mut Reply<'b> {
     reply
 }
 
-/// Checks the reply's size and charges the budget. Called before each group, consumer or pending entry of a reply.
+/// Checks the reply's size, and charges the command's budget of processor work as for four elements.
+/// Called before each group, consumer or pending entry of a reply.
 fn pay_one(work: &Workspace<'_>, reply: &Reply<'_>) -> Ran {
     check_listed(reply)?;
     work.pay_each(4)
@@ -96,6 +102,7 @@ fn progress(stream: &Stream, group: &ConsumerGroup, reply: &mut Reply<'_>) {
 }
 
 fn stream(stream: &Stream, args: Args<'_>, work: &Workspace<'_>, reply: &mut Reply<'_>) -> Ran {
+    // With `FULL`, how many entries to list. `COUNT 0` means all, and a negative count means the default.
     let full = match args.len() {
         3 => None,
         4 if args.is(3, "FULL") => Some(FULL_COUNT_DEFAULT),
@@ -130,6 +137,7 @@ fn stream(stream: &Stream, args: Args<'_>, work: &Workspace<'_>, reply: &mut Rep
     Ok(check_listed(reply)?)
 }
 
+/// Writes one group of `XINFO STREAM … FULL`, with at most `count` pending entries for the group and for each consumer.
 fn full_group(
     stream: &Stream,
     group: &ConsumerGroup,
@@ -137,6 +145,7 @@ fn full_group(
     work: &Workspace<'_>,
     reply: &mut Reply<'_>,
 ) -> Ran {
+    // Lists the pending entries of one consumer, or those of the whole group, each with its consumer's name.
     let pending = |consumer: Option<&[u8]>, reply: &mut Reply<'_>| -> Ran {
         let all = stream.pending(&group.name, consumer);
         field(reply, "pel-count").count(all.len());

@@ -1,7 +1,8 @@
 //! `XREAD` and `XREADGROUP`: read the entries after an id, or those not yet delivered to a group, from several streams at once.
 //!
 //! In place of an id, `$` means the stream's last id when the command begins, and `>` the entries that the group has not got yet. An
-//! entry that was delivered to a group's consumer is *pending* until the consumer acknowledges it.
+//! entry that was delivered to a group's consumer is *pending* until the consumer acknowledges it. `strict_id(word, 0)` parses any other
+//! id, with 0 for a sequence number that is left out.
 
 use std::collections::BTreeMap;
 use std::ops::{ControlFlow, Range};
@@ -61,6 +62,7 @@ impl StreamRead {
             )),
         };
         let mut options = OptionReader::new(args, 1);
+        // `takes(name, n)` consumes the next word if it is `name` and at least `n` words follow.
         while !options.takes("STREAMS", 1) {
             if options.takes("BLOCK", 1) {
                 let Some(millis) = parse_i64(options.word()) else {
@@ -110,7 +112,8 @@ impl StreamRead {
         self.block = self.block.filter(|_| self.streams().all(|(_, word)| is_awaited(word)));
     }
 
-    /// `run` returns false if it has found nothing.
+    /// Builds the request: a blocking one that waits for `awaited`, or else a read (`XREAD`) or an atomic write (`XREADGROUP`). `run`
+    /// executes the command, and returns false if it has found nothing.
     fn into_request(
         self,
         awaited: Awaited,
@@ -198,6 +201,7 @@ fn read(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
             }
             let indexes = after.get().map_or(0..0, |after| first_of(stream.entries_after(*after), read.count));
             if !indexes.is_empty() {
+                // Charge for the entries that are returned, estimating their bytes from the stream's average entry.
                 let bytes = (stream.form().weight() / stream.len()).saturating_mul(indexes.len());
                 work.budget.pay(indexes.len().saturating_mul(ELEMENT_STEPS).saturating_add(bytes))?;
                 found.push((key, stream, FoundEntries::New(indexes)));
@@ -234,6 +238,7 @@ fn read_group(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
                 Some(after) => Some(delivery.again(after, read.count, work)?),
                 None => delivery.new_entries(read, work)?,
             };
+            // Record the consumer in the edit. `what` is the change's keyspace event, and `taken` returns the new stream if it has changed.
             let (mut edit, is_active) = (delivery.edit, read.needs_ack && matches!(given, Some(FoundEntries::New(_))));
             let what = asking.finish(&group, is_active, &mut edit);
             found.extend(given.map(|given| (key, stream.clone(), given)));
@@ -248,7 +253,7 @@ fn read_group(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     }))
 }
 
-/// The id after which a consumer asks for its pending entries. `None` if it asks for new entries.
+/// The id after which a consumer asks for its pending entries. `None` if it asks for new entries, with `>` or the highest possible id.
 fn history_after(word: &[u8]) -> Result<Option<StreamId>, Refusal> {
     match word {
         b">" => Ok(None),

@@ -1,7 +1,9 @@
 //! Changes of voters in the test worlds, one after the other. Each is a joint epoch, in which new voters compare their rows with old ones
 //! as `quorum/voters/scan.rs` does, and then the next epoch. Rows are copied a few at a time, and anything may happen in between.
 //!
-//! This file has no tests: it adds these steps to `World`. Sets of nodes are bits, with bit n for node n.
+//! This file has no tests: it adds these steps to `World`. Sets of nodes are bits, with bit n for node n. A *scan* is the comparison
+//! of a joint epoch, and a *repair* is an ordinary fetch of missed rows. `pump(n)` carries out node n's queued actions and writes its
+//! journal, and `sync(n)` makes that journal durable.
 
 use super::world::{Fault, World, address, shard};
 use crate::replication::register::tests::{Voters, nodes};
@@ -13,7 +15,7 @@ use crate::types::{Ballot, Key};
 /// Rows copied in one step.
 const ROWS_AT_ONCE: usize = 3;
 
-/// How far the latest change is.
+/// The progress of the latest change of voters.
 #[derive(Clone)]
 pub(super) struct Changing {
     pub(super) voters: Voters,
@@ -44,7 +46,8 @@ impl Changing {
 }
 
 impl World {
-    /// Publishes the next epoch. The configuration's register accepts that write only if its voters have installed the previous epoch.
+    /// Publishes the next epoch, whose new voters are `next`. As with the real configuration's register, that succeeds only if a quorum
+    /// has installed the previous epoch.
     fn publish(&mut self, next: u8) {
         let latest = self.changing.voters;
         if latest.quorums().is_met(|n| self.nodes[n].voters == latest) {
@@ -72,7 +75,8 @@ impl World {
         }
     }
 
-    /// Notes the node's open votes, and drops them if the node no longer votes.
+    /// In a joint epoch, records the node's open votes as `inherited`: they must be decided before another node scans its rows. Drops
+    /// the open votes if the node no longer votes.
     pub(super) fn begin_epoch(&mut self, n: usize) {
         let node = &mut self.nodes[n];
         let voters = node.voters;
@@ -90,7 +94,7 @@ impl World {
         copying.take_if(|copying| copying.from == n || copying.to == n);
     }
 
-    /// Whether what this node had voted for before the joint epoch is a row here, or something newer is.
+    /// Whether each vote that node `n` had open when the joint epoch began is decided: its row has that ballot or a higher one.
     fn has_settled(&self, n: usize) -> bool {
         let node = &self.nodes[n];
         node.inherited.iter().all(|(key, open)| node.table.get(key).ballot() >= *open)
@@ -106,6 +110,7 @@ impl World {
         if !voters.is_joint() {
             return;
         }
+        // End the joint epoch once a majority of the new voters have each compared their rows with a majority of the old ones.
         if voters.is_level(compared) || self.fault == Some(Fault::NoScan) {
             return self.publish(voters.new);
         }
@@ -123,7 +128,7 @@ impl World {
         }
     }
 
-    /// A node fetches what it has missed and another has.
+    /// Begins a repair, in which node `to` fetches the rows that are newer on `from`, unless a fetch is under way.
     pub(super) fn repair(&mut self, from: usize, to: usize) {
         if from != to && self.changing.copying.is_none() {
             self.begin_copying(from, to, false);
@@ -158,7 +163,7 @@ impl World {
         if !is_fetched {
             self.changing.copying = Some(copying);
         } else if is_scan {
-            // What the old voter may have promised binds the new one from now on.
+            // The old voter may have promised any ballot up to its ceiling. The new one keeps those promises, by raising its promise floor.
             let ceiling = self.nodes[from].acceptor.ceiling();
             let now = self.now(to);
             let _ = self.nodes[to].acceptor.raise_floor(ceiling, now, ());

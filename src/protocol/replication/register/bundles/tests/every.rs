@@ -14,7 +14,7 @@ use crate::store::transaction::{Before, Transaction};
 use crate::store::update::{Change, Op, Outcome, Row, Update};
 use crate::types::{Ballot, Key};
 
-/// Longer than every back-off and every step's timeout, and shorter than a client's timeout.
+/// How far one `Step::Tick` advances time: more than any back-off or timeout within a round, and less than a client's timeout.
 const TICK: Duration = Duration::from_secs(60);
 const TEST_TIMEOUT: Duration = Duration::from_secs(1_000_000);
 const HOUR_NANOS: i64 = 3_600_000_000_000;
@@ -25,17 +25,18 @@ const VALUE_BYTES_MAX: usize = 1 << 20;
 enum ClientRequest {
     One(&'static str, Update),
     Several(Transaction),
-    /// A local write of a key and a value. It takes effect at any time after that, or never.
+    /// A local write of a key and a value. It takes effect at any time after the request, or never.
     Local(&'static str, &'static str),
 }
 
-/// What can still happen, and how often.
+/// How often each kind of disturbance may still happen. These bounds keep the number of states finite.
 #[derive(Debug, Clone, Copy, Default, Hash)]
 struct Budget {
+    /// Advances of time, which make rounds time out and back-offs end.
     ticks: u8,
-    /// Of the first node.
+    /// Crashes of node 0.
     crashes: u8,
-    /// Crashes after which that node's disk is ahead of the clock, and the third node settles its open bundles.
+    /// Crashes after which node 0's ceiling is an hour ahead of the clock, so that node 2 has to settle an open bundle for it.
     crashes_ahead: u8,
     /// Messages that overtake others on their way between two nodes.
     overtaking: u8,
@@ -44,17 +45,20 @@ struct Budget {
 #[derive(Debug, Clone)]
 struct Scenario {
     name: &'static str,
-    /// Which client asks what, of which node.
+    /// For each client, the node that it asks and its request.
     clients: Vec<(usize, ClientRequest)>,
     budget: Budget,
+    /// A rule that is broken on purpose, to show that the check notices.
     fault: Option<Fault>,
     /// Whether a round may add the keys of bundles that it finds to its Prepare. If not, the third node receives nothing, since the extra
     /// rounds would have too many orders otherwise.
     may_widen: bool,
+    /// Whether a transaction that loses to another is retried, or returned to its client.
     on_loss: OnLoss,
 }
 
-/// What can happen next. `Ask` names a client. `Deliver` and `Overtake` name a packet that is first on its link, or is not.
+/// What can happen next. `Ask` has a client's index. `Deliver` and `Overtake` have a packet's index in the network: `Deliver` if it is the
+/// oldest between its two nodes, and `Overtake` if it is not.
 #[derive(Debug, Clone, Copy)]
 enum Step {
     Ask(usize),
@@ -65,10 +69,10 @@ enum Step {
     CrashAhead,
 }
 
-/// What a client asked for.
+/// A request that a client has made, and its answer once that has come.
 #[derive(Debug, Clone)]
 struct Call {
-    /// The clients that had an answer by then, as bits.
+    /// The clients that already had their answer when this request was made, with bit n for client n.
     after: u8,
     answer: Option<Answer>,
 }
@@ -91,6 +95,7 @@ impl State {
         Self { world, calls, left: scenario.budget }
     }
 
+    /// All steps that are possible in this state. `CrashAhead` needs a write intent on node 0, which `covered` lists.
     fn steps(&self) -> Vec<Step> {
         let mut steps = Vec::new();
         if self.left.crashes > 0 {
@@ -124,6 +129,7 @@ impl State {
         let mut next = self.clone();
         match step {
             Step::Ask(client) => next.ask(scenario, client),
+            // `false`: the packet leaves the network, so it does not arrive twice.
             Step::Deliver(at) => next.world.deliver(at, false),
             Step::Overtake(at) => {
                 next.left.overtaking -= 1;
@@ -143,6 +149,7 @@ impl State {
                 next.world.settle_for(2, 0, TEST_TIMEOUT);
             }
         }
+        // Sync all disks, and deliver the messages that nodes send to themselves. These are not separate steps of the search.
         next.world.settle();
         next.world.network.retain(|packet| scenario.may_widen || packet.to != 2);
         next.forget_dead_messages();
@@ -192,6 +199,7 @@ impl State {
     /// `rows` is the state after those. A call without an answer may be left out.
     fn is_explained(&self, scenario: &Scenario, placed: u8, rows: &BTreeMap<Key, Before>) -> bool {
         let calls = || self.calls.iter().enumerate().filter_map(|(n, call)| Some((n, call.as_ref()?)));
+        // A request that was rejected as busy has written nothing, so it has no place in the order.
         let is_refused = |n: usize| self.world.told_busy.contains(&OpId(n as u64 + 1));
         let open = || calls().filter(|(n, _)| placed & 1 << n == 0 && !is_refused(*n));
         // Done if only unanswered calls remain. Otherwise try as the next call each one whose predecessors in real time are ordered:
@@ -231,6 +239,7 @@ impl State {
             })
     }
 
+    /// A hash of the state, by which the search recognizes states that it has visited. Disks count only while a crash can still happen.
     fn fingerprint(&self) -> u128 {
         let mut into = Fingerprint::default();
         for node in &self.world.nodes {
@@ -250,6 +259,7 @@ impl State {
             .iter()
             .enumerate()
             .map(|(at, packet)| Fingerprint::of(&(self.queue_position(at), packet)));
+        // A sum, so that the order of packets on different links does not matter.
         let network = packets.fold(0_u128, u128::wrapping_add);
         let refused = self.world.told_busy.iter().fold(0_u8, |bits, OpId(id)| bits | 1 << id);
         (network, self.left, refused).hash(&mut into);
@@ -265,6 +275,7 @@ impl State {
     }
 }
 
+/// Compares the verdicts and the values found. Versions are left out, because `is_explained` makes up its own ballots.
 fn is_same(received: &Outcome, outcome: &Outcome) -> bool {
     let value = |row: &Option<Row>| row.as_ref().map(|row| row.value.clone());
     received.verdict == outcome.verdict && value(&received.before) == value(&outcome.before)
@@ -289,10 +300,12 @@ fn explore(scenario: &Scenario, states_max: usize) -> Result<(usize, bool), Stri
     Ok((visited.len(), true))
 }
 
+/// A transaction that adds one to each key.
 fn adds(keys: &[&str]) -> ClientRequest {
     ClientRequest::Several(super::adds_to(keys))
 }
 
+/// A transaction that adds one to the key `name`, if the key `other` is absent.
 fn takes(name: &str, other: &str) -> ClientRequest {
     ClientRequest::Several(super::takes(name, other))
 }
@@ -301,6 +314,8 @@ fn reads(keys: &[&str]) -> ClientRequest {
     ClientRequest::Several(Transaction::read(keys.iter().map(|name| key(name))))
 }
 
+/// The scenarios. In their names, a "snapshot" is a transaction that only reads, "no patience" means that rounds may time out, and a
+/// "batch" is a transaction that is returned to its client if it loses.
 fn worlds() -> Vec<Scenario> {
     let world = |name, clients: &[(usize, ClientRequest)], budget| Scenario {
         name,
@@ -338,7 +353,7 @@ fn worlds() -> Vec<Scenario> {
     ]
 }
 
-/// More than any of them has; reaching it is a failure.
+/// More states than any scenario has. A search that reaches this number fails its test.
 const STATES_MAX: usize = 400_000;
 
 /// Searches the worlds whose index `is_wanted`, and panics at a violation.
@@ -362,14 +377,15 @@ fn small_worlds_of_transactions_hold_in_every_state() {
     hold(|index| index > 0 && index % 2 == 0);
 }
 
-/// The other half, so that two cores share them.
+/// The other half of the scenarios. They are split between two tests, so that they run on two cores.
 #[test]
 #[ignore = "long"]
 fn small_worlds_of_transactions_hold_in_every_state_too() {
     hold(|index| index % 2 == 1);
 }
 
-/// Shows that the check can find violations. The other faults need longer histories, which the random world covers.
+/// Shows that the check can find violations. With `Overlooked`, a single-key round ignores a write intent. With `Halved`, an acceptor
+/// stores only the first record of a bundle. The other faults need longer histories, which the randomized tests cover.
 #[test]
 fn faults_in_the_rule_of_bundles_are_caught_in_small_worlds() {
     for (fault, name) in [(Fault::Overlooked, "beside a single write"), (Fault::Halved, "a snapshot meanwhile")] {

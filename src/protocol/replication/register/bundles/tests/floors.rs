@@ -1,5 +1,5 @@
-//! Garbage collection of tombstones (rule 10) in the randomized tests of transactions. This file has no tests: it adds to `World` the steps
-//! that `quorum/garbage/collect.rs` takes in a real node, so that random events can interleave them with transactions.
+//! Garbage collection of tombstones (rule 10 of docs/protocol.md) in the randomized tests of transactions. This file has no tests: it adds
+//! to `World` the steps that `quorum/garbage/collect.rs` takes in a real node, so that random events can interleave them with transactions.
 //!
 //! "Floor" here is always the *GC floor*: the ballot up to which a shard's tombstones are dropped. A collection picks a new floor, and goes
 //! through the replicas three times. First each refuses all ballots up to the floor, and waits until its votes up to there are decided.
@@ -76,12 +76,14 @@ impl World {
                 let n = collecting.replicas[*index];
                 let node = &mut self.nodes[n];
                 // A local write from before the floor has to be proposed first, or it would be taken for deleted.
+                // `outbox` holds the node's local writes that are not chosen yet.
                 let is_handed_on = node.outbox.oldest().is_none_or(|oldest| oldest > floor);
                 if node.voters.epoch != epoch || !is_handed_on || floor.nanos() >= self.now.wall {
                     return false;
                 }
                 node.acceptor.refuse_upto(&shard(), floor);
                 collecting.above = above.max(node.table.floor);
+                // Carry out the node's queued actions, and write its journal without a sync.
                 self.pump(n);
                 // Move on only once this replica's old votes are decided. Until then, each step asks it again.
                 if self.confirms(n, floor, epoch) {
@@ -132,6 +134,7 @@ impl World {
     pub(super) fn raise_floor(&mut self, n: usize, floor: Ballot, forgotten: &[crate::types::Key]) {
         let node = &mut self.nodes[n];
         node.table.raise(floor, forgotten);
+        // `table` is the node's rows, and `synced` is the state of them that survives a crash.
         node.synced = node.table.clone();
         node.acceptor.on_floor(&shard(), node.table.floor);
     }

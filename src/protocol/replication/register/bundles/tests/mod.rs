@@ -71,7 +71,7 @@ enum Asked {
     Transfer,
     /// A single-key write that adds one to an account.
     One,
-    /// The first of the two steps.
+    /// An increment of the first of the `STEPS`. Its answer triggers the increment of the second.
     Step,
     Snapshot,
     Other,
@@ -101,7 +101,7 @@ impl Bank {
         Self { world, asked: HashMap::new(), transfers: (0, 0), ones: (0, 0), note: Ballot::ZERO }
     }
 
-    /// Whether notes are left, and voters change.
+    /// Whether this is the wider world, which has more nodes than initial voters.
     fn is_wide(&self) -> bool {
         self.world.nodes.len() > VOTERS
     }
@@ -177,7 +177,7 @@ impl Bank {
         self.asked.insert(id, (Asked::One, known));
     }
 
-    /// Heals everything and lets it come to rest.
+    /// Runs the world without losses or crashes, until no work and no answers are left.
     fn rest(&mut self) {
         self.world.rest();
         // A client that hears of the first step asks for the second.
@@ -225,6 +225,7 @@ impl Bank {
             known.ones,
             self.ones.1
         );
+        // `rest` has the counter first, and then the two steps.
         let steps = [1, 2].map(|at| number(rest[at].before.as_ref()));
         assert!(steps[0] >= steps[1], "{steps:?}: the second step was seen, and not the first that came before it");
         // After the counter and the two steps. Only the wider world reads these keys.
@@ -243,6 +244,7 @@ impl Bank {
             if !self.world.changing.voters.is_joint() {
                 break;
             }
+            // The argument selects one of the steps that the change could take next, so try several.
             (0..8).for_each(|at| self.world.go_on_changing(at));
         }
         let voters = self.world.changing.voters;
@@ -287,6 +289,7 @@ impl Bank {
                 assert_eq!(row.value, local_note(row.upd), "a local write keeps its version");
             }
         }
+        // Each acknowledged local write was chosen or superseded, unless a GC floor has passed it.
         for (key, upd) in &self.world.accepted {
             let floor = self.world.nodes.iter().map(|node| node.table.floor).max();
             let latest = self.world.latest.get(key).map(|record| record.upd);
@@ -434,19 +437,23 @@ fn promises_given_at_different_moments_are_not_a_snapshot() {
         bank.world.now.wall = world::WALL + ms * 1_000_000;
         ask(bank, n);
     };
-    // Asks for promises: the first replica gives one, the second has yet to hear of it, the third never does.
+    // Node 0 begins to read all keys, with a Prepare. Its own acceptor promises, the Prepare to node 1 is delayed, and that to node 2 is
+    // lost.
     ask(&mut bank, 0, 20, |bank, n| bank.snapshot(n, true));
     bank.world.deliver_among(&[0]);
     bank.world.network.retain(|packet| packet.to != 2);
+    // The first step is written through nodes 0 and 2, at a higher ballot. Node 1 does not hear of it.
     ask(&mut bank, 2, 40, |bank, n| bank.transact(n, Asked::Other, adds_to(&[STEPS[0]])));
     bank.world.deliver_among(&[0, 2]);
     assert_eq!(bank.world.answers.len(), 1, "the first step is done");
     bank.world.network.retain(|packet| packet.from != 2);
+    // The second step is written through nodes 1 and 2, by a clock that is behind the reader's.
     ask(&mut bank, 1, 0, |bank, n| bank.transact(n, Asked::Other, adds_to(&[STEPS[1]])));
     bank.world.deliver_among(&[1, 2]);
     assert_eq!(bank.world.answers.len(), 2, "the second is");
     bank.world.deliver_among(&[0, 1]);
     bank.rest();
+    // `rest` has checked the reader's answer, for which node 1 got the Prepare only after both steps.
     assert!(bank.asked.is_empty(), "everybody was answered");
 }
 
@@ -454,6 +461,7 @@ fn promises_given_at_different_moments_are_not_a_snapshot() {
 /// deleted and garbage-collected it since. Other keys may have changed between the two.
 #[test]
 fn absence_under_different_gc_floors_is_not_a_snapshot() {
+    // Whether two replicas that report the key as absent, under these GC floors, are accepted as a snapshot.
     let agree = |floors: [i64; 2]| {
         let held = floors.map(|floor| vec![Vote::Absent(Ballot(floor))]);
         snapshot(&[key("x")], &held.into_iter().enumerate().collect(), &Quorums::majority_of(0..VOTERS)).is_some()
@@ -461,15 +469,17 @@ fn absence_under_different_gc_floors_is_not_a_snapshot() {
     assert!(agree([5, 5]) && !agree([0, 5]));
 }
 
-/// A limit of rule 9: a node that is not a replica does not hold back the GC floor. Its local write from before the floor is
-/// taken for deleted since, though no other node ever wrote the key.
+/// A known limit of local writes (rule 9 of docs/protocol.md): a node that is not a replica does not hold back the GC floor. If the floor
+/// passes its local write, the write counts as deleted, although no other node ever wrote the key.
 #[test]
 fn a_local_write_of_an_observer_may_come_too_late() {
     let mut bank = Bank::new(NODES, None);
     let (observer, voters) = (3, [0, 1, 2]);
+    // The observer writes the note locally, and its proposal is not delivered.
     bank.write_locally(observer, SIDES.len());
     bank.world.deliver_among(&[observer]);
     let (_, written) = bank.world.accepted[0];
+    // The voters write and delete a side, and a second later collect its tombstone. That raises their floor above the local write.
     bank.take(0, 0);
     bank.world.deliver_among(&voters);
     bank.leave(0, 0);
@@ -480,7 +490,7 @@ fn a_local_write_of_an_observer_may_come_too_late() {
         bank.world.go_on_forgetting();
         bank.world.deliver_among(&voters);
     }
-    // Only now does anybody hear of it.
+    // Only now does the observer's proposal reach the voters.
     bank.level();
     let table = &bank.world.nodes[0].table;
     assert!(table.floor > written && table.get(&key(NOTE)).row.is_none());
@@ -503,6 +513,7 @@ fn an_intent_below_a_collected_tombstone_is_overwritten() {
             other => panic!("{other:?}"),
         }
     };
+    // Without a bundle the round need not write. With one it must, or replica 0 would never learn that its intent is obsolete.
     assert!(is_certain(Vec::new()), "nothing is left to do");
     assert!(!is_certain(vec![(bundle, false)]), "nobody is told where nothing is written");
 }
@@ -514,6 +525,7 @@ fn an_intent_below_a_collected_tombstone_is_overwritten() {
 fn a_replica_with_a_superseded_intent_is_sent_the_newer_row() {
     let mut bank = Bank::new(VOTERS, None);
     let side = key(SIDES[0]);
+    // Node 2 alone accepts a transaction on the side. Nodes 0 and 1 then overwrite that key, and node 2 does not hear of it.
     bank.take(2, 0);
     bank.world.accept_alone_and_crash(2);
     let add = |bank: &mut Bank, n| bank.world.propose(n, &side, Update::always(Change::Add(1)), TEST_TIMEOUT);
@@ -521,6 +533,7 @@ fn a_replica_with_a_superseded_intent_is_sent_the_newer_row() {
     bank.world.deliver_among(&[0, 1]);
     assert_eq!(bank.world.answers.len(), 1, "it is written over");
     bank.world.network.clear();
+    // Now node 1 needs node 2's vote. Its write must succeed without `tidy`, the background settling of open votes.
     bank.world.nodes[1].proposer.set_reachable([1, 2].into());
     add(&mut bank, 1);
     for _ in 0..100 {
@@ -577,10 +590,10 @@ proptest! {
     }
 }
 
-/// A seed with which every fault shows early. Others take up to a few thousand worlds.
+/// A seed with which every fault is caught early. Other seeds take up to a few thousand worlds (random runs).
 const SEED: u8 = 5;
 
-/// Tries one world after the other until something is wrong; panics if nothing is.
+/// Runs random worlds with `fault` injected until a check fails. Panics if none does.
 fn must_notice(nodes: usize, event: impl Strategy<Value = Event>, fault: Fault) {
     let config =
         ProptestConfig { cases: 8_000, max_shrink_iters: 0, failure_persistence: None, ..ProptestConfig::default() };

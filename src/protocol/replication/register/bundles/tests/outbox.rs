@@ -1,4 +1,5 @@
-//! Local writes (rule 9) in the test worlds: accepted and later proposed, as `quorum/core/requests/outbox.rs` does it.
+//! Local writes (rule 9 of docs/protocol.md) in the test worlds, handled as in `quorum/core/requests/outbox.rs`. A node acknowledges such a
+//! write without a quorum, and keeps it in its *outbox*. To *drain* the outbox is to propose its writes.
 
 use std::time::Duration;
 
@@ -17,7 +18,9 @@ impl World {
         let node = &mut self.nodes[n];
         let upd = node.proposer.issue(now, stored.ballot()).unwrap();
         let write = LocalWrite { upd, op: op(upd) };
+        // The last argument is the version of the key's chosen row.
         node.outbox.put(address.clone(), write.clone(), stored.row.map_or(Ballot::ZERO, |row| row.upd));
+        // Journal the write. Once it is synced, its effect leads to `on_accepted`.
         let sealed = node.acceptor.note(now, &address, write, Effect::Accepted(key.clone(), upd));
         self.seal(n, sealed);
         self.pump(n);
@@ -39,13 +42,15 @@ impl World {
                 Op::Put(value) => Change::Put(value),
                 Op::Del => Change::Del,
             };
+            // A deliberate fault, which a test can inject, leaves the condition out.
             let is_unconditional = self.fault == Some(Fault::DrainedWithoutCondition);
             let condition = if is_unconditional { Condition::Always } else { Condition::Below(upd) };
             node.proposer.propose(address, id, Update { condition, change }, now + DRAIN_TIMEOUT);
         }
     }
 
-    /// Whether the decision is for a proposal from an outbox. The ids of those are their versions, far above all other ids.
+    /// Passes the decision to the outbox if it is for a drained write, and returns whether it is. Such a write's id is its version. That is
+    /// at least `WALL`, the wall clock's starting time, and so far above all other ids.
     pub(super) fn drained(&mut self, n: usize, id: OpId, decision: &Decision) -> bool {
         let is_drained = id.0 >= WALL as u64;
         if is_drained {

@@ -1,4 +1,8 @@
 //! Tests of contention: three nodes whose clients keep writing the same keys, over links with a delay.
+//!
+//! They run on the `World` of `world.rs`. `world.network` has the packets in flight, and `deliver(0, false)` delivers the first one without
+//! keeping a duplicate. `settle` syncs the disks and delivers what nodes send to themselves; it does not settle votes. `deliver_among` lets
+//! the given nodes talk until they are silent. `adds_to` makes a transaction that adds one to each key.
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -15,16 +19,19 @@ struct Run {
     made: [u64; VOTERS],
     /// A write that ends without an answer counts as [`TIMEOUT`].
     longest_wait: Duration,
+    /// How often a client was told that the outcome of its write is unknown.
     unknown_fates: u64,
 }
 
-/// A message between nodes takes `delay` ms and up to `jitter` more. One write in `period` is a transaction, the others have one key.
+/// Runs one client on each node for `RUN_MILLIS`. It sends its next write once the last is answered or has timed out. A message between
+/// nodes takes `delay` ms and up to `jitter` more. On average one write in `period` is a transaction, and the others have one key.
 fn run(delay: u64, jitter: u64, period: u64) -> Run {
     let (mut world, mut run) = (World::new(VOTERS, None), Run::default());
     let mut chance = StdRng::seed_from_u64(delay);
     let mut on_the_way: BTreeMap<u64, Vec<Packet>> = BTreeMap::new();
     // When the last message on each link arrives, so that no message overtakes another.
     let mut last_due = [[0; VOTERS]; VOTERS];
+    // Each node's write in flight, and when it began.
     let mut asked: [Option<(OpId, Duration)>; VOTERS] = [None; VOTERS];
     for millis in 0..RUN_MILLIS {
         for (n, asked) in asked.iter_mut().enumerate() {
@@ -62,6 +69,7 @@ fn contended_transactions_get_through_however_long_a_step_takes() {
         let Run { made, .. } = run(delay, 0, 1);
         // What one node would get through without contention: a transaction takes three round trips.
         let alone = RUN_MILLIS / (6 * delay);
+        // No node may starve: each must reach a twentieth of that, and all together a third.
         let is_shared = made.iter().all(|made| *made >= alone / 20);
         assert!(
             is_shared && made.iter().sum::<u64>() >= alone / 3,
@@ -86,6 +94,7 @@ fn no_write_ends_as_unknown_or_outlasts_the_default_timeout_while_all_is_healthy
 /// Regression: another node completed the bundle, and wrote more records than a lineage holds before the first node retried.
 #[test]
 fn a_transaction_completed_by_a_busy_node_still_gets_its_answer() {
+    // Node 0's bundle is accepted but not settled. Node 1 completes it, and writes 20 times: a lineage holds only 16 ballots.
     let mut world = with_bundle_on(&[1, 2], &["a", "b"]);
     for _ in 0..20 {
         world.transact(1, adds_to(&["a", "b"]), TIMEOUT);
@@ -96,10 +105,12 @@ fn a_transaction_completed_by_a_busy_node_still_gets_its_answer() {
         world.tick(Duration::from_millis(10));
         world.deliver_among(&[0, 1, 2]);
     }
+    // The 21st answer is node 0's, and it is not "unknown".
     assert_eq!((world.answers.len(), world.unknown_fates), (21, 0));
 }
 
-/// Regression: such a write was answered `NOQUORUM`, with "3 of 3 in reach" as the reason.
+/// The write has lost to another node, and has not lacked a quorum.
+/// Regression: it was answered `NOQUORUM`, with "3 of 3 in reach" as the reason.
 #[test]
 fn a_write_that_loses_until_its_deadline_is_rejected_as_busy() {
     for is_transaction in [true, false] {
@@ -117,11 +128,13 @@ fn a_write_that_loses_until_its_deadline_is_rejected_as_busy() {
         world.network = late;
         world.deliver_among(&[0, 1, 2]);
         world.tick(within);
+        // Node 1's transaction was answered, and node 0's write was rejected as busy.
         assert_eq!((world.answers.len(), world.told_busy.len()), (1, 1), "{is_transaction}");
     }
 }
 
-/// Regression: two nodes took their commands back from a dead home. The one that the other refused waited a whole step for the dead node.
+/// Node 2 is dead, and node 1 refuses node 0's Prepare. Node 0 must retry soon, and not wait the full timeout for node 2's answer.
+/// Regression: that wait happened when a hot key's home died, and the two other nodes then proposed their commands themselves.
 #[test]
 fn a_round_that_has_lost_at_one_replica_does_not_wait_long_for_a_dead_one() {
     for is_transaction in [true, false] {
@@ -131,6 +144,7 @@ fn a_round_that_has_lost_at_one_replica_does_not_wait_long_for_a_dead_one() {
             false => world.propose(0, &key("a"), Update::always(Change::Add(1)), TIMEOUT),
         };
         world.settle();
+        // Hold back node 0's Prepares until node 1 has promised its own, higher ballot. Node 1's messages to the others are lost.
         let late = std::mem::take(&mut world.network);
         world.tick(Duration::from_millis(1));
         world.transact(1, adds_to(&["a", "b"]), TIMEOUT);

@@ -1,4 +1,4 @@
-//! The content of a node's shard file in the test worlds.
+//! An in-memory stand-in for a node's shard file, for the simulated clusters of the bundle tests.
 
 use std::collections::BTreeMap;
 
@@ -20,6 +20,7 @@ impl Table {
         Stored { row: self.rows.get(key).cloned(), floor: self.floor }
     }
 
+    /// Stores a chosen record, if its ballot is above the one that the table has for the key.
     pub(super) fn apply(&mut self, key: &Key, record: &Record) {
         let stored = self.get(key);
         if stored.ballot() < record.ballot {
@@ -29,7 +30,7 @@ impl Table {
         }
     }
 
-    /// The digest of the live rows with versions up to `upto`, and of the tombstones above `above` and up to the same bound.
+    /// The digest of the rows with versions up to `upto`. Of the tombstones among them, only those above `above` count.
     pub(super) fn digest_of_old(&self, above: Ballot, upto: Ballot) -> Digest {
         let mut digest = Digest::new(above);
         for (key, row) in self.rows.iter().filter(|(_, row)| row.upd <= upto) {
@@ -38,7 +39,7 @@ impl Table {
         digest
     }
 
-    /// Raises the GC floor. Drops the tombstones up to it, and the rows up to it that `forgotten` names.
+    /// Raises the GC floor. Of the rows with ballots up to the new floor, drops the tombstones and those whose keys are in `forgotten`.
     pub(super) fn raise(&mut self, floor: Ballot, forgotten: &[Key]) {
         if floor > self.floor {
             self.floor = floor;

@@ -1,5 +1,8 @@
 //! Tests of rounds that find bundles with more keys than one Prepare may have. They are scaled down: here no round may
 //! *widen*, that is, add any key to its Prepare. Such a round has to yield to one that settles the blocking bundle.
+//!
+//! Helpers of `World`: `deliver(0, false)` delivers the first packet, without a duplicate. `deliver_among` delivers all that these nodes
+//! send each other. `rest` runs without losses until no work is left. `is_tidy` is true if no node has an unsettled bundle.
 
 use super::world::{Packet, Said};
 use super::*;
@@ -44,11 +47,13 @@ fn a_round_that_cannot_widen_has_the_bundle_settled_first() {
         world.tick(Duration::from_millis(10));
     }
     assert_eq!(world.answers.len(), 1);
+    // Both transactions took effect, so "b", which they share, was incremented twice.
     let values = ["a", "b", "c"].map(|name| world.stored(1, &key(name)).row.unwrap().op);
     assert_eq!(values, ["1", "2", "1"].map(|value| Op::Put(value.into())));
 }
 
-/// The round hears from the one replica that has the bundle. The round that it yields to hears from the other two.
+/// The first round hears from the one replica that has the bundle. The round that it yields to hears from the other two, so the bundle
+/// is discarded, and its keys end as tombstones.
 #[test]
 fn a_round_yields_once_to_clear_a_bundle_that_a_majority_never_saw() {
     let mut world = World::new(VOTERS, None);
@@ -56,6 +61,7 @@ fn a_round_yields_once_to_clear_a_bundle_that_a_majority_never_saw() {
     world.tick(Duration::from_secs(1));
     world.forbid_widening();
     let now = world.now(2);
+    // Settle the bundle by way of key "a" alone. `true` means that the quorum must include node 2's own answer.
     world.nodes[2].proposer.settle_bundles(now, &world::shard(), vec![key("a")], true, now.monotonic + TEST_TIMEOUT);
     world.pump(2);
     world.rest();
@@ -87,12 +93,14 @@ fn rounds_do_not_yield_to_each_other_forever() {
             world.network.is_empty() && world.nodes.iter().all(|node| node.disk.is_idle())
         })
     };
+    // Node 0's bundle stays hidden from node 2's round, so node 2 alone accepts a second one.
     assert!(run_dry(&mut world, &[(0, "b")]));
     world.crash(2);
     world.tick(Duration::from_secs(1));
     world.forbid_widening();
     world.transact(1, adds_to(&["b", "d"]), TEST_TIMEOUT);
     for _ in 0..20 {
+        // The messages end only if some round backs off, instead of yielding again and again.
         assert!(run_dry(&mut world, &[(0, "d"), (2, "a"), (0, "c")]), "no round backs off");
         assert!(world.nodes[1].proposer.transactions.waiting.len() <= 1);
         world.tick(Duration::from_millis(10));
@@ -101,6 +109,8 @@ fn rounds_do_not_yield_to_each_other_forever() {
     assert_eq!(world.answers.len(), 1);
 }
 
+/// A later transaction overwrites "a", "b" and "c" of an unfinished bundle. Settling that bundle then needs only one of those keys, and
+/// "d".
 #[test]
 fn a_superseded_bundle_is_settled_with_only_one_of_its_overwritten_keys() {
     let mut world = World::new(VOTERS, None);
@@ -109,6 +119,7 @@ fn a_superseded_bundle_is_settled_with_only_one_of_its_overwritten_keys() {
     world.transact(0, adds_to(&["a", "b", "c"]), TEST_TIMEOUT);
     world.deliver_among(&[0, 1]);
     world.deliver_among(&[0, 1, 2]);
+    // The keys to settle, for up to 9 unsettled bundles of any age.
     let stale = world.nodes[2].acceptor.stale_bundles(Duration::MAX, 9);
     assert_eq!(stale, [(world::shard(), vec![key("a"), key("d")])]);
     world.rest();
@@ -119,6 +130,7 @@ fn a_superseded_bundle_is_settled_with_only_one_of_its_overwritten_keys() {
 proptest! {
     #![proptest_config(cases(256))]
 
+    // The randomized test of transfers between accounts (`Bank`). Widening is forbidden again after each event, as a crash allows it.
     #[test]
     #[ignore = "long"]
     fn transactions_are_atomic_if_rounds_yield(events in prop::collection::vec(event(VOTERS), 1..500)) {

@@ -27,8 +27,9 @@ use crate::types::{Ballot, Key, ShardId, Slot};
 pub(super) const VOTERS: usize = 3;
 /// The wall clock time at which the world begins, in nanoseconds.
 pub(super) const WALL: i64 = 1 << 40;
+/// How far `rest` advances the clock at a time while a proposer is busy.
 const STEP: Duration = Duration::from_millis(1);
-/// The id of a node's own settling requests.
+/// The request id of rounds that only settle open votes. No client waits for them.
 const SETTLING: OpId = OpId(0);
 
 pub(super) fn key(name: &str) -> Key {
@@ -75,7 +76,7 @@ pub(super) enum Effect {
     Send(Packet),
     Commit(Vec<Commit>),
     Answer(OpId, Transacted),
-    /// A local write of this version is on the disk.
+    /// Acknowledges the local write with this version, which is now on the disk.
     Accepted(Key, Ballot),
 }
 
@@ -105,14 +106,15 @@ fn cores(slot: usize, nodes: usize, voters: Voters, restored: Restored) -> (Acce
     (Acceptor::new(AcceptorConfig::default(), restored), proposer)
 }
 
-/// An injected fault: a part of a rule is left out, to see whether the checks notice.
+/// An injected fault: a part of a rule of docs/protocol.md is left out, to see whether the checks notice. A *write intent* is what an
+/// accepted bundle leaves on each of its keys until it is settled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Fault {
-    /// Only the proposer's own node notes that a bundle is chosen, before its records become rows.
+    /// Only the proposer's own node, instead of a majority, notes that a bundle is chosen before its records become rows.
     OneNotes,
     /// A single-key round ignores the key's write intent.
     Overlooked,
-    /// An acceptor takes a part of a bundle for all of it.
+    /// An acceptor stores only the first record of a bundle, and votes as if it had all.
     Halved,
     /// Keys that a transaction read and found absent are left out of its bundle.
     ReadsLeftOut,
@@ -137,7 +139,7 @@ pub(super) enum Answer {
 pub(super) struct World {
     pub(super) nodes: Vec<Node>,
     pub(super) network: Vec<Packet>,
-    /// By the first node's clock.
+    /// The time by node 0's clock.
     pub(super) now: Now,
     /// By how much each node's clock is ahead of that of the one before, in nanoseconds.
     pub(super) apart: i64,
@@ -246,7 +248,7 @@ impl World {
         Packet { from, to, epoch: self.nodes[from].voters.epoch, said }
     }
 
-    /// Sends a request to every replica, once its ballot is under the sender's durable ceiling (rule 2).
+    /// Sends a request to every replica, once its ballot is under the sender's durable ceiling (rule 2 of docs/protocol.md).
     fn send_to_all(&mut self, n: usize, ballot: Ballot, said: &Said) {
         for to in self.nodes[n].proposer.electors(&shard()).replicas.clone() {
             let (now, packet) = (self.now(n), self.packet(n, to, said.clone()));
@@ -255,13 +257,14 @@ impl World {
         }
     }
 
-    /// Tells the other replicas of what is chosen.
+    /// Sends `said(to)` to each other replica `to`, without waiting for a sync. Used to announce what is chosen.
     fn tell(&mut self, n: usize, said: impl Fn(usize) -> Said) {
         for to in self.nodes[n].proposer.electors(&shard()).replicas.iter().copied().filter(|to| *to != n) {
             self.network.push(self.packet(n, to, said(to)));
         }
     }
 
+    /// Carries out one action of node `n`'s proposer.
     fn act(&mut self, n: usize, action: Action) {
         match action {
             Action::Start(address) => {
@@ -285,6 +288,7 @@ impl World {
             }
             Action::Decide(id, decision) => self.decide(n, id, decision),
             Action::Contended(_) => {}
+            // The replicas in `noted` have the bundle already, and are sent only its id.
             Action::Settled { bundle, noted, ended } => {
                 self.tell(n, |to| {
                     let is_there = noted.contains(&to);
@@ -377,6 +381,7 @@ impl World {
         }
     }
 
+    /// Passes the decision on a single-key request to its client. Settling rounds and proposals from the outbox have no client.
     fn decide(&mut self, n: usize, id: OpId, decision: Decision) {
         if id == SETTLING || self.drained(n, id, &decision) {
             return;
@@ -387,6 +392,7 @@ impl World {
         }
     }
 
+    /// Syncs node `n`'s journal, and carries out the effects that waited for that.
     pub(super) fn sync(&mut self, n: usize) {
         let node = &mut self.nodes[n];
         for effect in node.disk.sync(&mut node.acceptor) {
@@ -395,7 +401,8 @@ impl World {
         self.pump(n);
     }
 
-    /// Syncs every disk at once, and delivers every node's messages to itself.
+    /// Syncs all disks and delivers the messages that nodes send to themselves, until neither is left. Other messages stay in the network.
+    /// This is unrelated to settling a vote.
     pub(super) fn settle(&mut self) {
         loop {
             while let Some(n) = self.nodes.iter().position(|node| !node.disk.is_idle()) {
@@ -416,6 +423,7 @@ impl World {
         let at = at % self.network.len();
         let packet = if keep { self.network[at].clone() } else { self.network.remove(at) };
         let Packet { from, to, epoch, ref said } = packet;
+        // A request or vote of another epoch is dropped, unless it can wait for its receiver to install that epoch.
         if said.is_of_epoch() && epoch != self.nodes[to].voters.epoch {
             if !keep && self.is_early(&packet) {
                 self.network.push(packet);
@@ -448,6 +456,7 @@ impl World {
         }
     }
 
+    /// Hands a single-key message to the acceptor of node `to` if it is a request, and to its proposer if it is an answer.
     fn receive(&mut self, from: usize, to: usize, Message { address, body }: Message) {
         let (now, stored) = (self.now(to), self.stored(to, &address.key));
         // A node that is not a voter refuses to promise or vote.
@@ -475,6 +484,7 @@ impl World {
         self.seal(to, reply);
     }
 
+    /// The same for a message about several keys.
     fn receive_bundle(&mut self, from: usize, to: usize, mut message: BundleMessage) {
         // Injected faults tamper with the message, or acknowledge it without acting on it.
         match (&mut message.body, self.fault) {
@@ -536,10 +546,11 @@ impl World {
         self.crash_ahead(n, 0);
     }
 
-    /// The same, and afterwards the node's disk is this many nanoseconds ahead of the clock.
+    /// Like `crash`. If `ahead` is positive, the node restarts with a ceiling that is this many nanoseconds ahead of the clock.
     pub(super) fn crash_ahead(&mut self, n: usize, ahead: i64) {
         let (nodes, node) = (self.nodes.len(), &mut self.nodes[n]);
         let Recovered { mut restored, chosen, outbox, .. } = node.disk.crash();
+        // Restart: the table is the synced file plus the journal's chosen records, and the clock moves up to the old ceiling.
         node.table = node.synced.clone();
         chosen.iter().for_each(|(address, record)| node.table.apply(&address.key, record));
         self.now.wall = self.now.wall.max(restored.ceiling.0);
@@ -557,6 +568,7 @@ impl World {
         self.forget_comparisons(n);
     }
 
+    /// Advances all clocks, and runs the proposers' timers.
     pub(super) fn tick(&mut self, by: Duration) {
         self.now.monotonic += by;
         self.now.wall += i64::try_from(by.as_nanos()).unwrap();
@@ -576,13 +588,14 @@ impl World {
                 node.proposer.settle(address, SETTLING, deadline);
             }
             for (shard, keys) in node.acceptor.stale_bundles(now.monotonic, 9) {
+                // With `true`, the quorum has to include this node, which holds the intents.
                 node.proposer.settle_bundles(now, &shard, keys, true, deadline);
             }
             self.pump(n);
         }
     }
 
-    /// Makes `home` complete a bundle that is open on node `n`, whose disk is ahead of the clock.
+    /// Makes node `home` settle one write intent of node `n`. For tests in which `n`'s ceiling is ahead of the clock (`crash_ahead`).
     pub(super) fn settle_for(&mut self, home: usize, n: usize, patience: Duration) {
         let vote = self.nodes[n].acceptor.covered().map(|(address, ballot)| (address.clone(), ballot)).min();
         if let Some(vote) = vote {
