@@ -68,7 +68,7 @@ impl Shard {
         // `moment` changes when frames move into the file. Below, an unchanged one proves that no frame slipped between the two reads.
         let moment = overlay.moment();
         // Up to `limit` keys of the file from row `from` downward, each with its expiry and type, and the row to continue at.
-        let (found, next) = self.query("scanning", |conn| queries::keys_with_intents(conn, from, limit))?;
+        let (found, next) = self.query("scanning", |conn| queries::keys_with_values(conn, from, limit))?;
         for (key, expires, kind) in found {
             let is_live_in_file = is_wanted(kind) && expires.is_none_or(|expires| !expires.is_past(time));
             // Decide without a further query if the file and the overlay agree, or if the overlay has no frame for the key.

@@ -172,7 +172,7 @@ pub(crate) fn has_rowids(conn: &Connection) -> rusqlite::Result<bool> {
 type Lives = Vec<(Key, Option<Expiry>, ValueType)>;
 
 /// Up to `limit` clients' keys that have a value, in file order from rowid `from` downwards, and the rowid to continue at (`None` at the end).
-pub(crate) fn keys_with_intents(conn: &Connection, from: i64, limit: usize) -> rusqlite::Result<(Lives, Option<i64>)> {
+pub(crate) fn keys_with_values(conn: &Connection, from: i64, limit: usize) -> rusqlite::Result<(Lives, Option<i64>)> {
     let mut statement = conn.prepare_cached(
         "SELECT rowid, key, (SELECT expires FROM outrigger_expiry AS e WHERE e.key = kv.key AND e.upd = kv.upd), \
          (SELECT type FROM outrigger_type AS t WHERE t.key = kv.key AND t.upd = kv.upd) \
