@@ -64,7 +64,6 @@ impl Sampler {
             if let Some(gossip) = view.gossip.read().as_ref().filter(|_| sample_number.is_multiple_of(gossip_every)) {
                 gossip.set_vitals(&vitals);
             }
-            // On an idle observer this sleeps until the driver's next slow tick instead.
             view.replicator.idle.sleep(SAMPLE_EVERY).await;
         }
     }

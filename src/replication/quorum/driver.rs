@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 
 use super::core::Core;
-use super::idle::{IDLE_TICK, IdleTimer};
+use super::idle::IdleTimer;
 use super::input::Input;
 use super::lag::Lag;
 use super::status::QuorumStatus;
@@ -27,7 +27,7 @@ const YIELDS_MAX: usize = 4;
 const TICK: Duration = Duration::from_millis(2);
 /// Timer interval for all other periodic work.
 const SLOW_TICK: Duration = Duration::from_millis(100);
-/// After this many slow ticks with nothing to do, an observer is idle.
+/// After this many slow ticks with nothing to do, a node is idle.
 const QUIET_TICKS_MIN: usize = 20;
 
 pub(super) struct Driver {
@@ -89,9 +89,10 @@ impl Driver {
                     pace.set(tokio::time::sleep(self.core.flush_paced(now)));
                 }
                 _ = slow_tick.tick() => {
-                    is_idle = self.on_slow_tick();
-                    if is_idle {
-                        slow_tick.reset_after(IDLE_TICK);
+                    let idle_tick = self.on_slow_tick();
+                    is_idle = idle_tick.is_some();
+                    if let Some(idle_tick) = idle_tick {
+                        slow_tick.reset_after(idle_tick);
                     }
                 }
             }
@@ -131,7 +132,7 @@ impl Driver {
     }
 
     async fn finish(mut self) {
-        self.idle.tick(false);
+        self.idle.tick(None);
         // Refuse the remaining inputs explicitly. No answer would mean "outcome unknown".
         self.inbox.close();
         while let Ok(input) = self.inbox.try_recv() {
@@ -144,15 +145,15 @@ impl Driver {
         let _ = crate::blocking::spawn(move || core.finish()).await;
     }
 
-    /// Runs the periodic work. Returns true if the node is idle.
-    fn on_slow_tick(&mut self) -> bool {
+    /// Runs the periodic work. If the node is idle, returns the longer interval until the next slow tick.
+    fn on_slow_tick(&mut self) -> Option<Duration> {
         let now = self.core.now();
         self.core.on_slow_tick(now, self.inbox.len() + self.events.len());
         self.show();
         self.quiet_ticks = if self.core.may_be_idle(&self.shown.borrow()) { self.quiet_ticks + 1 } else { 0 };
-        let is_idle = self.quiet_ticks >= QUIET_TICKS_MIN;
-        self.idle.tick(is_idle);
-        is_idle
+        let idle_tick = (self.quiet_ticks >= QUIET_TICKS_MIN).then(|| self.core.idle_tick());
+        self.idle.tick(idle_tick);
+        idle_tick
     }
 
     fn take_written(&mut self, event: WriterEvent) {

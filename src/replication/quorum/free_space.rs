@@ -1,6 +1,6 @@
 //! Helper tasks that make the store measure free disk space and reclaim it. See `store/directory/disk_budget.rs`.
 //!
-//! They sleep on an `IdleTimer`, which lengthens their pauses while the node is an idle observer.
+//! They sleep on an `IdleTimer`, which lengthens their pauses while the node is idle.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -55,7 +55,7 @@ pub(super) struct Handles {
     pub(super) suspects: Arc<Mutex<Suspects>>,
     /// Large messages that peers are sending.
     pub(super) reassembly: Arc<Reassembly>,
-    /// The shared timer with which an idle observer does its periodic work rarely.
+    /// The shared timer with which an idle node does its periodic work rarely.
     pub(super) idle: IdleTimer,
 }
 

@@ -11,16 +11,17 @@ use tokio::sync::watch;
 
 use super::status::QuorumStatus;
 use crate::clock::{Clock, nanos};
+use crate::transport::{IDLE_TIMEOUT, KEEP_ALIVE};
 
 /// A node that has met no majority this long after its start answers from its copy.
 const CONNECT_WITHIN: Duration = Duration::from_secs(2);
 /// Heartbeats stay within this process: a task notes at this interval that the process is running.
 const HEARTBEAT_EVERY: Duration = Duration::from_secs(1);
-/// A longer gap between heartbeats is a pause. No shorter pause ends a connection: the transport's idle timeout is 3 s, and it sends
-/// a keep-alive every 0.7 s.
-const HEARTBEAT_GAP_MAX: Duration = Duration::from_millis(2_250);
+/// A longer gap between heartbeats is a pause. No shorter pause ends a connection, even if it began just before a keep-alive was due.
+/// The last 50 ms are for that keep-alive's way to the peer.
+const HEARTBEAT_GAP_MAX: Duration = IDLE_TIMEOUT.saturating_sub(KEEP_ALIVE).saturating_sub(Duration::from_millis(50));
 /// After a pause, a connection that the peer has closed can look alive until the transport's idle timeout.
-const SUSPECT_AFTER_PAUSE: Duration = Duration::from_secs(3);
+const SUSPECT_AFTER_PAUSE: Duration = IDLE_TIMEOUT;
 
 /// Detects that the process was paused. Readers check it themselves, since they may run before the driver does after a pause.
 #[derive(Debug)]

@@ -12,8 +12,8 @@ use tokio::time::{Instant, sleep, sleep_until};
 use super::super::{LANE_MESSAGES_MAX, Lane};
 use crate::types::NodeId;
 
-/// How often an idle end sends a keep-alive, on links that have an idle limit. QUIC's interval is also 700 ms.
-pub const KEEP_ALIVE: Duration = Duration::from_millis(700);
+/// How often an idle end sends a keep-alive, on links that have an idle limit. It is the same as over QUIC.
+pub const KEEP_ALIVE: Duration = crate::transport::KEEP_ALIVE;
 /// The delay before a lost packet of a handshake or a call is sent again.
 const RESEND: Duration = Duration::from_millis(200);
 

@@ -7,23 +7,19 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
-use quinn::{EndpointConfig, TokioRuntime, VarInt};
+use quinn::{EndpointConfig, TokioRuntime};
 use quinn_proto::HashedConnectionIdGenerator;
 use ring::{digest, hmac};
 use socket2::{Domain, Protocol, Socket, Type};
 
+use super::keep_alive::DATAGRAM_BUFFER_BYTES;
 use super::shared::QuicState;
 use super::{Config, Error};
-use crate::transport::CALLS_PER_PEER_MAX;
 use crate::transport::identity::Sources;
 use crate::transport::tls::Identity;
+use crate::transport::{CALLS_PER_PEER_MAX, IDLE_TIMEOUT, KEEP_ALIVE};
 use crate::types::NodeId;
 
-/// A peer that acknowledges nothing for this long counts as gone.
-const IDLE_TIMEOUT_MS: u32 = 3_000;
-/// After this long without a packet either way, the peer is pinged until it answers. The idle timeout above begins with
-/// the first ping, so a silent peer is noticed after up to 3.7 s.
-const KEEP_ALIVE: Duration = Duration::from_millis(700);
 /// First guess of the round trip: nodes are near each other, and a lost first packet should not cost a second.
 const INITIAL_RTT: Duration = Duration::from_millis(50);
 /// What may be on its way in one stream, unread, in bytes.
@@ -80,7 +76,7 @@ pub(super) fn configure(sources: &Sources, node: &NodeId) -> Result<Configs, Err
 fn transport() -> quinn::TransportConfig {
     let mut transport = quinn::TransportConfig::default();
     transport
-        .max_idle_timeout(Some(VarInt::from_u32(IDLE_TIMEOUT_MS).into()))
+        .max_idle_timeout(IDLE_TIMEOUT.try_into().ok())
         .keep_alive_interval(Some(KEEP_ALIVE))
         .initial_rtt(INITIAL_RTT)
         .max_concurrent_bidi_streams(BIDI_STREAMS_MAX.into())
@@ -88,7 +84,8 @@ fn transport() -> quinn::TransportConfig {
         .stream_receive_window(STREAM_WINDOW_BYTES.into())
         .receive_window(WINDOW_BYTES.into())
         .send_window(SEND_WINDOW_BYTES)
-        .datagram_receive_buffer_size(None);
+        .datagram_receive_buffer_size(Some(DATAGRAM_BUFFER_BYTES))
+        .datagram_send_buffer_size(DATAGRAM_BUFFER_BYTES);
     transport
 }
 

@@ -4,6 +4,7 @@
 //!   endpoint.rs  socket and limits      handshake.rs  hello, verdict: a connection becomes a link
 //!   lanes.rs     what a link carries    calls.rs    a stream per call
 //!   handshake_limiter.rs                the limit on handshakes in progress
+//!   keep_alive.rs                       the keep-alives of all accepted connections
 //!   link.rs, shared.rs                  what all of these use
 //! ```
 //!
@@ -19,6 +20,7 @@ mod close;
 mod endpoint;
 mod handshake;
 mod handshake_limiter;
+mod keep_alive;
 mod lanes;
 mod link;
 mod shared;
@@ -89,6 +91,7 @@ impl QuicTransport {
             queue_bytes_max,
         });
         tokio::spawn(handshake::accept(Arc::clone(&shared)));
+        tokio::spawn(keep_alive::send_together(Arc::downgrade(&shared)));
         shared.metrics.expires(configs.expires);
         shared.metrics.outdated.set(0.0);
         tokio::spawn(endpoint::reload(Arc::downgrade(&shared), config.identity, sources, config.reload_every));

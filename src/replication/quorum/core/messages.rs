@@ -63,6 +63,7 @@ impl Core {
     }
 
     pub(super) fn on_batch(&mut self, now: Now, from: usize, mut batch: Batch) {
+        self.has_received |= !batch.messages.is_empty() || !batch.bundles.is_empty();
         self.members.on_batch_header(now, from, &batch, &mut self.rounds);
         if batch.epoch != self.members.epoch() {
             // Votes count only within one epoch. The rest of the batch is valid in any.

@@ -49,6 +49,7 @@ pub(super) use self::members::Time;
 use self::requests::Requests;
 use self::rounds::Rounds;
 use super::handles::Handles;
+use super::idle::{OBSERVER_IDLE_TICK, VOTER_IDLE_TICK};
 use super::traced::TracedRounds;
 use super::{Installed, QuorumConfig, QuorumStatus};
 use crate::clock::{Clock, Now};
@@ -72,6 +73,8 @@ pub(super) struct Core {
     requests: Requests,
     patcher: Patcher,
     traced: TracedRounds,
+    /// A peer's batch with messages has arrived since the last slow tick.
+    has_received: bool,
     metrics: CoreMetrics,
 }
 
@@ -100,6 +103,7 @@ impl Core {
             files: Files::new(disk, &handles),
             patcher: Patcher::default(),
             traced: TracedRounds::default(),
+            has_received: false,
             metrics: CoreMetrics {
                 malformed: metrics::counter!(telemetry::MESSAGES_MALFORMED),
                 synced_rows: metrics::counter!(telemetry::SYNCED_ROWS),
@@ -160,9 +164,16 @@ impl Core {
         self.rounds.proposer().is_busy() || self.members.holds_back()
     }
 
-    /// Whether this is an observer on which nothing waits for a slow tick.
-    pub(super) fn may_be_idle(&self, status: &QuorumStatus) -> bool {
-        self.members.is_observer()
+    /// The interval of the slow tick while this node is idle.
+    pub(super) fn idle_tick(&self) -> Duration {
+        if self.members.is_observer() { OBSERVER_IDLE_TICK } else { VOTER_IDLE_TICK }
+    }
+
+    /// Whether nothing waits for a slow tick. A voter's timers also finish what its peers begin, so it is not idle if a peer has sent it a
+    /// message since the last call.
+    pub(super) fn may_be_idle(&mut self, status: &QuorumStatus) -> bool {
+        let has_peer_activity = std::mem::take(&mut self.has_received) || self.members.has_unsent();
+        (self.members.is_observer() || !has_peer_activity)
             && status.ready().is_ok()
             && status.pending + status.outbox.entries == 0
             && !self.rounds.has_inconsistent()
@@ -244,7 +255,7 @@ impl Core {
         self.rounds.on_tick(now);
     }
 
-    /// Periodic work that runs a few times a second, busy or not.
+    /// Periodic work that runs ten times a second, and less often on an idle node.
     /// `waiting` is the number of queued inputs and events, for the metrics.
     pub(super) fn on_slow_tick(&mut self, now: Now, waiting: usize) {
         let Self { files, rounds, members, requests, handles, .. } = self;

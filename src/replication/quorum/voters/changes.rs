@@ -20,6 +20,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 
@@ -108,7 +109,7 @@ pub(in crate::replication::quorum) async fn serve(mut orders: mpsc::Receiver<Vot
                     Err(why) => drop(reply.send(Err(why))),
                 },
             },
-            _ = poll.tick(), if recovering.is_empty() && !is_observer => due.poll(&handles).await,
+            _ = handles.idle.next_tick_if_idle().then(|()| poll.tick()), if recovering.is_empty() && !is_observer => due.poll(&handles).await,
         }
     }
 }

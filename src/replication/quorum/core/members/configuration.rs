@@ -50,6 +50,11 @@ pub(super) struct Configuration {
 }
 
 impl Configuration {
+    /// Whether some observers have yet to be sent the configuration.
+    pub(super) fn has_unsent(&self) -> bool {
+        !self.unsent.0.is_empty()
+    }
+
     pub(super) fn new(membership: Membership, row: Option<StoredRow>) -> Self {
         let unsent = (VecDeque::new(), row.as_ref().map(|row| row.ballot));
         Self {

@@ -173,6 +173,11 @@ impl Members {
         self.peers_live.set(self.live().count() as f64);
     }
 
+    /// Whether the slow tick has more to send: the configuration to some observers, or messages to a peer whose send queue was full.
+    pub(crate) fn has_unsent(&self) -> bool {
+        self.configuration.has_unsent() || self.peers.values().any(PeerState::has_queued)
+    }
+
     /// True if the node's readiness may have changed since the last call.
     pub(crate) fn take_news(&mut self) -> bool {
         std::mem::take(&mut self.has_news)

@@ -418,6 +418,10 @@ impl PeerState {
         self.flush(batch_header, transport);
     }
 
+    pub(super) fn has_queued(&self) -> bool {
+        !self.outbox.is_empty() || !self.bundles.is_empty()
+    }
+
     /// True while something is held back that has to leave soon.
     pub(super) fn holds_back(&self) -> bool {
         self.held_since.is_some() && !self.is_blocked

@@ -1,0 +1,34 @@
+//! Keeps all accepted connections alive in one wake-up.
+//!
+//! QUIC's own keep-alive has a timer for each connection, so a voter would wake for each of its observers in turn, and waking costs more
+//! than the packet. So the accepting end sends an empty datagram on all its connections together, a little before those timers are due.
+//! The datagram restarts the peer's timer, and its acknowledgement restarts this node's. Nothing depends on that: if a datagram is late or
+//! lost, or the peer is of a version that takes none, QUIC's own keep-alive goes out.
+
+use std::sync::Weak;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::time::MissedTickBehavior;
+
+use super::shared::QuicState;
+use crate::transport::KEEP_ALIVE;
+
+/// How much earlier than QUIC's own keep-alive the datagram is sent.
+const HEAD_START: Duration = Duration::from_millis(25);
+/// The size of a connection's buffers for datagrams, enough for an empty one. They are never read: each replaces the one before.
+pub(super) const DATAGRAM_BUFFER_BYTES: usize = 64;
+
+/// Runs until the transport is dropped.
+pub(super) async fn send_together(shared: Weak<QuicState>) {
+    let mut ticks = tokio::time::interval(KEEP_ALIVE - HEAD_START);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        ticks.tick().await;
+        let Some(shared) = shared.upgrade() else { return };
+        for link in shared.registry.all().iter().filter(|link| link.connection.side().is_server()) {
+            // This fails if the connection has ended, or the peer takes no datagrams.
+            let _ = link.connection.send_datagram(Bytes::new());
+        }
+    }
+}
