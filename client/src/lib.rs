@@ -16,21 +16,18 @@
 //! One client keeps one connection and sends one request at a time over it. For concurrent requests, make several clients. A connection
 //! that the node closed is opened again. A request is sent twice only if the node cannot have seen it the first time, or if it only reads.
 //!
-//! This crate brings no SQLite, Lua or allocator, so an application may have its own. Without the default feature `client` it has
-//! only the types, and brings no tokio either.
+//! This crate brings no SQLite, Lua or allocator, so an application may have its own.
 
 #![forbid(unsafe_code)]
 
-#[cfg(feature = "client")]
 mod client;
-#[doc(hidden)]
-pub mod messagepack;
 pub mod status;
 #[doc(hidden)]
 pub mod text;
-#[cfg(feature = "client")]
 pub mod token;
-pub mod types;
 
-#[cfg(feature = "client")]
 pub use client::*;
+#[doc(inline)]
+pub use outrigger_types as types;
+#[doc(hidden)]
+pub use outrigger_types::messagepack;

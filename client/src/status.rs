@@ -13,7 +13,7 @@ use crate::types::{Ballot, Namespace, NodeId, Org, ShardId, StorageId};
 
 /// How `ChangeStatus::change` begins if the change moves a shard to other replicas.
 #[doc(hidden)]
-pub const MOVE: &str = "move ";
+pub use crate::types::MOVE;
 /// The value of `ChangeStatus::change` for a recovery (`cluster recover`). Its `step` text names shards.
 #[doc(hidden)]
 pub const RECOVER: &str = "recover";

@@ -24,4 +24,4 @@ pub mod cluster;
 pub mod replication;
 pub mod store;
 
-use outrigger_client::{messagepack, types};
+use outrigger_types::{self as types, messagepack};

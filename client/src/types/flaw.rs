@@ -31,8 +31,8 @@ impl Flaw {
     }
 
     /// Parses the value of the header. An unknown name counts as `Damaged`.
-    #[cfg(feature = "client")]
-    pub(crate) fn named(name: &[u8]) -> Self {
+    #[doc(hidden)]
+    pub fn named(name: &[u8]) -> Self {
         [Self::Behind, Self::Torn].into_iter().find(|flaw| flaw.as_str().as_bytes() == name).unwrap_or(Self::Damaged)
     }
 }

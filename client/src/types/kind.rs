@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 /// The type of a value. All but strings are *collections*, which Redis clients write.
 ///
 /// Programs match on these five, so there will be no more. A stream counts as a [`Kind::List`], and [`Value::is_stream`](super::Value::is_stream),
-/// [`Shape`](crate::client::Shape) and [`Described`](crate::client::Described) tell the two apart.
+/// and the client's `Shape` and `Described` tell the two apart.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Kind {

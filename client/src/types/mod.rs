@@ -3,10 +3,14 @@
 //! Each is parsed once, at the edge, and cannot hold anything invalid afterwards. Cloning one is cheap: all are numbers,
 //! short inline strings, or reference-counted.
 
+#![forbid(unsafe_code)]
+
 mod causes;
 mod flaw;
 mod kind;
 mod map;
+#[doc(hidden)]
+pub mod messagepack;
 mod value;
 
 use std::fmt;
@@ -23,6 +27,9 @@ pub use value::{Expiry, Value};
 
 /// The organisation that stands for "none": the directory name of the empty org.
 pub const SENTINEL_ORG: &str = "_";
+/// How the status names a change that moves a shard to other replicas: this, then the shard.
+#[doc(hidden)]
+pub const MOVE: &str = "move ";
 /// The longest org, namespace or node name, in bytes.
 pub const NAME_BYTES_MAX: usize = 128;
 /// The longest key any configuration may allow, in bytes.

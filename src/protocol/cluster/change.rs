@@ -17,7 +17,7 @@
 
 use std::collections::BTreeSet;
 
-use outrigger_client::status::MOVE;
+use outrigger_types::MOVE;
 
 use super::membership::{MEMBERS_MAX, Member, Membership, VOTERS_MAX, names};
 use super::placement::{PINS_MAX, Placement};
